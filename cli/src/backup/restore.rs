@@ -112,9 +112,7 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
         let verb = if restore.dry_run { "would restore" } else { "restored" };
         out.line(format_args!("{verb} {restored} groups to {} as host {}", host.data_dir.display(), host.host_id))?;
         if is_new {
-            out.line(
-                "that directory had no host's data, so nothing is rolled back; if you expected some, check --data-dir",
-            )?;
+            out.line("that directory had no host's data; if you expected some, check --data-dir")?;
         }
         if earlier > 0 {
             out.line(format_args!("{earlier} of them had already been restored and were left as they are"))?;
@@ -138,6 +136,8 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
                 "restore hosts {} with the same flags, check that each prints this list, then start them in any order",
                 hosts.join(",")
             ))?;
+        }
+        if !is_selective {
             out.line("if the cluster still serves and only this disk was lost, start the host empty instead")?;
         }
         if is_selective {

@@ -119,8 +119,9 @@ pub enum BackupError {
     HostMap(String),
     /// No restored group would have a member on this host.
     #[error(
-        "no group of the backup has a member on host {0}, which must not start with its old replicas; check the host \
-         ID, move its data directory away and keep it, or map an old host to it"
+        "no group of the backup has a member on host {0}, so check the host ID, or give it members with --onto \
+         or --hosts; if all groups are restored, it must not start with its old replicas: move its data directory away \
+         and keep it"
     )]
     NothingToRestore(HostId),
     /// The data directory holds an interrupted restore of another backup, or with other options. The path is its marker.

@@ -95,8 +95,9 @@ enum Obstacle {
     )]
     OtherRestore(HostId),
     #[error(
-        "the restore was refused, and the group has continued on host {0}; run `longboat cluster cleanup --yes` to keep \
-         that, or delete the group or repeat the restore to give it up"
+        "the restore was refused, and the group may have continued on host {0}; to keep that, run `longboat cluster \
+         cleanup --yes`, or start this host on an empty directory if it has only lost its disk; to give that up, delete \
+         the group or repeat the restore with `--groups`"
     )]
     Continued(HostId),
     #[error(
@@ -415,8 +416,8 @@ impl Admission {
     }
 }
 
-/// What another life of its group, which may serve, holds against an unchecked replica.
-fn rivalry(census: &Census, replica: &HostedReplica, was_refused: bool) -> Option<Obstacle> {
+/// What another life of its group, which may serve, holds against an unchecked replica. One that `yields` replaces none.
+fn rivalry(census: &Census, replica: &HostedReplica, was_refused: bool, yields: bool) -> Option<Obstacle> {
     let (life, rivals) = (replica.identity(), census.rivals(replica.identity()));
     if let Some(rival) = rivals.iter().find(|rival| rival.replica.epoch == replica.epoch) {
         return Some(Obstacle::OtherRestore(rival.host));
@@ -427,21 +428,28 @@ fn rivalry(census: &Census, replica: &HostedReplica, was_refused: bool) -> Optio
     }
     let continued = continued.map(|rival| rival.host);
     if was_refused {
-        return continued.or_else(|| census.silent_rival(life)).map(Obstacle::Continued);
+        // Without a catalog, the cause of the refusal may be on any host.
+        let silent = census.unreachable.first().copied().filter(|_| census.catalog.is_none());
+        return continued.or_else(|| census.silent_rival(life)).or(silent).map(Obstacle::Continued);
     }
     let is_mostly_silent = census.silent_voters(life.group).is_some_and(|(silent, voters)| 2 * silent > voters);
     let live = continued.or_else(|| census.silent_rival(life).filter(|_| is_mostly_silent))?;
-    awaited_member(census, replica).map(|member| Obstacle::Awaited { live, member })
+    match awaited_member(census, replica) {
+        _ if has_begun(census, life) => None,
+        Some(member) => Some(Obstacle::Awaited { live, member }),
+        None => yields.then_some(Obstacle::Continued(live)),
+    }
 }
 
-/// A host of the replica's members that may have refused its life, unless that has been admitted.
+/// Whether some host has admitted this life.
+fn has_begun(census: &Census, life: GroupIdentity) -> bool {
+    census.record_of(life).is_some() || census.fellows(life).any(|fellow| !fellow.trace.is_unchecked)
+}
+
+/// A host of the replica's members that may have refused its life.
 fn awaited_member(census: &Census, replica: &HostedReplica) -> Option<HostId> {
     let life = replica.identity();
     let fellows = BTreeMap::from_iter(census.fellows(life).map(|fellow| (fellow.host, fellow.trace)));
-    let is_recorded = census.record_of(life).is_some();
-    if is_recorded || fellows.values().any(|trace| !trace.is_unchecked) {
-        return None;
-    }
     // An older build makes no checks.
     let agrees =
         |host: &HostId| census.older.contains(host) || fellows.get(host).is_some_and(|trace| !trace.is_refused);
@@ -452,9 +460,8 @@ fn awaited_member(census: &Census, replica: &HostedReplica) -> Option<HostId> {
 /// only stop the earlier life, and make a recovery prefer the backup.
 fn minority(census: &Census, replica: &HostedReplica) -> Option<Obstacle> {
     let (life, members) = (replica.identity(), &replica.membership);
-    let has_begun = census.record_of(life).is_some() || census.fellows(life).any(|fellow| !fellow.trace.is_unchecked);
     let has_it = |host: HostId| census.older.contains(&host) || census.fellows(life).any(|fellow| fellow.host == host);
-    if has_begun || !is_blocked(members, |id| !members.host_of(id).is_some_and(has_it)) {
+    if has_begun(census, life) || !is_blocked(members, |id| !members.host_of(id).is_some_and(has_it)) {
         return None;
     }
     // The members' hosts may not be among the peers yet.
@@ -517,10 +524,11 @@ fn judge(node: &Node, census: &Census, Provenance { together, sources, backups, 
         let own = census.replicas(group).find(|own| own.host == host.config.host && own.trace.is_unchecked);
         let Some(own @ Holder { replica, trace, .. }) = own else { continue };
         let foreign = sources.get(&group).copied().filter(|source| cluster.is_some_and(|own| own != *source));
+        let yields = backups.iter().any(|backup| backup.yields && backup.groups.contains(&group));
         let obstacle = (foreign.filter(|_| has_other_life(census, replica.identity())).map(Obstacle::OtherCluster))
             .or_else(|| used_epoch(census, replica.identity()).map(Obstacle::EpochUsed))
             .or_else(|| earlier_start(census, own, recorded.contains(&group)))
-            .or_else(|| rivalry(census, replica, trace.is_refused))
+            .or_else(|| rivalry(census, replica, trace.is_refused, yields))
             .or_else(|| minority(census, replica));
         match obstacle {
             // It is better refused now, if its keys are not free.
@@ -547,15 +555,12 @@ fn judge(node: &Node, census: &Census, Provenance { together, sources, backups, 
         let family = Family::new(census, None, backups, &restored);
         let check = |group: &GroupId| {
             let error = family.check(*group, census.factory(*group)).err()?;
-            // Their restore has compared them with each other, and a range does not wait for all others to start.
-            let is_excused = match &error {
-                OnlineRestoreError::KeysOwned { owner, .. } => {
-                    let source = backups.iter().find(|backup| backup.groups.contains(group));
-                    together.contains(owner) && source.is_none_or(|backup| backup.epochs.contains_key(owner))
-                }
-                _ => restored[group].keys.is_some(),
-            };
-            (!(is_excused && together.contains(group))).then_some((*group, Obstacle::Keys(error)))
+            // Their restore has compared them with each other, so a range does not wait for all others to start.
+            let is_excused = matches!(error, OnlineRestoreError::RelativeUnavailable { .. })
+                && restored[group].keys.is_some()
+                && together.contains(group)
+                && census.catalog.is_none();
+            (!is_excused).then_some((*group, Obstacle::Keys(error)))
         };
         let mut blocked = Vec::from_iter(restored.keys().filter_map(check));
         if blocked.is_empty() {

@@ -177,13 +177,19 @@ impl Census {
         ordered.chain(checked.map(|holder| holder.replica.epoch)).fold(FIRST_EPOCH, GroupEpoch::max)
     }
 
-    /// The group's replicas with state, in its latest epoch that has any.
+    /// The group's replicas with state, in its latest epoch that has any. An admitted life goes before any other.
     pub(super) fn holders(&self, group: GroupId) -> Vec<Holder<'_>> {
         let all = self.replicas(group);
         let mut holders = Vec::from_iter(all.filter(|holder| has_state(holder.replica) && self.counts(*holder)));
-        let latest = holders.iter().map(|holder| holder.replica.epoch).max();
-        holders.retain(|holder| Some(holder.replica.epoch) == latest);
+        let best = holders.iter().map(|holder| (self.is_admitted(*holder), holder.replica.epoch)).max();
+        holders.retain(|holder| Some((self.is_admitted(*holder), holder.replica.epoch)) == best);
         holders
+    }
+
+    /// Whether the replica's life has passed the checks of a restore, or needed none. Without a catalog, other lives have
+    /// holders too: they can stand in a group's way, but prove nothing for it.
+    pub(super) fn is_admitted(&self, Holder { replica, trace, .. }: Holder<'_>) -> bool {
+        !trace.is_unchecked || self.record_of(replica.identity()).is_some()
     }
 
     /// Whether the group exists, but no replica of its present life runs with its state.
@@ -249,15 +255,15 @@ impl Census {
     }
 
     /// Whether the replica's life has begun, and was not deleted. A catalog overrules the records of hosts.
-    fn counts(&self, Holder { replica, trace, .. }: Holder<'_>) -> bool {
-        let (group, life) = (replica.group, replica.identity());
+    fn counts(&self, holder: Holder<'_>) -> bool {
+        let (group, life) = (holder.replica.group, holder.replica.identity());
         if self.catalog.is_none() {
             let mut deleted = self.traces(group).filter_map(|(_, trace)| trace.deleted.as_ref());
             return !deleted.any(|deleted| life.ends_with(GroupIdentity::new(group, History(deleted.history))));
         }
         match self.record(group) {
             Some(record) if record.is_deleted() && life.ends_with(record.identity(group)) => false,
-            _ => !trace.is_unchecked || self.record_of(life).is_some(),
+            _ => self.is_admitted(holder),
         }
     }
 

@@ -47,7 +47,7 @@ pub(super) struct Family<'a> {
     /// The nonce of that split, by the group's own state.
     nonces: BTreeMap<GroupId, u32>,
     /// For a parent and a child, the nonces of the splits between those IDs from which owners descend, each with such an owner.
-    repeats: BTreeMap<(GroupId, GroupId), BTreeMap<u32, GroupId>>,
+    splits: BTreeMap<(GroupId, GroupId), BTreeMap<u32, GroupId>>,
     /// Those of the owners.
     branches: Branches,
     claims: Claims,
@@ -74,7 +74,7 @@ impl<'a> Family<'a> {
             Some(backup) => backup.is_of(census.timeline),
             None => census.timeline == TimelineId::ZERO,
         };
-        let (parents, nonces, repeats, branches, claims, inhabited, vouched, sources, roots, untraced) =
+        let (parents, nonces, splits, branches, claims, inhabited, vouched, sources, roots, untraced) =
             Default::default();
         let spans = Spans::new(census, restored, manifest);
         let mut family = Self {
@@ -85,7 +85,7 @@ impl<'a> Family<'a> {
             restored,
             parents,
             nonces,
-            repeats,
+            splits,
             branches,
             claims,
             inhabited,
@@ -122,10 +122,8 @@ impl<'a> Family<'a> {
     /// groups. Those splits then conflict with no existing group.
     fn vouches(&self, group: GroupId) -> bool {
         let agrees = |links: &Links| links.line(group).all(|(child, _, nonce)| nonces_agree(nonce, self.nonce(child)));
-        self.census.holders(group).iter().any(|Holder { replica, trace, .. }| {
-            let has_passed = !trace.is_unchecked || self.census.record_of(replica.identity()).is_some();
-            has_passed && trace.links.as_ref().is_some_and(agrees)
-        })
+        let holders = self.census.holders(group);
+        holders.iter().any(|holder| self.census.is_admitted(*holder) && holder.trace.links.as_ref().is_some_and(agrees))
     }
 
     /// Looks for absent groups that are younger than the backup, and of which nothing says whether they had a parent.
@@ -175,7 +173,7 @@ impl<'a> Family<'a> {
         let restored = Vec::from_iter(self.restored.iter().map(|(group, links)| (*group, links)));
         for &(owner, links) in known.iter().filter(|(group, _)| !self.restored.contains_key(group)).chain(&restored) {
             for (child, (parent, _), nonce) in links.line(owner).filter(|_| links.keys.is_none()) {
-                self.repeats.entry((parent, child)).or_default().insert(nonce, owner);
+                self.splits.entry((parent, child)).or_default().insert(nonce, owner);
             }
         }
         known.extend(restored);
@@ -196,18 +194,22 @@ impl<'a> Family<'a> {
     /// Checks one of the restored groups. Returns the existing ancestor on whose state the answer rests, if there is one.
     pub(super) fn check(&self, group: GroupId, factory: Option<&str>) -> Result<Option<GroupId>, OnlineRestoreError> {
         let own = &self.restored[&group];
+        // First, since a caller may choose not to wait for a range's relatives.
+        if own.keys.is_some() {
+            self.spans.check(group, factory)?;
+        }
         let mut unborn = self.census.unborn_children(group, own.keys.is_some());
         if let Some(relative) = unborn.find(|child| !self.has_split(own, *child)) {
             return Err(OnlineRestoreError::RelativeUnavailable { group, relative });
         }
         if own.keys.is_some() {
-            return self.spans.check(group, factory).map(|()| None);
+            return Ok(None);
         }
         if let Some((_, owner)) = self.branches.of(group).find(|(child, _)| !self.has_split(own, *child)) {
             let is_certain = self.restored.contains_key(&owner) || !self.census.holders(owner).is_empty();
             return Err(conflict(group, owner, is_certain));
         }
-        if let Some(owner) = self.below_repeated_split(group, own) {
+        if let Some(owner) = self.below_lacking_split(group, own).or_else(|| self.below_repeated_split(group, own)) {
             return Err(OnlineRestoreError::KeysOwned { group, owner });
         }
         // A group to restore may be unknown here, and so may its factory.
@@ -220,8 +222,13 @@ impl<'a> Family<'a> {
             if self.restored.contains_key(&parent) {
                 return Ok(None);
             } else if self.census.exists(parent) {
-                return self.check_ancestor(group, parent, child).map(|()| Some(parent));
-            } else if let Some(owner) = self.rival(parent, child) {
+                self.check_ancestor(group, parent, child)?;
+                // Otherwise nothing has compared that ancestor with the other owners.
+                if self.census.holders(parent).iter().any(|holder| self.census.is_admitted(*holder)) {
+                    return Ok(Some(parent));
+                }
+            }
+            if let Some(owner) = self.rival(parent, child) {
                 return Err(OnlineRestoreError::KeysOwned { group, owner });
             }
             let is_of_same_life = |sibling| self.are_of_one_life(parent, [child, sibling]);
@@ -243,10 +250,17 @@ impl<'a> Family<'a> {
         }
     }
 
+    /// An owner that descends from a split of `group` which `own` lacks, whatever other groups have the child's ID.
+    fn below_lacking_split(&self, group: GroupId, own: &Links) -> Option<GroupId> {
+        self.splits.range((group, GroupId(0))..=(group, GroupId(u64::MAX))).find_map(|(&(_, child), all)| {
+            all.iter().find(|(nonce, _)| !own.has_split(child, Index::ZERO, **nonce)).map(|(_, owner)| *owner)
+        })
+    }
+
     /// An owner that descends from another split between the same two IDs as `group` does.
     fn below_repeated_split(&self, group: GroupId, own: &Links) -> Option<GroupId> {
         own.line(group).find_map(|(child, (parent, _), nonce)| {
-            let mut all = self.repeats.get(&(parent, child))?.iter();
+            let mut all = self.splits.get(&(parent, child))?.iter();
             all.find(|(other, _)| !nonces_agree(**other, nonce)).map(|(_, owner)| *owner)
         })
     }
@@ -336,9 +350,8 @@ impl<'a> Family<'a> {
         if self.vouched.contains(&child) {
             return None;
         }
-        // Each timeline can have a first life with this ID, and nonces tell them apart.
         let mut deleted = self.census.traces(parent).filter_map(|(_, trace)| trace.deleted.as_ref());
-        let needs_proof = self.has_timelines() || deleted.any(|life| !life.nonces.is_empty());
+        let needs_proof = self.may_be_foreign || deleted.any(|life| !life.nonces.is_empty());
         // A sibling may come from a life before that of the export, as well as from a later one.
         let mut exported = self.sources.iter().filter_map(|source| source.backup.epochs.get(&parent));
         let is_renewed = self.census.last_epoch(parent) > FIRST_EPOCH || exported.any(|epoch| *epoch > FIRST_EPOCH);
@@ -346,9 +359,15 @@ impl<'a> Family<'a> {
         let is_beside = |sibling| {
             self.sources.iter().any(|source| source.backed_up.contains(&child) && source.elsewhere.contains(&sibling))
         };
-        let seems_of_one_life = |sibling| !(is_late(child) || is_late(sibling)) || is_beside(sibling);
+        let seems_of_one_life = |sibling| match self.has_timelines() {
+            // Each timeline can have a first life with this ID. No sibling has come from another while `child` has a claim.
+            true => is_beside(sibling) && self.claims.branches().has(parent, child),
+            false => is_beside(sibling) || !(is_late(child) || is_late(sibling)),
+        };
+        let is_repeated = |sibling| self.splits.get(&(parent, sibling)).is_some_and(|all| all.range(1..).count() > 1);
         self.branches.beside(parent, child, |sibling| {
-            (!needs_proof && seems_of_one_life(sibling)) || self.are_of_one_life(parent, [child, sibling])
+            let is_likely = !needs_proof && seems_of_one_life(sibling);
+            !is_repeated(sibling) && (is_likely || self.are_of_one_life(parent, [child, sibling]))
         })
     }
 

@@ -19,7 +19,7 @@ const VERSION: u32 = 1;
 pub const UNCHECKED: List = List("unchecked", PhantomData);
 /// Those that a check has refused.
 pub const REFUSED: List = List("refused", PhantomData);
-/// Those that came with all their relatives, so that their keys need no check against each other.
+/// Those that came with all their relatives, so that they need not wait for those to start.
 pub const TOGETHER: List = List("together", PhantomData);
 /// The groups that the restore of a whole cluster has skipped, until all hosts have said which of their lives are over.
 pub const KEPT: List = List("kept", PhantomData);
@@ -41,6 +41,9 @@ pub struct SourceBackup {
     /// The groups that a host's backup has left to those of other hosts.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) elsewhere: BTreeSet<GroupId>,
+    /// The restore has named neither groups nor new members, so it must replace no life that may still serve.
+    #[serde(default)]
+    pub(super) yields: bool,
 }
 
 /// The number in a manifest that counts from the ID of its timeline.
@@ -78,7 +81,14 @@ impl SourceBackup {
             epochs,
             nonces: splits.map(|(split, child)| (child, split.nonce)).collect(),
             elsewhere: manifest.skipped.iter().filter(|it| it.cause.needs_other_host()).map(|it| it.group).collect(),
+            yields: false,
         }
+    }
+
+    /// Says whether its groups must replace no life that may still serve.
+    #[must_use]
+    pub fn yielding(self, yields: bool) -> Self {
+        Self { yields, ..self }
     }
 
     /// Keeps only these of its restored groups. Returns `None` if none is left.
@@ -158,6 +168,7 @@ mod tests {
             epochs: [(GroupId(7), GroupEpoch(3))].into(),
             nonces: [(GroupId(7), 9)].into(),
             elsewhere: BTreeSet::new(),
+            yields: false,
         };
         assert_eq!(
             items,

@@ -406,6 +406,8 @@ pub(super) fn record_unchecked(
     let earlier = SOURCE_BACKUPS.read(file)?.into_iter().filter_map(|backup| backup.restricted_to(&others));
     // The backup need not be intact in what is not restored.
     let backup = SourceBackup::new(manifest, all, |export| dir.lineage(export.name()).ok());
+    let names_members = !matches!(options.placement, RestorePlacement::SameHosts | RestorePlacement::Onto(_));
+    let backup = backup.yielding(options.groups.is_none() && !names_members);
     SOURCE_BACKUPS.write(file, &earlier.chain([backup]).collect())?;
     let joins_others =
         options.groups.is_some() || matches!(options.placement, RestorePlacement::Onto(_)) || is_in_cluster;

@@ -58,11 +58,7 @@ fn a_group_with_only_refused_replicas_is_missing_from_health_and_from_a_backup()
     hosts[1].remove_data(G).unwrap().wait().unwrap();
     hosts.close(2);
     restore_backup(&hosts.config(2), &before, with_members(G, &[2]), proceed).unwrap();
-    // The check begins only once it can see the child.
-    hosts.probe(2).hold(Call::Recover);
-    hosts.open(2);
-    hosts.connected();
-    hosts.probe(2).release();
+    open_connected(&mut hosts, 2);
 
     let findings = || hosts[1].cluster().health(TIMEOUT).wait().unwrap().findings;
     let missing = until("the finding", || findings().into_iter().find(|it| it.kind == FindingKind::Missing));
@@ -96,9 +92,14 @@ fn assert_refused(hosts: &mut Hosts, id: u64, dir: &TempDir, group: GroupId) {
     hosts.close(id);
     restore_backup(&hosts.config(id), dir, options, proceed).unwrap();
     hosts.open(id);
+    await_refusal(hosts, id, group);
+}
+
+#[track_caller]
+fn await_refusal(hosts: &Hosts, id: u64, group: GroupId) {
     let node = hosts[id].cluster().node().clone();
     let has_leader = || node.host().hosted_replica(group).unwrap().leader.is_some();
-    let is_refused = |stray: &StrayReplica| stray.reason == StrayReason::RestoreRefused;
+    let is_refused = |stray: &StrayReplica| (stray.group, stray.reason) == (group, StrayReason::RestoreRefused);
     wait_for("the check", || node.stray_replicas().iter().any(is_refused) || has_leader());
     assert!(!has_leader(), "group {group} serves");
 }
@@ -138,6 +139,52 @@ fn without_a_catalog_grandchildren_of_two_splits_into_one_id_do_not_both_serve()
     assert_refused(&mut hosts, 1, &abandoned, THIRD);
 }
 
+/// Opens a host, whose checks begin only once it can see the others.
+fn open_connected(hosts: &mut Hosts, id: u64) {
+    hosts.probe(id).hold(Call::Recover);
+    hosts.open(id);
+    hosts.connected();
+    hosts.probe(id).release();
+}
+
+/// Restores all groups on the new host 2, which must refuse both `G` and `CHILD`.
+#[track_caller]
+fn assert_both_refused(hosts: &mut Hosts, dir: &TempDir, epoch: GroupEpoch) {
+    let mut options = with_members(G, &[2]);
+    (options.groups, options.epoch) = (None, Some(epoch));
+    hosts.wipe(2);
+    restore_backup(&hosts.config(2), dir, options, proceed).unwrap();
+    open_connected(hosts, 2);
+    [G, CHILD].into_iter().for_each(|group| await_refusal(hosts, 2, group));
+}
+
+#[test]
+fn a_child_that_comes_with_a_refused_parent_is_refused_beside_the_live_one() {
+    let mut hosts = start(1, &[1]);
+    let before = back_up(&hosts);
+    split_on(&hosts, 1, G, CHILD, 60);
+    let abandoned = back_up_host(&hosts);
+    roll_back(&mut hosts, &before, false);
+    assert_both_refused(&mut hosts, &abandoned, GroupEpoch(2));
+}
+
+#[test]
+fn without_a_catalog_a_refused_group_proves_nothing_for_its_relatives() {
+    for deleted in [None, Some(G), Some(CHILD)] {
+        let mut hosts = prepare(Hosts::in_memory(1, setup), false, &[1]);
+        let before = back_up_host(&hosts);
+        split(&hosts, G, CHILD, 60);
+        let abandoned = back_up_host(&hosts);
+        start_anew(&mut hosts, &before);
+        if deleted == Some(CHILD) {
+            split(&hosts, G, CHILD, 20);
+        }
+        split(&hosts, deleted.unwrap_or(G), THIRD, 30);
+        deleted.into_iter().for_each(|group| delete_whole(&hosts, group));
+        assert_both_refused(&mut hosts, &abandoned, GroupEpoch(3));
+    }
+}
+
 #[test]
 fn a_live_group_does_not_vouch_for_another_split_into_its_id() {
     let mut hosts = start(2, &[1]);
@@ -152,14 +199,8 @@ fn a_live_group_does_not_vouch_for_another_split_into_its_id() {
     assert_refused(&mut hosts, 2, &abandoned, CHILD);
 }
 
-#[test]
-fn siblings_of_a_forgotten_parent_are_restored_from_the_backups_of_their_two_hosts() {
-    let mut hosts = prepare(Hosts::in_memory(1, setup), false, &[1]);
-    let before = back_up_host(&hosts);
-    start_anew(&mut hosts, &before);
-    split(&hosts, G, CHILD, 60);
-    split(&hosts, G, THIRD, 30);
-    delete_whole(&hosts, G);
+/// Moves `THIRD` to the new host 2, and backs up each host.
+fn back_up_apart(hosts: &mut Hosts) -> [(u64, TempDir); 2] {
     hosts.open(2);
     hosts.connected();
     let own = hosts.group::<Counters>(1, THIRD).replica();
@@ -168,15 +209,39 @@ fn siblings_of_a_forgotten_parent_are_restored_from_the_backups_of_their_two_hos
     let backups = [1, 2].map(|id| (id, temp_dir()));
     for (id, dir) in &backups {
         let attempt = || hosts[*id].backup(dir, BackupOptions::default(), proceed);
-        wait_for("the export", || attempt().is_ok_and(|report| report.manifest.groups.len() == 1));
+        wait_for("the export", || {
+            attempt().is_ok_and(|report| report.manifest.skipped.iter().all(|it| it.cause.needs_other_host()))
+        });
     }
+    backups
+}
+
+#[test]
+fn siblings_of_a_forgotten_parent_are_restored_in_place_on_their_two_hosts() {
+    let mut hosts = with_orphans();
+    let backups = back_up_apart(&mut hosts);
+    hosts.close_all();
+    let mut options = RestoreOptions::default();
+    options.allow_partial = true;
+    for (id, dir) in &backups {
+        restore_backup(&hosts.config(*id), dir, options.clone(), proceed).unwrap();
+        hosts.open(*id);
+    }
+    assert_eq!([hosts.put::<Counters>(1, CHILD, 70), hosts.put::<Counters>(2, THIRD, 40)], [2, 1]);
+}
+
+#[test]
+fn siblings_of_a_forgotten_parent_are_restored_from_the_backups_of_their_two_hosts() {
+    let mut hosts = prepare(Hosts::in_memory(1, setup), false, &[1]);
+    let before = back_up_host(&hosts);
+    start_anew(&mut hosts, &before);
+    split(&hosts, G, CHILD, 60);
+    split(&hosts, G, THIRD, 30);
+    delete_whole(&hosts, G);
+    let backups = back_up_apart(&mut hosts);
     backups.iter().for_each(|(id, dir)| restore_on_empty_disk(&mut hosts, *id, dir));
     hosts.open(1);
-    // The check begins only once it can see the sibling.
-    hosts.probe(2).hold(Call::Recover);
-    hosts.open(2);
-    hosts.connected();
-    hosts.probe(2).release();
+    open_connected(&mut hosts, 2);
     assert_eq!([hosts.put::<Counters>(1, CHILD, 70), hosts.put::<Counters>(2, THIRD, 40)], [2, 1]);
 }
 
@@ -219,4 +284,55 @@ fn children_of_two_lives_in_one_backup_are_not_both_restored() {
         restore_into(&dir, &[one]).unwrap();
         assert!(is_refused(restore_into(&dir, &[other])), "{other} after {one}");
     }
+}
+
+fn errors(hosts: &Hosts) -> Vec<(FindingKind, Vec<GroupId>)> {
+    let findings = hosts[1].cluster().health(Duration::from_secs(5)).wait().unwrap().findings.into_iter();
+    findings.filter(|it| it.severity == view::Severity::Error).map(|it| (it.kind, it.groups)).collect()
+}
+
+fn grow_to_three_voters(hosts: &Hosts) {
+    let mut options = RebalanceOptions::default();
+    options.plan.replicas = Some(3);
+    wait_for("the voters", || hosts[1].rebalance(&options, |_| ControlFlow::Continue(())).is_ok_and(|it| it.complete));
+}
+
+#[test]
+fn the_restore_of_one_lost_disk_does_not_roll_back_a_group_that_has_grown_since() {
+    for has_catalog in [true, false] {
+        let mut hosts = prepare(Hosts::in_memory(3, setup), has_catalog, &[1]);
+        let dir = back_up_host(&hosts);
+        grow_to_three_voters(&hosts);
+        assert_eq!([2, 3].map(|id| hosts.put::<Counters>(id, G, 70)), [2, 3]);
+        restore_on_empty_disk(&mut hosts, 1, &dir);
+        open_connected(&mut hosts, 1);
+        await_refusal(&hosts, 1, G);
+        assert_eq!(hosts.read::<Counters>(2, G).counts[&70], 3);
+    }
+}
+
+#[test]
+fn without_a_catalog_health_reports_a_group_that_a_restore_has_left_out() {
+    let mut hosts = prepare(Hosts::in_memory(1, setup), false, &[1]);
+    split(&hosts, G, THIRD, 30);
+    let [(_, first), (_, second)] = back_up_apart(&mut hosts);
+    hosts.wipe(2);
+    restore_on_empty_disk(&mut hosts, 1, &first);
+    [1, 2].into_iter().for_each(|id| hosts.open(id));
+    let missing = (FindingKind::Missing, vec![THIRD]);
+    wait_for("the finding", || errors(&hosts).contains(&missing));
+    restore_on_empty_disk(&mut hosts, 2, &second);
+    open_connected(&mut hosts, 2);
+    hosts.read::<Counters>(2, THIRD);
+    assert!(!errors(&hosts).contains(&missing));
+}
+
+#[test]
+fn without_a_catalog_health_reports_a_recovered_group_until_it_has_regrown() {
+    let mut hosts = prepare(Hosts::in_memory(5, setup), false, &[1, 2, 3]);
+    [2, 3].into_iter().for_each(|id| hosts.abort(id));
+    recover_without(&hosts, &[2, 3]);
+    wait_for("the finding", || errors(&hosts) == [(FindingKind::UnderReplicated, vec![G])]);
+    grow_to_three_voters(&hosts);
+    wait_for("clean health", || errors(&hosts).is_empty());
 }
