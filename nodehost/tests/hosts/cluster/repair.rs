@@ -817,3 +817,12 @@ fn a_host_whose_factory_cannot_restart_its_replicas_has_not_caught_up() {
     hosts.restart(3);
     hosts[3].wait_caught_up(TIMEOUT).unwrap();
 }
+
+#[test]
+fn a_host_that_has_lost_the_record_of_its_factories_has_not_caught_up() {
+    let mut hosts = start(3, plain);
+    hosts.close(3);
+    std::fs::remove_file(hosts.dir(3).join("placement")).unwrap();
+    hosts.open(3);
+    assert_eq!(hosts[3].wait_caught_up(Duration::from_secs(1)), Err(GROUPS.to_vec()));
+}
