@@ -26,8 +26,10 @@ pub(crate) enum Difference {
         has: usize,
         needs: usize,
     },
-    /// A recovery or a restore has left it one voter, and no catalog says how many it needs.
-    SoleSurvivor,
+    /// A recovery or a restore has cost it voters, and no catalog says how many it needs.
+    Reduced {
+        has: usize,
+    },
     /// It has voters to spare, or is a catalog that can have five.
     Resize {
         has: usize,
@@ -119,7 +121,7 @@ impl Difference {
             }
             Self::Leftover(host) | Self::Restored(host, _) => Some(host),
             Self::Lopsided(refusing) => refusing,
-            Self::Creating | Self::Deleting | Self::Joint | Self::Displaced | Self::SoleSurvivor => None,
+            Self::Creating | Self::Deleting | Self::Joint | Self::Displaced | Self::Reduced { .. } => None,
         }
     }
 
@@ -174,7 +176,7 @@ impl Difference {
                 "keep the data on host {host}, unless the group still has its earlier writes; if it has begun anew on \
                  empty directories, stop its members' hosts, and run `longboat cluster recover --lost HOSTS` on host {host}"
             ),
-            Self::Stopped(host) => format!("restart the application on host {host}"),
+            Self::Stopped(host) => format!("restart the application on host {host}; if the replica stays stopped, see the troubleshooting guide"),
             Self::Failed(host, Fault::Start) => format!("fix what the log of host {host} names, and restart it"),
             Self::Failed(host, Fault::Machine) => Self::Reported(host, Problem::MachineFailed).remedy(),
             Self::Failed(host, Fault::Corrupt | Fault::Violation) => Self::Reported(host, Problem::Quarantined).remedy(),
@@ -193,7 +195,7 @@ impl Difference {
             Self::CatchingUp => "wait if `longboat status` on the leader's host shows a transfer; otherwise `longboat group \
                                  GROUP` there shows which voter lags: check its host's log and disk, and that large \
                                  packets reach it".to_owned(),
-            Self::SoleSurvivor => "once three hosts run, run `longboat rebalance --replicas 3`, or `longboat cluster init`".to_owned(),
+            Self::Reduced { .. } => "once three hosts run, run `longboat rebalance --replicas 3`, or `longboat cluster init`".to_owned(),
             Self::FewVoters { needs, .. } => {
                 format!(
                     "wait for the controller, which needs {needs} hosts, or ask for fewer with `longboat cluster set --replicas N`"
@@ -264,7 +266,7 @@ impl Difference {
             Self::CatchingUp => {
                 "a voter is catching up from a snapshot, or has taken no entry for 10 seconds".to_owned()
             }
-            Self::SoleSurvivor => "a recovery or a restore has left only one voter".to_owned(),
+            Self::Reduced { has } => format!("a recovery or a restore has reduced the voters to {has}"),
             Self::FewVoters { has, needs } => format!("only {has} of {needs} voters exist"),
             Self::Twin(host) => format!("host {host} has a different group with the same ID"),
             Self::Displaced => "a restore or a recovery may have returned its keys to an ancestor".to_owned(),

@@ -42,7 +42,6 @@ pub(crate) use links::{BrokenLink, Mesh};
 pub(crate) use marks::Marks;
 pub(crate) use report::{Detail, Fault, Range, Report, Selection, fault_here};
 pub(crate) use trace::{Links, Trace, loaded};
-pub(crate) use wanted::is_sole_survivor;
 
 use crate::rpc::{FanOut, HostEntry, Rpc};
 use crate::upkeep::StrayReason;

@@ -5,7 +5,7 @@
 use super::{SLICE_GROUPS, Sighting, Trace, trace, yield_now};
 use crate::catalog::FACTORY;
 use crate::placement::Inspection;
-use crate::upkeep::StrayReason;
+use crate::upkeep::{StrayReason, seems_reduced};
 use crate::{Node, rpc};
 use ahash::AHashMap;
 use longboat_engine::{
@@ -156,6 +156,8 @@ pub(crate) struct Row {
     pub(crate) applied: Index,
     /// It was restored offline, and has never served.
     pub(crate) is_unchecked: bool,
+    /// See [`seems_reduced`].
+    pub(super) seems_reduced: bool,
     /// It has state, so it is no range unless it has a `range`. Both need [`Detail::Ranges`].
     pub(crate) is_loaded: bool,
     pub(crate) range: Option<Box<Range>>,
@@ -262,6 +264,7 @@ impl Row {
             role,
             applied: Index::ZERO,
             is_unchecked: false,
+            seems_reduced: false,
             is_loaded: false,
             range: None,
             term: Term::default(),
@@ -434,7 +437,9 @@ pub(super) async fn describe(node: &Node, request: Describe) -> Report {
         }
         if let Some(reason) = strays.get(group) {
             report.strays.push((*group, *reason));
-        } else if let Some((mut row, shape)) = host.hosted_replica(*group).filter(is_wanted).map(Row::of) {
+        } else if let Some(hosted) = host.hosted_replica(*group).filter(is_wanted) {
+            let (is_reduced, (mut row, shape)) = (seems_reduced(host, &hosted), Row::of(hosted));
+            row.seems_reduced = is_reduced;
             if request.detail == Detail::Ranges {
                 row.add_range(node);
             }

@@ -2,8 +2,7 @@
 
 use super::listing::Expected;
 use super::{CatalogAccess, Difference, Judged, Survey};
-use longboat_engine::config::FIRST_EPOCH;
-use longboat_raft::{GroupEpoch, GroupId, HostId, Membership, ReplicaId};
+use longboat_raft::{GroupId, HostId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The voters of a group in each zone.
@@ -28,9 +27,9 @@ impl Judged<'_> {
             return None;
         }
         if survey.listing.access == CatalogAccess::Absent {
-            let has_other_host =
-                || survey.directory.iter().filter(|entry| !survey.departures.is_retired(entry.host)).count() > 1;
-            return (is_sole_survivor(epoch, members) && has_other_host()).then_some(Difference::SoleSurvivor);
+            let hosts = survey.directory.iter().filter(|entry| !survey.departures.is_retired(entry.host));
+            let is_reduced = self.sightings.iter().any(|own| own.row.seems_reduced && own.shape.members == *members);
+            return (is_reduced && hosts.count() > has).then_some(Difference::Reduced { has });
         }
         let policy = survey.listing.policy?.replicas;
         let needs = policy.or_else(|| expected?.voters_to_regain(epoch))?;
@@ -176,11 +175,6 @@ impl Survey {
         let hosts = newest.map(|own| own.shape.members.hosts.values().map(|member| member.host).collect());
         Some(hosts.unwrap_or_else(|| expected.hosts.clone()))
     }
-}
-
-/// Whether a recovery or a restore has left a group with one member, in place of others.
-pub(crate) fn is_sole_survivor(epoch: GroupEpoch, members: &Membership) -> bool {
-    epoch > FIRST_EPOCH && members.hosts.len() == 1 && !members.removed.is_empty()
 }
 
 /// Whether a zone has voters, and at most one fewer than any other. A move out of it cannot have crowded the group.

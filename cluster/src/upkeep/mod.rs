@@ -14,7 +14,7 @@ mod voters;
 
 pub use init::{InitOptions, InitReport};
 pub use reconcile::{StrayReason, StrayReplica, StrayReport};
-pub(crate) use reconcile::{Strays, describe};
+pub(crate) use reconcile::{Strays, describe, seems_reduced};
 pub use registration::AnnouncedStart;
 pub(crate) use registration::Registration;
 

@@ -302,24 +302,31 @@ fn version(hosted: &HostedReplica) -> Version {
     (hosted.history().0, hosted.membership.change_id)
 }
 
+/// Whether a recovery or a restore seems to have cost the group voters. This guess counts only while no catalog knows it.
+pub(crate) fn seems_reduced(host: &HostShared, hosted: &HostedReplica) -> bool {
+    let (members, voters) = (&hosted.membership, hosted.membership.voters.len());
+    if voters == 0 || voters >= usize::from(RECOVERED_VOTERS) {
+        return false;
+    }
+    // A recovery removes all members but one.
+    let is_survivor = hosted.epoch > FIRST_EPOCH && voters <= members.removed.len();
+    // The catalog may have no intent of the split, and the parent may have regained its voters since.
+    let has_regrown = |parent: HostedReplica| parent.epoch > FIRST_EPOCH && parent.membership.voters.len() > voters;
+    let split = host.group(hosted.group).and_then(|shared| shared.lineage().parent());
+    let unchanged = split.filter(|split| members.change_id <= split.index);
+    is_survivor || unchanged.is_some_and(|split| host.hosted_replica(split.parent).is_some_and(has_regrown))
+}
+
 /// The record that a replica reports.
 pub(crate) fn describe(host: &HostShared, hosted: &HostedReplica) -> GroupRecord {
     let members = &hosted.membership;
     let split = host.group(hosted.group).and_then(|shared| shared.lineage().parent());
-    let is_sole_survivor = crate::survey::is_sole_survivor(hosted.epoch, members);
-    // The catalog may have no intent of the split, and the parent may have regained its voters since.
-    let has_regrown =
-        |parent: HostedReplica| parent.epoch > FIRST_EPOCH && parent.membership.voters.len() > members.voters.len();
-    let is_left_behind = members.voters.len() < usize::from(RECOVERED_VOTERS)
-        && split.is_some_and(|split| {
-            members.change_id <= split.index && host.hosted_replica(split.parent).is_some_and(has_regrown)
-        });
     GroupRecord {
         parent: split.map(|split| split.parent),
         hosts: members.hosts.values().map(|member| member.host).collect(),
         change_id: members.change_id,
         voters: u8::try_from(members.voters.len()).unwrap_or(u8::MAX),
-        is_regrowing: is_sole_survivor || is_left_behind,
+        is_regrowing: seems_reduced(host, hosted),
         ..GroupRecord::new(GroupState::Live, hosted.machine.clone(), hosted.history())
     }
 }

@@ -38,7 +38,8 @@ impl Finding {
         // The usual remedies for these delete data or need a leader.
         let needs_repair = !lacking.is_empty() || causes.iter().any(|cause| cause.is_quarantine());
         // A stray replica is in the way of a new one.
-        let is_blocked = |cause: &Difference| matches!(cause, Difference::Absent(host) if survey.report(*host).is_some_and(|it| !it.strays.is_empty()));
+        let has_strays = |host| survey.report(host).is_some_and(|it| !it.strays.is_empty());
+        let is_blocked = |cause: &Difference| matches!(*cause, Difference::Absent(host) | Difference::Lost(host) if has_strays(host));
         let restored = causes.iter().find(|cause| matches!(cause, Difference::Displaced | Difference::Restored(..)));
         let may_return = causes.iter().any(|cause| matches!(cause, Difference::Unanswered(_)));
         let is_declared = !may_return && causes.iter().any(|cause| matches!(cause, Difference::DeclaredLost(_)));
