@@ -22,6 +22,7 @@ use super::{
 };
 use crate::catalog::{ClusterId, GroupRecord};
 use crate::placement::Placement;
+use crate::restore::is_waiting;
 use crate::survey::loaded;
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
@@ -479,6 +480,7 @@ impl Attempt<'_, '_> {
         let (mut tasks, mut current) = (Vec::new(), 0);
         for (mut task, barrier) in barrier::run(barriers.collect(), &mut self.waiter).await? {
             let (group, earlier) = (task.spec.group, self.contents.entry(task.spec.group));
+            let is_unchecked = survey.is_unchecked(group) || (cluster.is_none() && is_waiting(&source.host, group));
             match barrier {
                 Ok((index, factory)) => {
                     self.factories.extend(factory.map(|factory| (group, factory)));
@@ -489,7 +491,7 @@ impl Attempt<'_, '_> {
                     }
                 }
                 Err(SkippedGroup { cause: SkipCause::NoQuorum | SkipCause::Lagging, .. })
-                    if options.allow_stale && earlier.is_none_or(|entry| entry.stale) =>
+                    if options.allow_stale && !is_unchecked && earlier.is_none_or(|entry| entry.stale) =>
                 {
                     if let Site::Cluster(_, sources) = &mut task.site {
                         sources.holders = survey.holders(group, source.host.config.host, true);

@@ -49,6 +49,7 @@ struct Location {
     hosts: BTreeSet<HostId>,
     epoch: GroupEpoch,
     factory: Option<String>,
+    is_unchecked: bool,
     /// The running full replicas of that epoch.
     holders: Vec<Holder>,
 }
@@ -85,6 +86,7 @@ impl Location {
             hosts,
             epoch,
             factory: current().find_map(|replica| replica.shape.machine.clone()),
+            is_unchecked: replicas.iter().all(|replica| replica.row.is_unchecked),
             holders: current().filter(|replica| can_export(replica)).map(|replica| holder(replica)).collect(),
         })
     }
@@ -180,6 +182,11 @@ impl Inventory {
 
     pub(super) fn has(&self, group: GroupId) -> bool {
         self.groups.contains_key(&group)
+    }
+
+    /// Whether all the group's replicas are of an offline restore that has not been admitted. It may share keys with others.
+    pub(super) fn is_unchecked(&self, group: GroupId) -> bool {
+        self.held_back.contains(&group) || self.groups.get(&group).is_some_and(|location| location.is_unchecked)
     }
 
     /// The latest epoch of the group's replicas.

@@ -26,6 +26,7 @@ use crate::{ClusterError, Node};
 use longboat_engine::{AdminRequest, HostShared, HostedReplica, PeerFile};
 use longboat_raft::quorum::is_blocked;
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, History, HostId, Relation, Time};
+use longboat_transport::tcp::RECONNECT_MS_MAX;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -40,6 +41,8 @@ const PAUSE_STARTING: Duration = Duration::from_millis(160);
 /// How long a host without a catalog waits for its peers to connect, and for the application to name any.
 const CONNECT_GRACE: Duration = Duration::from_secs(3);
 const NAMING_GRACE: Duration = Duration::from_secs(1);
+/// How long a host waits for those that know its address to dial it again.
+const REDIAL_GRACE: Duration = Duration::from_millis(2 * RECONNECT_MS_MAX);
 /// The most groups that one entry of the catalog records.
 const BATCH_GROUPS: usize = 1024;
 
@@ -164,6 +167,13 @@ struct Provenance {
     recorded: BTreeSet<GroupId>,
 }
 
+impl Provenance {
+    /// Whether the group must replace no life that other hosts have.
+    fn yields(&self, group: GroupId) -> bool {
+        self.backups.iter().any(|backup| backup.yields && backup.groups.contains(&group))
+    }
+}
+
 struct Admission {
     node: Arc<Node>,
     file: PeerFile,
@@ -178,12 +188,23 @@ struct Admission {
     told: BTreeMap<Option<GroupId>, String>,
 }
 
+/// How a host learns of others, besides its peers and its groups.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Introduction {
+    /// The application names them.
+    Named,
+    /// It gossips with its seeds.
+    Seeds,
+    /// It gossips with those that dial it.
+    Dialled,
+}
+
 /// Holds back the replicas that the data directory lists as unchecked, and checks them in the background. Call it before
 /// any replica starts.
 ///
 /// # Errors
 /// If the list is unreadable or corrupt.
-pub fn start(node: &Arc<Node>, file: PeerFile, has_seeds: bool) -> io::Result<()> {
+pub fn start(node: &Arc<Node>, file: PeerFile, introduction: Introduction) -> io::Result<()> {
     super::kept::start(node, &file)?;
     let (registry, mut groups) = (&node.host().registry, UNCHECKED.read(&file)?);
     let listed = groups.len();
@@ -201,9 +222,15 @@ pub fn start(node: &Arc<Node>, file: PeerFile, has_seeds: bool) -> io::Result<()
     let provenance = Provenance { together, sources, backups, recorded: BTreeSet::new() };
     registry.unchecked.extend(groups);
     let grace = node.rpc().after(CONNECT_GRACE);
-    let expects_peers = has_seeds || !node.host().stores.hosts().is_empty();
+    let has_seeds = introduction == Introduction::Seeds;
+    let expects_peers = !node.host().stores.hosts().is_empty();
     let naming = if needs_no_peer { Duration::ZERO } else { NAMING_GRACE };
-    let grace_alone = if expects_peers { grace } else { node.rpc().after(naming) };
+    let grace_alone = match introduction {
+        // A host may be its own seed.
+        Introduction::Seeds | Introduction::Dialled => node.rpc().after(REDIAL_GRACE),
+        Introduction::Named if expects_peers => grace,
+        Introduction::Named => node.rpc().after(naming),
+    };
     let told = BTreeMap::new();
     let admission = Admission { node: Arc::clone(node), file, listed, provenance, grace, grace_alone, has_seeds, told };
     node.spawn(admission.run());
@@ -259,7 +286,7 @@ impl Admission {
         let catalog = catalog.filter(|_| !is_lost);
         // The first check needs no turn, so that a refused group does not keep disturbing backups.
         let census = Census::take(&node, catalog.as_ref()).await?;
-        if catalog.is_none() && !is_lost && (self.may_learn_more(&census) || self.awaits_catalog(&census)) {
+        if catalog.is_none() && !is_lost && (self.may_learn_more(&census) || self.awaits_hosts(&census)) {
             return Ok(());
         }
         let census = if is_lost { census.complete()? } else { census };
@@ -344,20 +371,34 @@ impl Admission {
             || (is_alone && now < self.grace_alone)
     }
 
-    /// Whether a group came from a cluster backup, and the hosts that do not answer may have that cluster's catalog. Only
-    /// a minority that is part of this restore is excused, so that a separate copy can start without it.
-    fn awaits_catalog(&mut self, census: &Census) -> bool {
+    /// Whether the hosts that do not answer may have a catalog, or a later life to which a group yields.
+    fn awaits_hosts(&mut self, census: &Census) -> bool {
         let (waiting, silent) = (self.node.host().registry.unchecked.groups(), &census.unreachable);
-        if !waiting.iter().any(|group| self.provenance.sources.contains_key(group)) {
-            return false;
-        }
-        let replicas = waiting.iter().flat_map(|group| census.replicas(*group)).filter(|own| own.trace.is_unchecked);
-        let members = replicas.flat_map(|own| own.replica.membership.hosts.values().map(|member| member.host));
-        let (members, answers) = (BTreeSet::from_iter(members), census.offers.len() + census.older.len());
-        let is_awaited = !silent.is_subset(&members) || silent.len() >= answers || (self.has_seeds && answers == 1);
+        let members = |group: &GroupId| {
+            let replicas = census.replicas(*group).filter(|own| own.trace.is_unchecked);
+            BTreeSet::from_iter(
+                replicas.flat_map(|own| own.replica.membership.hosts.values().map(|member| member.host)),
+            )
+        };
+        let answers = census.offers.len() + census.older.len();
+        let is_mostly_silent = silent.len() >= answers;
+        // A cluster backup shows that there was a catalog. Only a minority that is part of this restore is excused, so that a
+        // separate copy can start without it.
+        let may_have_catalog = waiting.iter().any(|group| self.provenance.sources.contains_key(group))
+            && (is_mostly_silent
+                || !silent.is_subset(&waiting.iter().flat_map(members).collect())
+                || (self.has_seeds && answers == 1));
+        let is_outside = self.node.rpc().is_outside_cluster();
+        let may_have_moved = |group: &GroupId| is_outside || (is_mostly_silent && !silent.is_subset(&members(group)));
+        let is_awaited =
+            may_have_catalog || waiting.iter().filter(|group| self.provenance.yields(**group)).any(may_have_moved);
         if is_awaited && self.is_news(None, &format!("{silent:?}")) {
             let remedy = "start or connect the other hosts, or restart this one without them among its peers and seeds";
-            tracing::warn!(?silent, remedy, "restored groups wait for hosts that may have the cluster's catalog");
+            tracing::warn!(
+                ?silent,
+                remedy,
+                "restored groups wait for hosts that may have the cluster's catalog, or later writes"
+            );
         }
         is_awaited
     }
@@ -416,8 +457,8 @@ impl Admission {
     }
 }
 
-/// What another life of its group, which may serve, holds against an unchecked replica. One that `yields` replaces none.
-fn rivalry(census: &Census, replica: &HostedReplica, was_refused: bool, yields: bool) -> Option<Obstacle> {
+/// What another life of its group, which may serve, holds against an unchecked replica.
+fn rivalry(census: &Census, replica: &HostedReplica, was_refused: bool) -> Option<Obstacle> {
     let (life, rivals) = (replica.identity(), census.rivals(replica.identity()));
     if let Some(rival) = rivals.iter().find(|rival| rival.replica.epoch == replica.epoch) {
         return Some(Obstacle::OtherRestore(rival.host));
@@ -430,15 +471,20 @@ fn rivalry(census: &Census, replica: &HostedReplica, was_refused: bool, yields: 
     if was_refused {
         // Without a catalog, the cause of the refusal may be on any host.
         let silent = census.unreachable.first().copied().filter(|_| census.catalog.is_none());
-        return continued.or_else(|| census.silent_rival(life)).or(silent).map(Obstacle::Continued);
+        return continued.or_else(|| census.silent_rivals(life).next()).or(silent).map(Obstacle::Continued);
     }
     let is_mostly_silent = census.silent_voters(life.group).is_some_and(|(silent, voters)| 2 * silent > voters);
-    let live = continued.or_else(|| census.silent_rival(life).filter(|_| is_mostly_silent))?;
-    match awaited_member(census, replica) {
-        _ if has_begun(census, life) => None,
-        Some(member) => Some(Obstacle::Awaited { live, member }),
-        None => yields.then_some(Obstacle::Continued(live)),
-    }
+    let live = continued.or_else(|| census.silent_rivals(life).next().filter(|_| is_mostly_silent))?;
+    awaited_member(census, replica)
+        .filter(|_| !has_begun(census, life))
+        .map(|member| Obstacle::Awaited { live, member })
+}
+
+/// A host that is no member of the replica's life, and has or may have an earlier one. That may have later writes.
+fn outside_predecessor(census: &Census, replica: &HostedReplica) -> Option<HostId> {
+    let life = replica.identity();
+    let is_outside = |host: &HostId| replica.membership.hosts.values().all(|member| member.host != *host);
+    census.predecessors(life).chain(census.silent_rivals(life)).find(is_outside).filter(|_| !has_begun(census, life))
 }
 
 /// Whether some host has admitted this life.
@@ -468,7 +514,7 @@ fn minority(census: &Census, replica: &HostedReplica) -> Option<Obstacle> {
     let is_silent = |host: &HostId| !census.offers.contains_key(host) && !census.departures.has_left(*host);
     let hosts = members.hosts.values().map(|member| member.host).chain(census.unreachable.iter().copied());
     let silent = hosts.filter(|host| !census.older.contains(host)).find(is_silent);
-    census.predecessor(life).or(silent).map(Obstacle::Minority)
+    census.predecessors(life).next().or(silent).map(Obstacle::Minority)
 }
 
 /// What keeps a replica from campaigning if its life may have had a leader. Unless this host `has_recorded` the life, the
@@ -517,18 +563,21 @@ fn used_epoch(census: &Census, life: GroupIdentity) -> Option<GroupEpoch> {
 }
 
 /// Judges this host's unchecked replicas.
-fn judge(node: &Node, census: &Census, Provenance { together, sources, backups, recorded }: &Provenance) -> Findings {
+fn judge(node: &Node, census: &Census, provenance: &Provenance) -> Findings {
+    let Provenance { together, sources, backups, recorded } = provenance;
     let (mut obstacles, mut restored, mut records) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
     let (host, cluster, mut awaiting) = (node.host(), node.catalog_record().map(|record| record.cluster), Vec::new());
     for group in host.registry.unchecked.groups() {
         let own = census.replicas(group).find(|own| own.host == host.config.host && own.trace.is_unchecked);
         let Some(own @ Holder { replica, trace, .. }) = own else { continue };
         let foreign = sources.get(&group).copied().filter(|source| cluster.is_some_and(|own| own != *source));
-        let yields = backups.iter().any(|backup| backup.yields && backup.groups.contains(&group));
         let obstacle = (foreign.filter(|_| has_other_life(census, replica.identity())).map(Obstacle::OtherCluster))
             .or_else(|| used_epoch(census, replica.identity()).map(Obstacle::EpochUsed))
             .or_else(|| earlier_start(census, own, recorded.contains(&group)))
-            .or_else(|| rivalry(census, replica, trace.is_refused, yields))
+            .or_else(|| {
+                outside_predecessor(census, replica).filter(|_| provenance.yields(group)).map(Obstacle::Continued)
+            })
+            .or_else(|| rivalry(census, replica, trace.is_refused))
             .or_else(|| minority(census, replica));
         match obstacle {
             // It is better refused now, if its keys are not free.

@@ -239,19 +239,18 @@ impl Census {
         others.iter().copied().filter(may_serve).collect()
     }
 
-    /// A host with the state of an earlier life that nothing has ended, whether or not that has a quorum.
-    pub(super) fn predecessor(&self, life: GroupIdentity) -> Option<HostId> {
-        let earlier = self.replicas(life.group).filter(|holder| holder.replica.epoch < life.epoch());
-        let mut kept =
-            earlier.filter(|holder| has_state(holder.replica) && !holder.has_ended() && self.counts(*holder));
-        kept.find(|holder| !holder.trace.is_unchecked).map(|holder| holder.host)
+    /// The hosts with the state of an earlier life that nothing has ended, whether or not that has a quorum.
+    pub(super) fn predecessors(&self, life: GroupIdentity) -> impl Iterator<Item = HostId> + '_ {
+        let earlier = self.replicas(life.group).filter(move |holder| holder.replica.epoch < life.epoch());
+        let kept = earlier.filter(|holder| has_state(holder.replica) && !holder.has_ended() && self.counts(*holder));
+        kept.filter(|holder| !holder.trace.is_unchecked).map(|holder| holder.host)
     }
 
-    /// A host that has not answered, and on which the catalog places another life of the group.
-    pub(super) fn silent_rival(&self, life: GroupIdentity) -> Option<HostId> {
-        let record = self.record(life.group).filter(|record| !record.is_deleted())?;
-        let is_other = life.relation_to(record.identity(life.group)) != Relation::Same;
-        record.hosts.iter().copied().find(|host| is_other && self.unreachable.contains(host))
+    /// The hosts that have not answered, and on which the catalog places another life of the group.
+    pub(super) fn silent_rivals(&self, life: GroupIdentity) -> impl Iterator<Item = HostId> + '_ {
+        let record = self.record(life.group).filter(|record| !record.is_deleted());
+        let other = record.filter(|record| life.relation_to(record.identity(life.group)) != Relation::Same);
+        other.into_iter().flat_map(|record| record.hosts.iter().copied()).filter(|host| self.unreachable.contains(host))
     }
 
     /// Whether the replica's life has begun, and was not deleted. A catalog overrules the records of hosts.

@@ -31,7 +31,7 @@ mod spans;
 mod turn;
 pub mod unchecked;
 
-pub use admission::start;
+pub use admission::{Introduction, start};
 pub(crate) use admission::{Refusals, has_waiting_member, is_waiting};
 pub use error::OnlineRestoreError;
 pub use report::{

@@ -121,7 +121,16 @@ impl<'a> Family<'a> {
     /// Whether a life of the group has passed these checks, or needed none, and descends from the same splits as the restored
     /// groups. Those splits then conflict with no existing group.
     fn vouches(&self, group: GroupId) -> bool {
-        let agrees = |links: &Links| links.line(group).all(|(child, _, nonce)| nonces_agree(nonce, self.nonce(child)));
+        let is_same = |(child, (parent, _), nonce): (GroupId, (GroupId, Index), u32)| {
+            self.parents.get(&child).is_some_and(|(known, _)| *known == parent)
+                && nonces_agree(nonce, self.nonce(child))
+        };
+        let agrees = |links: &Links| {
+            // The ID of its root may be that of a child in another history.
+            let last = links.line(group).last().map_or(group, |(_, (parent, _), _)| parent);
+            let is_root = links.parent.is_none() || links.reaches_root();
+            links.line(group).all(is_same) && !(is_root && self.nonces.contains_key(&last))
+        };
         let holders = self.census.holders(group);
         holders.iter().any(|holder| self.census.is_admitted(*holder) && holder.trace.links.as_ref().is_some_and(agrees))
     }

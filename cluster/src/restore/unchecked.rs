@@ -41,7 +41,7 @@ pub struct SourceBackup {
     /// The groups that a host's backup has left to those of other hosts.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) elsewhere: BTreeSet<GroupId>,
-    /// The restore has named neither groups nor new members, so it must replace no life that may still serve.
+    /// The restore has named neither groups nor new members, so it must replace no life that other hosts have.
     #[serde(default)]
     pub(super) yields: bool,
 }
@@ -85,7 +85,7 @@ impl SourceBackup {
         }
     }
 
-    /// Says whether its groups must replace no life that may still serve.
+    /// Says whether its groups must replace no life that other hosts have.
     #[must_use]
     pub fn yielding(self, yields: bool) -> Self {
         Self { yields, ..self }

@@ -40,6 +40,7 @@ use crate::group::Group;
 use crate::group::members::ReplicaStart;
 use crate::group::replica::Replica;
 use crate::host::events::Listeners;
+use longboat_cluster::restore::Introduction;
 use longboat_cluster::{Cluster, Node};
 use longboat_engine::events::TransferInfo;
 use longboat_engine::log::inbox::WriterInbox;
@@ -334,8 +335,12 @@ impl NodeHost {
         let versions = longboat_cluster::versions::start(&node, file.clone());
         versions.map_err(longboat_logdb::OpenError::from)?.map_err(OpenError::OlderFactory)?;
         node.start_catalog(file.clone(), options.discovery.zone.clone()).map_err(longboat_logdb::OpenError::from)?;
-        longboat_cluster::restore::start(&node, file.clone(), !options.discovery.seeds.is_empty())
-            .map_err(longboat_logdb::OpenError::from)?;
+        let introduction = match (options.discovery.gossip, options.discovery.seeds.is_empty()) {
+            (false, _) => Introduction::Named,
+            (true, false) => Introduction::Seeds,
+            (true, true) => Introduction::Dialled,
+        };
+        longboat_cluster::restore::start(&node, file.clone(), introduction).map_err(longboat_logdb::OpenError::from)?;
         shared.metrics.set_recording(options.metrics.record_requests);
         if options.metrics.slow_request_ms > 0 {
             shared.metrics.set_slow_threshold(Duration::from_millis(options.metrics.slow_request_ms));

@@ -187,16 +187,21 @@ fn without_a_catalog_a_refused_group_proves_nothing_for_its_relatives() {
 
 #[test]
 fn a_live_group_does_not_vouch_for_another_split_into_its_id() {
-    let mut hosts = start(2, &[1]);
-    let before = back_up(&hosts);
-    split_on(&hosts, 1, G, CHILD, 60);
-    let abandoned = back_up(&hosts);
-    roll_back(&mut hosts, &before, true);
-    split_on(&hosts, 1, G, CHILD, 80);
-    split_on(&hosts, 1, G, THIRD, 30);
-    delete_whole(&hosts, G);
-    reconcile(&hosts);
-    assert_refused(&mut hosts, 2, &abandoned, CHILD);
+    for is_root in [false, true] {
+        let mut hosts = start(2, &[1]);
+        let before = back_up(&hosts);
+        split_on(&hosts, 1, G, CHILD, 60);
+        let abandoned = back_up(&hosts);
+        roll_back(&mut hosts, &before, true);
+        match is_root {
+            true => drop(hosts.create(CHILD, "m", &[1]).unwrap()),
+            false => split_on(&hosts, 1, G, CHILD, 80),
+        }
+        split_on(&hosts, 1, G, THIRD, 30);
+        delete_whole(&hosts, G);
+        reconcile(&hosts);
+        assert_refused(&mut hosts, 2, &abandoned, CHILD);
+    }
 }
 
 /// Moves `THIRD` to the new host 2, and backs up each host.
@@ -291,9 +296,9 @@ fn errors(hosts: &Hosts) -> Vec<(FindingKind, Vec<GroupId>)> {
     findings.filter(|it| it.severity == view::Severity::Error).map(|it| (it.kind, it.groups)).collect()
 }
 
-fn grow_to_three_voters(hosts: &Hosts) {
+fn grow(hosts: &Hosts, voters: usize) {
     let mut options = RebalanceOptions::default();
-    options.plan.replicas = Some(3);
+    options.plan.replicas = Some(voters);
     wait_for("the voters", || hosts[1].rebalance(&options, |_| ControlFlow::Continue(())).is_ok_and(|it| it.complete));
 }
 
@@ -302,7 +307,7 @@ fn the_restore_of_one_lost_disk_does_not_roll_back_a_group_that_has_grown_since(
     for has_catalog in [true, false] {
         let mut hosts = prepare(Hosts::in_memory(3, setup), has_catalog, &[1]);
         let dir = back_up_host(&hosts);
-        grow_to_three_voters(&hosts);
+        grow(&hosts, 3);
         assert_eq!([2, 3].map(|id| hosts.put::<Counters>(id, G, 70)), [2, 3]);
         restore_on_empty_disk(&mut hosts, 1, &dir);
         open_connected(&mut hosts, 1);
@@ -332,7 +337,52 @@ fn without_a_catalog_health_reports_a_recovered_group_until_it_has_regrown() {
     let mut hosts = prepare(Hosts::in_memory(5, setup), false, &[1, 2, 3]);
     [2, 3].into_iter().for_each(|id| hosts.abort(id));
     recover_without(&hosts, &[2, 3]);
-    wait_for("the finding", || errors(&hosts) == [(FindingKind::UnderReplicated, vec![G])]);
-    grow_to_three_voters(&hosts);
+    for voters in [2, 3] {
+        wait_for("the finding", || errors(&hosts) == [(FindingKind::UnderReplicated, vec![G])]);
+        grow(&hosts, voters);
+    }
     wait_for("clean health", || errors(&hosts).is_empty());
+}
+
+#[test]
+fn the_restore_of_one_lost_disk_does_not_replace_a_survivor_without_a_quorum() {
+    let mut hosts = start(3, &[1]);
+    let dir = back_up_host(&hosts);
+    grow(&hosts, 2);
+    restore_on_empty_disk(&mut hosts, 1, &dir);
+    open_connected(&mut hosts, 1);
+    await_refusal(&hosts, 1, G);
+}
+
+#[test]
+fn a_restored_host_that_starts_first_waits_for_the_hosts_to_which_its_group_has_grown() {
+    let mut hosts = start(3, &[1]);
+    let dir = back_up_host(&hosts);
+    grow(&hosts, 3);
+    hosts.close_all();
+    restore_on_empty_disk(&mut hosts, 1, &dir);
+    hosts.probe(1).hold(Call::Recover);
+    hosts.open(1);
+    [2, 3].into_iter().for_each(|id| add_absent_peer(&hosts[1], id));
+    hosts.probe(1).release();
+    // Longer than it waits for peers to connect.
+    let read = hosts.group::<Counters>(1, G).read((), Duration::from_secs(6)).and_then(Pending::wait);
+    assert!(read.is_err(), "{read:?}");
+    hosts.close(1);
+    [2, 3].into_iter().for_each(|id| hosts.open(id));
+    open_connected(&mut hosts, 1);
+    await_refusal(&hosts, 1, G);
+}
+
+#[test]
+fn an_unchecked_replica_is_not_exported_as_stale() {
+    let mut hosts = start(3, &[1, 2, 3]);
+    let dir = back_up(&hosts);
+    hosts.close_all();
+    restore_backup(&hosts.config(1), &dir, with_members(G, &[1, 2, 3]), proceed).unwrap();
+    hosts.open(1);
+    let mut options = BackupOptions::default();
+    (options.allow_stale, options.barrier_timeout) = (true, Duration::from_millis(500));
+    let manifest = hosts[1].backup(temp_dir(), options, proceed).unwrap().manifest;
+    assert!(manifest.groups.is_empty() && manifest.skipped[0].group == G, "{manifest:?}");
 }
