@@ -25,7 +25,7 @@ use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
 
@@ -33,6 +33,8 @@ use std::time::Duration;
 const FIRST_INTERVAL: Duration = Duration::from_millis(200);
 /// How much longer than the interval the host may take to answer.
 const GRACE: Duration = Duration::from_secs(30);
+/// How much longer than the interval it may be silent before the screen says so.
+const PATIENCE: Duration = Duration::from_secs(3);
 /// The pause before connecting again after an error.
 const BACKOFF: Duration = Duration::from_secs(1);
 
@@ -58,6 +60,7 @@ pub(crate) struct Top {
 enum Event {
     Sample(Result<Value, AdminError>),
     Health(Result<Value, AdminError>),
+    Silence,
     TogglePage,
     TogglePause,
     Resize,
@@ -124,7 +127,12 @@ pub(crate) fn run(top: Top) -> Outcome<()> {
     loop {
         let draw = if shows_cluster.load(Ordering::SeqCst) { Screen::draw_cluster } else { Screen::draw };
         terminal.draw(|frame| draw(&screen, frame))?;
-        match events.recv()? {
+        let event = match events.recv_timeout(interval + PATIENCE) {
+            Err(RecvTimeoutError::Timeout) => Event::Silence,
+            received => received?,
+        };
+        match event {
+            Event::Silence => screen.note_silence(),
             Event::Sample(sample) => screen.update(sample),
             Event::Health(health) => screen.update_health(health),
             Event::TogglePage => {

@@ -56,6 +56,13 @@ impl Screen {
         }
     }
 
+    pub(super) fn note_silence(&mut self) {
+        if !self.paused {
+            let text = "the host does not answer";
+            (self.error, self.health) = (Some(text.to_owned()), Err(text.to_owned()));
+        }
+    }
+
     pub(super) fn draw_cluster(&self, frame: &mut Frame<'_>) {
         let [page, footer] = Layout::vertical([Fill(1), Length(1)]).areas(frame.area());
         super::cluster_page::draw(frame, page, self.health.as_ref().map_err(String::as_str));
@@ -194,6 +201,16 @@ mod tests {
         let mut terminal = Terminal::new(TestBackend::new(width, height)).expect("it is in memory");
         let frame = terminal.draw(|frame| screen.draw(frame)).expect("it is in memory");
         frame.buffer.content.iter().map(|cell| cell.symbol()).collect()
+    }
+
+    #[test]
+    fn a_silent_host_is_not_shown_as_healthy() {
+        let mut screen = Screen::new(json!({}));
+        screen.update_health(Ok(json!({ "healthy": true })));
+        screen.note_silence();
+        assert!(screen.health.is_err() && drawn(&screen, 120, 24).contains("does not answer"));
+        screen.update(Ok(json!({})));
+        assert!(!drawn(&screen, 120, 24).contains("does not answer"));
     }
 
     #[test]
