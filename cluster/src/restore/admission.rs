@@ -459,7 +459,15 @@ impl Admission {
 
 /// What another life of its group, which may serve, holds against an unchecked replica.
 fn rivalry(census: &Census, replica: &HostedReplica, was_refused: bool) -> Option<Obstacle> {
-    let (life, rivals) = (replica.identity(), census.rivals(replica.identity()));
+    let (life, mut rivals) = (replica.identity(), census.rivals(replica.identity()));
+    if census.catalog.is_none() {
+        // Only its replicas show that an epoch is used, so they count even without a quorum.
+        let has_used_epoch = |other: &Holder<'_>| {
+            let relation = life.relation_to(other.replica.identity());
+            census.is_admitted(*other) && matches!(relation, Relation::Superseded | Relation::Unrelated)
+        };
+        rivals.extend(census.holders(life.group).into_iter().filter(has_used_epoch));
+    }
     if let Some(rival) = rivals.iter().find(|rival| rival.replica.epoch == replica.epoch) {
         return Some(Obstacle::OtherRestore(rival.host));
     }

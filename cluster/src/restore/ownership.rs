@@ -387,7 +387,7 @@ impl<'a> Family<'a> {
             backed_up.contains(child)
                 && !self.is_unproven(Some(backup), *child)
                 && (exported.is_some() || !self.may_be_foreign)
-                && nonces_agree(exported.unwrap_or(0), self.nonce(*child))
+                && (self.nonce(*child) == 0 || exported == Some(self.nonce(*child)))
         };
         let mut lives = self.census.traces(parent).filter_map(|(_, trace)| trace.deleted.as_ref());
         self.sources.iter().any(|source| children.iter().all(|child| is_backed_up(source, child)))

@@ -386,3 +386,30 @@ fn an_unchecked_replica_is_not_exported_as_stale() {
     let manifest = hosts[1].backup(temp_dir(), options, proceed).unwrap().manifest;
     assert!(manifest.groups.is_empty() && manifest.skipped[0].group == G, "{manifest:?}");
 }
+
+#[test]
+fn a_backup_does_not_vouch_for_the_present_ancestors_of_a_reused_id() {
+    let mut hosts = prepare(Hosts::in_memory(1, setup), false, &[1]);
+    let before = back_up_host(&hosts);
+    split(&hosts, G, CHILD, 60);
+    split(&hosts, G, THIRD, 50);
+    let abandoned = back_up_host(&hosts);
+    start_anew(&mut hosts, &before);
+    split(&hosts, G, OTHER, 20);
+    split(&hosts, OTHER, THIRD, 30);
+    delete_whole(&hosts, G);
+    assert_refused(&mut hosts, 1, &abandoned, CHILD);
+}
+
+#[test]
+fn without_a_catalog_a_survivor_shows_that_its_epoch_is_used() {
+    let mut hosts = prepare(Hosts::in_memory(2, setup), false, &[1]);
+    let [first, second] = [(); 2].map(|()| back_up_host(&hosts));
+    start_anew(&mut hosts, &second);
+    hosts.put::<Counters>(1, G, 70);
+    grow(&hosts, 2);
+    hosts.read::<Counters>(2, G);
+    restore_on_empty_disk(&mut hosts, 1, &first);
+    open_connected(&mut hosts, 1);
+    await_refusal(&hosts, 1, G);
+}
