@@ -114,10 +114,13 @@ impl Node {
         &self.missing
     }
 
-    /// The groups whose managed replica could not be restarted, and is still stopped and needed.
+    /// The groups whose managed replica its factory could not restart, and that is still stopped and needed. Without the
+    /// factory a replica stays even after its deletion, so nothing shows whether it is needed.
     pub fn unstarted_groups(&self) -> BTreeSet<GroupId> {
+        let factories = self.host().factories.names();
         let is_stopped = |(group, replica): &(GroupId, ReplicaId)| {
             let hosted = self.host().hosted_replica(*group);
+            let hosted = hosted.filter(|it| it.machine.as_ref().is_some_and(|name| factories.contains(name)));
             hosted.is_some_and(|it| it.replica == *replica && it.state != HostedState::Running)
         };
         let unstarted = self.unstarted.lock().clone();

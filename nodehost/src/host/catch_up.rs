@@ -137,22 +137,7 @@ impl NodeHost {
     fn broken_groups(&self) -> Vec<GroupId> {
         let corrupt = self.inner.starter().map_or_else(Vec::new, |starter| starter.quarantined());
         let unstarted = corrupt.into_iter().map(|replica| replica.group).chain(self.inner.node.unstarted_groups());
-        unstarted
-            .filter(|group| !self.is_catalog(*group))
-            .chain(self.failed_groups())
-            .chain(self.overlooked_groups())
-            .collect()
-    }
-
-    /// The stored replicas that no factory manages, if the factories have started none and neither has the application.
-    fn overlooked_groups(&self) -> Vec<GroupId> {
-        let factories = &self.inner.shared.factories;
-        if factories.names().is_empty() || !self.shared_groups().is_empty() {
-            return Vec::new();
-        }
-        let unmanaged =
-            self.stopped_replicas().into_iter().filter(|(group, own)| factories.machine_of(*group, *own).is_none());
-        unmanaged.map(|(group, _)| group).collect()
+        unstarted.filter(|group| !self.is_catalog(*group)).chain(self.failed_groups()).collect()
     }
 
     /// Marks a call that starts replicas, until the guard is dropped.

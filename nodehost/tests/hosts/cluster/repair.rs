@@ -819,10 +819,15 @@ fn a_host_whose_factory_cannot_restart_its_replicas_has_not_caught_up() {
 }
 
 #[test]
-fn a_host_that_has_lost_the_record_of_its_factories_has_not_caught_up() {
-    let mut hosts = start(3, plain);
+fn a_deleted_replica_whose_factory_is_gone_does_not_keep_its_host_from_catching_up() {
+    let mut hosts = start(3, |s| ["list", "old"].into_iter().for_each(|name| s.factory::<List>(name)));
+    let group = GroupId(11);
+    hosts.create(group, "old", &[1, 2, 3]).unwrap();
     hosts.close(3);
-    std::fs::remove_file(hosts.dir(3).join("placement")).unwrap();
-    hosts.open(3);
-    assert_eq!(hosts[3].wait_caught_up(Duration::from_secs(1)), Err(GROUPS.to_vec()));
+    wait_for("the deletion", || {
+        drop(hosts[1].delete_group(group, Duration::from_secs(1)).wait());
+        !hosts[1].has_replica(group)
+    });
+    hosts.open_with(3, |s| s.factories.truncate(1));
+    hosts[3].wait_caught_up(TIMEOUT).unwrap();
 }
