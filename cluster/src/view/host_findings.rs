@@ -24,6 +24,7 @@ pub(super) fn list(survey: &Survey, hosts: &[HostView]) -> Vec<Finding> {
         let cause = "the catalog does not answer, so no group can be created, split, deleted or repaired";
         let remedy = match survey.sightings().any(|it| it.shape.is_catalog()) {
             true => "wait for its election, or bring back its quorum; `longboat cluster groups` shows its members",
+            false if !survey.link_faults.is_empty() => "first connect the hosts that respond, as their findings say",
             false => {
                 "no host that answers has a replica of it; start its hosts, and check their `data_dir`; if its data is \
                       lost for good, run `longboat cluster init --rebuild`"

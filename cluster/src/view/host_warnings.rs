@@ -88,7 +88,7 @@ impl HostWarning {
         match self {
             Self::TlsFiles(_) => "repair the files, and run `longboat cert reload` on the host before it restarts",
             Self::CertificateExpired(_) | Self::CertificateExpiring(_) => {
-                "install a new certificate, and run `longboat cert reload` on the host"
+                "install a new certificate, and run `longboat cert reload` on the host; if the date stays, rotate the CA"
             }
             Self::FilesMissing(_) => {
                 "if the files were renamed within their volume, rename them back, since a copy does not help; otherwise \
