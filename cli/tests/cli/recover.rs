@@ -30,7 +30,9 @@ fn recover_needs_confirmation_and_reports_each_group() {
     assert_eq!(report["groups"], serde_json::json!([group]));
     assert_eq!(hosts.put::<Sum>(1, GroupId(1), 1), 6);
 
-    assert_has(&text(&dir, "cluster health"), "was declared lost");
+    let health = refusal(&dir, "cluster health");
+    assert_has(&health, "was declared lost");
+    assert_has(&health, "has reduced the voters to 1");
     assert_has(&String::from_utf8_lossy(&crate::cluster::on(&dir, "cluster delete-group 1").stderr), "--yes");
     assert!(hosts[1].has_replica(GroupId(1)));
     assert_has(&text(&dir, "cluster delete-group 1 --yes"), "deleted group 1");
