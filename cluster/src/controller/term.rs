@@ -161,10 +161,14 @@ impl Controller {
             _ => self.now() + self.busy_interval,
         };
         // A replica is deleted only when its replacement can begin.
-        let room = RebalanceOptions::default().concurrent_moves_per_host.saturating_sub(progress.remaining);
-        for (host, discard) in discards.iter().take(room) {
-            self.steps.targets.note_rebuilt(discard.0.group, *host, started);
-            drop(self.node.rpc().ask(*host, discard, CALL_TIMEOUT));
+        let mut waiting = BTreeMap::new();
+        for (host, discard) in &discards {
+            let waiting = waiting.entry(*host).or_insert_with(|| self.steps.queued_for(*host));
+            if *waiting < RebalanceOptions::default().concurrent_moves_per_host {
+                *waiting += 1;
+                self.steps.targets.note_rebuilt(discard.0.group, *host, started);
+                drop(self.node.rpc().ask(*host, discard, CALL_TIMEOUT));
+            }
         }
         self.surveyed = Some(probe);
         Ok(())

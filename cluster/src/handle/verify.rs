@@ -160,7 +160,7 @@ async fn run(
     }
     let (survey, mut groups) = (examine(&cluster.node, Detail::Rows, CALL_TIMEOUT).await?, Vec::new());
     let listing = survey.each_group(|judged| {
-        if selected.as_ref().map_or(judged.condition != Condition::Changing, |ids| ids.contains(&judged.group)) {
+        if selected.as_ref().map_or(!judged.is_forming_or_ending(), |ids| ids.contains(&judged.group)) {
             groups.push(judged.into_view(&survey, false));
         }
     });

@@ -294,8 +294,11 @@ impl<'a> Draft<'a> {
 
     /// Returns the best other host for a seat, or for a new voter.
     fn best(&self, seat: Option<usize>, hosts: &Hosts) -> Option<HostIndex> {
-        let reliable = || self.best_among(seat, hosts, |at| !hosts.layout(at).is_unreliable(self.machine_type));
-        self.may_crowd.then(reliable).flatten().or_else(|| self.best_among(seat, hosts, |_| true))
+        let is_untried = |at| !self.failed_on.contains(&hosts.id(at));
+        let is_reliable = |at| is_untried(at) && !hosts.layout(at).is_unreliable(self.machine_type);
+        let preferred =
+            || self.best_among(seat, hosts, is_reliable).or_else(|| self.best_among(seat, hosts, is_untried));
+        self.may_crowd.then(preferred).flatten().or_else(|| self.best_among(seat, hosts, |_| true))
     }
 
     fn best_among(&self, seat: Option<usize>, hosts: &Hosts, is_fit: impl Fn(HostIndex) -> bool) -> Option<HostIndex> {

@@ -194,6 +194,11 @@ impl Steps {
         resumed
     }
 
+    /// The number of steps towards this host that have yet to start.
+    pub(crate) fn queued_for(&self, host: HostId) -> usize {
+        self.queued.get(&Some(host)).map_or(0, VecDeque::len)
+    }
+
     /// Drops the queue, because its plan is stale.
     pub(crate) fn clear(&mut self) {
         self.queued.clear();

@@ -316,6 +316,12 @@ impl<'a> Judged<'a> {
         running().filter(has_quorum).max_by_key(|s| (s.leads(), s.row.term)).copied()
     }
 
+    /// Whether it is being deleted, or is being created or split off and lacks a leader or a member so far.
+    pub(crate) fn is_forming_or_ending(&self) -> bool {
+        let is_whole = self.leader.is_some() && self.members.iter().all(|it| it.condition == MemberCondition::Running);
+        self.condition == Condition::Changing && (!is_whole || self.differences.contains(&Difference::Deleting))
+    }
+
     /// Whether it may need the state of a replica that is not a member.
     pub(crate) fn is_fragile(&self) -> bool {
         self.condition != Condition::Changing && !self.has_state_everywhere()

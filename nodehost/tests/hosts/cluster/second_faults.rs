@@ -815,3 +815,22 @@ fn moves_that_wait_for_a_hung_spare_hold_up_no_other_host() {
     wait_for("the other group's repair", || hosts[4].has_replica(other));
     hosts.probe(6).release();
 }
+
+#[test]
+fn a_repair_does_not_return_to_the_host_on_which_the_state_machine_has_hung() {
+    let hosts = start(5, |s| {
+        plain(s);
+        s.options.discovery.zone = Some(["a", "b", "c", "c", "a"][s.id as usize - 1].to_owned());
+    });
+    hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
+    hosts.probe(3).hang(Call::Apply);
+    hosts.put::<List>(1, GROUP, 42);
+    repair(&hosts);
+    await_on(&hosts, GROUP, &[1, 2, 4]);
+    hosts.probe(3).release();
+    wait_for("the removal", || !hosts[3].has_replica(GROUP));
+    hosts[4].refuse_new_replicas(true);
+    hosts.probe(4).fail(Call::Apply);
+    hosts.put::<List>(1, GROUP, 43);
+    await_on(&hosts, GROUP, &[1, 2, 5]);
+}
