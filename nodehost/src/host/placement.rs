@@ -23,7 +23,8 @@ impl NodeHost {
         self.await_stops(self.shared_groups().iter().map(|shared| shared.group));
         let failures = self.inner.node.placement().resume();
         if has_factories {
-            longboat_cluster::restart::MissingReplicas::search(&self.inner.node);
+            let unstarted = self.stopped_replicas().into_iter().collect();
+            longboat_cluster::restart::MissingReplicas::search(&self.inner.node, unstarted);
         }
         failures
     }

@@ -831,3 +831,23 @@ fn a_deleted_replica_whose_factory_is_gone_does_not_keep_its_host_from_catching_
     hosts.open_with(3, |s| s.factories.truncate(1));
     hosts[3].wait_caught_up(TIMEOUT).unwrap();
 }
+
+#[test]
+fn a_host_that_lacks_the_factory_of_a_member_or_its_record_has_not_caught_up() {
+    let mut hosts = start(3, |s| ["list", "old"].into_iter().for_each(|name| s.factory::<List>(name)));
+    let group = GroupId(11);
+    hosts.create(group, "old", &[1, 2, 3]).unwrap();
+    hosts.read::<List>(3, group);
+    let await_missing = |hosts: &Hosts, missing: &[GroupId]| {
+        wait_for("the search", || hosts[3].wait_caught_up(Duration::ZERO).unwrap_err() == missing);
+    };
+    let all = [&GROUPS[..], &[group]].concat();
+    hosts.close(3);
+    all.iter().for_each(|group| drop(hosts.read::<List>(1, *group)));
+    hosts.open_with(3, |s| s.factories.truncate(1));
+    await_missing(&hosts, &[group]);
+    hosts.close(3);
+    std::fs::remove_file(hosts.dir(3).join("placement")).unwrap();
+    hosts.open(3);
+    await_missing(&hosts, &all);
+}
