@@ -27,6 +27,8 @@ pub const NONCE_LEVEL: u32 = 3;
 pub const CHILDREN_MAX: usize = 65_536;
 /// The most ancestors that a group remembers beyond its parent.
 pub const ANCESTORS_MAX: usize = 32;
+/// The most [prior splits](Lineage::prior_splits) that a group remembers.
+pub const PRIOR_SPLITS_MAX: usize = 256;
 /// The children that a group remembers if it [merges](crate::DiskMachine::MERGES). It may split and merge without end.
 pub const MERGING_CHILDREN_MAX: usize = 64;
 /// The first bytes of a session section that starts with a lineage.
@@ -35,6 +37,8 @@ const VERSION: [u8; 4] = 3u32.to_le_bytes();
 const LEASE_VERSION: [u8; 4] = 4u32.to_le_bytes();
 /// The same, if the lease setting may be zero, earlier ancestors follow it, and each link ends with a nonce.
 const NONCE_VERSION: [u8; 4] = 8u32.to_le_bytes();
+/// The same, if the prior splits follow the lease setting.
+const PRIOR_VERSION: [u8; 4] = 9u32.to_le_bytes();
 /// The size of an encoded group ID and index, and that of a nonce.
 const LINK_BYTES: usize = 16;
 const NONCE_BYTES: usize = 4;
@@ -77,6 +81,7 @@ struct Links {
     parent: Option<SplitParent>,
     /// The parent's own ancestors, nearest first. A restore or a deletion can erase every other record of them.
     earlier: Vec<SplitParent>,
+    prior_splits: Vec<u32>,
     children: Vec<SplitChild>,
     lease_nanos: u64,
 }
@@ -92,7 +97,24 @@ impl Lineage {
     pub(crate) fn of_child(&self, parent: GroupId, index: Index, nonce: u32) -> Self {
         // A split without a nonce may precede the feature level of ancestors.
         let earlier = self.ancestors().filter(|_| nonce != 0).take(ANCESTORS_MAX).collect();
-        Self(Some(Arc::new(Links { parent: Some(SplitParent { parent, index, nonce }), earlier, ..Links::default() })))
+        let own = self.children().iter().filter(|split| split.index < index).map(|split| split.nonce);
+        let all = self.prior_splits().iter().copied().chain(own).chain([nonce]);
+        let mut prior_splits = Vec::from_iter(all.filter(|it| *it != 0 && nonce != 0).rev().take(PRIOR_SPLITS_MAX));
+        prior_splits.reverse();
+        let parent = Some(SplitParent { parent, index, nonce });
+        Self(Some(Arc::new(Links { parent, earlier, prior_splits, ..Links::default() })))
+    }
+
+    /// The nonces of the splits that each ancestor had made up to and including the one towards this group, oldest first.
+    /// Only the last [`PRIOR_SPLITS_MAX`] are kept, and a group with a descriptor has none.
+    pub fn prior_splits(&self) -> &[u32] {
+        self.0.as_ref().map_or(&[], |links| &links.prior_splits)
+    }
+
+    pub(crate) fn forget_prior_splits(&mut self) {
+        if let Some(links) = &mut self.0 {
+            Arc::make_mut(links).prior_splits = Vec::new();
+        }
     }
 
     /// Whether it names no group and has no lease setting.
@@ -162,6 +184,7 @@ impl Lineage {
     pub(crate) fn at_level(mut self, level: u32) -> Self {
         if let Some(links) = self.0.as_mut().filter(|_| level < NONCE_LEVEL).map(Arc::make_mut) {
             links.earlier.clear();
+            links.prior_splits.clear();
             links.parent.iter_mut().for_each(|link| link.nonce = 0);
             links.children.iter_mut().for_each(|link| link.nonce = 0);
         }
@@ -177,6 +200,12 @@ impl Lineage {
         let Some(links) = &self.0 else { return tables };
         let has_nonces = links.has_nonces();
         let mut out = match links.lease_nanos {
+            nanos if !links.prior_splits.is_empty() => {
+                let mut out = [&PRIOR_VERSION[..], &nanos.to_le_bytes()].concat();
+                out.put_u32_le(links.prior_splits.len() as u32);
+                links.prior_splits.iter().for_each(|nonce| out.put_u32_le(*nonce));
+                out
+            }
             nanos if has_nonces => [&NONCE_VERSION[..], &nanos.to_le_bytes()].concat(),
             0 => VERSION.to_vec(),
             nanos => [&LEASE_VERSION[..], &nanos.to_le_bytes()].concat(),
@@ -203,16 +232,18 @@ impl Lineage {
     pub(crate) fn split_off(section: &[u8]) -> Result<(Self, &[u8]), MachineError> {
         let (_, section) = RangeDescriptor::split_off(section)?;
         let invalid = |reason: &str| MachineError::Sessions(format!("lineage: {reason}"));
-        let has_nonces = section.starts_with(&NONCE_VERSION);
+        let has_prior = section.starts_with(&PRIOR_VERSION);
+        let has_nonces = has_prior || section.starts_with(&NONCE_VERSION);
         let (lease_nanos, mut rest) = match section.split_first_chunk() {
             Some((&VERSION, rest)) => (0, rest),
-            Some((&LEASE_VERSION | &NONCE_VERSION, mut rest)) => {
+            Some((&LEASE_VERSION | &NONCE_VERSION | &PRIOR_VERSION, mut rest)) => {
                 let valid = u64::from(!has_nonces)..=LEASE_NANOS_MAX;
                 let nanos = rest.try_get_u64_le().ok().filter(|nanos| valid.contains(nanos));
                 (nanos.ok_or_else(|| invalid("invalid lease setting"))?, rest)
             }
             _ => return Ok((Self::default(), section)),
         };
+        let prior_splits = if has_prior { take_prior_splits(&mut rest) } else { Some(Vec::new()) };
         let link_bytes = LINK_BYTES + if has_nonces { NONCE_BYTES } else { 0 };
         let earlier = if has_nonces { rest.try_get_u32_le().ok().map(|count| count as usize) } else { Some(0) };
         let earlier = earlier.filter(|count| *count <= ANCESTORS_MAX).ok_or_else(|| invalid("invalid ancestors"))?;
@@ -230,6 +261,7 @@ impl Lineage {
         let links = Links {
             parent: parent.map(ancestor),
             earlier: links.by_ref().take(earlier).map(ancestor).collect(),
+            prior_splits: prior_splits.ok_or_else(|| invalid("invalid prior splits"))?,
             children: links.map(|(child, index, nonce)| SplitChild { child, index, nonce }).collect(),
             lease_nanos,
         };
@@ -241,4 +273,9 @@ impl Lineage {
         }
         Ok((Self(Some(Arc::new(links))), tables))
     }
+}
+
+fn take_prior_splits(bytes: &mut &[u8]) -> Option<Vec<u32>> {
+    let count = bytes.try_get_u32_le().ok().filter(|count| (1..=PRIOR_SPLITS_MAX).contains(&(*count as usize)))?;
+    (0..count).map(|_| bytes.try_get_u32_le().ok()).collect()
 }

@@ -90,7 +90,8 @@ impl Contents {
     pub(super) fn undone_splits(&self) -> impl Iterator<Item = (GroupId, GroupId)> {
         let is_undone = |&(link, child): &(SplitParent, GroupId)| {
             let parent = self.exports.get(&link.parent).filter(|it| it.descriptor.is_none() && link.nonce != 0);
-            parent.is_some_and(|parent| parent.entry.epoch > FIRST_EPOCH && !parent.lineage.has_split(link, child))
+            let may_lag = |entry: BackupGroup| entry.stale && entry.epoch == FIRST_EPOCH;
+            parent.is_some_and(|parent| !may_lag(parent.entry) && !parent.lineage.has_split(link, child))
         };
         let exports = self.exports.iter();
         exports.filter_map(move |(&group, own)| Some((group, own.lineage.descent(group).find(is_undone)?.0.parent)))
@@ -99,7 +100,7 @@ impl Contents {
     /// An export whose life `is_over`, with that of a restored group which descends from another child of one of its
     /// ancestors. That ancestor has no export to show that one life of it has made both splits.
     pub(super) fn possible_heir(&self, is_over: impl Fn(BackupGroup) -> bool) -> Option<(GroupId, GroupId)> {
-        let exports = || self.exports().filter(|export| export.descriptor.is_none() && !export.entry.stale);
+        let exports = || self.exports().filter(|export| export.descriptor.is_none());
         let splits = exports().flat_map(|export| export.lineage.descent(export.entry.group));
         let parents = BTreeMap::from_iter(splits.map(|(link, child)| (child, link.parent)));
         let over = exports().filter(|export| is_over(export.entry)).map(|export| export.entry.group);

@@ -25,7 +25,7 @@ pub enum PlacementError {
         /// A host that has a replica of it.
         host: HostId,
     },
-    /// The group was deleted.
+    /// The group was deleted. From a creation, it can also mean that only removed replicas or descendants are left of it.
     #[error("group {0} was deleted, and its ID cannot be reused")]
     GroupDeleted(GroupId),
     /// The calling host has no address for this host.

@@ -130,6 +130,7 @@ impl crate::rpc::Call for Inspect {
 pub(crate) struct Inspection {
     pub(crate) store: StoreId,
     pub(crate) replica: Option<HostedReplica>,
+    /// Its removed replicas. Zero is among them if another group descends from this one, which also uses up the ID.
     pub(super) tombstones: BTreeSet<ReplicaId>,
     pub(super) deleted: Option<DeletedGroup>,
     /// A split is about to create a group with this ID.

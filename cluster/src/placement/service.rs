@@ -89,10 +89,12 @@ impl Placement {
     }
 
     pub(super) fn inspect(&self, group: GroupId, machine: Option<String>) -> Inspection {
+        let mut tombstones = self.host.registry.stored(group).map(|state| state.bootstrap.gone).unwrap_or_default();
+        tombstones.extend(self.host.registry.ancestors.contains(group).then_some(ReplicaId::ZERO));
         Inspection {
             store: self.host.incarnations.store(),
             replica: self.host.hosted_replica(group),
-            tombstones: self.host.registry.stored(group).map(|state| state.bootstrap.gone).unwrap_or_default(),
+            tombstones,
             deleted: self.host.factories.deleted(group),
             is_reserved: self.host.splits.is_reserved(group, self.host.clock.now()),
             refusal: self.check_admits(group, machine).err(),

@@ -17,7 +17,7 @@
 use super::census::{Census, Holder};
 use super::ownership::Family;
 use super::service::{End, Revive};
-use super::unchecked::{REFUSED, SOURCE_BACKUPS, SOURCES, SourceBackup, TOGETHER, UNCHECKED};
+use super::unchecked::{ANCESTORS, REFUSED, SOURCE_BACKUPS, SOURCES, SourceBackup, TOGETHER, UNCHECKED};
 use super::{OnlineRestoreError, REQUEST_TIMEOUT, turn};
 use crate::catalog::{Catalog, ClusterId, Command, GroupRecord};
 use crate::survey::{Condition, Consult, Scope, Selection, Survey, loaded};
@@ -207,6 +207,7 @@ pub enum Introduction {
 pub fn start(node: &Arc<Node>, file: PeerFile, introduction: Introduction) -> io::Result<()> {
     super::kept::start(node, &file)?;
     let (registry, mut groups) = (&node.host().registry, UNCHECKED.read(&file)?);
+    registry.ancestors.set_restored(ANCESTORS.read(&file)?);
     let listed = groups.len();
     if listed == 0 {
         return Ok(());

@@ -2,7 +2,8 @@
 //!
 //! An *owner* is a group that exists, or is about to be restored. Two owners have no key in common if
 //! - one descends from the other, and the ancestor's state has the split towards it; or
-//! - they descend from different children of one group, and one life of that group has made both splits.
+//! - they descend from different children of one group, and one life of that group has made both splits. Their own states
+//!   [decide that](crate::forks). Records and backups do only where a state is gone, or lacks the prior splits.
 //!
 //! The existing groups satisfy this among themselves, so a restored one is compared only with its nearest relatives.
 //! A gone group is no owner, but it keeps its [claim](crate::claims). A restore ends that of a descendant whose keys it
@@ -15,6 +16,7 @@ use super::unchecked::SourceBackup;
 use crate::backup::BackupManifest;
 use crate::catalog::GroupRecord;
 use crate::claims::{Branches, Claims};
+use crate::forks::Forks;
 use crate::split::nonce::is_of_later_life;
 use crate::survey::Links;
 use longboat_engine::config::FIRST_EPOCH;
@@ -50,6 +52,7 @@ pub(super) struct Family<'a> {
     splits: BTreeMap<(GroupId, GroupId), BTreeMap<u32, GroupId>>,
     /// Those of the owners.
     branches: Branches,
+    forks: Forks<'a>,
     claims: Claims,
     /// The groups that exist, and their ancestors.
     inhabited: BTreeSet<GroupId>,
@@ -87,6 +90,7 @@ impl<'a> Family<'a> {
             nonces,
             splits,
             branches,
+            forks: Forks::default(),
             claims,
             inhabited,
             vouched,
@@ -181,6 +185,7 @@ impl<'a> Family<'a> {
         self.parents.extend(groups.iter().filter_map(|group| Some((*group, (census.record(*group)?.parent?, None)))));
         let restored = Vec::from_iter(self.restored.iter().map(|(group, links)| (*group, links)));
         for &(owner, links) in known.iter().filter(|(group, _)| !self.restored.contains_key(group)).chain(&restored) {
+            self.forks.add(owner, links);
             for (child, (parent, _), nonce) in links.line(owner).filter(|_| links.keys.is_none()) {
                 self.splits.entry((parent, child)).or_default().insert(nonce, owner);
             }
@@ -237,7 +242,7 @@ impl<'a> Family<'a> {
                     return Ok(Some(parent));
                 }
             }
-            if let Some(owner) = self.rival(parent, child) {
+            if let Some(owner) = self.forked(group, parent, child).or_else(|| self.rival(parent, child)) {
                 return Err(OnlineRestoreError::KeysOwned { group, owner });
             }
             let is_of_same_life = |sibling| self.are_of_one_life(parent, [child, sibling]);
@@ -354,6 +359,13 @@ impl<'a> Family<'a> {
         exports.binary_search_by_key(&group, |export| export.group).ok().map(|at| exports[at].epoch)
     }
 
+    /// An owner that descends from another history of `parent` than the restored `group`, which is below `child`.
+    fn forked(&self, group: GroupId, parent: GroupId, child: GroupId) -> Option<GroupId> {
+        let may_serve = |owner| self.census.current_holders(owner).iter().any(|it| self.census.is_admitted(*it));
+        let mut rivals = self.forks.rivals(group, &self.restored[&group], parent).into_iter();
+        rivals.find(|owner| may_serve(*owner) || !self.vouched.contains(&child))
+    }
+
     /// An owner below a sibling of `child`, if their absent `parent` may have split them off in different lives.
     fn rival(&self, parent: GroupId, child: GroupId) -> Option<GroupId> {
         if self.vouched.contains(&child) {
@@ -380,7 +392,7 @@ impl<'a> Family<'a> {
         })
     }
 
-    /// Whether one backup, or a deleted life of `parent` that a host remembers, has both children.
+    /// Whether an owner's state, one backup, or a deleted life of `parent` that a host remembers, has both children.
     fn are_of_one_life(&self, parent: GroupId, children: [GroupId; 2]) -> bool {
         let is_backed_up = |Source { backup, backed_up, .. }: &Source<'_>, child: &GroupId| {
             let exported = backup.nonces.get(child).copied();
@@ -390,7 +402,8 @@ impl<'a> Family<'a> {
                 && (self.nonce(*child) == 0 || exported == Some(self.nonce(*child)))
         };
         let mut lives = self.census.traces(parent).filter_map(|(_, trace)| trace.deleted.as_ref());
-        self.sources.iter().any(|source| children.iter().all(|child| is_backed_up(source, child)))
+        self.forks.are_of_one_history((parent, self.nonce(parent)), children.map(|child| self.nonce(child)))
+            || self.sources.iter().any(|source| children.iter().all(|child| is_backed_up(source, child)))
             || lives.any(|life| {
                 let has_nonce = |nonce| nonce == 0 || life.nonces.is_empty() || life.nonces.contains(&nonce);
                 children.iter().all(|child| life.children.contains(child) && has_nonce(self.nonce(*child)))

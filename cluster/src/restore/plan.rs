@@ -129,10 +129,12 @@ impl Planner<'_> {
         groups.filter(|group| !is_planned(group) && is_unavailable(group)).collect()
     }
 
-    /// The exports whose parents do not exist, so that only they can say which life of it has split them off.
+    /// The exports whose parents do not exist or have no export, so that only they can say which life of it has split them off.
     fn orphans(&self) -> impl Iterator<Item = &BackupGroup> {
         let described = self.manifest.cluster.iter().flat_map(|cluster| &cluster.groups);
-        let is_orphan = |one: &ClusterGroup| one.parent.is_some_and(|parent| !self.census.exists(parent));
+        let is_exported = |group| self.manifest.groups.binary_search_by_key(&group, |export| export.group).is_ok();
+        let is_orphan =
+            move |one: &ClusterGroup| one.parent.is_some_and(|it| !self.census.exists(it) || !is_exported(it));
         self.manifest.groups.iter().zip(described).filter(move |(_, one)| is_orphan(one)).map(|(export, _)| export)
     }
 

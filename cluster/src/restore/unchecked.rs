@@ -23,6 +23,8 @@ pub const REFUSED: List = List("refused", PhantomData);
 pub const TOGETHER: List = List("together", PhantomData);
 /// The groups that the restore of a whole cluster has skipped, until all hosts have said which of their lives are over.
 pub const KEPT: List = List("kept", PhantomData);
+/// The groups from which restored ones descend. Their IDs stay used.
+pub const ANCESTORS: List = List("ancestors", PhantomData);
 /// The cluster whose backup each came from, if the data directory had none to compare it with.
 pub const SOURCES: List<(GroupId, ClusterId)> = List("sources", PhantomData);
 /// The backups that they came from.
@@ -123,7 +125,7 @@ pub struct List<T = GroupId>(&'static str, PhantomData<T>);
 
 impl List {
     /// Every list of mere IDs.
-    pub const ALL: [Self; 4] = [KEPT, REFUSED, TOGETHER, UNCHECKED];
+    pub const ALL: [Self; 5] = [ANCESTORS, KEPT, REFUSED, TOGETHER, UNCHECKED];
 }
 
 impl<T: Ord + Serialize + DeserializeOwned> List<T> {

@@ -56,7 +56,7 @@ fn check_child(
     lease: Duration,
 ) -> Result<(), SplitError> {
     let (id, now) = (host.config.host, host.clock.now());
-    if host.has_used(parent, child) || host.factories.is_deleted(child) {
+    if host.has_used(parent, child) || host.factories.is_deleted(child) || host.registry.ancestors.contains(child) {
         return Err(SplitError::ChildExists { child, host: id });
     }
     match machine_type {

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 /// A page ends at this many groups. Release 0.1.2 takes a shorter list of survivors for the last.
 pub(super) const PAGE_GROUPS: usize = 1024;
-/// Any other page also ends once its groups have this many children.
+/// Any other page also ends once its groups have this many children and prior splits.
 const PAGE_CHILDREN: usize = 65_536;
 
 /// What one host has of a group.
@@ -65,6 +65,8 @@ pub(crate) struct Links {
     pub(crate) nonces: BTreeMap<GroupId, u32>,
     /// The parent's own ancestors, nearest first, with the index and the nonce of each one's split.
     pub(crate) earlier: Vec<(GroupId, Index, u32)>,
+    /// See [`Lineage::prior_splits`].
+    pub(crate) prior_splits: BTreeSet<u32>,
 }
 
 impl Links {
@@ -73,7 +75,8 @@ impl Links {
         let nonces = lineage.children().iter().filter(|split| split.nonce != 0).map(|split| (split.child, split.nonce));
         let (parent, nonce) = lineage.parent().map(|split| ((split.parent, split.index), split.nonce)).unzip();
         let earlier = lineage.ancestors().skip(1).map(|split| (split.parent, split.index, split.nonce)).collect();
-        Self { parent, children, keys, nonce: nonce.unwrap_or(0), nonces: nonces.collect(), earlier }
+        let prior_splits = lineage.prior_splits().iter().copied().collect();
+        Self { parent, children, keys, nonce: nonce.unwrap_or(0), nonces: nonces.collect(), earlier, prior_splits }
     }
 
     /// Whether it has the split that created `child` at this index with this nonce, and not merely one into its ID. An
@@ -149,6 +152,8 @@ impl Trace {
         let host = node.host();
         let replica = host.hosted_replica(group).filter(|_| !crate::restore::is_waiting(host, group));
         let links = replica.as_ref().map(|_| Links::new(&starter.known_lineage(group), None));
+        // A recovery needs none, and its pages cannot end early.
+        let links = links.map(|links| Links { prior_splits: BTreeSet::new(), ..links });
         let is_unled = !host.has_followed(group) && !host.factories.is_catalog(group);
         let merges = replica.as_ref().and_then(|own| own.machine.as_ref()).is_some_and(|it| host.factories.merges(it));
         Self {
@@ -197,6 +202,7 @@ fn page(node: &Node, starter: &Starter, request: &Describe) -> Report {
             false => Trace::of_lives(node, starter, group),
         };
         children += trace.children().count() + trace.deleted.as_ref().map_or(0, |life| life.children.len());
+        children += trace.links.as_ref().map_or(0, |links| links.prior_splits.len());
         report.traces.push((group, trace));
     }
     report

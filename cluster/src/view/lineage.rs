@@ -2,6 +2,7 @@
 
 use super::finding::{Finding, FindingKind};
 use super::health::Health;
+use crate::forks::Forks;
 use crate::ownership::FAULTS_MAX;
 use crate::survey::{Consult, Detail, Scope, Selection, Survey, Trace};
 use crate::{ClusterError, Node};
@@ -12,8 +13,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Groups that serve, each with an ancestor that serves and has continued from before their split.
-type Overlaps = BTreeSet<(GroupId, GroupId)>;
+/// Two groups that serve, and whose keys no split has separated.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Overlap {
+    group: GroupId,
+    /// It has continued from before the split towards `group`.
+    ancestor: GroupId,
+    /// That ancestor, or a descendant from its other history.
+    other: GroupId,
+}
+
+type Overlaps = BTreeSet<Overlap>;
 
 /// Asks for the lineages, unless the survey shows that every group without a descriptor is in its first life.
 pub(super) async fn overlaps(node: &Arc<Node>, survey: &Survey, timeout: Duration) -> Result<Overlaps, ClusterError> {
@@ -29,7 +39,7 @@ pub(super) async fn overlaps(node: &Arc<Node>, survey: &Survey, timeout: Duratio
         return Ok(first);
     }
     // An ancestor may have been described before a split, and its child after it.
-    let only = Selection::Groups(first.iter().flat_map(|(group, ancestor)| [*group, *ancestor]).collect());
+    let only = Selection::Groups(first.iter().flat_map(|overlap| [overlap.group, overlap.other]).collect());
     Ok(&first & &find(&Survey::take(node, &Scope { only, ..scope }).await?))
 }
 
@@ -55,25 +65,41 @@ fn find(survey: &Survey) -> Overlaps {
                 let has_applied = trace.links.as_ref().is_some_and(|links| links.has_split(child, index, nonce));
                 replica.epoch >= leader.epoch && (has_applied || trace.seeding.contains(&child))
             };
-            let is_renewed = leader.epoch > FIRST_EPOCH && leader.machine == own.machine;
-            (is_renewed && !traces[&ancestor].iter().any(has_split)).then_some((group, ancestor))
+            let is_renewed = (leader.epoch > FIRST_EPOCH || nonce != 0) && leader.machine == own.machine;
+            (is_renewed && !traces[&ancestor].iter().any(has_split)).then_some(Overlap {
+                group,
+                ancestor,
+                other: ancestor,
+            })
         })
     };
-    traces.keys().copied().filter_map(overlap).collect()
+    let mut forks = Forks::default();
+    for (group, (links, _)) in traces.keys().filter_map(|group| Some((*group, serving(*group)?))) {
+        forks.add(group, links);
+    }
+    let forked = forks.list().filter(|(ancestor, _)| serving(*ancestor).is_none());
+    let forked = forked.map(|(ancestor, [group, other])| Overlap { group, ancestor, other });
+    traces.keys().copied().filter_map(overlap).chain(forked).collect()
 }
 
 impl Health {
     pub(super) fn with_overlaps(mut self, overlaps: Overlaps) -> Self {
         self.healthy &= overlaps.is_empty();
-        let findings = overlaps.into_iter().take(FAULTS_MAX).map(|(group, ancestor)| {
-            let cause =
-                format!("group {ancestor} continues from before its split towards group {group}, and both serve");
+        let findings = overlaps.into_iter().take(FAULTS_MAX).map(|Overlap { group, ancestor, other }| {
+            let cause = match other == ancestor {
+                true => {
+                    format!("group {ancestor} continues from before its split towards group {group}, and both serve")
+                }
+                false => {
+                    format!("groups {group} and {other} descend from two histories of group {ancestor}, and both serve")
+                }
+            };
             let remedy = format!(
                 "stop writing to the keys of group {group}, since either may answer; copy what you need, then delete \
                  group {group}, or delete both and restore them from one backup"
             );
             let finding = Finding::new(FindingKind::KeyOwnership, [], cause, remedy);
-            Finding { group_count: 2, groups: vec![ancestor, group], ..finding }
+            Finding { group_count: 2, groups: vec![other, group], ..finding }
         });
         self.findings.splice(..0, findings);
         self

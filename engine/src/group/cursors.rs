@@ -80,6 +80,10 @@ impl GroupShared {
 
     /// Removes from a snapshot what a peer, or this host after a rollback, might be unable to read.
     pub(crate) fn at_finalized_level(&self, prepared: Prepared) -> Prepared {
-        prepared.at_level(self.host.finalized_level())
+        prepared.at_level(match self.host.finalized_level() {
+            // No group has split yet, so any lineage is from an import, which has stored it at this level.
+            0 => self.host.storable_level().min(longboat_rsm::lineage::LINEAGE_LEVEL),
+            level => level,
+        })
     }
 }

@@ -188,6 +188,7 @@ impl GroupShared {
     /// Creates the handle of a replica that is not loaded yet.
     pub fn new(host: &Arc<HostShared>, parts: GroupParts) -> Arc<Self> {
         let spread = spread(parts.group);
+        host.registry.ancestors.note(&parts.machine.lineage());
         let cold =
             cursors::Tables::of(&*parts.machine).map(|tables| Box::new(ColdShared { tables, ..ColdShared::default() }));
         Arc::new(Self {

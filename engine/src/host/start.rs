@@ -330,6 +330,10 @@ impl Starter {
             _ if given.is_some() && self.unrestored.get().is_some_and(|groups| groups.contains(&group)) => {
                 return Err(StartError::NotRestored(group));
             }
+            _ if given.is_some() && self.host.registry.ancestors.is_restored(group) => {
+                tracing::warn!(%group, "not bootstrapping a group from which restored groups descend; use a new group ID");
+                return Err(StartError::Removed { group, replica: id });
+            }
             former => {
                 let mut first = initial_state(start, group, id, self.host.config.host)?;
                 // A blank replica may have voted.

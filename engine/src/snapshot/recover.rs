@@ -103,6 +103,7 @@ fn recovered(shared: &Arc<GroupShared>, index: Index, how: Recovery) {
     shared.machine.set_lost(lost);
     if !lost {
         shared.publish_tables(&**shared.machine.lock());
+        shared.host.registry.ancestors.note(&shared.lineage());
         shared.published.applied.store(index.0, Ordering::Release);
     }
     if let Recovery::Done { used } = how {

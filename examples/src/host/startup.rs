@@ -292,7 +292,7 @@ impl Startup {
             let start = ReplicaStart::bootstrap(hosts.iter().map(|id| (ReplicaId(*id), HostId(*id))));
             match self.machines.start(host, start, group, ReplicaId(own)) {
                 Err(StartError::Removed { .. }) if self.layout.recreate.contains(&group.0) => {
-                    tracing::warn!(%group, "--recreate skips a group that was deleted here; use LONGBOAT RECREATE");
+                    tracing::warn!(%group, "--recreate skips a group that was deleted or has split; use LONGBOAT RECREATE");
                 }
                 // It has moved away, or an invitation came first.
                 Ok(())

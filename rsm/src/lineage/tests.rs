@@ -35,12 +35,31 @@ fn a_lease_setting_is_read_and_written_unchanged() {
 fn nonces_and_ancestors_are_stored_from_level_3_on() {
     let mut lineage = Lineage::default().of_child(GroupId(6), Index(2), 0).of_child(GroupId(7), Index(5), 76);
     assert!(lineage.ancestors().map(|link| link.parent.0).eq([7, 6]));
+    lineage.forget_prior_splits();
     lineage.add(GroupId(8), Index(10), 77);
     lineage.add(GroupId(300), Index(20), 78);
     let section = lineage.clone().at_level(3).prepend_to(NO_SESSIONS.to_vec());
     assert!(section.starts_with(&NONCE_VERSION) && check_tables(&section).is_ok());
     assert_eq!(Lineage::split_off(&section).expect("valid"), (lineage.clone(), NO_SESSIONS));
     assert_eq!(lineage.at_level(2).prepend_to(NO_SESSIONS.to_vec()), FIXTURE);
+}
+
+#[test]
+fn prior_splits_are_inherited_and_stored() {
+    const FIXTURE: &[u8] = include_bytes!("../../corpus/cursors/version-9");
+    let mut parent = Lineage::default().of_child(GroupId(6), Index(2), 71);
+    for (child, index, nonce) in [(8, 3, 72), (9, 5, 73), (10, 6, 74)] {
+        parent.add(GroupId(child), Index(index), nonce);
+    }
+    let lineage = parent.of_child(GroupId(7), Index(5), 73);
+    assert_eq!(lineage.prior_splits(), [71, 72, 73]);
+    assert_eq!(lineage.prepend_to(Vec::new()), FIXTURE);
+    assert_eq!(Lineage::split_off(FIXTURE).expect("valid").0, lineage);
+    (1..FIXTURE.len()).for_each(|at| assert!(check_tables(&FIXTURE[..at]).is_err(), "{at} bytes"));
+    assert!(lineage.at_level(2).prepend_to(Vec::new()).starts_with(&VERSION));
+
+    (100..1000).for_each(|nonce| parent.add(GroupId(nonce.into()), Index(nonce.into()), nonce));
+    assert_eq!(parent.of_child(GroupId(7), Index(1000), 1000).prior_splits(), Vec::from_iter(745..=1000));
 }
 
 #[test]

@@ -100,9 +100,13 @@ impl Prepared {
         // Never zero, so that empty storage recovers from this snapshot.
         let stored = machine.storage().map_or(Index::ZERO, |storage| storage.last_command).max(Index(1));
         let cursors = machine.cursors().map(|cursors| cursors.for_child(split.index())).unwrap_or_default();
+        let mut lineage = machine.lineage().of_child(parent, split.index(), split.nonce.0);
+        if machine.range_descriptor().is_some() {
+            lineage.forget_prior_splits();
+        }
         Self {
             source: Source::Child(Arc::clone(shared), split.clone()),
-            sessions: machine.lineage().of_child(parent, split.index(), split.nonce.0).prepend_to(cursors),
+            sessions: lineage.prepend_to(cursors),
             last_command: if kind == MachineKind::OnDisk { stored } else { Index::ZERO },
             descriptor: None,
         }

@@ -9,6 +9,7 @@
 //! A replica is added to its next map before it leaves the previous one, or with `stopped` locked, so a scan in
 //! lock order finds every replica.
 
+pub mod ancestors;
 pub(crate) mod deferrals;
 pub mod factories;
 pub mod hosted;
@@ -55,6 +56,8 @@ pub struct ReplicaRegistry {
     pub unchecked: Unchecked,
     /// The replicas that a rollback has kept, and that must not campaign yet either.
     pub kept: Unchecked,
+    /// The groups from which the replicas descend.
+    pub ancestors: ancestors::Ancestors,
 }
 
 struct Quarantined {

@@ -12,8 +12,9 @@ use crate::ops::import::{Planned, may_have_grown, outlives_deletion};
 use longboat_cluster::catalog::ClusterId;
 use longboat_cluster::ownership::{KeySpace, OwnershipFault, ownership_faults};
 use longboat_cluster::restore::unchecked::{
-    List, REFUSED, SOURCE_BACKUPS, SOURCES, SourceBackup, TOGETHER, UNCHECKED, disowned,
+    ANCESTORS, List, REFUSED, SOURCE_BACKUPS, SOURCES, SourceBackup, TOGETHER, UNCHECKED, disowned,
 };
+use longboat_engine::state::registry::ancestors::Ancestors;
 use longboat_engine::{PeerFile, PeerStores, PlacementFile, Recoveries, stored_lineage};
 use longboat_io::SharedDisk;
 use longboat_logdb::{GroupState, LogReader};
@@ -414,4 +415,18 @@ pub(super) fn record_unchecked(
     let together = TOGETHER.read(file)?;
     TOGETHER.write(file, &if joins_others { &together - &new } else { &together | &new })?;
     UNCHECKED.write(file, &(&UNCHECKED.read(file)? | &new))
+}
+
+/// Keeps the IDs of these exports' ancestors in use.
+pub(super) fn record_ancestors<'a>(
+    file: &PeerFile,
+    dir: &BackupDir,
+    exports: impl Iterator<Item = &'a BackupGroup>,
+) -> Result<(), BackupError> {
+    let mut ancestors = ANCESTORS.read(file)?;
+    for export in exports {
+        let lineage = dir.lineage(export.name()).map_err(|error| dir.unusable(export.name(), error))?;
+        ancestors.extend(Ancestors::of(&lineage));
+    }
+    Ok(ANCESTORS.write(file, &ancestors)?)
 }

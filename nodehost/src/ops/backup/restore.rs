@@ -6,7 +6,7 @@
 use super::BackupDir;
 use super::Reporter;
 use super::cluster::{Layout, WholeCluster, read_intact_record, record_factories, take_led};
-use super::overlap::{Overlap, record_unchecked};
+use super::overlap::{Overlap, record_ancestors, record_unchecked};
 use super::placement::{Placer, without_newcomers};
 use super::{
     BackupError, BackupGroup, BackupManifest, BackupPhase, BackupProgress, RestorePlacement, SkipCause, unrestored,
@@ -506,7 +506,7 @@ impl Restore<'_> {
         &mut self,
         (log, store): (&mut SharedLog, StoreId),
         manifest: &BackupManifest,
-        Selection { exports, whole, .. }: &Selection,
+        Selection { exports, elsewhere, whole, .. }: &Selection,
         Plan {
             groups, mut catalog, leftovers, unrestored, placement, peers, level, marker, is_resumed, is_new, ..
         }: Plan,
@@ -518,6 +518,7 @@ impl Restore<'_> {
         self.disk.sync_dir(data_dir)?;
         unrestored::write(&file, &unrestored)?;
         record_unchecked(&file, &self.dir, manifest, whole.is_some(), self.options, &groups)?;
+        record_ancestors(&file, &self.dir, exports.iter().chain(elsewhere))?;
         if let Some(cluster) = &manifest.cluster {
             let files = (&placement, &self.snapshots());
             record_factories(files, cluster, whole.is_some(), groups.iter().chain(&catalog), &leftovers)?;

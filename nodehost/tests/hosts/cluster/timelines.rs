@@ -713,6 +713,7 @@ fn a_store_with_a_corrupt_file_of_the_cluster_fails_its_verification() {
         "kept",
         "sources",
         "source-backups",
+        "ancestors",
         "unrestored",
         "versions",
         "cluster",

@@ -413,3 +413,95 @@ fn without_a_catalog_a_survivor_shows_that_its_epoch_is_used() {
     open_connected(&mut hosts, 1);
     await_refusal(&hosts, 1, G);
 }
+
+#[test]
+fn a_backup_does_not_vouch_for_a_reused_id_that_it_has_left_to_another_host() {
+    let mut hosts = prepare(Hosts::in_memory(1, setup), false, &[1]);
+    let before = back_up_host(&hosts);
+    split(&hosts, G, CHILD, 60);
+    split(&hosts, G, THIRD, 30);
+    let [(_, abandoned), _] = back_up_apart(&mut hosts);
+    let mut hosts = with_orphan_of_another_life(&before);
+    assert_refused(&mut hosts, 1, &abandoned, CHILD);
+}
+
+/// A new cluster in which `THIRD` has the keys from 30 on, and nothing remembers its parent, which came from this backup.
+fn with_orphan_of_another_life(before: &TempDir) -> Hosts {
+    let mut hosts = Hosts::in_memory(1, setup);
+    start_anew(&mut hosts, before);
+    split(&hosts, G, THIRD, 30);
+    delete_whole(&hosts, G);
+    let later = back_up_host(&hosts);
+    start_anew(&mut hosts, &later);
+    hosts.put::<Counters>(1, THIRD, 70);
+    hosts
+}
+
+#[test]
+fn health_reports_imported_children_of_two_histories() {
+    let hosts = prepare(Hosts::in_memory(1, setup), false, &[1]);
+    let before = back_up_host(&hosts);
+    split(&hosts, G, CHILD, 60);
+    let abandoned = back_up_host(&hosts);
+    let mut hosts = with_orphan_of_another_life(&before);
+    assert_refused(&mut hosts, 1, &abandoned, CHILD);
+    let has_overlap = |hosts: &Hosts| errors(hosts).iter().any(|(kind, _)| *kind == FindingKind::KeyOwnership);
+    assert!(!has_overlap(&hosts));
+    // It is now like an import, which nothing checks.
+    hosts.close(1);
+    std::fs::remove_file(hosts.dir(1).join("unchecked")).unwrap();
+    hosts.open(1);
+    wait_for("the finding", || has_overlap(&hosts));
+    delete_whole(&hosts, CHILD);
+    assert!(!has_overlap(&hosts));
+}
+
+#[test]
+fn a_child_is_restored_beside_a_later_sibling_of_their_forgotten_parent() {
+    let mut hosts = start(1, &[1]);
+    split_on(&hosts, 1, G, CHILD, 60);
+    let early = back_up(&hosts);
+    split_on(&hosts, 1, G, THIRD, 30);
+    [G, CHILD].into_iter().for_each(|group| delete_whole(&hosts, group));
+    let late = back_up(&hosts);
+    roll_back(&mut hosts, &late, true);
+    restore(&hosts, 1, &early, &[CHILD]).unwrap();
+    assert_eq!([hosts.put::<Counters>(1, CHILD, 70), hosts.put::<Counters>(1, THIRD, 40)], [2, 1]);
+}
+
+#[test]
+fn a_restored_host_keeps_its_lineages_before_it_has_finalized() {
+    let mut hosts = prepare(Hosts::in_memory(1, setup), false, &[1]);
+    split(&hosts, G, CHILD, 60);
+    let first = back_up_host(&hosts);
+    restore_on_empty_disk(&mut hosts, 1, &first);
+    hosts.open(1);
+    let second = back_up_host(&hosts);
+    assert_eq!(hosts[1].finalized_level(), 0);
+    let export = inspect_backup(&second).unwrap().groups[1].export_dir(second.path());
+    assert_eq!(inspect_snapshot(&export).unwrap().parent.map(|link| link.parent), Some(G));
+}
+
+#[test]
+fn the_id_of_a_forgotten_ancestor_stays_used() {
+    for is_online in [false, true] {
+        let mut hosts = start(1, &[1]);
+        let before = back_up(&hosts);
+        hosts.create(THIRD, "m", &[1]).unwrap();
+        split_on(&hosts, 1, THIRD, OTHER, 60);
+        delete_whole(&hosts, THIRD);
+        if is_online {
+            let later = back_up(&hosts);
+            roll_back(&mut hosts, &before, true);
+            restore(&hosts, 1, &later, &[OTHER]).unwrap();
+        } else {
+            let later = back_up_host(&hosts);
+            start_anew(&mut hosts, &later);
+        }
+        let created = hosts.create(THIRD, "m", &[1]);
+        assert!(matches!(created, Err(PlacementError::GroupDeleted(THIRD))), "{created:?}");
+        hosts.read::<Counters>(1, G);
+        let split = hosts[1].cluster().split_group(G, THIRD, "m", &[50], TIMEOUT).wait();
+        assert!(matches!(split, Err(RequestError::SplitRefused(SplitError::ChildExists { .. }))), "{split:?}");
+    }
+}
