@@ -285,8 +285,9 @@ impl Extension for RangeStore {
 pub(crate) fn factory<M: RangeMachine>(name: &str, slot: Slot) -> Factory {
     let space =
         move || slot.get().cloned().ok_or_else(|| MachineError::user("the store of the ranges is not open yet"));
-    let to_delete = space.clone();
+    let (to_delete, to_adopt) = (space.clone(), space.clone());
     let factory = Factory::new(name, move |group, _| Ok(OnDisk(Replica::<M>::new(space()?, group))));
+    let factory = factory.adopts(move |group| to_adopt().is_ok_and(|space| space.adopts(group)));
     factory.version(M::VERSION, Entry::<M>::version).on_delete(move |group, _| {
         let space = to_delete()?;
         space.storage.replace(group, None)?;

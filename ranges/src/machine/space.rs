@@ -8,7 +8,7 @@ use longboat::{GroupId, HealthCause, HostId, Index, SnapshotOptions};
 use longboat_cluster::ownership::KeySpace;
 use longboat_engine::HostShared;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -40,6 +40,8 @@ pub(crate) struct Space {
     pub(crate) limits: Limits,
     pub(crate) storage: Arc<Storage>,
     host: Weak<HostShared>,
+    /// The stored replicas of which the `placement` file had no record when the host opened, as after its loss.
+    unrecorded: BTreeSet<GroupId>,
     open: Mutex<BTreeMap<GroupId, Local>>,
     held_until: Mutex<Duration>,
     /// The replicas whose size may have changed.
@@ -94,7 +96,16 @@ impl Space {
         host: Weak<HostShared>,
     ) -> Self {
         let (open, held_until, resized, shrunk, unsettled) = Default::default();
+        let is_unrecorded = |host: Arc<HostShared>, group| {
+            let has_record = host.factories.catalog().is_some_and(|file| file.replica(group).is_some());
+            !has_record && host.hosted_replica(group).is_some()
+        };
+        let mut unrecorded = BTreeSet::from_iter(
+            storage.directory().keys().filter(|(space, ..)| space == name).map(|(.., group)| *group),
+        );
+        unrecorded.retain(|group| host.upgrade().is_some_and(|host| is_unrecorded(host, *group)));
         Self {
+            unrecorded,
             name: name.to_owned(),
             factory: factory.to_owned(),
             limits,
@@ -106,6 +117,11 @@ impl Space {
             shrunk,
             unsettled,
         }
+    }
+
+    /// Whether the store shows that the group is a range of this key space, although the engine has no record of that.
+    pub(crate) fn adopts(&self, group: GroupId) -> bool {
+        self.unrecorded.contains(&group)
     }
 
     pub(super) fn host(&self) -> io::Result<Arc<HostShared>> {

@@ -241,3 +241,16 @@ fn files_that_are_deleted_from_a_running_store_are_reported() {
         wait_for("clean health", || hosts[1].cluster().health(TIMEOUT).wait().unwrap().healthy);
     }
 }
+
+#[test]
+fn ranges_start_without_the_record_of_their_factory() {
+    let mut hosts = start(1, |_| store());
+    create::<Kv>(&hosts, "kv", 1).put("key", "value").wait().unwrap();
+    hosts.close(1);
+    fs::remove_file(hosts.dir(1).join("placement")).unwrap();
+    for _ in 0..2 {
+        hosts.open(1);
+        assert_eq!(collect(kv(&hosts[1]).scan(..)).len(), 1);
+        hosts.close(1);
+    }
+}
