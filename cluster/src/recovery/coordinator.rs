@@ -591,6 +591,7 @@ impl Coordinator {
         self.omit_merged(listing, &mut steps).await?;
         let gone = steps.iter().filter(|(_, step)| matches!(step, Step::Gone));
         let absorbed = Vec::from_iter(gone.filter_map(|(group, _)| self.planner(listing).absorption(*group, &steps)));
+        self.refuse_idle(listing, &mut steps).await?;
         let mut groups = self.outcomes(listing, &steps, &absorbed);
         // The order of an earlier recovery may name a catalog that a rebuild has replaced.
         let is_replaced = |group| Some(group) != catalog && self.node.host().factories.is_catalog(group);
@@ -622,6 +623,31 @@ impl Coordinator {
             catalog,
             groups: groups.into_values().collect(),
         })
+    }
+
+    /// Reports the groups that need no recovery, but whose quorum has members that do not start.
+    async fn refuse_idle(&self, listing: &Listing, steps: &mut BTreeMap<GroupId, Step>) -> Result<()> {
+        let idle_in = |listing: &Listing, group| Some((group, listing.idle_hosts(group, &self.lost)?));
+        let intact = steps.iter().filter(|(_, step)| matches!(step, Step::Nothing)).map(|(group, _)| *group);
+        let intact = intact.filter(|group| !self.node.host().factories.is_catalog(*group));
+        let mut idle = BTreeMap::from_iter(intact.filter_map(|group| idle_in(listing, group)));
+        let deleted = self.deleted(listing, idle.keys().copied().collect()).await?;
+        idle.retain(|group, _| !deleted.contains(group));
+        let until = self.node.rpc().after(LIST_GRACE.min(self.node.rpc().until(self.deadline) / 2));
+        while !idle.is_empty() && self.node.rpc().now() < until {
+            self.node.sleep(SURVEY_PAUSE).await?;
+            let current = self.list().await?;
+            idle = idle.into_keys().filter_map(|group| idle_in(&current, group)).collect();
+        }
+        for (group, hosts) in idle {
+            let hosts = Vec::from_iter(hosts.iter().map(|host| format!("host {host}"))).join(" and ");
+            let reason = format!(
+                "its quorum needs a member that does not run on {hosts}, and may have the only copy of the last writes; \
+                 have the application start it, or stop that host and name it as lost, or delete the group"
+            );
+            steps.insert(group, Step::Refuse(reason));
+        }
+        Ok(())
     }
 
     /// Removes the children that seem gone, but were merged. After a restore nothing records that, and only the keys tell:
