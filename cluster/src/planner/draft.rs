@@ -294,11 +294,15 @@ impl<'a> Draft<'a> {
 
     /// Returns the best other host for a seat, or for a new voter.
     fn best(&self, seat: Option<usize>, hosts: &Hosts) -> Option<HostIndex> {
-        let is_untried = |at| !self.failed_on.contains(&hosts.id(at));
-        let is_reliable = |at| is_untried(at) && !hosts.layout(at).is_unreliable(self.machine_type);
-        let preferred =
-            || self.best_among(seat, hosts, is_reliable).or_else(|| self.best_among(seat, hosts, is_untried));
-        self.may_crowd.then(preferred).flatten().or_else(|| self.best_among(seat, hosts, |_| true))
+        let among = |is_fit: &dyn Fn(HostIndex) -> bool| {
+            let is_reliable = |at| is_fit(at) && !hosts.layout(at).is_unreliable(self.machine_type);
+            let reliable = self.may_crowd.then(|| self.best_among(seat, hosts, is_reliable)).flatten();
+            reliable.or_else(|| self.best_among(seat, hosts, is_fit))
+        };
+        let (best, has_failed) = (among(&|_| true)?, |at| self.failed_on.contains(&hosts.id(at)));
+        // `can_spare` would abort a move to an impaired host in favour of `best`.
+        let untried = has_failed(best).then(|| among(&|at| !has_failed(at) && !hosts.is_impaired(at)));
+        untried.flatten().or(Some(best))
     }
 
     fn best_among(&self, seat: Option<usize>, hosts: &Hosts, is_fit: impl Fn(HostIndex) -> bool) -> Option<HostIndex> {

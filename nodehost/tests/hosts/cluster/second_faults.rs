@@ -834,3 +834,39 @@ fn a_repair_does_not_return_to_the_host_on_which_the_state_machine_has_hung() {
     hosts.put::<List>(1, GROUP, 43);
     await_on(&hosts, GROUP, &[1, 2, 5]);
 }
+
+#[test]
+fn a_repair_prefers_the_host_of_a_failed_replica_to_a_full_one() {
+    let mut hosts = start(5, plain);
+    hosts.close(5);
+    hosts.open_with(5, |s| s.config.disk_reserve_bytes = 1 << 50);
+    hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
+    hosts.probe(3).fail(Call::Apply);
+    hosts.put::<List>(1, GROUP, 42);
+    repair(&hosts);
+    await_on(&hosts, GROUP, &[1, 2, 4]);
+    hosts.probe(3).clear();
+    wait_for("the removal", || !hosts[3].has_replica(GROUP));
+    hosts.abort(4);
+    await_on(&hosts, GROUP, &[1, 2, 3]);
+}
+
+#[test]
+fn a_recovery_reports_a_group_whose_quorum_needs_a_member_that_does_not_start() {
+    let mut hosts = start(3, plain);
+    hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
+    hosts.put::<List>(3, GROUP, 42);
+    hosts.close_all();
+    std::fs::remove_file(hosts.dir(3).join("placement")).unwrap();
+    [1, 3].into_iter().for_each(|id| hosts.open(id));
+    let recover = || hosts[1].cluster().recover(RecoverOptions::new([HostId(2)])).wait().ok();
+    let report = until("the recovery", recover);
+    assert!(!report.is_complete());
+    assert_has(report.groups[0].reason.as_ref().unwrap(), "does not run on host 3");
+    hosts.close(3);
+    hosts.open_with(3, |s| {
+        s.factories.clear();
+        adopting(s);
+    });
+    assert!(hosts.read::<List>(1, GROUP).contains(&42));
+}
