@@ -33,6 +33,7 @@ pub struct Node {
     pub(crate) decommissions: crate::rebalance::Decommissions,
     pub(crate) controller: crate::controller::Published,
     pub(crate) missing: MissingReplicas,
+    pub(crate) unstarted_members: crate::restart::UnstartedMembers,
     file_checks: Mutex<Vec<FileCheck>>,
 }
 
@@ -57,6 +58,7 @@ impl Node {
             decommissions: Default::default(),
             controller: Default::default(),
             missing: MissingReplicas::default(),
+            unstarted_members: Default::default(),
             file_checks: Mutex::default(),
         });
         node.placement.attach(&node);

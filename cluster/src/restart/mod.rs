@@ -4,19 +4,29 @@
 
 mod missing;
 mod quorum;
+mod unstarted;
 
 pub use missing::MissingReplicas;
 pub use quorum::groups_at_risk;
+pub use unstarted::UnstartedMembers;
 
 use crate::Node;
 use crate::survey::{Consult, Report, Scope, Selection, report_of};
 use longboat_engine::calls::CallError;
-use longboat_raft::HostId;
+use longboat_raft::{HostId, Time};
 use std::time::Duration;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The shortest pause between two listings of a host.
+/// How long a peer that is not known to be unreachable may take to connect.
+const CONNECT_GRACE: Duration = Duration::from_secs(3);
+/// The shortest and the longest pause between two listings of a host.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// The pause before the next listing. It grows with the time since the first.
+fn pause_after(node: &Node, first: Time) -> Duration {
+    Duration::from_nanos(node.rpc().now().nanos_since(first) / 16).clamp(PAUSE_MIN, PAUSE_MAX)
+}
 
 /// The report of a peer that has started its replicas. It has this host's counterparts.
 async fn counterparts(node: &Node, peer: HostId) -> Result<Report, CallError> {

@@ -7,6 +7,7 @@
 
 use super::NodeHost;
 use crate::after;
+use longboat_cluster::restart::UnstartedMembers;
 use longboat_engine::GroupShared;
 use longboat_raft::{GroupId, Index};
 use longboat_rsm::Pending;
@@ -74,7 +75,7 @@ impl NodeHost {
         if catch_up.starts_begun.load(Ordering::SeqCst) != starts || self.inner.check_serving().is_err() {
             return false;
         }
-        if self.inner.node.missing_replicas().is_searching() {
+        if self.inner.node.missing_replicas().is_searching() || !UnstartedMembers::groups(&self.inner.node).is_empty() {
             return false;
         }
         if starts == 0 {
@@ -124,6 +125,7 @@ impl NodeHost {
                 );
                 groups.extend(self.broken_groups());
                 groups.extend(self.inner.node.missing_replicas().groups());
+                groups.extend(UnstartedMembers::groups(&self.inner.node));
                 groups.sort_unstable();
                 groups.dedup();
                 return Err(groups);

@@ -24,7 +24,8 @@ impl NodeHost {
         let failures = self.inner.node.placement().resume();
         if has_factories {
             let unstarted = self.stopped_replicas().into_iter().collect();
-            longboat_cluster::restart::MissingReplicas::search(&self.inner.node, unstarted);
+            longboat_cluster::restart::UnstartedMembers::watch(&self.inner.node, unstarted);
+            longboat_cluster::restart::MissingReplicas::search(&self.inner.node);
         }
         failures
     }

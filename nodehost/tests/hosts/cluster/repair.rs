@@ -839,15 +839,19 @@ fn a_host_that_lacks_the_factory_of_a_member_or_its_record_has_not_caught_up() {
     hosts.create(group, "old", &[1, 2, 3]).unwrap();
     hosts.read::<List>(3, group);
     let await_missing = |hosts: &Hosts, missing: &[GroupId]| {
-        wait_for("the search", || hosts[3].wait_caught_up(Duration::ZERO).unwrap_err() == missing);
+        wait_for("the search", || hosts[3].wait_caught_up(Duration::ZERO) == Err(missing.to_vec()));
     };
     let all = [&GROUPS[..], &[group]].concat();
     hosts.close(3);
-    all.iter().for_each(|group| drop(hosts.read::<List>(1, *group)));
     hosts.open_with(3, |s| s.factories.truncate(1));
     await_missing(&hosts, &[group]);
+    hosts.restart(1);
+    assert_eq!(hosts[3].wait_caught_up(Duration::from_secs(1)), Err(vec![group]));
     hosts.close(3);
     std::fs::remove_file(hosts.dir(3).join("placement")).unwrap();
+    hosts.close_all();
     hosts.open(3);
+    hosts[3].wait_caught_up(TIMEOUT).unwrap();
+    [1, 2].into_iter().for_each(|id| hosts.open(id));
     await_missing(&hosts, &all);
 }

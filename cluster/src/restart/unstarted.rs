@@ -1,0 +1,65 @@
+//! Finds the stored replicas that a restart has left stopped, although their managed groups count on them.
+//!
+//! Such a replica lacks its factory, or the record of it. It looks like one that is unmanaged or obsolete, so the peers are
+//! asked for as long as it stays stopped.
+
+use super::{CALL_TIMEOUT, CONNECT_GRACE, pause_after};
+use crate::Node;
+use crate::survey::{Consult, Scope, Selection, Survey};
+use longboat_engine::HostShared;
+use longboat_raft::{GroupId, ReplicaId};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+type Replicas = BTreeMap<GroupId, ReplicaId>;
+
+/// The stopped replicas that may be needed, once the host has resumed the others.
+#[derive(Debug, Default)]
+pub struct UnstartedMembers(Mutex<Option<Replicas>>);
+
+impl UnstartedMembers {
+    /// Watches these `stopped` replicas until each runs or is removed. Only the first call counts.
+    pub fn watch(node: &Arc<Node>, mut stopped: Replicas) {
+        stopped.retain(|group, _| !node.host().factories.is_catalog(*group));
+        let mut needed = node.unstarted_members.0.lock();
+        if needed.is_none() {
+            *needed = Some(stopped.clone());
+            drop(needed);
+            node.spawn(run(Arc::clone(node), stopped));
+        }
+    }
+
+    /// The groups that count on a stopped replica of this host, or have yet to be asked.
+    pub fn groups(node: &Node) -> Vec<GroupId> {
+        let needed = node.unstarted_members.0.lock().clone().into_iter().flatten();
+        needed.filter(|(group, own)| is_stopped(node.host(), *group, *own)).map(|(group, _)| group).collect()
+    }
+}
+
+async fn run(node: Arc<Node>, mut stopped: Replicas) {
+    let began = node.rpc().now();
+    while node.sleep(pause_after(&node, began)).await.is_ok() {
+        stopped.retain(|group, own| is_stopped(node.host(), *group, *own));
+        if stopped.is_empty() {
+            break;
+        }
+        let only = Selection::Groups(stopped.keys().copied().collect());
+        let scope = Scope { only, grace: CONNECT_GRACE, ..Scope::new(CALL_TIMEOUT, Consult::Never) };
+        let Ok(survey) = Survey::take(&node, &scope).await else { break };
+        let mut needed = Replicas::new();
+        let listing = survey.each_group(|judged| {
+            let is_managed = judged.sightings.iter().any(|other| other.runs() && other.shape.machine.is_some());
+            let own = judged.members.iter().find(|member| stopped.get(&judged.group) == Some(&member.replica));
+            let own = own.filter(|member| is_managed && member.host == survey.local);
+            needed.extend(own.map(|member| (judged.group, member.replica)));
+        });
+        listing.await;
+        *node.unstarted_members.0.lock() = Some(needed);
+    }
+    *node.unstarted_members.0.lock() = Some(Replicas::new());
+}
+
+fn is_stopped(host: &HostShared, group: GroupId, replica: ReplicaId) -> bool {
+    matches!(host.registry.find(group), (None, Some(state)) if !state.removed && state.bootstrap.replica == replica)
+}
