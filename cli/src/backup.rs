@@ -181,13 +181,17 @@ fn verify(Verify { target: Target { dir, json }, allow_partial }: &Verify) -> Ou
     warn_of_gaps(&manifest);
     corrupt.iter().for_each(|(_, error)| text::note(format_args!("longboat: {error}")));
     // A host's backup is not meant to hold the groups of other hosts.
-    let lacks_groups = manifest.cluster.is_some()
-        && !(manifest.skipped.is_empty() && manifest.unreachable.is_empty() && manifest.ownership_faults.is_empty());
+    let lacks_groups = !manifest.ownership_faults.is_empty()
+        || (manifest.cluster.is_some() && !(manifest.skipped.is_empty() && manifest.unreachable.is_empty()));
     let ok = corrupt.is_empty() && (*allow_partial || !lacks_groups);
     if lacks_groups && !allow_partial {
         let is_stale = manifest.groups.iter().any(|export| export.stale);
         let can_resume = is_stale || !manifest.skipped.is_empty() || !manifest.unreachable.is_empty();
-        let remedy = if can_resume { "resume it with `longboat cluster backup`" } else { OWNERSHIP_REMEDY };
+        let remedy = if can_resume && manifest.cluster.is_some() {
+            "resume it with `longboat cluster backup`"
+        } else {
+            OWNERSHIP_REMEDY
+        };
         text::note(format_args!("longboat: the backup is incomplete; {remedy}, or accept it with --allow-partial"));
     }
     Out::with(|out| {

@@ -8,7 +8,7 @@
 use crate::split::nonce::is_of_later_life;
 use crate::survey::Links;
 use longboat_raft::{GroupId, Index};
-use longboat_rsm::lineage::PRIOR_SPLITS_MAX;
+use longboat_rsm::lineage::{Lineage, PRIOR_SPLITS_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A group, with the nonce of the split that created it, or zero.
@@ -74,6 +74,19 @@ impl<'a> Forks<'a> {
             splits.windows(2).find(is_fork).map(|pair| (ancestor, [pair[0].descendant, pair[1].descendant]))
         })
     }
+}
+
+/// The restored or recovered ancestors of which these groups continue two histories, each with two such groups.
+pub fn among<'a>(lineages: impl Iterator<Item = (GroupId, &'a Lineage)>) -> Vec<(GroupId, [GroupId; 2])> {
+    let all = Vec::from_iter(lineages.map(|(group, lineage)| (group, Links::new(lineage, None))));
+    let mut forks = Forks::default();
+    all.iter().for_each(|(group, links)| forks.add(*group, links));
+    forks.list().collect()
+}
+
+/// Whether the group descends from a split by a restored or recovered one.
+pub(crate) fn may_be_forked(lineage: &Lineage) -> bool {
+    lineage.ancestors().any(|split| is_of_later_life(split.nonce))
 }
 
 /// The splits with nonces that led to a group. A range has none here, since its descriptor decides.

@@ -31,7 +31,7 @@ mod claims;
 pub mod client;
 pub mod controller;
 mod error;
-mod forks;
+pub mod forks;
 mod handle;
 mod locate;
 mod node;

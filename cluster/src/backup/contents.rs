@@ -97,6 +97,19 @@ impl Contents {
         exports.filter_map(move |(&group, own)| Some((group, own.lineage.descent(group).find(is_undone)?.0.parent)))
     }
 
+    /// Describes the exports without descriptors that may hold the same keys. Unless it `counts_stale` ones, an ancestor that
+    /// may merely lag is ignored.
+    pub(super) fn lineage_faults(&self, counts_stale: bool) -> impl Iterator<Item = String> {
+        let undone = self.undone_splits().filter(move |(_, it)| counts_stale || !self.exports[it].entry.stale);
+        let undone =
+            undone.map(|(group, ancestor)| format!("group {ancestor} holds the keys of its descendant {group}"));
+        let plain = self.exports().filter(|export| export.descriptor.is_none());
+        let forks = crate::forks::among(plain.map(|export| (export.entry.group, &export.lineage))).into_iter();
+        undone.chain(forks.map(|(ancestor, [one, other])| {
+            format!("groups {one} and {other} descend from two histories of group {ancestor}")
+        }))
+    }
+
     /// An export whose life `is_over`, with that of a restored group which descends from another child of one of its
     /// ancestors. That ancestor has no export to show that one life of it has made both splits.
     pub(super) fn possible_heir(&self, is_over: impl Fn(BackupGroup) -> bool) -> Option<(GroupId, GroupId)> {

@@ -630,10 +630,8 @@ impl Attempt<'_, '_> {
         faults.retain(|fault| skipped.is_empty() || !fault.owners.is_empty());
         let unsettled = self.contents.unsettled().into_iter().filter(|_| self.cluster.is_some());
         let unsettled = unsettled.map(|group| format!("group {group} was merging, or checking its keys"));
-        let shared = |(group, ancestor)| format!("group {ancestor} holds the keys of its descendant {group}");
-        let undone = self.contents.undone_splits().filter(|_| self.cluster.is_some()).map(shared);
         let faults = faults.iter().map(|fault| super::envelope::printable(&fault.to_string()));
-        let faults = faults.chain(unsettled).chain(undone);
+        let faults = faults.chain(unsettled).chain(self.contents.lineage_faults(self.cluster.is_some()));
         // A closing host may have listed only some of its groups.
         check_running(&self.source.host)?;
         let manifest = BackupManifest {

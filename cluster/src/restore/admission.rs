@@ -14,10 +14,11 @@
 //!   record after its intent: one of the two sees the other.
 //! - A life begins once. A replica that comes after that may be a copy on an emptied disk, so it waits for a leader.
 
+use super::ancestors::{self, KeepAncestors};
 use super::census::{Census, Holder};
 use super::ownership::Family;
 use super::service::{End, Revive};
-use super::unchecked::{ANCESTORS, REFUSED, SOURCE_BACKUPS, SOURCES, SourceBackup, TOGETHER, UNCHECKED};
+use super::unchecked::{REFUSED, SOURCE_BACKUPS, SOURCES, SourceBackup, TOGETHER, UNCHECKED};
 use super::{OnlineRestoreError, REQUEST_TIMEOUT, turn};
 use crate::catalog::{Catalog, ClusterId, Command, GroupRecord};
 use crate::survey::{Condition, Consult, Scope, Selection, Survey, loaded};
@@ -147,6 +148,8 @@ struct Findings {
     admitted: Vec<(GroupId, GroupRecord)>,
     /// The records that end the gone descendants whose keys they take back.
     displaced: Vec<(GroupId, GroupRecord)>,
+    /// Their ancestors that do not exist.
+    ancestors: BTreeSet<GroupId>,
     /// What each host must stop first.
     replaced: BTreeMap<HostId, End>,
     /// Some host has not answered.
@@ -207,7 +210,6 @@ pub enum Introduction {
 pub fn start(node: &Arc<Node>, file: PeerFile, introduction: Introduction) -> io::Result<()> {
     super::kept::start(node, &file)?;
     let (registry, mut groups) = (&node.host().registry, UNCHECKED.read(&file)?);
-    registry.ancestors.set_restored(ANCESTORS.read(&file)?);
     let listed = groups.len();
     if listed == 0 {
         return Ok(());
@@ -296,6 +298,11 @@ impl Admission {
         self.tell(&found.obstacles).await;
         if found.admitted.is_empty() {
             return Ok(());
+        }
+        if !found.ancestors.is_empty() {
+            // The restore has recorded them on the members' hosts.
+            let others = &node.hosts() - &silent;
+            node.rpc().call_all(others, &KeepAncestors(found.ancestors.clone()), REQUEST_TIMEOUT).all().await;
         }
         let admitted = match catalog {
             Some(catalog) => self.record(&catalog).await?,
@@ -628,7 +635,10 @@ fn judge(node: &Node, census: &Census, provenance: &Provenance) -> Findings {
             let admitted = Vec::from_iter(records);
             let is_partial = !census.unreachable.is_empty();
             let displaced = family.displaced().into_values().flatten().collect();
-            return Findings { replaced: replaced_by(census, &admitted), admitted, displaced, is_partial, obstacles };
+            let ancestors =
+                restored.iter().flat_map(|(group, links)| ancestors::absent(census, *group, links)).collect();
+            let replaced = replaced_by(census, &admitted);
+            return Findings { replaced, admitted, displaced, ancestors, is_partial, obstacles };
         }
         for (group, obstacle) in blocked {
             restored.remove(&group);

@@ -1,5 +1,6 @@
 //! The calling host's side of an online restore.
 
+use super::ancestors::KeepAncestors;
 use super::census::Census;
 use super::gaps::Owners;
 use super::grow::grow;
@@ -199,6 +200,12 @@ impl Coordinator {
 
     async fn carry_out(&self, turn: Turn, plans: &[Planned]) -> Result<Vec<RestoredGroup>> {
         self.reserve(&turn.catalog, plans).await?;
+        let ancestors = KeepAncestors(plans.iter().flat_map(|plan| &plan.absent_ancestors).copied().collect());
+        if !ancestors.0.is_empty() {
+            for (_, outcome) in FanOut::new(turn.hosts.clone(), |host| self.ask(host, &ancestors)).all().await {
+                outcome?;
+            }
+        }
         let mut groups = Vec::new();
         while groups.len() < plans.len() {
             self.report(OnlineRestorePhase::Restore, groups.len(), plans.len());

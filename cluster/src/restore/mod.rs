@@ -17,6 +17,7 @@
 //! - No replica is deleted that may have a write which the cluster still wants.
 
 mod admission;
+pub(crate) mod ancestors;
 mod census;
 mod coordinator;
 mod error;

@@ -40,6 +40,8 @@ pub(super) struct Planned {
     pub(super) leftovers: Vec<(HostId, ReplicaId, GroupEpoch)>,
     /// The ancestor that has given up the group's keys, and the last epoch that it has used.
     pub(super) ancestor: Option<(GroupId, GroupEpoch)>,
+    /// Its ancestors that do not exist.
+    pub(super) absent_ancestors: Vec<GroupId>,
     /// The records that end the gone descendants whose keys it takes back.
     pub(super) displaced: Vec<(GroupId, GroupRecord)>,
 }
@@ -207,6 +209,7 @@ impl Planner<'_> {
                 earlier_hosts: self.census.hosts_with_state(group),
                 leftovers,
                 ancestor,
+                absent_ancestors: super::ancestors::absent(self.census, group, &header.links),
                 displaced: displaced.remove(&group).unwrap_or_default(),
             };
             if imported.is_none() {

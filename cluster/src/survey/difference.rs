@@ -46,6 +46,8 @@ pub(crate) enum Difference {
     /// one that does not take it.
     Lopsided(Option<HostId>),
     Electing,
+    /// The member on this host was restored offline, and does not campaign until the cluster has checked it.
+    Unchecked(HostId),
     /// A restore or a recovery of an ancestor has ended it.
     Displaced,
     /// The catalog records that it is being created, and it has not served yet.
@@ -119,7 +121,7 @@ impl Difference {
             Self::CatchingUp | Self::FewVoters { .. } | Self::Resize { .. } | Self::Crowded { .. } | Self::Electing => {
                 None
             }
-            Self::Leftover(host) | Self::Restored(host, _) => Some(host),
+            Self::Leftover(host) | Self::Restored(host, _) | Self::Unchecked(host) => Some(host),
             Self::Lopsided(refusing) => refusing,
             Self::Creating | Self::Deleting | Self::Joint | Self::Displaced | Self::Reduced { .. } => None,
         }
@@ -219,6 +221,7 @@ impl Difference {
             ),
             Self::Displaced => "if that ancestor serves its keys, run `longboat cluster delete-group GROUP`; otherwise run \
                                 `longboat cluster restore` with a backup".to_owned(),
+            Self::Unchecked(host) => format!("wait for the check; if this stays, do what the log of host {host} names"),
             Self::Electing => Problem::NoLeader.remedy().to_owned(),
             Self::Lopsided(None) => "add a host in another zone, and run `longboat rebalance`".to_owned(),
             Self::Lopsided(Some(host)) => format!(
@@ -278,6 +281,7 @@ impl Difference {
                 "host {host} keeps a former member that may have the only copy of the earlier writes, because the hosts \
                  of most voters have run on other data directories"
             ),
+            Self::Unchecked(host) => format!("the restored replica on host {host} has not passed its checks yet"),
             Self::Electing => "no election has succeeded yet".to_owned(),
             Self::Lopsided(None) => Self::Crowded { is_lost: false, is_fatal: true }.cause(survey),
             Self::Lopsided(Some(host)) => format!(

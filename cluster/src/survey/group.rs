@@ -471,7 +471,8 @@ impl<'a> Judged<'a> {
             let is_isolated = isolated().count() * 2 > running().count();
             found.extend(BTreeSet::from_iter(running().flat_map(|member| cuts(member.host))));
             found.extend(isolated().chain(reporting(IMPAIRMENTS)));
-            found.extend(found.is_empty().then_some(Difference::Electing));
+            let unchecked = self.held().find(|s| s.row.is_unchecked).map(|s| Difference::Unchecked(s.host));
+            found.extend(found.is_empty().then_some(unchecked.unwrap_or(Difference::Electing)));
             return if is_isolated { Condition::NoQuorum } else { Condition::NoLeader };
         };
         found.extend(cuts(leader.host));

@@ -156,6 +156,8 @@ pub(crate) struct Row {
     pub(crate) applied: Index,
     /// It was restored offline, and has never served.
     pub(crate) is_unchecked: bool,
+    /// It descends from a split by a restored or recovered group. Needs [`Detail::Ranges`].
+    pub(crate) may_be_forked: bool,
     /// See [`seems_reduced`].
     pub(super) seems_reduced: bool,
     /// It has state, so it is no range unless it has a `range`. Both need [`Detail::Ranges`].
@@ -264,6 +266,7 @@ impl Row {
             role,
             applied: Index::ZERO,
             is_unchecked: false,
+            may_be_forked: false,
             seems_reduced: false,
             is_loaded: false,
             range: None,
@@ -441,6 +444,7 @@ pub(super) async fn describe(node: &Node, request: Describe) -> Report {
             let (is_reduced, (mut row, shape)) = (seems_reduced(host, &hosted), Row::of(hosted));
             row.seems_reduced = is_reduced;
             if request.detail == Detail::Ranges {
+                row.may_be_forked = host.group(*group).is_some_and(|own| crate::forks::may_be_forked(&own.lineage()));
                 row.add_range(node);
             }
             row.is_unchecked = crate::restore::is_waiting(host, *group);

@@ -34,6 +34,7 @@ impl Node {
     /// # Errors
     /// If the record is unreadable or corrupt.
     pub fn start_catalog(self: &Arc<Self>, file: PeerFile, zone: Option<String>) -> io::Result<()> {
+        crate::restore::ancestors::start(self, file.clone())?;
         self.open_catalog(file, zone, start_tasks)?;
         init::serve(self);
         reconcile::serve(self);

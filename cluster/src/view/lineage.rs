@@ -25,11 +25,14 @@ pub(super) struct Overlap {
 
 type Overlaps = BTreeSet<Overlap>;
 
-/// Asks for the lineages, unless the survey shows that every group without a descriptor is in its first life.
+/// Asks for the lineages, unless the survey shows that every group without a descriptor is in its first life, and descends
+/// only from first lives.
 pub(super) async fn overlaps(node: &Arc<Node>, survey: &Survey, timeout: Duration) -> Result<Overlaps, ClusterError> {
     let rows = survey.answers().flat_map(|(_, report)| &report.rows);
     let mut leaders = rows.filter(|row| row.role == ReplicaRole::Leader && row.range.is_none());
-    if !leaders.any(|row| row.epoch() > FIRST_EPOCH && !node.host().factories.is_catalog(row.group)) {
+    if !leaders
+        .any(|row| (row.epoch() > FIRST_EPOCH || row.may_be_forked) && !node.host().factories.is_catalog(row.group))
+    {
         return Ok(Overlaps::new());
     }
     let hosts = Some(survey.answers().map(|(host, _)| host).collect());

@@ -7,12 +7,12 @@ use longboat_raft::GroupId;
 use longboat_rsm::lineage::Lineage;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::sync::OnceLock;
 
 /// IDs that no new group may take. They stay used after the descendants have left.
 #[derive(Debug, Default)]
 pub struct Ancestors {
-    restored: OnceLock<BTreeSet<GroupId>>,
+    /// Only these refuse a bootstrap. The others may be of live groups whose member here starts late.
+    restored: Mutex<BTreeSet<GroupId>>,
     loaded: Mutex<BTreeSet<GroupId>>,
 }
 
@@ -22,9 +22,9 @@ impl Ancestors {
         lineage.ancestors().filter(|_| !lineage.prior_splits().is_empty()).map(|link| link.parent)
     }
 
-    /// Sets those that offline restores have recorded, so that they count before any snapshot is loaded.
-    pub fn set_restored(&self, groups: BTreeSet<GroupId>) {
-        self.restored.get_or_init(|| groups);
+    /// Adds those that a restore has recorded. They count without a loaded descendant.
+    pub fn add_restored(&self, groups: BTreeSet<GroupId>) {
+        self.restored.lock().extend(groups);
     }
 
     pub(crate) fn note(&self, lineage: &Lineage) {
@@ -32,7 +32,7 @@ impl Ancestors {
     }
 
     pub(crate) fn is_restored(&self, group: GroupId) -> bool {
-        self.restored.get().is_some_and(|groups| groups.contains(&group))
+        self.restored.lock().contains(&group)
     }
 
     /// Whether a replica descends from a group with this ID.

@@ -63,6 +63,12 @@ impl Overlap<'_> {
         if !splits.is_empty() {
             return Err(BackupError::SplitSinceBackup(splits));
         }
+        let mut forks = longboat_cluster::forks::among(lineages.iter().map(|(group, own)| (*group, own))).into_iter();
+        // Two kept replicas are compared once the hosts run.
+        let is_restored = |groups: &[GroupId; 2]| groups.iter().any(|group| self.exports.contains_key(group));
+        if let Some((ancestor, groups)) = forks.find(|(_, groups)| is_restored(groups) && !self.are_ranges(*groups)) {
+            return Err(BackupError::SplitOffTwoLives { ancestor, groups });
+        }
         self.check_descriptors()
     }
 

@@ -438,21 +438,33 @@ fn with_orphan_of_another_life(before: &TempDir) -> Hosts {
 }
 
 #[test]
-fn health_reports_imported_children_of_two_histories() {
-    let hosts = prepare(Hosts::in_memory(1, setup), false, &[1]);
+fn children_of_two_histories_fail_health_and_backups_and_are_not_restored() {
+    let mut hosts = prepare(Hosts::in_memory(1, setup), false, &[1]);
     let before = back_up_host(&hosts);
-    split(&hosts, G, CHILD, 60);
-    let abandoned = back_up_host(&hosts);
-    let mut hosts = with_orphan_of_another_life(&before);
-    assert_refused(&mut hosts, 1, &abandoned, CHILD);
-    let has_overlap = |hosts: &Hosts| errors(hosts).iter().any(|(kind, _)| *kind == FindingKind::KeyOwnership);
-    assert!(!has_overlap(&hosts));
-    // It is now like an import, which nothing checks.
-    hosts.close(1);
-    std::fs::remove_file(hosts.dir(1).join("unchecked")).unwrap();
+    split(&hosts, G, THIRD, 60);
+    back_up_apart(&mut hosts);
+    hosts.close(2);
+    restore_on_empty_disk(&mut hosts, 1, &before);
+    let wrong = temp_dir();
+    hosts.open_with(2, |s| s.config.data_dir = wrong.path().join("2"));
     hosts.open(1);
+    hosts.finalized();
+    split(&hosts, G, CHILD, 30);
+    delete_whole(&hosts, G);
+    hosts.restart(2);
+    let has_overlap = |hosts: &Hosts| errors(hosts).iter().any(|(kind, _)| *kind == FindingKind::KeyOwnership);
     wait_for("the finding", || has_overlap(&hosts));
-    delete_whole(&hosts, CHILD);
+
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    let dir = temp_dir();
+    let manifest = until("both exports", || attempt(&hosts, &dir).ok().filter(|it| it.groups.len() == 2));
+    assert_has(&manifest.ownership_faults[0], "two histories of group 1");
+    let mut options = RestoreOptions::default();
+    options.allow_partial = true;
+    let empty = temp_dir();
+    let restored = restore_backup(&host_config(&empty, 1), &dir, options, proceed);
+    assert!(matches!(restored, Err(BackupError::SplitOffTwoLives { ancestor: G, .. })), "{restored:?}");
+    delete_whole(&hosts, THIRD);
     assert!(!has_overlap(&hosts));
 }
 
@@ -500,6 +512,9 @@ fn the_id_of_a_forgotten_ancestor_stays_used() {
         }
         let created = hosts.create(THIRD, "m", &[1]);
         assert!(matches!(created, Err(PlacementError::GroupDeleted(THIRD))), "{created:?}");
+        hosts.restart(1);
+        let bootstrapped = hosts[1].start_replica(bootstrap([1]), group_config(THIRD.0, 1), Counters::default);
+        assert!(matches!(bootstrapped, Err(StartError::Removed { .. })));
         hosts.read::<Counters>(1, G);
         let split = hosts[1].cluster().split_group(G, THIRD, "m", &[50], TIMEOUT).wait();
         assert!(matches!(split, Err(RequestError::SplitRefused(SplitError::ChildExists { .. }))), "{split:?}");

@@ -1,0 +1,47 @@
+//! Keeps the IDs of restored groups' ancestors in use on every host, since the cluster may have no other record of them.
+
+use super::census::Census;
+use super::unchecked::ANCESTORS;
+use crate::rpc::Method;
+use crate::survey::Links;
+use crate::{ClusterError, Node};
+use longboat_engine::PeerFile;
+use longboat_raft::GroupId;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+
+/// Has a host durably refuse new groups with these IDs.
+#[derive(Serialize, Deserialize)]
+pub(super) struct KeepAncestors(pub(super) BTreeSet<GroupId>);
+
+impl Method for KeepAncestors {
+    const ID: u8 = 144;
+    type Reply = Result<(), ClusterError>;
+}
+
+/// The ancestors of a restored group that do not exist. A range needs none of their IDs.
+pub(super) fn absent(census: &Census, group: GroupId, links: &Links) -> Vec<GroupId> {
+    let ancestors = links.line(group).map(|(_, (parent, _), _)| parent);
+    ancestors.filter(|ancestor| !links.prior_splits.is_empty() && !census.exists(*ancestor)).collect()
+}
+
+/// Loads the recorded IDs, and serves the calls that add some.
+pub(crate) fn start(node: &Node, file: PeerFile) -> io::Result<()> {
+    node.host().registry.ancestors.add_restored(ANCESTORS.read(&file)?);
+    let file = Arc::new(Mutex::new(file));
+    node.serve(move |node, KeepAncestors(groups), _| {
+        let file = Arc::clone(&file);
+        async move {
+            node.host().registry.ancestors.add_restored(groups.clone());
+            let written = node.placement().on_pool(move |_, _| {
+                let file = file.lock();
+                Ok(ANCESTORS.read(&file).and_then(|known| ANCESTORS.write(&file, &(&known | &groups))))
+            });
+            written.await?.map_err(|error| ClusterError::Failed { host: node.rpc().id(), reason: error.to_string() })
+        }
+    });
+    Ok(())
+}
