@@ -208,8 +208,9 @@ impl RangeStore {
             let pairing = Pairing::check(&*store, host.incarnations.store(), marker)?;
             // A replica is recorded as managed before a split creates its state.
             let is_managed = |group| host.factories.catalog().is_some_and(|file| file.replica(group).is_some());
-            Storage::open(store, pairing, Arc::clone(&freed), |group| {
-                is_managed(group) || host.hosted_replica(group).is_some()
+            let is_known = |group| is_managed(group) || host.hosted_replica(group).is_some();
+            Storage::open(store, pairing, Arc::clone(&freed), is_known, |group| {
+                node.placement().replaces_storage(group)
             })
         };
         let dir = match &self.location {

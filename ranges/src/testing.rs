@@ -48,7 +48,7 @@ pub fn simulation<M: RangeMachine<Command: Debug>>(
     let build = |disk: &testing::Storage| {
         let store: Arc<dyn Store> = Arc::new(open(disk)()?);
         let pairing = Pairing::check(&*store, StoreId::default(), None)?;
-        let storage = Arc::new(Storage::open(store, pairing, Arc::default(), |_| true)?);
+        let storage = Arc::new(Storage::open(store, pairing, Arc::default(), |_| true, |_| false)?);
         // The simulation decides when to split and to compact.
         let limits =
             Limits { split_bytes: u32::MAX.into(), log_bytes: u64::MAX, merge_bytes: 0, merge_delay: Duration::ZERO };

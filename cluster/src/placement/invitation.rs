@@ -65,6 +65,11 @@ impl Placement {
         is_welcome && here.replica.is_none() && here.deleted.is_none() && !here.tombstones.contains(&replica)
     }
 
+    /// See [`Starter::replaces_storage`].
+    pub fn replaces_storage(&self, group: GroupId) -> bool {
+        self.starter.upgrade().is_some_and(|starter| starter.replaces_storage(group))
+    }
+
     /// Whether the managed replicas have been restarted.
     pub(crate) fn is_resumed(&self) -> bool {
         self.is_resumed.load(Ordering::SeqCst)

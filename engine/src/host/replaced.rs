@@ -26,6 +26,15 @@ impl Starter {
         failures
     }
 
+    /// Whether a stopped replica is known to replace its storage by a snapshot when it starts, as after an import. Blocks.
+    pub fn replaces_storage(&self, group: GroupId) -> bool {
+        self.host.registry.stored(group).is_some_and(|state| {
+            let marked =
+                self.snapshots.store().distrusts_storage(group, state.bootstrap.replica, state.bootstrap.epoch);
+            marked.unwrap_or(false)
+        })
+    }
+
     fn delete_former(&self, group: GroupId, former: ReplicaId) -> Result<(), String> {
         if self.host.hosted_replica(group).is_some_and(|own| own.replica == former) {
             return Ok(());

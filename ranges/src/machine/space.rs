@@ -97,12 +97,13 @@ impl Space {
     ) -> Self {
         let (open, held_until, resized, shrunk, unsettled) = Default::default();
         let is_unrecorded = |host: Arc<HostShared>, group| {
-            let has_record = host.factories.catalog().is_some_and(|file| file.replica(group).is_some());
-            !has_record && host.hosted_replica(group).is_some()
+            host.hosted_replica(group).is_some_and(|own| host.factories.record_of(group, own.replica).is_none())
         };
         let mut unrecorded = BTreeSet::from_iter(
             storage.directory().keys().filter(|(space, ..)| space == name).map(|(.., group)| *group),
         );
+        // A crash may have lost all its rows, which its log then restores.
+        unrecorded.insert(crate::handle::first_group(name));
         unrecorded.retain(|group| host.upgrade().is_some_and(|host| is_unrecorded(host, *group)));
         Self {
             unrecorded,
@@ -119,7 +120,7 @@ impl Space {
         }
     }
 
-    /// Whether the store shows that the group is a range of this key space, although the engine has no record of that.
+    /// Whether the group is a range of this key space, although the engine has no record of that.
     pub(crate) fn adopts(&self, group: GroupId) -> bool {
         self.unrecorded.contains(&group)
     }

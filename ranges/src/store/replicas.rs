@@ -118,12 +118,14 @@ impl Switch {
 }
 
 impl Storage {
-    /// Deletes the replicas that `is_known` denies, as a restore leaves them behind.
+    /// Deletes the replicas that `is_known` denies, as a restore leaves them behind. The state of one that `is_replaced`
+    /// replays no split.
     pub(crate) fn open(
         store: Arc<dyn Store>,
         pairing: Pairing,
         freed: Arc<Freed>,
         is_known: impl Fn(GroupId) -> bool,
+        is_replaced: impl Fn(GroupId) -> bool,
     ) -> io::Result<Self> {
         let next_prefix = AtomicU64::new(u64::from(pairing.count()) << 32);
         let (switching, directory) = Default::default();
@@ -134,7 +136,7 @@ impl Storage {
             let group = keys::group_of(&key).ok_or_else(|| io::Error::other("a replica's key is corrupt"))?;
             let range: StoredRange = parse(&value)?;
             claims.push(range.claim());
-            if is_known(group) || storage.is_being_split_off(&range, &is_known)? {
+            if is_known(group) || storage.is_being_split_off(&range, |it| is_known(it) && !is_replaced(it))? {
                 switch.added.push((group, range));
             } else {
                 tracing::info!(%group, span = %range.descriptor.span, "deleting a range that has no replica");
@@ -147,9 +149,9 @@ impl Storage {
     }
 
     /// Whether the parent stands at the split, whose replay will start this replica.
-    fn is_being_split_off(&self, range: &StoredRange, is_known: impl Fn(GroupId) -> bool) -> io::Result<bool> {
+    fn is_being_split_off(&self, range: &StoredRange, replays: impl Fn(GroupId) -> bool) -> io::Result<bool> {
         let Some((parent, index)) = range.descriptor.parent else { return Ok(false) };
-        Ok(is_known(parent) && Progress::read(&*self.store, parent)?.applied == index)
+        Ok(replays(parent) && Progress::read(&*self.store, parent)?.applied == index)
     }
 
     /// The gaps between the claims that have rows, as an interrupted snapshot leaves them.

@@ -69,6 +69,21 @@ fn a_restore_in_place_undoes_later_writes_and_splits() {
 }
 
 #[test]
+fn a_restore_in_place_undoes_the_last_split_on_a_host_without_its_placement_file() {
+    let (mut hosts, dir) = (start(1, |_| store()), temp_dir());
+    let first = create::<Kv>(&hosts, "kv", 1);
+    let rows = fill(&first, 0..30, 100);
+    back_up_whole(&hosts, dir.path());
+    first.split_at(key(10)).wait().unwrap();
+    hosts.close_all();
+    std::fs::remove_file(hosts.dir(1).join("placement")).unwrap();
+    let mut options = RestoreOptions::default();
+    options.remove_unknown_groups = true;
+    restore(&mut hosts, &[1], dir.path(), &options);
+    assert_eq!(collect(kv(&hosts[1]).scan(..)), rows);
+}
+
+#[test]
 fn one_survivor_recovers_every_range() {
     let mut hosts = start(3, |_| store());
     let survivor = create::<Kv>(&hosts, "kv", 3);

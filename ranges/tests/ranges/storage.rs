@@ -254,3 +254,14 @@ fn ranges_start_without_the_record_of_their_factory() {
         hosts.close(1);
     }
 }
+
+#[test]
+fn a_first_range_starts_without_that_record_and_without_its_unsynced_rows() {
+    let (mut hosts, stores) = start_in_memory(1, store());
+    create::<Kv>(&hosts, "kv", 1).put("key", "value").wait().unwrap();
+    hosts.abort(1);
+    stores[1].lose_power(|_| 0);
+    fs::remove_file(hosts.dir(1).join("placement")).unwrap();
+    hosts.open(1);
+    assert_eq!(collect(kv(&hosts[1]).scan(..)).len(), 1);
+}
