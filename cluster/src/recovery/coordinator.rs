@@ -642,8 +642,8 @@ impl Coordinator {
         for (group, hosts) in idle {
             let hosts = Vec::from_iter(hosts.iter().map(|host| format!("host {host}"))).join(" and ");
             let reason = format!(
-                "its quorum needs a member that does not run on {hosts}, and may have the only copy of the last writes; \
-                 have the application start it, or stop that host and name it as lost, or delete the group"
+                "its quorum needs a member that does not run on {hosts}; a stopped one may have the only copy of the last \
+                 writes, so have the application start it, or stop that host and name it as lost, or delete the group"
             );
             steps.insert(group, Step::Refuse(reason));
         }

@@ -350,7 +350,7 @@ impl Listing {
             let Some(newest) = self.newest(group) else { return false };
             let is_member = |id, host, replica: &HostedReplica| {
                 (replica.replica, Some(host)) == (id, newest.membership.host_of(id))
-                    && replica.state != HostedState::Quarantined
+                    && replica.state == HostedState::Running
                     && replica.identity().relation_to(newest.identity()) == Relation::Same
             };
             let is_absent = |id| !self.replicas(group).any(|(host, replica)| is_member(id, host, replica));
@@ -368,17 +368,14 @@ impl Listing {
         self.groups().chain(children).chain(ancestors).filter(|group| !serves(*group)).collect()
     }
 
-    /// The hosts whose members of the group do not run, if it has no leader for want of them. A group that is stopped
-    /// everywhere counts only if it has a member on a `lost` host.
+    /// The hosts that are not `lost` and do not run their members of the group, if it lacks a quorum without them.
     pub(super) fn idle_hosts(&self, group: GroupId, lost: &BTreeSet<HostId>) -> Option<BTreeSet<HostId>> {
-        let newest = self.newest(group).filter(|newest| !self.has_leader(group, newest.epoch))?;
-        let members = &newest.membership;
+        let members = &self.newest(group)?.membership;
         let runs = |id| self.replicas(group).any(|(_, own)| own.replica == id && own.state == HostedState::Running);
         let idle = members.hosts.iter().filter(|(id, _)| !runs(**id)).map(|(_, member)| member.host);
         let idle = BTreeSet::from_iter(idle);
-        let is_wanted = members.hosts.keys().any(|id| runs(*id)) || !idle.is_disjoint(lost);
         let has_begun = self.record(group).is_none_or(GroupRecord::has_begun);
-        (is_wanted && has_begun && is_blocked(members, |id| !runs(id))).then(|| &idle - lost)
+        (has_begun && is_blocked(members, |id| !runs(id))).then(|| &idle - lost)
     }
 
     /// The groups that merge.

@@ -870,3 +870,15 @@ fn a_recovery_reports_a_group_whose_quorum_needs_a_member_that_does_not_start() 
     });
     assert!(hosts.read::<List>(1, GROUP).contains(&42));
 }
+
+#[test]
+fn a_recovery_does_not_take_a_leader_for_a_quorum() {
+    let config = |group: GroupId| GroupConfig { check_quorum: false, ..group_config(group.0, 0) };
+    let mut hosts = start(3, move |s| s.factory_with::<List>("list", |factory| factory.config(config)));
+    let leader = hosts.create(GROUP, "list", &[1, 2, 3]).unwrap().leader.0;
+    let (stopped, lost) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    hosts[stopped].stop_replica(GROUP).unwrap();
+    hosts.abort(lost);
+    let recover = || hosts[leader].cluster().recover(RecoverOptions::new([HostId(lost)])).wait().ok();
+    assert!(!until("the recovery", recover).is_complete());
+}
