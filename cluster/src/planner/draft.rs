@@ -300,8 +300,10 @@ impl<'a> Draft<'a> {
             reliable.or_else(|| self.best_among(seat, hosts, is_fit))
         };
         let (best, has_failed) = (among(&|_| true)?, |at| self.failed_on.contains(&hosts.id(at)));
-        // `can_spare` would abort a move to an impaired host in favour of `best`.
-        let untried = has_failed(best).then(|| among(&|at| !has_failed(at) && !hosts.is_impaired(at)));
+        // `can_spare` would abort a move to a worse host in favour of `best`.
+        let is_last_resort = |at| hosts.is_last_resort(at, self.machine_type);
+        let is_worse = |at| hosts.is_impaired(at) || (is_last_resort(at) && !is_last_resort(best));
+        let untried = has_failed(best).then(|| among(&|at| !has_failed(at) && !is_worse(at)));
         untried.flatten().or(Some(best))
     }
 
