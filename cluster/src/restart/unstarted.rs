@@ -5,7 +5,7 @@
 
 use super::{CALL_TIMEOUT, CONNECT_GRACE, pause_after};
 use crate::Node;
-use crate::survey::{Consult, Scope, Selection, Survey};
+use crate::survey::{Consult, Judged, MemberCondition, Scope, Selection, Survey};
 use longboat_engine::HostShared;
 use longboat_raft::{GroupId, ReplicaId};
 use parking_lot::Mutex;
@@ -21,12 +21,16 @@ pub struct UnstartedMembers(Mutex<Option<Replicas>>);
 impl UnstartedMembers {
     /// Watches these `stopped` replicas until each runs or is removed. Only the first call counts.
     pub fn watch(node: &Arc<Node>, mut stopped: Replicas) {
-        stopped.retain(|group, _| !node.host().factories.is_catalog(*group));
+        let (factories, has_factories) = (&node.host().factories, !node.host().factories.names().is_empty());
+        let may_be_managed = |group, own| has_factories || factories.record_of(group, own).is_some();
+        stopped.retain(|group, own| !factories.is_catalog(*group) && may_be_managed(*group, *own));
         let mut needed = node.unstarted_members.0.lock();
         if needed.is_none() {
             *needed = Some(stopped.clone());
             drop(needed);
-            node.spawn(run(Arc::clone(node), stopped));
+            if !stopped.is_empty() {
+                node.spawn(run(Arc::clone(node), stopped));
+            }
         }
     }
 
@@ -49,15 +53,23 @@ async fn run(node: Arc<Node>, mut stopped: Replicas) {
         let Ok(survey) = Survey::take(&node, &scope).await else { break };
         let mut needed = Replicas::new();
         let listing = survey.each_group(|judged| {
-            let is_managed = judged.sightings.iter().any(|other| other.runs() && other.shape.machine.is_some());
-            let own = judged.members.iter().find(|member| stopped.get(&judged.group) == Some(&member.replica));
-            let own = own.filter(|member| is_managed && member.host == survey.local);
-            needed.extend(own.map(|member| (judged.group, member.replica)));
+            let own = stopped.get(&judged.group).filter(|own| is_needed(node.host(), &judged, **own));
+            needed.extend(own.map(|own| (judged.group, *own)));
         });
         listing.await;
         *node.unstarted_members.0.lock() = Some(needed);
     }
     *node.unstarted_members.0.lock() = Some(Replicas::new());
+}
+
+/// Whether the replica is a member of a managed group that runs elsewhere, or of which most members are only stopped.
+fn is_needed(host: &HostShared, judged: &Judged<'_>, own: ReplicaId) -> bool {
+    let is_member = judged.members.iter().any(|member| (member.replica, member.host) == (own, host.config.host));
+    let runs_elsewhere = judged.sightings.iter().any(|other| other.runs() && other.shape.machine.is_some());
+    let stopped = judged.members.iter().filter(|member| member.condition == MemberCondition::Stopped).count();
+    let is_recorded = host.factories.record_of(judged.group, own).is_some_and(|record| record.deleting.is_none());
+    let is_stranded = is_recorded && !host.factories.is_deleted(judged.group) && 2 * stopped > judged.members.len();
+    is_member && (runs_elsewhere || is_stranded)
 }
 
 fn is_stopped(host: &HostShared, group: GroupId, replica: ReplicaId) -> bool {

@@ -22,9 +22,9 @@ impl NodeHost {
         let _starting = has_factories.then(|| self.starting());
         self.await_stops(self.shared_groups().iter().map(|shared| shared.group));
         let failures = self.inner.node.placement().resume();
+        let stopped = self.stopped_replicas().into_iter().collect();
+        longboat_cluster::restart::UnstartedMembers::watch(&self.inner.node, stopped);
         if has_factories {
-            let unstarted = self.stopped_replicas().into_iter().collect();
-            longboat_cluster::restart::UnstartedMembers::watch(&self.inner.node, unstarted);
             longboat_cluster::restart::MissingReplicas::search(&self.inner.node);
         }
         failures

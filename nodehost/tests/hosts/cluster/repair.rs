@@ -855,3 +855,13 @@ fn a_host_that_lacks_the_factory_of_a_member_or_its_record_has_not_caught_up() {
     [1, 2].into_iter().for_each(|id| hosts.open(id));
     await_missing(&hosts, &all);
 }
+
+#[test]
+fn hosts_that_all_lack_their_factory_have_not_caught_up() {
+    let mut hosts = start(3, plain);
+    hosts.close_all();
+    (1..=3).for_each(|id| hosts.open_with(id, |s| s.factories.clear()));
+    hosts.connected();
+    start_alone(&hosts[3], 99, List::default());
+    wait_for("the peers' answers", || hosts[3].wait_caught_up(Duration::from_secs(1)) == Err(GROUPS.to_vec()));
+}
