@@ -38,8 +38,8 @@ pub struct BackupManifest {
     /// The hosts that did not list their groups, if they could have some that no other host knows. Sorted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreachable: Vec<HostId>,
-    /// Descriptions of the keys that no export of a cluster's backup holds, that two of any backup hold, or that were
-    /// exported in the middle of a merge.
+    /// Descriptions of the keys that no export of a cluster's backup holds, that two hold, or that were
+    /// exported in the middle of a merge. A host's backup lists only the overlaps that lineages show.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ownership_faults: Vec<String>,
     /// Whether the backup began at feature level 2, so that snapshots name the child of every later split.

@@ -200,12 +200,7 @@ impl Coordinator {
 
     async fn carry_out(&self, turn: Turn, plans: &[Planned]) -> Result<Vec<RestoredGroup>> {
         self.reserve(&turn.catalog, plans).await?;
-        let ancestors = KeepAncestors(plans.iter().flat_map(|plan| &plan.absent_ancestors).copied().collect());
-        if !ancestors.0.is_empty() {
-            for (_, outcome) in FanOut::new(turn.hosts.clone(), |host| self.ask(host, &ancestors)).all().await {
-                outcome?;
-            }
-        }
+        self.keep_ancestors(&turn, plans).await?;
         let mut groups = Vec::new();
         while groups.len() < plans.len() {
             self.report(OnlineRestorePhase::Restore, groups.len(), plans.len());
@@ -249,6 +244,22 @@ impl Coordinator {
             .into_iter()
             .find(|group| records.get(group).is_some_and(|record| *record != reserved))
             .map_or(Ok(()), |group| Err(overtaken(group)))
+    }
+
+    /// Keeps new groups from taking the IDs of absent ancestors. Fails if one has done so since the plan.
+    async fn keep_ancestors(&self, turn: &Turn, plans: &[Planned]) -> Result<()> {
+        let ancestors = KeepAncestors(plans.iter().flat_map(|plan| &plan.absent_ancestors).copied().collect());
+        if ancestors.0.is_empty() {
+            return Ok(());
+        }
+        for (_, outcome) in FanOut::new(turn.hosts.clone(), |host| self.ask(host, &ancestors)).all().await {
+            outcome?;
+        }
+        let census = Census::take(&self.node, Some(&turn.catalog)).await?.complete()?;
+        let is_taken = |group: &GroupId| {
+            census.exists(*group) || census.record(*group).is_some_and(|record| record.state == GroupState::Creating)
+        };
+        ancestors.0.into_iter().find(is_taken).map_or(Ok(()), |group| Err(overtaken(group)))
     }
 
     /// Starts each group as the only voter.

@@ -63,13 +63,19 @@ impl Overlap<'_> {
         if !splits.is_empty() {
             return Err(BackupError::SplitSinceBackup(splits));
         }
+        self.check_forks(&lineages)?;
+        self.check_descriptors()
+    }
+
+    /// Refuses groups that descend from two histories of an ancestor.
+    fn check_forks(&self, lineages: &BTreeMap<GroupId, Lineage>) -> Result<(), BackupError> {
         let mut forks = longboat_cluster::forks::among(lineages.iter().map(|(group, own)| (*group, own))).into_iter();
         // Two kept replicas are compared once the hosts run.
         let is_restored = |groups: &[GroupId; 2]| groups.iter().any(|group| self.exports.contains_key(group));
         if let Some((ancestor, groups)) = forks.find(|(_, groups)| is_restored(groups) && !self.are_ranges(*groups)) {
             return Err(BackupError::SplitOffTwoLives { ancestor, groups });
         }
-        self.check_descriptors()
+        Ok(())
     }
 
     /// The pairs of an ancestor and a descendant in `lineages` that would share keys, because the ancestor lacks their split.
@@ -214,6 +220,9 @@ impl Overlap<'_> {
             lineages.extend(deleted.into_iter().filter_map(|group| Some((group, self.lineage(self.live(group)?)?))));
         }
         let (mut splits, mut unknown) = (BTreeSet::from_iter(self.undone_splits(&lineages)), Vec::new());
+        if splits.is_empty() {
+            self.check_forks(&lineages)?;
+        }
         // The oldest export whose group may have descendants that this directory does not name.
         let mut oldest_uncertain = None::<Index>;
         for (&group, export) in &self.exports {

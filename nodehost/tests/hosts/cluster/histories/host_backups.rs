@@ -520,3 +520,26 @@ fn the_id_of_a_forgotten_ancestor_stays_used() {
         assert!(matches!(split, Err(RequestError::SplitRefused(SplitError::ChildExists { .. }))), "{split:?}");
     }
 }
+
+#[test]
+fn an_online_restore_fails_if_the_id_of_an_ancestor_is_taken_meanwhile() {
+    let mut hosts = start(2, &[1]);
+    let before = back_up(&hosts);
+    hosts.create(THIRD, "m", &[1]).unwrap();
+    split_on(&hosts, 1, THIRD, OTHER, 60);
+    delete_whole(&hosts, THIRD);
+    let later = back_up(&hosts);
+    roll_back(&mut hosts, &before, true);
+    until("the checks", || hosts[2].cluster().restore(&later, only(&[OTHER]).dry_run(true)).wait().ok());
+    let gate = Arc::new(Barrier::new(2));
+    let paused = gate.clone();
+    let restoring = hosts[2].cluster().restore_with_progress(&later, only(&[OTHER]), move |at| {
+        if at.phase == OnlineRestorePhase::Verify {
+            (0..2).for_each(|_| _ = paused.wait());
+        }
+    });
+    gate.wait();
+    start_alone(&hosts[1], THIRD.0, Counters::default());
+    gate.wait();
+    assert_has(&restoring.wait().unwrap_err().to_string(), "group 3 was recovered, restored, created");
+}
