@@ -348,15 +348,9 @@ impl Listing {
     pub(super) fn suspects(&self) -> BTreeSet<GroupId> {
         let serves = |group| {
             let Some(newest) = self.newest(group) else { return false };
-            let is_member = |id, host, replica: &HostedReplica| {
-                (replica.replica, Some(host)) == (id, newest.membership.host_of(id))
-                    && replica.state == HostedState::Running
-                    && replica.identity().relation_to(newest.identity()) == Relation::Same
-            };
-            let is_absent = |id| !self.replicas(group).any(|(host, replica)| is_member(id, host, replica));
             self.has_leader(group, newest.epoch)
                 && self.recorded_life(group).is_none_or(|recorded| is_current(newest.identity(), recorded))
-                && !is_blocked(&newest.membership, |id| is_absent(id) || newest.fenced.contains(&id))
+                && !is_blocked(&newest.membership, |id| !self.takes_part(newest, id))
         };
         let children = self.groups.values().flatten().flat_map(|(_, listed)| {
             let lists_all = listed.merges && self.records.is_some() && !self.is_catalog_behind;
@@ -368,10 +362,25 @@ impl Listing {
         self.groups().chain(children).chain(ancestors).filter(|group| !serves(*group)).collect()
     }
 
+    /// Whether a member that `observer` knows runs on its host, in the same life and without a fence.
+    fn takes_part(&self, observer: &HostedReplica, id: ReplicaId) -> bool {
+        let is_it = |(host, replica): (HostId, &HostedReplica)| {
+            (replica.replica, Some(host)) == (id, observer.membership.host_of(id))
+                && replica.state == HostedState::Running
+                && replica.identity().relation_to(observer.identity()) == Relation::Same
+        };
+        !observer.fenced.contains(&id) && self.replicas(observer.group).any(is_it)
+    }
+
     /// The hosts that are not `lost` and do not run their members of the group, if it lacks a quorum without them.
     pub(super) fn idle_hosts(&self, group: GroupId, lost: &BTreeSet<HostId>) -> Option<BTreeSet<HostId>> {
-        let members = &self.newest(group)?.membership;
-        let runs = |id| self.replicas(group).any(|(_, own)| own.replica == id && own.state == HostedState::Running);
+        let newest = self.newest(group)?;
+        // A quorum can serve although another member has fenced it.
+        let leads = |own: &&HostedReplica| {
+            own.leader == Some(own.replica) && (own.epoch, &own.membership) == (newest.epoch, &newest.membership)
+        };
+        let observer = self.replicas(group).map(|(_, own)| own).find(leads).unwrap_or(newest);
+        let (members, runs) = (&observer.membership, |id| self.takes_part(observer, id));
         let idle = members.hosts.iter().filter(|(id, _)| !runs(**id)).map(|(_, member)| member.host);
         let idle = BTreeSet::from_iter(idle);
         let has_begun = self.record(group).is_none_or(GroupRecord::has_begun);

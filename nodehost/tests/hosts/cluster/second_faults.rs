@@ -882,3 +882,16 @@ fn a_recovery_does_not_take_a_leader_for_a_quorum() {
     let recover = || hosts[leader].cluster().recover(RecoverOptions::new([HostId(lost)])).wait().ok();
     assert!(!until("the recovery", recover).is_complete());
 }
+
+#[test]
+fn a_recovery_does_not_count_a_fenced_replica_towards_a_quorum() {
+    let mut hosts = start(3, plain);
+    hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
+    hosts.put::<List>(3, GROUP, 42);
+    hosts[2].stop_replica(GROUP).unwrap();
+    hosts.wipe(3);
+    hosts.open(3);
+    hosts[3].start_replica(ReplicaStart::Join, group_config(GROUP.0, 3), List::default).unwrap();
+    hosts.connected();
+    assert!(!until("the recovery", || hosts[1].cluster().recover(RecoverOptions::new([])).wait().ok()).is_complete());
+}
