@@ -248,7 +248,8 @@ impl Coordinator {
 
     /// Keeps new groups from taking the IDs of absent ancestors. Fails if one has done so since the plan.
     async fn keep_ancestors(&self, turn: &Turn, plans: &[Planned]) -> Result<()> {
-        let ancestors = KeepAncestors(plans.iter().flat_map(|plan| &plan.absent_ancestors).copied().collect());
+        let was_recorded = BTreeMap::from_iter(plans.iter().flat_map(|plan| &plan.absent_ancestors).copied());
+        let ancestors = KeepAncestors(was_recorded.keys().copied().collect());
         if ancestors.0.is_empty() {
             return Ok(());
         }
@@ -257,7 +258,9 @@ impl Coordinator {
         }
         let census = Census::take(&self.node, Some(&turn.catalog)).await?.complete()?;
         let is_taken = |group: &GroupId| {
-            census.exists(*group) || census.record(*group).is_some_and(|record| record.state == GroupState::Creating)
+            // One that is deleted again may have left a child.
+            let is_recorded = census.record(*group).is_some_and(|record| record.state != GroupState::Reserved);
+            census.exists(*group) || (is_recorded && !was_recorded[group])
         };
         ancestors.0.into_iter().find(is_taken).map_or(Ok(()), |group| Err(overtaken(group)))
     }

@@ -40,8 +40,8 @@ pub(super) struct Planned {
     pub(super) leftovers: Vec<(HostId, ReplicaId, GroupEpoch)>,
     /// The ancestor that has given up the group's keys, and the last epoch that it has used.
     pub(super) ancestor: Option<(GroupId, GroupEpoch)>,
-    /// Its ancestors that do not exist.
-    pub(super) absent_ancestors: Vec<GroupId>,
+    /// Its ancestors that do not exist, each with whether the catalog has a record of it.
+    pub(super) absent_ancestors: Vec<(GroupId, bool)>,
     /// The records that end the gone descendants whose keys it takes back.
     pub(super) displaced: Vec<(GroupId, GroupRecord)>,
 }
@@ -209,7 +209,7 @@ impl Planner<'_> {
                 earlier_hosts: self.census.hosts_with_state(group),
                 leftovers,
                 ancestor,
-                absent_ancestors: super::ancestors::absent(self.census, group, &header.links),
+                absent_ancestors: self.absent_ancestors(group, &header.links)?,
                 displaced: displaced.remove(&group).unwrap_or_default(),
             };
             if imported.is_none() {
@@ -224,6 +224,15 @@ impl Planner<'_> {
             Ok(plan)
         };
         selected.iter().zip(headers).map(one).collect()
+    }
+
+    /// Fails if a group is being created with the ID of one.
+    fn absent_ancestors(&self, group: GroupId, links: &Links) -> Result<Vec<(GroupId, bool)>> {
+        let describe = |relative| match self.census.record(relative).map(|record| record.state) {
+            Some(GroupState::Creating) => Err(OnlineRestoreError::RelativeUnavailable { group, relative }),
+            state => Ok((relative, state.is_some_and(|state| state != GroupState::Reserved))),
+        };
+        super::ancestors::absent(self.census, group, links).into_iter().map(describe).collect()
     }
 
     fn next_life(&self, export: &BackupGroup) -> Result<GroupIdentity> {

@@ -543,3 +543,32 @@ fn an_online_restore_fails_if_the_id_of_an_ancestor_is_taken_meanwhile() {
     gate.wait();
     assert_has(&restoring.wait().unwrap_err().to_string(), "group 3 was recovered, restored, created");
 }
+
+#[test]
+fn an_online_restore_fails_if_that_id_has_split_and_was_deleted_meanwhile() {
+    let mut hosts = start(2, &[1]);
+    let before = back_up(&hosts);
+    let mut groups = Vec::from_iter((10..50).map(GroupId));
+    groups.iter().chain([&THIRD]).for_each(|group| drop(hosts.create(*group, "m", &[1]).unwrap()));
+    split_on(&hosts, 1, THIRD, OTHER, 60);
+    delete_whole(&hosts, THIRD);
+    let later = back_up(&hosts);
+    roll_back(&mut hosts, &before, true);
+    groups.push(OTHER);
+    until("the checks", || hosts[2].cluster().restore(&later, only(&groups).dry_run(true)).wait().ok());
+    let (sender, verifying) = std::sync::mpsc::channel();
+    // A deletion needs this host, so it is only slowed down.
+    let restoring = hosts[2].cluster().restore_with_progress(&later, only(&groups), move |at| {
+        if at.phase == OnlineRestorePhase::Verify && sender.send(()).is_ok() {
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    });
+    verifying.recv().unwrap();
+    let is_created = hosts.create(THIRD, "m", &[1]).is_ok();
+    if is_created {
+        split_on(&hosts, 1, THIRD, CHILD, 20);
+        delete_whole(&hosts, THIRD);
+    }
+    drop(verifying);
+    assert!(restoring.wait().is_err() || !is_created);
+}
