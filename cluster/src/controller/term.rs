@@ -160,7 +160,7 @@ impl Controller {
             }
             _ => self.now() + self.busy_interval,
         };
-        // A replica is deleted only when its replacement can begin.
+        // A replica is deleted only when its replacement is among the next steps towards its host.
         let mut waiting = BTreeMap::new();
         for (host, discard) in &discards {
             let waiting = waiting.entry(*host).or_insert_with(|| self.steps.queued_for(*host));

@@ -66,7 +66,7 @@ impl NodeHost {
     /// if it later lags or loses its leader.
     ///
     /// After a restart it also waits for the [managed](crate::Factory) replicas that the host gained while it was down,
-    /// such as the children of splits.
+    /// such as the children of splits. A member whose factory is missing counts only while the peers show that it is needed.
     ///
     /// Poll it: a replica of an idle group may have to ask its leader, and a later call sees the answer.
     pub fn is_caught_up(&self) -> bool {
