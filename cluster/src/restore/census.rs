@@ -277,6 +277,10 @@ impl Census {
             || record.is_some_and(|record| record.hosts.iter().any(|host| self.unreachable.contains(host)))
     }
 
+    pub(super) fn is_being_created(&self, group: GroupId) -> bool {
+        self.record(group).is_some_and(|record| record.state == GroupState::Creating)
+    }
+
     /// The children that the group's replicas have begun to split off, and that have been neither seen nor deleted. A
     /// restart can finish such a split.
     pub(super) fn unborn_children(&self, group: GroupId, is_range: bool) -> impl Iterator<Item = GroupId> {

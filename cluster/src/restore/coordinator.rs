@@ -1,6 +1,6 @@
 //! The calling host's side of an online restore.
 
-use super::ancestors::KeepAncestors;
+use super::ancestors::{KeepAncestors, find_taken};
 use super::census::Census;
 use super::gaps::Owners;
 use super::grow::grow;
@@ -248,8 +248,7 @@ impl Coordinator {
 
     /// Keeps new groups from taking the IDs of absent ancestors. Fails if one has done so since the plan.
     async fn keep_ancestors(&self, turn: &Turn, plans: &[Planned]) -> Result<()> {
-        let was_recorded = BTreeMap::from_iter(plans.iter().flat_map(|plan| &plan.absent_ancestors).copied());
-        let ancestors = KeepAncestors(was_recorded.keys().copied().collect());
+        let ancestors = KeepAncestors(plans.iter().flat_map(|plan| &plan.absent_ancestors).copied().collect());
         if ancestors.0.is_empty() {
             return Ok(());
         }
@@ -257,12 +256,9 @@ impl Coordinator {
             outcome?;
         }
         let census = Census::take(&self.node, Some(&turn.catalog)).await?.complete()?;
-        let is_taken = |group: &GroupId| {
-            // One that is deleted again may have left a child.
-            let is_recorded = census.record(*group).is_some_and(|record| record.state != GroupState::Reserved);
-            census.exists(*group) || (is_recorded && !was_recorded[group])
-        };
-        ancestors.0.into_iter().find(is_taken).map_or(Ok(()), |group| Err(overtaken(group)))
+        let plans = plans.to_vec();
+        let taken = self.node.on_pool(move || find_taken(&census, &plans)).await?;
+        taken.map_or(Ok(()), |group| Err(overtaken(group)))
     }
 
     /// Starts each group as the only voter.

@@ -40,8 +40,10 @@ pub(super) struct Planned {
     pub(super) leftovers: Vec<(HostId, ReplicaId, GroupEpoch)>,
     /// The ancestor that has given up the group's keys, and the last epoch that it has used.
     pub(super) ancestor: Option<(GroupId, GroupEpoch)>,
-    /// Its ancestors that do not exist, each with whether the catalog has a record of it.
-    pub(super) absent_ancestors: Vec<(GroupId, bool)>,
+    /// Its ancestors that do not exist.
+    pub(super) absent_ancestors: Vec<GroupId>,
+    /// The lineage of its export.
+    pub(super) links: Links,
     /// The records that end the gone descendants whose keys it takes back.
     pub(super) displaced: Vec<(GroupId, GroupRecord)>,
 }
@@ -210,6 +212,7 @@ impl Planner<'_> {
                 leftovers,
                 ancestor,
                 absent_ancestors: self.absent_ancestors(group, &header.links)?,
+                links: header.links.clone(),
                 displaced: displaced.remove(&group).unwrap_or_default(),
             };
             if imported.is_none() {
@@ -227,12 +230,12 @@ impl Planner<'_> {
     }
 
     /// Fails if a group is being created with the ID of one.
-    fn absent_ancestors(&self, group: GroupId, links: &Links) -> Result<Vec<(GroupId, bool)>> {
-        let describe = |relative| match self.census.record(relative).map(|record| record.state) {
-            Some(GroupState::Creating) => Err(OnlineRestoreError::RelativeUnavailable { group, relative }),
-            state => Ok((relative, state.is_some_and(|state| state != GroupState::Reserved))),
-        };
-        super::ancestors::absent(self.census, group, links).into_iter().map(describe).collect()
+    fn absent_ancestors(&self, group: GroupId, links: &Links) -> Result<Vec<GroupId>> {
+        let absent = super::ancestors::absent(self.census, group, links);
+        match absent.iter().find(|ancestor| self.census.is_being_created(**ancestor)) {
+            Some(&relative) => Err(OnlineRestoreError::RelativeUnavailable { group, relative }),
+            None => Ok(absent),
+        }
     }
 
     fn next_life(&self, export: &BackupGroup) -> Result<GroupIdentity> {
