@@ -252,21 +252,23 @@ pub(crate) fn plan_all(
     imports: impl IntoIterator<Item = Import>,
 ) -> Result<Vec<Planned>, ImportError> {
     let mut planned: Vec<Planned> = Vec::new();
-    let (mut asked, mut taken) = (BTreeSet::new(), None);
+    let (mut asked, mut taken) = (BTreeSet::new(), Vec::new());
     for import in imports {
         let header = import.header.clone().map_or_else(|| read_header(disk, &import.dir), Ok)?;
         if !asked.insert(header.group) {
             return Err(ImportError::Twice(header.group));
         }
         match plan(import, &header, host, found.get(&header.group)) {
-            Err(error @ ImportError::EpochTaken { .. }) => match &mut taken {
-                Some(ImportError::EpochTaken { others, .. }) => others.push(header.group),
-                _ => taken = Some(error),
-            },
+            Err(ImportError::EpochTaken { group, found, asked, .. }) => taken.push((group, found, asked)),
             plan => planned.push(fit_to_level(plan?, disk)?),
         }
     }
-    taken.map_or(Ok(planned), Err)
+    // The epoch after the highest suits all of them.
+    let Some(&(group, found, asked)) = taken.iter().rev().max_by_key(|(_, found, _)| *found) else {
+        return Ok(planned);
+    };
+    let others = taken.into_iter().map(|(other, ..)| other).filter(|other| *other != group).collect();
+    Err(ImportError::EpochTaken { group, found, asked, others })
 }
 
 /// Notes what the export has beyond the store's feature level.

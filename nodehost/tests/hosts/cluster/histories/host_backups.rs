@@ -545,7 +545,7 @@ fn an_online_restore_fails_if_the_id_of_an_ancestor_is_taken_meanwhile() {
 }
 
 #[test]
-fn an_online_restore_fails_if_that_id_has_split_and_was_deleted_meanwhile() {
+fn an_online_restore_fails_if_that_id_has_split_and_was_removed_meanwhile() {
     let mut hosts = start(2, &[1]);
     let before = back_up(&hosts);
     let mut groups = Vec::from_iter((10..50).map(GroupId));
@@ -557,18 +557,33 @@ fn an_online_restore_fails_if_that_id_has_split_and_was_deleted_meanwhile() {
     groups.push(OTHER);
     until("the checks", || hosts[2].cluster().restore(&later, only(&groups).dry_run(true)).wait().ok());
     let (sender, verifying) = std::sync::mpsc::channel();
-    // A deletion needs this host, so it is only slowed down.
+    // The other calls ask this host, so it is only slowed down.
     let restoring = hosts[2].cluster().restore_with_progress(&later, only(&groups), move |at| {
         if at.phase == OnlineRestorePhase::Verify && sender.send(()).is_ok() {
             std::thread::sleep(Duration::from_millis(100));
         }
     });
     verifying.recv().unwrap();
-    let is_created = hosts.create(THIRD, "m", &[1]).is_ok();
+    let is_created = hosts[1].start_replica(bootstrap([1]), group_config(THIRD.0, 1), Counters::default).is_ok();
     if is_created {
         split_on(&hosts, 1, THIRD, CHILD, 20);
-        delete_whole(&hosts, THIRD);
+        stop(&hosts, 1, THIRD);
+        hosts[1].remove_data(THIRD).unwrap().wait().unwrap();
     }
     drop(verifying);
     assert!(restoring.wait().is_err() || !is_created);
+}
+
+#[test]
+fn a_refused_restore_names_the_highest_epoch_of_its_groups() {
+    let mut hosts = start(1, &[1]);
+    hosts.create(OTHER, "m", &[1]).unwrap();
+    let dir = back_up(&hosts);
+    for group in [G, OTHER, OTHER] {
+        delete_whole(&hosts, group);
+        restore(&hosts, 1, &dir, &[group]).unwrap();
+    }
+    hosts.close(1);
+    let refusal = restore_backup(&hosts.config(1), &dir, RestoreOptions::default(), proceed).unwrap_err();
+    assert_has(&refusal.to_string(), "reached epoch 3");
 }
