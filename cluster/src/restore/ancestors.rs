@@ -1,9 +1,8 @@
 //! Keeps the IDs of restored groups' ancestors in use on every host, since the cluster may have no other record of them.
+//! An online restore adds the groups themselves, so that none is bootstrapped before its import.
 
 use super::census::Census;
-use super::plan::Planned;
 use super::unchecked::ANCESTORS;
-use crate::forks::Forks;
 use crate::rpc::Method;
 use crate::survey::Links;
 use crate::{ClusterError, Node};
@@ -28,20 +27,6 @@ impl Method for KeepAncestors {
 pub(super) fn absent(census: &Census, group: GroupId, links: &Links) -> Vec<GroupId> {
     let ancestors = links.line(group).map(|(_, (parent, _), _)| parent);
     ancestors.filter(|ancestor| !links.prior_splits.is_empty() && !census.exists(*ancestor)).collect()
-}
-
-/// An absent ancestor of the plans whose ID another group has taken since. That may be gone again, and have left a child.
-pub(super) fn find_taken(census: &Census, plans: &[Planned]) -> Option<GroupId> {
-    let mut forks = Forks::default();
-    for holder in census.groups().into_iter().flat_map(|group| census.current_holders(group)) {
-        holder.trace.links.iter().for_each(|links| forks.add(holder.replica.group, links));
-    }
-    plans.iter().find_map(|plan| {
-        plan.absent_ancestors.iter().copied().find(|&ancestor| {
-            let has_forked = !forks.rivals(plan.life.group, &plan.links, ancestor).is_empty();
-            has_forked || census.exists(ancestor) || census.is_being_created(ancestor)
-        })
-    })
 }
 
 /// Loads the recorded IDs, and serves the calls that add some.

@@ -1,6 +1,6 @@
 //! The calling host's side of an online restore.
 
-use super::ancestors::{KeepAncestors, find_taken};
+use super::ancestors::KeepAncestors;
 use super::census::Census;
 use super::gaps::Owners;
 use super::grow::grow;
@@ -130,7 +130,7 @@ impl Coordinator {
             return Err(OnlineRestoreError::KeysUnknown(group));
         }
         let groups = match lock {
-            Some(lock) => self.carry_out(Turn { catalog, lock, hosts, stores }, &plans).await?,
+            Some(lock) => self.carry_out(Turn { catalog, lock, hosts, stores }, &manifest, &plans).await?,
             None => plans.iter().map(|plan| plan.report(plan.hosts.iter().copied())).collect(),
         };
         let existing = if self.options.groups.is_some() { 0 } else { manifest.groups.len() - plans.len() };
@@ -198,9 +198,14 @@ impl Coordinator {
         Ok(())
     }
 
-    async fn carry_out(&self, turn: Turn, plans: &[Planned]) -> Result<Vec<RestoredGroup>> {
+    async fn carry_out(
+        &self,
+        turn: Turn,
+        manifest: &Arc<BackupManifest>,
+        plans: &[Planned],
+    ) -> Result<Vec<RestoredGroup>> {
         self.reserve(&turn.catalog, plans).await?;
-        self.keep_ancestors(&turn, plans).await?;
+        self.keep_ids(&turn, manifest, plans).await?;
         let mut groups = Vec::new();
         while groups.len() < plans.len() {
             self.report(OnlineRestorePhase::Restore, groups.len(), plans.len());
@@ -246,19 +251,20 @@ impl Coordinator {
             .map_or(Ok(()), |group| Err(overtaken(group)))
     }
 
-    /// Keeps new groups from taking the IDs of absent ancestors. Fails if one has done so since the plan.
-    async fn keep_ancestors(&self, turn: &Turn, plans: &[Planned]) -> Result<()> {
-        let ancestors = KeepAncestors(plans.iter().flat_map(|plan| &plan.absent_ancestors).copied().collect());
-        if ancestors.0.is_empty() {
+    /// Has all hosts refuse new groups with the IDs on which the plans rely, and then repeats every check. A group may have
+    /// taken one since the first checks, and even be gone again and have left a child.
+    async fn keep_ids(&self, turn: &Turn, manifest: &Arc<BackupManifest>, plans: &[Planned]) -> Result<()> {
+        let imported = Vec::from_iter(plans.iter().filter(|plan| plan.record.is_some()));
+        let kept = KeepAncestors(imported.iter().flat_map(|plan| &plan.kept_ids).copied().collect());
+        if kept.0.is_empty() {
             return Ok(());
         }
-        for (_, outcome) in FanOut::new(turn.hosts.clone(), |host| self.ask(host, &ancestors)).all().await {
+        for (_, outcome) in FanOut::new(turn.hosts.clone(), |host| self.ask(host, &kept)).all().await {
             outcome?;
         }
-        let census = Census::take(&self.node, Some(&turn.catalog)).await?.complete()?;
-        let plans = plans.to_vec();
-        let taken = self.node.on_pool(move || find_taken(&census, &plans)).await?;
-        taken.map_or(Ok(()), |group| Err(overtaken(group)))
+        // A plan without named groups would merely leave out one that exists now.
+        self.check_unchanged(turn, &imported).await?;
+        self.plan(Arc::clone(manifest), self.census(&turn.catalog).await?).await.map(drop)
     }
 
     /// Starts each group as the only voter.

@@ -40,10 +40,8 @@ pub(super) struct Planned {
     pub(super) leftovers: Vec<(HostId, ReplicaId, GroupEpoch)>,
     /// The ancestor that has given up the group's keys, and the last epoch that it has used.
     pub(super) ancestor: Option<(GroupId, GroupEpoch)>,
-    /// Its ancestors that do not exist.
-    pub(super) absent_ancestors: Vec<GroupId>,
-    /// The lineage of its export.
-    pub(super) links: Links,
+    /// The IDs that no new group may take: its own, and those of its absent ancestors. A range has none.
+    pub(super) kept_ids: Vec<GroupId>,
     /// The records that end the gone descendants whose keys it takes back.
     pub(super) displaced: Vec<(GroupId, GroupRecord)>,
 }
@@ -211,8 +209,7 @@ impl Planner<'_> {
                 earlier_hosts: self.census.hosts_with_state(group),
                 leftovers,
                 ancestor,
-                absent_ancestors: self.absent_ancestors(group, &header.links)?,
-                links: header.links.clone(),
+                kept_ids: self.kept_ids(group, &header.links)?,
                 displaced: displaced.remove(&group).unwrap_or_default(),
             };
             if imported.is_none() {
@@ -229,12 +226,12 @@ impl Planner<'_> {
         selected.iter().zip(headers).map(one).collect()
     }
 
-    /// Fails if a group is being created with the ID of one.
-    fn absent_ancestors(&self, group: GroupId, links: &Links) -> Result<Vec<GroupId>> {
+    /// Fails if a group is being created with the ID of an ancestor.
+    fn kept_ids(&self, group: GroupId, links: &Links) -> Result<Vec<GroupId>> {
         let absent = super::ancestors::absent(self.census, group, links);
         match absent.iter().find(|ancestor| self.census.is_being_created(**ancestor)) {
             Some(&relative) => Err(OnlineRestoreError::RelativeUnavailable { group, relative }),
-            None => Ok(absent),
+            None => Ok(absent.into_iter().chain(links.keys.is_none().then_some(group)).collect()),
         }
     }
 

@@ -541,11 +541,15 @@ fn an_online_restore_fails_if_the_id_of_an_ancestor_is_taken_meanwhile() {
     gate.wait();
     start_alone(&hosts[1], THIRD.0, Counters::default());
     gate.wait();
-    assert_has(&restoring.wait().unwrap_err().to_string(), "group 3 was recovered, restored, created");
+    assert_has(&restoring.wait().unwrap_err().to_string(), "group 3");
 }
 
 #[test]
-fn an_online_restore_fails_if_that_id_has_split_and_was_removed_meanwhile() {
+fn an_online_restore_fails_if_that_id_or_its_own_has_split_and_was_removed_meanwhile() {
+    [THIRD, OTHER].into_iter().for_each(reuse_during_restore);
+}
+
+fn reuse_during_restore(id: GroupId) {
     let mut hosts = start(2, &[1]);
     let before = back_up(&hosts);
     let mut groups = Vec::from_iter((10..50).map(GroupId));
@@ -564,11 +568,11 @@ fn an_online_restore_fails_if_that_id_has_split_and_was_removed_meanwhile() {
         }
     });
     verifying.recv().unwrap();
-    let is_created = hosts[1].start_replica(bootstrap([1]), group_config(THIRD.0, 1), Counters::default).is_ok();
+    let is_created = hosts[1].start_replica(bootstrap([1]), group_config(id.0, 1), Counters::default).is_ok();
     if is_created {
-        split_on(&hosts, 1, THIRD, CHILD, 20);
-        stop(&hosts, 1, THIRD);
-        hosts[1].remove_data(THIRD).unwrap().wait().unwrap();
+        split_on(&hosts, 1, id, CHILD, 20);
+        stop(&hosts, 1, id);
+        hosts[1].remove_data(id).unwrap().wait().unwrap();
     }
     drop(verifying);
     assert!(restoring.wait().is_err() || !is_created);
