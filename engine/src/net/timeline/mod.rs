@@ -35,6 +35,8 @@ pub const TIMELINE_LEVEL: u32 = 3;
 const REPEAT_NANOS: u64 = 250_000_000;
 /// How long the lowest host waits for the first ballot to progress. Higher hosts and later ballots wait multiples.
 const PATIENCE_NANOS: u64 = 1_000_000_000;
+/// How long a replaced host waits for its disk before it fails.
+const RECORDING_NANOS: u64 = 10_000_000_000;
 /// The earlier timelines in a notice that had to be shortened.
 const EARLIER_SHORT: usize = 4;
 
@@ -57,6 +59,9 @@ pub(crate) struct Gatekeeper {
     repeat_at: Option<Time>,
     /// When the agreement last made progress, or lacked a majority.
     progress_at: Time,
+    /// Set while the successor is being recorded. The host sends nothing, but has not failed: its application might exit
+    /// at once, and the next start would serve again.
+    recording_until: Option<Time>,
 }
 
 /// What is being made durable.
@@ -102,6 +107,7 @@ impl Gatekeeper {
             peers,
             has_news,
             repeat_at: None,
+            recording_until: None,
             progress_at,
         };
         keeper.open_routes();
@@ -240,8 +246,10 @@ impl Gatekeeper {
     }
 
     fn finish_write(&mut self, now: Time, sink: &mut dyn FrameSink) {
+        let has_ended = self.unwritten.as_ref().is_none_or(|(_, write)| write.outcome().is_some());
+        self.has_news |= self.recording_until.take_if(|until| has_ended || *until <= now).is_some();
         let Some((change, _)) = self.unwritten.take_if(|(_, write)| write.outcome() == Some(true)) else { return };
-        (self.has_news, self.progress_at) = (true, now);
+        (self.has_news, self.progress_at, self.recording_until) = (true, now, None);
         let Change::Record(record) = change else { return };
         let (cluster, stage) = (record.plan.cluster, record.stage);
         match self.record.replace(record) {
@@ -282,8 +290,9 @@ impl Gatekeeper {
         }
         let statement = self.statement();
         if let Some((peer, said)) = agreement::successor(host, &statement, &self.rivals()) {
-            // It stops at once, also with a full disk. The peers tell it again after a restart.
+            // It stops even if that cannot be written. The peers tell it again after a restart.
             self.successor = Some((peer, said.clone()));
+            self.recording_until = Some(now.plus_nanos(RECORDING_NANOS));
             self.peers.keys().for_each(|peer| self.state(*peer, false));
             return self.successor.clone().map(Change::Successor);
         }
@@ -349,7 +358,7 @@ impl Gatekeeper {
 
     fn open_routes(&self) {
         let peers = |is_admitted| self.peers.iter().filter(move |(_, peer)| self.admits(peer) == is_admitted);
-        self.host.stores.timeline.set_routes(match self.timeline() {
+        self.host.stores.timeline.set_routes(match self.timeline().filter(|_| self.recording_until.is_none()) {
             Some(TimelineId::ZERO) => Routes::Except(peers(false).map(|(host, _)| *host).collect()),
             Some(id) => Routes::Only(id, peers(true).map(|(host, _)| *host).collect()),
             None => Routes::None,
@@ -358,6 +367,9 @@ impl Gatekeeper {
 
     /// Publishes the status and acts on it. Returns the former one.
     fn publish(&self) -> TimelineStatus {
+        if self.recording_until.is_some() {
+            return self.host.timeline_status();
+        }
         let (host, own) = (self.host.config.host, self.statement());
         let strangers = self.peers.iter().filter(|(_, peer)| !self.admits(peer));
         let refusal = |(id, peer): (&HostId, &Peer)| {

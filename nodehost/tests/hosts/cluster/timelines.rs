@@ -100,6 +100,8 @@ fn agreed(hosts: &Hosts, ids: &[u64]) -> TimelineId {
 fn problem(hosts: &Hosts, id: u64, state: TimelineState, text: &str) -> TimelineProblem {
     until(text, || {
         let status = status(hosts, id);
+        // The application may exit as soon as it sees this state.
+        assert!(status.state != Replaced || hosts.dir(id).join("replaced").exists());
         status.problem.filter(|problem| status.state == state && problem.cause.contains(text))
     })
 }
