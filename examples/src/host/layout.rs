@@ -181,9 +181,20 @@ impl Layout {
         }
     }
 
-    /// Refuses `--on-disk` for a directory of release 0.1.0, before its replicas start.
+    /// Refuses an `--on-disk` that does not match a restored directory, or one of release 0.1.0.
     pub(super) fn check_storage(&self, file: &ConfigFile, host: &NodeHost) -> Result<(), Box<dyn Error>> {
         let dir = &file.host.data_dir;
+        // Only the replicas whose factory is recorded run so far.
+        let running = host.replicas().into_iter().filter(|replica| replica.running && !is_map(replica.group));
+        if running
+            .filter_map(|replica| replica.machine)
+            .any(|kind| (kind == longboat::MachineKind::OnDisk) != self.on_disk)
+        {
+            let flag = if self.on_disk { "without" } else { "with" };
+            return Err(
+                format!("{} has groups that were created {flag} --on-disk; restart {flag} it", dir.display()).into()
+            );
+        }
         let has_keys = host.replicas().iter().any(|replica| !is_map(replica.group));
         let is_in_memory = self.on_disk && has_keys && !dir.join(DATABASE).try_exists()?;
         if is_in_memory && Epochs::local(host, file.host.host_id)?.is_empty() {

@@ -140,6 +140,19 @@ fn a_wiped_host_does_not_start_its_only_copy_of_a_group_again_without_keys() {
 }
 
 #[test]
+fn a_restored_host_refuses_the_other_kind_of_storage_and_can_be_restarted() {
+    let mut cluster = initialized(1, "--on-disk");
+    let keys = cluster.fill(1, 1);
+    cluster.run("cluster backup --data-dir 1 --to backup");
+    cluster.kill_all();
+    fs::remove_dir_all(cluster.dir.path().join("1")).unwrap();
+    cluster.run("restore --from backup --data-dir 1 --host-id 1");
+    cluster.assert_refused(&format!("{} --gossip --groups 2", cluster.flags(1, 1)), "restart with it");
+    cluster.start(1);
+    cluster.assert_has(1, &keys);
+}
+
+#[test]
 fn restored_hosts_do_not_all_wait_for_a_seed() {
     let mut cluster = initialized(2, "");
     cluster.run("cluster backup --data-dir 1 --to backup");
