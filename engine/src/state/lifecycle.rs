@@ -10,15 +10,20 @@ pub struct Lifecycle {
     reason: OnceLock<String>,
     /// Set after `reason`.
     failed: AtomicBool,
+    announced: AtomicBool,
     closing: Arc<AtomicBool>,
 }
 
 impl Lifecycle {
-    /// Records a failure. Returns false, and keeps the first reason, if the host had already failed.
-    pub(super) fn fail(&self, reason: &str) -> bool {
-        let is_first = self.reason.set(reason.to_owned()).is_ok();
+    /// Records a failure. Keeps the first reason if the host had already failed.
+    pub(super) fn fail(&self, reason: &str) {
+        self.reason.get_or_init(|| reason.to_owned());
         self.failed.store(true, Ordering::SeqCst);
-        is_first
+    }
+
+    /// Returns the reason of the failure to the one caller that is to tell the application.
+    pub(super) fn announce(&self) -> Option<String> {
+        self.failure().filter(|_| !self.announced.swap(true, Ordering::SeqCst))
     }
 
     /// Whether the host has failed.

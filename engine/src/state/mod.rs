@@ -183,13 +183,19 @@ impl HostShared {
         catch_unwind(AssertUnwindSafe(work)).map_err(fail).ok()
     }
 
-    /// Calls `log` unless the host has failed before.
+    /// Calls `log` and emits the event, unless an earlier failure has done that.
     pub(crate) fn stop_serving(&self, reason: &str, log: impl FnOnce()) {
-        if !self.lifecycle.fail(reason) {
-            return;
-        }
+        self.lifecycle.fail(reason);
+        let Some(first) = self.lifecycle.announce() else { return };
         log();
-        self.events.emit(HostEvent::LogFailed(reason.to_owned()));
+        self.events.emit(HostEvent::LogFailed(first));
+        self.halt(reason);
+    }
+
+    /// Fails the host without the event, on which an application may exit. Call [`Self::stop_serving`] once the reason
+    /// is durable.
+    pub(crate) fn halt(&self, reason: &str) {
+        self.lifecycle.fail(reason);
         self.mailboxes.wake_step_workers();
         self.registry.abandon_removals();
     }

@@ -35,7 +35,7 @@ pub const TIMELINE_LEVEL: u32 = 3;
 const REPEAT_NANOS: u64 = 250_000_000;
 /// How long the lowest host waits for the first ballot to progress. Higher hosts and later ballots wait multiples.
 const PATIENCE_NANOS: u64 = 1_000_000_000;
-/// How long a replaced host waits for its disk before it fails.
+/// How long a replaced host waits for its disk before it tells the application.
 const RECORDING_NANOS: u64 = 10_000_000_000;
 /// The earlier timelines in a notice that had to be shortened.
 const EARLIER_SHORT: usize = 4;
@@ -59,8 +59,8 @@ pub(crate) struct Gatekeeper {
     repeat_at: Option<Time>,
     /// When the agreement last made progress, or lacked a majority.
     progress_at: Time,
-    /// Set while the successor is being recorded. The host sends nothing, but has not failed: its application might exit
-    /// at once, and the next start would serve again.
+    /// Set while the successor is being recorded. The host has failed, but its application is not told yet: that might
+    /// exit at once, and the next start would serve again.
     recording_until: Option<Time>,
 }
 
@@ -182,6 +182,7 @@ impl Gatekeeper {
         let (host, own_store) = (self.host.config.host, self.host.incarnations.store());
         if !self.is_lost && agreement::is_lost(host, own_store, &self.notice(from, store), theirs) {
             self.is_lost = true;
+            self.host.halt_as_lost();
             self.pool.spawn(Box::new(BanJob(Arc::clone(&self.host))));
         }
     }
@@ -290,7 +291,8 @@ impl Gatekeeper {
         }
         let statement = self.statement();
         if let Some((peer, said)) = agreement::successor(host, &statement, &self.rivals()) {
-            // It stops even if that cannot be written. The peers tell it again after a restart.
+            // It stops at once, also with a full disk. The peers tell it again after a restart.
+            self.host.halt(&problems::replaced(host, (peer, said)).to_string());
             self.successor = Some((peer, said.clone()));
             self.recording_until = Some(now.plus_nanos(RECORDING_NANOS));
             self.peers.keys().for_each(|peer| self.state(*peer, false));
@@ -358,7 +360,7 @@ impl Gatekeeper {
 
     fn open_routes(&self) {
         let peers = |is_admitted| self.peers.iter().filter(move |(_, peer)| self.admits(peer) == is_admitted);
-        self.host.stores.timeline.set_routes(match self.timeline().filter(|_| self.recording_until.is_none()) {
+        self.host.stores.timeline.set_routes(match self.timeline() {
             Some(TimelineId::ZERO) => Routes::Except(peers(false).map(|(host, _)| *host).collect()),
             Some(id) => Routes::Only(id, peers(true).map(|(host, _)| *host).collect()),
             None => Routes::None,

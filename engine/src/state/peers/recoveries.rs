@@ -368,6 +368,11 @@ impl HostShared {
         }
     }
 
+    /// Stops serving before the ban of its own store is written.
+    pub(crate) fn halt_as_lost(&self) {
+        self.halt(BANNED);
+    }
+
     fn fail_as_lost(&self) {
         self.stop_serving(BANNED, || {
             tracing::error!(reason = BANNED, "this host was declared lost, and has stopped serving")

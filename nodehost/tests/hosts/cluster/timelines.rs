@@ -742,3 +742,23 @@ fn a_corrupt_timeline_file_keeps_the_host_closed() {
     hosts.open(1);
     assert_eq!(hosts.read::<Sum>(1, G), 1);
 }
+
+#[test]
+fn a_replaced_host_stops_serving_before_its_disk_has_recorded_that() {
+    let ((mut hosts, dir), disk) = (start(3, &[3]), SlowDisk::default());
+    hosts.close(3);
+    let files = Arc::new(disk.clone());
+    hosts.open_with(3, |s| s.builder(move |builder| builder.file_system(files)));
+    hosts.read::<Sum>(3, G);
+    hosts.partition(&[3]);
+    (1..=2).for_each(|id| hosts.abort(id));
+    restore(&hosts, &[1, 2], &dir, &in_place());
+    open(&mut hosts, &[1, 2]);
+    agreed(&hosts, &[1, 2]);
+    disk.hang();
+    hosts.partition(&[]);
+    wait_for("the failure", || hosts[3].info().failed.is_some());
+    assert_serves_nothing(&hosts, 3, G);
+    disk.recover();
+    wait_for("the record", || hosts.dir(3).join("replaced").exists());
+}
