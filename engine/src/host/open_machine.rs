@@ -153,6 +153,12 @@ impl StartPoint {
         let members = &meta.membership;
         let is_alone = members.replicas().all(|other| other == replica || members.is_witness(other));
         let (needed, is_full, sessions) = match &read {
+            // An in-memory state machine records no last command, but empty storage lacks its state all the same.
+            Ok((header, _))
+                if header.kind != MachineKind::OnDisk && header.content == Content::Full && machine.is_zero() =>
+            {
+                (index, true, None)
+            }
             Ok((header, sessions)) => (header.last_command, header.content == Content::Full, Some(&sessions[..])),
             // A replica that has nobody to ask keeps its state rather than its cursors.
             Err(_) => (index, false, (is_empty || is_alone).then_some(&[][..])),
