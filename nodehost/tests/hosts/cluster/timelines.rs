@@ -745,11 +745,12 @@ fn a_corrupt_timeline_file_keeps_the_host_closed() {
 
 #[test]
 fn a_replaced_host_stops_serving_before_its_disk_has_recorded_that() {
-    let ((mut hosts, dir), disk) = (start(3, &[3]), SlowDisk::default());
+    let ((mut hosts, dir), disk) = (start(3, &[1, 2, 3]), SlowDisk::default());
     hosts.close(3);
     let files = Arc::new(disk.clone());
     hosts.open_with(3, |s| s.builder(move |builder| builder.file_system(files)));
-    hosts.read::<Sum>(3, G);
+    hosts.connected();
+    create(&hosts, OTHER, &[3]);
     hosts.partition(&[3]);
     (1..=2).for_each(|id| hosts.abort(id));
     restore(&hosts, &[1, 2], &dir, &in_place());
@@ -758,7 +759,7 @@ fn a_replaced_host_stops_serving_before_its_disk_has_recorded_that() {
     disk.hang();
     hosts.partition(&[]);
     wait_for("the failure", || hosts[3].info().failed.is_some());
-    assert_serves_nothing(&hosts, 3, G);
+    assert_serves_nothing(&hosts, 3, OTHER);
     disk.recover();
     wait_for("the record", || hosts.dir(3).join("replaced").exists());
 }
