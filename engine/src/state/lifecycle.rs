@@ -31,6 +31,11 @@ impl Lifecycle {
         self.failed.load(Ordering::SeqCst)
     }
 
+    /// Whether the application has got the event of the failure.
+    pub fn has_announced_failure(&self) -> bool {
+        self.announced.load(Ordering::SeqCst)
+    }
+
     /// Why the host has failed, if it has.
     pub fn failure(&self) -> Option<String> {
         self.reason.get().cloned()

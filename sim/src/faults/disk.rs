@@ -85,7 +85,8 @@ impl SimHost {
             let failures = l.host.shared.counters.machine_failures.load(Ordering::Relaxed);
             failures.saturating_sub(self.around.oracle.planned.struck(self.id))
         };
-        let failed = |l: &Incarnation| l.host.shared.lifecycle.has_failed() || (self.disk_fails && machines(l) > 0);
+        let failed =
+            |l: &Incarnation| l.host.shared.lifecycle.has_announced_failure() || (self.disk_fails && machines(l) > 0);
         self.incarnation.as_deref().is_some_and(failed)
     }
 }
