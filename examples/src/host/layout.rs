@@ -6,7 +6,7 @@ use super::epochs::Epochs;
 use super::machines::{DATABASE, Machines};
 use crate::slot_map::{MAP_GROUP_MIN, is_map};
 use crate::slots::SLOTS;
-use longboat::{ConfigFile, GroupId, NodeHost, ReplicaId, ReplicaStart, StartError};
+use longboat::{ConfigFile, GroupId, MachineKind, NodeHost, ReplicaId, ReplicaStart, StartError, StoreReader};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::fmt;
@@ -182,21 +182,28 @@ impl Layout {
     }
 
     /// Refuses an `--on-disk` that does not match a restored directory, or one of release 0.1.0.
-    pub(super) fn check_storage(&self, file: &ConfigFile, host: &NodeHost) -> Result<(), Box<dyn Error>> {
+    pub(super) fn check_storage(
+        &self,
+        file: &ConfigFile,
+        host: &NodeHost,
+        snapshots: &BTreeMap<GroupId, MachineKind>,
+    ) -> Result<(), Box<dyn Error>> {
         let dir = &file.host.data_dir;
+        let replicas = Vec::from_iter(host.replicas().into_iter().filter(|replica| !is_map(replica.group)));
+        let differs = |kind: MachineKind| (kind == MachineKind::OnDisk) != self.on_disk;
         // Only the replicas whose factory is recorded run so far.
-        let running = host.replicas().into_iter().filter(|replica| replica.running && !is_map(replica.group));
-        if running
-            .filter_map(|replica| replica.machine)
-            .any(|kind| (kind == longboat::MachineKind::OnDisk) != self.on_disk)
-        {
+        let mut running = replicas.iter().filter(|replica| replica.running).filter_map(|replica| replica.machine);
+        let converts = replicas.iter().filter_map(|replica| snapshots.get(&replica.group).copied()).any(differs);
+        if running.any(differs) || (converts && self.on_disk) {
             let flag = if self.on_disk { "without" } else { "with" };
             return Err(
                 format!("{} has groups that were created {flag} --on-disk; restart {flag} it", dir.display()).into()
             );
         }
-        let has_keys = host.replicas().iter().any(|replica| !is_map(replica.group));
-        let is_in_memory = self.on_disk && has_keys && !dir.join(DATABASE).try_exists()?;
+        if converts {
+            tracing::warn!("the restored groups were created with --on-disk, and are kept in memory from now on");
+        }
+        let is_in_memory = self.on_disk && !replicas.is_empty() && !dir.join(DATABASE).try_exists()?;
         if is_in_memory && Epochs::local(host, file.host.host_id)?.is_empty() {
             return Err(format!("{} was created without --on-disk; restart without it", dir.display()).into());
         }
@@ -241,6 +248,14 @@ impl Layout {
         let first = ((group.0 as usize - 1) * replicas).checked_rem(self.members.len()).unwrap_or(0);
         self.members.iter().cycle().skip(first).take(replicas).copied().collect()
     }
+}
+
+/// The kinds of state machine that wrote a stopped host's snapshots. Opening the host reports an unreadable store.
+pub(super) fn snapshot_kinds(file: &ConfigFile) -> BTreeMap<GroupId, MachineKind> {
+    let Ok(store) = StoreReader::open(&file.host.data_dir, file.host.journal_dir.as_deref()) else {
+        return BTreeMap::new();
+    };
+    store.groups().filter_map(|stored| Some((stored.group, store.snapshot_kind(stored.group)?))).collect()
 }
 
 /// Whether this host has a replica of the slot map or of the child of a split, or its backup knew one.

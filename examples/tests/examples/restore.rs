@@ -191,11 +191,9 @@ fn a_backup_of_groups_in_memory_is_not_taken_for_empty_by_a_host_that_stores_the
     let keys = cluster.fill(1, 1);
     cluster.run("backup --data-dir 1 --to backup");
     cluster.kill_all();
-    let mut restored = Cluster::stopped(1, "--on-disk");
+    let mut restored = Cluster::stopped(1, "");
     restored.run(&format!("restore --from {} --data-dir 1 --host-id 1", cluster.dir.path().join("backup").display()));
+    restored.assert_refused(&format!("{} --on-disk", restored.flags(1, 1)), "restart without it");
     restored.start(1);
-    let health = || restored.longboat("cluster health --data-dir 1").output().unwrap().stdout;
-    until("the failure", health, |said| String::from_utf8_lossy(said).contains("state machine"));
-    let (key, _) = keys.iter().next().unwrap();
-    assert!(is_error(&restored.ask(1, &format!("GET {key}")), ""));
+    restored.assert_has(1, &keys);
 }

@@ -201,6 +201,13 @@ impl StoreReader {
         Ok(lineage.map_err(|error| StoreReaderError::Store(OpenError::Io(error)))?.children().to_vec())
     }
 
+    /// The kind of state machine that wrote the replica's latest snapshot, if that has a readable file.
+    pub fn snapshot_kind(&self, group: GroupId) -> Option<MachineKind> {
+        let state = self.state(group).ok()?;
+        let file = self.snapshots.open(group, state.bootstrap.replica, state.snapshot.as_ref()?.meta.pos.index);
+        Some(file.ok()?.header().kind)
+    }
+
     /// Whether the replica may depend on storage that its state machine keeps by itself.
     ///
     /// It does not if it is absent or removed, if its snapshot is that of a witness or of a state machine in memory, or if an
@@ -209,8 +216,7 @@ impl StoreReader {
         let Some(state) = self.state(group).ok().filter(|state| !state.removed) else { return false };
         let Some(snapshot) = &state.snapshot else { return true };
         let replica = state.bootstrap.replica;
-        let file = self.snapshots.open(group, replica, snapshot.meta.pos.index);
-        let is_in_memory = file.is_ok_and(|file| file.header().kind != MachineKind::OnDisk);
+        let is_in_memory = self.snapshot_kind(group).is_some_and(|kind| kind != MachineKind::OnDisk);
         let is_replaced = self.snapshots.distrusts_storage(group, replica, state.bootstrap.epoch).unwrap_or(false);
         !(snapshot.meta.membership.is_witness(replica) || is_in_memory || is_replaced)
     }
