@@ -14,7 +14,6 @@ use super::save::SavedSnapshot;
 use super::store::{FILE_NAME, SnapshotStore};
 use super::writer::SnapshotWriter;
 use crate::cursor::{imported_tables, split_tables, without_refusals};
-use crate::machine::MachineKind;
 use crate::session::REFUSALS_LEVEL;
 use longboat_io::SharedDisk;
 use longboat_raft::{GroupId, Index, ReplicaId};
@@ -69,10 +68,8 @@ impl StagedImport {
     /// store record of that epoch.
     pub fn distrust_storage(&self) -> Result<(), SnapshotError> {
         let header = self.publication.header();
-        if header.kind == MachineKind::OnDisk {
-            self.dir.store.distrust_storage(header.group, self.dir.replica, header.epoch)?;
-        }
-        Ok(())
+        // The replica may start with another kind of state machine than the one that wrote the export.
+        self.dir.store.distrust_storage(header.group, self.dir.replica, header.epoch)
     }
 
     /// Durably renames the snapshot to its final name. It takes effect once the log store records it.
