@@ -121,7 +121,7 @@ impl Coordinator {
         let hosts = census.offers.keys().copied().collect();
         let stores = census.offers.iter().map(|(host, offer)| (*host, offer.facts.store)).collect();
         let Work { plans, to_delete, unknown, unavailable, gaps, returning } =
-            self.plan(Arc::clone(&manifest), census).await?;
+            self.plan(Arc::clone(&manifest), self.options.groups.clone(), census).await?;
         if !self.options.checks_rollback {
             self.verify(plans.iter().filter(|plan| plan.record.is_some()).map(|plan| plan.export).collect()).await?;
         }
@@ -151,9 +151,13 @@ impl Coordinator {
     }
 
     /// The check of a rollback plans as if the groups that it replaces were deleted.
-    async fn plan(&self, manifest: Arc<BackupManifest>, mut census: Census) -> Result<Work> {
-        let (own, OnlineRestoreOptions { groups: named, checks_rollback, .. }) =
-            (self.node.rpc().id(), self.options.clone());
+    async fn plan(
+        &self,
+        manifest: Arc<BackupManifest>,
+        named: Option<BTreeSet<GroupId>>,
+        mut census: Census,
+    ) -> Result<Work> {
+        let (own, checks_rollback) = (self.node.rpc().id(), self.options.checks_rollback);
         self.on_pool(move |dir, starter| {
             let read = |export: &BackupGroup| read_header(starter.export_disk(), dir, export);
             let (before, mut to_delete, mut unknown) = (Owners::of(&census), Vec::new(), None);
@@ -262,9 +266,9 @@ impl Coordinator {
         for (_, outcome) in FanOut::new(turn.hosts.clone(), |host| self.ask(host, &kept)).all().await {
             outcome?;
         }
-        // A plan without named groups would merely leave out one that exists now.
         self.check_unchanged(turn, &imported).await?;
-        self.plan(Arc::clone(manifest), self.census(&turn.catalog).await?).await.map(drop)
+        let planned = plans.iter().map(|plan| plan.life.group).collect();
+        self.plan(Arc::clone(manifest), Some(planned), self.census(&turn.catalog).await?).await.map(drop)
     }
 
     /// Starts each group as the only voter.

@@ -92,7 +92,8 @@ pub enum OnlineRestoreError {
     /// Whether a group's keys are free depends on a group that does not serve.
     #[error(
         "group {relative} may own keys of group {group}, and cannot tell while it does not serve; start or recover it \
-         first, restore it too if it is gone, wait if it is being split off, or give up its data and delete it"
+         first, restore it too if it is gone, wait if it is being created or split off, or give up its data and \
+         delete it"
     )]
     RelativeUnavailable {
         /// The group to restore.
