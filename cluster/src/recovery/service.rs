@@ -193,7 +193,8 @@ async fn check(node: Arc<Node>, Check { lost }: Check, _: Context) -> Result<Che
             return Err(ClusterError::LostHostAnswers(lost));
         }
     }
-    if let Some(reason) = host.lifecycle.failure() {
+    if host.lifecycle.has_failed() {
+        let reason = host.lifecycle.failure().unwrap_or_else(|| "it has stopped serving".to_owned());
         return Err(ClusterError::Failed { host: node.rpc().id(), reason });
     }
     if host.finalized_level() < 2 {

@@ -65,8 +65,8 @@ impl GroupShared {
             return Err(error);
         }
         let host = &self.host;
-        if let Some(reason) = host.lifecycle.failure() {
-            return Err(RequestError::HostFailed(reason));
+        if host.lifecycle.has_failed() {
+            return Err(host.lifecycle.failure().map_or(RequestError::Busy, RequestError::HostFailed));
         }
         if host.lifecycle.is_closing() { Err(RequestError::Stopped) } else { Ok(()) }
     }

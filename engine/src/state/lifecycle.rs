@@ -1,4 +1,7 @@
 //! Whether a host still serves. Failure and closing are both permanent.
+//!
+//! A host that must record why it fails is *halted* meanwhile. It serves nothing, but withholds the reason: an application
+//! that saw it might exit at once, and the next start would serve again.
 
 use longboat_rsm::StopSignal;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,22 +26,17 @@ impl Lifecycle {
 
     /// Returns the reason of the failure to the one caller that is to tell the application.
     pub(super) fn announce(&self) -> Option<String> {
-        self.failure().filter(|_| !self.announced.swap(true, Ordering::SeqCst))
+        self.reason.get().cloned().filter(|_| !self.announced.swap(true, Ordering::SeqCst))
     }
 
-    /// Whether the host has failed.
+    /// Whether the host has failed, or is halted.
     pub fn has_failed(&self) -> bool {
         self.failed.load(Ordering::SeqCst)
     }
 
-    /// Whether the application has got the event of the failure.
-    pub fn has_announced_failure(&self) -> bool {
-        self.announced.load(Ordering::SeqCst)
-    }
-
-    /// Why the host has failed, if it has.
+    /// Why the host has failed, if it has. It is `None` while the host is halted, unless that closes.
     pub fn failure(&self) -> Option<String> {
-        self.reason.get().cloned()
+        self.reason.get().filter(|_| self.announced.load(Ordering::SeqCst) || self.is_closing()).cloned()
     }
 
     /// Refuses new requests and replicas from now on.

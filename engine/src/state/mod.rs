@@ -192,8 +192,7 @@ impl HostShared {
         self.halt(reason);
     }
 
-    /// Fails the host without the event, on which an application may exit. Call [`Self::stop_serving`] once the reason
-    /// is durable.
+    /// Stops serving without telling the application. Call [`Self::stop_serving`] once the reason is durable.
     pub(crate) fn halt(&self, reason: &str) {
         self.lifecycle.fail(reason);
         self.mailboxes.wake_step_workers();

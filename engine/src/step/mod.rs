@@ -155,6 +155,9 @@ impl StepWorker {
 
     fn round(&mut self, now: Time) -> Work {
         if self.host.lifecycle.has_failed() {
+            if self.host.lifecycle.failure().is_none() {
+                return Work::idle();
+            }
             if !self.failed {
                 self.fail();
             }

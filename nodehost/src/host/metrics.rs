@@ -84,12 +84,13 @@ impl Source for NodeHost {
     }
 
     fn health(&self) -> Result<(), &'static str> {
-        if self.inner.shared.lifecycle.has_failed() { Err("failed") } else { Ok(()) }
+        if self.inner.shared.lifecycle.failure().is_some() { Err("failed") } else { Ok(()) }
     }
 
     fn readiness(&self) -> Result<(), &'static str> {
-        self.health()?;
-        if self.inner.shared.lifecycle.is_closing() {
+        if self.inner.shared.lifecycle.has_failed() {
+            Err("failed")
+        } else if self.inner.shared.lifecycle.is_closing() {
             Err("closing")
         } else if let Some(reason) = self.exclusion() {
             Err(reason)

@@ -86,7 +86,7 @@ impl SimHost {
             failures.saturating_sub(self.around.oracle.planned.struck(self.id))
         };
         let failed =
-            |l: &Incarnation| l.host.shared.lifecycle.has_announced_failure() || (self.disk_fails && machines(l) > 0);
+            |l: &Incarnation| l.host.shared.lifecycle.failure().is_some() || (self.disk_fails && machines(l) > 0);
         self.incarnation.as_deref().is_some_and(failed)
     }
 }

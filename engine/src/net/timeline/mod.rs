@@ -35,7 +35,7 @@ pub const TIMELINE_LEVEL: u32 = 3;
 const REPEAT_NANOS: u64 = 250_000_000;
 /// How long the lowest host waits for the first ballot to progress. Higher hosts and later ballots wait multiples.
 const PATIENCE_NANOS: u64 = 1_000_000_000;
-/// How long a replaced host waits for its disk before it tells the application.
+/// How long a replaced or lost host waits for its disk before it tells the application.
 const RECORDING_NANOS: u64 = 10_000_000_000;
 /// The earlier timelines in a notice that had to be shortened.
 const EARLIER_SHORT: usize = 4;
@@ -59,9 +59,10 @@ pub(crate) struct Gatekeeper {
     repeat_at: Option<Time>,
     /// When the agreement last made progress, or lacked a majority.
     progress_at: Time,
-    /// Set while the successor is being recorded. The host has failed, but its application is not told yet: that might
-    /// exit at once, and the next start would serve again.
+    /// Set while the host is halted to record its successor.
     recording_until: Option<Time>,
+    /// When a lost host fails, even if its ban is not recorded yet.
+    banning_until: Option<Time>,
 }
 
 /// What is being made durable.
@@ -108,6 +109,7 @@ impl Gatekeeper {
             has_news,
             repeat_at: None,
             recording_until: None,
+            banning_until: None,
             progress_at,
         };
         keeper.open_routes();
@@ -119,6 +121,9 @@ impl Gatekeeper {
     pub(crate) fn poll(&mut self, now: Time, sink: &mut dyn FrameSink) -> usize {
         // First, so that nothing which was delivered on the former timeline is still being handled.
         self.finish_write(now, sink);
+        if self.banning_until.take_if(|until| *until <= now).is_some() {
+            self.host.fail_as_lost();
+        }
         let frames = Arc::clone(&self.gate).poll(&mut Filter { keeper: self, sink });
         let is_due = self.repeat_at.take_if(|at| *at <= now).is_some();
         if !self.host.stores.timeline.is_plain() && (is_due || self.repeat_at.is_none()) {
@@ -135,7 +140,7 @@ impl Gatekeeper {
 
     /// When to poll again, if nothing arrives.
     pub(crate) fn deadline(&self) -> Option<Time> {
-        self.repeat_at
+        self.repeat_at.into_iter().chain(self.banning_until).min()
     }
 
     /// The timeline whose frames pass. There is none while the host agrees on one, or adopts one.
@@ -183,6 +188,7 @@ impl Gatekeeper {
         if !self.is_lost && agreement::is_lost(host, own_store, &self.notice(from, store), theirs) {
             self.is_lost = true;
             self.host.halt_as_lost();
+            self.banning_until = Some(self.host.clock.now().plus_nanos(RECORDING_NANOS));
             self.pool.spawn(Box::new(BanJob(Arc::clone(&self.host))));
         }
     }

@@ -373,7 +373,7 @@ impl HostShared {
         self.halt(BANNED);
     }
 
-    fn fail_as_lost(&self) {
+    pub(crate) fn fail_as_lost(&self) {
         self.stop_serving(BANNED, || {
             tracing::error!(reason = BANNED, "this host was declared lost, and has stopped serving")
         });

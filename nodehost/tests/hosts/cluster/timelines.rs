@@ -6,7 +6,7 @@ use longboat::*;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use testkit::*;
 
@@ -756,10 +756,16 @@ fn a_replaced_host_stops_serving_before_its_disk_has_recorded_that() {
     restore(&hosts, &[1, 2], &dir, &in_place());
     open(&mut hosts, &[1, 2]);
     agreed(&hosts, &[1, 2]);
+    let group = hosts[3].group::<Sum>(G).unwrap();
     disk.hang();
+    let hung_at = Instant::now();
     hosts.partition(&[]);
-    wait_for("the failure", || hosts[3].info().failed.is_some());
-    assert_serves_nothing(&hosts, 3, OTHER);
+    let refusal = until("a refusal", || group.stale_read(()).err());
+    let is_told = refusal != RequestError::Busy || hosts[3].info().failed.is_some();
+    // An application may exit as soon as it is told, so the host waits this long for its disk.
+    assert!(!is_told || hung_at.elapsed() >= Duration::from_secs(10), "{refusal}");
     disk.recover();
+    wait_for("the failure", || hosts[3].info().failed.is_some());
+    assert_serves_nothing(&hosts, 3, G);
     wait_for("the record", || hosts.dir(3).join("replaced").exists());
 }
