@@ -101,6 +101,8 @@ fn assert_imported(config: &NodeHostConfig, imported: &[Imported], context: &str
         assert_eq!((state.bootstrap.epoch, at), (GroupEpoch(2), Some(done.index)), "{context}");
         let header = store.verify(done.group, done.replica, done.index).expect("whole");
         assert_eq!(header.epoch, GroupEpoch(2), "{context}");
+        // The export is of a state machine in memory, but the replica may start with one on disk.
+        assert!(store.distrusts_storage(done.group, done.replica, header.epoch).expect("listed"), "{context}");
     }
 }
 
