@@ -154,18 +154,16 @@ impl KvHost {
         if record.has_layout {
             machines.choose(layout.on_disk);
         }
-        let unchecked = (!record.has_layout).then(|| layout::snapshot_kinds(&file));
+        let snapshots = layout::snapshot_kinds(&file);
         let builder = NodeHost::builder(file.host.clone()).options(file.options.clone()).listeners(listeners);
         let statement = (record.has_layout || !layout.join).then(|| Machines::stating(&layout.statement()));
         let factories = machines.factories().into_iter().chain(statement);
         let host = factories.fold(builder, |builder, factory| builder.factory(factory)).open()?;
-        if let Some(snapshots) = unchecked {
-            if layout.join {
-                layout.learn(&host)?;
-            }
-            layout.check_storage(&file, &host, &snapshots)?;
-            machines.choose(layout.on_disk);
+        if !record.has_layout && layout.join {
+            layout.learn(&host)?;
         }
+        layout.check_storage(&file, &host, record, &snapshots)?;
+        machines.choose(layout.on_disk);
         for (group, error) in host.resume_managed() {
             match error {
                 // Other groups are unaffected.

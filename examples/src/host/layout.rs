@@ -186,24 +186,23 @@ impl Layout {
         &self,
         file: &ConfigFile,
         host: &NodeHost,
+        record: Record,
         snapshots: &BTreeMap<GroupId, MachineKind>,
     ) -> Result<(), Box<dyn Error>> {
         let dir = &file.host.data_dir;
         let replicas = Vec::from_iter(host.replicas().into_iter().filter(|replica| !is_map(replica.group)));
-        let differs = |kind: MachineKind| (kind == MachineKind::OnDisk) != self.on_disk;
+        let stored = replicas.iter().filter_map(|replica| snapshots.get(&replica.group).copied());
         // Only the replicas whose factory is recorded run so far.
-        let mut running = replicas.iter().filter(|replica| replica.running).filter_map(|replica| replica.machine);
-        let converts = replicas.iter().filter_map(|replica| snapshots.get(&replica.group).copied()).any(differs);
-        if running.any(differs) || (converts && self.on_disk) {
+        let running = replicas.iter().filter(|replica| replica.running && !record.has_layout);
+        let mut kinds = stored.chain(running.filter_map(|replica| replica.machine));
+        if kinds.any(|kind| (kind == MachineKind::OnDisk) != self.on_disk) {
             let flag = if self.on_disk { "without" } else { "with" };
-            return Err(
-                format!("{} has groups that were created {flag} --on-disk; restart {flag} it", dir.display()).into()
-            );
+            let remedy = if record.has_layout { "restore them into an empty directory, and start" } else { "restart" };
+            let dir = dir.display();
+            return Err(format!("{dir} has groups that were created {flag} --on-disk; {remedy} {flag} it").into());
         }
-        if converts {
-            tracing::warn!("the restored groups were created with --on-disk, and are kept in memory from now on");
-        }
-        let is_in_memory = self.on_disk && !replicas.is_empty() && !dir.join(DATABASE).try_exists()?;
+        let is_in_memory =
+            !record.has_layout && self.on_disk && !replicas.is_empty() && !dir.join(DATABASE).try_exists()?;
         if is_in_memory && Epochs::local(host, file.host.host_id)?.is_empty() {
             return Err(format!("{} was created without --on-disk; restart without it", dir.display()).into());
         }
@@ -250,12 +249,14 @@ impl Layout {
     }
 }
 
-/// The kinds of state machine that wrote a stopped host's snapshots. Opening the host reports an unreadable store.
+/// The kinds of state machine that wrote the snapshots which no entry follows, as after a restore. The host must be stopped.
 pub(super) fn snapshot_kinds(file: &ConfigFile) -> BTreeMap<GroupId, MachineKind> {
+    // Opening the host reports an unreadable store.
     let Ok(store) = StoreReader::open(&file.host.data_dir, file.host.journal_dir.as_deref()) else {
         return BTreeMap::new();
     };
-    store.groups().filter_map(|stored| Some((stored.group, store.snapshot_kind(stored.group)?))).collect()
+    let unused = store.groups().filter(|stored| stored.last_index == stored.snapshot_index);
+    unused.filter_map(|stored| Some((stored.group, store.snapshot_kind(stored.group)?))).collect()
 }
 
 /// Whether this host has a replica of the slot map or of the child of a split, or its backup knew one.

@@ -186,14 +186,25 @@ fn a_backup_without_the_slot_map_serves_the_children_of_splits() {
 }
 
 #[test]
-fn a_backup_of_groups_in_memory_is_not_taken_for_empty_by_a_host_that_stores_them_on_disk() {
-    let mut cluster = Cluster::new(1, "");
-    let keys = cluster.fill(1, 1);
-    cluster.run("backup --data-dir 1 --to backup");
-    cluster.kill_all();
-    let mut restored = Cluster::stopped(1, "");
-    restored.run(&format!("restore --from {} --data-dir 1 --host-id 1", cluster.dir.path().join("backup").display()));
-    restored.assert_refused(&format!("{} --on-disk", restored.flags(1, 1)), "restart without it");
-    restored.start(1);
-    restored.assert_has(1, &keys);
+fn a_host_refuses_a_restored_host_backup_of_the_other_kind_of_storage() {
+    for (right, wrong, advice) in [("", " --on-disk", "without it"), (" --on-disk", "", "with it")] {
+        let mut cluster = Cluster::new(1, right.trim());
+        let keys = cluster.fill(1, 1);
+        cluster.run("backup --data-dir 1 --to backup");
+        cluster.kill_all();
+        let restore =
+            format!("restore --from {} --data-dir 1 --host-id 1", cluster.dir.path().join("backup").display());
+
+        let mut empty = Cluster::stopped(1, right.trim());
+        empty.run(&restore);
+        empty.assert_refused(&format!("{} --groups 2{wrong}", empty.flags(1, 1)), &format!("restart {advice}"));
+        empty.start(1);
+        empty.assert_has(1, &keys);
+
+        let mut used = Cluster::new(1, wrong.trim());
+        used.fill(1, 1);
+        used.kill_all();
+        used.run(&restore);
+        used.assert_refused(&format!("{} --groups 2{wrong}", used.flags(1, 1)), "into an empty directory");
+    }
 }
