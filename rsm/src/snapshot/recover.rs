@@ -182,8 +182,15 @@ impl RecoverJob {
         index: Index,
     ) -> Result<(), SnapshotError> {
         let sessions = reader.sessions()?;
+        let is_from_memory = reader.header().kind != MachineKind::OnDisk;
         let mut watched = Watched { inner: &mut *reader, progress: &self.progress };
         let recovered = run_user_code(&self.progress, || {
+            // Such a snapshot names no last command, so empty storage would later pass for its state.
+            if is_from_memory && machine.kind() == MachineKind::OnDisk {
+                return Err(MachineError::user(
+                    "an on-disk state machine cannot load the snapshot of one in memory; start the kind that wrote it",
+                ));
+            }
             machine.restore_sessions(&sessions)?;
             machine.recover_until(&mut watched, &StopSignal::new(Arc::clone(&self.stop)))
         });

@@ -801,3 +801,26 @@ fn a_restore_names_the_replicas_that_it_deletes_and_spares_the_old_hosts_of_one_
     assert!(matches!(onto(7), Err(BackupError::NothingToRestore(HostId(1)))));
     assert_eq!(onto(2).unwrap().moved_away, [G]);
 }
+
+#[test]
+fn a_machine_on_disk_refuses_the_backup_of_one_in_memory() {
+    let mut hosts = Hosts::in_memory(1, |_| {});
+    hosts.close(1);
+    hosts.open_with(1, |s| s.factory::<Sum>("m"));
+    hosts[1].finalize_upgrade().unwrap();
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    hosts.create(G, "m", &[1]).unwrap();
+    hosts.put::<Sum>(1, G, 500);
+    let dir = back_up(&hosts);
+    delete(&hosts, G);
+    hosts.close(1);
+
+    hosts.open_with(1, |s| s.factory::<Filed<Sum>>("m"));
+    restore(&hosts, 1, &dir, &[G]).unwrap_err();
+    let status = hosts[1].group_status(G).unwrap().wait().unwrap();
+    assert_has(&format!("{status:?}"), "start the kind that wrote it");
+    hosts.close(1);
+
+    hosts.open_with(1, |s| s.factory::<Sum>("m"));
+    assert_eq!(hosts.read::<Sum>(1, G), 500);
+}
