@@ -139,6 +139,7 @@ impl Inner {
     pub(super) fn check_serving(&self) -> Result<(), RequestError> {
         match self.shared.lifecycle.failure() {
             Some(reason) => Err(RequestError::HostFailed(reason)),
+            None if self.shared.lifecycle.has_failed() => Err(RequestError::Busy),
             None if self.shared.lifecycle.is_closing() => Err(RequestError::Stopped),
             None => Ok(()),
         }

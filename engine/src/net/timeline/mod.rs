@@ -37,6 +37,8 @@ const REPEAT_NANOS: u64 = 250_000_000;
 const PATIENCE_NANOS: u64 = 1_000_000_000;
 /// How long a replaced or lost host waits for its disk before it tells the application.
 const RECORDING_NANOS: u64 = 10_000_000_000;
+/// The time between two statements to a lost host that has not said that it has stopped.
+const REMINDER_NANOS: u64 = 500_000_000;
 /// The earlier timelines in a notice that had to be shortened.
 const EARLIER_SHORT: usize = 4;
 
@@ -57,6 +59,7 @@ pub(crate) struct Gatekeeper {
     /// Whether anything has happened since the last review.
     has_news: bool,
     repeat_at: Option<Time>,
+    reminded_at: Time,
     /// When the agreement last made progress, or lacked a majority.
     progress_at: Time,
     /// Set while the host is halted to record its successor.
@@ -108,6 +111,7 @@ impl Gatekeeper {
             peers,
             has_news,
             repeat_at: None,
+            reminded_at: progress_at,
             recording_until: None,
             banning_until: None,
             progress_at,
@@ -131,6 +135,10 @@ impl Gatekeeper {
         }
         if is_due {
             self.repeat();
+        }
+        if now.nanos_since(self.reminded_at) >= REMINDER_NANOS {
+            self.reminded_at = now;
+            self.remind_lost();
         }
         if std::mem::take(&mut self.has_news) || is_due {
             self.review(now, sink);
@@ -240,6 +248,15 @@ impl Gatekeeper {
         self.peers.iter().filter(|(_, peer)| !self.knows(peer)).for_each(|(host, _)| self.state(*host, true));
         if let Some((change, _)) = self.unwritten.take_if(|(_, write)| write.outcome() == Some(false)) {
             self.write(change);
+        }
+    }
+
+    /// A link can return without a new connection, and a lost host need not send anything then.
+    fn remind_lost(&self) {
+        for (host, peer) in self.peers.iter().filter(|(host, peer)| peer.is_connected && self.host.is_banned(**host)) {
+            if peer.said.as_ref().is_none_or(|said| !said.statement.is_replaced) {
+                self.state(*host, true);
+            }
         }
     }
 

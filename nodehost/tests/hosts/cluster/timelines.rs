@@ -761,6 +761,7 @@ fn a_replaced_host_stops_serving_before_its_disk_has_recorded_that() {
     let hung_at = Instant::now();
     hosts.partition(&[]);
     let refusal = until("a refusal", || group.stale_read(()).err());
+    assert!(!hosts[3].is_caught_up());
     let is_told = refusal != RequestError::Busy || hosts[3].info().failed.is_some();
     // An application may exit as soon as it is told, so the host waits this long for its disk.
     assert!(!is_told || hung_at.elapsed() >= Duration::from_secs(10), "{refusal}");
@@ -768,4 +769,23 @@ fn a_replaced_host_stops_serving_before_its_disk_has_recorded_that() {
     wait_for("the failure", || hosts[3].info().failed.is_some());
     assert_serves_nothing(&hosts, 3, G);
     wait_for("the record", || hosts.dir(3).join("replaced").exists());
+}
+
+#[test]
+fn a_lost_host_stops_when_its_link_returns_without_a_new_connection() {
+    let ((mut hosts, _), disk) = (start(3, &[3]), SlowDisk::default());
+    hosts.close(3);
+    let files = Arc::new(disk.clone());
+    hosts.open_with(3, |s| s.builder(move |builder| builder.file_system(files)));
+    hosts.connected();
+    hosts.read::<Sum>(3, G);
+    let group = hosts[3].group::<Sum>(G).unwrap();
+    hosts.partition(&[3]);
+    recover(&hosts, 1, &[3]);
+    // The recovery's own notice, which is repeated only for a while, takes effect after a write.
+    disk.hang();
+    hosts.partition(&[]);
+    until("a refusal", || group.stale_read(()).err());
+    disk.recover();
+    assert_lost(&hosts, &[3]);
 }
