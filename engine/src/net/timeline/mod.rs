@@ -287,7 +287,7 @@ impl Gatekeeper {
 
     /// Draws the conclusions from what the peers have said.
     fn review(&mut self, now: Time, sink: &mut dyn FrameSink) {
-        if let Some(change) = self.unwritten.is_none().then(|| self.next_change(now)).flatten() {
+        if let Some(change) = self.next_change(now) {
             self.write(change);
         }
         self.report(sink);
@@ -303,7 +303,9 @@ impl Gatekeeper {
     }
 
     fn next_change(&mut self, now: Time) -> Option<Change> {
-        if self.successor.is_some() || self.is_lost {
+        let is_writing = self.unwritten.is_some();
+        // A host that serves must stop for a successor even if a write of its record hangs.
+        if self.successor.is_some() || self.is_lost || (is_writing && self.timeline().is_none()) {
             return None;
         }
         let (host, store) = (self.host.config.host, self.host.incarnations.store());
@@ -321,7 +323,7 @@ impl Gatekeeper {
             self.peers.keys().for_each(|peer| self.state(*peer, false));
             return self.successor.clone().map(Change::Successor);
         }
-        let own = self.record.as_ref()?;
+        let own = self.record.as_ref().filter(|_| !is_writing)?;
         let shared = heard.iter().find_map(|(_, said)| agreement::shared_timeline(host, &statement, said));
         // The host takes the finalized level from its peer, and an older build can then no longer open the store.
         if let Some(id) = shared.filter(|_| self.host.finalized_level() >= TIMELINE_LEVEL) {
