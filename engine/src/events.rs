@@ -328,14 +328,14 @@ impl EventQueue {
         self.listening.load(Ordering::Relaxed)
     }
 
-    /// Queues an event if there is a listener.
+    /// Queues an event if there is a listener. A fatal one waits for it, since a host can fail while it opens.
     pub fn emit(&self, event: HostEvent) {
-        if !self.is_listening() {
-            return;
-        }
         // These occur once and end the host's service, so they may exceed the bound.
         let is_fatal =
             matches!(event, HostEvent::LogFailed(_) | HostEvent::RolledBack { .. } | HostEvent::ShuttingDown);
+        if !is_fatal && !self.is_listening() {
+            return;
+        }
         let sender = self.sender.lock();
         let sender = sender.as_ref().filter(|sender| is_fatal || sender.len() < EVENTS_MAX);
         if sender.is_none_or(|sender| sender.send(event).is_err()) {

@@ -77,7 +77,10 @@ impl Problem {
     /// The usual remedy. A [`Diagnosis`] may have a more specific one.
     pub const fn remedy(self) -> &'static str {
         match self {
-            Self::HostFailed => "stop the host, run `longboat store verify`, repair the cause and start it again",
+            Self::HostFailed => {
+                "read the cause in `longboat status` on that host, or in its log; after a disk error, stop the host, run \
+                 `longboat store verify`, repair the cause and start it again"
+            }
             Self::Quarantined => {
                 "keep a copy of the data for a bug report; then run `longboat remove-data GROUP --yes` on its host, and \
                  `longboat repair HOST`"

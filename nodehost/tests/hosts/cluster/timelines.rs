@@ -789,3 +789,40 @@ fn a_lost_host_stops_when_its_link_returns_without_a_new_connection() {
     disk.recover();
     assert_lost(&hosts, &[3]);
 }
+
+#[test]
+fn a_host_that_fails_while_it_opens_tells_its_listener() {
+    let (mut hosts, _) = start(3, &[1, 2, 3]);
+    hosts.close(3);
+    recover(&hosts, 1, &[3]);
+    hosts.open(3);
+    assert_lost(&hosts, &[3]);
+    (1..=3).for_each(|id| hosts.abort(id));
+    let events = Events::default();
+    let listeners = events.listeners();
+    hosts.open_with(3, |s| s.builder(move |builder| builder.listeners(listeners)));
+    wait_for("the event", || events.all().iter().any(|event| matches!(event, HostEvent::LogFailed(_))));
+}
+
+#[test]
+fn a_host_stops_for_a_later_restore_while_a_write_of_its_timeline_hangs() {
+    let ((mut hosts, dir), disk) = (start(4, &[1, 2, 3, 4]), SlowDisk::default());
+    (1..=4).for_each(|id| hosts.close(id));
+    restore(&hosts, &[1, 2, 3, 4], &dir, &in_place());
+    open(&mut hosts, &[1, 2]);
+    let files = Arc::new(disk.clone());
+    hosts.open_with(3, |s| s.builder(move |builder| builder.file_system(files)));
+    agreed(&hosts, &[1, 2, 3]);
+    hosts.read::<Sum>(3, G);
+    let group = hosts[3].group::<Sum>(G).unwrap();
+    disk.hang();
+    // Host 3 records each host that joins.
+    hosts.open(4);
+    agreed(&hosts, &[1, 2, 4]);
+    [1, 2, 4].into_iter().for_each(|id| hosts.abort(id));
+    restore(&hosts, &[1, 2, 4], &dir, &in_epoch(5));
+    open(&mut hosts, &[1, 2, 4]);
+    until("a refusal", || group.stale_read(()).err());
+    disk.recover();
+    wait_for("the failure", || status(&hosts, 3).state == Replaced);
+}
