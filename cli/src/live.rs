@@ -177,6 +177,9 @@ pub(crate) fn run(command: Live) -> Outcome<bool> {
                 factories
                     .try_for_each(|(name, version)| out.line(format!("factory {name}: version {version} finalized")))
             })?;
+            if let Some(reason) = done["factories_unchecked"].as_str() {
+                note(format_args!("warning: a host may have factories that are not finalized: {reason}"));
+            }
             // A build that reports no level is older than any that does.
             if done["finalized_level"].as_u64().is_none_or(|level| level < u64::from(FEATURE_LEVEL)) {
                 note(format_args!(

@@ -11,7 +11,7 @@ use crate::{Cluster, ClusterError, Node, PendingCluster};
 use longboat_engine::PeerFile;
 use longboat_engine::calls::CallError;
 use longboat_engine::state::registry::factories::FIRST_VERSION;
-use longboat_raft::{GroupId, HostId};
+use longboat_raft::{GroupId, HostId, Time};
 use longboat_rsm::RequestError;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -64,6 +64,15 @@ impl Method for AskGroupVersion {
     type Reply = GroupVersion;
 }
 
+/// Asks which of a host's factories manages or would adopt each of these groups.
+#[derive(Serialize, Deserialize)]
+struct AskFactories(Vec<GroupId>);
+
+impl Method for AskFactories {
+    const ID: u8 = 166;
+    type Reply = BTreeMap<GroupId, String>;
+}
+
 /// Raises a host's table to this one.
 #[derive(Serialize, Deserialize)]
 struct RaiseVersions(Table);
@@ -100,6 +109,12 @@ pub fn start(node: &Arc<Node>, file: PeerFile) -> io::Result<Result<(), String>>
             Some(None) => GroupVersion::Unmanaged,
             None => GroupVersion::NoReplica,
         }
+    });
+    node.serve(|node, AskFactories(groups), _| async move {
+        let host = node.host();
+        let factory =
+            |group| host.hosted_replica(group).map_or_else(|| host.factories.adopter(group), |own| own.machine);
+        groups.into_iter().filter_map(|group| Some((group, factory(group)?))).collect()
     });
     let raised = Arc::clone(&versions);
     node.serve(move |node, RaiseVersions(table), _| Arc::clone(&raised).raise(node, table));
@@ -201,31 +216,57 @@ impl Cluster {
     /// Finalizes the version of each factory, so that the commands of that version are accepted. **Afterwards no host opens with
     /// a lower one.** Resolves to the versions above 1, by the names of their factories. Repeating the call is harmless.
     ///
-    /// If there is anything to finalize, every known host must answer, all that have a factory must have the same version, and
-    /// the [upgrade](crate::ClusterError::NotFinalized) of Longboat itself must be finalized.
+    /// Every known host must answer. All that have a factory, or a replica of one of its groups, must have the same version of it.
+    /// If there is anything to finalize, the [upgrade](crate::ClusterError::NotFinalized) of Longboat itself must be finalized.
     pub fn finalize_factories(&self, timeout: Duration) -> PendingCluster<BTreeMap<String, u32>> {
-        self.node.run(finalize(Arc::clone(&self.node), None, timeout))
+        let finalized = finalize(Arc::clone(&self.node), None, timeout);
+        self.node.run(async move {
+            let Finalized { versions, unasked } = finalized.await?;
+            unasked.map_or(Ok(versions), Err)
+        })
     }
 
-    /// Like [`finalize_factories`](Self::finalize_factories), for the factory `name` alone.
+    /// Like [`finalize_factories`](Self::finalize_factories), for the factory `name` alone. Once a version above 1 is finalized, a
+    /// repeat needs only one host that has it.
     pub fn finalize_factory(&self, name: &str, timeout: Duration) -> PendingCluster<BTreeMap<String, u32>> {
-        self.node.run(finalize(Arc::clone(&self.node), Some(name.to_owned()), timeout))
+        let finalized = finalize(Arc::clone(&self.node), Some(name.to_owned()), timeout);
+        self.node.run(async move {
+            let Finalized { versions, unasked } = finalized.await?;
+            unasked.filter(|_| versions.is_empty()).map_or(Ok(versions), Err)
+        })
+    }
+
+    /// For `longboat upgrade finalize`, whose repeat succeeds while a host is down.
+    #[doc(hidden)]
+    pub fn finalize_known_factories(&self, timeout: Duration) -> PendingCluster<Finalized> {
+        self.node.run(finalize(Arc::clone(&self.node), None, timeout))
     }
 }
 
-async fn finalize(
-    node: Arc<Node>,
-    only: Option<String>,
-    timeout: Duration,
-) -> Result<BTreeMap<String, u32>, ClusterError> {
+/// The result of a finalization, after which the hosts that have answered have nothing left to finalize.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Finalized {
+    /// The versions above 1, by the names of their factories.
+    pub versions: BTreeMap<String, u32>,
+    /// Why a host could not be asked. It may have other factories.
+    pub unasked: Option<ClusterError>,
+}
+
+async fn finalize(node: Arc<Node>, only: Option<String>, timeout: Duration) -> Result<Finalized, ClusterError> {
     let (rpc, deadline, hosts) = (node.rpc(), node.rpc().after(timeout), node.hosts());
     let answers = rpc.call_all(hosts.clone(), &ListVersions, timeout).all().await;
     let (targets, is_finalized) = targets(&answers, only.as_deref())?;
+    let unasked = answers.iter().find_map(|(host, answer)| Some(ClusterError::of_call(*host, *answer.as_ref().err()?)));
     if is_finalized {
-        return Ok(targets);
+        return Ok(Finalized { versions: targets, unasked });
     }
-    if let Some((host, Err(error))) = answers.iter().find(|(_, answer)| answer.is_err()) {
-        return Err(ClusterError::of_call(*host, *error));
+    unasked.map_or(Ok(()), Err)?;
+    for (host, factories) in answers.iter().filter_map(|(host, answer)| Some((*host, answer.as_ref().ok()?))) {
+        let lacking = Vec::from_iter(targets.keys().filter(|name| !factories.contains_key(*name)));
+        if !lacking.is_empty() {
+            check_unmanaged(&node, host, &lacking, deadline).await?;
+        }
     }
     let host = Arc::clone(node.host());
     node.on_pool(move || host.require_level(LEVEL)).await?.map_err(|error| match error {
@@ -239,7 +280,29 @@ async fn finalize(
             answer.map_err(|error| ClusterError::of_call(host, error))??;
         }
     }
-    Ok(targets)
+    Ok(Finalized { versions: targets, unasked: None })
+}
+
+/// Fails if `host` has a replica of a group of one of the factories that it is `lacking`. An older build may start that by hand.
+async fn check_unmanaged(node: &Node, host: HostId, lacking: &[&String], deadline: Time) -> Result<(), ClusterError> {
+    let (rpc, mut after) = (node.rpc(), None);
+    loop {
+        let page = node.placement().list_replicas(host, after, rpc.until(deadline)).await?;
+        let unmanaged = page.replicas.iter().filter(|it| it.machine.is_none() && !it.membership.is_witness(it.replica));
+        let request = AskFactories(unmanaged.map(|replica| replica.group).collect());
+        let asked = if request.0.is_empty() { Default::default() } else { node.hosts() };
+        for (other, answer) in rpc.call_all(asked, &request, rpc.until(deadline)).all().await {
+            let factories = answer.map_err(|error| ClusterError::of_call(other, error))?;
+            if let Some((group, name)) = factories.iter().find(|(_, name)| lacking.contains(name)) {
+                return Err(ClusterError::Invalid(format!(
+                    "host {host} has a replica of group {group}, but lacks its factory {name:?}, which host {other} \
+                     has; upgrade host {host}, or remove that replica and its data"
+                )));
+            }
+        }
+        let Some(next) = page.next else { return Ok(()) };
+        after = Some(next);
+    }
 }
 
 /// The versions above the first that the answering hosts share, and whether all of them have finalized those.

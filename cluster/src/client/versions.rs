@@ -32,6 +32,8 @@ struct Declared {
 pub(super) struct Needs {
     group: GroupId,
     versions: Vec<(String, u32)>,
+    /// The factory that would adopt the group here, and its finalized version. An older build starts the group by hand.
+    adopter: Option<(String, u32)>,
 }
 
 impl CommandVersions {
@@ -70,7 +72,9 @@ impl CommandVersions {
             versions.extend(declared().filter_map(|(name, it)| Some((name.clone(), (it.of_command)(command)?))));
         }
         let is_open = versions.iter().any(|(name, needed)| !factories.is_finalized(name, *needed));
-        is_open.then_some(Needs { group: request.group, versions })
+        let adopter =
+            || factories.adopter(request.group).map(|name| (name.clone(), factories.finalized_version(&name)));
+        is_open.then(|| Needs { group: request.group, versions, adopter: adopter() })
     }
 }
 
@@ -80,7 +84,9 @@ impl Needs {
     pub(super) async fn confirm(self, rpc: &Rpc, host: HostId, timeout: Duration) -> Result<(), Failure> {
         let is_finalized = match rpc.call(host, &AskGroupVersion(self.group), timeout).await {
             Ok(GroupVersion::Managed { factory, finalized }) => self.are_met(&factory, finalized),
-            Ok(GroupVersion::Unmanaged) => true,
+            Ok(GroupVersion::Unmanaged) => {
+                self.adopter.as_ref().is_none_or(|(name, finalized)| self.are_met(name, *finalized))
+            }
             Ok(GroupVersion::NoReplica) => return Err(Failure::new(Cause::Unavailable, "it runs no replica")),
             Err(error) if ClusterError::of_call(host, error) == ClusterError::OlderBuild(host) => false,
             Err(error) => return Err(Failure { may_have_applied: false, ..Failure::of_call(error) }),

@@ -94,9 +94,10 @@ impl Factory {
 
     /// Sets the version of the state machine, which is 1 by default. Raise it in each build that adds commands.
     ///
-    /// `needs` returns the version that has introduced a command, and must not block. Such a command fails with
-    /// [`NotFinalized`](crate::RequestError::NotFinalized) until [`Cluster::finalize_factories`](crate::Cluster::finalize_factories)
-    /// has found that version on every host. From then on, a host with a lower one does not open.
+    /// `needs` returns the version that has introduced a command, which is at most `version`. It must not block. The command
+    /// fails with [`NotFinalized`](crate::RequestError::NotFinalized) until
+    /// [`Cluster::finalize_factories`](crate::Cluster::finalize_factories) has found that version on every host that has
+    /// this factory or one of its groups. From then on, a host with a lower one does not open.
     pub fn version<C: Codec>(self, version: u32, needs: impl Fn(&C) -> u32 + Send + Sync + 'static) -> Self {
         let of_command =
             move |payload: &[u8]| C::decode(Payload::borrowed(payload)).map_or(FIRST_VERSION, |it| needs(&it));

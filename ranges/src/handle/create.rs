@@ -104,9 +104,12 @@ impl<M: RangeMachine> Ranges<M> {
         if is_empty {
             cluster.set_policy(PolicyChange::default().balance(true), deadline.remaining()).await?;
         }
+        if M::VERSION <= 1 {
+            return Ok(());
+        }
         match cluster.finalize_factory(&self.router.factory, deadline.remaining()).await {
             // Hosts that differ must finalize later.
-            Ok(_) | Err(ClusterError::OlderBuild(_) | ClusterError::NotFinalized) => Ok(()),
+            Ok(_) | Err(ClusterError::OlderBuild(_) | ClusterError::Invalid(_) | ClusterError::NotFinalized) => Ok(()),
             Err(error) => Err(error),
         }
     }

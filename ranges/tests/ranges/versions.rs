@@ -4,7 +4,7 @@ use crate::support::*;
 use longboat::{ClusterError, Factory, GroupId, HostId, OpenError};
 use longboat_ranges::{Abort, RangeMachine, RangeStore, Ranges, Rows, Span};
 use std::time::Duration;
-use testkit::{Hosts, Sum, TIMEOUT, assert_has, until, wait_for};
+use testkit::{Hosts, Sum, TIMEOUT, assert_has, bootstrap, group_config, until, wait_for};
 
 /// A command is the number of the version that has introduced it. An older build panics at it.
 struct Versioned<const VERSION: u32>;
@@ -164,4 +164,38 @@ fn the_creation_of_an_existing_key_space_finalizes_no_upgrade() {
     drop(new.with_timeout(Duration::from_secs(3)).create([HostId(1)]).wait());
     hosts.close(1);
     assert!(hosts.try_open_with(1, |_| {}).is_ok());
+}
+
+/// A factory at version 2, whose commands are the numbers of their versions.
+fn adopting_sums() -> Factory {
+    Factory::new("sum", |_, _| Ok(Sum::default())).adopts(|_| true).version(2, |command: &u64| *command as u32)
+}
+
+#[test]
+fn a_group_that_an_old_build_starts_by_hand_gets_no_new_command() {
+    let mut hosts = Hosts::start(2, |setup| setup.factories.extend((setup.id == 2).then(adopting_sums)));
+    hosts.connected();
+    hosts.finalized();
+    hosts[1].start_replica(bootstrap([1]), group_config(1, 1), Sum::default).unwrap();
+    let (client, cluster) = (hosts[2].client::<Sum>("sum").unwrap(), hosts[2].cluster());
+    hosts[1].serve_clients::<Sum>("sum").unwrap();
+    assert_eq!(client.propose(GroupId(1), &1, TIMEOUT).wait().unwrap(), 1);
+    assert_has(&client.propose(GroupId(1), &2, TIMEOUT).wait().unwrap_err().to_string(), "finalize");
+    assert_has(&cluster.finalize_factories(TIMEOUT).wait().unwrap_err().to_string(), "host 1 has a replica of group 1");
+
+    hosts.close(1);
+    hosts.open_with(1, |setup| setup.factories.push(adopting_sums()));
+    hosts[1].serve_clients::<Sum>("sum").unwrap();
+    until("the finalization", || cluster.finalize_factories(TIMEOUT).wait().ok());
+    assert_eq!(client.propose(GroupId(1), &2, TIMEOUT).wait().unwrap(), 3);
+}
+
+#[test]
+fn a_finalization_fails_while_the_only_host_with_the_factory_is_down() {
+    let mut hosts = Hosts::start(2, |setup| setup.factories.extend((setup.id == 2).then(adopting_sums)));
+    hosts.connected();
+    hosts.close(2);
+    let (cluster, briefly) = (hosts[1].cluster(), Duration::from_millis(500));
+    cluster.finalize_factories(briefly).wait().unwrap_err();
+    cluster.finalize_factory("sum", briefly).wait().unwrap_err();
 }

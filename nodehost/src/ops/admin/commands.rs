@@ -82,11 +82,14 @@ pub(super) fn execute(host: &NodeHost, request: Request, line: &[u8], reply: &mu
         Request::FinalizeUpgrade {} => {
             tracing::info!(host = %host.id(), "admin request: finalize the upgrade");
             host.finalize_upgrade()?;
-            let (level, factories) =
-                (host.finalized_level(), host.cluster().finalize_factories(FINALIZE_TIMEOUT).wait()?);
-            Ok(
-                json!({ "host": host.id().0, "upgrade_finalized": true, "finalized_level": level, "factories": factories }),
-            )
+            let factories = host.cluster().finalize_known_factories(FINALIZE_TIMEOUT).wait()?;
+            Ok(json!({
+                "host": host.id().0,
+                "upgrade_finalized": true,
+                "finalized_level": host.finalized_level(),
+                "factories": factories.versions,
+                "factories_unchecked": factories.unasked.map(|error| error.to_string()),
+            }))
         }
     }
 }
