@@ -64,9 +64,12 @@ impl Method for AskGroupVersion {
     type Reply = GroupVersion;
 }
 
-/// Asks which of a host's factories manages or would adopt each of these groups.
+/// Asks for the factory of a host's replica of each group. Without a replica, it is the one that would adopt an `unmanaged` group.
 #[derive(Serialize, Deserialize)]
-struct AskFactories(Vec<GroupId>);
+struct AskFactories {
+    groups: Vec<GroupId>,
+    unmanaged: Vec<GroupId>,
+}
 
 impl Method for AskFactories {
     const ID: u8 = 166;
@@ -110,10 +113,11 @@ pub fn start(node: &Arc<Node>, file: PeerFile) -> io::Result<Result<(), String>>
             None => GroupVersion::NoReplica,
         }
     });
-    node.serve(|node, AskFactories(groups), _| async move {
-        let host = node.host();
-        let factory =
-            |group| host.hosted_replica(group).map_or_else(|| host.factories.adopter(group), |own| own.machine);
+    node.serve(|node, AskFactories { groups, unmanaged }, _| async move {
+        let factory = |group| match node.host().hosted_replica(group) {
+            Some(own) => own.machine,
+            None => node.host().factories.adopter(group).filter(|_| unmanaged.contains(&group)),
+        };
         groups.into_iter().filter_map(|group| Some((group, factory(group)?))).collect()
     });
     let raised = Arc::clone(&versions);
@@ -265,7 +269,7 @@ async fn finalize(node: Arc<Node>, only: Option<String>, timeout: Duration) -> R
     for (host, factories) in answers.iter().filter_map(|(host, answer)| Some((*host, answer.as_ref().ok()?))) {
         let lacking = Vec::from_iter(targets.keys().filter(|name| !factories.contains_key(*name)));
         if !lacking.is_empty() {
-            check_unmanaged(&node, host, &lacking, deadline).await?;
+            check_replicas(&node, host, &lacking, deadline).await?;
         }
     }
     let host = Arc::clone(node.host());
@@ -283,20 +287,23 @@ async fn finalize(node: Arc<Node>, only: Option<String>, timeout: Duration) -> R
     Ok(Finalized { versions: targets, unasked: None })
 }
 
-/// Fails if `host` has a replica of a group of one of the factories that it is `lacking`. An older build may start that by hand.
-async fn check_unmanaged(node: &Node, host: HostId, lacking: &[&String], deadline: Time) -> Result<(), ClusterError> {
+/// Fails if `host` has a replica of a group of one of the factories that it is `lacking`. An older build may start that by hand,
+/// or by another factory.
+async fn check_replicas(node: &Node, host: HostId, lacking: &[&String], deadline: Time) -> Result<(), ClusterError> {
     let (rpc, mut after) = (node.rpc(), None);
     loop {
         let page = node.placement().list_replicas(host, after, rpc.until(deadline)).await?;
-        let unmanaged = page.replicas.iter().filter(|it| it.machine.is_none() && !it.membership.is_witness(it.replica));
-        let request = AskFactories(unmanaged.map(|replica| replica.group).collect());
-        let asked = if request.0.is_empty() { Default::default() } else { node.hosts() };
-        for (other, answer) in rpc.call_all(asked, &request, rpc.until(deadline)).all().await {
+        let replicas = page.replicas.iter().filter(|it| !it.membership.is_witness(it.replica));
+        let request = AskFactories {
+            groups: replicas.clone().map(|it| it.group).collect(),
+            unmanaged: replicas.filter(|it| it.machine.is_none()).map(|it| it.group).collect(),
+        };
+        for (other, answer) in rpc.call_all(node.hosts(), &request, rpc.until(deadline)).all().await {
             let factories = answer.map_err(|error| ClusterError::of_call(other, error))?;
             if let Some((group, name)) = factories.iter().find(|(_, name)| lacking.contains(name)) {
                 return Err(ClusterError::Invalid(format!(
-                    "host {host} has a replica of group {group}, but lacks its factory {name:?}, which host {other} \
-                     has; upgrade host {host}, or remove that replica and its data"
+                    "host {host} has a replica of group {group}, but lacks the factory {name:?}, which manages or would \
+                     adopt that group on host {other}; upgrade host {host}, or exclude an unrelated group from `adopts`"
                 )));
             }
         }

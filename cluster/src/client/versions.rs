@@ -32,8 +32,8 @@ struct Declared {
 pub(super) struct Needs {
     group: GroupId,
     versions: Vec<(String, u32)>,
-    /// The factory that would adopt the group here, and its finalized version. An older build starts the group by hand.
-    adopter: Option<(String, u32)>,
+    /// Whether a replica without a factory may take it. An older build may start a group by hand that a later one adopts.
+    suits_unmanaged: bool,
 }
 
 impl CommandVersions {
@@ -71,10 +71,12 @@ impl CommandVersions {
             versions.extend(factories.needed_versions(self.machine_type, command));
             versions.extend(declared().filter_map(|(name, it)| Some((name.clone(), (it.of_command)(command)?))));
         }
-        let is_open = versions.iter().any(|(name, needed)| !factories.is_finalized(name, *needed));
-        let adopter =
-            || factories.adopter(request.group).map(|name| (name.clone(), factories.finalized_version(&name)));
-        is_open.then(|| Needs { group: request.group, versions, adopter: adopter() })
+        let mut open = versions.iter().filter(|(name, needed)| !factories.is_finalized(name, *needed)).peekable();
+        open.peek()?;
+        let adopter = factories.adopter(request.group);
+        let may_adopt = |name: &String| adopter.as_ref() == Some(name) || declared().any(|(other, _)| other == name);
+        let suits_unmanaged = !open.any(|(name, _)| may_adopt(name));
+        Some(Needs { group: request.group, versions, suits_unmanaged })
     }
 }
 
@@ -84,9 +86,7 @@ impl Needs {
     pub(super) async fn confirm(self, rpc: &Rpc, host: HostId, timeout: Duration) -> Result<(), Failure> {
         let is_finalized = match rpc.call(host, &AskGroupVersion(self.group), timeout).await {
             Ok(GroupVersion::Managed { factory, finalized }) => self.are_met(&factory, finalized),
-            Ok(GroupVersion::Unmanaged) => {
-                self.adopter.as_ref().is_none_or(|(name, finalized)| self.are_met(name, *finalized))
-            }
+            Ok(GroupVersion::Unmanaged) => self.suits_unmanaged,
             Ok(GroupVersion::NoReplica) => return Err(Failure::new(Cause::Unavailable, "it runs no replica")),
             Err(error) if ClusterError::of_call(host, error) == ClusterError::OlderBuild(host) => false,
             Err(error) => return Err(Failure { may_have_applied: false, ..Failure::of_call(error) }),

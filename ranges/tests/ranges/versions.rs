@@ -173,14 +173,18 @@ fn adopting_sums() -> Factory {
 
 #[test]
 fn a_group_that_an_old_build_starts_by_hand_gets_no_new_command() {
-    let mut hosts = Hosts::start(2, |setup| setup.factories.extend((setup.id == 2).then(adopting_sums)));
+    let mut hosts = Hosts::start(3, |setup| setup.factories.extend((setup.id == 2).then(adopting_sums)));
     hosts.connected();
     hosts.finalized();
     hosts[1].start_replica(bootstrap([1]), group_config(1, 1), Sum::default).unwrap();
     let (client, cluster) = (hosts[2].client::<Sum>("sum").unwrap(), hosts[2].cluster());
     hosts[1].serve_clients::<Sum>("sum").unwrap();
     assert_eq!(client.propose(GroupId(1), &1, TIMEOUT).wait().unwrap(), 1);
-    assert_has(&client.propose(GroupId(1), &2, TIMEOUT).wait().unwrap_err().to_string(), "finalize");
+    let declaring = hosts[3].client::<Sum>("sum").unwrap();
+    declaring.declare_version("sum", 2, |command| *command as u32);
+    for sender in [&client, &declaring] {
+        assert_has(&sender.propose(GroupId(1), &2, TIMEOUT).wait().unwrap_err().to_string(), "finalize");
+    }
     assert_has(&cluster.finalize_factories(TIMEOUT).wait().unwrap_err().to_string(), "host 1 has a replica of group 1");
 
     hosts.close(1);
@@ -198,4 +202,17 @@ fn a_finalization_fails_while_the_only_host_with_the_factory_is_down() {
     let (cluster, briefly) = (hosts[1].cluster(), Duration::from_millis(500));
     cluster.finalize_factories(briefly).wait().unwrap_err();
     cluster.finalize_factory("sum", briefly).wait().unwrap_err();
+}
+
+#[test]
+fn a_finalization_fails_while_an_old_build_has_another_factory_for_a_group() {
+    let old = || Factory::new("old", |_, _| Ok(Sum::default())).adopts(|_| true);
+    let hosts = Hosts::start(2, move |setup| setup.factories.push(if setup.id == 1 { old() } else { adopting_sums() }));
+    hosts.connected();
+    hosts.finalized();
+    for id in [1, 2] {
+        hosts[id].start_replica(bootstrap([1, 2]), group_config(1, id), Sum::default).unwrap();
+    }
+    let refusal = hosts[2].cluster().finalize_factories(TIMEOUT).wait().unwrap_err();
+    assert_has(&refusal.to_string(), "host 1 has a replica of group 1");
 }
