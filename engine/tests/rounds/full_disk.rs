@@ -5,7 +5,9 @@ use crate::fixtures::data_disk;
 use crate::list::List;
 use crate::single_host::{MILLI, SingleHost, events, outcome, voters};
 use crate::three_hosts::ThreeHosts;
-use longboat_engine::{EngineConfig, GroupShared, HostEvent, ReplicaConfig, SnapshotOptions, Start};
+use longboat_engine::{
+    AdminRequest, EngineConfig, GroupShared, HostEvent, LogRequest, ReplicaConfig, SnapshotOptions, Start,
+};
 use longboat_io::sim::SimDisk;
 use longboat_logdb::KeyValue;
 use longboat_raft::{ProposeOptions, ReplicaId, Time};
@@ -26,12 +28,16 @@ struct Small {
 
 impl Small {
     fn open(disk: &SimDisk, start: Start) -> Self {
+        Self::open_with(disk, start, SingleHost::config(1))
+    }
+
+    fn open_with(disk: &SimDisk, start: Start, replica: ReplicaConfig) -> Self {
         let (payload_bytes_max, disk_reserve_bytes) = (SEGMENT_BYTES as usize / 4, RESERVE_BYTES);
         let config = EngineConfig { payload_bytes_max, disk_reserve_bytes, ..SingleHost::engine() };
         let single =
             SingleHost::open_with(disk.process(), Path::new("/data"), Some(disk.clone()), KeyValue::Memory, config);
         let single = single.expect("the host opens");
-        let group = single.start_machine(SingleHost::config(1), start, Count::<u64>::new(drop));
+        let group = single.start_machine(replica, start, Count::<u64>::new(drop));
         let mut small = Self { single, group };
         small.pass(300);
         small
@@ -77,6 +83,21 @@ fn writes_resume_after_the_log_that_filled_the_disk_is_compacted() {
     let mut events = events(&small.single.host.shared);
     events.retain(|event| !matches!(event, HostEvent::Replica { .. }));
     assert!(matches!(events[..], [HostEvent::DiskSpaceLow { .. }, HostEvent::DiskSpaceRecovered { .. }]), "{events:?}");
+}
+
+#[test]
+fn a_requested_compaction_frees_an_overhead_that_has_filled_the_disk() {
+    let disk = data_disk(1);
+    disk.fill_to(12 * SEGMENT_BYTES);
+    let config = ReplicaConfig { compaction_overhead: 1 << 30, ..SingleHost::config(1) };
+    let mut small = Small::open_with(&disk, voters(1), config);
+    let applied = small.fill();
+    small.snapshot();
+    assert!(matches!(small.write(), Err(RequestError::DiskFull { .. })));
+    let compacted = small.group.request(NEVER, |reply| AdminRequest::Log(LogRequest::Compact(None, reply))).unwrap();
+    small.pass(400);
+    outcome(compacted).unwrap();
+    assert_eq!(small.write(), Ok(applied + 96));
 }
 
 #[test]

@@ -12,6 +12,7 @@ use crate::log::reclaim::ReclaimJob;
 use crate::replica::Replica;
 use crate::replica::context::StepContext;
 use crate::snapshot::SnapshotIo;
+use crate::state::flow::disk_space::DiskLevel;
 use longboat_logdb::Update;
 use longboat_raft::{Index, LogPos, Progress};
 use longboat_rsm::{RequestError, SnapshotRefusal, Stage};
@@ -52,7 +53,10 @@ impl Replica {
             let refusal = SnapshotRefusal::CompactionIndex { asked, index };
             return reply.resolve(Err(RequestError::SnapshotRefused(refusal)));
         }
-        self.compact(cx, through.unwrap_or_else(|| self.configured_compaction()), Some(reply));
+        // The overhead counts entries, so large ones could fill the disk for good.
+        let lacks_space = self.shared.host.budgets.disk().level() >= DiskLevel::Low;
+        let default = if lacks_space { index } else { self.configured_compaction() };
+        self.compact(cx, through.unwrap_or(default), Some(reply));
     }
 
     /// Retries the postponed compaction, if there is one.
