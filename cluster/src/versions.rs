@@ -64,12 +64,9 @@ impl Method for AskGroupVersion {
     type Reply = GroupVersion;
 }
 
-/// Asks for the factory of a host's replica of each group. Without a replica, it is the one that would adopt an `unmanaged` group.
+/// Asks for the factory of a host's replica of each group. Without a replica, it is the one that would adopt the group.
 #[derive(Serialize, Deserialize)]
-struct AskFactories {
-    groups: Vec<GroupId>,
-    unmanaged: Vec<GroupId>,
-}
+struct AskFactories(Vec<GroupId>);
 
 impl Method for AskFactories {
     const ID: u8 = 166;
@@ -113,10 +110,10 @@ pub fn start(node: &Arc<Node>, file: PeerFile) -> io::Result<Result<(), String>>
             None => GroupVersion::NoReplica,
         }
     });
-    node.serve(|node, AskFactories { groups, unmanaged }, _| async move {
+    node.serve(|node, AskFactories(groups), _| async move {
         let factory = |group| match node.host().hosted_replica(group) {
             Some(own) => own.machine,
-            None => node.host().factories.adopter(group).filter(|_| unmanaged.contains(&group)),
+            None => node.host().factories.adopter(group),
         };
         groups.into_iter().filter_map(|group| Some((group, factory(group)?))).collect()
     });
@@ -294,10 +291,7 @@ async fn check_replicas(node: &Node, host: HostId, lacking: &[&String], deadline
     loop {
         let page = node.placement().list_replicas(host, after, rpc.until(deadline)).await?;
         let replicas = page.replicas.iter().filter(|it| !it.membership.is_witness(it.replica));
-        let request = AskFactories {
-            groups: replicas.clone().map(|it| it.group).collect(),
-            unmanaged: replicas.filter(|it| it.machine.is_none()).map(|it| it.group).collect(),
-        };
+        let request = AskFactories(replicas.map(|it| it.group).collect());
         for (other, answer) in rpc.call_all(node.hosts(), &request, rpc.until(deadline)).all().await {
             let factories = answer.map_err(|error| ClusterError::of_call(other, error))?;
             if let Some((group, name)) = factories.iter().find(|(_, name)| lacking.contains(name)) {

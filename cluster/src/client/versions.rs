@@ -32,8 +32,11 @@ struct Declared {
 pub(super) struct Needs {
     group: GroupId,
     versions: Vec<(String, u32)>,
-    /// Whether a replica without a factory may take it. An older build may start a group by hand that a later one adopts.
-    suits_unmanaged: bool,
+    /// The factory that adopts the group here, unless the request is finalized by it. An older build may run that group by
+    /// hand, or by another factory.
+    adopter: Option<String>,
+    /// A declared version is not finalized. Its factory may adopt a group that an older build runs by hand.
+    is_declared: bool,
 }
 
 impl CommandVersions {
@@ -71,12 +74,14 @@ impl CommandVersions {
             versions.extend(factories.needed_versions(self.machine_type, command));
             versions.extend(declared().filter_map(|(name, it)| Some((name.clone(), (it.of_command)(command)?))));
         }
-        let mut open = versions.iter().filter(|(name, needed)| !factories.is_finalized(name, *needed)).peekable();
-        open.peek()?;
-        let adopter = factories.adopter(request.group);
-        let may_adopt = |name: &String| adopter.as_ref() == Some(name) || declared().any(|(other, _)| other == name);
-        let suits_unmanaged = !open.any(|(name, _)| may_adopt(name));
-        Some(Needs { group: request.group, versions, suits_unmanaged })
+        let open = versions.iter().filter(|(name, needed)| !factories.is_finalized(name, *needed));
+        let open = Vec::from_iter(open.map(|(name, _)| name));
+        if open.is_empty() {
+            return None;
+        }
+        let adopter = factories.adopter(request.group).filter(|name| open.contains(&name));
+        let is_declared = declared().any(|(name, _)| open.contains(&name));
+        Some(Needs { group: request.group, versions, adopter, is_declared })
     }
 }
 
@@ -85,8 +90,10 @@ impl Needs {
     /// just joined may not have been told of a finalization yet.
     pub(super) async fn confirm(self, rpc: &Rpc, host: HostId, timeout: Duration) -> Result<(), Failure> {
         let is_finalized = match rpc.call(host, &AskGroupVersion(self.group), timeout).await {
-            Ok(GroupVersion::Managed { factory, finalized }) => self.are_met(&factory, finalized),
-            Ok(GroupVersion::Unmanaged) => self.suits_unmanaged,
+            Ok(GroupVersion::Managed { factory, finalized }) => {
+                self.are_met(&factory, finalized) && self.adopter.is_none_or(|adopter| adopter == factory)
+            }
+            Ok(GroupVersion::Unmanaged) => self.adopter.is_none() && !self.is_declared,
             Ok(GroupVersion::NoReplica) => return Err(Failure::new(Cause::Unavailable, "it runs no replica")),
             Err(error) if ClusterError::of_call(host, error) == ClusterError::OlderBuild(host) => false,
             Err(error) => return Err(Failure { may_have_applied: false, ..Failure::of_call(error) }),

@@ -205,14 +205,21 @@ fn a_finalization_fails_while_the_only_host_with_the_factory_is_down() {
 }
 
 #[test]
-fn a_finalization_fails_while_an_old_build_has_another_factory_for_a_group() {
-    let old = || Factory::new("old", |_, _| Ok(Sum::default())).adopts(|_| true);
-    let hosts = Hosts::start(2, move |setup| setup.factories.push(if setup.id == 1 { old() } else { adopting_sums() }));
-    hosts.connected();
-    hosts.finalized();
-    for id in [1, 2] {
-        hosts[id].start_replica(bootstrap([1, 2]), group_config(1, id), Sum::default).unwrap();
+fn a_group_that_an_old_build_runs_by_another_factory_gets_no_new_command() {
+    for members in [vec![1], vec![1, 2]] {
+        let hosts = Hosts::start(2, |setup| {
+            setup.factories.extend((setup.id == 2).then(adopting_sums));
+            setup.factories.push(Factory::new("old", |_, _| Ok(Sum::default())).adopts(|_| true));
+        });
+        hosts.connected();
+        hosts.finalized();
+        for &id in &members {
+            hosts[id].start_replica(bootstrap(members.clone()), group_config(1, id), Sum::default).unwrap();
+        }
+        let [_, client] = [1, 2].map(|id| hosts[id].client::<Sum>("sum").unwrap());
+        assert_eq!(client.propose(GroupId(1), &1, TIMEOUT).wait(), Ok(1));
+        assert_has(&client.propose(GroupId(1), &2, TIMEOUT).wait().unwrap_err().to_string(), "finalize");
+        let refusal = hosts[2].cluster().finalize_factories(TIMEOUT).wait().unwrap_err();
+        assert_has(&refusal.to_string(), "host 1 has a replica of group 1");
     }
-    let refusal = hosts[2].cluster().finalize_factories(TIMEOUT).wait().unwrap_err();
-    assert_has(&refusal.to_string(), "host 1 has a replica of group 1");
 }
