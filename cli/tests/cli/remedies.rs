@@ -382,8 +382,10 @@ fn a_failed_host_is_verified_and_started_again() {
     let mut hosts = start_unattended(3, |_| {});
     hosts[3].cluster().node().host().fail("planned");
     let found = finding(hosts.dir(1), "host_failed", "host 3 has stopped serving");
+    let mut steps = commands(found["remedy"].as_str().unwrap());
+    assert_has(&said(&on(hosts.dir(3), steps.next().unwrap())), "planned");
     drop(hosts.take(3).close(TIMEOUT));
-    follow(hosts.dir(3), &found, "");
+    assert!(on(hosts.dir(3), steps.next().unwrap()).status.success());
     hosts.open(3);
     await_clean_except(hosts.dir(1), "no_catalog");
 }

@@ -299,7 +299,8 @@ pub fn save_to(
 }
 
 pub fn save(store: &SnapshotStore, machine: &SharedMachine, index: u64, content: Content) {
-    save_to(store, prepared(machine, content), header(index, content), None, &Arc::default()).unwrap();
+    let header = SnapshotHeader { kind: machine.lock().kind(), ..header(index, content) };
+    save_to(store, prepared(machine, content), header, None, &Arc::default()).unwrap();
 }
 
 pub fn recover(store: &SnapshotStore, machine: &SharedMachine, index: u64) -> Result<SnapshotMeta, SnapshotError> {
