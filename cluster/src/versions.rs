@@ -259,7 +259,7 @@ async fn finalize(node: Arc<Node>, only: Option<String>, timeout: Duration) -> R
     let answers = rpc.call_all(hosts.clone(), &ListVersions, timeout).all().await;
     let (targets, is_finalized) = targets(&answers, only.as_deref())?;
     let unasked = answers.iter().find_map(|(host, answer)| Some(ClusterError::of_call(*host, *answer.as_ref().err()?)));
-    if is_finalized {
+    if is_finalized && unasked.is_some() {
         return Ok(Finalized { versions: targets, unasked });
     }
     unasked.map_or(Ok(()), Err)?;
@@ -268,6 +268,9 @@ async fn finalize(node: Arc<Node>, only: Option<String>, timeout: Duration) -> R
         if !lacking.is_empty() {
             check_replicas(&node, host, &lacking, deadline).await?;
         }
+    }
+    if is_finalized {
+        return Ok(Finalized { versions: targets, unasked: None });
     }
     let host = Arc::clone(node.host());
     node.on_pool(move || host.require_level(LEVEL)).await?.map_err(|error| match error {
