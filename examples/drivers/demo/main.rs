@@ -75,9 +75,12 @@ fn plan(options: &Options) -> Plan {
     }
 }
 
-/// The demo's steps and their times in seconds.
+/// How much longer a step waits for a slow machine.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// The demo's steps, and the seconds before each.
 const SCRIPT: &[(u64, Step)] =
-    &[(4, Step::KillFirst), (8, Step::RestartFirst), (12, Step::KillBusiestLeader), (15, Step::End)];
+    &[(4, Step::KillFirst), (4, Step::RestartFirst), (4, Step::KillBusiestLeader), (3, Step::End)];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
@@ -125,7 +128,7 @@ fn demo(options: &Options) -> Result<u64, Box<dyn Error>> {
     println!("snapshots taken              {}", totals.snapshots_saved);
     println!("log entries compacted        {}", totals.entries_truncated);
     println!("requests failed              {}", writes::failures(&written));
-    println!("caught up by snapshot        host 1 installed {caught_up} snapshots after 4 s down");
+    println!("caught up by snapshot        host 1 installed {caught_up} snapshots");
     println!("time                         {:.0} s", start.elapsed().as_secs_f64());
     println!();
     println!("To try it yourself:  {} --serve", std::env::current_exe()?.display());
@@ -162,22 +165,29 @@ fn show_snapshots(cluster: &Cluster, dir: &Path, progress: &mut Progress) -> Res
 /// Kills and restarts while the load runs. Returns how many snapshots caught the first host up.
 fn run_script(cluster: &mut Cluster, load: &Load, progress: &mut Progress) -> Result<u64, Box<dyn Error>> {
     let start = Instant::now();
-    let mut caught_up = 0;
+    let (mut caught_up, mut written_before_kill, mut last_step) = (0, 0, start);
     let mut steps = SCRIPT.iter();
     let mut next = steps.next();
-    while let Some((at, step)) = next {
+    while let Some((pause, step)) = next {
         std::thread::sleep(Duration::from_millis(100));
         cluster.check_running()?;
         cluster.poll_stats();
         let elapsed = start.elapsed();
         progress.show(&format!("{:4.1} s  {} writes acknowledged", elapsed.as_secs_f64(), load.acknowledged()));
-        if elapsed < Duration::from_secs(*at) {
+        let is_ready = match step {
+            // The others have then dropped entries that host 1 lacks.
+            Step::RestartFirst => (1..HOSTS).all(|n| cluster.stats(n).entries_truncated > 2 * written_before_kill),
+            Step::KillBusiestLeader => cluster.stats(0).snapshots_installed > 0,
+            Step::KillFirst | Step::End => true,
+        };
+        if last_step.elapsed() < Duration::from_secs(*pause) + if is_ready { Duration::ZERO } else { PATIENCE } {
             continue;
         }
         match step {
             Step::KillFirst => {
                 progress.say("kill -9 host 1");
                 cluster.kill([0]);
+                written_before_kill = load.acknowledged();
             }
             Step::RestartFirst => {
                 progress.say("restarting host 1");
@@ -191,7 +201,7 @@ fn run_script(cluster: &mut Cluster, load: &Load, progress: &mut Progress) -> Re
             }
             Step::End => {}
         }
-        next = steps.next();
+        (next, last_step) = (steps.next(), Instant::now());
     }
     Ok(caught_up)
 }
