@@ -762,12 +762,14 @@ fn a_replaced_host_stops_serving_before_its_disk_has_recorded_that() {
     hosts.partition(&[]);
     let refusal = until("a refusal", || group.stale_read(()).err());
     assert!(!hosts[3].is_caught_up());
+    // This group needs no other host.
+    assert!(hosts[3].group::<Sum>(OTHER).ok().is_none_or(|alone| alone.propose(0, BRIEFLY).is_err()));
     let is_told = refusal != RequestError::Busy || hosts[3].info().failed.is_some();
     // An application may exit as soon as it is told, so the host waits this long for its disk.
     assert!(!is_told || hung_at.elapsed() >= Duration::from_secs(10), "{refusal}");
     disk.recover();
     wait_for("the failure", || hosts[3].info().failed.is_some());
-    assert_serves_nothing(&hosts, 3, G);
+    [G, OTHER].into_iter().for_each(|group| assert_serves_nothing(&hosts, 3, group));
     wait_for("the record", || hosts.dir(3).join("replaced").exists());
 }
 
