@@ -10,23 +10,20 @@ use longboat_bench::report::{Report, figures};
 use longboat_bench::scenarios::busy_neighbour::{self, BusyNeighbourReport};
 use longboat_bench::scenarios::clients::{self, ClientsReport};
 use longboat_bench::scenarios::contrast::Scenario;
+use longboat_bench::scenarios::crashes::{self, KillReport, ReplaceReport};
 use longboat_bench::scenarios::failover::{self, FailoverReport};
 use longboat_bench::scenarios::gray::{self, GrayReport};
 use longboat_bench::scenarios::handover::{self, RollingRestartReport, TransferReport};
 use longboat_bench::scenarios::idle::IdleReport;
 use longboat_bench::scenarios::interference::InterferenceReport;
-use longboat_bench::scenarios::kill::KillReport;
 use longboat_bench::scenarios::links::LinkReport;
 use longboat_bench::scenarios::placement::{self, PlacementReport};
 use longboat_bench::scenarios::range_store::{self, RangeStoreReport};
 use longboat_bench::scenarios::ranges::{self, RangesReport};
-use longboat_bench::scenarios::replace::ReplaceReport;
 use longboat_bench::scenarios::restart::{CreateReport, RestartReport};
 use longboat_bench::scenarios::snapshot::SnapshotReport;
 use longboat_bench::scenarios::split::{self, SplitReport};
-use longboat_bench::scenarios::{
-    all, contrast, idle, interference, journal, kill, links, replace, restart, snapshot, throughput,
-};
+use longboat_bench::scenarios::{all, contrast, idle, interference, journal, links, restart, snapshot, throughput};
 use longboat_io::RealDisk;
 use longboat_logdb::{SharedLog, SharedLogConfig};
 use longboat_raft::HostId;
@@ -123,9 +120,9 @@ enum Command {
     Transfer(Run<handover::TransferOptions>),
     /// Replace one replica of every group under load, killing the caller half-way and resuming from another host
     /// (four host processes and a client).
-    Replace(Run<replace::Options>),
-    /// Kill a loaded process at random times and check that no acknowledged write is lost.
-    Kill(Run<kill::Options>),
+    Replace(Run<crashes::ReplaceOptions>),
+    /// Kill all hosts under load at random times, and check that no acknowledged write is lost (three host processes and a client).
+    Kill(Run<crashes::KillOptions>),
     /// Measure saving, sending and recovering snapshots, relative to this machine's raw speed.
     Snapshot(Run<snapshot::Options>),
     /// Draw the plots of a report again.
@@ -377,10 +374,7 @@ fn run(command: Command) -> Result<(), BoxError> {
                 .try_for_each(|&case| run.print("links", &links::run(case, options, dir)?, LinkReport::table))
         }),
         Command::Kill(run) => run.in_dir(|options, dir| {
-            if options.child {
-                return kill::child(dir);
-            }
-            let report = kill::run(options, dir, run.json)?;
+            let Some(report) = crashes::kill(options, dir, run.json)? else { return Ok(()) };
             run.print("kill", &report, KillReport::table)?;
             if report.lost == 0 { Ok(()) } else { Err("acknowledged proposals were lost".into()) }
         }),
@@ -390,7 +384,7 @@ fn run(command: Command) -> Result<(), BoxError> {
             if report.writes_failed == 0 { Ok(()) } else { Err("writes failed".into()) }
         }),
         Command::Replace(run) => run.in_dir(|options, dir| {
-            let Some(report) = replace::run(options, dir)? else { return Ok(()) };
+            let Some(report) = crashes::replace(options, dir)? else { return Ok(()) };
             run.print("replace", &report, ReplaceReport::table)?;
             if report.is_good() { Ok(()) } else { Err("not every replica was replaced, or writes were lost".into()) }
         }),

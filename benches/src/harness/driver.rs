@@ -123,6 +123,15 @@ impl Driver {
         Ok(())
     }
 
+    /// Kills all hosts at once, which ends the load.
+    pub(crate) fn kill_all(&mut self) -> Result<(), BoxError> {
+        self.hosts.values_mut().try_for_each(|host| host.process.0.kill())?;
+        Vec::from_iter(self.hosts.keys().copied()).into_iter().try_for_each(|id| self.kill(id, id))?;
+        self.writers.iter_mut().for_each(|writer| writer.write = None);
+        self.interval = None;
+        Ok(())
+    }
+
     /// Shuts a host down by closing its input, and runs the load until it has exited. It must have no writers.
     pub(crate) fn stop(&mut self, id: u64) -> Result<(), BoxError> {
         self.hosts.get_mut(&id).expect("the host is running").process.0.stdin = None;
@@ -206,9 +215,11 @@ impl Driver {
 
     /// Starts the load. `writers` gives, for each group in order, its host and the delay before its first write.
     pub(crate) fn start_writes(&mut self, interval: Duration, writers: impl Iterator<Item = (u64, Duration)>) {
-        let now = Instant::now();
-        let writer =
-            |(host, delay)| Writer { host, write: None, due: Some(now + delay), retries: 0, newest: Link::default() };
+        let (now, mut earlier) = (Instant::now(), std::mem::take(&mut self.writers).into_iter());
+        let writer = |(host, delay)| {
+            let newest = earlier.next().map(|writer| writer.newest).unwrap_or_default();
+            Writer { host, write: None, due: Some(now + delay), retries: 0, newest }
+        };
         (self.writers, self.interval) = (writers.map(writer).collect(), Some(interval));
     }
 
@@ -302,7 +313,7 @@ impl Driver {
 }
 
 /// Starts this program with its data in `dir`, and with pipes for its input and output.
-pub(crate) fn spawn_self(arguments: &[&str], dir: &Path) -> std::io::Result<Process> {
+fn spawn_self(arguments: &[&str], dir: &Path) -> std::io::Result<Process> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(arguments).arg("--dir").arg(dir).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().map(Process)
 }

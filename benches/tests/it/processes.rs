@@ -35,6 +35,12 @@ fn replicas_are_replaced_under_load_although_the_caller_dies_and_nothing_is_lost
 }
 
 #[test]
+fn hosts_that_are_all_killed_under_load_lose_nothing() {
+    let report = report("kill --rounds 2");
+    assert!(report["acknowledged"].as_u64() > Some(0) && report["lost"] == 0, "{report}");
+}
+
+#[test]
 fn leadership_is_transferred_under_load() {
     // All transfers run at the same time, so one pause of their target can fail them all.
     let report = until("a run that moves a leader", || {

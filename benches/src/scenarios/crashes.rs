@@ -1,10 +1,9 @@
-//! Replaces one replica of every group under load, and kills the caller half-way. Four hosts and the client each run in
-//! their own process.
+//! Kills hosts under load, and checks that every replica then has the history up to the newest acknowledged write. A hash
+//! chain reveals lost, duplicated and reordered writes. The hosts and the client each run in their own process.
 //!
-//! Hosts 1 to 3 have a replica of each group, and those on host 3 are replaced by new ones on host 4. Host 2 requests
-//! this, and is killed once all replacements have started and some are unfinished; host 1 then repeats the requests.
-//! Writes continue throughout, on whichever of hosts 1 and 2 is up. Finally host 2 restarts, and every replica must have
-//! the history up to the newest acknowledged write. A hash chain reveals lost, duplicated and reordered writes.
+//! - `kill` repeatedly kills all three hosts at a random time. That preserves the page cache; the simulator covers power loss.
+//! - `replace` replaces the replicas on host 3 by new ones on host 4. Host 2 requests this, and is killed once all
+//!   replacements have started and some are unfinished. Host 1 then repeats the requests.
 
 use crate::BoxError;
 use crate::harness::child::{self, Groups, Reply, TIMEOUT};
@@ -17,6 +16,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+const HOSTS: [u64; 3] = [1, 2, 3];
+/// The groups of `kill`.
+const KILL_GROUPS: u64 = 16;
+/// How long its hosts run under load.
+const LIFE_MS: std::ops::Range<u64> = 100..1500;
 /// The host that requests the replacements first, and is killed.
 const CALLER: u64 = 2;
 /// The host that repeats the requests.
@@ -31,12 +35,52 @@ const RETRIES_MAX: u32 = 1000;
 const POLL_PERIOD: Duration = Duration::from_millis(5);
 /// Long, because the new replica may need the entire state.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Applied entries between snapshots: few, so that some new replicas receive a snapshot.
-const SNAPSHOT_ENTRIES: u64 = 500;
+/// Applied entries between snapshots: few, so that kills interrupt some, and new replicas receive one.
+const SNAPSHOT_ENTRIES: u64 = 200;
+
+/// How often.
+#[derive(Clone, Debug, clap::Args)]
+pub struct KillOptions {
+    /// How many times to kill the hosts.
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub rounds: u32,
+    /// Internal: run as this host.
+    #[arg(long, hide = true, value_name = "ID")]
+    pub child: Option<u64>,
+    /// Seed for the kill times [default: random]
+    #[arg(long)]
+    pub seed: Option<u64>,
+}
+
+/// The results of all rounds.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct KillReport {
+    /// Times that the hosts were killed.
+    pub rounds: u32,
+    /// Proposals that were acknowledged.
+    pub acknowledged: u64,
+    /// Acknowledged proposals that were missing, or not in their place, after a reopening.
+    pub lost: u64,
+    /// The longest that opening, electing and reading everything took, in seconds.
+    pub reopen_s_max: f64,
+}
+
+impl KillReport {
+    /// The report as a table.
+    pub fn table(&self) -> String {
+        let table = [
+            ("acknowledged proposals", format!("{}", self.acknowledged)),
+            ("lost", format!("{}", self.lost)),
+            ("longest reopening", format!("{:.2} s", self.reopen_s_max)),
+        ];
+        format!("kill: {} times SIGKILL under load, three hosts and a client, each in a process\n", self.rounds)
+            + &rows(&table)
+    }
+}
 
 /// How many groups, under how much load.
 #[derive(Clone, Debug, clap::Args)]
-pub struct Options {
+pub struct ReplaceOptions {
     /// Raft groups; one replica of each is replaced.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub groups: u32,
@@ -101,23 +145,61 @@ impl ReplaceReport {
     }
 }
 
-/// Runs the benchmark or, with `--child`, one of its hosts.
+/// Runs `kill` or, with `--child`, one of its hosts.
 ///
 /// # Errors
 /// If a host fails, sends a malformed reply or does not reply in time.
-pub fn run(options: &Options, dir: &Path) -> Result<Option<ReplaceReport>, BoxError> {
+pub fn kill(options: &KillOptions, dir: &Path, is_json: bool) -> Result<Option<KillReport>, BoxError> {
     if let Some(id) = options.child {
-        let config = GroupConfig { snapshot_entries: SNAPSHOT_ENTRIES, ..GroupConfig::default() };
-        return child::serve(id, dir, &config, handle).map(|()| None);
+        return serve(id, dir).map(|()| None);
+    }
+    let seed = options.seed.unwrap_or_else(|| fastrand::u64(..));
+    let (mut random, mut driver) = (fastrand::Rng::with_seed(seed), Driver::start("kill", dir, 0, RETRIES_MAX)?);
+    let open = |driver: &mut Driver| {
+        HOSTS.into_iter().try_for_each(|host| driver.spawn(host))?;
+        driver.start_groups(&HOSTS, KILL_GROUPS)?;
+        await_leaders(driver, KILL_GROUPS)
+    };
+    open(&mut driver)?;
+    let mut report = KillReport { rounds: options.rounds, ..KillReport::default() };
+    for round in 1..=options.rounds {
+        let hosts = HOSTS.into_iter().cycle().take(KILL_GROUPS as usize);
+        driver.start_writes(Duration::ZERO, hosts.map(|host| (host, Duration::ZERO)));
+        driver.run_until(
+            "a write",
+            Duration::ZERO,
+            |it| Ok((it.acknowledged() > report.acknowledged).then_some(())),
+        )?;
+        driver.run_for(Duration::from_millis(random.u64(LIFE_MS)))?;
+        driver.kill_all()?;
+        let begun = Instant::now();
+        open(&mut driver)?;
+        for host in HOSTS {
+            report.lost += count_lost(&mut driver, host, KILL_GROUPS)?;
+        }
+        report.reopen_s_max = report.reopen_s_max.max(begun.elapsed().as_secs_f64());
+        report.acknowledged = driver.acknowledged();
+        if !is_json {
+            eprintln!("seed {seed}, round {round}: {} acknowledged so far, {} lost", report.acknowledged, report.lost);
+        }
+    }
+    driver.finish().map(|_| Some(report))
+}
+
+/// Runs `replace` or, with `--child`, one of its hosts.
+///
+/// # Errors
+/// If a host fails, sends a malformed reply or does not reply in time.
+pub fn replace(options: &ReplaceOptions, dir: &Path) -> Result<Option<ReplaceReport>, BoxError> {
+    if let Some(id) = options.child {
+        return serve(id, dir).map(|()| None);
     }
     let groups = u64::from(options.groups);
     let mut driver = Driver::start("replace", dir, NEW, RETRIES_MAX)?;
-    driver.start_groups(&[SUCCESSOR, CALLER, OLD], groups)?;
+    driver.start_groups(&HOSTS, groups)?;
     // Only half of the new replicas start now, so the other replacements cannot finish before the caller dies.
     driver.call(NEW, &format!("join 1 {}", groups / 2))?;
-    driver.run_until("all groups to elect a leader", POLL_PERIOD, |driver| {
-        Ok((driver.call(SUCCESSOR, "leaders")?.number(1)? == groups).then_some(()))
-    })?;
+    await_leaders(&mut driver, groups)?;
     driver.start_writes(Duration::from_millis(options.every_ms), (0..groups).map(|n| (1 + n % 2, Duration::ZERO)));
     driver.run_for(LOAD_MARGIN)?;
 
@@ -217,6 +299,12 @@ fn progress(driver: &mut Driver) -> Result<(u64, u64), BoxError> {
     Ok((reply.number(1)?, reply.number(2)?))
 }
 
+fn await_leaders(driver: &mut Driver, groups: u64) -> Result<(), BoxError> {
+    driver.run_until("all groups to elect a leader", POLL_PERIOD, |driver| {
+        Ok((driver.call(HOSTS[0], "leaders")?.number(1)? == groups).then_some(()))
+    })
+}
+
 /// Counts the acknowledged writes that are missing or out of order on `host`.
 fn count_lost(driver: &mut Driver, host: u64, groups: u64) -> Result<u64, BoxError> {
     let check =
@@ -240,6 +328,10 @@ fn count_lost(driver: &mut Driver, host: u64, groups: u64) -> Result<u64, BoxErr
         }
         Ok((open == 0).then_some(lost))
     })
+}
+
+fn serve(id: u64, dir: &Path) -> Result<(), BoxError> {
+    child::serve(id, dir, &GroupConfig { snapshot_entries: SNAPSHOT_ENTRIES, ..GroupConfig::default() }, handle)
 }
 
 /// Executes a command in a child process.
