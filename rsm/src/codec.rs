@@ -17,6 +17,7 @@ pub use prost_codec::Prost;
 pub use state::{SavedState, StateError, StateFormat};
 
 use crate::error::RequestError;
+use crate::session::EncodedResult;
 use bytes::{Bytes, BytesMut};
 use std::ops::{Deref, Range};
 
@@ -99,11 +100,11 @@ impl<O: Codec> Default for OutputCodec<O> {
 }
 
 impl<O> OutputCodec<O> {
-    pub(crate) fn encode(&self, output: &O) -> Bytes {
+    pub(crate) fn encode(&self, output: &O) -> EncodedResult {
         let mut out = BytesMut::new();
         (self.encode)(output, &mut out);
         // Cached outputs are long-lived, so drop the buffer's spare capacity.
-        Bytes::copy_from_slice(&out)
+        EncodedResult::from_slice(&out)
     }
 
     /// Decodes a cached output for a retry. A failure affects only that request, because the state is intact.

@@ -89,10 +89,16 @@ impl ClientSession {
 
     /// Marks a command as answered or abandoned, so that the group can discard its cached result. Do not retry it.
     pub fn end(&mut self, series: Series) {
-        if series.0 > self.responded_to && series.0 < self.next && !self.is_noop() {
+        if series.0 <= self.responded_to || series.0 >= self.next || self.is_noop() {
+            return;
+        }
+        if series.0 == self.responded_to + 1 {
+            self.responded_to = series.0;
+        } else {
             self.arrived.insert(series.0);
         }
-        while self.arrived.remove(&(self.responded_to + 1)) {
+        // An empty set may still have a node, which is not worth a cache miss.
+        while !self.arrived.is_empty() && self.arrived.remove(&(self.responded_to + 1)) {
             self.responded_to += 1;
         }
     }

@@ -14,6 +14,7 @@ mod tests;
 use crate::error::RequestError;
 use bytes::Bytes;
 use longboat_raft::{Index, SessionId, plant};
+use smallvec::SmallVec;
 use std::collections::BTreeMap;
 
 /// The largest configurable number of sessions per group.
@@ -71,11 +72,14 @@ impl Verdict {
     }
 }
 
+/// An encoded result. With many groups each pointer costs a cache miss, so a short one is inline.
+pub(crate) type EncodedResult = SmallVec<[u8; 16]>;
+
 /// What a table keeps of an applied command. Only an on-disk state machine's may lack the result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Kept {
     /// The encoded result.
-    Result(Bytes),
+    Result(EncodedResult),
     /// The result is lost.
     Applied,
     /// The result is lost, and was a refusal.
@@ -92,30 +96,67 @@ impl Kept {
     }
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 struct Session {
     /// The index of its last entry.
     used: Index,
+    /// Its key in [`SessionTable::by_use`]: the index of that entry or of an earlier one.
+    listed: Index,
     /// The client has the results through this number; they are not kept.
     responded_to: u64,
-    /// The commands after that which were applied.
-    results: BTreeMap<u64, Kept>,
+    /// The commands after that which were applied, in ascending order.
+    results: SmallVec<[(u64, Kept); 1]>,
 }
 
 impl Session {
     fn result_bytes(&self) -> u64 {
-        self.results.values().map(|kept| kept.bytes().len() as u64).sum()
+        self.results.iter().map(|(_, kept)| kept.bytes().len() as u64).sum()
+    }
+
+    fn position(&self, series: u64) -> Result<usize, usize> {
+        self.results.binary_search_by_key(&series, |(series, _)| *series)
+    }
+
+    /// Returns the size of the result that it replaces.
+    fn keep(&mut self, series: u64, kept: Kept) -> u64 {
+        match self.position(series) {
+            Ok(at) => std::mem::replace(&mut self.results[at].1, kept).bytes().len() as u64,
+            Err(at) => {
+                self.results.insert(at, (series, kept));
+                0
+            }
+        }
+    }
+
+    /// Drops the results through `responded_to`, and returns their size.
+    fn acknowledge(&mut self, responded_to: u64) -> u64 {
+        self.responded_to = responded_to;
+        let count = self.results.partition_point(|(series, _)| *series <= responded_to);
+        let bytes = self.results.drain(..count).map(|(_, kept)| kept.bytes().len() as u64).sum();
+        if self.results.is_empty() {
+            self.results.shrink_to_fit();
+        }
+        bytes
     }
 }
 
 /// The sessions of one group. A group without sessions has no table, so mutators take an `Option<Box<Self>>`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub struct SessionTable {
     sessions: BTreeMap<SessionId, Session>,
-    /// The same sessions in the order in which they would be evicted. An entry uses one session, so indexes differ.
+    /// The same sessions by some entry of theirs. An entry uses one session, so indexes differ. Only evictions bring it up to
+    /// date, so it differs between replicas.
     by_use: BTreeMap<Index, SessionId>,
     result_bytes: u64,
 }
+
+impl PartialEq for SessionTable {
+    fn eq(&self, other: &Self) -> bool {
+        self.encode() == other.encode()
+    }
+}
+
+impl Eq for SessionTable {}
 
 impl SessionTable {
     /// The number of sessions.
@@ -132,7 +173,7 @@ impl SessionTable {
     pub(crate) fn register(table: &mut Option<Box<Self>>, index: Index, history: u64, sessions_max: u32) -> SessionId {
         let table = table.get_or_insert_default();
         let id = SessionId::registered(index, history);
-        table.sessions.insert(id, Session { used: index, ..Session::default() });
+        table.sessions.insert(id, Session { used: index, listed: index, ..Session::default() });
         table.by_use.insert(index, id);
         let max = sessions_max.clamp(1, SESSIONS_LIMIT) as usize;
         if !plant::is("sessions-unbounded") {
@@ -163,26 +204,21 @@ impl SessionTable {
     ) -> Verdict {
         let Some(table) = table else { return Verdict::Expired };
         let Some(session) = table.sessions.get_mut(&id) else { return Verdict::Expired };
-        table.by_use.remove(&session.used);
         if !plant::is("session-use-not-counted") {
             session.used = index;
         }
-        table.by_use.insert(session.used, id);
         // A client cannot acknowledge a command that it is still sending.
         if responded_to >= series {
             return Verdict::Window;
         }
         if responded_to > session.responded_to {
-            while let Some(gone) = session.results.first_entry().filter(|result| *result.key() <= responded_to) {
-                table.result_bytes -= gone.remove().bytes().len() as u64;
-            }
-            session.responded_to = responded_to;
+            table.result_bytes -= session.acknowledge(responded_to);
         }
         if series <= session.responded_to {
             return Verdict::Acknowledged;
         }
-        match session.results.get(&series) {
-            Some(Kept::Result(bytes)) => Verdict::Answered(bytes.clone()),
+        match session.position(series).ok().map(|at| &session.results[at].1) {
+            Some(Kept::Result(bytes)) => Verdict::Answered(Bytes::copy_from_slice(bytes)),
             Some(Kept::Applied) => Verdict::Unavailable,
             Some(Kept::Refused) => Verdict::Refused,
             None if session.results.len() >= SESSION_WINDOW => Verdict::Window,
@@ -191,13 +227,11 @@ impl SessionTable {
     }
 
     /// Caches the result of an applied command.
-    pub(crate) fn keep_result(slot: &mut Option<Box<Self>>, id: SessionId, series: u64, result: Bytes) {
+    pub(crate) fn keep_result(slot: &mut Option<Box<Self>>, id: SessionId, series: u64, result: EncodedResult) {
         let Some(table) = slot else { return };
         let Some(session) = table.sessions.get_mut(&id) else { return };
         table.result_bytes += result.len() as u64;
-        if let Some(old) = session.results.insert(series, Kept::Result(result)) {
-            table.result_bytes -= old.bytes().len() as u64;
-        }
+        table.result_bytes -= session.keep(series, Kept::Result(result));
         // This session was just used, so it is evicted last. If its results alone exceed the limit it must go too, or
         // snapshots could hold a table too large to read back.
         while table.result_bytes > SESSION_RESULT_BYTES_MAX && !table.is_empty() {
@@ -209,15 +243,15 @@ impl SessionTable {
     }
 
     /// Drops the results of the least recently used sessions, if another of `bytes` would not fit. The sessions stay.
-    pub(crate) fn make_room(slot: &mut Option<Box<Self>>, bytes: usize, is_refusal: impl Fn(&Bytes) -> bool) {
+    pub(crate) fn make_room(slot: &mut Option<Box<Self>>, bytes: usize, is_refusal: impl Fn(&[u8]) -> bool) {
         let (Some(table), Some(room)) = (slot, SESSION_RESULT_BYTES_MAX.checked_sub(bytes as u64)) else { return };
         if table.result_bytes <= room {
             return;
         }
         // Freeing more than is needed keeps these passes rare.
         let target = room.min(SESSION_RESULT_BYTES_MAX / 4 * 3);
-        for id in table.by_use.values() {
-            for kept in table.sessions.get_mut(id).into_iter().flat_map(|session| session.results.values_mut()) {
+        for id in table.eviction_order() {
+            for (_, kept) in table.sessions.get_mut(&id).into_iter().flat_map(|session| &mut session.results) {
                 if table.result_bytes <= target {
                     return;
                 }
@@ -236,7 +270,7 @@ impl SessionTable {
         slot: &mut Option<Box<Self>>,
         id: SessionId,
         series: u64,
-        result: Option<Bytes>,
+        result: Option<EncodedResult>,
         is_refused: bool,
     ) {
         let Some(table) = slot else { return };
@@ -244,26 +278,36 @@ impl SessionTable {
         let result = result.filter(|result| table.result_bytes + result.len() as u64 <= SESSION_RESULT_BYTES_MAX);
         let kept = result.map_or(Kept::without_result(is_refused), Kept::Result);
         table.result_bytes += kept.bytes().len() as u64;
-        session.results.insert(series, kept);
+        table.result_bytes -= session.keep(series, kept);
     }
 
     /// Keeps refusals without a result like other commands without one, as builds below [`REFUSALS_LEVEL`] do.
     pub(crate) fn forget_refusals(&mut self) {
-        let all = self.sessions.values_mut().flat_map(|session| session.results.values_mut());
+        let all = self.sessions.values_mut().flat_map(|session| &mut session.results).map(|(_, kept)| kept);
         all.filter(|kept| **kept == Kept::Refused).for_each(|kept| *kept = Kept::Applied);
     }
 
+    /// The sessions, from the least recently used one on.
+    fn eviction_order(&self) -> Vec<SessionId> {
+        let mut uses = Vec::from_iter(self.sessions.iter().map(|(id, session)| (session.used, *id)));
+        uses.sort_unstable();
+        uses.into_iter().map(|(_, id)| id).collect()
+    }
+
     fn evict_oldest(&mut self) {
-        if let Some((_, id)) = self.by_use.pop_first()
-            && let Some(session) = self.sessions.remove(&id)
-        {
-            self.result_bytes -= session.result_bytes();
+        while let Some((listed, id)) = self.by_use.pop_first() {
+            let Some(session) = self.sessions.get_mut(&id).filter(|session| session.used != listed) else {
+                self.remove(id);
+                return;
+            };
+            session.listed = session.used;
+            self.by_use.insert(session.listed, id);
         }
     }
 
     fn remove(&mut self, id: SessionId) -> bool {
         let Some(session) = self.sessions.remove(&id) else { return false };
-        self.by_use.remove(&session.used);
+        self.by_use.remove(&session.listed);
         self.result_bytes -= session.result_bytes();
         true
     }

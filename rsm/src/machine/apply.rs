@@ -10,7 +10,7 @@ use crate::cursor::{self, Cursors, Updated};
 use crate::error::RequestError;
 use crate::lineage::{Lineage, MERGING_CHILDREN_MAX};
 use crate::packed;
-use crate::session::{SessionAnswer, SessionTable, Verdict};
+use crate::session::{EncodedResult, SessionAnswer, SessionTable, Verdict};
 use crate::slice::TimeSlice;
 use crate::split::{Split, SplitEntry};
 use bytes::Bytes;
@@ -489,12 +489,13 @@ impl<O: Send + 'static> Applier<O> {
     }
 
     /// Records an on-disk state machine's command. Its result displaces older ones, which are less likely to be asked for.
-    fn keep_applied<M>(&mut self, session: SessionId, series: u64, result: Option<Bytes>, is_refused: bool)
+    fn keep_applied<M>(&mut self, session: SessionId, series: u64, result: Option<EncodedResult>, is_refused: bool)
     where
         M: Applies<Output = O>,
     {
         if let Some((codec, result)) = self.codec.zip(result.as_ref()) {
-            let is_refusal = |old: &Bytes| codec.decode(old.clone()).is_ok_and(|output| M::is_refused(&output));
+            let is_refusal =
+                |old: &[u8]| codec.decode(Bytes::copy_from_slice(old)).is_ok_and(|output| M::is_refused(&output));
             SessionTable::make_room(&mut self.table, result.len(), is_refusal);
         }
         SessionTable::keep_applied(&mut self.table, session, series, result, is_refused);

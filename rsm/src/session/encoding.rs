@@ -2,9 +2,8 @@
 //!
 //! Invariants: equal tables have equal encodings, and only valid tables decode.
 
-use super::{Kept, SESSION_WINDOW, SESSIONS_LIMIT, Session, SessionTable};
+use super::{EncodedResult, Kept, SESSION_WINDOW, SESSIONS_LIMIT, Session, SessionTable};
 use crate::machine::MachineError;
-use bytes::Bytes;
 use longboat_raft::{Index, SessionId};
 
 const TABLE_VERSION: u32 = 1;
@@ -22,8 +21,8 @@ impl SessionTable {
         let mut out = Vec::with_capacity(8 + self.sessions.len() * 28 + self.result_bytes as usize);
         out.extend_from_slice(&self.version().to_le_bytes());
         out.extend_from_slice(&(self.sessions.len() as u32).to_le_bytes());
-        for id in self.by_use.values() {
-            let session = &self.sessions[id];
+        for id in self.eviction_order() {
+            let session = &self.sessions[&id];
             for word in [id.0, session.used.0, session.responded_to] {
                 out.extend_from_slice(&word.to_le_bytes());
             }
@@ -43,12 +42,12 @@ impl SessionTable {
     }
 
     fn version(&self) -> u32 {
-        let version = |kept: &Kept| match kept {
+        let version = |(_, kept): &(u64, Kept)| match kept {
             Kept::Result(_) => TABLE_VERSION,
             Kept::Applied => PARTIAL_VERSION,
             Kept::Refused => REFUSALS_VERSION,
         };
-        self.sessions.values().flat_map(|session| session.results.values()).map(version).max().unwrap_or(TABLE_VERSION)
+        self.sessions.values().flat_map(|session| &session.results).map(version).max().unwrap_or(TABLE_VERSION)
     }
 
     /// Whether an encoded table needs [`REFUSALS_LEVEL`](super::REFUSALS_LEVEL).
@@ -71,7 +70,7 @@ impl SessionTable {
         let mut table = Self::default();
         for _ in 0..count {
             let (id, used) = (SessionId(input.u64()?), Index(input.u64()?));
-            let session = Session { used, ..input.session()? };
+            let session = Session { used, listed: used, ..input.session()? };
             if table.by_use.last_key_value().is_some_and(|(last, _)| *last >= used) {
                 return Err(wrong("sessions are not in LRU order"));
             }
@@ -134,9 +133,9 @@ impl<'a> Input<'a> {
             let result = match self.u32()? {
                 MISSING => Kept::Applied,
                 REFUSED => Kept::Refused,
-                bytes => Kept::Result(Bytes::copy_from_slice(self.take(bytes as usize)?)),
+                bytes => Kept::Result(EncodedResult::from_slice(self.take(bytes as usize)?)),
             };
-            session.results.insert(series, result);
+            session.results.push((series, result));
         }
         Ok(session)
     }

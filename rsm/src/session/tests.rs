@@ -182,7 +182,7 @@ fn a_session_keeps_a_window_of_results() {
 #[test]
 fn results_that_take_too_much_memory_evict_the_oldest_sessions() {
     let mut table = None;
-    let big = Bytes::from(vec![0; (SESSION_RESULT_BYTES_MAX / 2) as usize]);
+    let big = EncodedResult::from(vec![0; (SESSION_RESULT_BYTES_MAX / 2) as usize]);
     for index in 1..=3 {
         let id = SessionTable::register(&mut table, Index(index), 0, 100);
         assert_eq!(SessionTable::propose(&mut table, Index(10 + index), id, 1, 0), Verdict::Apply);
@@ -190,7 +190,7 @@ fn results_that_take_too_much_memory_evict_the_oldest_sessions() {
     }
     assert_eq!(table.as_ref().unwrap().sessions.keys().map(|id| id.0).collect::<Vec<_>>(), [2, 3]);
     SessionTable::propose(&mut table, Index(20), SessionId(3), 2, 0);
-    SessionTable::keep_result(&mut table, SessionId(3), 2, Bytes::from(vec![0; 3 * big.len()]));
+    SessionTable::keep_result(&mut table, SessionId(3), 2, EncodedResult::from(vec![0; 3 * big.len()]));
     assert!(table.is_none(), "the session that was just used is the last to go");
 }
 
@@ -199,7 +199,7 @@ fn a_table_on_disk_drops_results_and_keeps_its_sessions() {
     const FIXTURE: &[u8] = include_bytes!("../../corpus/cursors/version-5");
     let mut table = None;
     let session = SessionTable::register(&mut table, Index(7), 0, 4);
-    SessionTable::keep_applied(&mut table, session, 1, Some(Bytes::from_static(b"ok")), false);
+    SessionTable::keep_applied(&mut table, session, 1, Some(EncodedResult::from_slice(b"ok")), false);
     SessionTable::keep_applied(&mut table, session, 2, Some(vec![0; SESSION_RESULT_BYTES_MAX as usize].into()), false);
     assert_eq!(table.as_ref().expect("a table").encode(), FIXTURE);
     let mut table = Some(Box::new(SessionTable::decode(FIXTURE).expect("valid")));
@@ -229,7 +229,7 @@ fn a_refusal_without_its_result_is_stored_in_version_6_and_omitted_for_older_bui
     const FIXTURE: &[u8] = include_bytes!("../../corpus/cursors/version-6");
     let mut table = None;
     let session = SessionTable::register(&mut table, Index(7), 0, 4);
-    SessionTable::keep_applied(&mut table, session, 1, Some(Bytes::from_static(b"ok")), true);
+    SessionTable::keep_applied(&mut table, session, 1, Some(EncodedResult::from_slice(b"ok")), true);
     SessionTable::keep_applied(&mut table, session, 2, None, true);
     assert_eq!(table.as_ref().expect("a table").encode(), FIXTURE);
     let mut table = Some(Box::new(SessionTable::decode(FIXTURE).expect("valid")));
@@ -398,7 +398,7 @@ proptest! {
             let kept: Vec<u64> = SessionTable::decode(&{
                 let bytes = whole.sessions();
                 if bytes.is_empty() { vec![1, 0, 0, 0, 0, 0, 0, 0] } else { bytes }
-            }).unwrap().by_use.values().map(|id| id.0).collect();
+            }).unwrap().eviction_order().iter().map(|id| id.0).collect();
             prop_assert_eq!(kept, model.sessions.iter().map(|s| s.0).collect::<Vec<_>>());
         }
     }
