@@ -8,6 +8,7 @@ use longboat_raft::{GroupEpoch, History, HostId, SessionId, Time};
 use longboat_rsm::retry::{ClientSession, Series};
 use longboat_rsm::{Completion, Pending};
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 use std::sync::Arc;
 
 /// The most sessions per host and group. Each carries 64 concurrent commands.
@@ -25,7 +26,7 @@ pub(super) struct Route {
     target: Option<HostId>,
     /// Hosts, and until when they are avoided.
     avoided: Vec<(HostId, Time)>,
-    sessions: Vec<Session>,
+    sessions: SmallVec<[Session; 1]>,
     /// The number of sessions ever added. Their IDs may repeat in another history.
     added: u64,
     pub(super) search: Flight,
@@ -140,7 +141,7 @@ impl Route {
 
     /// Forgets a group that no longer exists.
     pub(super) fn forget(&mut self) {
-        (self.epoch, self.target, self.sessions) = (GroupEpoch::default(), None, Vec::new());
+        (self.epoch, self.target, self.sessions) = (GroupEpoch::default(), None, SmallVec::new());
     }
 
     /// Leases a number in the first session whose window has one.

@@ -15,7 +15,7 @@ use longboat_engine::state::HostShared;
 use longboat_engine::state::metrics::Operation;
 use longboat_raft::HostId;
 use longboat_rsm::session::REFUSALS_LEVEL;
-use longboat_rsm::{Codec, Payload, Pending, PendingBatch, RangeState, RequestError, SessionAnswer};
+use longboat_rsm::{Codec, Payload, Pending, PendingBatch, RequestError, SessionAnswer};
 use parking_lot::RwLock;
 use smallvec::SmallVec;
 use std::pin::Pin;
@@ -238,9 +238,7 @@ async fn propose<S: RemoteMachine>(
     request: Request,
     mut timeout: Duration,
 ) -> Result<Outcomes, Failure> {
-    if request.condition == Some(Condition::UnlessRetired)
-        && replica.descriptor().is_some_and(|range| range.state == RangeState::Retired)
-    {
+    if request.condition == Some(Condition::UnlessRetired) && replica.has_retired() {
         return Err(Failure::new(Cause::Retired, "its range has retired"));
     }
     // A replica that has not heard of the expected term yet would refuse a valid command.

@@ -8,9 +8,9 @@ use longboat_raft::Index;
 use longboat_rsm::cursor::Cursors;
 use longboat_rsm::lineage::{Lineage, Remains};
 use longboat_rsm::snapshot::Prepared;
-use longboat_rsm::{DynMachine, RangeDescriptor};
+use longboat_rsm::{DynMachine, RangeDescriptor, RangeState};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The replicated state that a state machine's adapter keeps for the engine.
 #[derive(Default)]
@@ -18,6 +18,32 @@ pub(super) struct Tables {
     cursors: Option<Cursors>,
     lineage: Lineage,
     descriptor: Option<Arc<RangeDescriptor>>,
+}
+
+/// What each command needs to know of the published descriptor, without the lock of the tables. It changes under that lock.
+pub(super) struct DescriptorStamp(AtomicU64);
+
+impl DescriptorStamp {
+    const EXISTS: u64 = 1;
+    const RETIRED: u64 = 2;
+
+    pub(super) fn new(descriptor: Option<&RangeDescriptor>) -> Self {
+        Self(AtomicU64::new(descriptor.map_or(0, Self::of)))
+    }
+
+    /// The generation, above the two flags.
+    fn of(descriptor: &RangeDescriptor) -> u64 {
+        let retired = if descriptor.state == RangeState::Retired { Self::RETIRED } else { 0 };
+        descriptor.generation << 2 | retired | Self::EXISTS
+    }
+
+    fn get(&self) -> u64 {
+        self.0.load(Ordering::Acquire)
+    }
+
+    fn set(&self, descriptor: Option<&RangeDescriptor>) {
+        self.0.store(descriptor.map_or(0, Self::of), Ordering::Release);
+    }
 }
 
 impl Tables {
@@ -50,6 +76,11 @@ impl GroupShared {
         descriptor.filter(|_| !self.machine.is_lost())
     }
 
+    /// Whether that descriptor is [`RangeState::Retired`].
+    pub fn has_retired(&self) -> bool {
+        self.descriptor_stamp.get() & DescriptorStamp::RETIRED != 0 && !self.machine.is_lost()
+    }
+
     /// The encoded [`Remains`] for the record of the group's deletion, at most 64 KiB. `is_final` says that the replica
     /// has stopped, and that no split was open.
     pub fn remains(&self, is_final: bool) -> Bytes {
@@ -60,6 +91,7 @@ impl GroupShared {
     /// Publishes the state machine's tables, which a control entry or a recovery may have replaced.
     pub(crate) fn publish_tables(&self, machine: &dyn DynMachine) {
         let (tables, mut cold) = (Tables::of(machine), self.cold.lock());
+        self.descriptor_stamp.set(tables.as_ref().and_then(|tables| tables.descriptor.as_deref()));
         if tables.is_some() || cold.is_some() {
             let before = std::mem::replace(&mut cold.get_or_insert_default().tables, tables.unwrap_or_default());
             drop(cold);
@@ -71,10 +103,10 @@ impl GroupShared {
     /// Publishes the state machine's descriptor, if a command has changed it.
     pub(crate) fn publish_descriptor(&self, machine: &dyn DynMachine) {
         let Some(descriptor) = machine.range_descriptor() else { return };
-        let mut cold = self.cold.lock();
-        let published = &mut cold.get_or_insert_default().tables.descriptor;
-        if published.as_ref().is_none_or(|published| published.generation != descriptor.generation) {
-            *published = Some(Arc::new(descriptor.clone()));
+        if self.descriptor_stamp.get() != DescriptorStamp::of(descriptor) {
+            let mut cold = self.cold.lock();
+            cold.get_or_insert_default().tables.descriptor = Some(Arc::new(descriptor.clone()));
+            self.descriptor_stamp.set(Some(descriptor));
         }
     }
 

@@ -17,8 +17,8 @@ use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
-/// How much of a state machine is prefetched.
-const PREFETCH_BYTES: usize = 128;
+/// The most of a state machine that is prefetched.
+const PREFETCH_BYTES_MAX: usize = 1024;
 
 /// A replica's state machine and its availability.
 pub struct MachineHandle {
@@ -29,6 +29,7 @@ pub struct MachineHandle {
     lookups: Option<Weak<dyn Lookups>>,
     /// Where the state machine was allocated, for prefetching without its lock.
     address: usize,
+    prefetch_bytes: u16,
     machine_type: TypeId,
     kind: MachineKind,
     pub(crate) batch_size: BatchSize,
@@ -42,6 +43,7 @@ impl MachineHandle {
             kind: machine.kind(),
             lookups: machine.lookups().as_ref().map(Arc::downgrade),
             address: std::ptr::from_ref(&*machine).addr(),
+            prefetch_bytes: size_of_val(&*machine).min(PREFETCH_BYTES_MAX) as u16,
             machine: Arc::new(Mutex::new(machine)),
             machine_type,
             batch_size: BatchSize::new(),
@@ -53,7 +55,7 @@ impl MachineHandle {
     /// Prefetches the lock and the start of the state machine.
     pub(crate) fn prefetch(&self) {
         prefetch(&*self.machine);
-        prefetch_range(self.address, PREFETCH_BYTES);
+        prefetch_range(self.address, self.prefetch_bytes.into());
     }
 
     /// The kind of state machine.

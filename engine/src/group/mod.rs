@@ -94,6 +94,7 @@ pub struct GroupShared {
     /// The session limit that registrations from this replica carry.
     sessions_max: u32,
     cold: Mutex<Option<Box<ColdShared>>>,
+    descriptor_stamp: cursors::DescriptorStamp,
     /// How its snapshots are compressed.
     pub(crate) compression: Compression,
     /// How the commands that are proposed here are compressed.
@@ -204,6 +205,7 @@ impl GroupShared {
             published: Published::default(),
             membership: Mutex::new(parts.membership),
             witness: parts.witness,
+            descriptor_stamp: cursors::DescriptorStamp::new(parts.machine.range_descriptor()),
             machine: MachineHandle::new(parts.machine, parts.machine_type),
             machine_users: MachineUsers::default(),
             stopping: AtomicBool::new(false),
