@@ -3,7 +3,10 @@
 use crate::error::{Error, ErrorKind, Result};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 use std::any::type_name;
+
+type Encoded = SmallVec<[u8; 32]>;
 
 /// Encodes one of this crate's own types.
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
@@ -12,7 +15,38 @@ pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
 
 /// Encodes a type of the application.
 pub(crate) fn try_encode<T: Serialize>(value: &T) -> Result<Vec<u8>> {
-    postcard::to_extend(value, Vec::new()).map_err(|error| invalid::<T>("encode", error))
+    encode_inline(value).map(into_vec)
+}
+
+/// Like [`try_encode`]. A short value needs no allocation.
+pub(crate) fn encode_inline<T: Serialize>(value: &T) -> Result<Encoded> {
+    let mut bytes = Encoded::new();
+    postcard::serialize_with_flavor(value, Append(&mut bytes)).map_err(|error| invalid::<T>("encode", error))?;
+    Ok(bytes)
+}
+
+fn into_vec(bytes: Encoded) -> Vec<u8> {
+    if bytes.spilled() { bytes.into_vec() } else { bytes.to_vec() }
+}
+
+struct Append<'a>(&'a mut Encoded);
+
+impl postcard::ser_flavors::Flavor for Append<'_> {
+    type Output = ();
+
+    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.0.push(byte);
+        Ok(())
+    }
+
+    fn finalize(self) -> postcard::Result<()> {
+        Ok(())
+    }
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
@@ -25,7 +59,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
 
 /// Like [`try_encode`], but a lone zero becomes nothing. So `()`, `None`, `false`, 0 and a first variant need no row.
 pub(crate) fn encode_output(value: &impl Serialize) -> Result<Vec<u8>> {
-    try_encode(value).map(|bytes| if bytes == [0] { Vec::new() } else { bytes })
+    encode_inline(value).map(|bytes| if bytes[..] == [0] { Vec::new() } else { into_vec(bytes) })
 }
 
 pub(crate) fn decode_output<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {

@@ -3,11 +3,15 @@
 //! Invariant: a span's end never precedes its start.
 
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 use std::fmt;
 use std::ops::{Bound, Range, RangeFrom, RangeFull, RangeInclusive, RangeTo};
 
 /// The most bytes of a key that a message shows.
 const SHOWN_BYTES_MAX: usize = 64;
+
+/// A short key is inline, so that it costs neither an allocation nor a cache miss.
+pub(crate) type Key = SmallVec<[u8; 24]>;
 
 /// The keys from a start to before an end, in the order of byte strings.
 ///
@@ -23,8 +27,8 @@ const SHOWN_BYTES_MAX: usize = 64;
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(from = "Unchecked")]
 pub struct Span {
-    start: Vec<u8>,
-    end: Option<Vec<u8>>,
+    start: Key,
+    end: Option<Key>,
 }
 
 #[derive(Deserialize)]
@@ -35,25 +39,28 @@ struct Unchecked {
 
 impl Span {
     /// All keys.
-    pub const ALL: Self = Self { start: Vec::new(), end: None };
+    pub const ALL: Self = Self { start: Key::new_const(), end: None };
 
     /// The keys from `start` to before `end`, or all from `start` on. It is empty unless `start` precedes `end`.
     pub fn new(start: Vec<u8>, end: Option<Vec<u8>>) -> Self {
-        let end = end.map(|end| if end < start { start.clone() } else { end });
-        Self { start, end }
+        Self::between(&start, end.as_deref())
+    }
+
+    fn between(start: &[u8], end: Option<&[u8]>) -> Self {
+        Self { start: Key::from_slice(start), end: end.map(|end| Key::from_slice(end.max(start))) }
     }
 
     /// One key.
     pub fn key(key: impl AsRef<[u8]>) -> Self {
-        Self { start: key.as_ref().to_vec(), end: Some(successor(key.as_ref())) }
+        Self { start: Key::from_slice(key.as_ref()), end: Some(successor(key.as_ref())) }
     }
 
     /// The keys that begin with `prefix`.
     pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
-        let start = prefix.as_ref().to_vec();
+        let start = prefix.as_ref();
         let last = start.iter().rposition(|byte| *byte != u8::MAX);
         let end = last.map(|last| [&start[..last], &[start[last] + 1]].concat());
-        Self { start, end }
+        Self::between(start, end.as_deref())
     }
 
     /// The first key.
@@ -85,17 +92,17 @@ impl Span {
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Self {
         let end = self.end().into_iter().chain(other.end()).min();
-        Self::new(self.start().max(other.start()).to_vec(), end.map(<[u8]>::to_vec))
+        Self::between(self.start().max(other.start()), end)
     }
 
     /// Its keys from `key` on.
     pub(crate) fn starting_at(&self, key: &[u8]) -> Self {
-        Self::new(self.start().max(key).to_vec(), self.end.clone())
+        Self::between(self.start().max(key), self.end())
     }
 
     /// Its keys before `key`.
     pub(crate) fn before(&self, key: &[u8]) -> Self {
-        Self::new(self.start.clone(), Some(self.end().map_or(key, |end| end.min(key)).to_vec()))
+        Self::between(self.start(), Some(self.end().map_or(key, |end| end.min(key))))
     }
 
     /// Its keys after `key`.
@@ -119,8 +126,11 @@ impl Span {
 }
 
 /// The next key.
-fn successor(key: &[u8]) -> Vec<u8> {
-    [key, &[0]].concat()
+fn successor(key: &[u8]) -> Key {
+    let mut next = Key::with_capacity(key.len() + 1);
+    next.extend_from_slice(key);
+    next.push(0);
+    next
 }
 
 impl From<Unchecked> for Span {
@@ -137,19 +147,19 @@ impl From<&Span> for Span {
 
 impl<K: AsRef<[u8]>> From<Range<K>> for Span {
     fn from(keys: Range<K>) -> Self {
-        Self::new(keys.start.as_ref().to_vec(), Some(keys.end.as_ref().to_vec()))
+        Self::between(keys.start.as_ref(), Some(keys.end.as_ref()))
     }
 }
 
 impl<K: AsRef<[u8]>> From<RangeInclusive<K>> for Span {
     fn from(keys: RangeInclusive<K>) -> Self {
-        Self::new(keys.start().as_ref().to_vec(), Some(successor(keys.end().as_ref())))
+        Self::between(keys.start().as_ref(), Some(&successor(keys.end().as_ref())))
     }
 }
 
 impl<K: AsRef<[u8]>> From<RangeFrom<K>> for Span {
     fn from(keys: RangeFrom<K>) -> Self {
-        Self::new(keys.start.as_ref().to_vec(), None)
+        Self::between(keys.start.as_ref(), None)
     }
 }
 

@@ -142,7 +142,7 @@ pub(crate) enum Reply {
     /// The encoded result of any other request that succeeded.
     Unchanged(Blob),
     /// The range does not have the request's whole span. A group that has no keys has no descriptor.
-    NotOwner(Option<Descriptor>),
+    NotOwner(Option<Box<Descriptor>>),
     Refused(ErrorKind, String),
     /// The range takes no such request in its present state. It may later, or another range may.
     Paused,

@@ -40,7 +40,7 @@ pub(super) fn answer<M: RangeMachine>(space: &Space, group: GroupId, query: Quer
                     let answer = M::lookup(&rows, query);
                     rows.finish(answer)?.and_then(|(answer, _)| encode_output(&answer))
                 }
-                Ok(_) => return Ok(Reply::NotOwner(Some(range.descriptor))),
+                Ok(_) => return Ok(Reply::NotOwner(Some(Box::new(range.descriptor)))),
                 Err(error) => Err(error),
             }
         }
@@ -51,7 +51,9 @@ pub(super) fn answer<M: RangeMachine>(space: &Space, group: GroupId, query: Quer
         (Query::Scan { span, is_reverse, rows_max }, None) if Target::of(&span, is_reverse).is_in(&descriptor.span) => {
             encode_output(&page(store, &range, &span, is_reverse, rows_max as usize)?)
         }
-        (Query::Describe(_) | Query::Scan { .. }, None) => return Ok(Reply::NotOwner(Some(range.descriptor))),
+        (Query::Describe(_) | Query::Scan { .. }, None) => {
+            return Ok(Reply::NotOwner(Some(Box::new(range.descriptor))));
+        }
     };
     Ok(answer.map_or_else(Reply::refused, |answer| Reply::Unchanged(Blob(answer))))
 }

@@ -12,7 +12,7 @@ use crate::codec::{Blob, decode, encode, encode_output};
 use crate::descriptor::Descriptor;
 use crate::error::{Error, ErrorKind};
 use crate::span::{Shown, Span};
-use crate::store::{Order, Progress, ReadStore, Row, Size, StoredRange, deleted_spans, size_of_rows};
+use crate::store::{Order, Progress, ReadStore, Row, Size, StoredRange, size_of_rows};
 use longboat::{Commands, DiskMachine, GroupId, Index, MachineError, OutputCodec, Postcard, RangeDescriptor, SavePart};
 use longboat::{GroupEpoch, Split, SplitMethod, SplitRefusal, StopSignal};
 use siphasher::sip::SipHasher13;
@@ -90,7 +90,7 @@ impl<M: RangeMachine> Replica<M> {
                 let descriptor = Descriptor { is_fixed, generation: descriptor.generation + 1, ..descriptor.clone() };
                 self.amend(descriptor, None, Reply::NOTHING)
             }
-            (_, None) => self.refuse(Reply::NotOwner(Some(descriptor.clone()))),
+            (_, None) => self.refuse(Reply::NotOwner(Some(Box::new(descriptor.clone())))),
         }
     }
 
@@ -99,14 +99,14 @@ impl<M: RangeMachine> Replica<M> {
     }
 
     fn store(&mut self, reply: Reply, effects: Effects) -> io::Result<Reply> {
-        let (space, has_deletions) = (&self.space, effects.has_deletions());
+        let (space, has_deletions) = (&self.space, effects.batch.has_deletions());
         let step = space.limits.split_bytes.div_ceil(SIZE_STEPS);
         let is_whole = |span: &Span| self.range.as_ref().is_some_and(|range| span.covers(&range.descriptor.span));
         let deleted = effects.deleted.iter().map(|span| if is_whole(span) { step * SIZE_STEPS } else { step });
         self.progress.written = deleted.chain([effects.bytes]).fold(self.progress.written, u64::wrapping_add);
         let stored = (reply != Reply::DEFAULT).then(|| encode(&reply));
         // Otherwise later writes free the space, at a fraction of the cost.
-        let freed = if has_deletions && space.lacks_space() { deleted_spans(&effects.batch) } else { Vec::new() };
+        let freed = if has_deletions && space.lacks_space() { effects.batch.deleted_spans() } else { Vec::new() };
         space.storage.apply(self.group, effects.batch, self.progress, stored)?;
         freed.iter().for_each(|span| space.storage.note_freed(span));
         if self.progress.written.wrapping_sub(self.noted) >= step {
@@ -189,7 +189,7 @@ fn write<M: RangeMachine>(
 ) -> io::Result<(Reply, Effects)> {
     let span = M::command_span(&command);
     if !range.descriptor.owns(&span) {
-        return Ok((Reply::NotOwner(Some(range.descriptor.clone())), Effects::default()));
+        return Ok((Reply::NotOwner(Some(Box::new(range.descriptor.clone()))), Effects::default()));
     }
     let mut rows = Rows::new(store, range.prefix, span);
     let output = M::apply(&mut rows, command);

@@ -5,7 +5,7 @@
 
 use crate::error::{Error, ErrorKind};
 use crate::span::{Shown, Span};
-use crate::store::{Mutation, Order, Prefix, ReadStore, Row, Writes, overlay};
+use crate::store::{Batch, Order, Prefix, ReadStore, Row, Writes, overlay};
 use std::cell::OnceCell;
 use std::{fmt, io};
 
@@ -70,16 +70,10 @@ enum Fault {
 /// The writes of a command.
 #[derive(Default)]
 pub(super) struct Effects {
-    pub(super) batch: Vec<Mutation>,
+    pub(super) batch: Batch,
     /// Their size, without that of the rows in `deleted`.
     pub(super) bytes: u64,
     pub(super) deleted: Vec<Span>,
-}
-
-impl Effects {
-    pub(super) fn has_deletions(&self) -> bool {
-        self.batch.iter().any(|mutation| !matches!(mutation, Mutation::Put(..)))
-    }
 }
 
 impl<'a> Rows<'a> {
@@ -205,12 +199,10 @@ impl<'a> Rows<'a> {
             (None, Err(abort)) => return Ok(Err(Error::new(ErrorKind::Aborted, abort))),
             (None, Ok(value)) => value,
         };
-        let deletions = self.deleted.iter().map(|span| Mutation::DeleteSpan(self.prefix.span(span)));
-        let writes = self.writes.into_iter().map(|(key, value)| match value {
-            Some(value) => Mutation::Put(self.prefix.key(&key), value),
-            None => Mutation::Delete(self.prefix.key(&key)),
-        });
-        let batch = deletions.chain(writes).collect();
+        // With room for the progress row.
+        let mut batch = Batch::with_capacity(self.written + WRITE_BYTES);
+        self.deleted.iter().for_each(|span| batch.delete_span(&self.prefix.span(span)));
+        self.writes.iter().for_each(|(key, value)| batch.set(&self.prefix.key(key), value.as_deref()));
         Ok(Ok((value, Effects { batch, bytes: self.written as u64, deleted: self.deleted })))
     }
 }

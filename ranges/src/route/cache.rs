@@ -3,7 +3,7 @@
 //! Invariant: the cached spans do not overlap.
 
 use crate::machine::message::Target;
-use crate::span::Span;
+use crate::span::{Key, Span};
 use longboat::GroupId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ pub(crate) struct Route {
 
 /// Routes by their first key.
 #[derive(Default)]
-pub(super) struct Cache(BTreeMap<Vec<u8>, Route>);
+pub(super) struct Cache(BTreeMap<Key, Route>);
 
 impl Cache {
     pub(super) fn find(&self, target: &Target) -> Option<&Route> {
@@ -44,12 +44,12 @@ impl Cache {
     /// Takes a route whatever its generation, which a restore may have lowered.
     pub(super) fn replace(&mut self, route: Route) {
         for start in Vec::from_iter(self.overlapping(&route.span).map(|known| known.span.start().to_vec())) {
-            self.0.remove(&start);
+            self.0.remove(&start[..]);
         }
         if self.0.len() >= ROUTES_MAX {
             self.0.clear();
         }
-        self.0.insert(route.span.start().to_vec(), route);
+        self.0.insert(Key::from_slice(route.span.start()), route);
     }
 
     /// Forgets that `group` has `target`.
@@ -57,7 +57,7 @@ impl Cache {
         if let Some(start) =
             self.find(target).filter(|route| route.group == group).map(|route| route.span.start().to_vec())
         {
-            self.0.remove(&start);
+            self.0.remove(&start[..]);
         }
     }
 

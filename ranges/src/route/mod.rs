@@ -18,7 +18,7 @@ use crate::machine::message::{Reply, Target};
 use crate::machine::{KEY_BYTES_MAX, lacks_space};
 use crate::span::Shown;
 use cache::Cache;
-use longboat::{ClientError, ClientErrorKind, GroupId, Postcard, RangeState};
+use longboat::{ClientError, ClientErrorKind, GroupId, Postcard};
 use longboat_cluster::Node;
 use lookup::{FindRanges, Hint};
 use parking_lot::RwLock;
@@ -198,12 +198,11 @@ impl Router {
 
     /// Whether the local replica has retired. A write that met its deletion would end with an unknown outcome.
     fn has_retired(&self, group: GroupId) -> bool {
-        let descriptor = self.node.host().group(group).and_then(|replica| replica.descriptor());
-        descriptor.is_some_and(|descriptor| descriptor.state == RangeState::Retired)
+        self.node.host().group(group).is_some_and(|replica| replica.has_retired())
     }
 
     /// Takes a group's own word for its keys. Fails if it has the target, and so only a part of the request's span.
-    fn correct(&self, target: &Target, group: GroupId, descriptor: Option<Descriptor>) -> Result<()> {
+    fn correct(&self, target: &Target, group: GroupId, descriptor: Option<Box<Descriptor>>) -> Result<()> {
         let mut cache = self.cache.write();
         cache.evict(target, group);
         let Some(descriptor) = descriptor else { return Ok(()) };

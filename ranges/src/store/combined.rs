@@ -1,115 +1,200 @@
-//! Combines the batches of many commands into one, sorted by key. That costs a store far less than one write per command,
-//! and leaves only the last version of each range's progress row.
+//! Combines the batches of many commands into one, sorted by key, which a thread of its own writes. That costs a store far
+//! less than one write per command, and leaves only the last version of each range's progress row.
 //!
 //! Invariants: a read sees every accepted batch, and never waits for a write to the store. Batches reach the store whole and
-//! in order. A batch that fails changes nothing, and the held ones stay readable.
+//! in order. A batch that fails changes nothing, and the held ones stay readable. The thread only saves time: a caller that
+//! needs the held batches in the store writes them itself, and gets the error.
 
-use super::{Mutation, Order, ReadStore, Row, RowIter, Store};
+use super::buffer::{Buffer, BufferView};
+use super::{Batch, Mutation, Order, ReadStore, Row, RowIter, Store, overlay};
 use crate::span::Span;
-use parking_lot::Mutex;
-use smallvec::SmallVec;
-use std::collections::BTreeMap;
+use parking_lot::{Condvar, Mutex};
 use std::io;
-use std::ops::Deref;
 use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
 
-/// The most that is held: about a thousand small commands. More would delay the command that has to write them.
-const HELD_BYTES_MAX: usize = 256 << 10;
-/// What a mutation counts besides its key and value.
-const MUTATION_BYTES: usize = 32;
-
-/// Rows that hide stored ones. `None` is a deletion. Short keys are inline, so that a search stays in the tree's nodes.
-pub(crate) type Writes = BTreeMap<SmallVec<[u8; 32]>, Option<Vec<u8>>>;
+/// A larger batch is not held.
+const BATCH_BYTES_MAX: usize = 256 << 10;
+/// The size at which a buffer is written: about ten thousand small commands. More would delay a sync.
+const FULL_BYTES: usize = 2 << 20;
+/// The size at which writers wait for the store.
+const OVERFULL_BYTES: usize = 2 * FULL_BYTES;
 
 pub(crate) struct Combined<S: Store> {
-    store: Arc<S>,
-    /// The size of the held batches. Writers keep it locked, to take turns.
-    held_bytes: Mutex<usize>,
-    /// Never locked during I/O.
-    held: Mutex<Arc<Writes>>,
+    shared: Arc<Shared<S>>,
+    /// Keeps later batches from being held while one goes straight to the store.
+    turn: Mutex<()>,
+    thread: Option<JoinHandle<()>>,
 }
+
+struct Shared<S> {
+    store: Arc<S>,
+    /// Locked while buffers are written.
+    writing: Mutex<()>,
+    /// Never locked during I/O.
+    held: Mutex<Held>,
+    /// Wakes the thread.
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct Held {
+    /// The buffer that takes new batches, and its size.
+    open: Arc<Buffer>,
+    open_bytes: usize,
+    /// The one before it, until the store has that.
+    sealed: Option<Arc<Buffer>>,
+    /// The last write of a buffer has failed.
+    has_failed: bool,
+    is_closed: bool,
+}
+
+/// The held rows at one moment: the older buffer, and the newer one.
+#[derive(Clone)]
+struct HeldRows([Option<BufferView>; 2]);
 
 struct View {
     store: Box<dyn ReadStore>,
-    held: Arc<Writes>,
+    held: HeldRows,
 }
 
-impl<S: Store> Combined<S> {
-    pub(super) fn new(store: S) -> Self {
-        Self { store: Arc::new(store), held_bytes: Mutex::new(0), held: Mutex::default() }
+impl Held {
+    fn rows(&self) -> HeldRows {
+        HeldRows([self.sealed.as_ref().map(Buffer::view), (self.open_bytes > 0).then(|| self.open.view())])
     }
 
-    fn write_held(&self, held_bytes: &mut usize) -> io::Result<()> {
-        let held = Arc::clone(&self.held.lock());
-        if !held.is_empty() {
-            self.store.write_sorted(&held)?;
-            (*self.held.lock(), *held_bytes) = Default::default();
+    fn seal(&mut self) {
+        if self.open_bytes > 0 {
+            // The next buffer is likely to grow as large.
+            let next = Arc::new(Buffer::with_capacity(std::mem::take(&mut self.open_bytes) / 4 * 5));
+            let unwritten = self.sealed.replace(std::mem::replace(&mut self.open, next));
+            assert!(unwritten.is_none(), "buffers are written in order");
         }
-        Ok(())
     }
 }
 
+impl HeldRows {
+    fn get(&self, store: &dyn ReadStore, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        self.0.iter().flatten().rev().find_map(|buffer| buffer.get(key)).map_or_else(|| store.get(key), Ok)
+    }
+
+    fn scan<'a>(self, store: &'a dyn ReadStore, span: &Span, order: Order) -> RowIter<'a> {
+        self.0.into_iter().flatten().fold(store.scan(span, order), |older, buffer| overlay(buffer, older, span, order))
+    }
+}
+
+impl<S: Store> Shared<S> {
+    /// Writes all batches that were accepted before the call.
+    fn write_held(&self) -> io::Result<()> {
+        let _writing = self.writing.lock();
+        self.write_sealed()?;
+        self.held.lock().seal();
+        self.write_sealed()
+    }
+
+    fn write_sealed(&self) -> io::Result<()> {
+        let Some(sealed) = self.held.lock().sealed.clone() else { return Ok(()) };
+        let written = self.store.write(sealed.sorted());
+        let mut held = self.held.lock();
+        held.has_failed = written.is_err();
+        written.map(|()| held.sealed = None)
+    }
+
+    /// Waits until the open buffer is full, or has had rows for `delay`. Returns `false` once the store closes.
+    fn wait_for_rows(&self, delay: Duration) -> bool {
+        let mut held = self.held.lock();
+        self.changed.wait_while(&mut held, |held| !held.is_closed && (held.open_bytes == 0 || held.has_failed));
+        self.changed.wait_while_for(&mut held, |held| !held.is_closed && held.open_bytes < FULL_BYTES, delay);
+        !held.is_closed
+    }
+}
+
+impl<S: Store + 'static> Combined<S> {
+    /// Holds batches for up to `delay`. The thread calls `on_start` first.
+    pub(super) fn new(store: S, delay: Duration, on_start: fn()) -> io::Result<Self> {
+        let (writing, held, changed) = Default::default();
+        let shared = Arc::new(Shared { store: Arc::new(store), writing, held, changed });
+        let writer = Arc::clone(&shared);
+        let thread = std::thread::Builder::new().name("lb-ranges".to_owned()).spawn(move || {
+            on_start();
+            while writer.wait_for_rows(delay) {
+                if let Err(error) = writer.write_held() {
+                    tracing::warn!(%error, "cannot store the rows of the ranges; the next command tries again");
+                }
+            }
+        })?;
+        Ok(Self { shared, turn: Mutex::default(), thread: Some(thread) })
+    }
+}
+
+/// The held rows are taken before the store is read, because rows move from the first to the second.
 impl<S: Store> ReadStore for Combined<S> {
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        let held = self.held.lock().get(key).cloned();
-        held.map_or_else(|| self.store.get(key), Ok)
+        let held = self.shared.held.lock().rows();
+        held.get(&*self.shared.store, key)
     }
 
     fn scan(&self, span: &Span, order: Order) -> RowIter<'_> {
-        // In this order, because rows move from the first to the second.
-        let held = Arc::clone(&self.held.lock());
-        overlay(held, self.store.scan(span, order), span, order)
+        let held = self.shared.held.lock().rows();
+        held.scan(&*self.shared.store, span, order)
     }
 }
 
 impl<S: Store> Store for Combined<S> {
     fn view(self: Arc<Self>) -> Box<dyn ReadStore> {
-        // The lock keeps later batches out of the store. It may have the held ones already.
-        let held = self.held.lock();
-        Box::new(View { store: Arc::clone(&self.store).view(), held: Arc::clone(&held) })
+        // The lock keeps later batches out of the store. It may have the sealed ones already.
+        let held = self.shared.held.lock();
+        Box::new(View { store: Arc::clone(&self.shared.store).view(), held: held.rows() })
     }
 
-    fn write(&self, batch: Vec<Mutation>) -> io::Result<()> {
-        let (bytes, mut held_bytes) = (size_to_hold(&batch), self.held_bytes.lock());
-        let Some(bytes) = bytes else {
-            self.write_held(&mut held_bytes)?;
-            return self.store.write(batch);
-        };
-        // Otherwise each view would cost a copy of the held rows.
-        let is_viewed = Arc::strong_count(&self.held.lock()) > 1;
-        if is_viewed || *held_bytes + bytes > HELD_BYTES_MAX {
-            self.write_held(&mut held_bytes)?;
+    fn write(&self, batch: Batch) -> io::Result<()> {
+        let (_turn, shared) = (self.turn.lock(), &self.shared);
+        if batch.bytes() > BATCH_BYTES_MAX || batch.iter().any(|mutation| matches!(mutation, Mutation::DeleteSpan(..)))
+        {
+            shared.write_held()?;
+            return shared.store.write(batch);
         }
-        *held_bytes += bytes;
-        Arc::make_mut(&mut self.held.lock()).extend(batch.into_iter().map(|mutation| match mutation {
-            Mutation::Put(key, value) => (SmallVec::from_slice(&key), Some(value)),
-            Mutation::Delete(key) => (SmallVec::from_slice(&key), None),
-            Mutation::DeleteSpan(_) => unreachable!("such a batch is not held"),
-        }));
+        let mut held = shared.held.lock();
+        if held.has_failed || held.open_bytes >= OVERFULL_BYTES {
+            drop(held);
+            shared.write_held()?;
+            held = shared.held.lock();
+        }
+        let was_empty = held.open_bytes == 0;
+        held.open_bytes = held.open.append(&batch);
+        if was_empty || held.open_bytes >= FULL_BYTES {
+            shared.changed.notify_one();
+        }
         Ok(())
     }
 
     fn ingest(&self, rows: Vec<Row>) -> io::Result<()> {
-        self.store.ingest(rows)
+        self.shared.store.ingest(rows)
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.write_held(&mut self.held_bytes.lock())?;
-        self.store.sync()
+        self.shared.write_held()?;
+        self.shared.store.sync()
     }
 
     fn reclaim(&self, span: &Span) {
         // The deletions may be among the held rows.
-        if let Err(error) = self.write_held(&mut self.held_bytes.lock()) {
+        if let Err(error) = self.shared.write_held() {
             return tracing::warn!(%error, "cannot free the space of deleted rows");
         }
-        self.store.reclaim(span);
+        self.shared.store.reclaim(span);
     }
 }
 
 impl<S: Store> Drop for Combined<S> {
     fn drop(&mut self) {
-        if let Err(error) = self.write_held(&mut 0) {
+        self.shared.held.lock().is_closed = true;
+        self.shared.changed.notify_one();
+        if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
+            tracing::error!("the thread that stores the rows of the ranges has panicked");
+        }
+        if let Err(error) = self.shared.write_held() {
             tracing::warn!(%error, "cannot store the last commands of the ranges; the next start applies them again");
         }
     }
@@ -117,61 +202,20 @@ impl<S: Store> Drop for Combined<S> {
 
 impl ReadStore for View {
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        self.held.get(key).cloned().map_or_else(|| self.store.get(key), Ok)
+        self.held.get(&*self.store, key)
     }
 
     fn scan(&self, span: &Span, order: Order) -> RowIter<'_> {
-        overlay(&*self.held, self.store.scan(span, order), span, order)
+        self.held.clone().scan(&*self.store, span, order)
     }
-}
-
-/// `None` for a batch that is large, or deletes a span.
-fn size_to_hold(batch: &[Mutation]) -> Option<usize> {
-    let sizes = batch.iter().map(|mutation| match mutation {
-        Mutation::Put(key, value) => Some(MUTATION_BYTES + key.len() + value.len()),
-        Mutation::Delete(key) => Some(MUTATION_BYTES + key.len()),
-        Mutation::DeleteSpan(_) => None,
-    });
-    sizes.sum::<Option<usize>>().filter(|bytes| *bytes <= HELD_BYTES_MAX)
-}
-
-/// Changes the `stored` rows of a scan of `span` by `writes`.
-pub(crate) fn overlay<'a>(
-    writes: impl Deref<Target = Writes> + 'a,
-    stored: RowIter<'a>,
-    span: &Span,
-    order: Order,
-) -> RowIter<'a> {
-    if writes.range::<[u8], _>(span.bounds()).next().is_none() {
-        return stored;
-    }
-    let (mut rest, mut stored, is_descending) = (span.clone(), stored.peekable(), order == Order::Descending);
-    Box::new(std::iter::from_fn(move || {
-        loop {
-            let mut written = writes.range::<[u8], _>(rest.bounds());
-            let written = if is_descending { written.next_back() } else { written.next() };
-            let Some((key, value)) = written else { return stored.next() };
-            let precedes = |(other, _): &Row| if is_descending { other[..] > key[..] } else { other[..] < key[..] };
-            if let Some(row) = stored.next_if(|row| row.as_ref().map_or(true, precedes)) {
-                // An error is the last item.
-                if row.is_err() {
-                    rest = rest.before(&[]);
-                }
-                return Some(row);
-            }
-            stored.next_if(|row| row.as_ref().is_ok_and(|(other, _)| other[..] == key[..]));
-            rest = if is_descending { rest.before(key) } else { rest.after(key) };
-            if let Some(value) = value {
-                return Some(Ok((key.to_vec(), value.clone())));
-            }
-        }
-    }))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::store::memory::MemoryStore;
+
+    const NEVER: Duration = Duration::MAX;
 
     fn rows(store: &dyn ReadStore, span: &Span, order: Order) -> Vec<Row> {
         store.scan(span, order).collect::<io::Result<_>>().expect("reads do not fail")
@@ -182,23 +226,40 @@ mod tests {
     }
 
     fn random_span(rng: &mut fastrand::Rng) -> Span {
-        Span::new(vec![rng.u8(..32)], Some(vec![rng.u8(..32)]))
+        Span::from(random_key(rng)..random_key(rng))
     }
 
-    fn random_mutation(rng: &mut fastrand::Rng) -> Mutation {
-        let key = vec![rng.u8(..32)];
-        match rng.u8(..50) {
-            0 => Mutation::DeleteSpan(random_span(rng)),
-            1 => Mutation::Put(key, vec![rng.u8(..); rng.usize(..2 * HELD_BYTES_MAX)]),
-            2..20 => Mutation::Delete(key),
-            _ => Mutation::Put(key, rng.u64(..).to_le_bytes().into()),
+    fn random_batch(rng: &mut fastrand::Rng) -> Batch {
+        let mut batch = Batch::default();
+        for _ in 0..rng.u8(..4) {
+            let key = random_key(rng);
+            match rng.u8(..50) {
+                0 => batch.delete_span(&random_span(rng)),
+                1 => batch.put(&key, &vec![rng.u8(..); rng.usize(..2 * BATCH_BYTES_MAX)]),
+                2..20 => batch.delete(&key),
+                _ => batch.put(&key, &rng.u64(..).to_le_bytes()),
+            }
         }
+        batch
+    }
+
+    /// Some differ only in trailing zeros, or after the bytes that sorting compares as a number.
+    fn random_key(rng: &mut fastrand::Rng) -> Vec<u8> {
+        [vec![rng.u8(..4)], vec![0; [0, 1, 15, 40][rng.usize(..4)]], vec![rng.u8(..2)]].concat()
+    }
+
+    fn combine(inner: &MemoryStore, delay: Duration) -> Arc<Combined<MemoryStore>> {
+        Arc::new(Combined::new(inner.clone(), delay, || {}).expect("starts its thread"))
     }
 
     #[test]
     fn it_behaves_like_a_plain_store_also_while_that_is_full() {
+        [Duration::ZERO, NEVER].into_iter().for_each(compare_with_a_plain_store);
+    }
+
+    fn compare_with_a_plain_store(delay: Duration) {
         let (mut rng, inner, model) = (fastrand::Rng::with_seed(1), MemoryStore::default(), MemoryStore::default());
-        let combined = Arc::new(Combined::new(inner.clone()));
+        let combined = combine(&inner, delay);
         // The states since the last sync. The inner store must always have one of them.
         let (mut states, mut old_view, mut failures) = (vec![Vec::new()], None, 0);
         for _ in 0..2_000 {
@@ -210,14 +271,14 @@ mod tests {
                     states = vec![all(&model)];
                 }
                 _ => {
-                    let batch = Vec::from_iter((0..rng.u8(..4)).map(|_| random_mutation(&mut rng)));
+                    let batch = random_batch(&mut rng);
                     failures += u32::from(combined.write(batch.clone()).and_then(|()| model.write(batch)).is_err());
                     states.push(all(&model));
                 }
             }
             assert!(states.contains(&all(&inner)));
             assert!(old_view.as_ref().is_none_or(|(view, rows)| all(&**view) == *rows));
-            let (view, span, key) = (Arc::clone(&combined).view(), random_span(&mut rng), [rng.u8(..32)]);
+            let (view, span, key) = (Arc::clone(&combined).view(), random_span(&mut rng), random_key(&mut rng));
             for store in [&*view, &*combined as &dyn ReadStore] {
                 assert!(store.get(&key).ok() == model.get(&key).ok());
                 for order in [Order::Ascending, Order::Descending] {
@@ -229,10 +290,39 @@ mod tests {
     }
 
     #[test]
+    fn views_are_whole_and_current_while_buffers_are_written() {
+        let combined = combine(&MemoryStore::default(), Duration::ZERO);
+        let count = |writer: u8| {
+            for number in 0..2_000_u32 {
+                let batch = Batch::of_rows([0, 1].map(|half| ([writer, half], number.to_be_bytes())));
+                combined.write(batch).expect("writes");
+                let rows = all(&*Arc::clone(&combined).view());
+                assert!(rows.chunks(2).all(|halves| halves[0].1 == halves[1].1), "{rows:?}");
+                assert!(rows.contains(&(vec![writer, 0], number.to_be_bytes().into())), "{number}: {rows:?}");
+                assert_eq!(combined.get(&[writer, 1]).expect("reads"), Some(number.to_be_bytes().into()));
+            }
+        };
+        std::thread::scope(|scope| (0..3).for_each(|writer| drop(scope.spawn(move || count(writer)))));
+    }
+
+    #[test]
+    fn a_full_store_bounds_what_is_held_and_gets_it_once_it_has_space() {
+        let (inner, value) = (MemoryStore::default(), vec![7; BATCH_BYTES_MAX / 2]);
+        let combined = combine(&inner, NEVER);
+        inner.set_full(true);
+        let is_accepted = |number: &u8| combined.write(Batch::of_rows([([*number], &value)])).is_ok();
+        let accepted = (0..u8::MAX).take_while(is_accepted).count();
+        assert!(accepted * value.len() <= 2 * OVERFULL_BYTES && combined.sync().is_err());
+        inner.set_full(false);
+        combined.sync().expect("has space");
+        assert_eq!(all(&inner).len(), accepted);
+    }
+
+    #[test]
     fn small_batches_reach_the_store_as_one_when_it_closes() {
         let inner = MemoryStore::default();
-        let combined = Combined::new(inner.clone());
-        (0..100).for_each(|number| combined.write(vec![Mutation::Put(vec![number], Vec::new())]).expect("writes"));
+        let combined = combine(&inner, NEVER);
+        (0..100).for_each(|number| combined.write(Batch::of_rows([([number], [])])).expect("writes"));
         drop(combined);
         inner.lose_power(|batches| {
             assert_eq!(batches, 1);

@@ -1,7 +1,7 @@
 //! The keys of a host's store. Their first byte names a table. See `docs/internals/ranges.md`.
 
 use super::{Order, ReadStore, RowIter};
-use crate::span::Span;
+use crate::span::{Key, Span};
 use longboat::{GroupId, Index};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -14,11 +14,15 @@ const DATA: u8 = 4;
 /// The length of a table's byte and one number.
 const HEAD_BYTES: usize = 9;
 
-fn key(table: u8, number: u64, rest: &[u8]) -> Vec<u8> {
-    [&[table][..], &number.to_be_bytes(), rest].concat()
+fn key(table: u8, number: u64, rest: &[u8]) -> Key {
+    let mut head = [table; HEAD_BYTES];
+    head[1..].copy_from_slice(&number.to_be_bytes());
+    let mut key = Key::from_slice(&head);
+    key.extend_from_slice(rest);
+    key
 }
 
-pub(super) fn range(group: GroupId) -> Vec<u8> {
+pub(super) fn range(group: GroupId) -> Key {
     key(RANGE, group.0, &[])
 }
 
@@ -30,11 +34,11 @@ pub(super) fn group_of(range: &[u8]) -> Option<GroupId> {
     Some(GroupId(u64::from_be_bytes(range.get(1..)?.try_into().ok()?)))
 }
 
-pub(super) fn progress(group: GroupId) -> Vec<u8> {
+pub(super) fn progress(group: GroupId) -> Key {
     key(PROGRESS, group.0, &[])
 }
 
-pub(super) fn reply(group: GroupId, index: Index) -> Vec<u8> {
+pub(super) fn reply(group: GroupId, index: Index) -> Key {
     key(REPLY, group.0, &index.0.to_be_bytes())
 }
 
@@ -51,13 +55,13 @@ pub(super) fn data() -> Span {
 pub(crate) struct Prefix(pub(super) u64);
 
 impl Prefix {
-    pub(crate) fn key(self, user_key: &[u8]) -> Vec<u8> {
+    pub(crate) fn key(self, user_key: &[u8]) -> Key {
         key(DATA, self.0, user_key)
     }
 
     pub(crate) fn span(self, span: &Span) -> Span {
         let end = span.end().map_or_else(|| key(DATA, self.0 + 1, &[]), |end| self.key(end));
-        Span::new(self.key(span.start()), Some(end))
+        Span::from(self.key(span.start())..end)
     }
 
     pub(crate) fn get(self, store: &dyn ReadStore, user_key: &[u8]) -> io::Result<Option<Vec<u8>>> {

@@ -4,7 +4,7 @@
 //! log, so that none after it can return.
 
 use super::memory::MemoryStore;
-use super::{Mutation, Order, ReadStore, RowIter, Store};
+use super::{Batch, Order, ReadStore, RowIter, Store};
 use crate::codec::{decode, encode};
 use crate::span::Span;
 use longboat::{FileHandle, FileSystem};
@@ -42,7 +42,7 @@ impl LoggedStore {
 }
 
 /// A record is a length, a hash and a batch.
-fn take_batch(log: &mut &[u8]) -> Option<Vec<Mutation>> {
+fn take_batch(log: &mut &[u8]) -> Option<Batch> {
     let mut number = || Some(u64::from_le_bytes(log.split_off(..size_of::<u64>())?.try_into().ok()?));
     let (length, hash) = (number()?, number()?);
     let batch = log.split_off(..usize::try_from(length).ok()?)?;
@@ -64,7 +64,7 @@ impl Store for LoggedStore {
         Arc::new(self.rows.clone()).view()
     }
 
-    fn write(&self, batch: Vec<Mutation>) -> io::Result<()> {
+    fn write(&self, batch: Batch) -> io::Result<()> {
         let ((file, length), bytes) = (&mut *self.log.lock(), encode(&batch));
         let head = [bytes.len() as u64, SipHasher13::new().hash(&bytes)].map(u64::to_le_bytes);
         let record = [head.as_flattened(), &bytes].concat();

@@ -1,6 +1,6 @@
 //! A store in memory for tests, which can lose its unsynced writes.
 
-use super::{Mutation, Order, ReadStore, Row, RowIter, Store};
+use super::{Batch, Mutation, Order, ReadStore, Row, RowIter, Store};
 use crate::span::Span;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ pub struct MemoryStore(Arc<Mutex<Contents>>);
 struct Contents {
     latest: View,
     durable: Map,
-    unsynced: Vec<Vec<Mutation>>,
+    unsynced: Vec<Batch>,
     is_full: bool,
 }
 
@@ -33,7 +33,7 @@ impl MemoryStore {
     pub fn lose_power(&self, keep: impl FnOnce(usize) -> usize) {
         let contents = &mut *self.0.lock();
         let kept = keep(contents.unsynced.len());
-        contents.unsynced.drain(..).take(kept).for_each(|batch| apply(&mut contents.durable, batch));
+        contents.unsynced.drain(..).take(kept).for_each(|batch| apply(&mut contents.durable, &batch));
         contents.latest = View(Arc::new(contents.durable.clone()));
     }
 
@@ -54,22 +54,22 @@ impl std::fmt::Debug for MemoryStore {
     }
 }
 
-fn apply(map: &mut Map, batch: Vec<Mutation>) {
-    for mutation in batch {
+fn apply(map: &mut Map, batch: &Batch) {
+    for mutation in batch.iter() {
         match mutation {
-            Mutation::Put(key, value) => drop(map.insert(key, value)),
-            Mutation::Delete(key) => drop(map.remove(&key)),
-            Mutation::DeleteSpan(span) => map.retain(|key, _| !span.contains(key)),
+            Mutation::Put(key, value) => drop(map.insert(key.to_vec(), value.to_vec())),
+            Mutation::Delete(key) => drop(map.remove(key)),
+            Mutation::DeleteSpan(start, end) => map.retain(|key, _| !(start..end).contains(&&key[..])),
         }
     }
 }
 
 impl Contents {
-    fn change(&mut self, batch: &[Mutation]) -> io::Result<()> {
+    fn change(&mut self, batch: &Batch) -> io::Result<()> {
         if self.is_full {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        apply(Arc::make_mut(&mut self.latest.0), batch.to_vec());
+        apply(Arc::make_mut(&mut self.latest.0), batch);
         Ok(())
     }
 }
@@ -110,7 +110,7 @@ impl Store for MemoryStore {
         Box::new(self.0.lock().latest.clone())
     }
 
-    fn write(&self, batch: Vec<Mutation>) -> io::Result<()> {
+    fn write(&self, batch: Batch) -> io::Result<()> {
         let mut contents = self.0.lock();
         contents.change(&batch)?;
         contents.unsynced.push(batch);
@@ -119,16 +119,16 @@ impl Store for MemoryStore {
 
     /// Durable at once, like a file that RocksDB ingests.
     fn ingest(&self, rows: Vec<Row>) -> io::Result<()> {
-        let batch = Vec::from_iter(rows.into_iter().map(|(key, value)| Mutation::Put(key, value)));
+        let batch = Batch::of_rows(rows);
         let mut contents = self.0.lock();
         contents.change(&batch)?;
-        apply(&mut contents.durable, batch);
+        apply(&mut contents.durable, &batch);
         Ok(())
     }
 
     fn sync(&self) -> io::Result<()> {
         let contents = &mut *self.0.lock();
-        contents.unsynced.drain(..).for_each(|batch| apply(&mut contents.durable, batch));
+        contents.unsynced.drain(..).for_each(|batch| apply(&mut contents.durable, &batch));
         Ok(())
     }
 }

@@ -2,19 +2,23 @@
 //!
 //! This file has what the crate needs of such a store. Nothing in this directory knows commands or other hosts.
 
+mod batch;
+mod buffer;
 mod combined;
 pub(crate) mod damage;
 mod keys;
 #[cfg(feature = "testing")]
 pub(crate) mod logged;
 pub(crate) mod memory;
+mod overlay;
 pub(crate) mod pairing;
 mod replicas;
 pub(crate) mod rocks;
 pub(crate) mod tuning;
 
-pub(crate) use combined::{Writes, overlay};
+pub(crate) use batch::{Batch, Mutation};
 pub(crate) use keys::Prefix;
+pub(crate) use overlay::{Writes, overlay};
 pub(crate) use replicas::{Progress, Size, Storage, StoredRange};
 
 use crate::notes::Notes;
@@ -44,24 +48,6 @@ pub(crate) enum Order {
     Bulk,
 }
 
-#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
-pub(crate) enum Mutation {
-    Put(Vec<u8>, Vec<u8>),
-    Delete(Vec<u8>),
-    /// The span has an end.
-    DeleteSpan(Span),
-}
-
-/// The keys that a batch deletes.
-pub(crate) fn deleted_spans(batch: &[Mutation]) -> Vec<Span> {
-    let deleted = |mutation: &Mutation| match mutation {
-        Mutation::Put(..) => None,
-        Mutation::Delete(key) => Some(Span::key(key)),
-        Mutation::DeleteSpan(span) => Some(span.clone()),
-    };
-    batch.iter().filter_map(deleted).collect()
-}
-
 /// The latest state of a store, or a view of it.
 pub(crate) trait ReadStore: Send {
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>>;
@@ -75,20 +61,11 @@ pub(crate) trait Store: ReadStore + Sync {
     fn view(self: Arc<Self>) -> Box<dyn ReadStore>;
 
     /// Applies the mutations atomically, in order.
-    fn write(&self, batch: Vec<Mutation>) -> io::Result<()>;
-
-    /// Like [`Store::write`], for rows that the caller keeps.
-    fn write_sorted(&self, rows: &Writes) -> io::Result<()> {
-        let batch = rows.iter().map(|(key, value)| match value {
-            Some(value) => Mutation::Put(key.to_vec(), value.clone()),
-            None => Mutation::Delete(key.to_vec()),
-        });
-        self.write(batch.collect())
-    }
+    fn write(&self, batch: Batch) -> io::Result<()>;
 
     /// Adds many ascending rows whose keys were never used. A crash may keep them although it loses earlier batches.
     fn ingest(&self, rows: Vec<Row>) -> io::Result<()> {
-        self.write(rows.into_iter().map(|(key, value)| Mutation::Put(key, value)).collect())
+        self.write(Batch::of_rows(rows))
     }
 
     fn sync(&self) -> io::Result<()>;

@@ -6,7 +6,7 @@
 //! Invariant: a copy that passes has an earlier state of each range's present history, which the engine can continue.
 
 use super::replicas::parse;
-use super::{Mutation, Order, Store, keys};
+use super::{Batch, Order, Store, keys};
 use crate::codec::encode;
 use crate::span::Span;
 use longboat::StoreId;
@@ -115,7 +115,7 @@ impl Pairing {
         let (id, count) = (self.id, self.count + 1);
         let write = |previous| {
             let owner = Owner { version: VERSION, store: id, count, previous };
-            store.write(vec![Mutation::Put(keys::OWNER.to_vec(), encode(&owner))])?;
+            store.write(Batch::of_rows([(keys::OWNER, encode(&owner))]))?;
             store.sync()
         };
         if let Some(marker) = &mut self.marker {

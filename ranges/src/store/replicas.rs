@@ -4,8 +4,8 @@
 //! the stored row, and deletes the rows that it gives up in the same batch. Rows outside all claims are deleted at open.
 
 use super::pairing::Pairing;
-use super::{Freed, Mutation, Order, Prefix, ReadStore, Row, Store, deleted_spans, keys, size_of_rows};
-use crate::codec::{decode, encode};
+use super::{Batch, Freed, Order, Prefix, ReadStore, Row, Store, keys, size_of_rows};
+use crate::codec::{decode, encode, encode_inline};
 use crate::descriptor::{Descriptor, FIRST_EPOCH};
 use crate::span::Span;
 use longboat::{GroupId, Index, Split};
@@ -60,7 +60,7 @@ pub(crate) struct Storage {
 /// One batch that changes claims.
 #[derive(Default)]
 struct Switch {
-    batch: Vec<Mutation>,
+    batch: Batch,
     removed: Vec<(GroupId, StoredRange)>,
     added: Vec<(GroupId, StoredRange)>,
 }
@@ -98,21 +98,24 @@ impl Progress {
         store.get(&keys::progress(group))?.map_or(Ok(Self::default()), |row| parse(&row))
     }
 
-    fn put(self, group: GroupId) -> Mutation {
-        Mutation::Put(keys::progress(group), encode(&self))
+    fn put(self, batch: &mut Batch, group: GroupId) {
+        batch.put(&keys::progress(group), &encode_inline(&self).expect("it has only numbers"));
     }
 }
 
 impl Switch {
     /// Deletes a replica with all its rows.
     fn remove(&mut self, group: GroupId, old: StoredRange) {
-        self.batch.extend([old.claim(), keys::replies(group)].map(Mutation::DeleteSpan));
-        self.batch.extend([keys::range(group), keys::progress(group)].map(Mutation::Delete));
+        self.batch.delete_span(&old.claim());
+        self.batch.delete_span(&keys::replies(group));
+        self.batch.delete(&keys::range(group));
+        self.batch.delete(&keys::progress(group));
         self.removed.push((group, old));
     }
 
     fn put(&mut self, group: GroupId, range: StoredRange, progress: Progress) {
-        self.batch.extend([Mutation::Put(keys::range(group), encode(&range)), progress.put(group)]);
+        self.batch.put(&keys::range(group), &encode(&range));
+        progress.put(&mut self.batch, group);
         self.added.push((group, range));
     }
 }
@@ -143,7 +146,7 @@ impl Storage {
                 switch.remove(group, range);
             }
         }
-        switch.batch.extend(storage.unclaimed(claims)?.into_iter().map(Mutation::DeleteSpan));
+        storage.unclaimed(claims)?.iter().for_each(|gap| switch.batch.delete_span(gap));
         storage.commit(switch)?;
         Ok(storage)
     }
@@ -202,12 +205,14 @@ impl Storage {
     pub(crate) fn apply(
         &self,
         group: GroupId,
-        mut batch: Vec<Mutation>,
+        mut batch: Batch,
         progress: Progress,
         reply: Option<Vec<u8>>,
     ) -> io::Result<()> {
-        batch.push(progress.put(group));
-        batch.extend(reply.map(|reply| Mutation::Put(keys::reply(group, progress.applied), reply)));
+        progress.put(&mut batch, group);
+        if let Some(reply) = reply {
+            batch.put(&keys::reply(group, progress.applied), &reply);
+        }
         self.store.write(batch)
     }
 
@@ -218,8 +223,11 @@ impl Storage {
     /// Deletes the replies in `(after, through]`, row by row: span deletions would slow down every read.
     pub(crate) fn forget_replies(&self, group: GroupId, after: Index, through: Index) -> io::Result<()> {
         let span = Span::from(keys::reply(group, after.next())..=keys::reply(group, through));
-        let deletions = self.store.scan(&span, Order::Bulk).map(|row| Ok(Mutation::Delete(row?.0)));
-        self.store.write(deletions.collect::<io::Result<_>>()?)
+        let mut batch = Batch::default();
+        for row in self.store.scan(&span, Order::Bulk) {
+            batch.delete(&row?.0);
+        }
+        self.store.write(batch)
     }
 
     pub(crate) fn new_prefix(&self) -> Prefix {
@@ -228,12 +236,14 @@ impl Storage {
 
     /// Adds ascending rows under a prefix that no replica claims yet.
     pub(crate) fn load(&self, prefix: Prefix, rows: Vec<Row>) -> io::Result<()> {
-        self.store.ingest(rows.into_iter().map(|(key, value)| (prefix.key(&key), value)).collect())
+        self.store.ingest(rows.into_iter().map(|(key, value)| (prefix.key(&key).to_vec(), value)).collect())
     }
 
     /// Deletes what was loaded under a prefix that no replica will claim.
     pub(crate) fn discard(&self, prefix: Prefix) -> io::Result<()> {
-        self.commit(Switch { batch: vec![Mutation::DeleteSpan(prefix.span(&Span::ALL))], ..Switch::default() })
+        let mut switch = Switch::default();
+        switch.batch.delete_span(&prefix.span(&Span::ALL));
+        self.commit(switch)
     }
 
     /// Replaces a replica's state, or deletes it. A new state has a new prefix.
@@ -264,14 +274,16 @@ impl Storage {
         if let Some(rows) = rows {
             let size = Size { bytes: size_of_rows(&rows), written: progress.written };
             (range.prefix, range.size) = (self.new_prefix(), Some(size));
-            switch.batch.push(Mutation::DeleteSpan(old.claim()));
-            switch.batch.extend(rows.into_iter().map(|(key, value)| Mutation::Put(range.prefix.key(&key), value)));
+            switch.batch.delete_span(&old.claim());
+            rows.iter().for_each(|(key, value)| switch.batch.put(&range.prefix.key(key), value));
         } else if let Some(given_up) = old.claim().beyond(&range.claim()) {
             range.size = None;
-            switch.batch.push(Mutation::DeleteSpan(given_up));
+            switch.batch.delete_span(&given_up);
         }
         switch.put(group, range.clone(), progress);
-        switch.batch.extend(reply.map(|reply| Mutation::Put(keys::reply(group, progress.applied), reply)));
+        if let Some(reply) = reply {
+            switch.batch.put(&keys::reply(group, progress.applied), &reply);
+        }
         self.commit(switch).map(|()| range)
     }
 
@@ -296,7 +308,7 @@ impl Storage {
                 found.into_iter().for_each(|unrelated| switch.remove(child, unrelated));
                 switch.put(child, right, progress);
             }
-            None => switch.batch.push(Mutation::DeleteSpan(right.claim())),
+            None => switch.batch.delete_span(&right.claim()),
         }
         switch.put(parent, left.clone(), progress);
         self.commit(switch).map(|()| left)
@@ -308,7 +320,7 @@ impl Storage {
         let current = StoredRange::read(&*self.store, group)?.filter(|current| current.claim() == measured.claim());
         let Some(current) = current else { return Ok(false) };
         let row = encode(&StoredRange { size: Some(size), ..current });
-        self.store.write(vec![Mutation::Put(keys::range(group), row)]).map(|()| true)
+        self.store.write(Batch::of_rows([(keys::range(group), row)])).map(|()| true)
     }
 
     fn existing(&self, group: GroupId) -> io::Result<StoredRange> {
@@ -322,7 +334,7 @@ impl Storage {
     }
 
     fn commit(&self, switch: Switch) -> io::Result<()> {
-        let deleted = deleted_spans(&switch.batch);
+        let deleted = switch.batch.deleted_spans();
         self.store.write(switch.batch)?;
         deleted.iter().filter(|span| keys::data().covers(span)).for_each(|span| self.note_freed(span));
         if switch.added.iter().any(|(group, range)| self.begins_epoch(*group, range)) {

@@ -2,7 +2,7 @@
 
 use super::combined::Combined;
 use super::damage;
-use super::{Freed, Mutation, Order, ReadStore, Row, RowIter, Store, Writes};
+use super::{Batch, Freed, Mutation, Order, ReadStore, Row, RowIter, Store};
 use crate::span::Span;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DBWithThreadMode, FlushOptions, IngestExternalFileOptions};
 use rocksdb::{IteratorMode, Options, PerfContext, PerfMetric, ReadOptions, SingleThreaded};
@@ -10,12 +10,15 @@ use rocksdb::{SnapshotWithThreadMode, SstFileWriter, WriteBatch};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use std::{fs, io};
 
 /// `rocksdb::DB` becomes another type when any crate in the build enables `multi-threaded-cf`.
 pub(super) type Db = DBWithThreadMode<SingleThreaded>;
 type Snapshot<'a> = SnapshotWithThreadMode<'a, Db>;
 
+/// How long small batches wait to be combined.
+const WRITE_DELAY: Duration = Duration::from_millis(250);
 /// The span deletions after which the memtable is flushed. Nested ones need memory quadratic in their number.
 const SPAN_DELETIONS_MAX: u64 = 128;
 /// Fewer bytes are not worth a file of their own.
@@ -61,7 +64,9 @@ impl Rocks {
         fs::read_dir(&incoming)?.try_for_each(|leftover| fs::remove_file(leftover?.path()))?;
         let (files, span_deletions) = Default::default();
         listing.set_store(Some(Arc::clone(&db)));
-        Ok(Combined::new(Self { db, listing, options, incoming, files, span_deletions, freed }))
+        // By default a thread counts every comparison of two keys.
+        let stop_counting = || rocksdb::perf::set_perf_stats(rocksdb::PerfStatsLevel::Disable);
+        Combined::new(Self { db, listing, options, incoming, files, span_deletions, freed }, WRITE_DELAY, stop_counting)
     }
 
     fn failed(&self, error: rocksdb::Error) -> io::Error {
@@ -144,14 +149,14 @@ impl Store for Rocks {
         Box::new(View::new(self, |rocks| rocks.db.snapshot()))
     }
 
-    fn write(&self, mutations: Vec<Mutation>) -> io::Result<()> {
-        let (mut batch, mut needs_flush) = (WriteBatch::default(), false);
-        for mutation in mutations {
+    fn write(&self, mutations: Batch) -> io::Result<()> {
+        let (mut batch, mut needs_flush) = (WriteBatch::with_capacity_bytes(mutations.bytes()), false);
+        for mutation in mutations.iter() {
             match mutation {
                 Mutation::Put(key, value) => batch.put(key, value),
                 Mutation::Delete(key) => batch.delete(key),
-                Mutation::DeleteSpan(span) => {
-                    batch.delete_range(span.start(), span.end().expect("a deleted span has an end"));
+                Mutation::DeleteSpan(start, end) => {
+                    batch.delete_range(start, end);
                     let deletions = self.span_deletions.fetch_add(1, Ordering::Relaxed) + 1;
                     needs_flush |= deletions.is_multiple_of(SPAN_DELETIONS_MAX);
                 }
@@ -171,20 +176,9 @@ impl Store for Rocks {
         Ok(())
     }
 
-    fn write_sorted(&self, rows: &Writes) -> io::Result<()> {
-        let mut batch = WriteBatch::default();
-        for (key, value) in rows {
-            match value {
-                Some(value) => batch.put(key, value),
-                None => batch.delete(key),
-            }
-        }
-        self.db.write(batch).map_err(|error| self.failed(error))
-    }
-
     fn ingest(&self, rows: Vec<Row>) -> io::Result<()> {
         if rows.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() < INGEST_BYTES_MIN {
-            return self.write(rows.into_iter().map(|(key, value)| Mutation::Put(key, value)).collect());
+            return self.write(Batch::of_rows(rows));
         }
         let path = self.incoming.join(format!("{}.sst", self.files.fetch_add(1, Ordering::Relaxed)));
         let ingested = self.ingest_through(&path, rows).map_err(|error| self.failed(error));
@@ -218,9 +212,9 @@ mod tests {
         let options = tuning::options(1 << 20, "").expect("are valid");
         let rocks = Rocks::open(dir.path(), options, Arc::clone(&freed), Arc::default()).expect("opens");
         let (key, deleted) = (|number: u64| number.to_be_bytes().to_vec(), 2 * SKIPPED_ROWS_MAX);
-        let puts = (0..=2 * deleted).map(|number| Mutation::Put(key(number), Vec::new()));
-        let deletions = (0..=2 * deleted).filter(|number| *number != deleted).map(key).map(Mutation::Delete);
-        rocks.write(puts.chain(deletions).collect()).expect("writes");
+        let mut batch = Batch::of_rows((0..=2 * deleted).map(|number| (key(number), [])));
+        (0..=2 * deleted).filter(|number| *number != deleted).for_each(|number| batch.delete(&key(number)));
+        rocks.write(batch).expect("writes");
 
         let all = Span::from(key(0)..key(u64::MAX));
         let scan = |order| Vec::from_iter(rocks.scan(&all, order).map(|row| row.expect("reads").0));

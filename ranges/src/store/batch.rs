@@ -1,0 +1,127 @@
+//! `Batch`: mutations that a store applies together. They share one buffer, so a command allocates once.
+
+use crate::codec::blob;
+use crate::span::Span;
+use serde::{Deserialize, Serialize};
+
+/// A mutation begins with its kind and the lengths of its two fields.
+const HEAD_BYTES: usize = 1 + 2 * size_of::<u32>();
+const PUT: u8 = 0;
+const DELETE: u8 = 1;
+const DELETE_SPAN: u8 = 2;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mutation<'a> {
+    Put(&'a [u8], &'a [u8]),
+    Delete(&'a [u8]),
+    /// A start and an end.
+    DeleteSpan(&'a [u8], &'a [u8]),
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Batch(#[serde(with = "blob")] Vec<u8>);
+
+impl<'a> Mutation<'a> {
+    /// The first key that it changes.
+    pub(super) fn key(self) -> &'a [u8] {
+        let (Self::Put(key, _) | Self::Delete(key) | Self::DeleteSpan(key, _)) = self;
+        key
+    }
+
+    /// The value of that key afterwards.
+    pub(super) fn value(self) -> Option<&'a [u8]> {
+        if let Self::Put(_, value) = self { Some(value) } else { None }
+    }
+}
+
+impl Batch {
+    pub(crate) fn with_capacity(bytes: usize) -> Self {
+        Self(Vec::with_capacity(bytes))
+    }
+
+    pub(crate) fn of_rows(rows: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>) -> Self {
+        let mut batch = Self::default();
+        rows.into_iter().for_each(|(key, value)| batch.put(key.as_ref(), value.as_ref()));
+        batch
+    }
+
+    pub(crate) fn put(&mut self, key: &[u8], value: &[u8]) {
+        self.push(PUT, key, value);
+    }
+
+    pub(crate) fn delete(&mut self, key: &[u8]) {
+        self.push(DELETE, key, &[]);
+    }
+
+    /// Puts a value, or deletes the key if there is none.
+    pub(crate) fn set(&mut self, key: &[u8], value: Option<&[u8]>) {
+        match value {
+            Some(value) => self.put(key, value),
+            None => self.delete(key),
+        }
+    }
+
+    /// The span must have an end.
+    pub(crate) fn delete_span(&mut self, span: &Span) {
+        self.push(DELETE_SPAN, span.start(), span.end().expect("a deleted span has an end"));
+    }
+
+    fn push(&mut self, kind: u8, first: &[u8], second: &[u8]) {
+        let length = |field: &[u8]| u32::try_from(field.len()).expect("keys and values are bounded").to_le_bytes();
+        self.0.reserve(HEAD_BYTES + first.len() + second.len());
+        self.0.push(kind);
+        self.0.extend_from_slice([length(first), length(second)].as_flattened());
+        self.0.extend_from_slice(first);
+        self.0.extend_from_slice(second);
+    }
+
+    pub(super) fn append(&mut self, later: &Self) {
+        self.0.extend_from_slice(&later.0);
+    }
+
+    /// Its size, which is also the offset of the next mutation.
+    pub(super) fn bytes(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = Mutation<'_>> {
+        self.iter_from(0).map(|(_, mutation)| mutation)
+    }
+
+    /// The mutations from the one at `offset` on, each with its offset.
+    pub(super) fn iter_from(&self, offset: usize) -> impl Iterator<Item = (usize, Mutation<'_>)> {
+        let mut rest = &self.0[offset..];
+        std::iter::from_fn(move || Some((self.0.len() - rest.len(), take(&mut rest)?)))
+    }
+
+    pub(crate) fn has_deletions(&self) -> bool {
+        self.iter().any(|mutation| mutation.value().is_none())
+    }
+
+    /// The keys that it deletes.
+    pub(crate) fn deleted_spans(&self) -> Vec<Span> {
+        let deleted = |mutation| match mutation {
+            Mutation::Put(..) => None,
+            Mutation::Delete(key) => Some(Span::key(key)),
+            Mutation::DeleteSpan(start, end) => Some(Span::from(start..end)),
+        };
+        self.iter().filter_map(deleted).collect()
+    }
+}
+
+fn take<'a>(bytes: &mut &'a [u8]) -> Option<Mutation<'a>> {
+    let ([kind, lengths @ ..], rest) = bytes.split_first_chunk::<HEAD_BYTES>()?;
+    let length = |field: usize| u32::from_le_bytes(lengths.as_chunks().0[field]) as usize;
+    let (first, rest) = rest.split_at(length(0));
+    let (second, rest) = rest.split_at(length(1));
+    *bytes = rest;
+    Some(match *kind {
+        PUT => Mutation::Put(first, second),
+        DELETE => Mutation::Delete(first),
+        _ => Mutation::DeleteSpan(first, second),
+    })
+}
