@@ -8,12 +8,14 @@
 //! cannot return without its history; the table's size is bounded.
 
 mod encoding;
+mod map;
 #[cfg(test)]
 mod tests;
 
 use crate::error::RequestError;
 use bytes::Bytes;
 use longboat_raft::{Index, SessionId, plant};
+use map::SessionMap;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 
@@ -143,7 +145,7 @@ impl Session {
 /// The sessions of one group. A group without sessions has no table, so mutators take an `Option<Box<Self>>`.
 #[derive(Clone, Debug, Default)]
 pub struct SessionTable {
-    sessions: BTreeMap<SessionId, Session>,
+    sessions: SessionMap,
     /// The same sessions by some entry of theirs. An entry uses one session, so indexes differ. Only evictions bring it up to
     /// date, so it differs between replicas.
     by_use: BTreeMap<Index, SessionId>,
@@ -166,7 +168,7 @@ impl SessionTable {
 
     /// Whether there is no session.
     pub fn is_empty(&self) -> bool {
-        self.sessions.is_empty()
+        self.len() == 0
     }
 
     /// Registers a session at `index`, evicting the least recently used ones above `sessions_max`.
@@ -203,7 +205,7 @@ impl SessionTable {
         responded_to: u64,
     ) -> Verdict {
         let Some(table) = table else { return Verdict::Expired };
-        let Some(session) = table.sessions.get_mut(&id) else { return Verdict::Expired };
+        let Some(session) = table.sessions.get_mut(id) else { return Verdict::Expired };
         if !plant::is("session-use-not-counted") {
             session.used = index;
         }
@@ -229,7 +231,7 @@ impl SessionTable {
     /// Caches the result of an applied command.
     pub(crate) fn keep_result(slot: &mut Option<Box<Self>>, id: SessionId, series: u64, result: EncodedResult) {
         let Some(table) = slot else { return };
-        let Some(session) = table.sessions.get_mut(&id) else { return };
+        let Some(session) = table.sessions.get_mut(id) else { return };
         table.result_bytes += result.len() as u64;
         table.result_bytes -= session.keep(series, Kept::Result(result));
         // This session was just used, so it is evicted last. If its results alone exceed the limit it must go too, or
@@ -251,7 +253,7 @@ impl SessionTable {
         // Freeing more than is needed keeps these passes rare.
         let target = room.min(SESSION_RESULT_BYTES_MAX / 4 * 3);
         for id in table.eviction_order() {
-            for (_, kept) in table.sessions.get_mut(&id).into_iter().flat_map(|session| &mut session.results) {
+            for (_, kept) in table.sessions.get_mut(id).into_iter().flat_map(|session| &mut session.results) {
                 if table.result_bytes <= target {
                     return;
                 }
@@ -274,7 +276,7 @@ impl SessionTable {
         is_refused: bool,
     ) {
         let Some(table) = slot else { return };
-        let Some(session) = table.sessions.get_mut(&id) else { return };
+        let Some(session) = table.sessions.get_mut(id) else { return };
         let result = result.filter(|result| table.result_bytes + result.len() as u64 <= SESSION_RESULT_BYTES_MAX);
         let kept = result.map_or(Kept::without_result(is_refused), Kept::Result);
         table.result_bytes += kept.bytes().len() as u64;
@@ -289,14 +291,12 @@ impl SessionTable {
 
     /// The sessions, from the least recently used one on.
     fn eviction_order(&self) -> Vec<SessionId> {
-        let mut uses = Vec::from_iter(self.sessions.iter().map(|(id, session)| (session.used, *id)));
-        uses.sort_unstable();
-        uses.into_iter().map(|(_, id)| id).collect()
+        self.sessions.by_last_use().into_iter().map(|(id, _)| *id).collect()
     }
 
     fn evict_oldest(&mut self) {
         while let Some((listed, id)) = self.by_use.pop_first() {
-            let Some(session) = self.sessions.get_mut(&id).filter(|session| session.used != listed) else {
+            let Some(session) = self.sessions.get_mut(id).filter(|session| session.used != listed) else {
                 self.remove(id);
                 return;
             };
@@ -306,7 +306,7 @@ impl SessionTable {
     }
 
     fn remove(&mut self, id: SessionId) -> bool {
-        let Some(session) = self.sessions.remove(&id) else { return false };
+        let Some(session) = self.sessions.remove(id) else { return false };
         self.by_use.remove(&session.listed);
         self.result_bytes -= session.result_bytes();
         true

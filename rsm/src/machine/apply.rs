@@ -14,6 +14,7 @@ use crate::session::{EncodedResult, SessionAnswer, SessionTable, Verdict};
 use crate::slice::TimeSlice;
 use crate::split::{Split, SplitEntry};
 use bytes::Bytes;
+use longboat_raft::prefetch::prefetch;
 use longboat_raft::run::Entries;
 use longboat_raft::{EntryKind, EntryRef, Index, PayloadCodec, Run, SessionCall, SessionId, plant, sometimes};
 use std::any::Any;
@@ -274,6 +275,7 @@ impl<O: Send + 'static> Applier<O> {
     where
         M: Applies<Output = O>,
     {
+        self.table.as_deref().into_iter().for_each(prefetch);
         // With many groups most runs are one command, which needs neither the slice nor the tables.
         let is_alone = run.count() == 1 && after.max(stored) < run.first() && self.cursors.is_none();
         if is_alone

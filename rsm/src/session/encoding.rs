@@ -21,8 +21,7 @@ impl SessionTable {
         let mut out = Vec::with_capacity(8 + self.sessions.len() * 28 + self.result_bytes as usize);
         out.extend_from_slice(&self.version().to_le_bytes());
         out.extend_from_slice(&(self.sessions.len() as u32).to_le_bytes());
-        for id in self.eviction_order() {
-            let session = &self.sessions[&id];
+        for (id, session) in self.sessions.by_last_use() {
             for word in [id.0, session.used.0, session.responded_to] {
                 out.extend_from_slice(&word.to_le_bytes());
             }

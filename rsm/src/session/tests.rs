@@ -188,7 +188,7 @@ fn results_that_take_too_much_memory_evict_the_oldest_sessions() {
         assert_eq!(SessionTable::propose(&mut table, Index(10 + index), id, 1, 0), Verdict::Apply);
         SessionTable::keep_result(&mut table, id, 1, big.clone());
     }
-    assert_eq!(table.as_ref().unwrap().sessions.keys().map(|id| id.0).collect::<Vec<_>>(), [2, 3]);
+    assert_eq!(table.as_ref().unwrap().eviction_order().iter().map(|id| id.0).collect::<Vec<_>>(), [2, 3]);
     SessionTable::propose(&mut table, Index(20), SessionId(3), 2, 0);
     SessionTable::keep_result(&mut table, SessionId(3), 2, EncodedResult::from(vec![0; 3 * big.len()]));
     assert!(table.is_none(), "the session that was just used is the last to go");
