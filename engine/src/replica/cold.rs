@@ -1,6 +1,6 @@
 //! Replica state that is rarely needed: after a membership change, around a snapshot, or on removal.
 //!
-//! Invariant: empty cold state is freed when the replica quiesces, and then costs one pointer.
+//! Invariant: empty cold state is freed by ready handling, and then costs one pointer.
 
 use crate::group::snapshot::SnapshotRequest;
 use crate::replica::origin::Mismatch;

@@ -89,6 +89,8 @@ impl Replica {
             self.fetch(&cx.io, fetch);
         }
         out.clear();
+        // A busy replica never quiesces, and would come here for good.
+        self.cold.shrink();
         again
     }
 

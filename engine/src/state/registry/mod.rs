@@ -28,6 +28,7 @@ use crate::group::status::Failure;
 use crate::state::lifecycle::Lifecycle;
 use ahash::AHashMap;
 use longboat_logdb::{Bootstrap, GroupState, REPLICA_NOT_KNOWN};
+use longboat_raft::prefetch::prefetch;
 use longboat_raft::{GroupEpoch, GroupId, Membership, ReplicaId, Term};
 use longboat_rsm::RequestError;
 use parking_lot::{Mutex, RwLock};
@@ -77,7 +78,8 @@ pub(crate) struct Settled {
 /// Lookups.
 impl ReplicaRegistry {
     pub(super) fn get(&self, group: GroupId) -> Option<Arc<GroupShared>> {
-        self.running.read().get(&group).cloned()
+        // The caller is about to use it. Its cache misses then overlap that of the reference count.
+        self.running.read().get(&group).inspect(|shared| prefetch::<GroupShared>(shared)).cloned()
     }
 
     /// The running replicas, in no particular order.
