@@ -26,15 +26,16 @@ pub(crate) enum Access {
 }
 
 impl<T: Send + 'static> Call<T> {
-    /// Runs `task` on the step worker of `group`, or else on the poller.
-    pub(crate) fn spawn(
+    /// Runs `task` on the step worker of `group`, or else on the poller. It is a function, because a future that is
+    /// passed in would take its space twice.
+    pub(crate) fn spawn<F: Future<Output = Result<T>> + Send>(
         node: &Node,
         group: Option<GroupId>,
         access: Access,
-        task: impl Future<Output = Result<T>> + Send + 'static,
+        task: impl FnOnce() -> F + Send + 'static,
     ) -> Self {
         let (result, mut reply) = Reply::new(NEVER);
-        let task = async move { reply.resolve(Ok(task.await)) };
+        let task = async move { reply.resolve(Ok(task().await)) };
         match group {
             Some(group) => node.host().calls.spawn_for(group, task),
             None => node.spawn(task),

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use std::any::type_name;
 
-type Encoded = SmallVec<[u8; 32]>;
+type Encoded = SmallVec<[u8; 64]>;
 
 /// Encodes one of this crate's own types.
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {

@@ -24,7 +24,7 @@ pub use pending::{PendingRequest, PendingRequests};
 
 use crate::placement::Placement;
 use crate::rpc::Rpc;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use longboat_raft::{GroupEpoch, GroupId, ProposeOptions};
 use longboat_rsm::{Codec, Machine, Pending};
 use message::{Action, Condition, Items, NAME_BYTES_MAX, Request};
@@ -87,16 +87,16 @@ impl<S: RemoteMachine> Client<S> {
 
     /// Like [`Client::propose`], for a range that may be deleted once it has retired: a command in its log would then end
     /// with an unknown outcome. Fails with [`ClientErrorKind::UnknownGroup`] at such a range, unless an earlier attempt may
-    /// have been applied. The caller must check the local replica itself.
+    /// have been applied. The caller must check the local replica itself, and that the command decodes.
     #[doc(hidden)]
     pub fn propose_unless_retired(
         &self,
         group: GroupId,
-        command: &S::Command,
+        command: Bytes,
         timeout: Duration,
     ) -> PendingRequest<S::Output> {
-        let condition = Some(Condition::UnlessRetired);
-        let request = Request { condition, ..request(Action::Propose, group, [command]) };
+        let (items, condition) = (Items::from_buf([command]), Some(Condition::UnlessRetired));
+        let request = Request { items, condition, ..Request::new(Action::Propose, group, GroupEpoch::default()) };
         PendingRequest::new(self.submit(request, self.uses_sessions, timeout))
     }
 

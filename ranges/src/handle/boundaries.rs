@@ -4,7 +4,7 @@ use super::Ranges;
 use crate::call::{Access, Call};
 use crate::descriptor::RangeInfo;
 use crate::error::{Error, ErrorKind, Result};
-use crate::machine::message::{Description, Operation, Query, Target};
+use crate::machine::message::{Description, Operation, Proposal, Query, Target};
 use crate::machine::{MERGE_BYTES_MAX, RangeMachine, check_boundary};
 use crate::merge::{STEP_TIMEOUT, Terms};
 use crate::route::Deadline;
@@ -23,7 +23,8 @@ impl<M: RangeMachine> Ranges<M> {
             checked?;
             let deadline = &mut this.deadline();
             while !this.divide_at(&key, deadline).await?.descriptor.is_fixed {
-                match this.propose(&Target::Key(key.clone()), Operation::FixStart(key.clone()), deadline).await {
+                let proposal = Proposal::new(Operation::FixStart(key.clone()))?;
+                match this.propose(&Target::Key(key[..].into()), proposal, deadline).await {
                     // A merge has removed the boundary.
                     Err(error) if error.kind == ErrorKind::CrossesRanges => {}
                     fixed => return fixed.map(drop).map_err(|error| error.after_effects(true)),
@@ -38,10 +39,8 @@ impl<M: RangeMachine> Ranges<M> {
         let (key, this) = (key.into(), self.clone());
         self.call(Access::Write, async move {
             check_inner(&key)?;
-            match this
-                .propose(&Target::Key(key.clone()), Operation::ReleaseStart(key.clone()), &mut this.deadline())
-                .await
-            {
+            let proposal = Proposal::new(Operation::ReleaseStart(key.clone()))?;
+            match this.propose(&Target::Key(key[..].into()), proposal, &mut this.deadline()).await {
                 Err(error) if error.kind == ErrorKind::CrossesRanges => Ok(()),
                 released => released.map(drop),
             }
@@ -97,7 +96,7 @@ impl<M: RangeMachine> Ranges<M> {
         key: &[u8],
         deadline: &mut Deadline<'_>,
     ) -> Result<(GroupId, Description)> {
-        let target = Target::Key(key.to_vec());
+        let target = Target::Key(key.into());
         self.ask(&target, Query::Describe(target.clone()), None, deadline).await
     }
 

@@ -10,7 +10,7 @@ pub use scan::Scan;
 use crate::call::{Access, Call};
 use crate::codec::{Blob, decode_output, try_encode};
 use crate::error::{Error, ErrorKind, Result};
-use crate::machine::message::{Entry, Operation, Query, Target};
+use crate::machine::message::{Entry, Operation, Proposal, Query, Target};
 use crate::machine::{RangeMachine, Replica, check_name, factory_name, is_of_space};
 use crate::route::{ATTEMPT_TIMEOUT, Deadline, Router};
 use crate::span::Span;
@@ -84,7 +84,7 @@ impl<M: RangeMachine> Ranges<M> {
     pub fn read(&self, query: M::Query) -> Call<M::Answer> {
         let (target, this) = (Target::of(&M::query_span(&query), false), self.clone());
         let group = self.router.cached_group(&target);
-        let task = async move { this.lookup(&target, try_encode(&query)?).await };
+        let task = move || async move { this.lookup(&target, try_encode(&query)?).await };
         Call::spawn(&self.router.node, group, Access::Read, task)
     }
 
@@ -122,7 +122,10 @@ impl<M: RangeMachine> Ranges<M> {
     pub(crate) fn write_then<T: Send + 'static>(&self, command: M::Command, finish: fn(M::Output) -> T) -> Call<T> {
         let (target, this) = (Target::of(&M::command_span(&command), false), self.clone());
         let group = self.router.cached_group(&target);
-        let task = async move { this.apply(&target, command).await.map(finish) };
+        let task = move || {
+            let proposal = Proposal::new(Operation::Write(command));
+            async move { this.apply(&target, proposal?).await.map(finish) }
+        };
         Call::spawn(&self.router.node, group, Access::Write, task)
     }
 
@@ -135,7 +138,7 @@ impl<M: RangeMachine> Ranges<M> {
         let write = move |this: Self, part: Span| {
             let command = command(part.clone());
             let target = target_within(&M::command_span(&command), &part);
-            async move { this.apply(&target?, command).await }
+            async move { this.apply(&target?, Proposal::new(Operation::Write(command))?).await }
         };
         let outputs = self.clone().across(span, Access::Write, write);
         self.call(Access::Write, async move { outputs.await.map(finish) })
@@ -162,37 +165,26 @@ impl<M: RangeMachine> Ranges<M> {
         access: Access,
         task: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Call<T> {
-        Call::spawn(&self.router.node, None, access, task)
+        Call::spawn(&self.router.node, None, access, || task)
     }
 
     pub(crate) fn deadline(&self) -> Deadline<'_> {
         Deadline::after(&self.router.node, self.timeout)
     }
 
-    async fn apply(&self, target: &Target, command: M::Command) -> Result<M::Output> {
-        // The engine checks versions only while an upgrade is not finalized.
-        if M::command_version(&command) > M::VERSION {
-            let detail = format!("the command's version is above the machine's, {}; raise VERSION", M::VERSION);
-            return Err(Error::new(ErrorKind::Invalid, detail));
-        }
-        let output = self.propose(target, Operation::Write(command), &mut self.deadline()).await?;
+    async fn apply(&self, target: &Target, proposal: Proposal<M>) -> Result<M::Output> {
+        let output = self.propose(target, proposal, &mut self.deadline()).await?;
         decode_output(&output).map_err(|error| error.after_effects(true))
     }
 
-    async fn propose(
-        &self,
-        target: &Target,
-        operation: Operation<M::Command>,
-        deadline: &mut Deadline<'_>,
-    ) -> Result<Vec<u8>> {
-        let entry = Entry::new(&operation)?;
-        let frees_space = matches!(&operation, Operation::Write(command) if M::frees_space(command));
-        drop(operation);
+    async fn propose(&self, target: &Target, proposal: Proposal<M>, deadline: &mut Deadline<'_>) -> Result<Vec<u8>> {
+        let frees_space = matches!(proposal, Proposal::FreesSpace(_));
         let attempt = move |group, timeout| {
-            let pending = if frees_space && self.router.may_lack_space(group) {
-                self.client.propose_deletion(group, &entry, timeout)
-            } else {
-                self.client.propose_unless_retired(group, &entry, timeout)
+            let pending = match &proposal {
+                Proposal::FreesSpace(entry) if self.router.may_lack_space(group) => {
+                    self.client.propose_deletion(group, entry, timeout)
+                }
+                _ => self.client.propose_unless_retired(group, proposal.bytes(), timeout),
             };
             async move {
                 let result = pending.await;

@@ -5,7 +5,7 @@ use super::step::Step;
 use crate::codec::{Blob, decode, try_encode};
 use crate::descriptor::{Descriptor, Merge};
 use crate::error::{Error, ErrorKind, Result};
-use crate::span::Span;
+use crate::span::{Key, Span};
 use longboat::bytes::{Bytes, BytesMut};
 use longboat::{Codec, CodecError, Membership, Payload};
 use serde::{Deserialize, Serialize};
@@ -40,6 +40,36 @@ impl<M: RangeMachine> Entry<M> {
     /// The version of the machine that it needs.
     pub(crate) fn version(&self) -> u32 {
         if let Operation::Write(command) = &self.operation { M::command_version(command) } else { 1 }
+    }
+}
+
+/// What a call keeps of its entry. It is small, because another thread frees it.
+pub(crate) enum Proposal<M: RangeMachine> {
+    /// The encoded entry.
+    Ordinary(Bytes),
+    /// It may use the disk reserve.
+    FreesSpace(Box<Entry<M>>),
+}
+
+impl<M: RangeMachine> Proposal<M> {
+    pub(crate) fn new(operation: Operation<M::Command>) -> Result<Self> {
+        let entry = Entry::new(&operation)?;
+        match &operation {
+            // The engine checks versions only while an upgrade is not finalized.
+            Operation::Write(command) if M::command_version(command) > M::VERSION => {
+                let detail = format!("the command's version is above the machine's, {}; raise VERSION", M::VERSION);
+                Err(Error::new(ErrorKind::Invalid, detail))
+            }
+            Operation::Write(command) if M::frees_space(command) => Ok(Self::FreesSpace(Box::new(entry))),
+            _ => Ok(Self::Ordinary(entry.bytes)),
+        }
+    }
+
+    pub(crate) fn bytes(&self) -> Bytes {
+        match self {
+            Self::Ordinary(bytes) => bytes.clone(),
+            Self::FreesSpace(entry) => entry.bytes.clone(),
+        }
     }
 }
 
@@ -167,7 +197,7 @@ impl Reply {
 /// The key that a request is routed by.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Target {
-    Key(Vec<u8>),
+    Key(Key),
     /// The keys just before this one, or the last ones of all.
     Before(Option<Vec<u8>>),
 }
@@ -175,7 +205,7 @@ pub(crate) enum Target {
 impl Target {
     /// Where a walk over `span` begins.
     pub(crate) fn of(span: &Span, is_reverse: bool) -> Self {
-        if is_reverse { Self::Before(span.end().map(<[u8]>::to_vec)) } else { Self::Key(span.start().to_vec()) }
+        if is_reverse { Self::Before(span.end().map(<[u8]>::to_vec)) } else { Self::Key(span.start().into()) }
     }
 
     pub(crate) fn is_in(&self, span: &Span) -> bool {

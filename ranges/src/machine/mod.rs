@@ -7,6 +7,7 @@ mod rows;
 mod snapshot;
 mod space;
 pub(crate) mod step;
+mod writes;
 
 pub(crate) use replica::{Replica, check_boundary};
 pub use rows::{Abort, KEY_BYTES_MAX, Rows, VALUE_BYTES_MAX};

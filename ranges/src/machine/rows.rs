@@ -3,9 +3,10 @@
 //! Invariants: a request reaches no key outside its span. The first fault decides its outcome, even if the machine
 //! ignores the error. Writes stay in memory until the command has succeeded.
 
+use super::writes::Writes;
 use crate::error::{Error, ErrorKind};
 use crate::span::{Shown, Span};
-use crate::store::{Batch, Order, Prefix, ReadStore, Row, Writes, overlay};
+use crate::store::{Batch, Order, Prefix, ReadStore, Row, overlay};
 use std::cell::OnceCell;
 use std::{fmt, io};
 
@@ -78,7 +79,7 @@ pub(super) struct Effects {
 
 impl<'a> Rows<'a> {
     pub(super) fn new(store: &'a dyn ReadStore, prefix: Prefix, span: Span) -> Self {
-        Self { store, prefix, span, deleted: Vec::new(), writes: Writes::new(), written: 0, fault: OnceCell::new() }
+        Self { store, prefix, span, deleted: Vec::new(), writes: Writes::default(), written: 0, fault: OnceCell::new() }
     }
 
     /// The span that the machine has named for the request.
@@ -128,7 +129,7 @@ impl<'a> Rows<'a> {
         if keys.len() <= ROW_DELETIONS_MAX {
             keys.into_iter().try_for_each(|key| self.delete(key))?;
         } else {
-            self.writes.retain(|key, _| !span.contains(key));
+            self.writes.remove(&span);
             self.deleted.push(span);
         }
         Ok(has_rows)
@@ -138,7 +139,7 @@ impl<'a> Rows<'a> {
         self.check_key(&key)?;
         self.written += key.len() + value.as_ref().map_or(0, Vec::len) + WRITE_BYTES;
         self.check_size("what the command writes", self.written, WRITTEN_BYTES_MAX)?;
-        self.writes.insert(key.into(), value);
+        self.writes.insert(key, value);
         Ok(())
     }
 

@@ -47,7 +47,7 @@ pub(crate) fn serve(node: &Node, storage: &Arc<Storage>) {
 fn answer(host: &HostShared, storage: &Storage, FindRanges { space, target }: &FindRanges) -> Vec<Hint> {
     // The ranges before this place start at or before the target.
     let place = match target {
-        Target::Key(key) => (space.clone(), [key, &[0][..]].concat(), GroupId::ZERO),
+        Target::Key(key) => (space.clone(), [&key[..], &[0]].concat(), GroupId::ZERO),
         Target::Before(Some(key)) => (space.clone(), key.clone(), GroupId::ZERO),
         Target::Before(None) => (format!("{space}\0"), Vec::new(), GroupId::ZERO),
     };

@@ -2,10 +2,13 @@
 
 use crate::codec::blob;
 use crate::span::Span;
+use longboat_raft::prefetch::prefetch_range;
 use serde::{Deserialize, Serialize};
 
 /// A mutation begins with its kind and the lengths of its two fields.
 const HEAD_BYTES: usize = 1 + 2 * size_of::<u32>();
+/// What the next small batch will overwrite. Its writer would otherwise wait for that memory when it releases its lock.
+const PREFETCH_BYTES: usize = 512;
 const PUT: u8 = 0;
 const DELETE: u8 = 1;
 const DELETE_SPAN: u8 = 2;
@@ -77,6 +80,7 @@ impl Batch {
 
     pub(super) fn append(&mut self, later: &Self) {
         self.0.extend_from_slice(&later.0);
+        prefetch_range(self.0.as_ptr_range().end.addr(), PREFETCH_BYTES);
     }
 
     /// Its size, which is also the offset of the next mutation.

@@ -18,7 +18,7 @@ pub(crate) mod tuning;
 
 pub(crate) use batch::{Batch, Mutation};
 pub(crate) use keys::Prefix;
-pub(crate) use overlay::{Writes, overlay};
+pub(crate) use overlay::{Overlay, Written, overlay};
 pub(crate) use replicas::{Progress, Size, Storage, StoredRange};
 
 use crate::notes::Notes;

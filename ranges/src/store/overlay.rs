@@ -1,27 +1,15 @@
 //! Merges rows that are not stored yet into a scan.
 
 use super::{Order, Row, RowIter};
-use crate::span::{Key, Span};
-use std::collections::BTreeMap;
+use crate::span::Span;
 
 /// A key and its new value. `None` is a deletion.
 pub(crate) type Written = (Vec<u8>, Option<Vec<u8>>);
-
-/// The rows that one command has written.
-pub(crate) type Writes = BTreeMap<Key, Option<Vec<u8>>>;
 
 /// Rows that hide stored ones. They do not change during a scan.
 pub(crate) trait Overlay {
     /// The row that a scan of `span` meets first.
     fn first(&self, span: &Span, order: Order) -> Option<Written>;
-}
-
-impl Overlay for &Writes {
-    fn first(&self, span: &Span, order: Order) -> Option<Written> {
-        let mut rows = self.range::<[u8], _>(span.bounds());
-        let (key, value) = if order == Order::Descending { rows.next_back() } else { rows.next() }?;
-        Some((key.to_vec(), value.clone()))
-    }
 }
 
 /// Changes the `stored` rows of a scan of `span` by `writes`.
