@@ -12,6 +12,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+/// How much a scan indexes while writers wait.
+const INDEX_STEP_BYTES: usize = 16 << 10;
+
 /// Its locks are taken in the order of its fields.
 #[derive(Default)]
 pub(super) struct Buffer {
@@ -65,6 +68,18 @@ impl Buffer {
         BufferView { buffer: Arc::clone(self), bytes: self.log.read().bytes() }
     }
 
+    /// Indexes some more of the first `bytes` for scans, and returns how many bytes are indexed.
+    fn index_keys(&self, bytes: usize) -> usize {
+        let (log, mut index) = (self.log.read(), self.keys.lock());
+        let end = bytes.min(index.indexed_bytes + INDEX_STEP_BYTES);
+        let mut rest = log.iter_from(index.indexed_bytes).peekable();
+        while let Some((_, mutation)) = rest.next_if(|(offset, _)| *offset < end) {
+            index.keys.insert(Key::from_slice(mutation.key()));
+        }
+        index.indexed_bytes = rest.next().map_or(log.bytes(), |(offset, _)| offset);
+        index.indexed_bytes
+    }
+
     /// The last mutation of each key, in ascending order.
     pub(super) fn sorted(&self) -> Batch {
         let log = self.log.read();
@@ -116,14 +131,10 @@ impl BufferView {
 
 impl Overlay for BufferView {
     fn first(&self, span: &Span, order: Order) -> Option<Written> {
-        let log = self.buffer.log.read();
-        let SortedKeys { indexed_bytes, keys } = &mut *self.buffer.keys.lock();
-        if *indexed_bytes < self.bytes {
-            let added = log.iter_from(std::mem::replace(indexed_bytes, log.bytes()));
-            keys.extend(added.map(|(_, mutation)| Key::from_slice(mutation.key())));
-        }
+        while self.buffer.index_keys(self.bytes) < self.bytes {}
+        let (log, index) = (self.buffer.log.read(), self.buffer.keys.lock());
         let written = |key: &Key| self.find(&log, key).map(|value| (key.to_vec(), value));
-        let mut rows = keys.range::<[u8], _>(span.bounds()).filter_map(written);
+        let mut rows = index.keys.range::<[u8], _>(span.bounds()).filter_map(written);
         if order == Order::Descending { rows.next_back() } else { rows.next() }
     }
 }

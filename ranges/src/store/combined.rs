@@ -149,13 +149,16 @@ impl<S: Store> Store for Combined<S> {
     }
 
     fn write(&self, batch: Batch) -> io::Result<()> {
-        let (_turn, shared) = (self.turn.lock(), &self.shared);
+        let shared = &self.shared;
         if batch.bytes() > BATCH_BYTES_MAX || batch.iter().any(|mutation| matches!(mutation, Mutation::DeleteSpan(..)))
         {
+            // Other writers then wait only for what has arrived meanwhile.
+            shared.write_held()?;
+            let _turn = self.turn.lock();
             shared.write_held()?;
             return shared.store.write(batch);
         }
-        let mut held = shared.held.lock();
+        let (_turn, mut held) = (self.turn.lock(), shared.held.lock());
         if held.has_failed || held.open_bytes >= OVERFULL_BYTES {
             drop(held);
             shared.write_held()?;
