@@ -142,10 +142,10 @@ fn read(file: &PeerFile) -> io::Result<Table> {
 /// Describes the first factory of this host whose version is below `least`.
 fn outdated(node: &Node, table: &Table, least: fn(&Recorded) -> u32) -> Option<String> {
     node.host().factories.versions().into_iter().find_map(|(name, (own, _))| {
-        let least = table.get(&name).map(least).filter(|least| *least > own)?;
-        Some(format!(
-            "the factory {name:?} has version {own}, but the cluster has finalized {least}; run a later build"
-        ))
+        let recorded = table.get(&name).filter(|recorded| least(recorded) > own)?;
+        let stage = if recorded.finalized >= least(recorded) { "finalized" } else { "begun to finalize" };
+        let least = least(recorded);
+        Some(format!("the factory {name:?} has version {own}, but the cluster has {stage} {least}; run a later build"))
     })
 }
 
@@ -186,7 +186,7 @@ impl Versions {
             if bytes.len() as u64 > FILE_BYTES_MAX {
                 return Err("too many factories have versions".to_owned());
             }
-            self.file.write(FILE, &bytes).map_err(|error| error.to_string())?;
+            self.file.write(FILE, &bytes).map_err(|error| format!("{}: {error}", self.file.path(FILE).display()))?;
             *self.table.lock() = table;
         }
         Ok(finalized)
