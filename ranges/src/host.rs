@@ -255,6 +255,7 @@ impl Extension for RangeStore {
             let node = Arc::clone(cluster.node());
             let storage = Arc::new(this.open_storage(&node, &data_dir, rocks_options)?);
             crate::route::serve(&node, &storage);
+            crate::split::serve(&node, &storage);
             let mut spaces = Vec::new();
             for (Registered { name, factory_name, start, .. }, slot) in this.spaces.iter().zip(slots) {
                 let new = || {

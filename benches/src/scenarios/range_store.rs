@@ -75,6 +75,8 @@ pub enum Load {
     Lookup,
     /// The move of a large range under puts to the others, and then its split.
     Move,
+    /// The split of a large range, --warmup seconds after it was filled.
+    Split,
     /// The move of every range, each with a small snapshot.
     Snapshots,
     /// Merges on request, of ranges with 256 KiB, under puts to each of them.
@@ -131,6 +133,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<RangeStoreReport, BoxError> 
         Load::Writes => bench.writes(),
         Load::Lookup => bench.lookups(),
         Load::Move => bench.move_and_split(),
+        Load::Split => bench.fill_and_split(),
         Load::Snapshots => bench.snapshots(),
         Load::Merge => bench.merge_under_writes(),
         Load::Shrink => bench.shrink(),
@@ -249,13 +252,30 @@ impl<'a> Bench<'a> {
         Ok(())
     }
 
-    /// The first range is the large one.
-    fn move_and_split(&mut self) -> Result<(), BoxError> {
+    /// Makes the first range a large one, and returns the number of its rows.
+    fn fill(&self) -> Result<u64, BoxError> {
         let (kv, rows) = (&self.handles[0], u64::from(self.options.mib) * (1 << 20) / LARGE_VALUE_BYTES as u64);
         let value = Vec::from_iter(std::iter::repeat_with(|| fastrand::u8(..)).take(LARGE_VALUE_BYTES));
         wait_all((0..rows).map(|row| kv.put(key(0, row), value.clone())))?;
-        self.await_balanced_leaders()?;
-        let group = kv.list(..key(0, 0)).wait()?[0].group;
+        self.await_balanced_leaders().map(|()| rows)
+    }
+
+    fn fill_and_split(&mut self) -> Result<(), BoxError> {
+        let rows = self.fill()?;
+        pause(self.options.warmup)?;
+        self.split(rows)
+    }
+
+    fn split(&mut self, rows: u64) -> Result<(), BoxError> {
+        let begun = Instant::now();
+        let [pause] = self.longest_puts_during([key(0, rows - 1)], || self.handles[0].split_at(key(0, rows / 2)))?;
+        self.report.extend([("split_ms", millis(begun)), ("split_pause_ms", pause.as_secs_f64() * 1e3)]);
+        Ok(())
+    }
+
+    fn move_and_split(&mut self) -> Result<(), BoxError> {
+        let rows = self.fill()?;
+        let group = self.handles[0].list(..key(0, 0)).wait()?[0].group;
         self.under_load(1, || pause(self.options.warmup))?;
         let (_, before) = self.under_load(1, || pause(self.options.duration))?;
 
@@ -267,17 +287,13 @@ impl<'a> Bench<'a> {
         let (_, during) = self.under_load(1, moved)?;
         let (move_ms, grown_kb) = (millis(begun), process::memory().peak_kb.saturating_sub(resident_kb));
 
-        let begun = Instant::now();
-        let [pause] = self.longest_puts_during([key(0, rows - 1)], || kv.split_at(key(0, rows / 2)))?;
         self.report.extend([
-            ("split_ms", millis(begun)),
-            ("split_pause_ms", pause.as_secs_f64() * 1e3),
             ("move_ms", move_ms),
             ("move_peak_growth_mb", grown_kb as f64 / 1024.0),
             ("others_p99_before_us", before.micros(0.99)),
             ("others_p99_during_us", during.micros(0.99)),
         ]);
-        Ok(())
+        self.split(rows)
     }
 
     /// Puts to each key until a call has ended, and once more. The longest put is the pause that the call causes there.

@@ -9,6 +9,7 @@ fn each_load_reports_its_figures() {
         ("writes --at-leader", "puts_per_s"),
         ("lookup", "cold_p50_us"),
         ("move", "move_ms"),
+        ("split", "split_pause_ms"),
         ("snapshots", "cpu_per_snapshot_ms"),
         ("merge", "pause_max_us"),
         ("shrink", "merged_ms"),

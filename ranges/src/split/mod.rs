@@ -3,6 +3,9 @@
 //! Sizes only nominate a key. The replicas accept or refuse it by their descriptors alone.
 
 mod measure;
+mod sync;
+
+pub(crate) use sync::serve;
 
 use crate::descriptor::State as RangeState;
 use crate::error::{Error, Result};
@@ -35,6 +38,7 @@ pub(crate) async fn split(
 ) -> Result<()> {
     let deadline = node.rpc().after(timeout);
     let child = Cluster::new(Arc::clone(node)).allocate_group_ids(1, timeout).await.map_err(Error::of_cluster)?[0];
+    sync::sync_stores(node, parent, node.rpc().until(deadline)).await;
     let pending =
         longboat_cluster::split::split_recorded(node, (parent, child), (factory, key), node.rpc().until(deadline));
     pending.map_err(Error::of_split)?.await.map(drop).map_err(Error::of_split)
