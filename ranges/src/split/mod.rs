@@ -20,7 +20,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The pause between two passes over the replicas that were written.
+/// The pause before each pass over the replicas that were written. A scan would prolong the split that has caused it.
 const MEASURE_PAUSE: Duration = Duration::from_millis(100);
 /// The pause before a large range is considered again, after a failure or on a follower.
 const SPLIT_PAUSE: Duration = Duration::from_secs(1);
@@ -76,7 +76,11 @@ impl Splitter {
 
     async fn measure_written(self: Arc<Self>) {
         loop {
-            for group in self.space.resized.take().await {
+            let written = self.space.resized.take().await;
+            if self.node.sleep(MEASURE_PAUSE).await.is_err() {
+                return;
+            }
+            for group in written {
                 if self.node.host().group(group).is_some() {
                     self.examine(group).await;
                 } else if self.space.local(group).is_some() {
@@ -86,9 +90,6 @@ impl Splitter {
                     // This forgets its size.
                     Cluster::new(Arc::clone(&self.node)).report_size(group, 0);
                 }
-            }
-            if self.node.sleep(MEASURE_PAUSE).await.is_err() {
-                return;
             }
         }
     }
