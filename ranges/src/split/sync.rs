@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// The longest that a slow host delays a split.
+/// The longest that a split waits for these syncs.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// Asks a host to sync its store if it has a replica of the group.
