@@ -381,7 +381,7 @@ fn run(command: Command) -> Result<(), BoxError> {
         Command::Transfer(run) => run.in_dir(|options, dir| {
             let Some(report) = handover::transfer(options, dir)? else { return Ok(()) };
             run.print("transfer", &report, TransferReport::table)?;
-            if report.writes_failed == 0 { Ok(()) } else { Err("writes failed".into()) }
+            if report.is_good() { Ok(()) } else { Err("not every leader moved, or writes failed".into()) }
         }),
         Command::Replace(run) => run.in_dir(|options, dir| {
             let Some(report) = crashes::replace(options, dir)? else { return Ok(()) };

@@ -4,7 +4,7 @@
 //! refused without effect is retried; one with an unknown outcome is not. Dropping the driver kills its children.
 
 use crate::BoxError;
-use crate::machines::chain::Link;
+use crate::machines::chain::{Acknowledged, Link};
 use crossbeam_channel::{Receiver, Sender};
 use std::collections::{BTreeMap, VecDeque};
 use std::io::Write as _;
@@ -66,7 +66,7 @@ struct Writer {
     /// When the next attempt is due, or `None` while one is in flight.
     due: Option<Instant>,
     retries: u32,
-    newest: Link,
+    acknowledged: Acknowledged,
 }
 
 impl Driver {
@@ -217,8 +217,8 @@ impl Driver {
     pub(crate) fn start_writes(&mut self, interval: Duration, writers: impl Iterator<Item = (u64, Duration)>) {
         let (now, mut earlier) = (Instant::now(), std::mem::take(&mut self.writers).into_iter());
         let writer = |(host, delay)| {
-            let newest = earlier.next().map(|writer| writer.newest).unwrap_or_default();
-            Writer { host, write: None, due: Some(now + delay), retries: 0, newest }
+            let acknowledged = earlier.next().map(|writer| writer.acknowledged).unwrap_or_default();
+            Writer { host, write: None, due: Some(now + delay), retries: 0, acknowledged }
         };
         (self.writers, self.interval) = (writers.map(writer).collect(), Some(interval));
     }
@@ -250,9 +250,9 @@ impl Driver {
         std::mem::take(&mut self.stats.answered_ms_max)
     }
 
-    /// The position of the group's newest acknowledged write.
-    pub(crate) fn newest(&self, group: u64) -> Link {
-        self.writers[group as usize - 1].newest
+    /// The group's acknowledged writes.
+    pub(crate) fn writes_of(&mut self, group: u64) -> &mut Acknowledged {
+        &mut self.writers[group as usize - 1].acknowledged
     }
 
     /// Writes acknowledged so far.
@@ -297,12 +297,12 @@ impl Driver {
             stats.retries += 1;
             return Ok(());
         }
-        let (_, begun) = writer.write.take().ok_or_else(|| format!("unexpected reply {:?}", reply.0))?;
+        let (serial, begun) = writer.write.take().ok_or_else(|| format!("unexpected reply {:?}", reply.0))?;
         (writer.retries, writer.due) = (0, Some(now + self.interval.unwrap_or_default()));
         let elapsed_ms = (now - begun).as_secs_f64() * 1e3;
         stats.answered_ms_max = stats.answered_ms_max.max(elapsed_ms);
         if reply.is_ok() {
-            writer.newest = std::cmp::max_by_key(reply.link()?, writer.newest, |link| link.count);
+            writer.acknowledged.add(serial, reply.link()?);
             stats.acknowledged += 1;
             stats.acknowledged_ms_max = stats.acknowledged_ms_max.max(elapsed_ms);
         } else {

@@ -18,6 +18,30 @@ pub const fn chained(hash: u64, serial: u64) -> u64 {
     (mixed ^ (mixed >> 29)).wrapping_mul(0xBF58_476D_1CE4_E5B9).rotate_left(31)
 }
 
+/// A client's acknowledged commands, as the links that a history must have to contain them all.
+///
+/// A link proves all commands before it in its own history. So it replaces the previous link only if it directly follows
+/// that one. Otherwise the history may have lost commands in between.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Acknowledged(Vec<Link>);
+
+impl Acknowledged {
+    /// Records that the command `serial` returned `link`.
+    pub(crate) fn add(&mut self, serial: u64, link: Link) {
+        self.0.pop_if(|last| link == Link { count: last.count + 1, hash: chained(last.hash, serial) });
+        self.0.push(link);
+    }
+
+    pub(crate) fn links(&self) -> &[Link] {
+        &self.0
+    }
+
+    /// Keeps only the longest link, which proves the others once one history was seen to have them all.
+    pub(crate) fn set_verified(&mut self) {
+        self.0 = Vec::from_iter(self.0.iter().copied().max_by_key(|link| link.count));
+    }
+}
+
 /// The history, one hash a command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Chain {
@@ -88,6 +112,25 @@ mod tests {
             assert_ne!(chain(other).lookup(3).expect("never fails"), good, "{other:?}");
         }
         assert_eq!(chain(&[5, 6, 7, 8]).lookup(3).expect("never fails"), good, "a longer history keeps it");
+    }
+
+    #[test]
+    fn a_lost_command_is_found_although_later_ones_overtake_it() {
+        // 7 has an unknown outcome.
+        for (survivors, is_whole) in [(&[5, 6][..], true), (&[5, 6, 7], true), (&[5], false), (&[5, 7], false)] {
+            let mut acknowledged = Acknowledged::default();
+            let mut write = |history: &mut Chain, serials: [u64; 2]| {
+                for serial in serials {
+                    acknowledged.add(serial, history.apply(Index(1), serial).expect("never fails"));
+                }
+            };
+            write(&mut Chain::default(), [5, 6]);
+            let mut history = chain(survivors);
+            write(&mut history, [8, 9]);
+            let is_found = |link: &Link| history.lookup(link.count).expect("never fails") == *link;
+            assert_eq!(acknowledged.links().iter().all(is_found), is_whole, "{survivors:?}");
+            assert!(acknowledged.links().len() <= 2, "{acknowledged:?}");
+        }
     }
 
     #[test]

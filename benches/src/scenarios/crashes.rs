@@ -1,4 +1,4 @@
-//! Kills hosts under load, and checks that every replica then has the history up to the newest acknowledged write. A hash
+//! Kills hosts under load, and checks that every replica then has every acknowledged write. A hash
 //! chain reveals lost, duplicated and reordered writes. The hosts and the client each run in their own process.
 //!
 //! - `kill` repeatedly kills all three hosts at a random time. That preserves the page cache; the simulator covers power loss.
@@ -55,11 +55,11 @@ pub struct KillOptions {
 /// The results of all rounds.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct KillReport {
-    /// Times that the hosts were killed.
+    /// Times that the hosts were killed. The run ends at the first loss.
     pub rounds: u32,
     /// Proposals that were acknowledged.
     pub acknowledged: u64,
-    /// Acknowledged proposals that were missing, or not in their place, after a reopening.
+    /// A lower bound of the acknowledged proposals that a host lacked, or had in another order, after a reopening.
     pub lost: u64,
     /// The longest that opening, electing and reading everything took, in seconds.
     pub reopen_s_max: f64,
@@ -111,7 +111,7 @@ pub struct ReplaceReport {
     pub failed: u64,
     /// Writes that were acknowledged.
     pub acknowledged: u64,
-    /// Acknowledged writes that some replica lacked in the end, or had in another order.
+    /// A lower bound of the acknowledged writes that a host lacked in the end, or had in another order.
     pub lost: u64,
     /// Writes that were refused without effect, and retried.
     pub writes_repeated: u64,
@@ -161,7 +161,7 @@ pub fn kill(options: &KillOptions, dir: &Path, is_json: bool) -> Result<Option<K
         await_leaders(driver, KILL_GROUPS)
     };
     open(&mut driver)?;
-    let mut report = KillReport { rounds: options.rounds, ..KillReport::default() };
+    let mut report = KillReport::default();
     for round in 1..=options.rounds {
         let hosts = HOSTS.into_iter().cycle().take(KILL_GROUPS as usize);
         driver.start_writes(Duration::ZERO, hosts.map(|host| (host, Duration::ZERO)));
@@ -174,14 +174,16 @@ pub fn kill(options: &KillOptions, dir: &Path, is_json: bool) -> Result<Option<K
         driver.kill_all()?;
         let begun = Instant::now();
         open(&mut driver)?;
-        for host in HOSTS {
-            report.lost += count_lost(&mut driver, host, KILL_GROUPS)?;
-        }
+        (report.rounds, report.lost) = (round, count_lost(&mut driver, HOSTS, KILL_GROUPS)?);
         report.reopen_s_max = report.reopen_s_max.max(begun.elapsed().as_secs_f64());
         report.acknowledged = driver.acknowledged();
         if !is_json {
             eprintln!("seed {seed}, round {round}: {} acknowledged so far, {} lost", report.acknowledged, report.lost);
         }
+        if report.lost > 0 {
+            break;
+        }
+        (1..=KILL_GROUPS).for_each(|group| driver.writes_of(group).set_verified());
     }
     driver.finish().map(|_| Some(report))
 }
@@ -226,10 +228,7 @@ pub fn replace(options: &ReplaceOptions, dir: &Path) -> Result<Option<ReplaceRep
     driver.stop_writes()?;
     driver.spawn(CALLER)?;
     driver.start_groups(&[CALLER], groups)?;
-    let mut lost = 0;
-    for host in [SUCCESSOR, CALLER, NEW] {
-        lost += count_lost(&mut driver, host, groups)?;
-    }
+    let lost = count_lost(&mut driver, [SUCCESSOR, CALLER, NEW], groups)?;
     let writes = driver.finish()?;
     Ok(Some(ReplaceReport {
         groups: options.groups,
@@ -305,12 +304,26 @@ fn await_leaders(driver: &mut Driver, groups: u64) -> Result<(), BoxError> {
     })
 }
 
-/// Counts the acknowledged writes that are missing or out of order on `host`.
-fn count_lost(driver: &mut Driver, host: u64, groups: u64) -> Result<u64, BoxError> {
-    let check =
-        |driver: &mut Driver, group| driver.send(host, &format!("check {group} {}", driver.newest(group).count));
-    (1..=groups).try_for_each(|group| check(driver, group))?;
-    let (mut open, mut lost) = (groups, 0);
+/// Counts the acknowledged writes that are missing or out of order, on the worst replica of each group.
+fn count_lost(driver: &mut Driver, hosts: [u64; 3], groups: u64) -> Result<u64, BoxError> {
+    let mut lost = BTreeMap::<u64, u64>::new();
+    let links_max = (1..=groups).map(|group| driver.writes_of(group).links().len()).max().unwrap_or(0);
+    for at in 0..links_max {
+        let links = (1..=groups).filter_map(|group| Some((group, *driver.writes_of(group).links().get(at)?))).collect();
+        for host in hosts {
+            for (group, missing) in check_links(driver, host, &links)? {
+                lost.entry(group).and_modify(|most| *most = missing.max(*most)).or_insert(missing);
+            }
+        }
+    }
+    Ok(lost.values().sum())
+}
+
+/// Returns the groups whose history on `host` lacks their link, each with the least number of writes that it lacks.
+fn check_links(driver: &mut Driver, host: u64, links: &BTreeMap<u64, Link>) -> Result<Vec<(u64, u64)>, BoxError> {
+    let check = |driver: &mut Driver, group| driver.send(host, &format!("check {group} {}", links[&group].count));
+    links.keys().try_for_each(|group| check(driver, *group))?;
+    let (mut open, mut lost) = (links.len(), Vec::new());
     driver.run_until(&format!("the final reads on host {host}"), RETRY_DELAY, |driver| {
         while let Some(reply) = driver.try_reply("check") {
             let group = reply.number(1)?;
@@ -320,14 +333,15 @@ fn count_lost(driver: &mut Driver, host: u64, groups: u64) -> Result<u64, BoxErr
                 continue;
             }
             open -= 1;
-            let (newest, found) = (driver.newest(group), if reply.is_ok() { reply.link()? } else { Link::default() });
-            if found != newest {
-                eprintln!("group {group} on host {host}: expected {newest:?}, found {}", reply.detail());
-                lost += newest.count.saturating_sub(found.count).max(1);
+            let (expected, found) = (links[&group], if reply.is_ok() { reply.link()? } else { Link::default() });
+            if found != expected {
+                eprintln!("group {group} on host {host}: expected {expected:?}, found {}", reply.detail());
+                lost.push((group, expected.count.saturating_sub(found.count).max(1)));
             }
         }
-        Ok((open == 0).then_some(lost))
-    })
+        Ok((open == 0).then_some(()))
+    })?;
+    Ok(lost)
 }
 
 fn serve(id: u64, dir: &Path) -> Result<(), BoxError> {

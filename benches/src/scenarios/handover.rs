@@ -230,6 +230,11 @@ impl TransferReport {
             ("longest write", format!("{:.1} ms", self.write_ms_max)),
         ])
     }
+
+    /// Whether every transfer succeeded, and no write failed.
+    pub fn is_good(&self) -> bool {
+        self.moved == u64::from(self.groups) && self.writes_failed == 0
+    }
 }
 
 /// Runs `transfer` or, with `--child`, one of its hosts.

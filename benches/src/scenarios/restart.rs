@@ -16,6 +16,9 @@ const PAYLOAD: &[u8] = &[7; 16];
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Times that a refused or failed write is retried.
 const ATTEMPTS: usize = 5;
+/// The most writes at a time to one group, and to all. A host refuses too many.
+const BATCH_MAX: u64 = 10_000;
+const IN_FLIGHT_MAX: u64 = 1_000_000;
 
 /// What is restarted.
 #[derive(Clone, Debug, clap::Args)]
@@ -172,7 +175,8 @@ pub fn create(options: &CreateOptions, dir: &Path) -> Result<CreateReport, BoxEr
 /// # Errors
 /// When a write fails again and again.
 pub fn write_everywhere(cluster: &Cluster<Counter>, count: u64) -> Result<(), RequestError> {
-    write(&cluster.groups, count)
+    let batch = (IN_FLIGHT_MAX / cluster.groups.len() as u64).clamp(1, BATCH_MAX);
+    (0..count).step_by(batch as usize).try_for_each(|written| write(&cluster.groups, batch.min(count - written)))
 }
 
 fn write(groups: &[[Group<Counter>; HOSTS]], count: u64) -> Result<(), RequestError> {

@@ -1,4 +1,4 @@
-//! The `throughput` command, run as a user runs it.
+//! The loads on hosts in one process, run as a user runs them.
 
 use crate::{bench, bench_in, report, stderr};
 use serde_json::Value;
@@ -70,4 +70,9 @@ fn out_of_range_options_name_the_option() {
         assert!(!output.status.success(), "{arguments:?}");
         assert!(stderr(&output).contains(arguments[0]), "{}", stderr(&output));
     }
+}
+
+#[test]
+fn a_group_restarts_with_more_entries_than_one_batch_takes() {
+    assert_eq!(report("restart --groups 1 --entries 70000")["entries"], 70_000);
 }

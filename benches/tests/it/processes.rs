@@ -1,6 +1,7 @@
 //! The benchmarks that run each host in its own process.
 
 use crate::{bench_in, report, report_of, stderr};
+use longboat_bench::scenarios::handover::TransferReport;
 use serde_json::Value;
 use testkit::until;
 
@@ -9,21 +10,20 @@ const PAUSE_MS: f64 = 250.0;
 
 /// The report of a benchmark that fails if a request does.
 ///
-/// A paused leader loses its group, and its requests may then fail. So a failed run is repeated, at most twice, if one
-/// of the report's `latencies` shows a pause.
-fn report_despite_pauses(arguments: &str, latencies: &[&str]) -> Value {
-    let mut repeats = 0;
-    loop {
+/// A paused leader loses its group, and its requests may then fail. So a failed run is repeated if one of the report's
+/// `latencies` shows a pause. Each is a field and its unit in milliseconds.
+fn report_despite_pauses(arguments: &str, latencies: &[(&str, f64)]) -> Value {
+    until("a run that is not paused", || {
         let dir = tempfile::tempdir().expect("a directory");
         let output = bench_in(dir.path(), &format!("{arguments} --json"));
         let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        let was_paused = latencies.iter().any(|field| report[*field].as_f64() >= Some(PAUSE_MS));
-        if output.status.success() || !was_paused || repeats == 2 {
-            return report_of(dir.path(), &output);
+        let was_paused = latencies.iter().any(|(field, unit_ms)| report[*field].as_f64() >= Some(PAUSE_MS / unit_ms));
+        if output.status.success() || !was_paused {
+            return Some(report_of(dir.path(), &output));
         }
         eprintln!("repeating a run that was paused: {report}\n{}", stderr(&output));
-        repeats += 1;
-    }
+        None
+    })
 }
 
 #[test]
@@ -42,19 +42,20 @@ fn hosts_that_are_all_killed_under_load_lose_nothing() {
 
 #[test]
 fn leadership_is_transferred_under_load() {
-    // All transfers run at the same time, so one pause of their target can fail them all.
-    let report = until("a run that moves a leader", || {
-        let report = report_despite_pauses("transfer --groups 5", &["write_ms_max"]);
-        let outcomes = report["outcomes"].as_object().expect("an object");
-        assert_eq!(outcomes.values().filter_map(|count| count.as_u64()).sum::<u64>(), 5, "{report}");
-        (report["moved"].as_u64() > Some(0)).then_some(report)
-    });
-    assert!(report["writes"].as_u64() > Some(0), "{report}");
+    // A transfer to a paused host fails after an election timeout.
+    let report = report_despite_pauses("transfer --groups 5", &[("write_ms_max", 1.0), ("seconds", 1e3)]);
+    assert!(report["moved"] == 5 && report["writes"].as_u64() > Some(0), "{report}");
+}
+
+#[test]
+fn a_run_fails_unless_every_leader_has_moved() {
+    let is_good = |moved| TransferReport { groups: 5, moved, ..TransferReport::default() }.is_good();
+    assert_eq!([0, 4, 5].map(is_good), [false, false, true]);
 }
 
 #[test]
 fn hosts_restart_in_turn_under_load_and_no_request_fails() {
-    let report = report_despite_pauses("rolling-restart --groups 5", &["steady_ms_max", "pause_ms_max"]);
+    let report = report_despite_pauses("rolling-restart --groups 5", &[("steady_ms_max", 1.0), ("pause_ms_max", 1.0)]);
     assert_eq!(report["restarts"].as_array().map(Vec::len), Some(3), "{report}");
     assert!(report["requests"].as_u64() > Some(0) && report["requests_failed"] == 0, "{report}");
 }
