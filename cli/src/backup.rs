@@ -32,7 +32,8 @@ pub(crate) struct Backup {
     to: Option<PathBuf>,
     #[command(flatten)]
     limits: Limits,
-    /// Succeed even if groups are skipped because this host has only their witness, or no member.
+    /// Succeed even if groups are skipped because this host has only their witness, or no member, or if the
+    /// ranges in the backup have gaps or overlaps.
     #[arg(long, visible_alias = "allow-partial")]
     allow_witnesses: bool,
     /// Print one line of JSON.
