@@ -94,6 +94,7 @@ enum Command {
     /// Drain and restart three hosts in turn under load, and measure the clients' pauses (three host processes and a client).
     ///
     /// Requests go to any serving host and are not retried; one in four is a linearizable read. Leader balancing is on.
+    /// The run fails if a request does. The balance of the leaders is only reported.
     RollingRestart(Run<handover::RollingRestartOptions>),
     /// Measure the CPU time, memory and messages of idle groups, awake or quiesced.
     Idle(Run<idle::Options>),

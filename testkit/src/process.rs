@@ -8,6 +8,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::Range;
+use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Mutex;
@@ -26,6 +27,8 @@ const PORTS: Range<u16> = 12_000..28_384;
 const BLOCK_PORTS: u16 = 64;
 /// A process gives up its oldest block beyond this many, so that a long series of runs does not use up the ports.
 const BLOCKS_MAX: usize = 64;
+/// The signals of a crash, which may leave nothing in the log.
+const CRASHES: [Signal; 5] = [Signal::ABORT, Signal::BUS, Signal::FPE, Signal::ILL, Signal::SEGV];
 
 /// A child process. Dropping it kills the process and waits for it.
 #[derive(Debug)]
@@ -81,6 +84,15 @@ impl Process {
         self.0.try_wait()
     }
 
+    /// Sends SIGKILL and waits for the process to exit. Fails if it had ended by itself.
+    pub fn kill(mut self) -> Result {
+        self.0.kill()?;
+        match self.0.wait()? {
+            status if status.signal() == Some(Signal::KILL.as_raw()) => Ok(()),
+            status => Err(format!("ended before it was killed: {status}").into()),
+        }
+    }
+
     /// Sends SIGTERM and waits for the process to exit.
     pub fn terminate(mut self) -> Result<ExitStatus> {
         self.signal(Signal::TERM)?;
@@ -97,6 +109,8 @@ impl Drop for Process {
 }
 
 /// The processes of a cluster's running hosts, by host ID or by another key.
+///
+/// Killing, restarting or dropping a host panics if it has crashed, so that no run passes over a crash.
 #[derive(Debug, Default)]
 pub struct Servers<K = u64>(BTreeMap<K, Process>);
 
@@ -110,9 +124,7 @@ impl<K: Copy + Ord> Servers<K> {
 
     /// Kills those of `hosts` that run with SIGKILL, all before any is waited for.
     pub fn kill(&mut self, hosts: impl IntoIterator<Item = K>) {
-        let mut processes: Vec<_> = hosts.into_iter().filter_map(|host| self.0.remove(&host)).collect();
-        // Dropping a process repeats the signal, and reports a failure.
-        processes.iter_mut().for_each(|process| drop(process.0.kill()));
+        kill_servers(hosts.into_iter().filter_map(|host| self.0.remove(&host)).collect());
     }
 
     /// Sends SIGTERM to a running host, and waits for it to exit.
@@ -125,9 +137,10 @@ impl<K: Copy + Ord> Servers<K> {
         self.0.get_mut(&host).ok_or_else(|| io::Error::other("the host is not running"))?.signal(signal)
     }
 
-    /// Returns the status of a host that has exited by itself.
-    pub fn exit_status(&mut self, host: K) -> io::Result<Option<ExitStatus>> {
-        self.0.get_mut(&host).map_or(Ok(None), Process::exit_status)
+    /// Removes a host that has exited by itself, and returns its status.
+    pub fn take_exited(&mut self, host: K) -> io::Result<Option<ExitStatus>> {
+        let status = self.0.get_mut(&host).map_or(Ok(None), Process::exit_status)?;
+        Ok(status.inspect(|_| drop(self.0.remove(&host))))
     }
 
     /// Returns the process ID of a running host.
@@ -148,6 +161,23 @@ impl Servers {
             Some(status) => Err(format!("host {id} exited unexpectedly: {status}").into()),
             None => Ok(()),
         })
+    }
+}
+
+impl<K> Drop for Servers<K> {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            kill_servers(std::mem::take(&mut self.0).into_values().collect());
+        }
+    }
+}
+
+fn kill_servers(mut processes: Vec<Process>) {
+    processes.iter_mut().for_each(|process| process.0.kill().expect("a child can be killed"));
+    for Process(child) in &mut processes {
+        let status = child.wait().expect("a child can be waited for");
+        let has_crashed = CRASHES.iter().any(|signal| status.signal() == Some(signal.as_raw()));
+        assert!(!has_crashed, "the host in process {} has crashed: {status}", child.id());
     }
 }
 

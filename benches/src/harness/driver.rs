@@ -110,7 +110,7 @@ impl Driver {
     /// Kills a host and moves its writers to `successor`. Replies that it sent before it died still count.
     pub(crate) fn kill(&mut self, id: u64, successor: u64) -> Result<(), BoxError> {
         let host = self.hosts.remove(&id).expect("the host is running");
-        drop(host.process);
+        host.process.kill().map_err(|error| format!("host {id}: {error}"))?;
         host.reader.join().expect("the reader does not panic");
         self.receive(Duration::ZERO)?;
         for (group, writer) in (1..).zip(&mut self.writers).filter(|(_, writer)| writer.host == id) {

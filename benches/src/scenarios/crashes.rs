@@ -59,7 +59,7 @@ pub struct KillReport {
     pub rounds: u32,
     /// Proposals that were acknowledged.
     pub acknowledged: u64,
-    /// A lower bound of the acknowledged proposals that a host lacked, or had in another order, after a reopening.
+    /// An estimate of the proposals that a host lacked after a reopening: 0 only if every acknowledged one was in its place.
     pub lost: u64,
     /// The longest that opening, electing and reading everything took, in seconds.
     pub reopen_s_max: f64,
@@ -111,7 +111,7 @@ pub struct ReplaceReport {
     pub failed: u64,
     /// Writes that were acknowledged.
     pub acknowledged: u64,
-    /// A lower bound of the acknowledged writes that a host lacked in the end, or had in another order.
+    /// An estimate of the writes that a host lacked in the end: 0 only if every acknowledged one was in its place.
     pub lost: u64,
     /// Writes that were refused without effect, and retried.
     pub writes_repeated: u64,
@@ -319,7 +319,7 @@ fn count_lost(driver: &mut Driver, hosts: [u64; 3], groups: u64) -> Result<u64, 
     Ok(lost.values().sum())
 }
 
-/// Returns the groups whose history on `host` lacks their link, each with the least number of writes that it lacks.
+/// Returns the groups whose history on `host` lacks their link, each with an estimate of the writes that it lacks.
 fn check_links(driver: &mut Driver, host: u64, links: &BTreeMap<u64, Link>) -> Result<Vec<(u64, u64)>, BoxError> {
     let check = |driver: &mut Driver, group| driver.send(host, &format!("check {group} {}", links[&group].count));
     links.keys().try_for_each(|group| check(driver, *group))?;

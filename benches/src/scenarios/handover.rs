@@ -231,9 +231,9 @@ impl TransferReport {
         ])
     }
 
-    /// Whether every transfer succeeded, and no write failed.
+    /// Whether every transfer succeeded and lasted, and no write failed.
     pub fn is_good(&self) -> bool {
-        self.moved == u64::from(self.groups) && self.writes_failed == 0
+        self.moved == u64::from(self.groups) && self.led_by_target == self.moved && self.writes_failed == 0
     }
 }
 

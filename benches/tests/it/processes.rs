@@ -3,7 +3,10 @@
 use crate::{bench_in, report, report_of, stderr};
 use longboat_bench::scenarios::handover::TransferReport;
 use serde_json::Value;
-use testkit::until;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::process::Command;
+use testkit::process::Servers;
+use testkit::{Process, until};
 
 /// A request that takes this long shows that a process was paused.
 const PAUSE_MS: f64 = 250.0;
@@ -49,8 +52,10 @@ fn leadership_is_transferred_under_load() {
 
 #[test]
 fn a_run_fails_unless_every_leader_has_moved() {
-    let is_good = |moved| TransferReport { groups: 5, moved, ..TransferReport::default() }.is_good();
-    assert_eq!([0, 4, 5].map(is_good), [false, false, true]);
+    let is_good = |(moved, led_by_target)| {
+        TransferReport { groups: 5, moved, led_by_target, ..TransferReport::default() }.is_good()
+    };
+    assert_eq!([(0, 0), (4, 4), (5, 0), (5, 5)].map(is_good), [false, false, false, true]);
 }
 
 #[test]
@@ -58,4 +63,31 @@ fn hosts_restart_in_turn_under_load_and_no_request_fails() {
     let report = report_despite_pauses("rolling-restart --groups 5", &[("steady_ms_max", 1.0), ("pause_ms_max", 1.0)]);
     assert_eq!(report["restarts"].as_array().map(Vec::len), Some(3), "{report}");
     assert!(report["requests"].as_u64() > Some(0) && report["requests_failed"] == 0, "{report}");
+}
+
+fn shell(script: &str) -> Command {
+    let mut command = Command::new("sh");
+    command.args(["-c", script]);
+    command
+}
+
+#[test]
+fn killing_a_process_fails_if_it_has_ended_by_itself() {
+    assert!(Process::spawn(&mut shell("exec sleep 1000")).kill().is_ok());
+    let mut process = Process::spawn(&mut shell("exit 3"));
+    process.0.wait().expect("it ends");
+    assert!(process.kill().is_err_and(|error| error.to_string().ends_with("exit status: 3")));
+}
+
+#[test]
+fn neither_a_kill_nor_the_end_of_a_run_hides_the_crash_of_a_server() {
+    let ends: [fn(Servers); 2] = [|mut servers| servers.kill([1]), drop];
+    for (script, is_crash) in [("ulimit -c 0; kill -ABRT $$", true), ("exit 1", false)] {
+        for end in ends {
+            let mut servers = Servers::default();
+            servers.start(1, &mut shell(script), None).expect("it starts");
+            until("the server to end", || servers.check_running().err());
+            assert_eq!(catch_unwind(AssertUnwindSafe(|| end(servers))).is_err(), is_crash, "{script}");
+        }
+    }
 }

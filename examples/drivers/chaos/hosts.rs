@@ -209,11 +209,7 @@ impl Hosts {
 
     /// Returns the status of a host that exited on its own, and marks it as not running.
     pub(crate) fn ended(&mut self, n: usize) -> io::Result<Option<ExitStatus>> {
-        let status = self.servers.exit_status(n)?;
-        if status.is_some() {
-            self.servers.kill([n]);
-        }
-        Ok(status)
+        self.servers.take_exited(n)
     }
 
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
