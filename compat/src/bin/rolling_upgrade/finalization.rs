@@ -39,7 +39,7 @@ fn finalize(old: &str, new: &str, old_level: u32) -> Result {
     retry("finalization", || ask(cluster.resp(0), &FINALIZE))?;
     cluster.start(0, old, HOSTS)?;
     retry("the old binary to refuse the store", || {
-        Ok(cluster.processes.exit_status(0)?.filter(|s| !s.success()).ok_or("it has not failed")?)
+        Ok(cluster.processes.take_exited(0)?.filter(|s| !s.success()).ok_or("it has not failed")?)
     })?;
     cluster.start(0, new, HOSTS)?;
     cluster.expect_finalized(1)?;
