@@ -176,7 +176,10 @@ fn print(out: &mut Out, report: &Value) -> Outcome<()> {
         false => format!("steps done: {}", steps.len()),
     })?;
     hosts.iter().filter(|host| host["state"] == "retired").try_for_each(|host| {
-        out.line(format!("host {} is retired; stop it, and delete it from any static peers", cell(&host["host"])))
+        out.line(format!(
+            "host {} is retired; stop it, delete it from any static peers, and replace it in any seeds",
+            cell(&host["host"])
+        ))
     })
 }
 

@@ -24,7 +24,7 @@ pub struct ClientError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ClientErrorKind {
-    /// Every known host has answered that it has no replica of the group.
+    /// The group was deleted, or every known host has answered that it has no replica of it.
     UnknownGroup,
     /// The group runs another type of state machine than the client's.
     WrongMachine,

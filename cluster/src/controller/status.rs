@@ -178,7 +178,11 @@ impl fmt::Display for ControllerWait {
                 write!(f, "cannot repair group {}: {reason}", list_first(groups, *count))
             }
             Self::FailedReplicas { count, groups, remaining_s: Some(seconds) } => {
-                write!(f, "a replica of group {} has failed, and is rebuilt in {seconds} s", list_first(groups, *count))
+                write!(
+                    f,
+                    "a replica of group {} has failed or is stuck; its repair is due in {seconds} s",
+                    list_first(groups, *count)
+                )
             }
             Self::FailedReplicas { count, groups, remaining_s: None } => write!(
                 f,

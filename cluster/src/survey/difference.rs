@@ -162,7 +162,8 @@ impl Difference {
             Self::Dissenting(host) => format!(
                 "check `data_dir` on the other members' hosts; if they are back on their own directories, run `longboat \
                  repair {host} --accept-data-loss`, which rebuilds the replica on host {host}; if they have begun the \
-                 group anew on empty ones, stop them, because only host {host} has the earlier writes"
+                 group anew on empty ones, keep the data on host {host}; {}",
+                remedy_of_wrong_directories(host)
             ),
             Self::Cut(from, to) => format!("reconnect hosts {from} and {to}"),
             Self::Reserve(host) => format!(
@@ -170,13 +171,14 @@ impl Difference {
                  only copy"
             ),
             Self::OnlyCopy { host, is_contested: false } => format!(
-                "{}; once you have checked that it has them, {}",
+                "{}; once you have checked that the group has its earlier writes, {}",
                 Self::OnlyCopy { host, is_contested: true }.remedy(),
                 Self::Outsider(host).remedy()
             ),
             Self::OnlyCopy { host, .. } => format!(
                 "keep the data on host {host}, unless the group still has its earlier writes; if it has begun anew on \
-                 empty directories, stop its members' hosts, and run `longboat cluster recover --lost HOSTS` on host {host}"
+                 empty directories, {}",
+                remedy_of_wrong_directories(host)
             ),
             Self::Stopped(host) => format!("restart the application on host {host}; if the replica stays stopped, see the troubleshooting guide"),
             Self::Failed(host, Fault::Start) => format!("fix what the log of host {host} names, and restart it"),
@@ -296,4 +298,13 @@ impl Difference {
             Self::Joint => "a joint configuration holds up other changes".to_owned(),
         }
     }
+}
+
+/// What to do if a group has begun anew without `host`, which may have been behind the other members.
+fn remedy_of_wrong_directories(host: HostId) -> String {
+    format!(
+        "stop all hosts that run on wrong directories, and then start them on their own, which may have writes that \
+         host {host} lacks; only for directories that are lost for good, run `longboat cluster recover --lost HOSTS` on \
+         host {host}"
+    )
 }

@@ -529,7 +529,7 @@ fn a_failed_replica_is_rebuilt_after_the_delay_on_a_spare_or_else_in_place() {
     for (count, rebuilt_on) in [(4, 4), (3, 3)] {
         let hosts = start(count, plain);
         fail(&hosts, GROUPS[0], &[3]);
-        waits(&hosts, "a replica of group 1 has failed, and is rebuilt in");
+        waits(&hosts, "a replica of group 1 has failed or is stuck; its repair is due in");
         wait_for("the cause", || health(&hosts[1]).findings.iter().any(|found| found.cause.contains("machine failed")));
         repair_after(&hosts, Some(1));
         await_clean(&hosts);

@@ -320,13 +320,15 @@ fn a_replica_is_not_deleted_for_a_majority_that_has_begun_anew() {
 pub(super) fn begin(hosts: &Hosts, is_bootstrapped: bool) {
     hosts.connected();
     if is_bootstrapped {
-        for id in 4..=6 {
-            let machine = hosts.machine::<List>(id, GROUP);
-            hosts[id].start_replica(bootstrap(4..=6), group_config(GROUP.0, id), || machine).unwrap();
-        }
+        (4..=6).for_each(|id| bootstrap_on(hosts, id));
     } else {
         until("the group", || hosts.create(GROUP, "list", &[4, 5, 6]).ok());
     }
+}
+
+fn bootstrap_on(hosts: &Hosts, id: u64) {
+    let machine = hosts.machine::<List>(id, GROUP);
+    hosts[id].start_replica(bootstrap(4..=6), group_config(GROUP.0, id), || machine).unwrap();
 }
 
 /// Three hosts have written 42, and then begun the group anew on the directories in `wrong`. The first of them is
@@ -357,7 +359,7 @@ fn the_first_host_to_return_from_a_wrong_directory_keeps_the_only_copy() {
         let (mut hosts, replica) = begin_anew(wrong.path(), is_bootstrapped);
         hosts.open(4);
         let found = finding(&hosts[5], FindingKind::UnderReplicated, "host 4 ignores");
-        assert_has(&found.remedy, "only host 4 has the earlier writes");
+        assert_has(&found.remedy, "keep the data on host 4");
         wait_for("a plan without steps", || {
             hosts[5].cluster().layout().wait().unwrap().plan(&PlanOptions::default()).unwrap().steps.is_empty()
         });
@@ -378,6 +380,31 @@ fn the_first_host_to_return_from_a_wrong_directory_keeps_the_only_copy() {
         let on = leader.membership.host_of(leader.leader).unwrap();
         assert!(hosts.read::<List>(on.0, GROUP).contains(&42));
     }
+}
+
+#[test]
+fn a_majority_on_wrong_directories_is_sent_back_to_the_writes_that_the_other_host_has_missed() {
+    let (wrong, mut hosts) = (temp_dir(), Hosts::in_memory(0, adopting));
+    (4..=6).for_each(|id| hosts.open(id));
+    hosts.connected();
+    hosts.finalized();
+    begin(&hosts, true);
+    (4..=6).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
+    hosts.close(4);
+    hosts.put::<List>(5, GROUP, 42);
+    hosts.close_all();
+    for id in [5, 6] {
+        hosts.open_with(id, |s| s.config.data_dir = wrong.path().join(id.to_string()));
+        bootstrap_on(&hosts, id);
+    }
+    assert!(hosts.read::<List>(5, GROUP).is_empty());
+    hosts.open(4);
+    let found = finding(&hosts[4], FindingKind::UnderReplicated, "host 4 ignores");
+    assert_has(&found.remedy, "start them on their own, which may have writes that host 4 lacks");
+
+    (5..=6).for_each(|id| hosts.close(id));
+    (5..=6).for_each(|id| hosts.open(id));
+    assert!(hosts.read::<List>(5, GROUP).contains(&42));
 }
 
 #[test]
