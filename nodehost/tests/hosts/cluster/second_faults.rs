@@ -320,13 +320,13 @@ fn a_replica_is_not_deleted_for_a_majority_that_has_begun_anew() {
 pub(super) fn begin(hosts: &Hosts, is_bootstrapped: bool) {
     hosts.connected();
     if is_bootstrapped {
-        (4..=6).for_each(|id| bootstrap_on(hosts, id));
+        (4..=6).for_each(|id| begin_on(hosts, id));
     } else {
         until("the group", || hosts.create(GROUP, "list", &[4, 5, 6]).ok());
     }
 }
 
-fn bootstrap_on(hosts: &Hosts, id: u64) {
+fn begin_on(hosts: &Hosts, id: u64) {
     let machine = hosts.machine::<List>(id, GROUP);
     hosts[id].start_replica(bootstrap(4..=6), group_config(GROUP.0, id), || machine).unwrap();
 }
@@ -395,7 +395,7 @@ fn a_majority_on_wrong_directories_is_sent_back_to_the_writes_that_the_other_hos
     hosts.close_all();
     for id in [5, 6] {
         hosts.open_with(id, |s| s.config.data_dir = wrong.path().join(id.to_string()));
-        bootstrap_on(&hosts, id);
+        begin_on(&hosts, id);
     }
     assert!(hosts.read::<List>(5, GROUP).is_empty());
     hosts.open(4);
