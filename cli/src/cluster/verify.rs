@@ -15,7 +15,8 @@ const OUTCOMES: [(&str, &str); 3] = [
         "differs",
         "fix the cause, which is a nondeterministic state machine or bad hardware; the majority may be copies of one \
          wrong replica, so first run `longboat cluster backup --to DIR` on the host that differs; if its state is the \
-         right one, restore the group from that, and otherwise run there `longboat stop-replica GROUP`, \
+         right one, stop the group's clients, take a new backup there and roll the group back to it; \
+         otherwise run there `longboat stop-replica GROUP`, \
          `longboat remove-data GROUP --yes` and `longboat repair HOST`",
     ),
     (
@@ -28,9 +29,9 @@ const OUTCOMES: [(&str, &str); 3] = [
 
 /// The remedy for replicas that differ, unless all can be repaired.
 const KEEP: &str = "fix the cause, which is a nondeterministic state machine or bad hardware, and delete no replica: no quorum of \
-                    equal voters could rebuild it; start any hosts that are down and verify again, or run \
-                    `longboat cluster backup --to DIR` on a host whose state is right, and restore the group from \
-                    that; --json says which groups are `repairable` instead";
+                    equal voters could rebuild it; start any hosts that are down and verify again, or stop \
+                    the group's clients, run `longboat cluster backup --to DIR` on a host whose state is right, and \
+                    roll the group back to that; --json says which groups are `repairable` instead";
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Verify {
