@@ -29,6 +29,8 @@ const BLOCK_PORTS: u16 = 64;
 const BLOCKS_MAX: usize = 64;
 /// The signals of a crash, which may leave nothing in the log.
 const CRASHES: [Signal; 5] = [Signal::ABORT, Signal::BUS, Signal::FPE, Signal::ILL, Signal::SEGV];
+/// The exit code of a program whose main thread has panicked.
+const PANICKED: i32 = 101;
 
 /// A child process. Dropping it kills the process and waits for it.
 #[derive(Debug)]
@@ -110,7 +112,7 @@ impl Drop for Process {
 
 /// The processes of a cluster's running hosts, by host ID or by another key.
 ///
-/// Killing, restarting or dropping a host panics if it has crashed, so that no run passes over a crash.
+/// Killing, restarting or dropping a host panics if it has ended with a fatal signal or a panic.
 #[derive(Debug, Default)]
 pub struct Servers<K = u64>(BTreeMap<K, Process>);
 
@@ -176,7 +178,8 @@ fn kill_servers(mut processes: Vec<Process>) {
     processes.iter_mut().for_each(|process| process.0.kill().expect("a child can be killed"));
     for Process(child) in &mut processes {
         let status = child.wait().expect("a child can be waited for");
-        let has_crashed = CRASHES.iter().any(|signal| status.signal() == Some(signal.as_raw()));
+        let has_crashed =
+            status.code() == Some(PANICKED) || CRASHES.iter().any(|signal| status.signal() == Some(signal.as_raw()));
         assert!(!has_crashed, "the host in process {} has crashed: {status}", child.id());
     }
 }

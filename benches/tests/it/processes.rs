@@ -10,23 +10,25 @@ use testkit::{Process, until};
 
 /// A request that takes this long shows that a process was paused.
 const PAUSE_MS: f64 = 250.0;
+/// Ends the repeats of a benchmark that always fails slowly.
+const RUNS_MAX: u32 = 10;
 
 /// The report of a benchmark that fails if a request does.
 ///
 /// A paused leader loses its group, and its requests may then fail. So a failed run is repeated if one of the report's
 /// `latencies` shows a pause. Each is a field and its unit in milliseconds.
 fn report_despite_pauses(arguments: &str, latencies: &[(&str, f64)]) -> Value {
-    until("a run that is not paused", || {
+    for _ in 0..RUNS_MAX {
         let dir = tempfile::tempdir().expect("a directory");
         let output = bench_in(dir.path(), &format!("{arguments} --json"));
         let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         let was_paused = latencies.iter().any(|(field, unit_ms)| report[*field].as_f64() >= Some(PAUSE_MS / unit_ms));
         if output.status.success() || !was_paused {
-            return Some(report_of(dir.path(), &output));
+            return report_of(dir.path(), &output);
         }
         eprintln!("repeating a run that was paused: {report}\n{}", stderr(&output));
-        None
-    })
+    }
+    panic!("`{arguments}` failed {RUNS_MAX} times");
 }
 
 #[test]
@@ -82,7 +84,7 @@ fn killing_a_process_fails_if_it_has_ended_by_itself() {
 #[test]
 fn neither_a_kill_nor_the_end_of_a_run_hides_the_crash_of_a_server() {
     let ends: [fn(Servers); 2] = [|mut servers| servers.kill([1]), drop];
-    for (script, is_crash) in [("ulimit -c 0; kill -ABRT $$", true), ("exit 1", false)] {
+    for (script, is_crash) in [("ulimit -c 0; kill -ABRT $$", true), ("exit 101", true), ("exit 1", false)] {
         for end in ends {
             let mut servers = Servers::default();
             servers.start(1, &mut shell(script), None).expect("it starts");

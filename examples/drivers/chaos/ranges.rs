@@ -20,6 +20,7 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use testkit::SetOnDrop;
 use testkit::process::{Servers, check_log, free_addresses};
 
 const HOSTS: usize = 4;
@@ -253,8 +254,9 @@ pub(crate) fn run(server: Server, dir: &Path, lasts: Duration, clients: u64, see
                 has_both().and_then(|has| has.then_some(faults).ok_or("none yet".into()))
             })
         };
+        let stop = SetOnDrop(&load.stop);
         let faults = inject();
-        load.stop.store(true, Ordering::Relaxed);
+        drop(stop);
         queue.join().map_err(|_| "the queue's client has panicked")??;
         faults
     })?;

@@ -6,6 +6,7 @@ use longboat_examples::client::Reply;
 use longboat_examples::slots::slot;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
+use testkit::SetOnDrop;
 
 /// Rebuilds the keys of some groups and their descendants from the cursor `copy`.
 struct Consumer {
@@ -83,16 +84,10 @@ fn count_in_pipelines(cluster: &Cluster, host: u64, stop: &AtomicBool) -> Keys {
 
 /// Runs `work` while clients of these hosts write, and returns their keys.
 fn under_load(cluster: &Cluster, hosts: [u64; 2], work: impl FnOnce()) -> Keys {
-    struct StopOnDrop<'a>(&'a AtomicBool);
-    impl Drop for StopOnDrop<'_> {
-        fn drop(&mut self) {
-            self.0.store(true, Ordering::Relaxed);
-        }
-    }
     let stop = &AtomicBool::new(false);
     std::thread::scope(|scope| {
         let clients = hosts.map(|host| scope.spawn(move || count_in_pipelines(cluster, host, stop)));
-        let guard = StopOnDrop(stop);
+        let guard = SetOnDrop(stop);
         work();
         drop(guard);
         clients.into_iter().flat_map(|client| client.join().unwrap()).collect()

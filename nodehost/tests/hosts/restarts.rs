@@ -52,15 +52,6 @@ fn all_groups(hosts: &Groups) -> Vec<GroupId> {
     (1..=hosts.count).map(GroupId).collect()
 }
 
-/// Sets its flag when dropped, so that a failed assertion also ends the clients.
-struct SetOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for SetOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
 /// Sends two writes and a read to each group in turn through a serving host, without retries, until `stop`. Returns the
 /// number of writes to each group, whose values count up from 0.
 fn run_client(serving: &RwLock<Vec<NodeHost>>, groups: u64, stop: &AtomicBool, rounds: &AtomicU64) -> Vec<u64> {

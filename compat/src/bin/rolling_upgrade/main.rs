@@ -22,6 +22,7 @@ use std::process::{Command, ExitCode};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use testkit::SetOnDrop;
 use testkit::process::{DEADLINE, Result, Servers, free_addresses, retry};
 
 const HOSTS: usize = 3;
@@ -114,9 +115,8 @@ fn run(old: &str, new: &str, old_level: u32) -> Result {
             let load = &load;
             scope.spawn(move || load.run_client(client, resp[client % HOSTS]));
         }
-        let outcome = roll();
-        load.stop.store(true, Ordering::Relaxed);
-        outcome
+        let _stop = SetOnDrop(&load.stop);
+        roll()
     })
 }
 
