@@ -177,7 +177,8 @@ impl Difference {
             ),
             Self::OnlyCopy { host, .. } => format!(
                 "keep the data on host {host}, unless the group still has its earlier writes; if it has begun anew on \
-                 empty directories, {}",
+                 empty directories, {}; only for directories that are lost for good, run `longboat cluster recover --lost \
+                 HOSTS` on host {host}",
                 remedy_of_wrong_directories(host)
             ),
             Self::Stopped(host) => format!("restart the application on host {host}; if the replica stays stopped, see the troubleshooting guide"),
@@ -304,7 +305,6 @@ impl Difference {
 fn remedy_of_wrong_directories(host: HostId) -> String {
     format!(
         "stop all hosts that run on wrong directories, and then start them on their own, which may have writes that \
-         host {host} lacks; only for directories that are lost for good, run `longboat cluster recover --lost HOSTS` on \
-         host {host}"
+         host {host} lacks"
     )
 }

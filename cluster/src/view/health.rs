@@ -115,8 +115,9 @@ impl Finding {
             ),
             FindingKind::UnderReplicated if causes.iter().any(is_blocked) => {
                 format!(
-                    "first resolve the findings of kind `{}`; {}",
+                    "first resolve the findings of kind `{}` or `{}`; {}",
                     FindingKind::StaleReplica,
+                    FindingKind::Clash,
                     joined(&|c| c.remedy())
                 )
             }

@@ -114,7 +114,8 @@ impl Finding {
             format!("another cluster than this host's has {names}, so no replica is moved, repaired or deleted");
         let remedy = "check `data_dir` on all hosts, and keep the directories of both sides; stop the hosts of the cluster \
                       that is not wanted, and start them on their right directories or on empty ones, or run \
-                      `longboat decommission HOST` for those that are to stay off; follow no other remedy until then";
+                      `longboat decommission HOST` for those that are to stay off; if groups have no quorum without \
+                      those, first run `longboat cluster recover --lost HOSTS`; follow no other remedy until then";
         (!hosts.is_empty()).then(|| Self::new(FindingKind::Clash, hosts, cause, remedy.to_owned()))
     }
 

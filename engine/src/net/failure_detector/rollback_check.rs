@@ -121,7 +121,10 @@ impl FailureDetector {
         HostMessage::RollbackReply { asked, place, incarnation, follows }.send(&*self.transport, from);
         if !follows && !self.host.lifecycle.has_failed() {
             self.host.events.emit(HostEvent::RolledBack { told_by: from });
-            self.host.fail("a peer has seen a later state of this store: the data directory is an older copy; remove it and replace its replicas");
+            self.host.fail(
+                "a peer has seen a later state of this store: the data directory is an older copy, or the host has \
+                 run on one; move it away and keep it, and replace its replicas",
+            );
             if let Err(error) = incarnations.mark() {
                 tracing::error!(%error, "cannot mark the data directory as rolled back; peers will detect it again");
             }
