@@ -86,7 +86,7 @@ fn a_directory_of_the_first_release_refuses_other_settings() {
     for id in [1, 2] {
         fs::remove_file(cluster.dir.path().join(format!("{id}/kv-groups"))).unwrap();
     }
-    cluster.assert_refused(&format!("{one} --groups 4 --on-disk"), "was created without --on-disk");
+    cluster.assert_refused(&format!("{one} --groups 4 --on-disk"), "created without --on-disk; restart without it");
     cluster.start_with(1, &format!("{one} --groups 4"));
     cluster.assert_refused(&format!("{two} --groups 2"), "has --groups 4");
     cluster.start_with(2, &format!("{two} --groups 4"));
