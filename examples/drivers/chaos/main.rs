@@ -91,10 +91,14 @@ fn main() -> ExitCode {
 fn chaos(options: &Options) -> Result<(), Box<dyn Error>> {
     let time_seed = || SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |since| since.as_secs());
     let seed = options.seed.unwrap_or_else(time_seed);
+    let find =
+        |old: &std::path::Path| old.canonicalize().map_err(|error| format!("cannot find {}: {error}", old.display()));
+    let old = options.runbooks.as_deref().map(find).transpose()?;
     let mut dir = run_directory("chaos", options.dir.as_deref())?;
-    let run = match &options.runbooks {
+    // The crash of a host panics, and its log is needed then.
+    dir.disable_cleanup(true);
+    let run = match old {
         Some(old) => {
-            let old = old.canonicalize().map_err(|error| format!("cannot find {}: {error}", old.display()))?;
             if options.inside {
                 network::raise_loopback()?;
             }
@@ -118,8 +122,8 @@ fn chaos(options: &Options) -> Result<(), Box<dyn Error>> {
             }),
         None => run(options, seed, dir.path()),
     };
+    dir.disable_cleanup(run.is_err());
     if run.is_err() {
-        dir.disable_cleanup(true);
         eprintln!("{} was kept, except any tmpfs in it; to rerun, add --seed {seed}", dir.path().display());
     }
     run
