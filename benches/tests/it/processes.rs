@@ -10,15 +10,13 @@ use testkit::{Process, until};
 
 /// A request that takes this long shows that a process was paused.
 const PAUSE_MS: f64 = 250.0;
-/// Ends the repeats of a benchmark that always fails slowly.
-const RUNS_MAX: u32 = 10;
 
 /// The report of a benchmark that fails if a request does.
 ///
 /// A paused leader loses its group, and its requests may then fail. So a failed run is repeated if one of the report's
 /// `latencies` shows a pause. Each is a field and its unit in milliseconds.
-fn report_despite_pauses(arguments: &str, latencies: &[(&str, f64)]) -> Value {
-    for _ in 0..RUNS_MAX {
+fn report_despite_pauses(arguments: &str, runs_max: u32, latencies: &[(&str, f64)]) -> Value {
+    for _ in 0..runs_max {
         let dir = tempfile::tempdir().expect("a directory");
         let output = bench_in(dir.path(), &format!("{arguments} --json"));
         let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
@@ -28,7 +26,7 @@ fn report_despite_pauses(arguments: &str, latencies: &[(&str, f64)]) -> Value {
         }
         eprintln!("repeating a run that was paused: {report}\n{}", stderr(&output));
     }
-    panic!("`{arguments}` failed {RUNS_MAX} times");
+    panic!("`{arguments}` failed {runs_max} times");
 }
 
 #[test]
@@ -48,7 +46,7 @@ fn hosts_that_are_all_killed_under_load_lose_nothing() {
 #[test]
 fn leadership_is_transferred_under_load() {
     // A transfer to a paused host fails after an election timeout.
-    let report = report_despite_pauses("transfer --groups 5", &[("write_ms_max", 1.0), ("seconds", 1e3)]);
+    let report = report_despite_pauses("transfer --groups 5", 10, &[("write_ms_max", 1.0), ("seconds", 1e3)]);
     assert!(report["moved"] == 5 && report["writes"].as_u64() > Some(0), "{report}");
 }
 
@@ -62,7 +60,8 @@ fn a_run_fails_unless_every_leader_has_moved() {
 
 #[test]
 fn hosts_restart_in_turn_under_load_and_no_request_fails() {
-    let report = report_despite_pauses("rolling-restart --groups 5", &[("steady_ms_max", 1.0), ("pause_ms_max", 1.0)]);
+    let report =
+        report_despite_pauses("rolling-restart --groups 5", 3, &[("steady_ms_max", 1.0), ("pause_ms_max", 1.0)]);
     assert_eq!(report["restarts"].as_array().map(Vec::len), Some(3), "{report}");
     assert!(report["requests"].as_u64() > Some(0) && report["requests_failed"] == 0, "{report}");
 }
