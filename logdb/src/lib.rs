@@ -225,7 +225,8 @@ pub enum OpenError {
     Corrupt(String),
     /// The directory was restored from an older copy: peers have seen a later state of this store.
     #[error(
-        "data directory {0} is an older copy of this host's store; remove it and replace its replicas using new replica IDs"
+        "data directory {0} is an older copy of this host's store, or the host has run on one; move it away and keep \
+         it, and replace its replicas using new replica IDs"
     )]
     RolledBack(PathBuf),
     /// The key-value store failed.

@@ -17,6 +17,17 @@ pub enum Violation {
         /// This replica's commit index.
         commit: Index,
     },
+    /// A leader's log differs from this replica's committed entries.
+    #[error(
+        "leader {from} lacks the committed entry {index}, so the group has continued without writes that this replica \
+         has, as after a host's start on an older copy of its directory"
+    )]
+    LeaderLacksCommitted {
+        /// The leader.
+        from: ReplicaId,
+        /// An index at which the logs differ.
+        index: Index,
+    },
     /// A leader tried to overwrite an entry that it sent in the same term.
     #[error("leader {from} overwrites entry {index}, which it sent in the same term {term}")]
     LeaderRewroteLog {

@@ -61,6 +61,7 @@ impl Core {
         if prev.index < self.commit {
             sometimes!("append-of-what-is-committed");
             // A late or repeated append. Every leader has all committed entries, so acknowledge the commit index.
+            self.check_committed(from, prev, runs)?;
             self.accept(from, self.commit);
             return Ok(());
         }
@@ -72,6 +73,7 @@ impl Core {
             sometimes!(!knows_members, "append-before-the-first-snapshot");
             sometimes!(prev.index > self.log.last().index, "append-beyond-the-log");
             sometimes!(prev.index <= self.log.last().index, "append-after-a-conflict");
+            self.check_committed(from, prev, runs)?;
             let hint = self.log.find_conflict(prev.index, prev.term);
             self.send_held(from, Body::AppendRejected { rejected: prev.index, hint });
             return Ok(());
@@ -91,6 +93,17 @@ impl Core {
         self.learn_commit(commit);
         self.accept(from, matched);
         Ok(())
+    }
+
+    /// Fails if an append contradicts the committed entries. Such a leader could never advance this replica, whose
+    /// reads would meanwhile show another history. By log matching, the last committed index in the append decides.
+    #[cold]
+    fn check_committed(&self, from: ReplicaId, prev: LogPos, runs: &[Run]) -> Result<(), Violation> {
+        let run = runs.iter().rfind(|run| run.first() <= self.commit);
+        let LogPos { term, index } = run.map_or(prev, |run| LogPos::new(run.term(), run.last().min(self.commit)));
+        // Terms never fall, so a compacted entry has at most the term of the log's start.
+        let agrees = self.log.term_at(index).map_or(term <= self.log.start().term, |own| own == term);
+        if agrees || index > self.commit { Ok(()) } else { Err(Violation::LeaderLacksCommitted { from, index }) }
     }
 
     /// Appends the new entries of `runs`, truncating any conflicting tail.

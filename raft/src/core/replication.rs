@@ -508,15 +508,19 @@ impl Core {
     }
 
     pub(super) fn on_accepted(&mut self, from: ReplicaId, matched: Index) {
-        // An acknowledgement of what this leader never had is not of this leader's log.
-        let at = match self.peer(from) {
-            Some(at) if matched <= self.log.last().index && from != self.id => at,
-            _ => {
-                self.dropped += 1;
-                return;
-            }
+        let Some(at) = self.peer(from).filter(|_| from != self.id) else {
+            self.dropped += 1;
+            return;
         };
         let (start, last) = (self.log.start().index, self.log.last().index);
+        if matched > last {
+            // The member has committed entries that this leader lacks. A probe at the end of the log shows it that.
+            if self.peers[at].state == ProgressState::Probe {
+                self.peers[at].next = last.next();
+            }
+            self.dropped += 1;
+            return;
+        }
         self.count_response(at);
         let peer = &mut self.peers[at];
         peer.active = true;

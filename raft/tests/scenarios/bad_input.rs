@@ -55,11 +55,41 @@ fn undecodable_config_change_is_a_violation() {
 }
 
 #[test]
-fn overwriting_a_committed_entry_is_refused() {
-    let mut c = follower();
-    c.give(append(3, 2, 3, pos(1, 1), 2, &[run(3, 2, &["x"])]));
-    assert_eq!(c.net, [message(2, 3, 3, Body::AppendAccepted { matched: Index(2) })]);
-    assert_eq!(c.core(2).term_at(Index(2)), Some(Term(1)));
+fn an_append_that_contradicts_a_committed_entry_is_a_violation() {
+    let lacks = |index| Some(Violation::LeaderLacksCommitted { from: id(3), index: Index(index) });
+    assert_eq!(violation(append(3, 2, 3, pos(1, 1), 2, &[run(3, 2, &["x", "y"])])), lacks(2));
+    assert_eq!(violation(append(3, 2, 3, pos(3, 1), 2, &[])), lacks(1));
+    assert_eq!(violation(append(3, 2, 3, pos(3, 2), 2, &[])), lacks(2));
+    // Entry 3 is not committed.
+    assert_eq!(violation(append(3, 2, 3, pos(1, 1), 2, &[run(1, 2, &["b"]), run(3, 3, &["x"])])), None);
+    assert_eq!(violation(append(3, 2, 3, pos(3, 3), 2, &[])), None);
+}
+
+#[test]
+fn a_returning_follower_finds_that_its_leader_lacks_committed_entries() {
+    for (is_paced, is_compacted, later_writes) in
+        [(false, false, 0), (true, false, 0), (true, true, 0), (true, true, 9)]
+    {
+        let mut c = Cluster::with(&[1, 2, 3], |config| config.paced = is_paced);
+        c.elect(1);
+        let older = [1, 3].map(|n| (CoreConfig { paced: is_paced, ..config(n) }, c.node(n).disk.clone()));
+        c.write_each(1, 5);
+        if is_compacted {
+            c.compact(2);
+        }
+        older.into_iter().for_each(|(config, disk)| c.add(config, disk));
+        c.isolate(2);
+        c.elect(3);
+        c.write_each(3, later_writes);
+        let heartbeat_nanos = config(3).heartbeat_interval_nanos;
+        c.pass(3 * heartbeat_nanos);
+        c.heal();
+        let found = (0..50).find_map(|_| {
+            c.pass(heartbeat_nanos);
+            c.node(2).violation.clone()
+        });
+        assert!(matches!(found, Some(Violation::LeaderLacksCommitted { .. })), "{is_paced} {is_compacted}: {found:?}");
+    }
 }
 
 #[test]

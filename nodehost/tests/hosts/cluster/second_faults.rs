@@ -1,10 +1,8 @@
 //! A repair that meets another fault loses neither data nor a voter, and does not get stuck.
 
-use longboat::planner::PlanOptions;
 use longboat::view::{Finding, FindingKind};
 use longboat::*;
 use std::ops::ControlFlow;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::sleep;
@@ -33,7 +31,7 @@ pub(super) fn adopting(s: &mut Setup) {
     s.factory_with::<List>("list", |factory| factory.adopts(|group| group == GROUP));
 }
 
-fn broken(s: &mut Setup) {
+pub(super) fn broken(s: &mut Setup) {
     let factory = Factory::new("list", |_, _| Err::<List, _>(MachineError::user("no storage")));
     s.factories = vec![factory.adopts(|group| group == GROUP)];
 }
@@ -314,142 +312,6 @@ fn a_replica_is_not_deleted_for_a_majority_that_has_begun_anew() {
     let lost = || RecoverOptions::new([2, 3, 4].map(HostId));
     wait_for("the recovery", || hosts[1].cluster().recover(lost()).wait().is_ok());
     assert_eq!(hosts.read::<List>(1, GROUP), Vec::from_iter(0..20));
-}
-
-/// Starts the group on hosts 4 to 6 as an application does: with a bootstrap, or else by creating it.
-pub(super) fn begin(hosts: &Hosts, is_bootstrapped: bool) {
-    hosts.connected();
-    if is_bootstrapped {
-        (4..=6).for_each(|id| begin_on(hosts, id));
-    } else {
-        until("the group", || hosts.create(GROUP, "list", &[4, 5, 6]).ok());
-    }
-}
-
-fn begin_on(hosts: &Hosts, id: u64) {
-    let machine = hosts.machine::<List>(id, GROUP);
-    hosts[id].start_replica(bootstrap(4..=6), group_config(GROUP.0, id), || machine).unwrap();
-}
-
-/// Three hosts have written 42, and then begun the group anew on the directories in `wrong`. The first of them is
-/// closed. Returns its replica.
-fn begin_anew(wrong: &Path, is_bootstrapped: bool) -> (Hosts, ReplicaId) {
-    let mut hosts = Hosts::in_memory(0, adopting);
-    (4..=6).for_each(|id| hosts.open(id));
-    hosts.connected();
-    hosts.finalized();
-    begin(&hosts, is_bootstrapped);
-    hosts.put::<List>(4, GROUP, 42);
-    (4..=6).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
-    let replica = hosts[4].cluster().node().host().hosted_replica(GROUP).unwrap().replica;
-    hosts.close_all();
-    (4..=6).for_each(|id| hosts.open_with(id, |s| s.config.data_dir = wrong.join(id.to_string())));
-    hosts.connected();
-    hosts.finalized();
-    begin(&hosts, is_bootstrapped);
-    (4..=6).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
-    hosts.close(4);
-    (hosts, replica)
-}
-
-#[test]
-fn the_first_host_to_return_from_a_wrong_directory_keeps_the_only_copy() {
-    for is_bootstrapped in [true, false] {
-        let wrong = temp_dir();
-        let (mut hosts, replica) = begin_anew(wrong.path(), is_bootstrapped);
-        hosts.open(4);
-        let found = finding(&hosts[5], FindingKind::UnderReplicated, "host 4 ignores");
-        assert_has(&found.remedy, "keep the data on host 4");
-        wait_for("a plan without steps", || {
-            hosts[5].cluster().layout().wait().unwrap().plan(&PlanOptions::default()).unwrap().steps.is_empty()
-        });
-        // The controller would take this step after a survey that came too early.
-        wait_for("the refusal", || {
-            let error = hosts[5].move_replica(GROUP, replica, HostId(4), None, TIMEOUT).wait().unwrap_err();
-            error.to_string().contains("only copy")
-        });
-
-        for id in [5, 6] {
-            hosts.restart(id);
-            hosts.connected();
-        }
-        wait_for("the recovery", || {
-            hosts[4].cluster().recover(RecoverOptions::new([])).wait().is_ok_and(|report| report.is_complete())
-        });
-        let leader = until("a leader", || hosts[4].locate_group(GROUP, TIMEOUT).wait().ok());
-        let on = leader.membership.host_of(leader.leader).unwrap();
-        assert!(hosts.read::<List>(on.0, GROUP).contains(&42));
-    }
-}
-
-#[test]
-fn a_majority_on_wrong_directories_is_sent_back_to_the_writes_that_the_other_host_has_missed() {
-    let (wrong, mut hosts) = (temp_dir(), Hosts::in_memory(0, adopting));
-    (4..=6).for_each(|id| hosts.open(id));
-    hosts.connected();
-    hosts.finalized();
-    begin(&hosts, true);
-    (4..=6).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
-    hosts.close(4);
-    hosts.put::<List>(5, GROUP, 42);
-    hosts.close_all();
-    for id in [5, 6] {
-        hosts.open_with(id, |s| s.config.data_dir = wrong.path().join(id.to_string()));
-        begin_on(&hosts, id);
-    }
-    assert!(hosts.read::<List>(5, GROUP).is_empty());
-    hosts.open(4);
-    let found = finding(&hosts[4], FindingKind::UnderReplicated, "host 4 ignores");
-    assert_has(&found.remedy, "start them on their own, which may have writes that host 4 lacks");
-
-    (5..=6).for_each(|id| hosts.close(id));
-    (5..=6).for_each(|id| hosts.open(id));
-    assert!(hosts.read::<List>(5, GROUP).contains(&42));
-}
-
-#[test]
-fn the_only_copy_is_reported_and_kept_although_it_fails_to_start_and_is_removed() {
-    for is_bootstrapped in [true, false] {
-        let wrong = temp_dir();
-        let (mut hosts, replica) = begin_anew(wrong.path(), is_bootstrapped);
-        hosts.open_with(4, broken);
-        finding(&hosts[5], FindingKind::UnderReplicated, "host 4 ignores");
-        let removed = until("the removal", || hosts[5].remove_replica(GROUP, replica, None, TIMEOUT).wait().ok());
-        assert!(removed.data_left && hosts[4].has_replica(GROUP));
-        finding(&hosts[5], FindingKind::Clash, "only copy of the earlier writes");
-    }
-}
-
-#[test]
-fn a_repair_of_its_host_gives_up_the_only_copy_only_if_the_loss_is_accepted() {
-    for is_bootstrapped in [true, false] {
-        let wrong = temp_dir();
-        let (mut hosts, _) = begin_anew(wrong.path(), is_bootstrapped);
-        hosts.open(4);
-        finding(&hosts[5], FindingKind::UnderReplicated, "host 4 ignores");
-        let repair = |change: fn(&mut RebalanceOptions)| {
-            let mut options = RebalanceOptions::default();
-            change(&mut options);
-            hosts[5].cluster().repair(HostId(4), &options, |_| ControlFlow::Continue(())).wait()
-        };
-        wait_for("the repair's refusal", || {
-            let outcome = repair(|options| options.stall_timeout = Duration::from_secs(1));
-            matches!(outcome, Err(RebalanceError::OnlyCopy { host: HostId(4), group: GROUP, .. }))
-        });
-        wait_for("the dry run's obstacle", || {
-            let report = repair(|options| options.dry_run = true);
-            report.is_ok_and(|report| !report.complete && report.obstacle.is_some_and(|it| it.contains("only copy")))
-        });
-        wait_for("the refusal for the group", || {
-            let outcome = hosts[5].cluster().repair_replica(GROUP, HostId(4), TIMEOUT).wait();
-            outcome.is_err_and(|error| error.to_string().contains("only copy"))
-        });
-        wait_for("the repair", || {
-            drop(repair(|options| options.accept_data_loss = true));
-            hosts[5].cluster().health(TIMEOUT).wait().is_ok_and(|health| health.healthy)
-        });
-        assert!(hosts.read::<List>(4, GROUP).is_empty());
-    }
 }
 
 #[test]
