@@ -162,10 +162,13 @@ impl Coordinator {
             let read = |export: &BackupGroup| read_header(starter.export_disk(), dir, export);
             let (before, mut to_delete, mut unknown) = (Owners::of(&census), Vec::new(), None);
             if let Some(named) = named.as_ref().filter(|_| checks_rollback) {
-                let exports = manifest.groups.iter().filter(|export| named.contains(&export.group));
-                let keys = exports.filter_map(|export| read(export).map(|header| header.links.keys).transpose());
-                let keys = keys.collect::<Result<Vec<_>>>()?;
-                to_delete = Planner { manifest: &manifest, census: &census, own }.replaced(named, &keys);
+                let (planner, mut keys) = (Planner { manifest: &manifest, census: &census, own }, Vec::new());
+                for export in manifest.groups.iter().filter(|export| named.contains(&export.group)) {
+                    let links = read(export)?.links;
+                    planner.check_lineage(export.group, &links)?;
+                    keys.extend(links.keys);
+                }
+                to_delete = planner.replaced(named, &keys);
                 unknown =
                     to_delete.iter().find(|it| it.version.is_none() && census.merges(it.group)).map(|it| it.group);
                 to_delete.iter().for_each(|replaced| census.assume_deleted(replaced.group));

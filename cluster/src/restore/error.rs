@@ -44,6 +44,13 @@ pub enum OnlineRestoreError {
         /// A host that has it.
         host: HostId,
     },
+    /// A group that a rollback replaces has only its ID in common with the export: another split has created it, or none.
+    #[error(
+        "group {0} comes from another split than the backup's group with that ID, so it may have other keys, which a \
+         rollback would lose; use a backup that has it as it is now, or copy all of its keys that you need, delete \
+         it, and repeat this"
+    )]
+    LineageMismatch(GroupId),
     /// A range that a rollback replaces has no replica that can tell its keys.
     #[error(
         "range {0} still exists and may have taken over other keys since the backup, but cannot tell while it does not \

@@ -13,7 +13,7 @@ use longboat_raft::quorum::is_blocked;
 use longboat_raft::{
     Fingerprint, GroupEpoch, GroupId, GroupIdentity, History, HostId, Membership, ReplicaId, stable_hash,
 };
-use longboat_rsm::lineage::Lineage;
+use longboat_rsm::lineage::{Lineage, nonces_agree};
 use longboat_rsm::{RangeDescriptor, RangeState};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -90,6 +90,18 @@ impl Planner<'_> {
         let mut groups = Vec::from_iter(census.groups().into_iter().filter(|it| is_named(*it) || has_keys(*it)));
         groups.sort_by_key(|group| census.descriptor(*group).is_none_or(|own| own.state != RangeState::Retired));
         groups.into_iter().map(|group| ReplacedGroup { group, version: census.version(group) }).collect()
+    }
+
+    /// Fails unless the same split, or none, has created the group and its export. Descriptors decide for a range.
+    pub(super) fn check_lineage(&self, group: GroupId, exported: &Links) -> Result<()> {
+        let parent = |links: &Links| links.parent.map(|(parent, _)| parent);
+        let differs = |own: &Links| {
+            exported.keys.is_none() && (parent(own) != parent(exported) || !nonces_agree(own.nonce, exported.nonce))
+        };
+        match self.census.holders(group).iter().filter_map(|holder| holder.trace.links.as_ref()).any(differs) {
+            true => Err(OnlineRestoreError::LineageMismatch(group)),
+            false => Ok(()),
+        }
     }
 
     /// The `named` groups, or else those of the backup that do not exist.

@@ -292,6 +292,31 @@ fn a_restore_asks_for_the_deletion_of_a_group_only_if_it_would_then_succeed() {
 }
 
 #[test]
+fn a_rollback_does_not_replace_a_group_that_has_only_the_id_of_the_export() {
+    let mut hosts = start(1, &[1]);
+    hosts.create(OTHER, "m", &[1]).unwrap();
+    let before = back_up(&hosts);
+    split(&hosts, G, CHILD, 50);
+    let abandoned = back_up(&hosts);
+    for parent in [OTHER, G] {
+        roll_back(&mut hosts, &before, true);
+        split(&hosts, parent, CHILD, 20);
+        let check = |dir| {
+            until("a decision", || {
+                match hosts[1].cluster().restore(dir, only(&[G, CHILD]).check_rollback(true)).wait() {
+                    Err(Refusal::RelativeUnavailable { .. }) => None,
+                    outcome => Some(outcome),
+                }
+            })
+        };
+        let present = back_up(&hosts);
+        let refused = check(&abandoned);
+        assert!(matches!(refused, Err(Refusal::LineageMismatch(CHILD))), "{refused:?}");
+        assert_eq!(check(&present).unwrap().to_delete.len(), 2);
+    }
+}
+
+#[test]
 fn a_restore_does_not_replace_a_group_that_was_created_since_its_checks() {
     let mut hosts = start(2, &[1]);
     let before = back_up(&hosts);
