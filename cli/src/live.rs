@@ -144,7 +144,16 @@ pub(crate) fn run(command: Live) -> Outcome<bool> {
         }
         Live::StopReplica { group, host } => {
             let request = json!({ "command": "stop_replica", "group": group });
-            host.show(&request, |out, _| out.line(format!("group {group}: the replica on this host is stopped")))?
+            let stopped = format!("group {group}: the replica on this host is stopped");
+            let result = host.show(&request, |out, _| out.line(stopped))?;
+            if result["quorum_at_risk"] == true {
+                note(format_args!(
+                    "warning: the other voters of group {group} that are up to date are no quorum, so this replica may \
+                     have the only copy of some writes; restart the host to start it again, and do not remove its data \
+                     unless you mean to give those up"
+                ));
+            }
+            result
         }
         Live::RemoveData { group, yes: _, host } => {
             let request = json!({ "command": "remove_data", "group": group, "timeout_ms": host.timeout_ms() });

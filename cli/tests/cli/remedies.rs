@@ -307,6 +307,14 @@ fn a_replica_that_differs_is_found_and_rebuilt() {
 }
 
 #[test]
+fn stopping_a_replica_that_a_quorum_needs_warns_of_it() {
+    let hosts = start_unattended(3, |_| {});
+    hosts.put::<Sum>(3, GROUP, 7);
+    text(hosts.dir(3), "stop-replica 1");
+    assert_has(&said(&on(hosts.dir(2), "stop-replica 1")), "are no quorum");
+}
+
+#[test]
 fn an_under_replicated_group_is_restarted_or_repaired() {
     let mut hosts = start_unattended(3, |_| {});
     hosts.put::<Sum>(3, GROUP, 7);

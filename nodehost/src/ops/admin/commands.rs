@@ -5,11 +5,14 @@ use super::server::Reply;
 use super::{cluster, rebalance, status, top};
 use crate::{GroupId, HostId, NodeHost, ReplicaId, ReplicaKind};
 use longboat_cluster::planner::Goal;
+use longboat_cluster::restart::groups_at_risk;
 use serde_json::{Value, json};
 use std::time::Duration;
 
 /// How long the hosts may take to finalize the versions of their factories.
 const FINALIZE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the other voters may take to report their progress before a replica is stopped.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request's result. The client receives an error as its message.
 pub(super) type Outcome = Result<Value, Box<dyn std::error::Error>>;
@@ -41,8 +44,9 @@ pub(super) fn execute(host: &NodeHost, request: Request, line: &[u8], reply: &mu
         }
         Request::StopReplica { group } => {
             tracing::info!(group, "admin request: stop a replica");
+            let quorum_at_risk = is_needed_for_quorum(host, GroupId(group));
             host.stop_replica(GroupId(group))?;
-            Ok(json!({ "group": group }))
+            Ok(json!({ "group": group, "quorum_at_risk": quorum_at_risk }))
         }
         Request::RemoveData { group, timeout_ms } => {
             tracing::info!(group, "admin request: remove a replica's data");
@@ -119,6 +123,15 @@ fn describe_group(host: &NodeHost, group: GroupId, timeout: Duration) -> Outcome
     let range = host.cluster().node().host().group(group).and_then(|replica| replica.descriptor());
     result["range"] = range.map(|range| cluster::describe_range(group, &range)).into();
     Ok(result)
+}
+
+/// Whether the group may lack a quorum of up-to-date voters without this host's replica.
+fn is_needed_for_quorum(host: &NodeHost, group: GroupId) -> bool {
+    let cluster = host.cluster();
+    let running = cluster.node().host().registry.running();
+    let others = Vec::from_iter(running.iter().map(|replica| replica.group).filter(|other| *other != group));
+    let at_risk = groups_at_risk(cluster.node(), &others, Duration::ZERO).wait_timeout(QUORUM_TIMEOUT);
+    !matches!(at_risk, Ok(Ok(groups)) if !groups.contains(&group))
 }
 
 fn transfer(host: &NodeHost, group: GroupId, to: Target, timeout: Duration) -> Outcome {
