@@ -139,10 +139,10 @@ impl<K: Copy + Ord> Servers<K> {
         self.0.get_mut(&host).ok_or_else(|| io::Error::other("the host is not running"))?.signal(signal)
     }
 
-    /// Removes a host that has exited by itself, and returns its status.
+    /// Removes a host that has exited by itself, and returns its status. Panics if it has crashed.
     pub fn take_exited(&mut self, host: K) -> io::Result<Option<ExitStatus>> {
         let status = self.0.get_mut(&host).map_or(Ok(None), Process::exit_status)?;
-        Ok(status.inspect(|_| drop(self.0.remove(&host))))
+        Ok(status.inspect(|_| self.kill([host])))
     }
 
     /// Returns the process ID of a running host.
