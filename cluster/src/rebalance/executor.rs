@@ -433,12 +433,12 @@ impl Executor {
             Some(host) => self.check_retirement(host, survey).err(),
             None => self.check_none_kept(survey).err(),
         };
+        let obstacle = obstacle.map(|error| error.to_string()).or_else(|| survey.doubt(self.goal));
         let complete = match subject {
             Some(_) => obstacle.is_none() && skipped.iter().all(|group| group.reason != SkipReason::NoQuorum),
             None => obstacle.is_none() && skipped.is_empty() && unhealthy.is_empty() && unsurveyed.is_empty(),
         };
         let (retired, hosts) = (subject.is_some() && !dry_run, report::hosts(before, &survey.found.layout, subject));
-        let obstacle = obstacle.map(|error| error.to_string());
         RebalanceReport { dry_run, complete, retired, steps, hosts, skipped, unhealthy, unsurveyed, obstacle }
     }
 }

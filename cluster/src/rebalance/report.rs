@@ -27,8 +27,8 @@ pub struct RebalanceProgress {
 pub struct RebalanceReport {
     /// Whether this is only a plan.
     pub dry_run: bool,
-    /// Whether no group was left out: `skipped`, `unhealthy` and `unsurveyed` are empty. A decommission fails unless it
-    /// empties its host, and is complete if there is no `obstacle` and no group lacks a quorum.
+    /// Whether no group was left out: `skipped`, `unhealthy`, `unsurveyed` and `obstacle` are empty. A decommission fails
+    /// unless it empties its host, and is complete if there is no `obstacle` and no group lacks a quorum.
     pub complete: bool,
     /// Whether a host was retired.
     pub retired: bool,
@@ -44,6 +44,7 @@ pub struct RebalanceReport {
     /// answer, also those that may have lost a whole group. Such a group is not listed.
     pub unsurveyed: Vec<HostId>,
     /// In the dry run of a decommission, why the host could not be retired. In that of a repair, why it would fail.
+    /// Also set if a repair finds no replica on any host, as does a rebalance on a host that has reached no seed.
     pub obstacle: Option<String>,
 }
 

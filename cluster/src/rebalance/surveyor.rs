@@ -86,6 +86,17 @@ impl Surveyed {
         self.survey.unconfirmed().into_iter().filter(move |host| [Goal::Rebalance, Goal::Repair(*host)].contains(&goal))
     }
 
+    /// Why it proves nothing for `goal` that no replica was found: emptied hosts do not know which others exist.
+    pub(super) fn doubt(&self, goal: Goal) -> Option<String> {
+        let awaits_seed = self.survey.awaited_seeds.as_ref().is_some_and(|seeds| !seeds.may_be_first);
+        let expects_groups = matches!(goal, Goal::Repair(_)) || (goal == Goal::Rebalance && awaits_seed);
+        (expects_groups && self.survey.sightings().next().is_none()).then(|| {
+            "no host that answers has any replica; start the hosts that have the data, check this host's seeds or \
+             peers, and repeat this"
+                .to_owned()
+        })
+    }
+
     /// The hosts that may have a group which the survey lacks. A repaired host may have lost that group's last member.
     pub(super) fn unsurveyed(&self, goal: Goal) -> Vec<HostId> {
         Vec::from_iter(self.survey.hiding(Copies::Members { lost: usize::from(matches!(goal, Goal::Repair(_))) }))

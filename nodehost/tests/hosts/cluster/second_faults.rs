@@ -371,6 +371,15 @@ fn backups_and_repairs_are_incomplete_while_the_catalog_cannot_say_what_wiped_ho
 }
 
 #[test]
+fn a_repair_among_hosts_without_any_replica_is_incomplete() {
+    let hosts = Hosts::start(2, plain);
+    let repair = hosts[1].cluster().repair(HostId(2), &RebalanceOptions::default(), |_| ControlFlow::Continue(()));
+    let report = repair.wait().unwrap();
+    assert!(!report.complete, "{report:?}");
+    assert_has(&report.obstacle.unwrap(), "no host that answers has any replica");
+}
+
+#[test]
 fn a_group_whose_host_is_on_a_wrong_directory_is_not_given_up() {
     let (mut hosts, wrong) = (start_with_outsider(), temp_dir());
     hosts.create(GROUP, "list", &[4]).unwrap();
