@@ -82,7 +82,8 @@ pub(crate) struct FailureDetector {
     timeout_at: Time,
     /// Peers' store positions have advanced since they were last persisted.
     positions_dirty: bool,
-    persisted_at: Time,
+    /// When that was, or `None` if they are due at once.
+    persisted_at: Option<Time>,
     /// Held frames of peers that have now passed the rollback check.
     released: Vec<InFrame>,
     health: HealthWatch,
@@ -92,7 +93,7 @@ pub(crate) struct FailureDetector {
 impl FailureDetector {
     pub(crate) fn new(host: Arc<HostShared>, transport: Arc<dyn Transport>) -> Self {
         let last_round = host.clock.now();
-        let (watches, persisted_at) = (BTreeMap::new(), last_round);
+        let (watches, persisted_at) = (BTreeMap::new(), Some(last_round));
         Self {
             health: HealthWatch::default(),
             leadership: LeadershipExchange::new(host.config.seed),
@@ -286,9 +287,9 @@ impl FailureDetector {
     pub(crate) fn needs_persist(&mut self, now: Time) -> bool {
         // The whole table is rewritten, so a large one is written less often.
         let pause = PERSIST_NANOS * (1 + self.host.stores.kept_bytes() / PERSIST_BYTES);
-        let keep = self.positions_dirty && now.nanos_since(self.persisted_at) >= pause;
+        let keep = self.positions_dirty && self.persisted_at.is_none_or(|at| now.nanos_since(at) >= pause);
         if keep {
-            (self.positions_dirty, self.persisted_at) = (false, now);
+            (self.positions_dirty, self.persisted_at) = (false, Some(now));
         }
         keep
     }

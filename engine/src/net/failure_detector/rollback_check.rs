@@ -144,7 +144,7 @@ impl FailureDetector {
             watch.rollback_check = None;
             self.host.stores.proven(from, incarnation);
             // Persisted immediately: knowing an incarnation is what exposes copies taken before it.
-            (self.positions_dirty, self.persisted_at) = (true, Time::ZERO);
+            (self.positions_dirty, self.persisted_at) = (true, None);
             self.released.extend(held);
             return;
         }

@@ -450,6 +450,10 @@ fn a_replica_with_writes_that_an_older_copy_has_lost_stops_and_is_reported() {
         hosts.restart(3);
     }
     hosts.open(2);
-    finding(&hosts[3], FindingKind::NoQuorum, Problem::Quarantined.description());
-    assert!(hosts[2].has_replica(GROUP) && hosts[2].group::<List>(GROUP).is_err());
+    wait_for("the older copy to fail", || hosts[1].info().failed.is_some());
+    let is_quarantined = |row: &GroupSummary| row.group == GROUP && row.problem == Some(Problem::Quarantined);
+    wait_for("the quarantine", || hosts[2].group_summaries().iter().any(is_quarantined));
+    let health = hosts[3].cluster().health(Duration::from_secs(5)).wait().unwrap();
+    assert!(health.findings.iter().any(|found| found.groups.contains(&GROUP)), "{health:?}");
+    assert!(hosts[2].has_replica(GROUP));
 }
