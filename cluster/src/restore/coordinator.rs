@@ -162,12 +162,12 @@ impl Coordinator {
             let read = |export: &BackupGroup| read_header(starter.export_disk(), dir, export);
             let (before, mut to_delete, mut unknown) = (Owners::of(&census), Vec::new(), None);
             if let Some(named) = named.as_ref().filter(|_| checks_rollback) {
-                let (planner, mut keys) = (Planner { manifest: &manifest, census: &census, own }, Vec::new());
-                for export in manifest.groups.iter().filter(|export| named.contains(&export.group)) {
-                    let links = read(export)?.links;
-                    planner.check_lineage(export.group, &links)?;
-                    keys.extend(links.keys);
-                }
+                let planner = Planner { manifest: &manifest, census: &census, own };
+                let exports = manifest.groups.iter().filter(|export| named.contains(&export.group));
+                let lineages = exports.map(|export| Ok((export.group, read(export)?.links)));
+                let lineages = lineages.collect::<Result<BTreeMap<_, _>>>()?;
+                lineages.keys().try_for_each(|group| planner.check_lineage(*group, &lineages))?;
+                let keys = Vec::from_iter(lineages.into_values().filter_map(|links| links.keys));
                 to_delete = planner.replaced(named, &keys);
                 unknown =
                     to_delete.iter().find(|it| it.version.is_none() && census.merges(it.group)).map(|it| it.group);

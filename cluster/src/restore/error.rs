@@ -51,6 +51,17 @@ pub enum OnlineRestoreError {
          it, and repeat this"
     )]
     LineageMismatch(GroupId),
+    /// A group that a rollback replaces has keys which its export had given to a descendant that is not named.
+    #[error(
+        "group {group} has keys that group {child} had in the backup, as after an earlier rollback, so deleting it would \
+         leave those without an owner; name group {child} too, or use another backup if this one lacks it"
+    )]
+    ChildNotNamed {
+        /// The group to roll back.
+        group: GroupId,
+        /// The descendant of its export.
+        child: GroupId,
+    },
     /// A range that a rollback replaces has no replica that can tell its keys.
     #[error(
         "range {0} still exists and may have taken over other keys since the backup, but cannot tell while it does not \

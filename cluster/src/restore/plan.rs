@@ -92,16 +92,33 @@ impl Planner<'_> {
         groups.into_iter().map(|group| ReplacedGroup { group, version: census.version(group) }).collect()
     }
 
-    /// Fails unless the same split, or none, has created the group and its export. Descriptors decide for a range.
-    pub(super) fn check_lineage(&self, group: GroupId, exported: &Links) -> Result<()> {
-        let parent = |links: &Links| links.parent.map(|(parent, _)| parent);
-        let differs = |own: &Links| {
-            exported.keys.is_none() && (parent(own) != parent(exported) || !nonces_agree(own.nonce, exported.nonce))
-        };
-        match self.census.holders(group).iter().filter_map(|holder| holder.trace.links.as_ref()).any(differs) {
-            true => Err(OnlineRestoreError::LineageMismatch(group)),
-            false => Ok(()),
+    /// Fails unless the lineages show that the `named` exports have all keys of the existing `group`, which is one of
+    /// them. Descriptors decide for a range.
+    pub(super) fn check_lineage(&self, group: GroupId, named: &BTreeMap<GroupId, Links>) -> Result<()> {
+        let (census, exported) = (self.census, &named[&group]);
+        let lineages = |group| census.holders(group).into_iter().filter_map(|holder| holder.trace.links.as_ref());
+        let is_range = exported.keys.is_some() && (census.merges(group) || census.descriptor(group).is_some());
+        if is_range || lineages(group).next().is_none() {
+            return Ok(());
         }
+        let parent = |links: &Links| links.parent.map(|(parent, _)| parent);
+        if lineages(group).any(|own| parent(own) != parent(exported) || !nonces_agree(own.nonce, exported.nonce)) {
+            return Err(OnlineRestoreError::LineageMismatch(group));
+        }
+        // A child shows the split too, while its parent replays its log.
+        let has_split = |child: GroupId| {
+            let (index, nonce) = (exported.children[&child], exported.nonces.get(&child).copied().unwrap_or(0));
+            lineages(group).any(|own| own.has_split(child, index, nonce))
+                || lineages(child).any(|own| nonce != 0 && own.nonce == nonce)
+        };
+        let mut needed = Vec::from_iter(exported.children.keys().copied().filter(|child| !has_split(*child)));
+        // Imports can make the descendants form a cycle.
+        let mut seen = BTreeSet::new();
+        while let Some(child) = needed.pop() {
+            let links = named.get(&child).ok_or(OnlineRestoreError::ChildNotNamed { group, child })?;
+            needed.extend(links.children.keys().filter(|below| seen.insert(**below)));
+        }
+        Ok(())
     }
 
     /// The `named` groups, or else those of the backup that do not exist.

@@ -77,6 +77,13 @@ pub(super) fn restore(
     })
 }
 
+fn check_rollback(hosts: &Hosts, dir: &TempDir, groups: &[GroupId]) -> Result<OnlineRestoreReport, Refusal> {
+    until("a decision", || match hosts[1].cluster().restore(dir, only(groups).check_rollback(true)).wait() {
+        Err(Refusal::RelativeUnavailable { .. }) => None,
+        outcome => Some(outcome),
+    })
+}
+
 fn with_members(group: GroupId, on: &[u64]) -> RestoreOptions {
     let mut options = RestoreOptions::default();
     let members = InitialMembers::voters(on.iter().map(|id| (ReplicaId(100 + id), HostId(*id))));
@@ -276,12 +283,7 @@ fn a_restore_asks_for_the_deletion_of_a_group_only_if_it_would_then_succeed() {
     let all = hosts[1].cluster().restore(&before, OnlineRestoreOptions::default()).wait();
     assert!(matches!(all, Err(Refusal::NothingToRestore)), "{all:?}");
     split(&hosts, G, CHILD, 50);
-    let check = || {
-        until("a decision", || match hosts[1].cluster().restore(&before, only(&[G]).check_rollback(true)).wait() {
-            Err(Refusal::RelativeUnavailable { .. }) => None,
-            outcome => Some(outcome),
-        })
-    };
+    let check = || check_rollback(&hosts, &before, &[G]);
     assert_owned(check(), CHILD);
     delete(&hosts, CHILD);
     assert_eq!(Vec::from_iter(check().unwrap().to_delete.iter().map(|it| (it.group, it.version))), [(G, None)]);
@@ -301,19 +303,29 @@ fn a_rollback_does_not_replace_a_group_that_has_only_the_id_of_the_export() {
     for parent in [OTHER, G] {
         roll_back(&mut hosts, &before, true);
         split(&hosts, parent, CHILD, 20);
-        let check = |dir| {
-            until("a decision", || {
-                match hosts[1].cluster().restore(dir, only(&[G, CHILD]).check_rollback(true)).wait() {
-                    Err(Refusal::RelativeUnavailable { .. }) => None,
-                    outcome => Some(outcome),
-                }
-            })
-        };
         let present = back_up(&hosts);
-        let refused = check(&abandoned);
+        let refused = check_rollback(&hosts, &abandoned, &[G, CHILD]);
         assert!(matches!(refused, Err(Refusal::LineageMismatch(CHILD))), "{refused:?}");
-        assert_eq!(check(&present).unwrap().to_delete.len(), 2);
+        assert_eq!(check_rollback(&hosts, &present, &[G, CHILD]).unwrap().to_delete.len(), 2);
     }
+}
+
+#[test]
+fn undoing_a_rollback_needs_the_descendants_whose_keys_the_group_has_taken_back() {
+    let mut hosts = start(1, &[1]);
+    let before = back_up(&hosts);
+    split(&hosts, G, CHILD, 50);
+    split(&hosts, CHILD, THIRD, 80);
+    let after = back_up(&hosts);
+    roll_back(&mut hosts, &before, false);
+    for (named, missing) in [(&[G][..], CHILD), (&[G, CHILD], THIRD)] {
+        let refused = check_rollback(&hosts, &after, named);
+        assert!(matches!(refused, Err(Refusal::ChildNotNamed { group: G, child }) if child == missing), "{refused:?}");
+    }
+    assert_eq!(check_rollback(&hosts, &after, &[G, CHILD, THIRD]).unwrap().to_delete.len(), 1);
+    delete(&hosts, G);
+    restore(&hosts, 1, &after, &[G, CHILD, THIRD]).unwrap();
+    assert_eq!(hosts.put::<Counters>(1, CHILD, 70), 2);
 }
 
 #[test]

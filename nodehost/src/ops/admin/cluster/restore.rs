@@ -69,6 +69,7 @@ impl From<OnlineRestoreError> for Failure {
             E::NothingToRestore => ("nothing_to_restore", Value::Null),
             E::GroupExists { group, host } => ("group_exists", json!({ "group": group, "host": host })),
             E::LineageMismatch(group) => ("lineage_mismatch", json!({ "group": group })),
+            E::ChildNotNamed { group, child } => ("child_not_named", json!({ "group": group, "child": child })),
             E::KeysUnknown(group) => ("keys_unknown", json!({ "group": group })),
             E::RangeHasGrown { group, gap } => ("range_has_grown", json!({ "group": group, "gap": gap })),
             E::RangeHasShrunk { group, gap } => ("range_has_shrunk", json!({ "group": group, "gap": gap })),
