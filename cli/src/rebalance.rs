@@ -210,7 +210,8 @@ fn warn(report: &Value) {
     let unsurveyed: Vec<_> = items(&report["unsurveyed"]).iter().map(cell).collect();
     if !unsurveyed.is_empty() {
         note(format_args!(
-            "warning: groups may be missing from this list, because the catalog or one of these hosts did not answer: {}",
+            "warning: groups may be missing from this list, because the catalog or another host did not answer, so what \
+             these hosts had is unknown: {}",
             unsurveyed.join(", ")
         ));
     }

@@ -307,6 +307,15 @@ fn a_replica_that_differs_is_found_and_rebuilt() {
 }
 
 #[test]
+fn the_replica_of_the_catalog_is_not_stopped() {
+    let hosts = start_unattended(3, |_| {});
+    hosts.finalized();
+    run_until_done(hosts.dir(1), "cluster init");
+    let catalog = hosts[1].cluster().record().unwrap().group;
+    assert_has(&refusal(hosts.dir(1), &format!("stop-replica {catalog}")), "cannot be stopped");
+}
+
+#[test]
 fn stopping_a_replica_that_a_quorum_needs_warns_of_it() {
     let hosts = start_unattended(3, |_| {});
     hosts.put::<Sum>(3, GROUP, 7);

@@ -44,6 +44,9 @@ pub(super) fn execute(host: &NodeHost, request: Request, line: &[u8], reply: &mu
         }
         Request::StopReplica { group } => {
             tracing::info!(group, "admin request: stop a replica");
+            if host.cluster().record().is_some_and(|record| record.group == GroupId(group)) {
+                return Err("the catalog's replica cannot be stopped".into());
+            }
             let quorum_at_risk = is_needed_for_quorum(host, GroupId(group));
             host.stop_replica(GroupId(group))?;
             Ok(json!({ "group": group, "quorum_at_risk": quorum_at_risk }))
