@@ -53,8 +53,8 @@ pub enum OnlineRestoreError {
     LineageMismatch(GroupId),
     /// A group that a rollback replaces has keys which its export had given to a descendant that is not named.
     #[error(
-        "group {group} has keys that group {child} had in the backup, as after an earlier rollback, so deleting it would \
-         leave those without an owner; name group {child} too, or use another backup if this one lacks it"
+        "group {group} or its children have keys that group {child} had in the backup, as after an earlier rollback, so \
+         this one would leave those without an owner; name group {child} too, or use another backup if this one lacks it"
     )]
     ChildNotNamed {
         /// The group to roll back.
@@ -71,8 +71,8 @@ pub enum OnlineRestoreError {
     KeysUnknown(GroupId),
     /// A range that a rollback replaces has keys that no export of the named ranges has.
     #[error(
-        "range {group} has other keys than those to roll back, as after a merge, so after its deletion and this restore \
-         {gap}; to keep those, split it there with `split_at`, and to roll them back too, also name the ranges that had \
+        "range {group} has other keys than those to roll back, as after a merge or an earlier rollback, so after its \
+         deletion and this restore {gap}; to keep those, split it there with `split_at`, and to roll them back too, also name the ranges that had \
          them in the backup"
     )]
     RangeHasGrown {

@@ -92,24 +92,30 @@ impl Planner<'_> {
         groups.into_iter().map(|group| ReplacedGroup { group, version: census.version(group) }).collect()
     }
 
-    /// Fails unless the lineages show that the `named` exports have all keys of the existing `group`, which is one of
-    /// them. Descriptors decide for a range.
+    /// Fails unless the lineages show that the `named` exports have all keys of `group`, which is one of them, and of the
+    /// children that it has split off since. Descriptors decide for a range.
     pub(super) fn check_lineage(&self, group: GroupId, named: &BTreeMap<GroupId, Links>) -> Result<()> {
         let (census, exported) = (self.census, &named[&group]);
         let lineages = |group| census.holders(group).into_iter().filter_map(|holder| holder.trace.links.as_ref());
-        let is_range = exported.keys.is_some() && (census.merges(group) || census.descriptor(group).is_some());
-        if is_range || lineages(group).next().is_none() {
+        let is_absent = lineages(group).next().is_none();
+        if exported.keys.is_some() && (is_absent || census.merges(group) || census.descriptor(group).is_some()) {
             return Ok(());
         }
         let parent = |links: &Links| links.parent.map(|(parent, _)| parent);
         if lineages(group).any(|own| parent(own) != parent(exported) || !nonces_agree(own.nonce, exported.nonce)) {
             return Err(OnlineRestoreError::LineageMismatch(group));
         }
-        // A child shows the split too, while its parent replays its log.
+        // A child shows the split too, while its parent replays its log or is gone.
         let has_split = |child: GroupId| {
             let (index, nonce) = (exported.children[&child], exported.nonces.get(&child).copied().unwrap_or(0));
+            let mut deleted = census.traces(group).filter_map(|(_, trace)| trace.deleted.as_ref());
             lineages(group).any(|own| own.has_split(child, index, nonce))
-                || lineages(child).any(|own| nonce != 0 && own.nonce == nonce)
+                || lineages(child).any(|own| parent(own) == Some(group) && nonces_agree(own.nonce, nonce))
+                || (is_absent
+                    && deleted.any(|life| {
+                        life.children.contains(&child)
+                            && (life.nonces.is_empty() || life.nonces.contains(&nonce) || nonce == 0)
+                    }))
         };
         let mut needed = Vec::from_iter(exported.children.keys().copied().filter(|child| !has_split(*child)));
         // Imports can make the descendants form a cycle.

@@ -329,6 +329,31 @@ fn undoing_a_rollback_needs_the_descendants_whose_keys_the_group_has_taken_back(
 }
 
 #[test]
+fn a_rollback_of_a_deleted_group_needs_the_children_whose_keys_a_later_child_has() {
+    let mut hosts = start(1, &[1]);
+    let before = back_up(&hosts);
+    split(&hosts, G, CHILD, 50);
+    let after = back_up(&hosts);
+    roll_back(&mut hosts, &before, false);
+    split(&hosts, G, THIRD, 20);
+    delete(&hosts, G);
+    let refused = check_rollback(&hosts, &after, &[G]);
+    assert!(matches!(refused, Err(Refusal::ChildNotNamed { group: G, child: CHILD })), "{refused:?}");
+    assert_owned(check_rollback(&hosts, &after, &[G, CHILD]), THIRD);
+}
+
+#[test]
+fn a_rollback_goes_on_after_its_deletion_although_a_child_was_given_up_before_the_backup() {
+    let hosts = start(1, &[1]);
+    split(&hosts, G, CHILD, 50);
+    delete(&hosts, CHILD);
+    let backup = back_up(&hosts);
+    assert_eq!(check_rollback(&hosts, &backup, &[G]).unwrap().to_delete.len(), 1);
+    delete(&hosts, G);
+    assert!(check_rollback(&hosts, &backup, &[G]).unwrap().to_delete.is_empty());
+}
+
+#[test]
 fn a_restore_does_not_replace_a_group_that_was_created_since_its_checks() {
     let mut hosts = start(2, &[1]);
     let before = back_up(&hosts);
