@@ -93,7 +93,8 @@ impl Cluster {
                 }
                 if rpc.until(deadline) <= RETRY_PAUSE {
                     return Err(ClusterError::Timeout(format!(
-                        "no new machine answers as host {host}; start it with a seed, or pass its --address"
+                        "no new machine answers as host {host}; start it with a seed, or pass its --address, which a \
+                         static peer always needs"
                     )));
                 }
                 node.sleep(RETRY_PAUSE).await?;

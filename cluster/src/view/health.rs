@@ -78,10 +78,14 @@ impl Finding {
                 false => restarts,
             },
             FindingKind::NoQuorum if !emptied.is_empty() => {
-                let also = if may_return { ", and start or reconnect the missing hosts" } else { "" };
+                let next = match may_return {
+                    true => ", and start or reconnect the missing hosts, which may have the only copy of the last writes; \
+                             only if those hosts and the data are",
+                    false => "; if the data is",
+                };
                 let lost = if away.is_empty() { away } else { format!(" --lost {away}") };
                 format!(
-                    "check `data_dir` on {emptied}, and restart on the right path{also}; if the data is lost for good, run \
+                    "check `data_dir` on {emptied}, and restart on the right path{next} lost for good, run \
                      `longboat cluster recover{lost}`"
                 )
             }
