@@ -143,7 +143,7 @@ pub(crate) fn run(command: Live) -> Outcome<bool> {
             })?
         }
         Live::StopReplica { group, host } => {
-            let request = json!({ "command": "stop_replica", "group": group });
+            let request = json!({ "command": "stop_replica", "group": group, "timeout_ms": host.timeout_ms() });
             let stopped = format!("group {group}: the replica on this host is stopped");
             let result = host.show(&request, |out, _| out.line(stopped))?;
             if result["quorum_at_risk"] == true {

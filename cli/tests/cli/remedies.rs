@@ -320,7 +320,7 @@ fn stopping_a_replica_that_a_quorum_needs_warns_of_it() {
     let hosts = start_unattended(3, |_| {});
     hosts.put::<Sum>(3, GROUP, 7);
     text(hosts.dir(3), "stop-replica 1");
-    assert_has(&said(&on(hosts.dir(2), "stop-replica 1")), "are no quorum");
+    assert_has(&said(&on(hosts.dir(2), "stop-replica 1 --timeout 1s")), "are no quorum");
 }
 
 #[test]

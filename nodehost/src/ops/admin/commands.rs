@@ -11,8 +11,6 @@ use std::time::Duration;
 
 /// How long the hosts may take to finalize the versions of their factories.
 const FINALIZE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the other voters may take to report their progress before a replica is stopped.
-const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request's result. The client receives an error as its message.
 pub(super) type Outcome = Result<Value, Box<dyn std::error::Error>>;
@@ -42,12 +40,12 @@ pub(super) fn execute(host: &NodeHost, request: Request, line: &[u8], reply: &mu
             replica.request_compaction(None, timeout)?.wait()?;
             Ok(json!({ "group": group, "first_index": describe_group(host, GroupId(group), timeout)?["first_index"] }))
         }
-        Request::StopReplica { group } => {
+        Request::StopReplica { group, timeout_ms } => {
             tracing::info!(group, "admin request: stop a replica");
             if host.cluster().record().is_some_and(|record| record.group == GroupId(group)) {
                 return Err("the catalog's replica cannot be stopped".into());
             }
-            let quorum_at_risk = is_needed_for_quorum(host, GroupId(group));
+            let quorum_at_risk = is_needed_for_quorum(host, GroupId(group), timeout_ms.millis());
             host.stop_replica(GroupId(group))?;
             Ok(json!({ "group": group, "quorum_at_risk": quorum_at_risk }))
         }
@@ -129,11 +127,11 @@ fn describe_group(host: &NodeHost, group: GroupId, timeout: Duration) -> Outcome
 }
 
 /// Whether the group may lack a quorum of up-to-date voters without this host's replica.
-fn is_needed_for_quorum(host: &NodeHost, group: GroupId) -> bool {
+fn is_needed_for_quorum(host: &NodeHost, group: GroupId, timeout: Duration) -> bool {
     let cluster = host.cluster();
     let running = cluster.node().host().registry.running();
     let others = Vec::from_iter(running.iter().map(|replica| replica.group).filter(|other| *other != group));
-    let at_risk = groups_at_risk(cluster.node(), &others, Duration::ZERO).wait_timeout(QUORUM_TIMEOUT);
+    let at_risk = groups_at_risk(cluster.node(), &others, Duration::ZERO).wait_timeout(timeout);
     !matches!(at_risk, Ok(Ok(groups)) if !groups.contains(&group))
 }
 

@@ -47,6 +47,7 @@ pub(crate) enum Request {
     },
     StopReplica {
         group: u64,
+        timeout_ms: Timeout,
     },
     RemoveData {
         group: u64,
