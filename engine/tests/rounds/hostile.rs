@@ -29,8 +29,9 @@ const DIR: &str = "/data";
 /// This host's store id.
 const STORE: StoreId = StoreId(3);
 /// The messages of invariant violations. Any other quarantine reason is a failed assertion.
-const VIOLATIONS: [&str; 7] = [
+const VIOLATIONS: [&str; 8] = [
     "overwrites the committed entry",
+    "lacks the committed entry",
     "overwrites entry",
     "commits through",
     "both lead in term",
