@@ -3,7 +3,7 @@
 use super::REQUEST_TIMEOUT;
 use crate::catalog::{Catalog, Contents, GroupRecord, GroupState};
 use crate::ownership::RangeVersion;
-use crate::survey::{Consult, Departures, Detail, Report, Scope, Selection, Survey, Trace};
+use crate::survey::{Consult, Departures, Detail, Links, Report, Scope, Selection, Survey, Trace};
 use crate::{ClusterError, Node};
 use longboat_engine::calls::CallError;
 use longboat_engine::config::FIRST_EPOCH;
@@ -128,6 +128,11 @@ impl Census {
         if let Some(record) = self.catalog.as_mut().and_then(|catalog| catalog.groups.get_mut(&group)) {
             record.state = GroupState::Deleted;
         }
+    }
+
+    /// The lineages of the group's replicas.
+    pub(super) fn lineages(&self, group: GroupId) -> impl Iterator<Item = &Links> {
+        self.holders(group).into_iter().filter_map(|holder| holder.trace.links.as_ref())
     }
 
     /// How many of the group's recorded hosts have not answered, and how many voters it has.

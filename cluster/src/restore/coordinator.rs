@@ -182,7 +182,14 @@ impl Coordinator {
                 selection => selection?,
             };
             // The backup need not be intact in what is not restored.
-            let plans = planner.plan(&selected, &headers, |export| dir.lineage(export.name()).ok())?;
+            let plan = |census: &Census| {
+                let planner = Planner { manifest: &manifest, census, own };
+                planner.plan(&selected, &headers, |export| dir.lineage(export.name()).ok())
+            };
+            let plans = match plan(&census) {
+                Ok(plans) => plans,
+                Err(refusal) => return Err(refusal_to_report(refusal, census, plan)),
+            };
             let unavailable = if named.is_none() { planner.unavailable(&plans) } else { Vec::new() };
             let imported = plans.iter().zip(headers).filter(|(plan, _)| plan.record.is_some());
             let keys = imported.filter_map(|(plan, header)| Some((plan.life.group, header.links.keys?)));
@@ -382,6 +389,28 @@ fn read_header(disk: &SharedDisk, dir: &BackupDir, export: &BackupGroup) -> Resu
     let lineage = dir.lineage(name).map_err(|error| dir.unusable(name, error))?;
     let keys = export_descriptor(disk, &export.export_dir(dir.path())).map_err(|error| dir.unusable(name, error))?;
     Ok(Header { links: Links::new(&lineage, keys), members })
+}
+
+/// The remedy for a conflict with a descendant is to delete it. So that is reported only if the plan would succeed without
+/// such descendants, and otherwise the refusal that would remain.
+fn refusal_to_report(
+    first: OnlineRestoreError,
+    mut census: Census,
+    plan: impl Fn(&Census) -> Result<Vec<Planned>>,
+) -> OnlineRestoreError {
+    let mut later = None;
+    while let &OnlineRestoreError::KeysOwned { group, owner } = later.as_ref().unwrap_or(&first) {
+        let descends = |own: &Links| own.keys.is_none() && own.line(owner).any(|(_, (above, _), _)| above == group);
+        if !census.lineages(owner).any(descends) {
+            break;
+        }
+        census.assume_deleted(owner);
+        match plan(&census) {
+            Ok(_) => return first,
+            Err(refusal) => later = Some(refusal),
+        }
+    }
+    later.unwrap_or(first)
 }
 
 /// The groups to restore, and their headers.

@@ -72,8 +72,8 @@ pub enum OnlineRestoreError {
     /// A range that a rollback replaces has keys that no export of the named ranges has.
     #[error(
         "range {group} has other keys than those to roll back, as after a merge or an earlier rollback, so after its \
-         deletion and this restore {gap}; to keep those, split it there with `split_at`, and to roll them back too, also name the ranges that had \
-         them in the backup"
+         deletion and this restore {gap}; to keep those, split it there with `split_at`, and to roll them back too, \
+         also name the ranges that had them in the backup"
     )]
     RangeHasGrown {
         /// The range.

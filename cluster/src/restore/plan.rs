@@ -96,28 +96,17 @@ impl Planner<'_> {
     /// children that it has split off since. Descriptors decide for a range.
     pub(super) fn check_lineage(&self, group: GroupId, named: &BTreeMap<GroupId, Links>) -> Result<()> {
         let (census, exported) = (self.census, &named[&group]);
-        let lineages = |group| census.holders(group).into_iter().filter_map(|holder| holder.trace.links.as_ref());
-        let is_absent = lineages(group).next().is_none();
+        let is_absent = census.lineages(group).next().is_none();
         if exported.keys.is_some() && (is_absent || census.merges(group) || census.descriptor(group).is_some()) {
             return Ok(());
         }
         let parent = |links: &Links| links.parent.map(|(parent, _)| parent);
-        if lineages(group).any(|own| parent(own) != parent(exported) || !nonces_agree(own.nonce, exported.nonce)) {
+        if census.lineages(group).any(|own| parent(own) != parent(exported) || !nonces_agree(own.nonce, exported.nonce))
+        {
             return Err(OnlineRestoreError::LineageMismatch(group));
         }
-        // A child shows the split too, while its parent replays its log or is gone.
-        let has_split = |child: GroupId| {
-            let (index, nonce) = (exported.children[&child], exported.nonces.get(&child).copied().unwrap_or(0));
-            let mut deleted = census.traces(group).filter_map(|(_, trace)| trace.deleted.as_ref());
-            lineages(group).any(|own| own.has_split(child, index, nonce))
-                || lineages(child).any(|own| parent(own) == Some(group) && nonces_agree(own.nonce, nonce))
-                || (is_absent
-                    && deleted.any(|life| {
-                        life.children.contains(&child)
-                            && (life.nonces.is_empty() || life.nonces.contains(&nonce) || nonce == 0)
-                    }))
-        };
-        let mut needed = Vec::from_iter(exported.children.keys().copied().filter(|child| !has_split(*child)));
+        let mut needed =
+            Vec::from_iter(exported.children.keys().copied().filter(|child| !self.has_split(group, exported, *child)));
         // Imports can make the descendants form a cycle.
         let mut seen = BTreeSet::new();
         while let Some(child) = needed.pop() {
@@ -125,6 +114,23 @@ impl Planner<'_> {
             needed.extend(links.children.keys().filter(|below| seen.insert(**below)));
         }
         Ok(())
+    }
+
+    /// Whether the present `group`, or a deleted life of an absent one, has made the `exported` one's split into `child`.
+    fn has_split(&self, group: GroupId, exported: &Links, child: GroupId) -> bool {
+        let census = self.census;
+        let (index, nonce) = (exported.children[&child], exported.nonces.get(&child).copied().unwrap_or(0));
+        // A child shows the split too, while its parent replays its log or is gone.
+        let is_child =
+            |own: &Links| own.parent.is_some_and(|(parent, _)| parent == group) && nonces_agree(own.nonce, nonce);
+        if census.lineages(group).any(|own| own.has_split(child, index, nonce)) || census.lineages(child).any(is_child)
+        {
+            return true;
+        }
+        let deleted = census.traces(group).filter_map(|(_, trace)| trace.deleted.as_ref());
+        let mut with_child = deleted.filter(|life| life.children.contains(&child));
+        census.lineages(group).next().is_none()
+            && with_child.any(|life| life.nonces.is_empty() || life.nonces.contains(&nonce) || nonce == 0)
     }
 
     /// The `named` groups, or else those of the backup that do not exist.

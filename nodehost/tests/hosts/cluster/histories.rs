@@ -294,6 +294,21 @@ fn a_restore_asks_for_the_deletion_of_a_group_only_if_it_would_then_succeed() {
 }
 
 #[test]
+fn a_restore_reports_an_ancestor_before_it_asks_for_the_deletion_of_a_child() {
+    let mut hosts = start(1, &[1]);
+    split(&hosts, G, CHILD, 67);
+    let earlier = back_up(&hosts);
+    split(&hosts, G, THIRD, 30);
+    let later = back_up(&hosts);
+    roll_back(&mut hosts, &earlier, false);
+    split(&hosts, CHILD, OTHER, 80);
+    assert_owned(check_rollback(&hosts, &later, &[CHILD, THIRD]), G);
+    assert_owned(check_rollback(&hosts, &later, &[G, CHILD, THIRD]), OTHER);
+    delete_whole(&hosts, CHILD);
+    assert_owned(restore(&hosts, 1, &later, &[CHILD, THIRD]), G);
+}
+
+#[test]
 fn a_rollback_does_not_replace_a_group_that_has_only_the_id_of_the_export() {
     let mut hosts = start(1, &[1]);
     hosts.create(OTHER, "m", &[1]).unwrap();
