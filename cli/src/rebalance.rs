@@ -196,7 +196,8 @@ fn warn(report: &Value) {
         let listed: Vec<_> = unhealthy.iter().take(LISTED_MAX).map(cell).collect();
         let (count, more) = (unhealthy.len(), if unhealthy.len() > LISTED_MAX { ", ..." } else { "" });
         note(format_args!(
-            "warning: groups left alone because a member does not run: {count} ({}{more})",
+            "warning: groups left alone because a member does not run: {count} ({}{more}); `longboat cluster health` \
+             has the remedy",
             listed.join(", ")
         ));
     }

@@ -127,6 +127,7 @@ fn the_commands_that_remedies_name_compact_a_log_and_remove_a_stopped_replica() 
     hosts[1].stop_replica(GroupId(1)).unwrap();
     assert_has(&refusal(&dir, "remove-data 1"), "--yes");
     text(&dir, "remove-data 1 --yes");
+    assert_has(&refusal(&dir, "remove-data 1 --yes"), "no data of group 1");
     wait_for("the finding", || refusal(&dir, "cluster health").contains("host 1 does not have its replica"));
 }
 

@@ -21,7 +21,7 @@ mod replace;
 mod status;
 mod term;
 
-pub use fenced::Fenced;
+pub use fenced::{FenceReports, Fenced};
 pub use replace::{UndoAddress, serve_replacements};
 pub(crate) use status::Trouble;
 pub use status::{ControllerStatus, ControllerWait};
@@ -39,7 +39,7 @@ const LEADER_POLL: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub(crate) struct Published {
     admitter: OnceLock<Arc<replace::Admitter>>,
-    fenced: fenced::Latest,
+    fence_reports: Mutex<FenceReports>,
     status: Mutex<ControllerStatus>,
     /// That of this host's last term.
     history: Mutex<history::History>,

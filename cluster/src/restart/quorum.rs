@@ -35,11 +35,15 @@ struct Ballot {
     fences: BTreeSet<(ReplicaId, ReplicaId)>,
 }
 
-/// Resolves to the groups, other than those in `except`, that have no quorum of current voters on other hosts. Waits up
+/// Resolves to the `selected` groups that have no quorum of current voters on other hosts. Waits up
 /// to `timeout` for voters that are catching up.
-pub fn groups_at_risk(node: &Arc<Node>, except: &[GroupId], timeout: Duration) -> PendingCluster<Vec<GroupId>> {
-    let (host, except) = (node.host(), BTreeSet::from_iter(except));
-    let running = host.registry.running().into_iter().filter(|replica| !except.contains(&replica.group));
+pub fn groups_at_risk(
+    node: &Arc<Node>,
+    selected: impl Fn(GroupId) -> bool,
+    timeout: Duration,
+) -> PendingCluster<Vec<GroupId>> {
+    let host = node.host();
+    let running = host.registry.running().into_iter().filter(|replica| selected(replica.group));
     let mut ballots: BTreeMap<_, _> = running.filter_map(|own| Some((own.group, Ballot::of(host, &own)?))).collect();
     let task = Arc::clone(node);
     node.run(async move {

@@ -226,6 +226,11 @@ impl NodeHost {
             && !peers.any(|host| tcp.is_connected_both_ways(host))
     }
 
+    /// Whether this host knows another, or can learn of one by gossip.
+    pub(super) fn may_have_peers(&self) -> bool {
+        self.inner.discovery.options.gossip || self.inner.node.hosts().len() > 1
+    }
+
     /// Why this host works with none of its peers although some respond, with the remedy.
     pub(crate) fn disconnection(&self) -> Option<String> {
         let (tcp, (own, peers)) = (

@@ -10,6 +10,7 @@ use longboat_engine::{Balancing, DrainProgress};
 use longboat_raft::GroupId;
 use longboat_rsm::{RequestError, Stage};
 use serde::{Serialize, Serializer};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// How long the workers may take to list their groups after the drain's timeout.
@@ -88,7 +89,8 @@ impl NodeHost {
             report.quorum_at_risk.extend(survey.quorum_at_risk);
         }
         let left = deadline.saturating_duration_since(Instant::now());
-        let lagging = groups_at_risk(&inner.node, &report.quorum_at_risk, left);
+        let reported = BTreeSet::from_iter(report.quorum_at_risk.iter().copied());
+        let lagging = groups_at_risk(&inner.node, |group| !reported.contains(&group), left);
         let lagging = lagging.wait_timeout(left.saturating_add(2 * SURVEY_TIMEOUT));
         inner.check_serving()?;
         report.quorum_at_risk.extend(lagging.map_err(|_| BLOCKED)?.map_err(|_| RequestError::Stopped)?);

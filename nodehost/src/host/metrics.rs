@@ -2,11 +2,15 @@
 
 use super::{NodeHost, OpenError};
 use crate::ops::metrics::{Bound, Sample, Source};
-use crate::{Activity, MetricsOptions};
+use crate::{Activity, KnownHost, MetricsOptions};
+use longboat_cluster::controller::FenceReports;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 impl NodeHost {
+    /// The [exclusion](Self::exclusion) of a host that does not know yet whether it is fenced.
+    pub(crate) const STARTING: &str = "starting";
+
     /// Returns the host's metrics in the Prometheus text format, version 0.0.4. `docs/reference/metrics.md` lists them.
     ///
     /// At most thirty series name a group, and no group is woken. Blocks like
@@ -42,17 +46,30 @@ impl NodeHost {
         let (tcp, shared) = (self.inner.transport.tcp(), &self.inner.shared);
         // Without gossip, a decommission ends with a host that takes no replicas and runs none.
         let has_left = shared.factories.refuses_new_replicas() && shared.registry.running_count() == 0;
+        let reports = FenceReports::of(&self.inner.node);
         if shared.stores.timeline.is_waiting() {
             Some("waiting")
         } else if has_left || tcp.is_some_and(|tcp| tcp.is_retired()) {
             Some("retired")
-        } else if self.cluster().fenced().is_some() {
+        } else if reports.fenced.is_some() {
             Some("fenced")
         } else if tcp.and_then(|tcp| tcp.awaited_seeds()).is_some_and(|seeds| !seeds.may_be_first) {
             Some("seed not reached")
+        } else if shared.registry.running_count() == 0 && self.awaits_admission() {
+            Some("not admitted")
         } else {
-            (shared.registry.running_count() == 0 && self.awaits_admission()).then_some("not admitted")
+            self.awaits_fence_reports(&reports).then_some(Self::STARTING)
         }
+    }
+
+    /// Whether peers have yet to say if they have fenced this host. One that has no replica and has heard from none may
+    /// have lost its directory, so it also waits for a first peer that connects late.
+    fn awaits_fence_reports(&self, reports: &FenceReports) -> bool {
+        if !reports.is_settled {
+            return self.may_have_peers();
+        }
+        let is_connected = |known: &KnownHost| known.host != self.id() && known.connected;
+        !reports.has_answer && self.inner.shared.registry.running_count() == 0 && self.hosts().iter().any(is_connected)
     }
 
     /// Serves the socket from [`bind`].

@@ -3,14 +3,17 @@
 use super::request::{Request, Target};
 use super::server::Reply;
 use super::{cluster, rebalance, status, top};
-use crate::{GroupId, HostId, NodeHost, ReplicaId, ReplicaKind};
+use crate::{GroupId, HostId, NodeHost, ReplicaId, ReplicaKind, RequestError};
 use longboat_cluster::planner::Goal;
 use longboat_cluster::restart::groups_at_risk;
 use serde_json::{Value, json};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How long the hosts may take to finalize the versions of their factories.
 const FINALIZE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long `status` waits for a starting host to learn whether it is fenced, and how often it looks.
+const START_WAIT: Duration = Duration::from_secs(4);
+const START_POLL: Duration = Duration::from_millis(10);
 
 /// A request's result. The client receives an error as its message.
 pub(super) type Outcome = Result<Value, Box<dyn std::error::Error>>;
@@ -19,7 +22,10 @@ pub(super) type Outcome = Result<Value, Box<dyn std::error::Error>>;
 pub(super) fn execute(host: &NodeHost, request: Request, line: &[u8], reply: &mut Reply) -> Outcome {
     match request {
         Request::Cluster { name, .. } => Ok(cluster::execute(host, &name, line, reply)?),
-        Request::Status {} => Ok(status::of(host, &host.info(), &host.group_summaries())),
+        Request::Status {} => {
+            await_start(host);
+            Ok(status::of(host, &host.info(), &host.group_summaries()))
+        }
         Request::Ping {} => Ok(json!({})),
         Request::Groups { unhealthy } => groups(host, unhealthy, reply),
         Request::Group { group, timeout_ms } => describe_group(host, GroupId(group), timeout_ms.millis()),
@@ -51,7 +57,10 @@ pub(super) fn execute(host: &NodeHost, request: Request, line: &[u8], reply: &mu
         }
         Request::RemoveData { group, timeout_ms } => {
             tracing::info!(group, "admin request: remove a replica's data");
-            let removed = host.remove_data(GroupId(group))?.wait_timeout(timeout_ms.millis());
+            let removed = match host.remove_data(GroupId(group)) {
+                Err(RequestError::NotHere(_)) => return Err(format!("this host has no data of group {group}").into()),
+                removal => removal?.wait_timeout(timeout_ms.millis()),
+            };
             removed.map_err(|_| format!("the data of group {group} is still being removed"))??;
             Ok(json!({ "group": group }))
         }
@@ -99,6 +108,13 @@ pub(super) fn execute(host: &NodeHost, request: Request, line: &[u8], reply: &mu
     }
 }
 
+fn await_start(host: &NodeHost) {
+    let deadline = Instant::now() + START_WAIT;
+    while host.exclusion() == Some(NodeHost::STARTING) && Instant::now() < deadline {
+        std::thread::sleep(START_POLL);
+    }
+}
+
 fn groups(host: &NodeHost, only_unhealthy: bool, reply: &mut Reply) -> Outcome {
     let mut rows = host.group_summaries();
     let total = rows.len();
@@ -128,11 +144,8 @@ fn describe_group(host: &NodeHost, group: GroupId, timeout: Duration) -> Outcome
 
 /// Whether the group may lack a quorum of up-to-date voters without this host's replica.
 fn is_needed_for_quorum(host: &NodeHost, group: GroupId, timeout: Duration) -> bool {
-    let cluster = host.cluster();
-    let running = cluster.node().host().registry.running();
-    let others = Vec::from_iter(running.iter().map(|replica| replica.group).filter(|other| *other != group));
-    let at_risk = groups_at_risk(cluster.node(), &others, Duration::ZERO).wait_timeout(timeout);
-    !matches!(at_risk, Ok(Ok(groups)) if !groups.contains(&group))
+    let at_risk = groups_at_risk(host.cluster().node(), |own| own == group, Duration::ZERO).wait_timeout(timeout);
+    !matches!(at_risk, Ok(Ok(groups)) if groups.is_empty())
 }
 
 fn transfer(host: &NodeHost, group: GroupId, to: Target, timeout: Duration) -> Outcome {

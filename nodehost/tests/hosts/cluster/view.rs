@@ -219,7 +219,7 @@ fn a_host_is_not_ready_before_it_reaches_a_seed_or_after_it_is_retired() {
 
     let first = gossiping(dirs[0].path(), 1, None);
     let second = gossiping(dirs[1].path(), 2, Some(first.local_address()));
-    wait_for("readiness", || readiness(&second) == "200 ok" && first.hosts().len() == 2);
+    wait_for("readiness", || first.hosts().len() == 2 && [&second, &first].map(readiness) == ["200 ok"; 2]);
     first.retire_host(HostId(2)).unwrap();
     wait_for("the retired host to learn it", || readiness(&second) == "503 retired");
     assert_eq!(readiness(&first), "200 ok");
@@ -270,7 +270,11 @@ fn a_fenced_host_is_not_ready_until_it_is_repaired() {
     hosts.put::<Sum>(3, GroupId(1), 1);
     hosts.wipe(3);
     hosts.open(3);
-    wait_for("the host to learn of its fence", || readiness(&hosts[3]) == "503 fenced");
+    wait_for("the host to learn of its fence", || {
+        let answer = readiness(&hosts[3]);
+        assert_ne!(answer, "200 ok");
+        answer == "503 fenced"
+    });
     hosts[1].repair(HostId(3), &RebalanceOptions::default(), |_| std::ops::ControlFlow::Continue(())).unwrap();
     wait_for("readiness", || readiness(&hosts[3]) == "200 ok");
 }
@@ -323,7 +327,8 @@ fn a_host_of_an_older_release_is_drained_around_and_reported_until_it_is_upgrade
     // Like release 0.1.1, it can only list its replicas.
     hosts[3].cluster().node().host().calls.serve(Service::Cluster, |request| request.refuse(CallError::NoService));
     assert_has(&finding(&hosts[1], FindingKind::HostOutdated).remedy, "upgrade it");
-    let at_risk = || longboat_cluster::restart::groups_at_risk(hosts[1].cluster().node(), &[], TIMEOUT).wait().unwrap();
+    let at_risk =
+        || longboat_cluster::restart::groups_at_risk(hosts[1].cluster().node(), |_| true, TIMEOUT).wait().unwrap();
     wait_for("a quorum without host 1", || at_risk().is_empty());
     hosts.restart(3);
     health(&hosts[1], &[]);
