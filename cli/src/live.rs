@@ -6,8 +6,11 @@ use clap::{ArgGroup, Args, Subcommand};
 use longboat::{AdminError, FEATURE_LEVEL};
 use serde_json::{Value, json};
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+/// How long `status` waits for a host that is `starting`, and how often it asks.
+const START_WAIT: Duration = Duration::from_secs(4);
+const START_POLL: Duration = Duration::from_millis(100);
 /// How much longer than a request's own timeout to wait for the host's answer.
 const GRACE: Duration = Duration::from_secs(15);
 
@@ -121,6 +124,19 @@ impl Running {
         crate::admin::request(&self.data_dir, request, self.timeout + grace, progress)
     }
 
+    /// Asks for the status, and gives a host that has just started time to learn whether it is fenced.
+    fn status(&self) -> Result<Value, AdminError> {
+        let deadline = Instant::now() + START_WAIT.min(self.timeout);
+        loop {
+            let status = self.request(&json!({ "command": "status" }), drop)?;
+            if status["excluded"] != "starting" || !status["failed"].is_null() || Instant::now() + START_POLL > deadline
+            {
+                return Ok(status);
+            }
+            std::thread::sleep(START_POLL);
+        }
+    }
+
     /// Sends a request, prints its result as JSON or with `text`, and returns it.
     fn show(&self, request: &Value, text: impl FnOnce(&mut Out, &Value) -> Outcome<()>) -> Outcome<Value> {
         let result = self.request(request, drop)?;
@@ -133,7 +149,8 @@ impl Running {
 pub(crate) fn run(command: Live) -> Outcome<bool> {
     match command {
         Live::Status { check, host } => {
-            let status = host.show(&json!({ "command": "status" }), report::status)?;
+            let status = host.status()?;
+            Out::with(|out| if host.json { out.json(&status) } else { report::status(out, &status) })?;
             return Ok(!check || report::state(&status) == report::SERVING);
         }
         Live::Compact { group, host } => {

@@ -211,8 +211,8 @@ fn warn(report: &Value) {
     let unsurveyed: Vec<_> = items(&report["unsurveyed"]).iter().map(cell).collect();
     if !unsurveyed.is_empty() {
         note(format_args!(
-            "warning: groups may be missing from this list, because the catalog or another host did not answer, so what \
-             these hosts had is unknown: {}",
+            "warning: groups may be missing from this list, because the catalog or another host did not answer, so it \
+             is unknown what was on the hosts with these IDs: {}",
             unsurveyed.join(", ")
         ));
     }

@@ -38,8 +38,19 @@ pub(crate) fn status(out: &mut Out, status: &Value) -> Outcome<()> {
     let (stored, cached) = (size(number(&log["bytes"])), size(number(&log["memory_bytes"])));
     out.field("log", format!("{stored} on disk, {cached} in memory, journal {}% full", log["journal_percent"]))?;
     tls(out, &status["tls"])?;
+    let awaited = Vec::from_iter(items(&status["awaited_peers"]).iter().map(|host| format!("host {host}")));
+    if !awaited.is_empty() && status["fenced"].is_null() {
+        let peers = awaited.join(", ");
+        out.field(
+            "warning",
+            format!(
+                "this host runs no replicas, and cannot tell whether it has lost any until these peers are up and \
+                 have started theirs: {peers}"
+            ),
+        )?;
+    }
     // A host that is cut off cannot know whether the others have one.
-    let is_connected = status["excluded"].is_null() && status["disconnected"].is_null();
+    let is_connected = status["excluded"].is_null() && status["disconnected"].is_null() && awaited.is_empty();
     if status["has_catalog"] == false && is_connected && !items(&status["peers"]).is_empty() {
         out.field("warning", "there is no catalog, so nothing is repaired; run `longboat cluster init`")?;
     }

@@ -133,7 +133,7 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
         if !report.hosts.is_empty() {
             let hosts: Vec<_> = report.hosts.iter().map(HostId::to_string).collect();
             out.line(format_args!(
-                "restore hosts {} with the same flags, check that each prints this list, then start them in any order",
+                "restore hosts {} with the same flags, check that each prints these hosts, then start them in any order",
                 hosts.join(",")
             ))?;
         }

@@ -63,6 +63,12 @@ fn print(out: &mut Out, report: &OnlineRestoreReport) -> Outcome<()> {
     let earlier = report.groups.iter().filter(|group| group.outcome == RestoreOutcome::Resumed).count();
     let (new, existing) = (report.groups.len() - earlier, report.existing);
     out.line(format_args!("groups: {new} {verb}, {earlier} restored earlier, {existing} exist and are left alone"))?;
+    if earlier > 0 {
+        out.line(
+            "groups that were restored earlier keep their writes since then; to roll them back again, name them with \
+             --groups and add --check-rollback",
+        )?;
+    }
     if !report.unavailable.is_empty() {
         let groups = Vec::from_iter(report.unavailable.iter().map(ToString::to_string)).join(",");
         out.line(format_args!(

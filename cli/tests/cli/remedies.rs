@@ -246,7 +246,7 @@ fn a_cluster_without_a_catalog_is_warned_of() {
     let hosts = Hosts::start(3, |setup| setup.options.admin.enabled = true);
     let found = finding(hosts.dir(1), "no_catalog", "nothing is repaired");
     assert_eq!(found["severity"], "warning");
-    assert_has(&text(hosts.dir(2), "status"), "there is no catalog");
+    wait_for("the warning", || text(hosts.dir(2), "status").contains("there is no catalog"));
     follow(hosts.dir(1), &found, "");
     await_clean(hosts.dir(1));
     wait_for("the status", || json(hosts.dir(2), "status")["has_catalog"] == true);

@@ -39,7 +39,9 @@ fn restore_brings_back_a_deleted_group_and_names_each_refusal() {
         (&json!("restored"), &json!(2), &json!([1, 2, 3]))
     );
     assert_eq!(hosts.put::<Sum>(3, GroupId(1), 1), 6);
-    assert_has(&text(hosts.dir(2), &restore), "0 restored, 1 restored earlier");
+    let repeated = text(hosts.dir(2), &restore);
+    assert_has(&repeated, "0 restored, 1 restored earlier");
+    assert_has(&repeated, "keep their writes since then");
 
     text(&dir, "cluster delete-group 2 --yes");
     hosts[3].refuse_new_replicas(true);

@@ -17,6 +17,8 @@ use std::time::Duration;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How long a starting host waits for the answers of peers that may be down.
 const CONNECT_GRACE: Duration = Duration::from_secs(3);
+/// How often a host without replicas asks the peers that have cleared it. They may have started more replicas since.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most groups in a peer's answer: about 1 MB.
 const GROUPS_MAX: usize = 100_000;
@@ -62,18 +64,68 @@ impl Cluster {
 /// What a host has learned from its peers since it started.
 #[derive(Clone, Debug, Default)]
 pub struct FenceReports {
-    /// What they have fenced on it.
-    pub fenced: Option<Fenced>,
-    /// Every known peer has answered, or has had its time to connect. Until then the host may be fenced without knowing.
-    pub is_settled: bool,
-    /// At least one peer has answered.
-    pub has_answer: bool,
+    fenced: Option<Fenced>,
+    is_settled: bool,
+    answered: BTreeSet<HostId>,
+    /// It has had peers, and all of them had answered. Those that join later cannot have fenced it before.
+    is_complete: bool,
 }
 
 impl FenceReports {
     /// The latest reports. Does not block.
     pub fn of(node: &Node) -> Self {
         node.controller.fence_reports.lock().clone()
+    }
+
+    /// Whether a peer has fenced the host.
+    pub fn is_fenced(&self) -> bool {
+        self.fenced.is_some()
+    }
+
+    /// Whether every known peer has answered, or has had its time to connect.
+    pub fn is_settled(&self) -> bool {
+        self.is_settled
+    }
+
+    /// The peers that may have fenced the host without its knowing.
+    pub fn awaited(&self, node: &Node) -> Vec<HostId> {
+        let hosts = if self.is_complete { BTreeSet::new() } else { node.hosts() };
+        hosts.into_iter().filter(|host| *host != node.rpc().id() && !self.answered.contains(host)).collect()
+    }
+}
+
+/// The groups that each peer has last reported. Its silence ends no fence.
+#[derive(Default)]
+struct Standing(BTreeMap<HostId, BTreeSet<GroupId>>);
+
+impl Standing {
+    /// Records a round of answers. A silent peer may have missed a repair, so its report of a group ends once another
+    /// peer withdraws its own, or `is_repaired` says so.
+    fn update(&mut self, answers: BTreeMap<HostId, BTreeSet<GroupId>>, is_repaired: impl Fn(GroupId) -> bool) {
+        let mut withdrawn = BTreeSet::new();
+        for (host, groups) in &answers {
+            withdrawn.extend(self.0.remove(host).into_iter().flatten().filter(|group| !groups.contains(group)));
+        }
+        for groups in self.0.values_mut() {
+            groups.retain(|group| !withdrawn.contains(group) && !is_repaired(*group));
+        }
+        self.0.extend(answers);
+        self.0.retain(|_, groups| !groups.is_empty());
+    }
+
+    /// Drops the reports of hosts that were retired or declared lost.
+    fn keep_only(&mut self, known: &BTreeSet<HostId>) {
+        self.0.retain(|host, _| known.contains(host));
+    }
+
+    fn fenced(&self, own: HostId) -> Option<Fenced> {
+        let groups: BTreeSet<_> = self.0.values().flatten().copied().collect();
+        (!groups.is_empty()).then(|| Fenced {
+            host: own,
+            count: groups.len(),
+            groups: groups.into_iter().take(NAMED_MAX).collect(),
+            reported_by: self.0.keys().copied().collect(),
+        })
     }
 }
 
@@ -97,7 +149,7 @@ pub(super) fn serve(node: &Arc<Node>) {
 /// Only a running replica knows the current members. So a host clears nobody while its stopped ones may show a fence.
 fn list_fenced(host: &HostShared, caller: HostId) -> Option<Vec<GroupId>> {
     let groups = BTreeSet::from_iter(host.registry.groups());
-    let (mut fenced, mut is_unsure) = (Vec::new(), !groups.is_empty() && host.registry.running_count() == 0);
+    let (mut fenced, mut is_unsure) = (Vec::new(), !groups.is_empty() && host.peers.starts() == 0);
     for hosted in groups.into_iter().filter_map(|group| host.hosted_replica(group)) {
         if hosted.fenced.iter().any(|id| hosted.membership.host_of(*id) == Some(caller)) {
             match hosted.state {
@@ -112,39 +164,61 @@ fn list_fenced(host: &HostShared, caller: HostId) -> Option<Vec<GroupId>> {
 
 /// Runs until the host closes.
 pub(super) async fn watch(node: Arc<Node>) {
-    let (own, mut cleared) = (node.rpc().id(), BTreeSet::new());
-    let grace = node.rpc().after(CONNECT_GRACE);
+    let (own, mut cleared, mut standing) = (node.rpc().id(), BTreeSet::new(), Standing::default());
+    let (grace, mut recheck_at) = (node.rpc().after(CONNECT_GRACE), node.rpc().after(RECHECK_INTERVAL));
     while node.sleep(INTERVAL).await.is_ok() {
+        if node.rpc().now() >= recheck_at && node.host().registry.running_count() == 0 {
+            cleared.clear();
+            recheck_at = node.rpc().after(RECHECK_INTERVAL);
+        }
         // A peer that was down can tell only after its restart.
         let incarnation = |host: HostId| Some((host, node.host().stores.standing(host)?.incarnation));
         let peers = node.host().stores.hosts().into_iter().filter_map(incarnation);
         let open: BTreeMap<_, _> = peers.filter(|peer| !cleared.contains(peer)).collect();
         let known = node.hosts();
         let asked = open.keys().copied().filter(|host| known.contains(host));
-        let mut reports = BTreeMap::new();
+        let mut answers = BTreeMap::new();
         for (host, answer) in node.rpc().call_all(asked, &ListFenced, CALL_TIMEOUT).all().await {
-            match answer {
-                Ok(Some(groups)) if !groups.is_empty() => drop(reports.insert(host, groups)),
-                Ok(None) => {}
-                Err(error) if error.is_transient() => {}
-                Ok(Some(_)) | Err(_) => drop(cleared.insert((host, open[&host]))),
+            let groups = match answer {
+                Ok(Some(groups)) => groups,
+                Err(error) if !error.is_transient() => Vec::new(),
+                Ok(None) | Err(_) => continue,
+            };
+            if groups.is_empty() {
+                cleared.insert((host, open[&host]));
             }
+            answers.insert(host, BTreeSet::from_iter(groups));
         }
-        let groups: BTreeSet<_> = reports.values().flatten().copied().collect();
-        let fenced = (!groups.is_empty()).then(|| Fenced {
-            host: own,
-            count: groups.len(),
-            groups: groups.into_iter().take(NAMED_MAX).collect(),
-            reported_by: reports.keys().copied().collect(),
-        });
-        let answered = BTreeSet::from_iter(cleared.iter().map(|(host, _)| *host).chain(reports.into_keys()));
-        let before = FenceReports::of(&node);
-        let is_complete = known.iter().all(|host| *host == own || answered.contains(host));
-        let is_settled = before.is_settled || is_complete || node.rpc().now() >= grace;
-        let has_answer = before.has_answer || !answered.is_empty();
-        *node.controller.fence_reports.lock() = FenceReports { fenced: fenced.clone(), is_settled, has_answer };
-        if let (None, Some(fenced)) = (before.fenced, fenced) {
+        let mut reports = FenceReports::of(&node);
+        reports.answered.extend(answers.keys());
+        let has_all = reports.awaited(&node).is_empty();
+        reports.is_complete |= has_all && !reports.answered.is_empty();
+        reports.is_settled |= has_all || node.rpc().now() >= grace;
+        standing.update(answers, |group| node.host().group(group).is_some_and(|own| own.published.has_caught_up()));
+        standing.keep_only(&known);
+        if let (None, Some(fenced)) = (std::mem::replace(&mut reports.fenced, standing.fenced(own)), &reports.fenced) {
             tracing::error!("{fenced}");
         }
+        *node.controller.fence_reports.lock() = reports;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_report_of_a_silent_peer_stands_until_the_group_is_repaired() {
+        let mut standing = Standing::default();
+        let mut round = |answers: &[(u64, &[u64])], repaired: u64| {
+            let groups = |ids: &[u64]| ids.iter().copied().map(GroupId).collect();
+            let answers = answers.iter().map(|(host, ids)| (HostId(*host), groups(ids)));
+            standing.update(answers.collect(), |group| group.0 == repaired);
+            standing.fenced(HostId(9)).map_or(0, |fenced| fenced.count)
+        };
+        assert_eq!(round(&[(1, &[7, 8]), (2, &[7])], 7), 2);
+        assert_eq!(round(&[(3, &[])], 0), 2);
+        assert_eq!(round(&[(2, &[])], 0), 1);
+        assert_eq!(round(&[], 8), 0);
     }
 }

@@ -2,15 +2,12 @@
 
 use super::{NodeHost, OpenError};
 use crate::ops::metrics::{Bound, Sample, Source};
-use crate::{Activity, KnownHost, MetricsOptions};
+use crate::{Activity, HostId, MetricsOptions};
 use longboat_cluster::controller::FenceReports;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 impl NodeHost {
-    /// The [exclusion](Self::exclusion) of a host that does not know yet whether it is fenced.
-    pub(crate) const STARTING: &str = "starting";
-
     /// Returns the host's metrics in the Prometheus text format, version 0.0.4. `docs/reference/metrics.md` lists them.
     ///
     /// At most thirty series name a group, and no group is woken. Blocks like
@@ -51,25 +48,31 @@ impl NodeHost {
             Some("waiting")
         } else if has_left || tcp.is_some_and(|tcp| tcp.is_retired()) {
             Some("retired")
-        } else if reports.fenced.is_some() {
+        } else if reports.is_fenced() {
             Some("fenced")
         } else if tcp.and_then(|tcp| tcp.awaited_seeds()).is_some_and(|seeds| !seeds.may_be_first) {
             Some("seed not reached")
         } else if shared.registry.running_count() == 0 && self.awaits_admission() {
             Some("not admitted")
         } else {
-            self.awaits_fence_reports(&reports).then_some(Self::STARTING)
+            self.awaits_fence_reports(&reports).then_some("starting")
         }
     }
 
-    /// Whether peers have yet to say if they have fenced this host. One that has no replica and has heard from none may
-    /// have lost its directory, so it also waits for a first peer that connects late.
+    /// Whether peers that can be asked have yet to say if they have fenced this host. One that is down does not count,
+    /// or the first host of a new cluster would never be ready.
     fn awaits_fence_reports(&self, reports: &FenceReports) -> bool {
-        if !reports.is_settled {
+        if !reports.is_settled() {
             return self.may_have_peers();
         }
-        let is_connected = |known: &KnownHost| known.host != self.id() && known.connected;
-        !reports.has_answer && self.inner.shared.registry.running_count() == 0 && self.hosts().iter().any(is_connected)
+        let is_up = |peer| self.inner.transport.is_connected(peer) && !self.inner.node.rpc().is_unreachable(peer);
+        self.awaited_peers(reports).into_iter().any(is_up)
+    }
+
+    /// The peers that may know that this host has lost its directory. None if it runs replicas: a fenced one does not
+    /// catch up, which shows that.
+    pub(crate) fn awaited_peers(&self, reports: &FenceReports) -> Vec<HostId> {
+        if self.inner.shared.registry.running_count() > 0 { Vec::new() } else { reports.awaited(&self.inner.node) }
     }
 
     /// Serves the socket from [`bind`].

@@ -7,13 +7,10 @@ use crate::{GroupId, HostId, NodeHost, ReplicaId, ReplicaKind, RequestError};
 use longboat_cluster::planner::Goal;
 use longboat_cluster::restart::groups_at_risk;
 use serde_json::{Value, json};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long the hosts may take to finalize the versions of their factories.
 const FINALIZE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long `status` waits for a starting host to learn whether it is fenced, and how often it looks.
-const START_WAIT: Duration = Duration::from_secs(4);
-const START_POLL: Duration = Duration::from_millis(10);
 
 /// A request's result. The client receives an error as its message.
 pub(super) type Outcome = Result<Value, Box<dyn std::error::Error>>;
@@ -22,10 +19,7 @@ pub(super) type Outcome = Result<Value, Box<dyn std::error::Error>>;
 pub(super) fn execute(host: &NodeHost, request: Request, line: &[u8], reply: &mut Reply) -> Outcome {
     match request {
         Request::Cluster { name, .. } => Ok(cluster::execute(host, &name, line, reply)?),
-        Request::Status {} => {
-            await_start(host);
-            Ok(status::of(host, &host.info(), &host.group_summaries()))
-        }
+        Request::Status {} => Ok(status::of(host, &host.info(), &host.group_summaries())),
         Request::Ping {} => Ok(json!({})),
         Request::Groups { unhealthy } => groups(host, unhealthy, reply),
         Request::Group { group, timeout_ms } => describe_group(host, GroupId(group), timeout_ms.millis()),
@@ -105,13 +99,6 @@ pub(super) fn execute(host: &NodeHost, request: Request, line: &[u8], reply: &mu
                 "factories_unchecked": factories.unasked.map(|error| error.to_string()),
             }))
         }
-    }
-}
-
-fn await_start(host: &NodeHost) {
-    let deadline = Instant::now() + START_WAIT;
-    while host.exclusion() == Some(NodeHost::STARTING) && Instant::now() < deadline {
-        std::thread::sleep(START_POLL);
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::cluster::describe_range;
 use crate::{Direction, GroupSummary, HostInfo, NodeHost, RangeState, ReplicaRole, StalledMachine, TransferInfo};
+use longboat_cluster::controller::FenceReports;
 use longboat_transport::LinkFault;
 use serde_json::{Value, json};
 
@@ -22,6 +23,7 @@ pub(crate) fn of(host: &NodeHost, info: &HostInfo, groups: &[GroupSummary]) -> V
         "bytes_received": info.transport.bytes_received,
         "frames_dropped": info.transport.dropped_full + info.transport.dropped_unreachable,
     });
+    let awaited_peers = host.awaited_peers(&FenceReports::of(host.cluster().node()));
     json!({
         "host": info.host.0,
         // As text, because many JSON readers round large numbers.
@@ -45,6 +47,7 @@ pub(crate) fn of(host: &NodeHost, info: &HostInfo, groups: &[GroupSummary]) -> V
         "no_quorum": groups.iter().filter(|row| row.problem == Some(crate::Problem::NoQuorum)).count(),
         "leaderless": groups.iter().filter(|row| row.leaderless).count(),
         "excluded": host.exclusion(),
+        "awaited_peers": Vec::from_iter(awaited_peers.iter().map(|peer| peer.0)),
         "disconnected": host.disconnection(),
         "warnings": host.warning_texts(),
         "has_catalog": host.cluster().record().is_some(),

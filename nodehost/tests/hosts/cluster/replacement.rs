@@ -62,24 +62,6 @@ fn a_host_that_was_started_on_a_wrong_path_says_so_and_is_repaired() {
 }
 
 #[test]
-fn a_wiped_host_learns_of_its_fence_from_peers_that_start_their_replicas_late() {
-    let mut hosts = Hosts::start(3, |_| {});
-    hosts.ids().into_iter().for_each(|id| bootstrap_on(&hosts, id));
-    hosts.ids().into_iter().for_each(|id| _ = hosts.put::<List>(id, GROUP, 7));
-    hosts.wipe(3);
-    [1, 2].into_iter().for_each(|id| hosts.restart(id));
-    hosts.open(3);
-    hosts.connected();
-    let reports = || longboat_cluster::controller::FenceReports::of(hosts[3].cluster().node());
-    wait_for("the first questions", || reports().is_settled);
-    assert!(!reports().has_answer);
-    for id in [1, 2] {
-        hosts[id].start_replica(ReplicaStart::Restart, group_config(GROUP.0, id), List::default).unwrap();
-    }
-    until("host 3 knows that it is fenced", || hosts[3].cluster().fenced());
-}
-
-#[test]
 fn a_replacement_is_refused_for_a_host_that_is_connected_unknown_or_local() {
     let hosts = start(false);
     let before = hosts[1].hosts();

@@ -2,6 +2,7 @@
 
 use longboat::view::*;
 use longboat::*;
+use longboat_cluster::controller::FenceReports;
 use longboat_engine::calls::{CallError, Service};
 use std::io::{Read, Write};
 use std::sync::{Arc, Mutex, mpsc};
@@ -277,6 +278,50 @@ fn a_fenced_host_is_not_ready_until_it_is_repaired() {
     });
     hosts[1].repair(HostId(3), &RebalanceOptions::default(), |_| std::ops::ControlFlow::Continue(())).unwrap();
     wait_for("readiness", || readiness(&hosts[3]) == "200 ok");
+}
+
+/// Hosts with probes and one group on `members`, which no host starts again by itself.
+fn with_unmanaged_group(count: u64, members: std::ops::RangeInclusive<u64>) -> Hosts {
+    let hosts = Hosts::start(count, |s| s.options.metrics.listen_address = Some(([127, 0, 0, 1], 0).into()));
+    for id in members.clone() {
+        hosts[id].start_replica(testkit::bootstrap(members.clone()), group_config(1, id), Sum::default).unwrap();
+    }
+    members.for_each(|id| _ = hosts.put::<Sum>(id, GroupId(1), 1));
+    hosts
+}
+
+#[test]
+fn a_wiped_host_is_not_ready_while_its_peers_have_not_started_their_replicas() {
+    let mut hosts = with_unmanaged_group(4, 1..=3);
+    hosts.wipe(3);
+    [1, 2].into_iter().for_each(|id| hosts.restart(id));
+    hosts.open(3);
+    hosts.connected();
+    let reports = || FenceReports::of(hosts[3].cluster().node());
+    wait_for("the answer of the host without replicas", || {
+        reports().is_settled() && reports().awaited(hosts[3].cluster().node()) == [HostId(1), HostId(2)]
+    });
+    assert_ne!(readiness(&hosts[3]), "200 ok");
+    hosts[1].start_replica(ReplicaStart::Restart, group_config(1, 1), Sum::default).unwrap();
+    wait_for("the host to learn of its fence", || readiness(&hosts[3]) == "503 fenced");
+
+    // The answer of a new host shows that a round of questions has passed since.
+    hosts.abort(1);
+    let new = hosts.add_host();
+    let node = &Arc::clone(hosts[3].cluster().node());
+    wait_for("another round", || {
+        node.hosts().contains(&HostId(new)) && !FenceReports::of(node).awaited(node).contains(&HostId(new))
+    });
+    assert_eq!(readiness(&hosts[3]), "503 fenced");
+}
+
+#[test]
+fn a_host_without_replicas_is_ready_although_its_peer_has_stopped_its_own() {
+    let mut hosts = with_unmanaged_group(2, 1..=1);
+    hosts[1].stop_replica(GroupId(1)).unwrap();
+    hosts.restart(2);
+    hosts.connected();
+    wait_for("readiness", || readiness(&hosts[2]) == "200 ok");
 }
 
 #[test]
