@@ -17,7 +17,9 @@ use std::time::Duration;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How long a starting host waits for the answers of peers that may be down.
 const CONNECT_GRACE: Duration = Duration::from_secs(3);
-/// How often a host without replicas asks the peers that have cleared it. They may have started more replicas since.
+/// How long a host that has opened without replicas waits for connected peers to start theirs.
+const START_PATIENCE: Duration = Duration::from_secs(60);
+/// How often such a host asks the peers that have cleared it. They may have started more replicas since.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most groups in a peer's answer: about 1 MB.
@@ -56,6 +58,7 @@ impl Cluster {
     /// Returns what the other hosts have fenced on this one, if anything. Does not block.
     ///
     /// A host learns this within seconds of connecting, also without a catalog. It ends once the members are replaced.
+    /// If they were replaced on other hosts, it ends only when each host that has reported it answers again, or is gone.
     pub fn fenced(&self) -> Option<Fenced> {
         FenceReports::of(&self.node).fenced
     }
@@ -66,6 +69,7 @@ impl Cluster {
 pub struct FenceReports {
     fenced: Option<Fenced>,
     is_settled: bool,
+    is_patient: bool,
     answered: BTreeSet<HostId>,
     /// It has had peers, and all of them had answered. Those that join later cannot have fenced it before.
     is_complete: bool,
@@ -87,45 +91,15 @@ impl FenceReports {
         self.is_settled
     }
 
+    /// Whether the host has opened without replicas a short while ago, and so waits for peers that cannot tell yet.
+    pub fn is_patient(&self) -> bool {
+        self.is_patient
+    }
+
     /// The peers that may have fenced the host without its knowing.
     pub fn awaited(&self, node: &Node) -> Vec<HostId> {
         let hosts = if self.is_complete { BTreeSet::new() } else { node.hosts() };
         hosts.into_iter().filter(|host| *host != node.rpc().id() && !self.answered.contains(host)).collect()
-    }
-}
-
-/// The groups that each peer has last reported. Its silence ends no fence.
-#[derive(Default)]
-struct Standing(BTreeMap<HostId, BTreeSet<GroupId>>);
-
-impl Standing {
-    /// Records a round of answers. A silent peer may have missed a repair, so its report of a group ends once another
-    /// peer withdraws its own, or `is_repaired` says so.
-    fn update(&mut self, answers: BTreeMap<HostId, BTreeSet<GroupId>>, is_repaired: impl Fn(GroupId) -> bool) {
-        let mut withdrawn = BTreeSet::new();
-        for (host, groups) in &answers {
-            withdrawn.extend(self.0.remove(host).into_iter().flatten().filter(|group| !groups.contains(group)));
-        }
-        for groups in self.0.values_mut() {
-            groups.retain(|group| !withdrawn.contains(group) && !is_repaired(*group));
-        }
-        self.0.extend(answers);
-        self.0.retain(|_, groups| !groups.is_empty());
-    }
-
-    /// Drops the reports of hosts that were retired or declared lost.
-    fn keep_only(&mut self, known: &BTreeSet<HostId>) {
-        self.0.retain(|host, _| known.contains(host));
-    }
-
-    fn fenced(&self, own: HostId) -> Option<Fenced> {
-        let groups: BTreeSet<_> = self.0.values().flatten().copied().collect();
-        (!groups.is_empty()).then(|| Fenced {
-            host: own,
-            count: groups.len(),
-            groups: groups.into_iter().take(NAMED_MAX).collect(),
-            reported_by: self.0.keys().copied().collect(),
-        })
     }
 }
 
@@ -162,23 +136,30 @@ fn list_fenced(host: &HostShared, caller: HostId) -> Option<Vec<GroupId>> {
     (!fenced.is_empty() || !is_unsure).then_some(fenced)
 }
 
-/// Runs until the host closes.
-pub(super) async fn watch(node: Arc<Node>) {
-    let (own, mut cleared, mut standing) = (node.rpc().id(), BTreeSet::new(), Standing::default());
-    let (grace, mut recheck_at) = (node.rpc().after(CONNECT_GRACE), node.rpc().after(RECHECK_INTERVAL));
+/// Runs until the host closes. `was_empty` says that the host has opened without replicas.
+pub(super) async fn watch(node: Arc<Node>, was_empty: bool) {
+    let rpc = node.rpc();
+    let (grace, patience) = (rpc.after(CONNECT_GRACE), rpc.after(START_PATIENCE));
+    let (mut cleared, mut recheck_at) = (BTreeSet::new(), rpc.after(RECHECK_INTERVAL));
+    // Each peer's last report. Its silence ends no fence, and neither does the answer of another.
+    let mut standing = BTreeMap::<HostId, Vec<GroupId>>::new();
     while node.sleep(INTERVAL).await.is_ok() {
-        if node.rpc().now() >= recheck_at && node.host().registry.running_count() == 0 {
+        let is_patient = was_empty && rpc.now() < patience;
+        if rpc.now() >= recheck_at && (is_patient || node.host().registry.running_count() == 0) {
             cleared.clear();
-            recheck_at = node.rpc().after(RECHECK_INTERVAL);
+            recheck_at = rpc.after(RECHECK_INTERVAL);
         }
         // A peer that was down can tell only after its restart.
         let incarnation = |host: HostId| Some((host, node.host().stores.standing(host)?.incarnation));
         let peers = node.host().stores.hosts().into_iter().filter_map(incarnation);
         let open: BTreeMap<_, _> = peers.filter(|peer| !cleared.contains(peer)).collect();
         let known = node.hosts();
+        // A silent peer may have missed the repair.
+        let is_repaired = |group| node.host().group(group).is_some_and(|own| own.published.has_caught_up());
+        standing.values_mut().for_each(|groups| groups.retain(|group| !is_repaired(*group)));
         let asked = open.keys().copied().filter(|host| known.contains(host));
-        let mut answers = BTreeMap::new();
-        for (host, answer) in node.rpc().call_all(asked, &ListFenced, CALL_TIMEOUT).all().await {
+        let mut reports = FenceReports { is_patient, ..FenceReports::of(&node) };
+        for (host, answer) in rpc.call_all(asked, &ListFenced, CALL_TIMEOUT).all().await {
             let groups = match answer {
                 Ok(Some(groups)) => groups,
                 Err(error) if !error.is_transient() => Vec::new(),
@@ -187,38 +168,27 @@ pub(super) async fn watch(node: Arc<Node>) {
             if groups.is_empty() {
                 cleared.insert((host, open[&host]));
             }
-            answers.insert(host, BTreeSet::from_iter(groups));
+            reports.answered.insert(host);
+            standing.insert(host, groups);
         }
-        let mut reports = FenceReports::of(&node);
-        reports.answered.extend(answers.keys());
+        standing.retain(|host, groups| known.contains(host) && !groups.is_empty());
         let has_all = reports.awaited(&node).is_empty();
         reports.is_complete |= has_all && !reports.answered.is_empty();
-        reports.is_settled |= has_all || node.rpc().now() >= grace;
-        standing.update(answers, |group| node.host().group(group).is_some_and(|own| own.published.has_caught_up()));
-        standing.keep_only(&known);
-        if let (None, Some(fenced)) = (std::mem::replace(&mut reports.fenced, standing.fenced(own)), &reports.fenced) {
+        reports.is_settled |= has_all || rpc.now() >= grace;
+        let before = std::mem::replace(&mut reports.fenced, summarize(rpc.id(), &standing));
+        if let (None, Some(fenced)) = (before, &reports.fenced) {
             tracing::error!("{fenced}");
         }
         *node.controller.fence_reports.lock() = reports;
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_report_of_a_silent_peer_stands_until_the_group_is_repaired() {
-        let mut standing = Standing::default();
-        let mut round = |answers: &[(u64, &[u64])], repaired: u64| {
-            let groups = |ids: &[u64]| ids.iter().copied().map(GroupId).collect();
-            let answers = answers.iter().map(|(host, ids)| (HostId(*host), groups(ids)));
-            standing.update(answers.collect(), |group| group.0 == repaired);
-            standing.fenced(HostId(9)).map_or(0, |fenced| fenced.count)
-        };
-        assert_eq!(round(&[(1, &[7, 8]), (2, &[7])], 7), 2);
-        assert_eq!(round(&[(3, &[])], 0), 2);
-        assert_eq!(round(&[(2, &[])], 0), 1);
-        assert_eq!(round(&[], 8), 0);
-    }
+fn summarize(own: HostId, standing: &BTreeMap<HostId, Vec<GroupId>>) -> Option<Fenced> {
+    let groups: BTreeSet<_> = standing.values().flatten().copied().collect();
+    (!groups.is_empty()).then(|| Fenced {
+        host: own,
+        count: groups.len(),
+        groups: groups.into_iter().take(NAMED_MAX).collect(),
+        reported_by: standing.keys().copied().collect(),
+    })
 }

@@ -53,7 +53,7 @@ pub(crate) fn serve(node: &Arc<Node>) {
 
 /// Starts this host's tasks, which end when it closes. Call it once. The controller plans on `pool`.
 pub fn start(node: &Arc<Node>, pool: Arc<dyn Spawner>) {
-    node.spawn(fenced::watch(Arc::clone(node)));
+    node.spawn(fenced::watch(Arc::clone(node), node.host().registry.groups().is_empty()));
     node.spawn(run_while_leader(Arc::clone(node), pool));
 }
 

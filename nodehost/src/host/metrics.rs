@@ -2,7 +2,7 @@
 
 use super::{NodeHost, OpenError};
 use crate::ops::metrics::{Bound, Sample, Source};
-use crate::{Activity, HostId, MetricsOptions};
+use crate::{Activity, MetricsOptions};
 use longboat_cluster::controller::FenceReports;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -66,13 +66,7 @@ impl NodeHost {
             return self.may_have_peers();
         }
         let is_up = |peer| self.inner.transport.is_connected(peer) && !self.inner.node.rpc().is_unreachable(peer);
-        self.awaited_peers(reports).into_iter().any(is_up)
-    }
-
-    /// The peers that may know that this host has lost its directory. None if it runs replicas: a fenced one does not
-    /// catch up, which shows that.
-    pub(crate) fn awaited_peers(&self, reports: &FenceReports) -> Vec<HostId> {
-        if self.inner.shared.registry.running_count() > 0 { Vec::new() } else { reports.awaited(&self.inner.node) }
+        reports.is_patient() && reports.awaited(&self.inner.node).into_iter().any(is_up)
     }
 
     /// Serves the socket from [`bind`].

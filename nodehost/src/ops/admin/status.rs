@@ -23,7 +23,6 @@ pub(crate) fn of(host: &NodeHost, info: &HostInfo, groups: &[GroupSummary]) -> V
         "bytes_received": info.transport.bytes_received,
         "frames_dropped": info.transport.dropped_full + info.transport.dropped_unreachable,
     });
-    let awaited_peers = host.awaited_peers(&FenceReports::of(host.cluster().node()));
     json!({
         "host": info.host.0,
         // As text, because many JSON readers round large numbers.
@@ -47,7 +46,7 @@ pub(crate) fn of(host: &NodeHost, info: &HostInfo, groups: &[GroupSummary]) -> V
         "no_quorum": groups.iter().filter(|row| row.problem == Some(crate::Problem::NoQuorum)).count(),
         "leaderless": groups.iter().filter(|row| row.leaderless).count(),
         "excluded": host.exclusion(),
-        "awaited_peers": Vec::from_iter(awaited_peers.iter().map(|peer| peer.0)),
+        "awaited_peers": awaited_peers(host),
         "disconnected": host.disconnection(),
         "warnings": host.warning_texts(),
         "has_catalog": host.cluster().record().is_some(),
@@ -60,6 +59,14 @@ pub(crate) fn of(host: &NodeHost, info: &HostInfo, groups: &[GroupSummary]) -> V
         "transfers": host.snapshot_transfers().iter().map(transfer).collect::<Value>(),
         "stalled": info.stalled.iter().map(stall).collect::<Value>(),
     })
+}
+
+/// The peers that have not told a host without replicas whether it has lost any.
+fn awaited_peers(host: &NodeHost) -> Value {
+    let cluster = host.cluster();
+    let node = cluster.node();
+    let is_empty = node.host().registry.running_count() == 0;
+    FenceReports::of(node).awaited(node).into_iter().filter(|_| is_empty).map(|peer| peer.0).collect()
 }
 
 /// Counts the running replicas that have a descriptor by state, and lists those in a merge or a check.

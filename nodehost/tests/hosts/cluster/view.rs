@@ -301,7 +301,9 @@ fn a_wiped_host_is_not_ready_while_its_peers_have_not_started_their_replicas() {
     wait_for("the answer of the host without replicas", || {
         reports().is_settled() && reports().awaited(hosts[3].cluster().node()) == [HostId(1), HostId(2)]
     });
-    assert_ne!(readiness(&hosts[3]), "200 ok");
+    hosts[3].start_replica(testkit::bootstrap([3]), group_config(2, 3), Sum::default).unwrap();
+    hosts.put::<Sum>(3, GroupId(2), 1);
+    assert!(readiness(&hosts[3]) != "200 ok" || !reports().is_patient());
     hosts[1].start_replica(ReplicaStart::Restart, group_config(1, 1), Sum::default).unwrap();
     wait_for("the host to learn of its fence", || readiness(&hosts[3]) == "503 fenced");
 
@@ -312,6 +314,20 @@ fn a_wiped_host_is_not_ready_while_its_peers_have_not_started_their_replicas() {
     wait_for("another round", || {
         node.hosts().contains(&HostId(new)) && !FenceReports::of(node).awaited(node).contains(&HostId(new))
     });
+    assert_eq!(readiness(&hosts[3]), "503 fenced");
+}
+
+#[test]
+fn a_second_wiped_host_does_not_end_the_fence_that_a_silent_peer_has_reported() {
+    let mut hosts = with_unmanaged_group(3, 1..=3);
+    hosts.wipe(3);
+    hosts.open(3);
+    let reporters = |hosts: &Hosts| hosts[3].cluster().fenced().map(|fenced| fenced.reported_by).unwrap_or_default();
+    wait_for("both reports", || reporters(&hosts) == [HostId(1), HostId(2)]);
+    hosts.abort(1);
+    hosts.wipe(2);
+    hosts.open(2);
+    wait_for("the answer of the second wiped host", || !reporters(&hosts).contains(&HostId(2)));
     assert_eq!(readiness(&hosts[3]), "503 fenced");
 }
 
