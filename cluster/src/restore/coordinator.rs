@@ -181,20 +181,20 @@ impl Coordinator {
                 }
                 selection => selection?,
             };
-            // The backup need not be intact in what is not restored.
+            let new = selected.iter().zip(&headers).filter(|(one, _)| one.is_new());
+            let keys =
+                Vec::from_iter(new.filter_map(|(one, header)| Some((one.export.group, header.links.keys.clone()?))));
             let plan = |census: &Census| {
                 let planner = Planner { manifest: &manifest, census, own };
-                planner.plan(&selected, &headers, |export| dir.lineage(export.name()).ok())
+                // The backup need not be intact in what is not restored.
+                let plans = planner.plan(&selected, &headers, |export| dir.lineage(export.name()).ok())?;
+                before.check_kept(&to_delete, &keys).map(|()| plans)
             };
             let plans = match plan(&census) {
                 Ok(plans) => plans,
                 Err(refusal) => return Err(refusal_to_report(refusal, census, plan)),
             };
             let unavailable = if named.is_none() { planner.unavailable(&plans) } else { Vec::new() };
-            let imported = plans.iter().zip(headers).filter(|(plan, _)| plan.record.is_some());
-            let keys = imported.filter_map(|(plan, header)| Some((plan.life.group, header.links.keys?)));
-            let keys = Vec::from_iter(keys);
-            before.check_kept(&to_delete, &keys)?;
             let returning = before.returning(&to_delete, &keys);
             let after = before.without(&to_delete).with(keys);
             let others = manifest.groups.iter().map(|export| export.group).filter(|_| named.is_none());

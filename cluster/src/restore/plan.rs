@@ -64,6 +64,13 @@ pub(super) struct Selected {
     imported: Option<HostedReplica>,
 }
 
+impl Selected {
+    /// Whether no earlier call has imported it.
+    pub(super) fn is_new(&self) -> bool {
+        self.imported.is_none()
+    }
+}
+
 /// What an export says of its group.
 pub(super) struct Header {
     pub(super) links: Links,
@@ -218,7 +225,7 @@ impl Planner<'_> {
         headers: &[Header],
         lineage: impl Fn(&BackupGroup) -> Option<Lineage>,
     ) -> Result<Vec<Planned>> {
-        let new = selected.iter().zip(headers).filter(|(one, _)| one.imported.is_none());
+        let new = selected.iter().zip(headers).filter(|(one, _)| one.is_new());
         let restored: BTreeMap<_, _> = new.map(|(one, header)| (one.export.group, header.links.clone())).collect();
         let orphans = BTreeSet::from_iter(self.orphans().map(|export| export.group));
         let lineage = |export: &BackupGroup| orphans.contains(&export.group).then(|| lineage(export))?;
