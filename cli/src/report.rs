@@ -49,6 +49,13 @@ pub(crate) fn status(out: &mut Out, status: &Value) -> Outcome<()> {
             ),
         )?;
     }
+    if status["groups"] == 0 && (status["excluded"] == "not admitted" || !status["disconnected"].is_null()) {
+        let host = &status["host"];
+        out.field(
+            "warning",
+            format!("if this is a new machine, run `longboat cluster replace {host}` on another host"),
+        )?;
+    }
     // A host that is cut off cannot know whether the others have one.
     let is_connected = status["excluded"].is_null() && status["disconnected"].is_null() && awaited.is_empty();
     if status["has_catalog"] == false && is_connected && !items(&status["peers"]).is_empty() {

@@ -57,8 +57,8 @@ impl fmt::Display for Fenced {
 impl Cluster {
     /// Returns what the other hosts have fenced on this one, if anything. Does not block.
     ///
-    /// A host learns this within seconds of connecting, also without a catalog. It ends once the members are replaced.
-    /// If they were replaced on other hosts, it ends only when each host that has reported it answers again, or is gone.
+    /// A host learns this within seconds of connecting, also without a catalog. It ends once the members are replaced,
+    /// and each host that has reported it says so, or has been retired or declared lost.
     pub fn fenced(&self) -> Option<Fenced> {
         FenceReports::of(&self.node).fenced
     }
@@ -141,7 +141,7 @@ pub(super) async fn watch(node: Arc<Node>, was_empty: bool) {
     let rpc = node.rpc();
     let (grace, patience) = (rpc.after(CONNECT_GRACE), rpc.after(START_PATIENCE));
     let (mut cleared, mut recheck_at) = (BTreeSet::new(), rpc.after(RECHECK_INTERVAL));
-    // Each peer's last report. Its silence ends no fence, and neither does the answer of another.
+    // Each peer's last report. Nothing else ends it: other peers may be wiped too, and fenced replicas can serve each other.
     let mut standing = BTreeMap::<HostId, Vec<GroupId>>::new();
     while node.sleep(INTERVAL).await.is_ok() {
         let is_patient = was_empty && rpc.now() < patience;
@@ -154,9 +154,6 @@ pub(super) async fn watch(node: Arc<Node>, was_empty: bool) {
         let peers = node.host().stores.hosts().into_iter().filter_map(incarnation);
         let open: BTreeMap<_, _> = peers.filter(|peer| !cleared.contains(peer)).collect();
         let known = node.hosts();
-        // A silent peer may have missed the repair.
-        let is_repaired = |group| node.host().group(group).is_some_and(|own| own.published.has_caught_up());
-        standing.values_mut().for_each(|groups| groups.retain(|group| !is_repaired(*group)));
         let asked = open.keys().copied().filter(|host| known.contains(host));
         let mut reports = FenceReports { is_patient, ..FenceReports::of(&node) };
         for (host, answer) in rpc.call_all(asked, &ListFenced, CALL_TIMEOUT).all().await {

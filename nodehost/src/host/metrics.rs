@@ -108,6 +108,8 @@ impl Source for NodeHost {
             Err("closing")
         } else if let Some(reason) = self.exclusion() {
             Err(reason)
+        } else if self.inner.shared.registry.running_count() == 0 && self.disconnection().is_some() {
+            Err("disconnected")
         } else if self.is_draining() {
             Err("draining")
         } else if !self.is_caught_up() {

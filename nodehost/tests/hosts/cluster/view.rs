@@ -290,6 +290,13 @@ fn with_unmanaged_group(count: u64, members: std::ops::RangeInclusive<u64>) -> H
     hosts
 }
 
+/// Waits until a host that still awaits some peer has asked about its fence again. The answer of a new host shows that.
+fn await_round(hosts: &mut Hosts, id: u64) {
+    let new = HostId(hosts.add_host());
+    let node = &Arc::clone(hosts[id].cluster().node());
+    wait_for("another round", || node.hosts().contains(&new) && !FenceReports::of(node).awaited(node).contains(&new));
+}
+
 #[test]
 fn a_wiped_host_is_not_ready_while_its_peers_have_not_started_their_replicas() {
     let mut hosts = with_unmanaged_group(4, 1..=3);
@@ -307,13 +314,8 @@ fn a_wiped_host_is_not_ready_while_its_peers_have_not_started_their_replicas() {
     hosts[1].start_replica(ReplicaStart::Restart, group_config(1, 1), Sum::default).unwrap();
     wait_for("the host to learn of its fence", || readiness(&hosts[3]) == "503 fenced");
 
-    // The answer of a new host shows that a round of questions has passed since.
     hosts.abort(1);
-    let new = hosts.add_host();
-    let node = &Arc::clone(hosts[3].cluster().node());
-    wait_for("another round", || {
-        node.hosts().contains(&HostId(new)) && !FenceReports::of(node).awaited(node).contains(&HostId(new))
-    });
+    await_round(&mut hosts, 3);
     assert_eq!(readiness(&hosts[3]), "503 fenced");
 }
 
@@ -329,6 +331,36 @@ fn a_second_wiped_host_does_not_end_the_fence_that_a_silent_peer_has_reported() 
     hosts.open(2);
     wait_for("the answer of the second wiped host", || !reporters(&hosts).contains(&HostId(2)));
     assert_eq!(readiness(&hosts[3]), "503 fenced");
+}
+
+#[test]
+fn wiped_hosts_that_serve_each_other_stay_fenced_when_the_reporter_goes_down() {
+    let mut hosts = with_unmanaged_group(3, 1..=3);
+    [2, 3].into_iter().for_each(|id| hosts.wipe(id));
+    for id in [2, 3] {
+        hosts.open(id);
+        testkit::add_absent_peer(&hosts[id], 9);
+        hosts[id].start_replica(testkit::bootstrap(1..=3), group_config(1, id), Sum::default).unwrap();
+    }
+    wait_for("the report", || hosts[3].cluster().fenced().is_some_and(|it| it.reported_by.contains(&HostId(1))));
+    hosts.abort(1);
+    hosts.put::<Sum>(3, GroupId(1), 1);
+    hosts[3].wait_caught_up(TIMEOUT).unwrap();
+    await_round(&mut hosts, 3);
+    assert_eq!(readiness(&hosts[3]), "503 fenced");
+}
+
+#[test]
+fn a_static_peer_at_a_new_address_is_not_ready() {
+    let mut hosts = with_unmanaged_group(2, 1..=2);
+    let (peer, old) = (hosts[1].local_address(), hosts[2].local_address());
+    hosts.wipe(2);
+    let _occupied = std::net::TcpListener::bind(old);
+    hosts.open_with(2, |s| {
+        s.is_introduced = false;
+        s.config.peers.insert(HostId(1), peer);
+    });
+    wait_for("the diagnosis", || readiness(&hosts[2]) == "503 disconnected");
 }
 
 #[test]
