@@ -53,7 +53,10 @@ pub(crate) fn status(out: &mut Out, status: &Value) -> Outcome<()> {
         let host = &status["host"];
         out.field(
             "warning",
-            format!("if this is a new machine, run `longboat cluster replace {host}` on another host"),
+            format!(
+                "if this is a new machine, run `longboat cluster replace {host}` on another host; add --address if \
+                 this host is a static peer there"
+            ),
         )?;
     }
     // A host that is cut off cannot know whether the others have one.

@@ -42,12 +42,12 @@ impl Restore {
         let (groups, mut fields) = host.request_rows("restore", args)?;
         fields["groups"] = groups.into();
         let report: OnlineRestoreReport = serde_json::from_value(fields.clone())?;
-        host.print(&fields, |out| print(out, &report))?;
+        host.print(&fields, |out| print(out, &report, self.check_rollback))?;
         Ok(report.is_complete())
     }
 }
 
-fn print(out: &mut Out, report: &OnlineRestoreReport) -> Outcome<()> {
+fn print(out: &mut Out, report: &OnlineRestoreReport, checks_rollback: bool) -> Outcome<()> {
     let verb = if report.dry_run { "to restore" } else { "restored" };
     let row = |group: &RestoredGroup| {
         let outcome = if group.outcome == RestoreOutcome::Resumed { "restored earlier" } else { verb };
@@ -101,10 +101,13 @@ fn print(out: &mut Out, report: &OnlineRestoreReport) -> Outcome<()> {
              of it",
         )?;
     }
-    if report.to_delete.iter().any(|replaced| replaced.version.is_none()) {
+    // A group that the application has merged away needs no deletion, and the report does not say if it was a range.
+    let may_be_merged_away = checks_rollback && report.to_delete.is_empty();
+    if may_be_merged_away || report.to_delete.iter().any(|replaced| replaced.version.is_none()) {
         out.line(
-            "warning: only the splits of these groups were checked; if the application has merged them or moved their \
-             keys since the backup, name every group that had those keys then, and also delete those that have them now",
+            "warning: outside the range store, only the splits of these groups were checked; if the application has \
+             merged them or moved their keys since the backup, name every group that had those keys then, and also \
+             delete those that have them now",
         )?;
     }
     if !report.to_delete.is_empty() {
