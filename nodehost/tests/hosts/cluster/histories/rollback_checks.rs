@@ -1,0 +1,102 @@
+//! The check of a rollback asks for a deletion only if the restore then brings those keys back.
+
+use super::*;
+
+fn check_rollback(hosts: &Hosts, dir: &TempDir, groups: &[GroupId]) -> Result<OnlineRestoreReport, Refusal> {
+    until("a decision", || match hosts[1].cluster().restore(dir, only(groups).check_rollback(true)).wait() {
+        Err(Refusal::RelativeUnavailable { .. }) => None,
+        outcome => Some(outcome),
+    })
+}
+
+#[test]
+fn a_restore_asks_for_the_deletion_of_a_group_only_if_it_would_then_succeed() {
+    let hosts = start(1, &[1]);
+    let before = back_up(&hosts);
+    let all = hosts[1].cluster().restore(&before, OnlineRestoreOptions::default()).wait();
+    assert!(matches!(all, Err(Refusal::NothingToRestore)), "{all:?}");
+    split(&hosts, G, CHILD, 50);
+    let check = || check_rollback(&hosts, &before, &[G]);
+    assert_owned(check(), CHILD);
+    delete(&hosts, CHILD);
+    assert_eq!(Vec::from_iter(check().unwrap().to_delete.iter().map(|it| (it.group, it.version))), [(G, None)]);
+    assert!(matches!(restore(&hosts, 1, &before, &[G]), Err(Refusal::GroupExists { group: G, .. })));
+    assert_eq!(hosts.read::<Counters>(1, G).to, 50);
+    delete(&hosts, G);
+    restore(&hosts, 1, &before, &[G]).unwrap();
+}
+
+#[test]
+fn a_restore_reports_an_ancestor_before_it_asks_for_the_deletion_of_a_child() {
+    let mut hosts = start(1, &[1]);
+    split(&hosts, G, CHILD, 67);
+    let earlier = back_up(&hosts);
+    split(&hosts, G, THIRD, 30);
+    let later = back_up(&hosts);
+    roll_back(&mut hosts, &earlier, false);
+    split(&hosts, CHILD, OTHER, 80);
+    assert_owned(check_rollback(&hosts, &later, &[CHILD, THIRD]), G);
+    assert_owned(check_rollback(&hosts, &later, &[G, CHILD, THIRD]), OTHER);
+    delete_whole(&hosts, CHILD);
+    assert_owned(restore(&hosts, 1, &later, &[CHILD, THIRD]), G);
+}
+
+#[test]
+fn a_rollback_does_not_replace_a_group_that_has_only_the_id_of_the_export() {
+    let mut hosts = start(1, &[1]);
+    hosts.create(OTHER, "m", &[1]).unwrap();
+    let before = back_up(&hosts);
+    split(&hosts, G, CHILD, 50);
+    let abandoned = back_up(&hosts);
+    for parent in [OTHER, G] {
+        roll_back(&mut hosts, &before, true);
+        split(&hosts, parent, CHILD, 20);
+        let present = back_up(&hosts);
+        let refused = check_rollback(&hosts, &abandoned, &[G, CHILD]);
+        assert!(matches!(refused, Err(Refusal::LineageMismatch(CHILD))), "{refused:?}");
+        assert_eq!(check_rollback(&hosts, &present, &[G, CHILD]).unwrap().to_delete.len(), 2);
+    }
+}
+
+#[test]
+fn undoing_a_rollback_needs_the_descendants_whose_keys_the_group_has_taken_back() {
+    let mut hosts = start(1, &[1]);
+    let before = back_up(&hosts);
+    split(&hosts, G, CHILD, 50);
+    split(&hosts, CHILD, THIRD, 80);
+    let after = back_up(&hosts);
+    roll_back(&mut hosts, &before, false);
+    for (named, missing) in [(&[G][..], CHILD), (&[G, CHILD], THIRD)] {
+        let refused = check_rollback(&hosts, &after, named);
+        assert!(matches!(refused, Err(Refusal::ChildNotNamed { group: G, child }) if child == missing), "{refused:?}");
+    }
+    assert_eq!(check_rollback(&hosts, &after, &[G, CHILD, THIRD]).unwrap().to_delete.len(), 1);
+    delete(&hosts, G);
+    restore(&hosts, 1, &after, &[G, CHILD, THIRD]).unwrap();
+    assert_eq!(hosts.put::<Counters>(1, CHILD, 70), 2);
+}
+
+#[test]
+fn a_rollback_of_a_deleted_group_needs_the_children_whose_keys_a_later_child_has() {
+    let mut hosts = start(1, &[1]);
+    let before = back_up(&hosts);
+    split(&hosts, G, CHILD, 50);
+    let after = back_up(&hosts);
+    roll_back(&mut hosts, &before, false);
+    split(&hosts, G, THIRD, 20);
+    delete(&hosts, G);
+    let refused = check_rollback(&hosts, &after, &[G]);
+    assert!(matches!(refused, Err(Refusal::ChildNotNamed { group: G, child: CHILD })), "{refused:?}");
+    assert_owned(check_rollback(&hosts, &after, &[G, CHILD]), THIRD);
+}
+
+#[test]
+fn a_rollback_goes_on_after_its_deletion_although_a_child_was_given_up_before_the_backup() {
+    let hosts = start(1, &[1]);
+    split(&hosts, G, CHILD, 50);
+    delete(&hosts, CHILD);
+    let backup = back_up(&hosts);
+    assert_eq!(check_rollback(&hosts, &backup, &[G]).unwrap().to_delete.len(), 1);
+    delete(&hosts, G);
+    assert!(check_rollback(&hosts, &backup, &[G]).unwrap().to_delete.is_empty());
+}
