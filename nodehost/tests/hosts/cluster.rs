@@ -3,6 +3,7 @@
 mod backup;
 mod catalog;
 mod controller;
+mod fences;
 mod histories;
 mod identity;
 mod links;

@@ -2,7 +2,6 @@
 
 use longboat::view::*;
 use longboat::*;
-use longboat_cluster::controller::FenceReports;
 use longboat_engine::calls::{CallError, Service};
 use std::io::{Read, Write};
 use std::sync::{Arc, Mutex, mpsc};
@@ -178,7 +177,7 @@ fn gossiping(dir: &std::path::Path, id: u64, seed: Option<std::net::SocketAddr>)
     NodeHost::builder(host_config(dir, id)).options(options).open().unwrap()
 }
 
-fn readiness(host: &NodeHost) -> String {
+pub(super) fn readiness(host: &NodeHost) -> String {
     let mut socket = std::net::TcpStream::connect(host.metrics_address().unwrap()).unwrap();
     socket.write_all(b"GET /readyz HTTP/1.1\r\n\r\n").unwrap();
     let mut response = String::new();
@@ -259,117 +258,6 @@ fn a_new_machine_is_not_ready_until_it_may_take_over_its_host_id() {
     wait_for("the new machine to notice", || readiness(&new) == "503 not admitted");
     first.cluster().replace_host(HostId(2), None, TIMEOUT).wait().unwrap();
     wait_for("readiness", || readiness(&new) == "200 ok");
-}
-
-#[test]
-fn a_fenced_host_is_not_ready_until_it_is_repaired() {
-    let mut hosts = Hosts::start(3, |s| {
-        s.factory::<Sum>("sum");
-        s.options.metrics.listen_address = Some(([127, 0, 0, 1], 0).into());
-    });
-    hosts.create(GroupId(1), "sum", &[1, 2, 3]).unwrap();
-    hosts.put::<Sum>(3, GroupId(1), 1);
-    hosts.wipe(3);
-    hosts.open(3);
-    wait_for("the host to learn of its fence", || {
-        let answer = readiness(&hosts[3]);
-        assert_ne!(answer, "200 ok");
-        answer == "503 fenced"
-    });
-    hosts[1].repair(HostId(3), &RebalanceOptions::default(), |_| std::ops::ControlFlow::Continue(())).unwrap();
-    wait_for("readiness", || readiness(&hosts[3]) == "200 ok");
-}
-
-/// Hosts with probes and one group on `members`, which no host starts again by itself.
-fn with_unmanaged_group(count: u64, members: std::ops::RangeInclusive<u64>) -> Hosts {
-    let hosts = Hosts::start(count, |s| s.options.metrics.listen_address = Some(([127, 0, 0, 1], 0).into()));
-    for id in members.clone() {
-        hosts[id].start_replica(testkit::bootstrap(members.clone()), group_config(1, id), Sum::default).unwrap();
-    }
-    members.for_each(|id| _ = hosts.put::<Sum>(id, GroupId(1), 1));
-    hosts
-}
-
-/// Waits until a host that still awaits some peer has asked about its fence again. The answer of a new host shows that.
-fn await_round(hosts: &mut Hosts, id: u64) {
-    let new = HostId(hosts.add_host());
-    let node = &Arc::clone(hosts[id].cluster().node());
-    wait_for("another round", || node.hosts().contains(&new) && !FenceReports::of(node).awaited(node).contains(&new));
-}
-
-#[test]
-fn a_wiped_host_is_not_ready_while_its_peers_have_not_started_their_replicas() {
-    let mut hosts = with_unmanaged_group(4, 1..=3);
-    hosts.wipe(3);
-    [1, 2].into_iter().for_each(|id| hosts.restart(id));
-    hosts.open(3);
-    hosts.connected();
-    let reports = || FenceReports::of(hosts[3].cluster().node());
-    wait_for("the answer of the host without replicas", || {
-        reports().is_settled() && reports().awaited(hosts[3].cluster().node()) == [HostId(1), HostId(2)]
-    });
-    hosts[3].start_replica(testkit::bootstrap([3]), group_config(2, 3), Sum::default).unwrap();
-    hosts.put::<Sum>(3, GroupId(2), 1);
-    assert!(readiness(&hosts[3]) != "200 ok" || !reports().is_patient());
-    hosts[1].start_replica(ReplicaStart::Restart, group_config(1, 1), Sum::default).unwrap();
-    wait_for("the host to learn of its fence", || readiness(&hosts[3]) == "503 fenced");
-
-    hosts.abort(1);
-    await_round(&mut hosts, 3);
-    assert_eq!(readiness(&hosts[3]), "503 fenced");
-}
-
-#[test]
-fn a_second_wiped_host_does_not_end_the_fence_that_a_silent_peer_has_reported() {
-    let mut hosts = with_unmanaged_group(3, 1..=3);
-    hosts.wipe(3);
-    hosts.open(3);
-    let reporters = |hosts: &Hosts| hosts[3].cluster().fenced().map(|fenced| fenced.reported_by).unwrap_or_default();
-    wait_for("both reports", || reporters(&hosts) == [HostId(1), HostId(2)]);
-    hosts.abort(1);
-    hosts.wipe(2);
-    hosts.open(2);
-    wait_for("the answer of the second wiped host", || !reporters(&hosts).contains(&HostId(2)));
-    assert_eq!(readiness(&hosts[3]), "503 fenced");
-}
-
-#[test]
-fn wiped_hosts_that_serve_each_other_stay_fenced_when_the_reporter_goes_down() {
-    let mut hosts = with_unmanaged_group(3, 1..=3);
-    [2, 3].into_iter().for_each(|id| hosts.wipe(id));
-    for id in [2, 3] {
-        hosts.open(id);
-        testkit::add_absent_peer(&hosts[id], 9);
-        hosts[id].start_replica(testkit::bootstrap(1..=3), group_config(1, id), Sum::default).unwrap();
-    }
-    wait_for("the report", || hosts[3].cluster().fenced().is_some_and(|it| it.reported_by.contains(&HostId(1))));
-    hosts.abort(1);
-    hosts.put::<Sum>(3, GroupId(1), 1);
-    hosts[3].wait_caught_up(TIMEOUT).unwrap();
-    await_round(&mut hosts, 3);
-    assert_eq!(readiness(&hosts[3]), "503 fenced");
-}
-
-#[test]
-fn a_static_peer_at_a_new_address_is_not_ready() {
-    let mut hosts = with_unmanaged_group(2, 1..=2);
-    let (peer, old) = (hosts[1].local_address(), hosts[2].local_address());
-    hosts.wipe(2);
-    let _occupied = std::net::TcpListener::bind(old);
-    hosts.open_with(2, |s| {
-        s.is_introduced = false;
-        s.config.peers.insert(HostId(1), peer);
-    });
-    wait_for("the diagnosis", || readiness(&hosts[2]) == "503 disconnected");
-}
-
-#[test]
-fn a_host_without_replicas_is_ready_although_its_peer_has_stopped_its_own() {
-    let mut hosts = with_unmanaged_group(2, 1..=1);
-    hosts[1].stop_replica(GroupId(1)).unwrap();
-    hosts.restart(2);
-    hosts.connected();
-    wait_for("readiness", || readiness(&hosts[2]) == "200 ok");
 }
 
 #[test]
