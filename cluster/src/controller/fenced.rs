@@ -1,11 +1,15 @@
 //! Tells a host that its peers have fenced its replicas. They ignore such a replica, so it cannot find out by itself.
 //!
-//! A host asks each peer once after it starts, and again for as long as that peer reports a fenced member or cannot
-//! tell. This needs no catalog.
+//! A host asks each peer about all groups after either has started. It then keeps asking about the fences that it knows,
+//! and about the groups that the peer could not judge. This needs no catalog.
 
-use crate::rpc::Method;
+mod check;
+
+pub(super) use check::serve;
+
+use crate::rpc::FanOut;
 use crate::{Cluster, Node};
-use longboat_engine::{HostShared, HostedState};
+use check::{Answer, CheckFences, Fence, ITEMS_MAX};
 use longboat_raft::{GroupId, HostId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,17 +17,14 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The time between two rounds of questions. Each costs the peer a pass over its groups.
+/// The time between two rounds of questions.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How long a starting host waits for the answers of peers that may be down.
 const CONNECT_GRACE: Duration = Duration::from_secs(3);
 /// How long a host that has opened without replicas waits for connected peers to start theirs.
 const START_PATIENCE: Duration = Duration::from_secs(60);
-/// How often such a host asks the peers that have cleared it. They may have started more replicas since.
+/// How often a host that is not fenced asks again about pending groups, or about all groups if it may have been wiped.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The most groups in a peer's answer: about 1 MB.
-const GROUPS_MAX: usize = 100_000;
 /// The most groups that a report names.
 const NAMED_MAX: usize = 10;
 
@@ -57,8 +58,8 @@ impl fmt::Display for Fenced {
 impl Cluster {
     /// Returns what the other hosts have fenced on this one, if anything. Does not block.
     ///
-    /// A host learns this within seconds of connecting, also without a catalog. It ends once the members are replaced,
-    /// and each host that has reported it says so, or has been retired or declared lost.
+    /// A host learns this within seconds of connecting, also without a catalog. It ends once a peer knows that the
+    /// members are replaced, or the hosts that have reported it no longer have those groups.
     pub fn fenced(&self) -> Option<Fenced> {
         FenceReports::of(&self.node).fenced
     }
@@ -103,76 +104,51 @@ impl FenceReports {
     }
 }
 
-/// Asks for the groups that have a fenced member on the calling host.
-#[derive(Serialize, Deserialize)]
-struct ListFenced;
-
-impl Method for ListFenced {
-    const ID: u8 = 81;
-    /// `None` if the host cannot tell yet, or closes.
-    type Reply = Option<Vec<GroupId>>;
+/// What one peer has said.
+#[derive(Default)]
+struct Peer {
+    /// They outlast its silence: other peers may be wiped too, and fenced replicas can serve each other.
+    fences: BTreeSet<Fence>,
+    /// The incarnation in which it has found no fence among all its groups, apart from the pending ones.
+    cleared_in: Option<u64>,
+    pending: BTreeSet<GroupId>,
 }
 
-pub(super) fn serve(node: &Arc<Node>) {
-    node.serve(|node, ListFenced, call| async move {
-        let host = Arc::clone(node.host());
-        node.placement().on_pool(move |_, _| Ok(list_fenced(&host, call.from))).await.ok().flatten()
-    });
-}
-
-/// Only a running replica knows the current members. So a host clears nobody while its stopped ones may show a fence.
-fn list_fenced(host: &HostShared, caller: HostId) -> Option<Vec<GroupId>> {
-    let groups = BTreeSet::from_iter(host.registry.groups());
-    let (mut fenced, mut is_unsure) = (Vec::new(), !groups.is_empty() && host.peers.starts() == 0);
-    for hosted in groups.into_iter().filter_map(|group| host.hosted_replica(group)) {
-        if hosted.fenced.iter().any(|id| hosted.membership.host_of(*id) == Some(caller)) {
-            match hosted.state {
-                HostedState::Running => fenced.push(hosted.group),
-                _ => is_unsure = true,
-            }
-        }
+impl Peer {
+    /// The request of this round, if there is anything to ask.
+    fn request(&self, incarnation: u64, known: &BTreeSet<Fence>, rechecks: bool) -> Option<CheckFences> {
+        let is_cleared = self.cleared_in == Some(incarnation);
+        let is_due = !is_cleared || !known.is_empty() || (rechecks && !self.pending.is_empty());
+        is_due.then(|| CheckFences { only: is_cleared.then(|| self.pending.clone()), known: known.clone() })
     }
-    fenced.truncate(GROUPS_MAX);
-    (!fenced.is_empty() || !is_unsure).then_some(fenced)
+
+    fn record(&mut self, incarnation: u64, answer: Answer) {
+        self.cleared_in = (answer.is_conclusive() && answer.fenced.is_empty()).then_some(incarnation);
+        self.fences.retain(|fence| answer.undecided.contains(fence));
+        self.fences.extend(answer.fenced);
+        self.pending = answer.pending;
+    }
 }
 
 /// Runs until the host closes. `was_empty` says that the host has opened without replicas.
 pub(super) async fn watch(node: Arc<Node>, was_empty: bool) {
     let rpc = node.rpc();
     let (grace, patience) = (rpc.after(CONNECT_GRACE), rpc.after(START_PATIENCE));
-    let (mut cleared, mut recheck_at) = (BTreeSet::new(), rpc.after(RECHECK_INTERVAL));
-    // Each peer's last report. Nothing else ends it: other peers may be wiped too, and fenced replicas can serve each other.
-    let mut standing = BTreeMap::<HostId, Vec<GroupId>>::new();
+    let (mut peers, mut recheck_at) = (BTreeMap::<HostId, Peer>::new(), rpc.after(RECHECK_INTERVAL));
     while node.sleep(INTERVAL).await.is_ok() {
-        let is_patient = was_empty && rpc.now() < patience;
-        if rpc.now() >= recheck_at && (is_patient || node.host().registry.running_count() == 0) {
-            cleared.clear();
+        let (is_patient, rechecks) = (was_empty && rpc.now() < patience, rpc.now() >= recheck_at);
+        if rechecks {
             recheck_at = rpc.after(RECHECK_INTERVAL);
-        }
-        // A peer that was down can tell only after its restart.
-        let incarnation = |host: HostId| Some((host, node.host().stores.standing(host)?.incarnation));
-        let peers = node.host().stores.hosts().into_iter().filter_map(incarnation);
-        let open: BTreeMap<_, _> = peers.filter(|peer| !cleared.contains(peer)).collect();
-        let known = node.hosts();
-        let asked = open.keys().copied().filter(|host| known.contains(host));
-        let mut reports = FenceReports { is_patient, ..FenceReports::of(&node) };
-        for (host, answer) in rpc.call_all(asked, &ListFenced, CALL_TIMEOUT).all().await {
-            let groups = match answer {
-                Ok(Some(groups)) => groups,
-                Err(error) if !error.is_transient() => Vec::new(),
-                Ok(None) | Err(_) => continue,
-            };
-            if groups.is_empty() {
-                cleared.insert((host, open[&host]));
+            if is_patient || node.host().registry.running_count() == 0 {
+                peers.values_mut().for_each(|peer| peer.cleared_in = None);
             }
-            reports.answered.insert(host);
-            standing.insert(host, groups);
         }
-        standing.retain(|host, groups| known.contains(host) && !groups.is_empty());
+        let mut reports = FenceReports { is_patient, ..FenceReports::of(&node) };
+        reports.answered.extend(ask_peers(&node, &mut peers, rechecks).await);
         let has_all = reports.awaited(&node).is_empty();
         reports.is_complete |= has_all && !reports.answered.is_empty();
         reports.is_settled |= has_all || rpc.now() >= grace;
-        let before = std::mem::replace(&mut reports.fenced, summarize(rpc.id(), &standing));
+        let before = std::mem::replace(&mut reports.fenced, summarize(rpc.id(), &peers));
         if let (None, Some(fenced)) = (before, &reports.fenced) {
             tracing::error!("{fenced}");
         }
@@ -180,12 +156,34 @@ pub(super) async fn watch(node: Arc<Node>, was_empty: bool) {
     }
 }
 
-fn summarize(own: HostId, standing: &BTreeMap<HostId, Vec<GroupId>>) -> Option<Fenced> {
-    let groups: BTreeSet<_> = standing.values().flatten().copied().collect();
+/// Runs one round, and returns the peers whose answer was conclusive.
+async fn ask_peers(node: &Node, peers: &mut BTreeMap<HostId, Peer>, rechecks: bool) -> Vec<HostId> {
+    let incarnation = |host: HostId| Some((host, node.host().stores.standing(host)?.incarnation));
+    let incarnations: BTreeMap<_, _> = node.hosts().into_iter().filter_map(incarnation).collect();
+    peers.retain(|host, _| incarnations.contains_key(host));
+    let known = BTreeSet::from_iter(peers.values().flat_map(|peer| &peer.fences));
+    let known = known.into_iter().copied().take(ITEMS_MAX).collect();
+    let calls = FanOut::new(incarnations.keys().copied(), |host| {
+        let request = peers.entry(host).or_default().request(incarnations[&host], &known, rechecks);
+        async move { request?.ask(node.rpc(), host).await }
+    });
+    let answers = Vec::from_iter(calls.all().await.into_iter().filter_map(|(host, answer)| Some((host, answer?))));
+    // This comes first, so that a fence stays while any running replica reports it.
+    let ended = BTreeSet::from_iter(answers.iter().flat_map(|(_, answer)| &answer.ended));
+    peers.values_mut().for_each(|peer| peer.fences.retain(|fence| !ended.contains(fence)));
+    let conclusive = answers.iter().filter(|(_, answer)| answer.is_conclusive()).map(|(host, _)| *host).collect();
+    for (host, answer) in answers {
+        peers.entry(host).or_default().record(incarnations[&host], answer);
+    }
+    conclusive
+}
+
+fn summarize(own: HostId, peers: &BTreeMap<HostId, Peer>) -> Option<Fenced> {
+    let groups: BTreeSet<_> = peers.values().flat_map(|peer| &peer.fences).map(|fence| fence.group).collect();
     (!groups.is_empty()).then(|| Fenced {
         host: own,
         count: groups.len(),
         groups: groups.into_iter().take(NAMED_MAX).collect(),
-        reported_by: standing.keys().copied().collect(),
+        reported_by: peers.iter().filter(|(_, peer)| !peer.fences.is_empty()).map(|(host, _)| *host).collect(),
     })
 }

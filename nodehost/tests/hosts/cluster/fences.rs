@@ -69,12 +69,11 @@ fn a_second_wiped_host_does_not_end_the_fence_that_a_silent_peer_has_reported() 
     let mut hosts = with_unmanaged_group(3, 1..=3);
     hosts.wipe(3);
     hosts.open(3);
-    let reporters = |hosts: &Hosts| hosts[3].cluster().fenced().map(|fenced| fenced.reported_by).unwrap_or_default();
-    wait_for("both reports", || reporters(&hosts) == [HostId(1), HostId(2)]);
+    wait_for("both reports", || reporters(&hosts[3]) == [HostId(1), HostId(2)]);
     hosts.abort(1);
     hosts.wipe(2);
     hosts.open(2);
-    wait_for("the answer of the second wiped host", || !reporters(&hosts).contains(&HostId(2)));
+    wait_for("the answer of the second wiped host", || !reporters(&hosts[3]).contains(&HostId(2)));
     assert_eq!(readiness(&hosts[3]), "503 fenced");
 }
 
@@ -115,4 +114,61 @@ fn a_host_without_replicas_is_ready_although_its_peer_has_stopped_its_own() {
     hosts.restart(2);
     hosts.connected();
     wait_for("readiness", || readiness(&hosts[2]) == "200 ok");
+}
+
+fn reporters(host: &NodeHost) -> Vec<HostId> {
+    host.cluster().fenced().map(|fenced| fenced.reported_by).unwrap_or_default()
+}
+
+/// Wipes the last host, whose member is in no snapshot, and waits until all others have reported its fence.
+fn with_fenced_late_member(last: u64) -> Hosts {
+    let mut hosts = Hosts::start(last, |s| {
+        s.factory::<Sum>("sum");
+        s.options.metrics.listen_address = Some(([127, 0, 0, 1], 0).into());
+    });
+    hosts.create(GroupId(1), "sum", &Vec::from_iter(1..last)).unwrap();
+    hosts[1].cluster().add_replica(GroupId(1), HostId(last), ReplicaKind::Voter, None, TIMEOUT).wait().unwrap();
+    hosts.wipe(last);
+    hosts.open(last);
+    wait_for("all reports", || reporters(&hosts[last]) == Vec::from_iter((1..last).map(HostId)));
+    hosts
+}
+
+#[test]
+fn a_fence_stays_when_its_reporters_stop_their_replicas() {
+    let mut hosts = with_fenced_late_member(4);
+    [1, 2].into_iter().for_each(|id| hosts[id].stop_replica(GroupId(1)).unwrap());
+    // The withdrawal of this report shows that the others have been asked again.
+    hosts.wipe(3);
+    hosts.open(3);
+    wait_for("another round", || !reporters(&hosts[4]).contains(&HostId(3)));
+    assert_eq!(reporters(&hosts[4]), [HostId(1), HostId(2)]);
+    assert_eq!(readiness(&hosts[4]), "503 fenced");
+}
+
+#[test]
+fn a_fence_ends_with_its_member_although_a_reporter_is_down_or_has_stopped_its_replica() {
+    for is_down in [true, false] {
+        let mut hosts = with_fenced_late_member(5);
+        match is_down {
+            true => hosts.abort(4),
+            false => hosts[4].stop_replica(GroupId(1)).unwrap(),
+        }
+        let members = hosts[1].cluster().locate_group(GroupId(1), TIMEOUT).wait().unwrap().membership.hosts;
+        let (fenced, _) = members.into_iter().find(|(_, member)| member.host == HostId(5)).unwrap();
+        hosts[1].cluster().remove_replica(GroupId(1), fenced, None, TIMEOUT).wait().unwrap();
+        wait_for("readiness", || readiness(&hosts[5]) == "200 ok");
+    }
+}
+
+#[test]
+fn a_host_with_replicas_learns_of_a_fence_when_a_peer_starts_its_stopped_replica() {
+    let mut hosts = with_fenced_late_member(3);
+    [1, 2].into_iter().for_each(|id| hosts[id].stop_replica(GroupId(1)).unwrap());
+    hosts.create(GroupId(2), "sum", &[3]).unwrap();
+    hosts.restart(3);
+    let node = &Arc::clone(hosts[3].cluster().node());
+    wait_for("both answers", || FenceReports::of(node).is_settled() && FenceReports::of(node).awaited(node).is_empty());
+    hosts[1].start_replica(ReplicaStart::Restart, group_config(1, 1), Sum::default).unwrap();
+    wait_for("the report", || reporters(&hosts[3]) == [HostId(1)]);
 }
