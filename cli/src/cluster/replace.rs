@@ -1,7 +1,7 @@
 //! `longboat cluster replace`: hands a host ID to a new machine, and rebuilds its replicas there.
 
 use super::Session;
-use crate::text::cell;
+use crate::text::{cell, note};
 use crate::{Outcome, time_within};
 use longboat::Address;
 use serde_json::json;
@@ -22,6 +22,9 @@ pub(super) struct Replace {
 impl Replace {
     pub(super) fn run(self, host: &Session) -> Outcome<bool> {
         let Self { host: id, address, timeout } = self;
+        if address.is_none() && !host.is_json() {
+            note(format_args!("waiting for host {id}; if it is a static peer that has moved, this needs --address"));
+        }
         let result = host
             .request("replace", json!({ "host": id, "address": address, "timeout_ms": timeout.as_millis() as u64 }))?;
         let is_complete = result["complete"] == true;

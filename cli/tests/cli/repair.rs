@@ -44,6 +44,7 @@ fn a_wiped_host_says_that_it_is_fenced_until_it_is_replaced() {
     assert_has(&refusal(hosts.dir(1), "cluster replace 9"), "unknown");
     assert_has(&text(hosts.dir(1), "cluster replace 3"), "host 3 has all its replicas; steps done: 1");
     assert_has(&text(hosts.dir(1), "cluster replace 2"), "nothing was replaced: host 2 already answers at 127.");
+    assert_has(&text(hosts.dir(1), "cluster replace 2"), "a static peer that has moved, this needs --address");
     wait_for("the fence has ended", || !status().contains("fenced"));
 }
 
