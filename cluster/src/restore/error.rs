@@ -97,10 +97,8 @@ pub enum OnlineRestoreError {
     #[error(
         "group {group} may own keys that group {owner} owns too, as after a split or a merge since the backup; use \
          a backup that has both as they are now, or leave group {group} out with --groups, which loses nothing if it \
-         was merged into another; if it has split off from group {owner}, name that too, with --check-rollback; or \
-         give up group {owner}: stop its clients, take a new backup and keep it, copy what you need of its writes \
-         since the backup and all its keys outside group {group}, delete it, and repeat this command; delete nothing \
-         before `longboat backup verify` has passed, and no range before `--groups {group} --check-rollback` has"
+         was merged into another; before you delete either, see `keys_owned` in docs/operate/backup.md, or for ranges \
+         in docs/guide/ranges.md"
     )]
     KeysOwned {
         /// The group to restore.
