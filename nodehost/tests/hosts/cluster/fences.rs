@@ -4,7 +4,7 @@ use super::view::readiness;
 use longboat::*;
 use longboat_cluster::controller::FenceReports;
 use std::sync::Arc;
-use testkit::{Hosts, Sum, TIMEOUT, group_config, wait_for};
+use testkit::{Hosts, Sum, TIMEOUT, group_config, until, wait_for};
 
 #[test]
 fn a_fenced_host_is_not_ready_until_it_is_repaired() {
@@ -120,7 +120,7 @@ fn reporters(host: &NodeHost) -> Vec<HostId> {
     host.cluster().fenced().map(|fenced| fenced.reported_by).unwrap_or_default()
 }
 
-/// Wipes the last host, whose member is in no snapshot, and waits until all others have reported its fence.
+/// Wipes the last host, whose member is only in the leader's snapshot, and waits until all others report its fence.
 fn with_fenced_late_member(last: u64) -> Hosts {
     let mut hosts = Hosts::start(last, |s| {
         s.factory::<Sum>("sum");
@@ -163,12 +163,15 @@ fn a_fence_ends_with_its_member_although_a_reporter_is_down_or_has_stopped_its_r
 
 #[test]
 fn a_host_with_replicas_learns_of_a_fence_when_a_peer_starts_its_stopped_replica() {
-    let mut hosts = with_fenced_late_member(3);
-    [1, 2].into_iter().for_each(|id| hosts[id].stop_replica(GroupId(1)).unwrap());
-    hosts.create(GroupId(2), "sum", &[3]).unwrap();
-    hosts.restart(3);
-    let node = &Arc::clone(hosts[3].cluster().node());
-    wait_for("both answers", || FenceReports::of(node).is_settled() && FenceReports::of(node).awaited(node).is_empty());
-    hosts[1].start_replica(ReplicaStart::Restart, group_config(1, 1), Sum::default).unwrap();
-    wait_for("the report", || reporters(&hosts[3]) == [HostId(1)]);
+    let mut hosts = with_fenced_late_member(4);
+    (1..=3).for_each(|id| hosts[id].stop_replica(GroupId(1)).unwrap());
+    hosts.create(GroupId(2), "sum", &[4]).unwrap();
+    hosts.restart(4);
+    hosts.connected();
+    let node = &Arc::clone(hosts[4].cluster().node());
+    let has_answered = |id: &u64| !FenceReports::of(node).awaited(node).contains(&HostId(*id));
+    let peer = until("an answer without a fence", || (1..=3).find(has_answered));
+    assert_eq!(reporters(&hosts[4]), []);
+    hosts[peer].start_replica(ReplicaStart::Restart, group_config(1, peer), Sum::default).unwrap();
+    wait_for("the report", || reporters(&hosts[4]) == [HostId(peer)]);
 }
