@@ -4,15 +4,15 @@
 //! and about the groups that the peer could not judge. This needs no catalog.
 
 mod check;
+mod peers;
 
 pub(super) use check::serve;
 
-use crate::rpc::FanOut;
 use crate::{Cluster, Node};
-use check::{Answer, CheckFences, Fence, ITEMS_MAX};
 use longboat_raft::{GroupId, HostId};
+use peers::Peers;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,8 +58,8 @@ impl fmt::Display for Fenced {
 impl Cluster {
     /// Returns what the other hosts have fenced on this one, if anything. Does not block.
     ///
-    /// A host learns this within seconds of connecting, also without a catalog. It ends once a peer knows that the
-    /// members are replaced, or the hosts that have reported it no longer have those groups.
+    /// A host learns this within seconds of connecting, also without a catalog. It ends once any host knows that the
+    /// members are removed or their groups deleted, or the hosts that have reported it no longer have those groups.
     pub fn fenced(&self) -> Option<Fenced> {
         FenceReports::of(&self.node).fenced
     }
@@ -104,47 +104,21 @@ impl FenceReports {
     }
 }
 
-/// What one peer has said.
-#[derive(Default)]
-struct Peer {
-    /// They outlast its silence: other peers may be wiped too, and fenced replicas can serve each other.
-    fences: BTreeSet<Fence>,
-    /// The incarnation in which it has found no fence among all its groups, apart from the pending ones.
-    cleared_in: Option<u64>,
-    pending: BTreeSet<GroupId>,
-}
-
-impl Peer {
-    /// The request of this round, if there is anything to ask.
-    fn request(&self, incarnation: u64, known: &BTreeSet<Fence>, rechecks: bool) -> Option<CheckFences> {
-        let is_cleared = self.cleared_in == Some(incarnation);
-        let is_due = !is_cleared || !known.is_empty() || (rechecks && !self.pending.is_empty());
-        is_due.then(|| CheckFences { only: is_cleared.then(|| self.pending.clone()), known: known.clone() })
-    }
-
-    fn record(&mut self, incarnation: u64, answer: Answer) {
-        self.cleared_in = (answer.is_conclusive() && answer.fenced.is_empty()).then_some(incarnation);
-        self.fences.retain(|fence| answer.undecided.contains(fence));
-        self.fences.extend(answer.fenced);
-        self.pending = answer.pending;
-    }
-}
-
 /// Runs until the host closes. `was_empty` says that the host has opened without replicas.
 pub(super) async fn watch(node: Arc<Node>, was_empty: bool) {
     let rpc = node.rpc();
     let (grace, patience) = (rpc.after(CONNECT_GRACE), rpc.after(START_PATIENCE));
-    let (mut peers, mut recheck_at) = (BTreeMap::<HostId, Peer>::new(), rpc.after(RECHECK_INTERVAL));
+    let (mut peers, mut recheck_at) = (Peers::default(), rpc.after(RECHECK_INTERVAL));
     while node.sleep(INTERVAL).await.is_ok() {
         let (is_patient, rechecks) = (was_empty && rpc.now() < patience, rpc.now() >= recheck_at);
         if rechecks {
             recheck_at = rpc.after(RECHECK_INTERVAL);
             if is_patient || node.host().registry.running_count() == 0 {
-                peers.values_mut().for_each(|peer| peer.cleared_in = None);
+                peers.recheck_all_groups();
             }
         }
         let mut reports = FenceReports { is_patient, ..FenceReports::of(&node) };
-        reports.answered.extend(ask_peers(&node, &mut peers, rechecks).await);
+        reports.answered.extend(peers.ask(&node, rechecks).await);
         let has_all = reports.awaited(&node).is_empty();
         reports.is_complete |= has_all && !reports.answered.is_empty();
         reports.is_settled |= has_all || rpc.now() >= grace;
@@ -156,34 +130,12 @@ pub(super) async fn watch(node: Arc<Node>, was_empty: bool) {
     }
 }
 
-/// Runs one round, and returns the peers whose answer was conclusive.
-async fn ask_peers(node: &Node, peers: &mut BTreeMap<HostId, Peer>, rechecks: bool) -> Vec<HostId> {
-    let incarnation = |host: HostId| Some((host, node.host().stores.standing(host)?.incarnation));
-    let incarnations: BTreeMap<_, _> = node.hosts().into_iter().filter_map(incarnation).collect();
-    peers.retain(|host, _| incarnations.contains_key(host));
-    let known = BTreeSet::from_iter(peers.values().flat_map(|peer| &peer.fences));
-    let known = known.into_iter().copied().take(ITEMS_MAX).collect();
-    let calls = FanOut::new(incarnations.keys().copied(), |host| {
-        let request = peers.entry(host).or_default().request(incarnations[&host], &known, rechecks);
-        async move { request?.ask(node.rpc(), host).await }
-    });
-    let answers = Vec::from_iter(calls.all().await.into_iter().filter_map(|(host, answer)| Some((host, answer?))));
-    // This comes first, so that a fence stays while any running replica reports it.
-    let ended = BTreeSet::from_iter(answers.iter().flat_map(|(_, answer)| &answer.ended));
-    peers.values_mut().for_each(|peer| peer.fences.retain(|fence| !ended.contains(fence)));
-    let conclusive = answers.iter().filter(|(_, answer)| answer.is_conclusive()).map(|(host, _)| *host).collect();
-    for (host, answer) in answers {
-        peers.entry(host).or_default().record(incarnations[&host], answer);
-    }
-    conclusive
-}
-
-fn summarize(own: HostId, peers: &BTreeMap<HostId, Peer>) -> Option<Fenced> {
-    let groups: BTreeSet<_> = peers.values().flat_map(|peer| &peer.fences).map(|fence| fence.group).collect();
+fn summarize(own: HostId, peers: &Peers) -> Option<Fenced> {
+    let (reporters, groups): (BTreeSet<_>, BTreeSet<_>) = peers.reports().map(|(host, it)| (host, it.group)).unzip();
     (!groups.is_empty()).then(|| Fenced {
         host: own,
         count: groups.len(),
         groups: groups.into_iter().take(NAMED_MAX).collect(),
-        reported_by: peers.iter().filter(|(_, peer)| !peer.fences.is_empty()).map(|(host, _)| *host).collect(),
+        reported_by: reporters.into_iter().collect(),
     })
 }

@@ -1,13 +1,13 @@
 //! The call in which a host asks a peer about its fences.
 //!
 //! Invariant: a replica that is stopped or replays its log has an old membership, so the absence of a member from it
-//! proves nothing. Only the member's recorded removal or a later epoch shows that a fence has ended.
+//! proves nothing. A fence ends with the member's recorded removal, a later epoch, or the group's deletion.
 
 use crate::Node;
 use crate::rpc::{Method, Rpc};
 use longboat_engine::calls::CallError;
 use longboat_engine::{HostShared, HostedReplica, HostedState};
-use longboat_raft::{GroupId, History, HostId, Relation, ReplicaId};
+use longboat_raft::{GroupId, GroupIdentity, History, HostId, Relation, ReplicaId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,6 +23,12 @@ pub(super) struct Fence {
     pub(super) group: GroupId,
     /// The group's history and the member's ID. Release 0.1.2 reports neither.
     member: Option<(u64, ReplicaId)>,
+}
+
+impl Fence {
+    fn ends_with(self, deleted: GroupIdentity) -> bool {
+        self.member.is_none_or(|(history, _)| GroupIdentity::new(self.group, History(history)).ends_with(deleted))
+    }
 }
 
 /// Asks which members on the calling host are fenced, and what has become of the `known` ones.
@@ -43,7 +49,7 @@ impl Method for CheckFences {
 pub(super) struct Answer {
     /// What the peer's running replicas report.
     pub(super) fenced: BTreeSet<Fence>,
-    /// The known fences whose member is removed, or whose group has a later epoch.
+    /// The known fences whose member is removed, or whose group has a later epoch or is deleted.
     pub(super) ended: BTreeSet<Fence>,
     /// The known fences that its replicas can neither confirm nor deny.
     pub(super) undecided: BTreeSet<Fence>,
@@ -61,7 +67,7 @@ impl Answer {
 
     fn examine(&mut self, hosted: &HostedReplica, caller: HostId) {
         let (group, is_running) = (hosted.group, hosted.state == HostedState::Running);
-        for &id in hosted.fenced.iter().filter(|id| hosted.membership.host_of(**id) == Some(caller)) {
+        for id in fenced_on(hosted, caller) {
             self.is_unsure |= !is_running;
             if is_running && self.fenced.len() < ITEMS_MAX {
                 self.fenced.insert(Fence { group, member: Some((hosted.history().0, id)) });
@@ -72,19 +78,26 @@ impl Answer {
         }
     }
 
-    fn judge(&mut self, fence: Fence, hosted: &HostedReplica) {
-        let is_running = hosted.state == HostedState::Running;
-        let Some((history, id)) = fence.member else {
-            return self.undecided.extend((!is_running).then_some(fence));
-        };
-        match Relation::of(hosted.history(), History(history)) {
-            // Without a leader, it may be a restored replica that the cluster will refuse.
-            Relation::Supersedes if hosted.leader.is_some() => self.ended.insert(fence),
-            Relation::Same if hosted.membership.removed.contains(&id) => self.ended.insert(fence),
-            Relation::Same if !is_running || !hosted.membership.contains(id) => self.undecided.insert(fence),
+    fn judge(&mut self, fence: Fence, hosted: &HostedReplica, caller: HostId) {
+        let (members, is_running) = (&hosted.membership, hosted.state == HostedState::Running);
+        // Without a leader, it may be a restored replica that the cluster will refuse.
+        let has_leader = hosted.leader.is_some();
+        // A group that wiped hosts have begun anew shows no fence either, but has removed no member.
+        let is_repaired = has_leader && !members.removed.is_empty() && fenced_on(hosted, caller).next().is_none();
+        let verdicts = match fence.member.map(|(history, id)| (Relation::of(hosted.history(), History(history)), id)) {
+            Some((Relation::Supersedes, _)) if has_leader => &mut self.ended,
+            Some((Relation::Same, id)) if members.removed.contains(&id) => &mut self.ended,
+            Some((Relation::Same, id)) if !is_running || !members.contains(id) => &mut self.undecided,
+            None if is_repaired => &mut self.ended,
+            None if !is_running => &mut self.undecided,
             _ => return,
         };
+        verdicts.insert(fence);
     }
+}
+
+fn fenced_on(hosted: &HostedReplica, host: HostId) -> impl Iterator<Item = ReplicaId> {
+    hosted.fenced.iter().copied().filter(move |id| hosted.membership.host_of(*id) == Some(host))
 }
 
 impl CheckFences {
@@ -101,7 +114,8 @@ impl CheckFences {
             .unwrap_or_else(|error| matches!(error, CallError::NoService | CallError::OlderBuild).then(Answer::default))
     }
 
-    async fn answer(self, node: &Node, caller: HostId) -> Option<Answer> {
+    /// Returns `None` if this host closes.
+    pub(super) async fn answer(self, node: &Node, caller: HostId) -> Option<Answer> {
         let host = Arc::clone(node.host());
         node.placement().on_pool(move |_, _| Ok(self.check(&host, caller))).await.ok()
     }
@@ -110,11 +124,15 @@ impl CheckFences {
         let mut groups = self.only.unwrap_or_else(|| BTreeSet::from_iter(host.registry.groups()));
         groups.extend(self.known.iter().map(|fence| fence.group));
         let (mut answer, has_started) = (Answer::default(), host.peers.starts() > 0);
-        for hosted in groups.into_iter().filter_map(|group| host.hosted_replica(group)) {
-            answer.is_unsure |= !has_started;
-            answer.examine(&hosted, caller);
-            let later = self.known.range(Fence { group: hosted.group, member: None }..);
-            later.take_while(|fence| fence.group == hosted.group).for_each(|fence| answer.judge(*fence, &hosted));
+        for group in groups {
+            let known = self.known.range(Fence { group, member: None }..).take_while(|fence| fence.group == group);
+            if let Some(hosted) = host.hosted_replica(group) {
+                answer.is_unsure |= !has_started;
+                answer.examine(&hosted, caller);
+                known.for_each(|fence| answer.judge(*fence, &hosted, caller));
+            } else if let Some(deleted) = host.deleted_life(group) {
+                answer.ended.extend(known.filter(|fence| fence.ends_with(deleted)));
+            }
         }
         answer
     }
