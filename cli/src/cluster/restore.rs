@@ -101,9 +101,7 @@ fn print(out: &mut Out, report: &OnlineRestoreReport, checks_rollback: bool) -> 
              of it",
         )?;
     }
-    // A group that the application has merged away needs no deletion, and the report does not say if it was a range.
-    let may_be_merged_away = checks_rollback && report.to_delete.is_empty();
-    if may_be_merged_away || report.to_delete.iter().any(|replaced| replaced.version.is_none()) {
+    if checks_rollback && report.groups.iter().any(|group| !group.is_range) {
         out.line(
             "warning: outside the range store, only the splits of these groups were checked; if the application has \
              merged them or moved their keys since the backup, name every group that had those keys then, and also \

@@ -120,8 +120,14 @@ impl Coordinator {
         let other_timeline = !cluster.is_of(census.timeline);
         let hosts = census.offers.keys().copied().collect();
         let stores = census.offers.iter().map(|(host, offer)| (*host, offer.facts.store)).collect();
-        let Work { plans, to_delete, unknown, unavailable, gaps, returning } =
-            self.plan(Arc::clone(&manifest), self.options.groups.clone(), census).await?;
+        let work = self.plan(Arc::clone(&manifest), self.options.groups.clone(), census).await;
+        if let Err(OnlineRestoreError::KeysOwned { group, .. }) = work
+            && !self.options.checks_rollback
+        {
+            // Its remedy deletes the owner, whose keys this export must then bring back.
+            self.verify(manifest.groups.iter().copied().filter(|export| export.group == group).collect()).await?;
+        }
+        let Work { plans, to_delete, unknown, unavailable, gaps, returning } = work?;
         if !self.options.checks_rollback {
             self.verify(plans.iter().filter(|plan| plan.record.is_some()).map(|plan| plan.export).collect()).await?;
         }

@@ -25,6 +25,7 @@ pub(super) struct Planned {
     pub(super) export: BackupGroup,
     pub(super) factory: String,
     pub(super) life: GroupIdentity,
+    is_range: bool,
     /// The catalog's record of the new life. `None` if an earlier call has imported it.
     pub(super) record: Option<GroupRecord>,
     /// It is to be imported, and neither the catalog nor a host knows its ID.
@@ -52,7 +53,16 @@ impl Planned {
         let outcome = if self.record.is_some() { RestoreOutcome::Restored } else { RestoreOutcome::Resumed };
         let voters = voters.into_iter().filter(|host| !self.lost_voters.contains(host));
         let (epoch, voters) = (self.life.epoch(), Vec::from_iter(BTreeSet::from_iter(voters)));
-        RestoredGroup { group, outcome, epoch, index, stale, voters, voters_wanted: self.voters_wanted }
+        RestoredGroup {
+            group,
+            outcome,
+            epoch,
+            index,
+            stale,
+            voters,
+            voters_wanted: self.voters_wanted,
+            is_range: self.is_range,
+        }
     }
 }
 
@@ -249,6 +259,7 @@ impl Planner<'_> {
                 export: *export,
                 factory,
                 life,
+                is_range: header.links.keys.is_some(),
                 record,
                 is_unrecorded,
                 hosts,

@@ -74,6 +74,9 @@ pub struct RestoredGroup {
     pub voters: Vec<HostId>,
     /// The number of voters that it should have: the policy's, or else its former one.
     pub voters_wanted: usize,
+    /// Whether its export has a range descriptor. Of other groups, only the splits are checked, and not the keys.
+    #[serde(default)]
+    pub is_range: bool,
 }
 
 /// Which call imported a group.
