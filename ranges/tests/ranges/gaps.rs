@@ -232,6 +232,7 @@ fn a_restore_names_the_keys_that_a_range_has_gained_or_lost_since_the_backup() {
     assert_has(&alone.to_string(), gap);
     let both = restore(apart.path(), all().groups([target, source]).check_rollback(true)).unwrap();
     assert_eq!(Vec::from_iter(both.to_delete.iter().map(|it| it.group)), [target]);
+    assert_eq!(Vec::from_iter(both.groups.iter().map(|it| it.is_range)), [true, true]);
 
     hosts[1].cluster().delete_group(target, TIMEOUT).wait().unwrap();
     let report = restore(apart.path(), all().groups([target])).unwrap();

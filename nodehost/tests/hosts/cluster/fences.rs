@@ -3,6 +3,7 @@
 use super::view::readiness;
 use longboat::*;
 use longboat_cluster::controller::FenceReports;
+use longboat_engine::calls::{CallError, Service};
 use std::sync::Arc;
 use testkit::{Hosts, Sum, TIMEOUT, group_config, until, wait_for};
 
@@ -154,9 +155,7 @@ fn a_fence_ends_with_its_member_although_a_reporter_is_down_or_has_stopped_its_r
             true => hosts.abort(4),
             false => hosts[4].stop_replica(GroupId(1)).unwrap(),
         }
-        let members = hosts[1].cluster().locate_group(GroupId(1), TIMEOUT).wait().unwrap().membership.hosts;
-        let (fenced, _) = members.into_iter().find(|(_, member)| member.host == HostId(5)).unwrap();
-        hosts[1].cluster().remove_replica(GroupId(1), fenced, None, TIMEOUT).wait().unwrap();
+        repair(&hosts, 5);
         wait_for("readiness", || readiness(&hosts[5]) == "200 ok");
     }
 }
@@ -174,4 +173,59 @@ fn a_host_with_replicas_learns_of_a_fence_when_a_peer_starts_its_stopped_replica
     assert_eq!(reporters(&hosts[4]), []);
     hosts[peer].start_replica(ReplicaStart::Restart, group_config(1, peer), Sum::default).unwrap();
     wait_for("the report", || reporters(&hosts[4]) == [HostId(peer)]);
+}
+
+#[test]
+fn a_fence_ends_with_its_group_although_a_reporter_is_down() {
+    let mut hosts = with_fenced_late_member(5);
+    hosts.abort(4);
+    let deletion = hosts[1].cluster().delete_group(GroupId(1), TIMEOUT);
+    wait_for("readiness", || readiness(&hosts[5]) == "200 ok");
+    drop(deletion);
+}
+
+fn repair(hosts: &Hosts, id: u64) {
+    let members = hosts[1].cluster().locate_group(GroupId(1), TIMEOUT).wait().unwrap().membership.hosts;
+    let (fenced, _) = members.into_iter().find(|(_, member)| member.host == HostId(id)).unwrap();
+    hosts[1].cluster().remove_replica(GroupId(1), fenced, None, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().add_replica(GroupId(1), HostId(id), ReplicaKind::Voter, None, TIMEOUT).wait().unwrap();
+}
+
+/// Makes a host answer like one of release 0.1.2 whose replica of group 1 has fenced the caller.
+fn report_like_an_older_release(host: &NodeHost) {
+    host.cluster().node().host().calls.serve(Service::Cluster, |request| match request.payload()[0] {
+        81 => request.reply(vec![1, 1, 1].into()),
+        _ => request.refuse(CallError::NoService),
+    });
+}
+
+#[test]
+fn a_fence_that_an_older_release_has_reported_ends_while_that_host_is_down() {
+    let mut hosts = with_fenced_late_member(3);
+    let older = hosts.add_host();
+    report_like_an_older_release(&hosts[older]);
+    wait_for("its report", || reporters(&hosts[3]).contains(&HostId(older)));
+    hosts.abort(older);
+    repair(&hosts, 3);
+    wait_for("readiness", || readiness(&hosts[3]) == "200 ok");
+}
+
+#[test]
+fn a_replica_that_has_missed_the_repair_does_not_fence_the_host_again() {
+    let mut hosts = with_fenced_late_member(5);
+    hosts.close(4);
+    repair(&hosts, 5);
+    hosts.put::<Sum>(5, GroupId(1), 1);
+    // Only its own replica can tell it of the repair now.
+    (1..=3).for_each(|id| hosts.abort(id));
+    hosts.restart(5);
+    let own = |hosts: &Hosts, id: u64| hosts[id].cluster().node().host().hosted_replica(GroupId(1)).unwrap();
+    wait_for("its replay", || !own(&hosts, 5).membership.removed.is_empty());
+    hosts.open(4);
+    wait_for("the outdated fence", || !own(&hosts, 4).fenced.is_empty());
+    let node = &Arc::clone(hosts[5].cluster().node());
+    wait_for("the answer", || {
+        node.hosts().contains(&HostId(4)) && !FenceReports::of(node).awaited(node).contains(&HostId(4))
+    });
+    assert_eq!(hosts[5].cluster().fenced(), None);
 }

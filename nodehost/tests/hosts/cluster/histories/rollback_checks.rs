@@ -100,3 +100,52 @@ fn a_rollback_goes_on_after_its_deletion_although_a_child_was_given_up_before_th
     delete(&hosts, G);
     assert!(check_rollback(&hosts, &backup, &[G]).unwrap().to_delete.is_empty());
 }
+
+/// Counters whose snapshot has many blocks, so that reading its header does not verify it.
+#[derive(Clone, Default)]
+struct Large(Shard);
+
+const PADDING_WORDS: usize = 1 << 20;
+
+impl State for Large {
+    type Query = ();
+    type Answer = Shard;
+
+    fn apply(&mut self, key: u64) -> u64 {
+        self.0.apply(key)
+    }
+
+    fn lookup(&self, (): ()) -> Result<Shard, MachineError> {
+        self.0.lookup(())
+    }
+
+    fn to_words(&self) -> Vec<u64> {
+        [Vec::from_iter(0..PADDING_WORDS as u64), self.0.to_words()].concat()
+    }
+
+    fn from_words(words: &[u64]) -> Self {
+        Self(Shard::from_words(&words[PADDING_WORDS..]))
+    }
+
+    fn split(&mut self, argument: &[u8]) -> Result<Self, SplitRefusal> {
+        self.0.split(argument).map(Self)
+    }
+}
+
+#[test]
+fn a_restore_reports_a_corrupt_export_before_it_asks_for_the_deletion_of_a_child() {
+    let hosts = Hosts::in_memory(1, |s| s.factory::<InMemory<Large>>("m"));
+    hosts.finalized();
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    hosts.create(G, "m", &[1]).unwrap();
+    let backup = back_up(&hosts);
+    hosts.group::<InMemory<Large>>(1, G).split(CHILD, "m", &[50], TIMEOUT).unwrap().wait().unwrap();
+    hosts.put::<InMemory<Large>>(1, CHILD, 70);
+    delete_whole(&hosts, G);
+    assert_owned(restore(&hosts, 1, &backup, &[G]), CHILD);
+
+    let mut exports = std::fs::read_dir(backup.path().join("groups")).unwrap().map(Result::unwrap);
+    let export = exports.find(|it| it.file_name().to_string_lossy().starts_with("snapshot-1-")).unwrap();
+    flip_a_bit(&export.path().join("snapshot.bin"));
+    assert_has(&restore(&hosts, 1, &backup, &[G]).unwrap_err().to_string(), "corrupt");
+}
