@@ -9,7 +9,7 @@ use longboat_engine::calls::Service;
 use longboat_engine::mailbox::deletion::LastState;
 use longboat_engine::state::registry::hosted::HostedReplica;
 use longboat_engine::state::registry::placement_file::{DeletedGroup, Remains};
-use longboat_raft::{GroupEpoch, GroupId, HostId, Membership, ReplicaId, StoreId};
+use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, Membership, ReplicaId, StoreId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -137,6 +137,13 @@ pub(crate) struct Inspection {
     pub(super) is_reserved: bool,
     /// Why it would refuse a new replica, even if it had none.
     pub(super) refusal: Option<PlacementError>,
+}
+
+impl Inspection {
+    /// The life of the inspected `group` whose deletion the host has recorded.
+    pub(crate) fn deleted_life(&self, group: GroupId) -> Option<GroupIdentity> {
+        self.deleted.as_ref().map(|deleted| GroupIdentity::new(group, deleted.history()))
+    }
 }
 
 /// A host's part in a group.

@@ -4,6 +4,7 @@
 //! proves nothing. A fence ends with the member's recorded removal, a later epoch, or the group's deletion.
 
 use crate::Node;
+use crate::placement::Inspect;
 use crate::rpc::{Method, Rpc};
 use longboat_engine::calls::CallError;
 use longboat_engine::{HostShared, HostedReplica, HostedState};
@@ -16,18 +17,20 @@ use std::time::Duration;
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most items in each list of a request or an answer: at most 3 MB.
 pub(super) const ITEMS_MAX: usize = 100_000;
+/// The most concurrent calls to a host of release 0.1.2.
+const INSPECTIONS_MAX: usize = 64;
 
 /// A fenced member on the calling host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Fence {
     pub(super) group: GroupId,
-    /// The group's history and the member's ID. Release 0.1.2 reports neither.
-    member: Option<(u64, ReplicaId)>,
+    history: u64,
+    replica: ReplicaId,
 }
 
 impl Fence {
-    fn ends_with(self, deleted: GroupIdentity) -> bool {
-        self.member.is_none_or(|(history, _)| GroupIdentity::new(self.group, History(history)).ends_with(deleted))
+    fn life(self) -> GroupIdentity {
+        GroupIdentity::new(self.group, History(self.history))
     }
 }
 
@@ -67,10 +70,10 @@ impl Answer {
 
     fn examine(&mut self, hosted: &HostedReplica, caller: HostId) {
         let (group, is_running) = (hosted.group, hosted.state == HostedState::Running);
-        for id in fenced_on(hosted, caller) {
+        for &replica in hosted.fenced.iter().filter(|id| hosted.membership.host_of(**id) == Some(caller)) {
             self.is_unsure |= !is_running;
             if is_running && self.fenced.len() < ITEMS_MAX {
-                self.fenced.insert(Fence { group, member: Some((hosted.history().0, id)) });
+                self.fenced.insert(Fence { group, history: hosted.history().0, replica });
             }
         }
         if (!is_running || hosted.leader.is_none()) && self.pending.len() < ITEMS_MAX {
@@ -78,40 +81,43 @@ impl Answer {
         }
     }
 
-    fn judge(&mut self, fence: Fence, hosted: &HostedReplica, caller: HostId) {
+    fn judge(&mut self, fence: Fence, hosted: &HostedReplica) {
         let (members, is_running) = (&hosted.membership, hosted.state == HostedState::Running);
-        // Without a leader, it may be a restored replica that the cluster will refuse.
-        let has_leader = hosted.leader.is_some();
-        // A group that wiped hosts have begun anew shows no fence either, but has removed no member.
-        let is_repaired = has_leader && !members.removed.is_empty() && fenced_on(hosted, caller).next().is_none();
-        let verdicts = match fence.member.map(|(history, id)| (Relation::of(hosted.history(), History(history)), id)) {
-            Some((Relation::Supersedes, _)) if has_leader => &mut self.ended,
-            Some((Relation::Same, id)) if members.removed.contains(&id) => &mut self.ended,
-            Some((Relation::Same, id)) if !is_running || !members.contains(id) => &mut self.undecided,
-            None if is_repaired => &mut self.ended,
-            None if !is_running => &mut self.undecided,
+        let verdicts = match hosted.identity().relation_to(fence.life()) {
+            // Without a leader, it may be a restored replica that the cluster will refuse.
+            Relation::Supersedes if hosted.leader.is_some() => &mut self.ended,
+            Relation::Same if members.removed.contains(&fence.replica) => &mut self.ended,
+            Relation::Same if !is_running || !members.contains(fence.replica) => &mut self.undecided,
             _ => return,
         };
         verdicts.insert(fence);
     }
 }
 
-fn fenced_on(hosted: &HostedReplica, host: HostId) -> impl Iterator<Item = ReplicaId> {
-    hosted.fenced.iter().copied().filter(move |id| hosted.membership.host_of(*id) == Some(host))
-}
-
 impl CheckFences {
-    /// Returns `None` if the peer did not answer. One whose release has no such call reports no fence.
+    /// Returns `None` if the peer did not answer.
     pub(super) async fn ask(self, rpc: &Rpc, peer: HostId) -> Option<Answer> {
-        let reply = match rpc.ask(peer, &self, CALL_TIMEOUT).await {
-            Err(CallError::NoService) => rpc.ask(peer, &ListFenced, CALL_TIMEOUT).await.map(|groups| {
-                let fenced = groups?.into_iter().map(|group| Fence { group, member: None }).collect();
-                Some(Answer { fenced, ..Answer::default() })
-            }),
-            reply => reply,
+        match rpc.ask(peer, &self, CALL_TIMEOUT).await {
+            Err(CallError::NoService | CallError::OlderBuild) => self.ask_older_release(rpc, peer).await,
+            reply => reply.ok()?,
+        }
+    }
+
+    /// Release 0.1.2 names only groups, so their replicas are fetched and judged here. Earlier ones report no fence.
+    async fn ask_older_release(self, rpc: &Rpc, peer: HostId) -> Option<Answer> {
+        let mut answer = Answer::default();
+        let listed = match rpc.ask(peer, &ListFenced, CALL_TIMEOUT).await {
+            Err(CallError::NoService | CallError::OlderBuild) => return Some(answer),
+            reply => reply.ok()??,
         };
-        reply
-            .unwrap_or_else(|error| matches!(error, CallError::NoService | CallError::OlderBuild).then(Answer::default))
+        for groups in Vec::from_iter(self.with_known(listed)).chunks(INSPECTIONS_MAX) {
+            let calls = Vec::from_iter(groups.iter().map(|group| rpc.ask(peer, &Inspect::of(*group), CALL_TIMEOUT)));
+            for (&group, call) in groups.iter().zip(calls) {
+                let found = call.await.ok()?.ok()?;
+                self.add(&mut answer, found.replica.as_ref(), found.deleted_life(group), rpc.id());
+            }
+        }
+        Some(answer)
     }
 
     /// Returns `None` if this host closes.
@@ -120,21 +126,35 @@ impl CheckFences {
         node.placement().on_pool(move |_, _| Ok(self.check(&host, caller))).await.ok()
     }
 
-    fn check(self, host: &HostShared, caller: HostId) -> Answer {
-        let mut groups = self.only.unwrap_or_else(|| BTreeSet::from_iter(host.registry.groups()));
-        groups.extend(self.known.iter().map(|fence| fence.group));
+    fn check(mut self, host: &HostShared, caller: HostId) -> Answer {
+        let groups = self.only.take().unwrap_or_else(|| BTreeSet::from_iter(host.registry.groups()));
         let (mut answer, has_started) = (Answer::default(), host.peers.starts() > 0);
-        for group in groups {
-            let known = self.known.range(Fence { group, member: None }..).take_while(|fence| fence.group == group);
-            if let Some(hosted) = host.hosted_replica(group) {
-                answer.is_unsure |= !has_started;
-                answer.examine(&hosted, caller);
-                known.for_each(|fence| answer.judge(*fence, &hosted, caller));
-            } else if let Some(deleted) = host.deleted_life(group) {
-                answer.ended.extend(known.filter(|fence| fence.ends_with(deleted)));
-            }
+        for group in self.with_known(groups) {
+            let hosted = host.hosted_replica(group);
+            answer.is_unsure |= hosted.is_some() && !has_started;
+            self.add(&mut answer, hosted.as_ref(), host.deleted_life(group), caller);
         }
         answer
+    }
+
+    /// Adds what a host has of one group.
+    fn add(&self, answer: &mut Answer, hosted: Option<&HostedReplica>, deleted: Option<GroupIdentity>, caller: HostId) {
+        if let Some(hosted) = hosted {
+            answer.examine(hosted, caller);
+            self.known_in(hosted.group).for_each(|fence| answer.judge(fence, hosted));
+        } else if let Some(deleted) = deleted {
+            answer.ended.extend(self.known_in(deleted.group).filter(|fence| fence.life().ends_with(deleted)));
+        }
+    }
+
+    fn with_known(&self, mut groups: BTreeSet<GroupId>) -> BTreeSet<GroupId> {
+        groups.extend(self.known.iter().map(|fence| fence.group));
+        groups
+    }
+
+    fn known_in(&self, group: GroupId) -> impl Iterator<Item = Fence> {
+        let first = Fence { group, history: 0, replica: ReplicaId::ZERO };
+        self.known.range(first..).copied().take_while(move |fence| fence.group == group)
     }
 }
 
