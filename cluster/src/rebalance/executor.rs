@@ -434,6 +434,7 @@ impl Executor {
             None => self.check_none_kept(survey).err(),
         };
         let obstacle = obstacle.map(|error| error.to_string()).or_else(|| survey.doubt(self.goal));
+        let obstacle = obstacle.or_else(|| survey.dispute(self.goal));
         let complete = match subject {
             Some(_) => obstacle.is_none() && skipped.iter().all(|group| group.reason != SkipReason::NoQuorum),
             None => obstacle.is_none() && skipped.is_empty() && unhealthy.is_empty() && unsurveyed.is_empty(),

@@ -9,7 +9,7 @@ use crate::placement::Basis;
 use crate::planner::{Goal, HostLayout, Layout, MemberLayout, MemberState, PlanError, SkipReason, Skipped};
 use crate::rpc::{FanOut, HostEntry};
 use crate::survey::service::{Answer, CALL_TIMEOUT, Call, call};
-use crate::survey::{Arrangement, Consult, Copies, Departures, Marks, Scope, Survey};
+use crate::survey::{Arrangement, Consult, Copies, Departures, Marks, Scope, Sighting, Survey};
 use longboat_engine::calls::CallError;
 use longboat_engine::{HealthCause, HostHealth};
 use longboat_raft::{GroupId, HostId, ReplicaId};
@@ -94,6 +94,20 @@ impl Surveyed {
             "no host that answers has any replica; start the hosts that have the data, check this host's seeds or \
              peers, and repeat this"
                 .to_owned()
+        })
+    }
+
+    /// Why a repaired host stays fenced: a member outside the quorum ignores it, so that quorum may have begun anew.
+    pub(super) fn dispute(&self, goal: Goal) -> Option<String> {
+        let Goal::Repair(repaired) = goal else { return None };
+        self.survey.sightings().find_map(|Sighting { host, row, shape }| {
+            let group = self.found.layout.groups.get(&row.group).filter(|group| group.dissenters.contains(&host))?;
+            group.members.iter().find(|member| member.host == repaired && shape.fenced.contains(&member.replica))?;
+            Some(format!(
+                "host {host} ignores host {repaired} in group {}, and may have the only copy of some writes; \
+                 `longboat cluster health` has the remedy",
+                row.group
+            ))
         })
     }
 

@@ -5,7 +5,7 @@ use longboat::*;
 use longboat_cluster::controller::FenceReports;
 use longboat_engine::calls::{CallError, Service};
 use std::sync::Arc;
-use testkit::{Hosts, Sum, TIMEOUT, group_config, until, wait_for};
+use testkit::{Hosts, Sum, TIMEOUT, assert_has, group_config, until, wait_for};
 
 #[test]
 fn a_fenced_host_is_not_ready_until_it_is_repaired() {
@@ -201,13 +201,53 @@ fn report_like_an_older_release(host: &NodeHost) {
 
 #[test]
 fn a_fence_that_an_older_release_has_reported_ends_while_that_host_is_down() {
-    let mut hosts = with_fenced_late_member(3);
-    let older = hosts.add_host();
-    report_like_an_older_release(&hosts[older]);
-    wait_for("its report", || reporters(&hosts[3]).contains(&HostId(older)));
-    hosts.abort(older);
-    repair(&hosts, 3);
-    wait_for("readiness", || readiness(&hosts[3]) == "200 ok");
+    let mut hosts = with_fenced_late_member(5);
+    report_like_an_older_release(&hosts[4]);
+    hosts.restart(5);
+    wait_for("its report", || reporters(&hosts[5]).contains(&HostId(4)));
+    hosts.abort(4);
+    repair(&hosts, 5);
+    wait_for("readiness", || readiness(&hosts[5]) == "200 ok");
+}
+
+/// Hosts with one group on all, whose membership records no stores.
+fn with_adopted_group(count: u64) -> Hosts {
+    let hosts = Hosts::start(count, |s| s.factory_with::<Sum>("sum", |factory| factory.adopts(|_| true)));
+    for id in 1..=count {
+        hosts[id].start_replica(testkit::bootstrap(1..=count), group_config(1, id), Sum::default).unwrap();
+    }
+    hosts.connected();
+    (1..=count).for_each(|id| _ = hosts.put::<Sum>(id, GroupId(1), 1));
+    hosts
+}
+
+#[test]
+fn the_repair_of_another_host_does_not_end_a_fence_that_an_older_release_reports() {
+    let mut hosts = with_adopted_group(5);
+    [4, 5].into_iter().for_each(|id| hosts.wipe(id));
+    hosts.open(4);
+    wait_for("the first fence", || reporters(&hosts[4]).len() == 3);
+    repair(&hosts, 4);
+    hosts.put::<Sum>(4, GroupId(1), 1);
+    (1..=3).for_each(|id| report_like_an_older_release(&hosts[id]));
+    hosts.open(5);
+    wait_for("the second fence", || reporters(&hosts[5]) == [1, 2, 3].map(HostId));
+}
+
+#[test]
+fn the_repair_of_a_host_that_has_begun_its_group_anew_is_incomplete() {
+    let mut hosts = with_adopted_group(3);
+    [2, 3].into_iter().for_each(|id| hosts.wipe(id));
+    for id in [2, 3] {
+        hosts.open(id);
+        hosts[id].start_replica(testkit::bootstrap(1..=3), group_config(1, id), Sum::default).unwrap();
+    }
+    hosts.put::<Sum>(3, GroupId(1), 1);
+    wait_for("the fences", || [2, 3].into_iter().all(|id| reporters(&hosts[id]) == [HostId(1)]));
+    let report =
+        hosts[2].repair(HostId(3), &RebalanceOptions::default(), |_| std::ops::ControlFlow::Continue(())).unwrap();
+    assert!(!report.complete, "{report:?}");
+    assert_has(&report.obstacle.unwrap(), "host 1 ignores host 3 in group 1");
 }
 
 #[test]
