@@ -6,13 +6,13 @@
 mod check;
 mod peers;
 
-pub(super) use check::serve;
-
+use crate::rpc::Method;
 use crate::{Cluster, Node};
+use check::{Fence, ITEMS_MAX};
 use longboat_raft::{GroupId, HostId};
 use peers::Peers;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +59,8 @@ impl Cluster {
     /// Returns what the other hosts have fenced on this one, if anything. Does not block.
     ///
     /// A host learns this within seconds of connecting, also without a catalog. It ends once any host knows that the
-    /// members are removed or their groups deleted, or the hosts that have reported it no longer have those groups.
+    /// members are removed or their groups deleted. It also ends once the hosts that have reported it no longer have
+    /// those groups, or are retired or declared lost.
     pub fn fenced(&self) -> Option<Fenced> {
         FenceReports::of(&self.node).fenced
     }
@@ -69,6 +70,8 @@ impl Cluster {
 #[derive(Clone, Debug, Default)]
 pub struct FenceReports {
     fenced: Option<Fenced>,
+    /// One reporter of each fence.
+    reporters: Arc<BTreeMap<Fence, HostId>>,
     is_settled: bool,
     is_patient: bool,
     answered: BTreeSet<HostId>,
@@ -92,7 +95,8 @@ impl FenceReports {
         self.is_settled
     }
 
-    /// Whether the host has opened without replicas a short while ago, and so waits for peers that cannot tell yet.
+    /// Whether the host has opened without replicas a short while ago and has not been repaired. It then waits for
+    /// peers that cannot tell yet.
     pub fn is_patient(&self) -> bool {
         self.is_patient
     }
@@ -102,6 +106,22 @@ impl FenceReports {
         let hosts = if self.is_complete { BTreeSet::new() } else { node.hosts() };
         hosts.into_iter().filter(|host| *host != node.rpc().id() && !self.answered.contains(host)).collect()
     }
+}
+
+/// Asks a host for the fences that it knows of, each with a peer that has reported it.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ListReports;
+
+impl Method for ListReports {
+    const ID: u8 = 90;
+    type Reply = Vec<(HostId, Fence)>;
+}
+
+pub(super) fn serve(node: &Arc<Node>) {
+    check::serve(node);
+    node.serve(|node, ListReports, _| async move {
+        FenceReports::of(&node).reporters.iter().take(ITEMS_MAX).map(|(fence, host)| (*host, *fence)).collect()
+    });
 }
 
 /// Runs until the host closes. `was_empty` says that the host has opened without replicas.
@@ -119,6 +139,8 @@ pub(super) async fn watch(node: Arc<Node>, was_empty: bool) {
         }
         let mut reports = FenceReports { is_patient, ..FenceReports::of(&node) };
         reports.answered.extend(peers.ask(&node, rechecks).await);
+        reports.reporters = Arc::new(peers.reports().map(|(host, fence)| (fence, host)).collect());
+        reports.is_patient &= !peers.has_any_ended();
         let has_all = reports.awaited(&node).is_empty();
         reports.is_complete |= has_all && !reports.answered.is_empty();
         reports.is_settled |= has_all || rpc.now() >= grace;

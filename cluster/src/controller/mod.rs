@@ -21,6 +21,7 @@ mod replace;
 mod status;
 mod term;
 
+pub(crate) use fenced::ListReports;
 pub use fenced::{FenceReports, Fenced};
 pub use replace::{UndoAddress, serve_replacements};
 pub(crate) use status::Trouble;

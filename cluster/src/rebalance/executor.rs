@@ -53,6 +53,8 @@ pub struct Executor {
     was_done: bool,
     /// What the last survey left to wait for.
     awaited: String,
+    /// Why the repaired host stays fenced, as of the last survey.
+    dispute: Option<String>,
 }
 
 impl Executor {
@@ -75,6 +77,7 @@ impl Executor {
             settling: None,
             was_done: false,
             awaited: String::new(),
+            dispute: None,
         }
     }
 
@@ -127,6 +130,9 @@ impl Executor {
         });
         for (host, group) in self.kept(&survey) {
             survey.found.layout.groups.entry(group).and_modify(|group| group.dissenters.retain(|it| *it != host));
+        }
+        if let Goal::Repair(host) = self.goal {
+            self.dispute = survey.dispute(&self.surveyor.node, host).await;
         }
         Ok(survey)
     }
@@ -306,7 +312,7 @@ impl Executor {
             plan.skipped.is_empty() && plan.unhealthy.is_empty() && survey.skipped(self.goal).next().is_none();
         let catalog_with = |state| survey.catalog_with(self.goal, state).is_some();
         let (is_lost, is_unavailable) = (catalog_with(MemberState::Lost), catalog_with(MemberState::Unavailable));
-        let is_clean = has_all && !is_unavailable && survey.found.leftovers.is_empty();
+        let is_clean = has_all && !is_unavailable && survey.found.leftovers.is_empty() && self.dispute.is_none();
         if !self.has_settled() && !is_clean {
             return Ok(None);
         }
@@ -434,7 +440,7 @@ impl Executor {
             None => self.check_none_kept(survey).err(),
         };
         let obstacle = obstacle.map(|error| error.to_string()).or_else(|| survey.doubt(self.goal));
-        let obstacle = obstacle.or_else(|| survey.dispute(self.goal));
+        let obstacle = obstacle.or_else(|| self.dispute.clone());
         let complete = match subject {
             Some(_) => obstacle.is_none() && skipped.iter().all(|group| group.reason != SkipReason::NoQuorum),
             None => obstacle.is_none() && skipped.is_empty() && unhealthy.is_empty() && unsurveyed.is_empty(),

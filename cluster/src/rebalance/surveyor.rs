@@ -5,6 +5,7 @@
 use super::{RebalanceError, now, sizes};
 use crate::Node;
 use crate::catalog::{Catalog, HostState};
+use crate::controller::ListReports;
 use crate::placement::Basis;
 use crate::planner::{Goal, HostLayout, Layout, MemberLayout, MemberState, PlanError, SkipReason, Skipped};
 use crate::rpc::{FanOut, HostEntry};
@@ -12,7 +13,7 @@ use crate::survey::service::{Answer, CALL_TIMEOUT, Call, call};
 use crate::survey::{Arrangement, Consult, Copies, Departures, Marks, Scope, Sighting, Survey};
 use longboat_engine::calls::CallError;
 use longboat_engine::{HealthCause, HostHealth};
-use longboat_raft::{GroupId, HostId, ReplicaId};
+use longboat_raft::{GroupId, GroupIdentity, HostId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -97,18 +98,31 @@ impl Surveyed {
         })
     }
 
-    /// Why a repaired host stays fenced: a member outside the quorum ignores it, so that quorum may have begun anew.
-    pub(super) fn dispute(&self, goal: Goal) -> Option<String> {
-        let Goal::Repair(repaired) = goal else { return None };
-        self.survey.sightings().find_map(|Sighting { host, row, shape }| {
-            let group = self.found.layout.groups.get(&row.group).filter(|group| group.dissenters.contains(&host))?;
-            group.members.iter().find(|member| member.host == repaired && shape.fenced.contains(&member.replica))?;
-            Some(format!(
-                "host {host} ignores host {repaired} in group {}, and may have the only copy of some writes; \
-                 `longboat cluster health` has the remedy",
-                row.group
-            ))
-        })
+    /// Why a repaired host stays fenced: a replica outside the quorum ignores it, so that quorum may have begun anew.
+    pub(super) async fn dispute(&self, node: &Node, repaired: HostId) -> Option<String> {
+        // The host also knows the reports of peers that are down, or are no longer members.
+        let reports = match node.rpc().ask(repaired, &ListReports, CALL_TIMEOUT).await {
+            Ok(reports) => reports,
+            Err(CallError::NoService | CallError::OlderBuild) => Vec::new(),
+            Err(error) => return Some(format!("host {repaired} has not said whether it is fenced: {error}")),
+        };
+        let groups = &self.found.layout.groups;
+        let serves = |life: GroupIdentity, replica: ReplicaId| {
+            let group = groups.get(&life.group).filter(|group| group.epoch == life.epoch());
+            let mut members = group.into_iter().flat_map(|group| &group.members);
+            members.any(|it| (it.host, it.replica, it.state) == (repaired, replica, MemberState::Running))
+        };
+        let ignores = |Sighting { host, row, shape }: &Sighting<'_>| {
+            groups.get(&row.group).is_some_and(|group| group.dissenters.contains(host))
+                && shape.fenced.iter().any(|id| serves(GroupIdentity::new(row.group, row.epoch()), *id))
+        };
+        let seen = self.survey.sightings().find(ignores).map(|it| (it.host, it.row.group));
+        let reported = reports.into_iter().find(|(_, fence)| serves(fence.life(), fence.replica));
+        let (host, group) = seen.or(reported.map(|(host, fence)| (host, fence.life().group)))?;
+        Some(format!(
+            "host {host} ignores host {repaired} in group {group}, and may have the only copy of some writes; start it if \
+             it is down, and `longboat cluster health` then has the remedy"
+        ))
     }
 
     /// The hosts that may have a group which the survey lacks. A repaired host may have lost that group's last member.

@@ -22,14 +22,14 @@ const INSPECTIONS_MAX: usize = 64;
 
 /// A fenced member on the calling host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Fence {
+pub(crate) struct Fence {
     pub(super) group: GroupId,
     history: u64,
-    replica: ReplicaId,
+    pub(crate) replica: ReplicaId,
 }
 
 impl Fence {
-    fn life(self) -> GroupIdentity {
+    pub(crate) fn life(self) -> GroupIdentity {
         GroupIdentity::new(self.group, History(self.history))
     }
 }
@@ -168,7 +168,7 @@ impl Method for ListFenced {
     type Reply = Option<BTreeSet<GroupId>>;
 }
 
-pub(in crate::controller) fn serve(node: &Arc<Node>) {
+pub(super) fn serve(node: &Arc<Node>) {
     node.serve(|node, request: CheckFences, call| async move { request.answer(&node, call.from).await });
     node.serve(|node, ListFenced, call| async move {
         let answer = CheckFences { only: None, known: BTreeSet::new() }.answer(&node, call.from).await;

@@ -32,6 +32,11 @@ impl Peers {
         all.filter(|(_, fence)| !self.ended.contains(fence))
     }
 
+    /// Whether any fence has ended, as by a repair.
+    pub(super) fn has_any_ended(&self) -> bool {
+        !self.ended.is_empty()
+    }
+
     /// Makes the next requests cover all groups.
     pub(super) fn recheck_all_groups(&mut self) {
         self.peers.values_mut().for_each(|peer| peer.cleared_in = None);

@@ -4,6 +4,7 @@ use super::view::readiness;
 use longboat::*;
 use longboat_cluster::controller::FenceReports;
 use longboat_engine::calls::{CallError, Service};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use testkit::{Hosts, Sum, TIMEOUT, assert_has, group_config, until, wait_for};
 
@@ -22,7 +23,7 @@ fn a_fenced_host_is_not_ready_until_it_is_repaired() {
         assert_ne!(answer, "200 ok");
         answer == "503 fenced"
     });
-    hosts[1].repair(HostId(3), &RebalanceOptions::default(), |_| std::ops::ControlFlow::Continue(())).unwrap();
+    hosts[1].repair(HostId(3), &RebalanceOptions::default(), |_| ControlFlow::Continue(())).unwrap();
     wait_for("readiness", || readiness(&hosts[3]) == "200 ok");
 }
 
@@ -157,6 +158,7 @@ fn a_fence_ends_with_its_member_although_a_reporter_is_down_or_has_stopped_its_r
         }
         repair(&hosts, 5);
         wait_for("readiness", || readiness(&hosts[5]) == "200 ok");
+        assert!(!FenceReports::of(hosts[5].cluster().node()).is_patient());
     }
 }
 
@@ -244,10 +246,17 @@ fn the_repair_of_a_host_that_has_begun_its_group_anew_is_incomplete() {
     }
     hosts.put::<Sum>(3, GroupId(1), 1);
     wait_for("the fences", || [2, 3].into_iter().all(|id| reporters(&hosts[id]) == [HostId(1)]));
-    let report =
-        hosts[2].repair(HostId(3), &RebalanceOptions::default(), |_| std::ops::ControlFlow::Continue(())).unwrap();
-    assert!(!report.complete, "{report:?}");
-    assert_has(&report.obstacle.unwrap(), "host 1 ignores host 3 in group 1");
+    let assert_incomplete = |host: &NodeHost| {
+        let report = host.repair(HostId(3), &RebalanceOptions::default(), |_| ControlFlow::Continue(())).unwrap();
+        assert!(!report.complete, "{report:?}");
+        assert_has(&report.obstacle.unwrap(), "host 1 ignores host 3 in group 1");
+    };
+    assert_incomplete(&hosts[2]);
+    hosts.abort(1);
+    assert_incomplete(&hosts[2]);
+    hosts[2].cluster().remove_replica(GroupId(1), ReplicaId(1), None, TIMEOUT).wait().unwrap();
+    hosts.open(1);
+    assert_incomplete(&hosts[3]);
 }
 
 #[test]
