@@ -29,6 +29,9 @@ impl<M: RangeMachine> Ranges<M> {
     /// cluster's catalog, and turns on balancing if the cluster has no group yet. The first time, `hosts` and all other known
     /// hosts must answer.
     /// It fails if all ranges of the key space were deleted, or it has another machine.
+    ///
+    /// Do not call it on hosts that have lost their data directories. If all of `hosts` are empty and know no other host yet,
+    /// they found a second, empty cluster.
     pub fn create(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
         let (hosts, this) = (Vec::from_iter(hosts), self.clone());
         self.call(Access::Write, async move {
