@@ -27,6 +27,9 @@ impl Replace {
         }
         let result = host
             .request("replace", json!({ "host": id, "address": address, "timeout_ms": timeout.as_millis() as u64 }))?;
+        if !result["obstacle"].is_null() {
+            note(format_args!("warning: {}", cell(&result["obstacle"])));
+        }
         let is_complete = result["complete"] == true;
         host.print(&result, |out| match is_complete {
             true if result["steps"] == 0 && !result["already_at"].is_null() => out.line(format!(

@@ -53,7 +53,7 @@ pub struct Executor {
     was_done: bool,
     /// What the last survey left to wait for.
     awaited: String,
-    /// Why the repaired host stays fenced, as of the last survey.
+    /// Why a group of the repaired host may have begun anew, as of the last survey.
     dispute: Option<String>,
 }
 

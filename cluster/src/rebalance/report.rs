@@ -45,7 +45,7 @@ pub struct RebalanceReport {
     pub unsurveyed: Vec<HostId>,
     /// In the dry run of a decommission, why the host could not be retired. In that of a repair, why it would fail.
     /// Also set if a repair finds no replica on any host, as does a rebalance on a host that has reached no seed,
-    /// and if a replica outside its group's quorum keeps ignoring the repaired host.
+    /// and if a replica ignores the members that serve a group of the repaired host.
     pub obstacle: Option<String>,
 }
 

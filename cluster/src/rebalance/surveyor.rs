@@ -13,7 +13,7 @@ use crate::survey::service::{Answer, CALL_TIMEOUT, Call, call};
 use crate::survey::{Arrangement, Consult, Copies, Departures, Marks, Scope, Sighting, Survey};
 use longboat_engine::calls::CallError;
 use longboat_engine::{HealthCause, HostHealth};
-use longboat_raft::{GroupId, GroupIdentity, HostId, ReplicaId};
+use longboat_raft::{GroupId, HostId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,31 +98,34 @@ impl Surveyed {
         })
     }
 
-    /// Why a repaired host stays fenced: a replica outside the quorum ignores it, so that quorum may have begun anew.
+    /// Why a group of the repaired host may have begun anew: a replica outside its quorum ignores a member that serves.
     pub(super) async fn dispute(&self, node: &Node, repaired: HostId) -> Option<String> {
-        // The host also knows the reports of peers that are down, or are no longer members.
-        let reports = match node.rpc().ask(repaired, &ListReports, CALL_TIMEOUT).await {
-            Ok(reports) => reports,
-            Err(CallError::NoService | CallError::OlderBuild) => Vec::new(),
-            Err(error) => return Some(format!("host {repaired} has not said whether it is fenced: {error}")),
-        };
-        let groups = &self.found.layout.groups;
-        let serves = |life: GroupIdentity, replica: ReplicaId| {
-            let group = groups.get(&life.group).filter(|group| group.epoch == life.epoch());
-            let mut members = group.into_iter().flat_map(|group| &group.members);
-            members.any(|it| (it.host, it.replica, it.state) == (repaired, replica, MemberState::Running))
-        };
-        let ignores = |Sighting { host, row, shape }: &Sighting<'_>| {
-            groups.get(&row.group).is_some_and(|group| group.dissenters.contains(host))
-                && shape.fenced.iter().any(|id| serves(GroupIdentity::new(row.group, row.epoch()), *id))
-        };
-        let seen = self.survey.sightings().find(ignores).map(|it| (it.host, it.row.group));
-        let reported = reports.into_iter().find(|(_, fence)| serves(fence.life(), fence.replica));
-        let (host, group) = seen.or(reported.map(|(host, fence)| (host, fence.life().group)))?;
-        Some(format!(
-            "host {host} ignores host {repaired} in group {group}, and may have the only copy of some writes; start it if \
-             it is down, and `longboat cluster health` then has the remedy"
-        ))
+        let Layout { hosts, groups, .. } = &self.found.layout;
+        let dissents = |it: &Sighting<'_>| groups.get(&it.row.group).is_some_and(|of| of.dissenters.contains(&it.host));
+        let mut fences = Vec::new();
+        for Sighting { host, row, shape } in self.survey.sightings().filter(dissents) {
+            fences.extend(shape.fenced.iter().map(|id| (host, row.group, row.epoch(), *id)));
+        }
+        // The fenced hosts also know the reports of peers that are down, or are no longer members.
+        let up = hosts.iter().filter(|(_, host)| host.up).map(|(id, _)| *id);
+        for (host, reply) in node.rpc().call_all(up, &ListReports, CALL_TIMEOUT).all().await {
+            let reports = match reply {
+                Ok(reports) => reports,
+                Err(CallError::NoService | CallError::OlderBuild) => continue,
+                Err(error) => return Some(format!("host {host} has not said whether it is fenced: {error}")),
+            };
+            fences.extend(reports.into_iter().map(|(by, it)| (by, it.life().group, it.life().epoch(), it.replica)));
+        }
+        // The repaired host's own replica is kept or given up by `accept_data_loss`.
+        fences.into_iter().filter(|(by, ..)| *by != repaired).find_map(|(by, group, epoch, replica)| {
+            let members = &groups.get(&group).filter(|found| found.epoch == epoch)?.members;
+            members.iter().find(|it| it.host == repaired)?;
+            members.iter().find(|it| it.replica == replica && it.state == MemberState::Running)?;
+            Some(format!(
+                "host {by} ignores members that serve group {group}, and may have the only copy of some writes; start \
+                 it if it is down, and `longboat cluster health` then has the remedy"
+            ))
+        })
     }
 
     /// The hosts that may have a group which the survey lacks. A repaired host may have lost that group's last member.

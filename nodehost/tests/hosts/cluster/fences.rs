@@ -236,27 +236,43 @@ fn the_repair_of_another_host_does_not_end_a_fence_that_an_older_release_reports
     wait_for("the second fence", || reporters(&hosts[5]) == [1, 2, 3].map(HostId));
 }
 
-#[test]
-fn the_repair_of_a_host_that_has_begun_its_group_anew_is_incomplete() {
-    let mut hosts = with_adopted_group(3);
-    [2, 3].into_iter().for_each(|id| hosts.wipe(id));
-    for id in [2, 3] {
-        hosts.open(id);
-        hosts[id].start_replica(testkit::bootstrap(1..=3), group_config(1, id), Sum::default).unwrap();
+/// Wipes all hosts but the first, and bootstraps the group again on the next ones, which are a majority.
+fn with_group_begun_anew(count: u64) -> Hosts {
+    let (mut hosts, majority) = (with_adopted_group(count), 2..=count / 2 + 2);
+    (2..=count).for_each(|id| hosts.wipe(id));
+    (2..=count).for_each(|id| hosts.open(id));
+    for id in majority {
+        hosts[id].start_replica(testkit::bootstrap(1..=count), group_config(1, id), Sum::default).unwrap();
     }
     hosts.put::<Sum>(3, GroupId(1), 1);
-    wait_for("the fences", || [2, 3].into_iter().all(|id| reporters(&hosts[id]) == [HostId(1)]));
-    let assert_incomplete = |host: &NodeHost| {
-        let report = host.repair(HostId(3), &RebalanceOptions::default(), |_| ControlFlow::Continue(())).unwrap();
-        assert!(!report.complete, "{report:?}");
-        assert_has(&report.obstacle.unwrap(), "host 1 ignores host 3 in group 1");
-    };
-    assert_incomplete(&hosts[2]);
+    wait_for("the fences", || (2..=count).all(|id| reporters(&hosts[id]) == [HostId(1)]));
+    hosts
+}
+
+#[track_caller]
+fn assert_disputed(host: &NodeHost, repaired: u64) {
+    let report = host.repair(HostId(repaired), &RebalanceOptions::default(), |_| ControlFlow::Continue(())).unwrap();
+    assert!(!report.complete, "{report:?}");
+    assert_has(&report.obstacle.unwrap(), "host 1 ignores members that serve group 1");
+}
+
+#[test]
+fn the_repair_of_a_host_that_has_begun_its_group_anew_is_incomplete() {
+    let mut hosts = with_group_begun_anew(3);
+    assert_disputed(&hosts[2], 3);
     hosts.abort(1);
-    assert_incomplete(&hosts[2]);
+    assert_disputed(&hosts[2], 3);
     hosts[2].cluster().remove_replica(GroupId(1), ReplicaId(1), None, TIMEOUT).wait().unwrap();
     hosts.open(1);
-    assert_incomplete(&hosts[3]);
+    assert_disputed(&hosts[3], 3);
+}
+
+#[test]
+fn a_repair_from_a_group_that_others_have_begun_anew_is_incomplete() {
+    let mut hosts = with_group_begun_anew(5);
+    assert_disputed(&hosts[2], 5);
+    hosts.abort(1);
+    assert_disputed(&hosts[2], 5);
 }
 
 #[test]

@@ -81,5 +81,6 @@ pub(super) fn replace(host: &NodeHost, args: Replace, reply: &mut Reply) -> Resu
         "complete": report.complete,
         "steps": report.steps.len(),
         "skipped": report.skipped,
+        "obstacle": report.obstacle,
     }))
 }
