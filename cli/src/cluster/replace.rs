@@ -33,9 +33,13 @@ impl Replace {
         let is_complete = result["complete"] == true;
         host.print(&result, |out| match is_complete {
             true if result["steps"] == 0 && !result["already_at"].is_null() => out.line(format!(
-                "nothing was replaced: host {id} already answers at {}, with all its replicas; if that is the old \
-                 machine, stop it and run this again",
+                "nothing was replaced: host {id} already answers at {}, and has no member to repair; if that is the \
+                 old machine, stop it and run this again",
                 cell(&result["already_at"])
+            )),
+            true if result["steps"] == 0 => out.line(format!(
+                "host {id} is accepted, and this command has rebuilt no replica; after a recovery the groups must grow \
+                 again, so wait until `longboat cluster health` passes"
             )),
             true => out.line(format!("host {id} has all its replicas; steps done: {}", cell(&result["steps"]))),
             false => out.line(format!(
