@@ -40,6 +40,7 @@ pub struct DiskSpace {
     level: AtomicU8,
     /// The last time that the free space was below the threshold of `level`.
     below_at: AtomicU64,
+    needs_reclaim: AtomicBool,
     /// Set while there is no space for snapshots.
     pub(crate) blocks_snapshots: Arc<AtomicBool>,
 }
@@ -52,6 +53,7 @@ impl DiskSpace {
             free_bytes: AtomicU64::new(u64::MAX),
             level: AtomicU8::new(0),
             below_at: AtomicU64::new(0),
+            needs_reclaim: AtomicBool::new(false),
             blocks_snapshots: Arc::default(),
         }
     }
@@ -71,7 +73,7 @@ impl DiskSpace {
 
     /// Whether the log store should free space. This starts early enough that garbage alone causes no refusals.
     pub(crate) fn needs_reclaim(&self) -> bool {
-        self.free_bytes.load(Ordering::Relaxed) < self.reserve_bytes / 2 * 3
+        self.needs_reclaim.load(Ordering::Relaxed)
     }
 
     /// The free space below which snapshots are aborted.
@@ -115,6 +117,9 @@ impl DiskSpace {
         }
         self.free_bytes.store(free_bytes, Ordering::Relaxed);
         self.level.store(level as u8, Ordering::Relaxed);
+        // With one threshold, the log store would delete a spare segment below it, and create it again above.
+        let reclaim_below = self.reserve_bytes / 2 * if self.needs_reclaim() { 4 } else { 3 };
+        self.needs_reclaim.store(free_bytes < reclaim_below, Ordering::Relaxed);
         self.blocks_snapshots.store(free_bytes < self.kept_bytes(), Ordering::Relaxed);
         if level != before {
             let message = match level {
@@ -161,6 +166,15 @@ mod tests {
         assert!(space.note(Time::ZERO, 625) && space.level() == DiskLevel::Low);
         assert!(!space.note(Time::ZERO, 1249));
         assert!(space.note(Time::ZERO, 1250) && space.level() == DiskLevel::Enough);
+    }
+
+    #[test]
+    fn reclaiming_goes_on_after_a_spare_segment_is_deleted() {
+        let space = DiskSpace::new(256);
+        for (free, reclaims) in [(415, false), (351, true), (415, true), (512, false), (448, false)] {
+            space.note(Time::ZERO, free);
+            assert_eq!(space.needs_reclaim(), reclaims, "{free}");
+        }
     }
 
     #[test]
