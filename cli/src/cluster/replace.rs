@@ -30,11 +30,18 @@ impl Replace {
         if !result["obstacle"].is_null() {
             note(format_args!("warning: {}", cell(&result["obstacle"])));
         }
+        for other in result["unreached"].as_array().into_iter().flatten() {
+            note(format_args!(
+                "warning: host {} has not answered, and may lack the new address; repeat this command once it runs",
+                cell(other)
+            ));
+        }
         let is_complete = result["complete"] == true;
         host.print(&result, |out| match is_complete {
             true if result["steps"] == 0 && !result["already_at"].is_null() => out.line(format!(
-                "nothing was replaced: host {id} already answers at {}, and has no member to repair; if that is the \
-                 old machine, stop it and run this again",
+                "{}: host {id} already answers at {}, and has no member to repair; if that is the old machine, stop \
+                 it and run this again",
+                if address.is_some() { "the address was passed on" } else { "nothing was replaced" },
                 cell(&result["already_at"])
             )),
             true if result["steps"] == 0 => out.line(format!(

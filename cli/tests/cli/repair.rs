@@ -49,6 +49,17 @@ fn a_wiped_host_says_that_it_is_fenced_until_it_is_replaced() {
 }
 
 #[test]
+fn a_replacement_names_the_hosts_that_have_missed_the_address() {
+    let mut hosts = start();
+    hosts.create(GroupId(1), "sum", &[1, 2, 3]).unwrap();
+    let command = format!("cluster replace 3 --address {}", hosts[3].local_address());
+    assert_eq!(json(hosts.dir(1), &command)["unreached"], json!([]));
+    assert_has(&text(hosts.dir(1), &command), "the address was passed on");
+    hosts.abort(2);
+    assert_has(&String::from_utf8(on(hosts.dir(1), &command).stderr).unwrap(), "host 2 has not answered");
+}
+
+#[test]
 fn fewer_replicas_need_a_yes_at_a_terminal_and_are_warned_of_elsewhere() {
     let hosts = start();
     hosts[1].cluster().init(InitOptions::default()).wait().unwrap();

@@ -68,6 +68,18 @@ impl Cluster {
     /// Fails with [`ClusterError::Invalid`] if `host` is this host, unknown or retired, or the old machine is still
     /// connected, and with [`ClusterError::Timeout`] if the new one does not answer. The old address then stays.
     pub fn replace_host(&self, host: HostId, address: Option<Address>, timeout: Duration) -> PendingCluster<()> {
+        let accepted = self.accept_replacement(host, address, timeout);
+        self.node.run(async move { accepted.await.map(drop) })
+    }
+
+    /// Does the same as [`Cluster::replace_host`], and returns the other hosts that it could not tell the `address`. They
+    /// cannot reach the new machine until they restart with the new configuration, or the call is repeated.
+    pub fn accept_replacement(
+        &self,
+        host: HostId,
+        address: Option<Address>,
+        timeout: Duration,
+    ) -> PendingCluster<Vec<HostId>> {
         let node = Arc::clone(&self.node);
         self.node.run(async move {
             let (rpc, deadline, request) = (node.rpc(), node.rpc().after(timeout), Admit { host, address });
@@ -83,12 +95,14 @@ impl Cluster {
                 trial.0 = trial.0.take().or(undo);
                 if request.address.is_none() || answers().await {
                     let others = node.hosts().into_iter().filter(|other| ![host, rpc.id()].contains(other));
-                    // A host that is down learns of the change by gossip, or from its configuration.
                     let replies = rpc.call_all(others, &request, CALL_TIMEOUT).all().await;
+                    // Without an address, they learn of the change by gossip.
+                    let missed = replies.iter().filter(|(_, reply)| reply.is_err() && request.address.is_some());
+                    let missed = missed.map(|(other, _)| *other).collect();
                     replies.into_values().flatten().try_for_each(|reply| reply)?;
                     if request.address.is_some() || answers().await {
                         trial.0 = None;
-                        break;
+                        return Ok(missed);
                     }
                 }
                 if rpc.until(deadline) <= RETRY_PAUSE {
@@ -99,7 +113,7 @@ impl Cluster {
                 }
                 node.sleep(RETRY_PAUSE).await?;
             }
-            Ok(())
+            Ok(Vec::new())
         })
     }
 }

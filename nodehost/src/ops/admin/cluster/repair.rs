@@ -64,7 +64,8 @@ pub(super) fn replace(host: &NodeHost, args: Replace, reply: &mut Reply) -> Resu
     tracing::info!(host = args.host, "admin request: replace a host");
     let running = host.hosts().into_iter().find(|known| known.host == HostId(args.host) && known.connected);
     let running_at = running.and_then(|known| known.address);
-    reply.wait(host.cluster().replace_host(HostId(args.host), args.address, args.timeout_ms.millis()))?;
+    let unreached =
+        reply.wait(host.cluster().accept_replacement(HostId(args.host), args.address, args.timeout_ms.millis()))?;
     let progress = |steps: &RebalanceProgress| {
         let total = steps.done + steps.running + steps.remaining;
         match reply.progress(&Progress::new("rebuilding replicas", steps.done as _, total as _)) {
@@ -78,6 +79,7 @@ pub(super) fn replace(host: &NodeHost, args: Replace, reply: &mut Reply) -> Resu
     Ok(json!({
         "host": args.host,
         "already_at": running_at,
+        "unreached": unreached,
         "complete": report.complete,
         "steps": report.steps.len(),
         "skipped": report.skipped,
