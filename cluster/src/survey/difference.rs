@@ -160,9 +160,9 @@ impl Difference {
                  or wait for the controller, which needs a spare host"
             ),
             Self::Dissenting(host) => format!(
-                "check `data_dir` on the other members' hosts; if they are back on their own directories, run `longboat \
-                 repair {host} --accept-data-loss`, which rebuilds the replica on host {host}; if they have begun the \
-                 group anew on empty ones, keep the data on host {host}; {}",
+                "check `data_dir` on the other members' hosts; if it is right and the group has its earlier writes, run \
+                 `longboat repair {host} --accept-data-loss`, which rebuilds the replica on host {host}; if they have \
+                 begun the group anew on empty ones, keep the data on host {host}; {}",
                 remedy_of_wrong_directories(host)
             ),
             Self::Cut(from, to) => format!("reconnect hosts {from} and {to}"),

@@ -6,8 +6,8 @@ use crate::ownership::{FAULTS_MAX, Problems};
 use longboat_raft::GroupId;
 use longboat_rsm::RangeState;
 
-const GAP_REMEDY: &str = "requests for them time out; restore their range from a backup, or, if none has it, give up their rows \
-     with `Ranges::fill_gaps`";
+const GAP_REMEDY: &str = "requests for them time out; check `data_dir` on every host; if their range is lost, restore it \
+     from a backup, or, if none has it, give up their rows with `Ranges::fill_gaps`";
 const OVERLAP_REMEDY: &str =
     "stop writing to them, since either group may answer; restore both from one backup, or delete the later group";
 const FROZEN: [&str; 2] = [

@@ -25,13 +25,13 @@ const DISCOVERY_PAUSE: Duration = Duration::from_millis(50);
 impl<M: RangeMachine> Ranges<M> {
     /// Creates the key space as one range, with a replica on each of `hosts`. Its later ranges have as many replicas.
     ///
-    /// It succeeds without a change if the key space exists, so every host may call it at each start. It also creates the
+    /// It succeeds without a change if the key space exists, so several hosts may call it, and repeat it. It also creates the
     /// cluster's catalog, and turns on balancing if the cluster has no group yet. The first time, `hosts` and all other known
     /// hosts must answer.
     /// It fails if all ranges of the key space were deleted, or it has another machine.
     ///
-    /// Do not call it on hosts that have lost their data directories. If all of `hosts` are empty and know no other host yet,
-    /// they found a second, empty cluster.
+    /// Call it when you set up the cluster, and not at each start. If all of `hosts` have lost their data directories and know
+    /// no other host yet, it founds a second, empty cluster.
     pub fn create(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
         let (hosts, this) = (Vec::from_iter(hosts), self.clone());
         self.call(Access::Write, async move {
