@@ -12,7 +12,7 @@ use check::{Fence, ITEMS_MAX};
 use longboat_raft::{GroupId, HostId};
 use peers::Peers;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,8 +70,8 @@ impl Cluster {
 #[derive(Clone, Debug, Default)]
 pub struct FenceReports {
     fenced: Option<Fenced>,
-    /// One reporter of each fence.
-    reporters: Arc<BTreeMap<Fence, HostId>>,
+    /// Each fence with each of its reporters.
+    reporters: Arc<[(HostId, Fence)]>,
     is_settled: bool,
     is_patient: bool,
     answered: BTreeSet<HostId>,
@@ -110,7 +110,10 @@ impl FenceReports {
 
 /// Asks a host for the fences that it knows of, each with a peer that has reported it.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct ListReports;
+pub(crate) struct ListReports {
+    /// The peer whose reports do not count.
+    pub(crate) except: HostId,
+}
 
 impl Method for ListReports {
     const ID: u8 = 90;
@@ -119,8 +122,9 @@ impl Method for ListReports {
 
 pub(super) fn serve(node: &Arc<Node>) {
     check::serve(node);
-    node.serve(|node, ListReports, _| async move {
-        FenceReports::of(&node).reporters.iter().take(ITEMS_MAX).map(|(fence, host)| (*host, *fence)).collect()
+    node.serve(|node, ListReports { except }, _| async move {
+        let (reporters, mut listed) = (FenceReports::of(&node).reporters, BTreeSet::new());
+        reporters.iter().copied().filter(|(by, fence)| *by != except && listed.insert(*fence)).take(ITEMS_MAX).collect()
     });
 }
 
@@ -139,7 +143,7 @@ pub(super) async fn watch(node: Arc<Node>, was_empty: bool) {
         }
         let mut reports = FenceReports { is_patient, ..FenceReports::of(&node) };
         reports.answered.extend(peers.ask(&node, rechecks).await);
-        reports.reporters = Arc::new(peers.reports().map(|(host, fence)| (fence, host)).collect());
+        reports.reporters = peers.reports().collect();
         reports.is_patient &= !peers.has_any_ended();
         let has_all = reports.awaited(&node).is_empty();
         reports.is_complete |= has_all && !reports.answered.is_empty();

@@ -103,24 +103,39 @@ impl Surveyed {
         let Layout { hosts, groups, .. } = &self.found.layout;
         let dissents = |it: &Sighting<'_>| groups.get(&it.row.group).is_some_and(|of| of.dissenters.contains(&it.host));
         let mut fences = Vec::new();
-        for Sighting { host, row, shape } in self.survey.sightings().filter(dissents) {
-            fences.extend(shape.fenced.iter().map(|id| (host, row.group, row.epoch(), *id)));
+        // The repaired host's own replica is kept or given up by `accept_data_loss`.
+        for Sighting { host: by, row, shape } in
+            self.survey.sightings().filter(|it| it.host != repaired && dissents(it))
+        {
+            let fenced = shape.members.hosts.iter().filter(|(id, _)| shape.fenced.contains(id));
+            fences.extend(fenced.map(|(id, member)| (by, member.host, (row.group, row.epoch()), *id)));
         }
         // The fenced hosts also know the reports of peers that are down, or are no longer members.
         let up = hosts.iter().filter(|(_, host)| host.up).map(|(id, _)| *id);
-        for (host, reply) in node.rpc().call_all(up, &ListReports, CALL_TIMEOUT).all().await {
+        for (host, reply) in node.rpc().call_all(up, &ListReports { except: repaired }, CALL_TIMEOUT).all().await {
             let reports = match reply {
                 Ok(reports) => reports,
                 Err(CallError::NoService | CallError::OlderBuild) => continue,
                 Err(error) => return Some(format!("host {host} has not said whether it is fenced: {error}")),
             };
-            fences.extend(reports.into_iter().map(|(by, it)| (by, it.life().group, it.life().epoch(), it.replica)));
+            fences.extend(
+                reports.into_iter().map(|(by, it)| (by, host, (it.life().group, it.life().epoch()), it.replica)),
+            );
         }
-        // The repaired host's own replica is kept or given up by `accept_data_loss`.
-        fences.into_iter().filter(|(by, ..)| *by != repaired).find_map(|(by, group, epoch, replica)| {
+        let removed = self.survey.sightings().map(|it| ((it.host, it.row.group), &it.shape.members.removed));
+        let removed = BTreeMap::from_iter(removed);
+        fences.into_iter().find_map(|(by, host, (group, epoch), replica)| {
             let members = &groups.get(&group).filter(|found| found.epoch == epoch)?.members;
             members.iter().find(|it| it.host == repaired)?;
-            members.iter().find(|it| it.replica == replica && it.state == MemberState::Running)?;
+            // A group that has begun anew may have another ID on that host. Only a repair removes the fenced one.
+            members.iter().find(|it| it.host == host && it.state == MemberState::Running)?;
+            let is_removed =
+                members.iter().filter_map(|it| removed.get(&(it.host, group))).any(|ids| ids.contains(&replica));
+            if is_removed
+                || members.iter().any(|it| it.replica == replica && it.host == host && it.state != MemberState::Running)
+            {
+                return None;
+            }
             Some(format!(
                 "host {by} ignores members that serve group {group}, and may have the only copy of some writes; start \
                  it if it is down, and `longboat cluster health` then has the remedy"

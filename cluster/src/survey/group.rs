@@ -288,8 +288,14 @@ impl<'a> Judged<'a> {
     pub(super) fn is_outvoted(&self, replica: ReplicaId) -> bool {
         let Some(members) = self.membership() else { return false };
         let runs = |id| self.members.iter().any(|m| m.replica == id && m.condition == MemberCondition::Running);
-        // They may all have moved since. A member that merely lags behind those moves still takes part.
-        let is_apart = |s: &Sighting<'_>| s.is_displaced(members) || (s.may_be_only_copy() && !runs(replica));
+        // They may all have moved since. A member that lags behind those moves takes part if it follows the leader.
+        let is_stranded = |Sighting { row, shape, .. }: &Sighting<'_>| {
+            matches!(row.problem, Some(Problem::NoQuorum | Problem::NoLeader))
+                && self.held().any(|it| it.leads() && may_distrust(&shape.members, &shape.fenced, it.row.replica))
+        };
+        let is_apart = |s: &Sighting<'_>| {
+            s.is_displaced(members) || if runs(replica) { is_stranded(s) } else { s.may_be_only_copy() }
+        };
         self.held().any(|s| s.row.replica == replica && is_apart(s))
             && !is_blocked(members, |id| id == replica || !runs(id))
     }
@@ -521,6 +527,11 @@ pub(crate) fn may_be_only_copy(own: ReplicaId, members: &Membership, fenced: &[R
     let is_unnamed = |id| members.hosts.get(id).is_some_and(|member| member.store.is_zero());
     let anew = members.voters.iter().filter(|id| fenced.contains(id) && is_unnamed(*id)).count();
     members.is_voter(own) && !members.is_witness(own) && anew > members.voters.len() / 2
+}
+
+/// Whether a replica that knows `members` may ignore `leader`, because those that it has fenced could have added it.
+pub(crate) fn may_distrust(members: &Membership, fenced: &[ReplicaId], leader: ReplicaId) -> bool {
+    !members.contains(leader) && longboat_engine::is_voter_majority(members, fenced)
 }
 
 /// Whether the members `serving`, of the same epoch as a voter that knows `members`, may have begun its group anew.

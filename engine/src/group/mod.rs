@@ -84,6 +84,8 @@ pub struct GroupShared {
     pub published: Published,
     /// The effective membership.
     membership: Mutex<Arc<Membership>>,
+    /// The membership that the replica began with on this host.
+    pub(crate) initial_membership: Arc<Membership>,
     /// It is a witness: nothing is applied, saved or recovered.
     pub witness: bool,
     /// The state machine.
@@ -137,6 +139,8 @@ pub struct GroupParts {
     pub history: History,
     /// The effective membership.
     pub membership: Arc<Membership>,
+    /// The membership that the replica began with on this host.
+    pub initial_membership: Arc<Membership>,
     /// The state machine.
     pub machine: Box<dyn DynMachine>,
     /// The type of the state machine.
@@ -204,6 +208,7 @@ impl GroupShared {
             sequence: AtomicU64::new(parts.first_sequence),
             published: Published::default(),
             membership: Mutex::new(parts.membership),
+            initial_membership: parts.initial_membership,
             witness: parts.witness,
             descriptor_stamp: cursors::DescriptorStamp::new(parts.machine.range_descriptor()),
             machine: MachineHandle::new(parts.machine, parts.machine_type),

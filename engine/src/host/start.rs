@@ -391,11 +391,16 @@ impl Starter {
         let snapshot_entries = config.snapshot_entries;
         let incarnation = self.new_incarnation(seed);
         let first_sequence = (incarnation >> 16) + 1;
+        let initial_membership = match &state.bootstrap.membership {
+            initial if *initial == *membership => Arc::clone(&membership),
+            initial => Arc::new(initial.clone()),
+        };
         let parts = GroupParts {
             group,
             replica: id,
             history: state.bootstrap.history(),
             membership,
+            initial_membership,
             machine: opened.machine,
             machine_type,
             witness: config.witness,

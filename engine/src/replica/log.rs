@@ -123,7 +123,7 @@ impl Replica {
             hard_state.commit = Index::ZERO;
         }
         let (group, replica, history) = (self.config.group, self.config.replica, self.history);
-        let (members, gone) = (Arc::clone(&self.initial_membership), self.cold.gone.clone());
+        let (members, gone) = (Arc::clone(&self.shared.initial_membership), self.cold.gone.clone());
         FirstWrite { group, replica, history, members, gone, hard_state, run }
     }
 
@@ -133,7 +133,7 @@ impl Replica {
             replica: self.config.replica,
             epoch: self.history.epoch(),
             fingerprint: self.history.fingerprint(),
-            membership: (*self.initial_membership).clone(),
+            membership: (*self.shared.initial_membership).clone(),
             gone: self.cold.gone.clone(),
         }
     }

@@ -21,7 +21,7 @@ mod ready;
 mod redirect;
 mod removal;
 mod retention;
-mod routes;
+pub(crate) mod routes;
 pub mod snapshot;
 mod split;
 pub(crate) mod status;
@@ -48,7 +48,7 @@ use crate::util::{NEVER, SlotRef};
 use longboat_logdb::Bootstrap;
 use longboat_raft::lazy_box::LazyBox;
 use longboat_raft::prefetch::prefetch;
-use longboat_raft::{ClosedForwards, Core, Guard, History, Index, Membership, Origin, Time};
+use longboat_raft::{ClosedForwards, Core, Guard, History, Index, Origin, Time};
 use longboat_rsm::RequestError;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -87,8 +87,6 @@ pub struct Replica {
     paced: Option<Box<PacedMembers>>,
     /// Its slot in the worker's table, set when it is loaded.
     at: SlotRef,
-    /// The membership that the replica began with on this host.
-    initial_membership: Arc<Membership>,
     sending: OutgoingSnapshots,
     /// Its entry in the liveness index.
     pub(crate) liveness: Option<Box<LivenessEntry>>,
@@ -102,10 +100,6 @@ impl Replica {
     /// Creates a replica for a worker to load.
     pub fn new(shared: Arc<GroupShared>, core: Core, config: &ReplicaConfig, bootstrap: Bootstrap, start: u64) -> Self {
         let origin = Origin { replica: config.replica, start };
-        let initial_membership = match core.shared_membership() {
-            now if **now == bootstrap.membership => Arc::clone(now),
-            _ => Arc::new(bootstrap.membership),
-        };
         Self {
             history: shared.history(),
             shared,
@@ -125,7 +119,6 @@ impl Replica {
             flow: FlowState::default(),
             paced: None,
             at: SlotRef { slot: 0, generation: 0 },
-            initial_membership,
             sending: OutgoingSnapshots::default(),
             liveness: None,
             suspicions: 0,

@@ -36,7 +36,7 @@ impl Replica {
     pub(crate) fn conflicts_with(&self, theirs: History) -> bool {
         theirs.has_fingerprint()
             && !self.is_blank()
-            && expected_history(self.history, &self.initial_membership).conflicts_with(theirs)
+            && expected_history(self.history, &self.shared.initial_membership).conflicts_with(theirs)
     }
 
     /// Reports and answers a conflicting replica on `host`. Returns whether this replica must stop.
@@ -60,7 +60,7 @@ impl Replica {
             cx.outbound.push_origin(host, OriginNotice { wants_reply, ..own });
         }
         // A joined replica knows all members only from its first snapshot on.
-        let knows_members = state.snapshot.is_some() || !self.initial_membership.hosts.is_empty();
+        let knows_members = state.snapshot.is_some() || !self.shared.initial_membership.hosts.is_empty();
         if !knows_members || leader.is_some_and(|leader| leader != self.config.replica) {
             return false;
         }

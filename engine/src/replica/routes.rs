@@ -10,6 +10,13 @@ use std::sync::Arc;
 /// The most routes kept to future and former members.
 const ROUTES_MAX: usize = 256;
 
+/// Why a message must not reach the core.
+pub(crate) enum Rejection {
+    /// It is for another replica, or its sender is known on another host.
+    Misdirected,
+    Fenced,
+}
+
 impl Replica {
     /// The host of a member, if known.
     pub fn host_of(&self, id: ReplicaId) -> Option<HostId> {
@@ -17,17 +24,42 @@ impl Replica {
         self.core.membership().host_of(id).or_else(learnt)
     }
 
-    /// Whether `from` may send from `host`. A sender with no known host may use any: this is how a joining replica
-    /// learns its leader's host, whose ID the handshake has verified.
+    /// Checks the recipient and the sender of a message that has come from `host`.
     #[inline]
-    pub fn accepts_from(&mut self, from: ReplicaId, host: HostId) -> bool {
-        match self.host_of(from) {
-            Some(known) => known == host,
-            None => {
-                Self::set_route(&mut self.cold.routes, from, host);
-                true
-            }
+    pub(crate) fn admit_message(
+        &mut self,
+        stores: &PeerStores,
+        host: HostId,
+        message: &Message,
+    ) -> Result<(), Rejection> {
+        match self.core.membership().host_of(message.from) {
+            _ if message.to != self.config.replica => Err(Rejection::Misdirected),
+            None => self.admit_outsider(stores, host, message),
+            Some(known) if known != host => Err(Rejection::Misdirected),
+            Some(_) if self.is_fenced(stores, message.from) => Err(Rejection::Fenced),
+            Some(_) => Ok(()),
         }
+    }
+
+    /// Checks a future or former member. One with no known host may use any: this is how a joining replica learns its
+    /// leader's host, whose ID the handshake has verified.
+    #[cold]
+    #[inline(never)]
+    fn admit_outsider(&mut self, stores: &PeerStores, host: HostId, message: &Message) -> Result<(), Rejection> {
+        let (from, members) = (message.from, self.core.membership());
+        if self.host_of(from).is_some_and(|known| known != host) {
+            return Err(Rejection::Misdirected);
+        }
+        // The core answers this with a removal notice, and takes nothing from it.
+        let asks_if_removed = matches!(message.body, Body::RequestVote { .. })
+            && members.removed.contains(&from)
+            && self.core.removed_may_go();
+        let name = (self.config.group, self.history.epoch(), from);
+        if !asks_if_removed && stores.is_outsider_fenced(name, host, &self.shared.initial_membership, members) {
+            return Err(Rejection::Fenced);
+        }
+        Self::set_route(&mut self.cold.routes, from, host);
+        Ok(())
     }
 
     /// Whether the member's host has lost its store, so that the member may contradict its earlier promises.

@@ -8,6 +8,7 @@ use crate::group::GroupShared;
 use crate::mailbox::InFrame;
 use crate::mailbox::step::WorkerInbox;
 use crate::replica::admin::leader_transfer::TransferRequester;
+use crate::replica::routes::Rejection;
 use crate::step::StepWorker;
 use crate::step::table::PREFETCH_AHEAD;
 
@@ -142,12 +143,12 @@ impl StepWorker {
             return;
         }
         let replica = self.table.replica(slot);
-        if message.to != replica.config.replica || !replica.accepts_from(message.from, from) {
-            self.host.counters.dropped_unknown.fetch_add(1, Ordering::Relaxed);
-            return;
-        }
-        if replica.is_fenced(&self.host.stores, message.from) {
-            self.host.counters.dropped_fenced.fetch_add(1, Ordering::Relaxed);
+        if let Err(rejection) = replica.admit_message(&self.host.stores, from, message) {
+            let dropped = match rejection {
+                Rejection::Misdirected => &self.host.counters.dropped_unknown,
+                Rejection::Fenced => &self.host.counters.dropped_fenced,
+            };
+            dropped.fetch_add(1, Ordering::Relaxed);
             return;
         }
         if history == replica.history {

@@ -6,6 +6,8 @@
 //! member's store if it was known when the member was added. Otherwise, as after an import, the member is *bound* to
 //! the first store that its host presents.
 //!
+//! A wiped host can also bootstrap an initial member again after that was removed, so its ID is fenced too.
+//!
 //! The table also holds each store's last known position, for the rollback check (see [`super::incarnations`]).
 //!
 //! Invariants:
@@ -19,6 +21,7 @@ use crate::state::HostShared;
 use crate::state::peers::incarnations::StorePosition;
 use crate::state::peers::recoveries::Recoveries;
 use crate::state::peers::timeline::Timeline;
+use crate::state::registry::Memberships;
 use longboat_io::{Job, JobState, SharedDisk};
 use longboat_raft::quorum::is_blocked;
 use longboat_raft::{
@@ -181,6 +184,11 @@ impl PeerFile {
     }
 }
 
+/// Whether `replicas` include more than half of the voters.
+pub fn is_voter_majority(members: &Membership, replicas: &[ReplicaId]) -> bool {
+    members.voters.iter().filter(|id| replicas.contains(id)).count() > members.voters.len() / 2
+}
+
 fn damaged(path: &Path) -> io::Error {
     let what = format!("the table of peer store IDs in {} is corrupt", path.display());
     io::Error::new(io::ErrorKind::InvalidData, what)
@@ -272,6 +280,25 @@ impl PeerStores {
             known.fenced.contains(&(group, epoch, **replica)) || (recorded && member.store != known.standing.store)
         };
         members.hosts.iter().filter(is_fenced).map(|(replica, _)| *replica).collect()
+    }
+
+    /// Whether a sender that is not among the `current` members may belong to a group that wiped hosts have bootstrapped
+    /// again. That group has the same history, and its terms and indexes repeat those of the real one.
+    ///
+    /// Such a sender has a fenced ID, or fenced members have added it. The latter looks the same as a series of repairs
+    /// that this host has missed, so the local replica keeps its data until an operator decides.
+    pub(crate) fn is_outsider_fenced(
+        &self,
+        name @ (group, epoch, sender): Name,
+        host: HostId,
+        initial: &Membership,
+        current: &Membership,
+    ) -> bool {
+        let is_listed = |host, name| self.table.read().get(&host).is_some_and(|known| known.fenced.contains(&name));
+        let wiped = initial.hosts.iter().filter(|(id, member)| is_listed(member.host, (group, epoch, **id)));
+        let could_bootstrap = is_voter_majority(initial, &Vec::from_iter(wiped.map(|(id, _)| *id)));
+        (current.removed.contains(&sender) && is_listed(host, name))
+            || (could_bootstrap && is_voter_majority(current, &self.fenced(group, epoch, current)))
     }
 
     /// The store that a member is held to, or [`STORE_NOT_KNOWN`]. A member that is not bound yet may be on a later store
@@ -432,12 +459,7 @@ impl PeerStores {
 
     /// Records a peer's store, and compares it with the previous one. `members` lists the memberships of this host's
     /// groups.
-    fn seen(
-        &self,
-        host: HostId,
-        store: StoreId,
-        members: impl FnOnce() -> Vec<(GroupId, GroupEpoch, Arc<Membership>)>,
-    ) -> Seen {
+    fn seen(&self, host: HostId, store: StoreId, members: impl FnOnce() -> Vec<Memberships>) -> Seen {
         let is_as_before = |known: &PeerRecord| known.standing.store == store && known.is_shown;
         if store.is_zero() || self.table.read().get(&host).is_some_and(is_as_before) {
             return Seen::AsBefore;
@@ -451,8 +473,10 @@ impl PeerStores {
         let before = std::mem::replace(&mut known.standing, StorePosition { store, ..StorePosition::default() }).store;
         if !before.is_zero() {
             sometimes!("host-with-another-store");
-            for (group, epoch, members) in members() {
-                let there = members.hosts.iter().filter(|(_, member)| member.host == host && member.store.is_zero());
+            for Memberships { group, epoch, initial, current } in members() {
+                let removed = initial.hosts.iter().filter(|(id, _)| current.removed.contains(id));
+                let there =
+                    removed.chain(&current.hosts).filter(|(_, member)| member.host == host && member.store.is_zero());
                 known.fenced.extend(there.map(|(replica, _)| (group, epoch, *replica)));
             }
             known.fenced.append(&mut known.bound);
@@ -481,7 +505,7 @@ impl HostShared {
     fn bind_members_of(&self, host: HostId) {
         if !self.stores.is_searched.swap(true, Ordering::AcqRel) {
             let all = self.registry.memberships();
-            all.iter().for_each(|(group, epoch, members)| self.stores.bind(*group, *epoch, members));
+            all.iter().for_each(|it| self.stores.bind(it.group, it.epoch, &it.current));
         }
         for group in self.stores.take_waiting(host) {
             if let Some((epoch, members)) = self.registry.membership(group) {
@@ -555,7 +579,8 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let stores = stores(dir.path());
         let first = members(&[(1, 1, StoreId::ZERO), (2, 2, StoreId::ZERO), (3, 3, StoreId::ZERO)]);
-        let here = || vec![(GroupId(7), FIRST, Arc::new(first.clone()))];
+        let (initial, current) = (Arc::default(), Arc::new(first.clone()));
+        let here = || vec![Memberships { group: GroupId(7), epoch: FIRST, initial, current }];
         assert_eq!(stores.seen(HostId(2), A, || unreachable!()), Seen::First);
         assert_eq!(stores.seen(HostId(2), A, || unreachable!()), Seen::AsBefore);
         assert!(stores.fenced(GroupId(7), FIRST, &first).is_empty());

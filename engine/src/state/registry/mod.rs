@@ -61,9 +61,18 @@ pub struct ReplicaRegistry {
     pub ancestors: ancestors::Ancestors,
 }
 
+/// The members that a replica began with on this host, and those that it knows now.
+pub(super) struct Memberships {
+    pub(super) group: GroupId,
+    pub(super) epoch: GroupEpoch,
+    pub(super) initial: Arc<Membership>,
+    pub(super) current: Arc<Membership>,
+}
+
 struct Quarantined {
     epoch: GroupEpoch,
     members: Arc<Membership>,
+    initial: Arc<Membership>,
     /// Known once all of the replica's batches are durable.
     settled: Option<Box<Settled>>,
 }
@@ -178,11 +187,16 @@ impl ReplicaRegistry {
     }
 
     /// The membership of every group, including stopped and quarantined ones, which may run again.
-    pub(super) fn memberships(&self) -> Vec<(GroupId, GroupEpoch, Arc<Membership>)> {
+    pub(super) fn memberships(&self) -> Vec<Memberships> {
         let (stopped, running, quarantined) = (self.stopped.lock(), self.running.read(), self.quarantined.lock());
-        let running = running.values().map(|shared| (shared.group, shared.epoch(), shared.membership()));
-        let stopped = stopped.values().map(|s| (s.group, s.bootstrap.epoch, stored_membership(s)));
-        let quarantined = quarantined.iter().map(|(group, q)| (*group, q.epoch, Arc::clone(&q.members)));
+        let of = |group, epoch, initial, current| Memberships { group, epoch, initial, current };
+        let running =
+            running.values().map(|s| of(s.group, s.epoch(), Arc::clone(&s.initial_membership), s.membership()));
+        let stopped = stopped
+            .values()
+            .map(|s| of(s.group, s.bootstrap.epoch, Arc::new(s.bootstrap.membership.clone()), stored_membership(s)));
+        let quarantined =
+            quarantined.iter().map(|(group, q)| of(*group, q.epoch, Arc::clone(&q.initial), Arc::clone(&q.members)));
         running.chain(stopped).chain(quarantined).collect()
     }
 
@@ -295,7 +309,8 @@ impl ReplicaRegistry {
 
     /// Keeps the group from running until the host restarts, or its data is removed.
     pub fn quarantine(&self, group: GroupId, epoch: GroupEpoch, members: Arc<Membership>) {
-        self.quarantined.lock().insert(group, Quarantined { epoch, members, settled: None });
+        let initial = self.get(group).map(|shared| Arc::clone(&shared.initial_membership)).unwrap_or_default();
+        self.quarantined.lock().insert(group, Quarantined { epoch, members, initial, settled: None });
         self.running.write().remove(&group);
     }
 

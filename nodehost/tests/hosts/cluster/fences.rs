@@ -1,11 +1,13 @@
 //! A host that has lost its data directory is not ready until it is repaired.
 
+use super::second_faults::finding;
 use super::view::readiness;
 use longboat::*;
 use longboat_cluster::controller::FenceReports;
 use longboat_engine::calls::{CallError, Service};
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use testkit::{Hosts, Sum, TIMEOUT, assert_has, group_config, until, wait_for};
 
 #[test]
@@ -284,13 +286,145 @@ fn a_replica_that_has_missed_the_repair_does_not_fence_the_host_again() {
     // Only its own replica can tell it of the repair now.
     (1..=3).for_each(|id| hosts.abort(id));
     hosts.restart(5);
-    let own = |hosts: &Hosts, id: u64| hosts[id].cluster().node().host().hosted_replica(GroupId(1)).unwrap();
-    wait_for("its replay", || !own(&hosts, 5).membership.removed.is_empty());
+    wait_for("its replay", || !own_replica(&hosts[5]).membership.removed.is_empty());
     hosts.open(4);
-    wait_for("the outdated fence", || !own(&hosts, 4).fenced.is_empty());
+    wait_for("the outdated fence", || !own_replica(&hosts[4]).fenced.is_empty());
     let node = &Arc::clone(hosts[5].cluster().node());
     wait_for("the answer", || {
         node.hosts().contains(&HostId(4)) && !FenceReports::of(node).awaited(node).contains(&HostId(4))
     });
     assert_eq!(hosts[5].cluster().fenced(), None);
+}
+
+fn own_replica(host: &NodeHost) -> longboat_engine::HostedReplica {
+    host.cluster().node().host().hosted_replica(GroupId(1)).unwrap()
+}
+
+/// Wipes hosts 2 and 3 while host 1 is down, and bootstraps the group again on them.
+fn begin_anew_unseen(hosts: &mut Hosts) {
+    hosts.close(1);
+    [2, 3].into_iter().for_each(|id| hosts.wipe(id));
+    for id in [2, 3] {
+        hosts.open(id);
+        hosts[id].start_replica(testkit::bootstrap(1..=3), group_config(1, id), Sum::default).unwrap();
+    }
+    (0..50).for_each(|_| _ = hosts.put::<Sum>(2, GroupId(1), 1));
+}
+
+/// Moves the leader between two hosts until its term is above any that host 1 has seen. It ends on the second.
+fn raise_term(hosts: &Hosts, between: [u64; 2]) {
+    for host in between.into_iter().cycle().take(20).map(|id| &hosts[id]) {
+        let (group, to) = (host.group::<Sum>(GroupId(1)).unwrap(), own_replica(host).replica);
+        wait_for("the transfer", || group.transfer_leader(to, TIMEOUT).and_then(Pending::wait).is_ok());
+    }
+}
+
+/// Starts host 1, and checks that it drops the leader's messages.
+fn assert_follows_nobody(hosts: &mut Hosts) {
+    hosts.open(1);
+    wait_for("dropped messages", || {
+        let own = own_replica(&hosts[1]);
+        assert_eq!((own.state, own.leader), (HostedState::Running, None));
+        hosts[1].cluster().node().host().counters.dropped_fenced.load(Ordering::Relaxed) >= 20
+    });
+}
+
+fn accepting_loss() -> RebalanceOptions {
+    let mut options = RebalanceOptions::default();
+    options.accept_data_loss = true;
+    options
+}
+
+fn move_replica(hosts: &Hosts, from: u64, to: u64) {
+    hosts[to].cluster().move_replica(GroupId(1), ReplicaId(from), HostId(to), None, TIMEOUT).wait().unwrap();
+}
+
+#[test]
+fn repaired_members_that_are_bootstrapped_again_are_ignored() {
+    let mut hosts = with_adopted_group(3);
+    for id in [2, 3] {
+        hosts.wipe(id);
+        hosts.open(id);
+        wait_for("the fence", || reporters(&hosts[id]).contains(&HostId(1)));
+        repair(&hosts, id);
+    }
+    (0..2).for_each(|_| _ = hosts.put::<Sum>(1, GroupId(1), 1));
+    begin_anew_unseen(&mut hosts);
+    raise_term(&hosts, [2, 3]);
+    assert_follows_nobody(&mut hosts);
+    wait_for("the fence", || reporters(&hosts[3]) == [HostId(1)]);
+    hosts.abort(1);
+    assert_disputed(&hosts[2], 3);
+}
+
+#[test]
+fn moved_members_that_are_bootstrapped_again_are_ignored() {
+    let mut hosts = with_adopted_group(3);
+    for from in [2, 3] {
+        let to = hosts.add_host();
+        hosts.connected();
+        move_replica(&hosts, from, to);
+    }
+    (0..2).for_each(|_| _ = hosts.put::<Sum>(1, GroupId(1), 1));
+    hosts[1]
+        .group::<Sum>(GroupId(1))
+        .unwrap()
+        .request_snapshot(SnapshotOptions::default(), TIMEOUT)
+        .unwrap()
+        .wait()
+        .unwrap();
+    [4, 5].into_iter().for_each(|id| hosts.close(id));
+    begin_anew_unseen(&mut hosts);
+    raise_term(&hosts, [2, 3]);
+    assert_follows_nobody(&mut hosts);
+}
+
+#[test]
+fn a_member_that_a_group_begun_anew_has_added_is_ignored() {
+    let mut hosts = with_adopted_group(3);
+    let new = hosts.add_host();
+    hosts.connected();
+    begin_anew_unseen(&mut hosts);
+    hosts[2].cluster().add_replica(GroupId(1), HostId(new), ReplicaKind::Voter, None, TIMEOUT).wait().unwrap();
+    raise_term(&hosts, [2, new]);
+    assert_follows_nobody(&mut hosts);
+}
+
+#[test]
+fn a_member_that_has_missed_the_replacement_of_a_wiped_majority_is_reported_and_repaired() {
+    let mut hosts = with_adopted_group(3);
+    let moves = [2, 3].map(|from| (from, hosts.add_host()));
+    hosts.connected();
+    hosts.close(1);
+    for (from, to) in moves {
+        move_replica(&hosts, from, to);
+        hosts.wipe(from);
+        hosts.open(from);
+    }
+    let sum = hosts.put::<Sum>(4, GroupId(1), 1);
+    [4, 5].into_iter().for_each(|id| hosts.close(id));
+    hosts.open(1);
+    wait_for("both fences", || own_replica(&hosts[1]).fenced.len() == 2);
+    [4, 5].into_iter().for_each(|id| hosts.open(id));
+    finding(&hosts[4], FindingKind::UnderReplicated, "host 1 ignores a majority");
+    let repair = |options| hosts[4].repair(HostId(1), &options, |_| ControlFlow::Continue(()));
+    assert!(matches!(repair(RebalanceOptions::default()), Err(RebalanceError::OnlyCopy { .. })));
+    assert!(repair(accepting_loss()).unwrap().complete);
+    assert!(hosts.put::<Sum>(1, GroupId(1), 1) > sum);
+}
+
+#[test]
+fn the_repair_of_one_intact_host_does_not_overlook_another_that_is_down() {
+    let mut hosts = with_adopted_group(5);
+    (3..=5).for_each(|id| hosts.wipe(id));
+    for id in 3..=5 {
+        hosts.open(id);
+        hosts[id].start_replica(testkit::bootstrap(1..=5), group_config(1, id), Sum::default).unwrap();
+    }
+    hosts.put::<Sum>(3, GroupId(1), 1);
+    wait_for("the fences", || (3..=5).all(|id| reporters(&hosts[id]) == [1, 2].map(HostId)));
+    hosts.abort(1);
+    let options = accepting_loss();
+    let report = hosts[3].repair(HostId(2), &options, |_| ControlFlow::Continue(())).unwrap();
+    assert_has(&report.obstacle.unwrap(), "host 1 ignores members that serve group 1");
 }
