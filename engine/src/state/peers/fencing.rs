@@ -54,6 +54,21 @@ struct PeerRecord {
     is_shown: bool,
 }
 
+impl PeerRecord {
+    fn fences(&self, name: Name, member: &Member) -> bool {
+        let is_recorded = !member.store.is_zero() && member.store != STORE_NOT_KNOWN;
+        self.fenced.contains(&name) || (is_recorded && member.store != self.standing.store)
+    }
+}
+
+/// What the peers' stores say about a sender that is not a member.
+pub(crate) enum Outsider {
+    Trusted,
+    /// It depends on the stores of hosts that are not connected.
+    Unchecked,
+    Fenced,
+}
+
 /// A replica within one epoch of its group.
 type Name = (GroupId, GroupEpoch, ReplicaId);
 
@@ -275,9 +290,7 @@ impl PeerStores {
     pub fn fenced(&self, group: GroupId, epoch: GroupEpoch, members: &Membership) -> Vec<ReplicaId> {
         let table = self.table.read();
         let is_fenced = |(replica, member): &(&ReplicaId, &Member)| {
-            let Some(known) = table.get(&member.host) else { return false };
-            let recorded = !member.store.is_zero() && member.store != STORE_NOT_KNOWN;
-            known.fenced.contains(&(group, epoch, **replica)) || (recorded && member.store != known.standing.store)
+            table.get(&member.host).is_some_and(|known| known.fences((group, epoch, **replica), member))
         };
         members.hosts.iter().filter(is_fenced).map(|(replica, _)| *replica).collect()
     }
@@ -287,18 +300,32 @@ impl PeerStores {
     ///
     /// Such a sender has a fenced ID, or fenced members have added it. The latter looks the same as a series of repairs
     /// that this host has missed, so the local replica keeps its data until an operator decides.
-    pub(crate) fn is_outsider_fenced(
+    pub(crate) fn judge_outsider(
         &self,
-        name @ (group, epoch, sender): Name,
+        (group, epoch, sender): Name,
         host: HostId,
         initial: &Membership,
         current: &Membership,
-    ) -> bool {
-        let is_listed = |host, name| self.table.read().get(&host).is_some_and(|known| known.fenced.contains(&name));
-        let wiped = initial.hosts.iter().filter(|(id, member)| is_listed(member.host, (group, epoch, **id)));
-        let could_bootstrap = is_voter_majority(initial, &Vec::from_iter(wiped.map(|(id, _)| *id)));
-        (current.removed.contains(&sender) && is_listed(host, name))
-            || (could_bootstrap && is_voter_majority(current, &self.fenced(group, epoch, current)))
+    ) -> Outsider {
+        let table = self.table.read();
+        let has_majority = |members: &Membership, counts: &dyn Fn(&PeerRecord, Name, &Member) -> bool| {
+            let found = members.hosts.iter().filter(|(id, member)| {
+                table.get(&member.host).is_some_and(|known| counts(known, (group, epoch, **id), member))
+            });
+            is_voter_majority(members, &Vec::from_iter(found.map(|(id, _)| *id)))
+        };
+        let could_add = |is_wiped: fn(&PeerRecord, Name, &Member) -> bool| {
+            has_majority(initial, &|known, name, member| member.store.is_zero() && is_wiped(known, name, member))
+                && has_majority(current, &is_wiped)
+        };
+        let is_listed = table.get(&host).is_some_and(|known| known.fenced.contains(&(group, epoch, sender)));
+        if (is_listed && current.removed.contains(&sender)) || could_add(PeerRecord::fences) {
+            Outsider::Fenced
+        } else if could_add(|known, name, member| !known.is_shown || known.fences(name, member)) {
+            Outsider::Unchecked
+        } else {
+            Outsider::Trusted
+        }
     }
 
     /// The store that a member is held to, or [`STORE_NOT_KNOWN`]. A member that is not bound yet may be on a later store

@@ -386,6 +386,9 @@ fn a_member_that_a_group_begun_anew_has_added_is_ignored() {
     hosts.connected();
     begin_anew_unseen(&mut hosts);
     hosts[2].cluster().add_replica(GroupId(1), HostId(new), ReplicaKind::Voter, None, TIMEOUT).wait().unwrap();
+    hosts.open(1);
+    wait_for("both fences", || own_replica(&hosts[1]).fenced.len() == 2);
+    hosts.close(1);
     raise_term(&hosts, [2, new]);
     assert_follows_nobody(&mut hosts);
 }
