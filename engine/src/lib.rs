@@ -59,7 +59,7 @@ pub use plants::PLANTS;
 pub use snapshot::gc::mark_replaced;
 pub use state::HostShared;
 pub use state::metrics::{Counted, Operation};
-pub use state::peers::fencing::{PeerFile, PeerStores, STORE_NOT_KNOWN, is_voter_majority};
+pub use state::peers::fencing::{PeerFile, PeerStores, STORE_NOT_KNOWN};
 pub use state::peers::incarnations::{Incarnations, StorePosition};
 pub use state::peers::leadership::{Balancing, DrainProgress, DrainSurvey};
 pub use state::peers::recoveries::{EpochOrder, Recoveries};

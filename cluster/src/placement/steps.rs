@@ -12,7 +12,7 @@
 
 use super::protocol::Inspection;
 use super::{PlacementError, Result};
-use crate::survey::{may_distrust, recorded_store};
+use crate::survey::recorded_store;
 use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
 use longboat_raft::{ChangeError, ConfigChange, HostId, Member, Membership, Promotion, ReplicaId, ReplicaKind};
 
@@ -53,12 +53,8 @@ pub(super) fn member_on(m: &Membership, host: HostId, old: Option<ReplicaId>) ->
 pub(super) fn is_lost(group: &HostedReplica, member: ReplicaId, target: &Inspection) -> bool {
     let recorded = |id| recorded_store(&group.membership, id);
     let hosted = target.replica.as_ref().filter(|hosted| hosted.replica == member);
-    let ignores_leader = |hosted: &HostedReplica| {
-        let is_leaderless = hosted.state == HostedState::Running && hosted.leader.is_none();
-        (recorded(group.replica).is_none() && hosted.fenced.contains(&group.replica))
-            || (is_leaderless && may_distrust(&hosted.membership, &hosted.fenced, group.replica))
-    };
-    if hosted.is_some_and(ignores_leader) {
+    // A member that has fenced the leader cannot follow it.
+    if recorded(group.replica).is_none() && hosted.is_some_and(|hosted| hosted.fenced.contains(&group.replica)) {
         return true;
     }
     match recorded(member) {

@@ -101,12 +101,12 @@ impl Surveyed {
     /// Why a group of the repaired host may have begun anew: a replica outside its quorum ignores a member that serves.
     pub(super) async fn dispute(&self, node: &Node, repaired: HostId) -> Option<String> {
         let Layout { hosts, groups, .. } = &self.found.layout;
-        let dissents = |it: &Sighting<'_>| groups.get(&it.row.group).is_some_and(|of| of.dissenters.contains(&it.host));
-        let mut fences = Vec::new();
         // The repaired host's own replica is kept or given up by `accept_data_loss`.
-        for Sighting { host: by, row, shape } in
-            self.survey.sightings().filter(|it| it.host != repaired && dissents(it))
-        {
+        let dissents = |it: &Sighting<'_>| {
+            it.host != repaired && groups.get(&it.row.group).is_some_and(|of| of.dissenters.contains(&it.host))
+        };
+        let mut fences = Vec::new();
+        for Sighting { host: by, row, shape } in self.survey.sightings().filter(dissents) {
             let fenced = shape.members.hosts.iter().filter(|(id, _)| shape.fenced.contains(id));
             fences.extend(fenced.map(|(id, member)| (by, member.host, (row.group, row.epoch()), *id)));
         }
@@ -127,13 +127,10 @@ impl Surveyed {
         fences.into_iter().find_map(|(by, host, (group, epoch), replica)| {
             let members = &groups.get(&group).filter(|found| found.epoch == epoch)?.members;
             members.iter().find(|it| it.host == repaired)?;
-            // A group that has begun anew may have another ID on that host. Only a repair removes the fenced one.
-            members.iter().find(|it| it.host == host && it.state == MemberState::Running)?;
-            let is_removed =
-                members.iter().filter_map(|it| removed.get(&(it.host, group))).any(|ids| ids.contains(&replica));
-            if is_removed
-                || members.iter().any(|it| it.replica == replica && it.host == host && it.state != MemberState::Running)
-            {
+            // A group that has begun anew may have another ID on that host.
+            let there = members.iter().filter(|it| it.host == host).max_by_key(|it| it.replica == replica)?;
+            let mut removals = members.iter().filter_map(|it| removed.get(&(it.host, group)));
+            if there.state != MemberState::Running || removals.any(|ids| ids.contains(&replica)) {
                 return None;
             }
             Some(format!(

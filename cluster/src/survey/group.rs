@@ -244,7 +244,8 @@ impl<'a> Judged<'a> {
         if leads_apart || self.newest.is_some_and(|newest| newest.row.history().conflicts_with(row.history())) {
             Difference::Twin(host)
         } else if self.may_need(outsider) {
-            let is_contested = self.members.iter().any(|member| shape.fenced.contains(&member.replica));
+            let is_contested = self.members.iter().any(|member| shape.fenced.contains(&member.replica))
+                || self.membership().is_some_and(|serving| has_diverged(row.replica, &shape.members, serving));
             Difference::OnlyCopy { host, is_contested }
         } else if !self.has_state_everywhere() {
             Difference::Reserve(host)
@@ -288,14 +289,8 @@ impl<'a> Judged<'a> {
     pub(super) fn is_outvoted(&self, replica: ReplicaId) -> bool {
         let Some(members) = self.membership() else { return false };
         let runs = |id| self.members.iter().any(|m| m.replica == id && m.condition == MemberCondition::Running);
-        // They may all have moved since. A member that lags behind those moves takes part if it follows the leader.
-        let is_stranded = |Sighting { row, shape, .. }: &Sighting<'_>| {
-            matches!(row.problem, Some(Problem::NoQuorum | Problem::NoLeader))
-                && self.held().any(|it| it.leads() && may_distrust(&shape.members, &shape.fenced, it.row.replica))
-        };
-        let is_apart = |s: &Sighting<'_>| {
-            s.is_displaced(members) || if runs(replica) { is_stranded(s) } else { s.may_be_only_copy() }
-        };
+        // They may all have moved since. A member that merely lags behind those moves still takes part.
+        let is_apart = |s: &Sighting<'_>| s.is_displaced(members) || (s.may_be_only_copy() && !runs(replica));
         self.held().any(|s| s.row.replica == replica && is_apart(s))
             && !is_blocked(members, |id| id == replica || !runs(id))
     }
@@ -529,11 +524,6 @@ pub(crate) fn may_be_only_copy(own: ReplicaId, members: &Membership, fenced: &[R
     members.is_voter(own) && !members.is_witness(own) && anew > members.voters.len() / 2
 }
 
-/// Whether a replica that knows `members` may ignore `leader`, because those that it has fenced could have added it.
-pub(crate) fn may_distrust(members: &Membership, fenced: &[ReplicaId], leader: ReplicaId) -> bool {
-    !members.contains(leader) && longboat_engine::is_voter_majority(members, fenced)
-}
-
 /// Whether the members `serving`, of the same epoch as a voter that knows `members`, may have begun its group anew.
 ///
 /// Members that were repaired one by one have other IDs. `create_group` gives the same IDs again, and records other stores.
@@ -542,7 +532,19 @@ pub(crate) fn is_displaced(own: ReplicaId, members: &Membership, fenced: &[Repli
         |id: &ReplicaId| recorded_store(members, *id).zip(recorded_store(serving, *id)).is_some_and(|(a, b)| a != b);
     let is_created_anew =
         members.is_voter(own) && !members.is_witness(own) && members.hosts.keys().any(has_other_store);
-    is_created_anew || (may_be_only_copy(own, members, fenced) && fenced.iter().any(|id| serving.contains(*id)))
+    is_created_anew
+        || has_diverged(own, members, serving)
+        || (may_be_only_copy(own, members, fenced) && fenced.iter().any(|id| serving.contains(*id)))
+}
+
+/// Whether a bootstrapped replica has seen a removal, and both its `members` and `serving` lack a change of the other.
+fn has_diverged(own: ReplicaId, members: &Membership, serving: &Membership) -> bool {
+    let is_bootstrapped = members.hosts.get(&own).is_some_and(|member| member.store.is_zero());
+    let may_precede = |earlier: &Membership, later: &Membership| {
+        earlier.removed.is_subset(&later.removed)
+            && earlier.hosts.keys().all(|id| later.contains(*id) || later.removed.contains(id))
+    };
+    is_bootstrapped && !members.removed.is_empty() && !may_precede(members, serving) && !may_precede(serving, members)
 }
 
 /// Why the members on a host that has not answered are away.

@@ -9,7 +9,7 @@ use crate::replica::removal::RemovalNotice;
 use crate::replica::split::OpenSplit;
 use crate::replica::verify::Comparison;
 use longboat_raft::lazy_box::Emptied;
-use longboat_raft::{HostId, Index, ReplicaId, SnapshotMeta, Time};
+use longboat_raft::{HostId, Index, ReplicaId, SnapshotMeta};
 use longboat_transport::wire::Starts;
 use std::collections::BTreeSet;
 
@@ -35,8 +35,6 @@ pub(crate) struct ColdState {
     pub(crate) installing: Option<Index>,
     /// Members whose hosts have lost their stores.
     pub(crate) fenced: Vec<ReplicaId>,
-    /// When a non-member was first heard that could not be checked against the members' stores.
-    pub(super) unchecked_since: Option<Time>,
     /// Peers with another origin.
     pub(crate) mismatches: Vec<Mismatch>,
     /// Stopped members, with their host's start count at the time of the notice.
@@ -60,7 +58,6 @@ impl Emptied for ColdState {
         recover_first: None,
         installing: None,
         fenced: Vec::new(),
-        unchecked_since: None,
         mismatches: Vec::new(),
         missed: Vec::new(),
         comparisons: Vec::new(),
@@ -72,7 +69,7 @@ impl Emptied for ColdState {
         let Self { removed, gone, next_save, older, routes, delivered, recover_first, installing, .. } = self;
         let Self { fenced, mismatches, missed, comparisons, .. } = self;
         let none = removed.is_none() && next_save.is_none() && delivered.is_none() && recover_first.is_none();
-        let none = none && self.held_forwards.is_empty() && self.splits.is_empty() && self.unchecked_since.is_none();
+        let none = none && self.held_forwards.is_empty() && self.splits.is_empty();
         let no_list = gone.is_empty() && older.is_empty() && routes.is_empty() && fenced.is_empty();
         none && no_list && mismatches.is_empty() && missed.is_empty() && installing.is_none() && comparisons.is_empty()
     }

@@ -2,15 +2,13 @@
 
 use crate::replica::Replica;
 use crate::replica::context::StepContext;
-use crate::state::peers::fencing::{Outsider, PeerStores};
+use crate::state::peers::fencing::PeerStores;
 use longboat_logdb::{Record, Update};
-use longboat_raft::{Body, Event, History, HostId, Index, Message, Output, ReplicaId, Time};
+use longboat_raft::{Body, Event, History, HostId, Index, Message, Output, ReplicaId};
 use std::sync::Arc;
 
 /// The most routes kept to future and former members.
 const ROUTES_MAX: usize = 256;
-/// How long a non-member is ignored while the members' hosts may be connecting. They may also be gone for good.
-const CONNECT_GRACE_NANOS: u64 = 3_000_000_000;
 
 /// Why a message must not reach the core.
 pub(crate) enum Rejection {
@@ -30,14 +28,13 @@ impl Replica {
     #[inline]
     pub(crate) fn admit_message(
         &mut self,
-        now: Time,
         stores: &PeerStores,
         host: HostId,
         message: &Message,
     ) -> Result<(), Rejection> {
         match self.core.membership().host_of(message.from) {
             _ if message.to != self.config.replica => Err(Rejection::Misdirected),
-            None => self.admit_outsider(now, stores, host, message),
+            None => self.admit_outsider(stores, host, message),
             Some(known) if known != host => Err(Rejection::Misdirected),
             Some(_) if self.is_fenced(stores, message.from) => Err(Rejection::Fenced),
             Some(_) => Ok(()),
@@ -48,28 +45,15 @@ impl Replica {
     /// leader's host, whose ID the handshake has verified.
     #[cold]
     #[inline(never)]
-    fn admit_outsider(
-        &mut self,
-        now: Time,
-        stores: &PeerStores,
-        host: HostId,
-        message: &Message,
-    ) -> Result<(), Rejection> {
+    fn admit_outsider(&mut self, stores: &PeerStores, host: HostId, message: &Message) -> Result<(), Rejection> {
         let (from, members) = (message.from, self.core.membership());
         if self.host_of(from).is_some_and(|known| known != host) {
             return Err(Rejection::Misdirected);
         }
         // The core answers this with a removal notice, and takes nothing from it.
-        let asks_if_removed = matches!(message.body, Body::RequestVote { .. })
-            && members.removed.contains(&from)
-            && self.core.removed_may_go();
+        let gets_notice = matches!(message.body, Body::RequestVote { .. }) && self.core.removed_may_go();
         let name = (self.config.group, self.history.epoch(), from);
-        let is_ignored = match stores.judge_outsider(name, host, &self.shared.initial_membership, members) {
-            Outsider::Trusted => false,
-            Outsider::Unchecked => now.nanos_since(*self.cold.unchecked_since.get_or_insert(now)) < CONNECT_GRACE_NANOS,
-            Outsider::Fenced => true,
-        };
-        if is_ignored && !asks_if_removed {
+        if members.removed.contains(&from) && !gets_notice && stores.is_former_member_fenced(host, name) {
             return Err(Rejection::Fenced);
         }
         Self::set_route(&mut self.cold.routes, from, host);
@@ -118,9 +102,6 @@ impl Replica {
     fn keep_removed_routes(&mut self) {
         // New members must be checked for fencing.
         self.fences = 0;
-        if self.core.leader().is_none_or(|leader| self.core.membership().contains(leader)) {
-            self.cold.unchecked_since = None;
-        }
         let before = self.shared.membership();
         let now = Arc::clone(self.core.shared_membership());
         for (&id, member) in before.hosts.iter().filter(|(id, _)| !now.hosts.contains_key(id)) {

@@ -143,7 +143,7 @@ impl StepWorker {
             return;
         }
         let replica = self.table.replica(slot);
-        if let Err(rejection) = replica.admit_message(now, &self.host.stores, from, message) {
+        if let Err(rejection) = replica.admit_message(&self.host.stores, from, message) {
             let dropped = match rejection {
                 Rejection::Misdirected => &self.host.counters.dropped_unknown,
                 Rejection::Fenced => &self.host.counters.dropped_fenced,

@@ -60,26 +60,6 @@ fn wiped_host_is_fenced() {
     assert_eq!(term(&single), Term(6), "a host that kept its store was fenced");
 }
 
-/// After a restart, a member that wiped hosts have added may be heard before those hosts have connected.
-#[test]
-fn a_non_member_is_ignored_until_the_members_hosts_have_had_time_to_connect() {
-    for (store, wait_ms, is_heard) in [(Some(BEFORE), 0, true), (Some(AFTER), 3000, false), (None, 3000, true)] {
-        let dir = tempfile::tempdir().expect("a directory");
-        let mut single = started(&dir, voters(3));
-        (2..=3).for_each(|host| single.connect(host, BEFORE));
-        single.run_jobs();
-        drop(single);
-
-        let mut single = started(&dir, Start::Restart);
-        hear_candidate(&mut single, 4);
-        assert!(term(&single) < Term(6));
-        store.into_iter().for_each(|store| (2..=3).for_each(|host| single.connect(host, store)));
-        single.pass(wait_ms);
-        hear_candidate(&mut single, 4);
-        assert_eq!(term(&single) == Term(6), is_heard, "{store:?}");
-    }
-}
-
 /// Starts replica 1 of a group whose members have no known stores, as after an import.
 fn start_imported(single: &mut SingleHost, voters: u64) {
     let members = (1..=voters).map(|id| (ReplicaId(id), Member { host: HostId(id), store: STORE_NOT_KNOWN }));

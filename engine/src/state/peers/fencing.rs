@@ -54,21 +54,6 @@ struct PeerRecord {
     is_shown: bool,
 }
 
-impl PeerRecord {
-    fn fences(&self, name: Name, member: &Member) -> bool {
-        let is_recorded = !member.store.is_zero() && member.store != STORE_NOT_KNOWN;
-        self.fenced.contains(&name) || (is_recorded && member.store != self.standing.store)
-    }
-}
-
-/// What the peers' stores say about a sender that is not a member.
-pub(crate) enum Outsider {
-    Trusted,
-    /// It depends on the stores of hosts that are not connected.
-    Unchecked,
-    Fenced,
-}
-
 /// A replica within one epoch of its group.
 type Name = (GroupId, GroupEpoch, ReplicaId);
 
@@ -199,11 +184,6 @@ impl PeerFile {
     }
 }
 
-/// Whether `replicas` include more than half of the voters.
-pub fn is_voter_majority(members: &Membership, replicas: &[ReplicaId]) -> bool {
-    members.voters.iter().filter(|id| replicas.contains(id)).count() > members.voters.len() / 2
-}
-
 fn damaged(path: &Path) -> io::Error {
     let what = format!("the table of peer store IDs in {} is corrupt", path.display());
     io::Error::new(io::ErrorKind::InvalidData, what)
@@ -290,42 +270,17 @@ impl PeerStores {
     pub fn fenced(&self, group: GroupId, epoch: GroupEpoch, members: &Membership) -> Vec<ReplicaId> {
         let table = self.table.read();
         let is_fenced = |(replica, member): &(&ReplicaId, &Member)| {
-            table.get(&member.host).is_some_and(|known| known.fences((group, epoch, **replica), member))
+            let Some(known) = table.get(&member.host) else { return false };
+            let recorded = !member.store.is_zero() && member.store != STORE_NOT_KNOWN;
+            known.fenced.contains(&(group, epoch, **replica)) || (recorded && member.store != known.standing.store)
         };
         members.hosts.iter().filter(is_fenced).map(|(replica, _)| *replica).collect()
     }
 
-    /// Whether a sender that is not among the `current` members may belong to a group that wiped hosts have bootstrapped
-    /// again. That group has the same history, and its terms and indexes repeat those of the real one.
-    ///
-    /// Such a sender has a fenced ID, or fenced members have added it. The latter looks the same as a series of repairs
-    /// that this host has missed, so the local replica keeps its data until an operator decides.
-    pub(crate) fn judge_outsider(
-        &self,
-        (group, epoch, sender): Name,
-        host: HostId,
-        initial: &Membership,
-        current: &Membership,
-    ) -> Outsider {
-        let table = self.table.read();
-        let has_majority = |members: &Membership, counts: &dyn Fn(&PeerRecord, Name, &Member) -> bool| {
-            let found = members.hosts.iter().filter(|(id, member)| {
-                table.get(&member.host).is_some_and(|known| counts(known, (group, epoch, **id), member))
-            });
-            is_voter_majority(members, &Vec::from_iter(found.map(|(id, _)| *id)))
-        };
-        let could_add = |is_wiped: fn(&PeerRecord, Name, &Member) -> bool| {
-            has_majority(initial, &|known, name, member| member.store.is_zero() && is_wiped(known, name, member))
-                && has_majority(current, &is_wiped)
-        };
-        let is_listed = table.get(&host).is_some_and(|known| known.fenced.contains(&(group, epoch, sender)));
-        if (is_listed && current.removed.contains(&sender)) || could_add(PeerRecord::fences) {
-            Outsider::Fenced
-        } else if could_add(|known, name, member| !known.is_shown || known.fences(name, member)) {
-            Outsider::Unchecked
-        } else {
-            Outsider::Trusted
-        }
+    /// Whether a former member is fenced. It may then belong to a group that wiped hosts have bootstrapped again, which has
+    /// the same history, and repeats the terms and indexes of the real one.
+    pub(crate) fn is_former_member_fenced(&self, host: HostId, name: Name) -> bool {
+        self.table.read().get(&host).is_some_and(|known| known.fenced.contains(&name))
     }
 
     /// The store that a member is held to, or [`STORE_NOT_KNOWN`]. A member that is not bound yet may be on a later store

@@ -312,9 +312,9 @@ fn begin_anew_unseen(hosts: &mut Hosts) {
     (0..50).for_each(|_| _ = hosts.put::<Sum>(2, GroupId(1), 1));
 }
 
-/// Moves the leader between two hosts until its term is above any that host 1 has seen. It ends on the second.
-fn raise_term(hosts: &Hosts, between: [u64; 2]) {
-    for host in between.into_iter().cycle().take(20).map(|id| &hosts[id]) {
+/// Moves the leader between hosts 2 and 3 until its term is above any that host 1 has seen.
+fn raise_term(hosts: &Hosts) {
+    for host in [2, 3].into_iter().cycle().take(20).map(|id| &hosts[id]) {
         let (group, to) = (host.group::<Sum>(GroupId(1)).unwrap(), own_replica(host).replica);
         wait_for("the transfer", || group.transfer_leader(to, TIMEOUT).and_then(Pending::wait).is_ok());
     }
@@ -330,28 +330,27 @@ fn assert_follows_nobody(hosts: &mut Hosts) {
     });
 }
 
-fn accepting_loss() -> RebalanceOptions {
-    let mut options = RebalanceOptions::default();
-    options.accept_data_loss = true;
-    options
-}
-
 fn move_replica(hosts: &Hosts, from: u64, to: u64) {
     hosts[to].cluster().move_replica(GroupId(1), ReplicaId(from), HostId(to), None, TIMEOUT).wait().unwrap();
 }
 
-#[test]
-fn repaired_members_that_are_bootstrapped_again_are_ignored() {
+fn with_repaired_members(on: &[u64]) -> Hosts {
     let mut hosts = with_adopted_group(3);
-    for id in [2, 3] {
+    for &id in on {
         hosts.wipe(id);
         hosts.open(id);
         wait_for("the fence", || reporters(&hosts[id]).contains(&HostId(1)));
         repair(&hosts, id);
     }
     (0..2).for_each(|_| _ = hosts.put::<Sum>(1, GroupId(1), 1));
+    hosts
+}
+
+#[test]
+fn repaired_members_that_are_bootstrapped_again_are_ignored() {
+    let mut hosts = with_repaired_members(&[2, 3]);
     begin_anew_unseen(&mut hosts);
-    raise_term(&hosts, [2, 3]);
+    raise_term(&hosts);
     assert_follows_nobody(&mut hosts);
     wait_for("the fence", || reporters(&hosts[3]) == [HostId(1)]);
     hosts.abort(1);
@@ -376,26 +375,23 @@ fn moved_members_that_are_bootstrapped_again_are_ignored() {
         .unwrap();
     [4, 5].into_iter().for_each(|id| hosts.close(id));
     begin_anew_unseen(&mut hosts);
-    raise_term(&hosts, [2, 3]);
+    raise_term(&hosts);
     assert_follows_nobody(&mut hosts);
 }
 
 #[test]
-fn a_member_that_a_group_begun_anew_has_added_is_ignored() {
-    let mut hosts = with_adopted_group(3);
-    let new = hosts.add_host();
-    hosts.connected();
+fn a_member_that_knows_of_a_repair_keeps_its_data_when_a_group_begun_anew_removes_it() {
+    let mut hosts = with_repaired_members(&[2]);
     begin_anew_unseen(&mut hosts);
-    hosts[2].cluster().add_replica(GroupId(1), HostId(new), ReplicaKind::Voter, None, TIMEOUT).wait().unwrap();
+    hosts[2].cluster().remove_replica(GroupId(1), ReplicaId(1), None, TIMEOUT).wait().unwrap();
     hosts.open(1);
-    wait_for("both fences", || own_replica(&hosts[1]).fenced.len() == 2);
-    hosts.close(1);
-    raise_term(&hosts, [2, new]);
-    assert_follows_nobody(&mut hosts);
+    finding(&hosts[2], FindingKind::Clash, "host 1 keeps a former member");
+    hosts[2].rebalance(&RebalanceOptions::default(), |_| ControlFlow::Continue(())).unwrap();
+    assert_eq!(own_replica(&hosts[1]).replica, ReplicaId(1));
 }
 
 #[test]
-fn a_member_that_has_missed_the_replacement_of_a_wiped_majority_is_reported_and_repaired() {
+fn a_member_that_has_missed_the_replacement_of_a_wiped_majority_completes_a_quorum() {
     let mut hosts = with_adopted_group(3);
     let moves = [2, 3].map(|from| (from, hosts.add_host()));
     hosts.connected();
@@ -409,11 +405,7 @@ fn a_member_that_has_missed_the_replacement_of_a_wiped_majority_is_reported_and_
     [4, 5].into_iter().for_each(|id| hosts.close(id));
     hosts.open(1);
     wait_for("both fences", || own_replica(&hosts[1]).fenced.len() == 2);
-    [4, 5].into_iter().for_each(|id| hosts.open(id));
-    finding(&hosts[4], FindingKind::UnderReplicated, "host 1 ignores a majority");
-    let repair = |options| hosts[4].repair(HostId(1), &options, |_| ControlFlow::Continue(()));
-    assert!(matches!(repair(RebalanceOptions::default()), Err(RebalanceError::OnlyCopy { .. })));
-    assert!(repair(accepting_loss()).unwrap().complete);
+    hosts.open(4);
     assert!(hosts.put::<Sum>(1, GroupId(1), 1) > sum);
 }
 
@@ -428,7 +420,8 @@ fn the_repair_of_one_intact_host_does_not_overlook_another_that_is_down() {
     hosts.put::<Sum>(3, GroupId(1), 1);
     wait_for("the fences", || (3..=5).all(|id| reporters(&hosts[id]) == [1, 2].map(HostId)));
     hosts.abort(1);
-    let options = accepting_loss();
+    let mut options = RebalanceOptions::default();
+    options.accept_data_loss = true;
     let report = hosts[3].repair(HostId(2), &options, |_| ControlFlow::Continue(())).unwrap();
     assert_has(&report.obstacle.unwrap(), "host 1 ignores members that serve group 1");
 }
