@@ -366,13 +366,7 @@ fn moved_members_that_are_bootstrapped_again_are_ignored() {
         move_replica(&hosts, from, to);
     }
     (0..2).for_each(|_| _ = hosts.put::<Sum>(1, GroupId(1), 1));
-    hosts[1]
-        .group::<Sum>(GroupId(1))
-        .unwrap()
-        .request_snapshot(SnapshotOptions::default(), TIMEOUT)
-        .unwrap()
-        .wait()
-        .unwrap();
+    hosts.group::<Sum>(1, GroupId(1)).request_snapshot(SnapshotOptions::default(), TIMEOUT).unwrap().wait().unwrap();
     [4, 5].into_iter().for_each(|id| hosts.close(id));
     begin_anew_unseen(&mut hosts);
     raise_term(&hosts);
@@ -406,7 +400,7 @@ fn a_member_that_has_missed_the_replacement_of_a_wiped_majority_completes_a_quor
     hosts.open(1);
     wait_for("both fences", || own_replica(&hosts[1]).fenced.len() == 2);
     hosts.open(4);
-    assert!(hosts.put::<Sum>(1, GroupId(1), 1) > sum);
+    assert_eq!(hosts.read::<Sum>(1, GroupId(1)), sum);
 }
 
 #[test]
