@@ -83,8 +83,11 @@ impl Cluster {
         let node = Arc::clone(&self.node);
         self.node.run(async move {
             let (rpc, deadline, request) = (node.rpc(), node.rpc().after(timeout), Admit { host, address });
-            if host == rpc.id() || !(node.hosts().contains(&host) || node.host().is_banned(host)) {
-                let problem = format!("host {host} is this host, unknown or retired; see `longboat cluster hosts`");
+            if host == rpc.id() {
+                return Err(ClusterError::Invalid(format!("host {host} is this host; run this on another one")));
+            }
+            if !(node.hosts().contains(&host) || node.host().is_banned(host)) {
+                let problem = format!("host {host} is unknown or retired; see `longboat cluster hosts`");
                 return Err(ClusterError::Invalid(problem));
             }
             let answers = async || node.placement().list_replicas(host, None, CALL_TIMEOUT).await.is_ok();

@@ -59,7 +59,7 @@ impl Finding {
             // No remedy gives up a host that responds.
             _ if !link_remedies.is_empty() => Vec::from_iter(link_remedies).join("; "),
             FindingKind::Missing if !may_return && !lacking.is_empty() => format!(
-                "check `data_dir` on {lacking}, and restart on the directory that last served; if the data is lost for \
+                "check `data_dir` on {lacking}, and restart on the directory that has the group; if the data is lost for \
                  good, run `longboat cluster restore` with a backup, or `longboat cluster delete-group GROUP`"
             ),
             FindingKind::Missing if !may_return => match restored {
@@ -85,9 +85,8 @@ impl Finding {
                 };
                 let lost = if away.is_empty() { away } else { format!(" --lost {away}") };
                 format!(
-                    "check `data_dir` on {emptied}, and restart on the directory that last served (a host that was \
-                     repaired on a wrong one has its newest writes there){next} lost for good, run \
-                     `longboat cluster recover{lost}`"
+                    "check `data_dir` on {emptied}, and restart on the original directory, or on a wrong one if the \
+                     host was repaired there{next} lost for good, run `longboat cluster recover{lost}`"
                 )
             }
             FindingKind::NoQuorum if !may_return && !away.is_empty() => {

@@ -38,6 +38,11 @@ pub(super) fn list(survey: &Survey, hosts: &[HostView]) -> Vec<Finding> {
         findings.push(Finding::new(FindingKind::HostDown, [], cause, remedy.to_owned()));
     } else if survey.listing.access == CatalogAccess::Absent {
         let (cause, remedy) = match survey.coverage().unanswered.is_empty() {
+            true if survey.answers().count() == 1 && survey.sightings().next().is_none() => (
+                "there is no catalog, so nothing is repaired, and this host has no replica and knows no other host",
+                "if it belongs to a cluster, check its `data_dir`, and give it a seed other than itself; for a new \
+                 cluster, run `longboat cluster init` while all hosts are up",
+            ),
             true => (
                 "there is no catalog, so nothing is repaired, and a group whose hosts are all down is not seen",
                 "run `longboat cluster init` while all hosts are up",
