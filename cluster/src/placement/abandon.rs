@@ -6,7 +6,7 @@
 
 use super::operation::Operation;
 use super::{LOCAL_POLL, Placement, PlacementError, Result};
-use crate::survey::{is_displaced, may_be_only_copy};
+use crate::survey::{is_displaced, may_be_only_copy, may_precede};
 use longboat_engine::error::StartError;
 use longboat_engine::host::start::{Start, StartSpec};
 use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
@@ -55,6 +55,7 @@ impl IfDisplaced {
 pub(super) fn may_be_needed(own: &HostedReplica, serving: &Membership) -> bool {
     may_be_only_copy(own.replica, &own.membership, &own.fenced)
         || is_displaced(own.replica, &own.membership, &own.fenced, serving)
+        || !(may_precede(&own.membership, serving) || may_precede(serving, &own.membership))
 }
 
 impl Placement {

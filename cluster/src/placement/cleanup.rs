@@ -96,8 +96,9 @@ impl Placement {
             self.sleep(LOCAL_POLL).await?;
         }
         // Only the leader's membership shows whether fenced members were repaired, or have created the group anew.
-        let is_apart =
-            |own: HostedReplica| own.replica == replica && 2 * own.fenced.len() > own.membership.voters.len();
+        let is_apart = |own: HostedReplica| {
+            own.replica == replica && !own.fenced.is_empty() && 2 * own.fenced.len() >= own.membership.voters.len()
+        };
         if self.host.hosted_replica(group).is_some_and(is_apart) && self.find_if_removed(group).await?.is_none() {
             return Ok(true);
         }

@@ -8,7 +8,9 @@ use super::{Difference, Survey};
 use crate::catalog::GroupState;
 use longboat_engine::{HealthCause, HostHealth, Problem, ReplicaRole, STORE_NOT_KNOWN, named_enum};
 use longboat_raft::quorum::is_blocked;
-use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Member, Membership, ReplicaId, ReplicaKind, StoreId, Term};
+use longboat_raft::{
+    GroupEpoch, GroupId, HostId, Index, Member, Membership, Relation, ReplicaId, ReplicaKind, StoreId, Term,
+};
 use serde::Serialize;
 use std::collections::BTreeSet;
 
@@ -227,7 +229,19 @@ impl<'a> Judged<'a> {
     /// Whether a replica of the newest epoch may be all that is left of writes that the members lack.
     pub(super) fn may_need(&self, sighting: &Sighting<'_>) -> bool {
         let is_displaced = || self.membership().is_some_and(|members| sighting.is_displaced(members));
-        Some(sighting.row.epoch()) == self.epoch() && (sighting.may_be_only_copy() || is_displaced())
+        Some(sighting.row.epoch()) == self.epoch()
+            && (sighting.may_be_only_copy() || is_displaced() || self.has_diverged(sighting))
+    }
+
+    /// Whether a replica has applied a change that the newest membership lacks. One of the two has begun the group anew.
+    fn has_diverged(&self, Sighting { row, shape, .. }: &Sighting<'_>) -> bool {
+        // An older release does not report the catalog's former members.
+        let has_changed = !row.change_id.is_zero() && !row.is_unchecked && !shape.is_catalog();
+        has_changed
+            && self.newest.is_some_and(|newest| {
+                Relation::of(row.history(), newest.row.history()) == Relation::Same
+                    && !may_precede(&shape.members, &newest.shape.members)
+            })
     }
 
     /// Whether it is a former member of the newest epoch.
@@ -244,8 +258,8 @@ impl<'a> Judged<'a> {
         if leads_apart || self.newest.is_some_and(|newest| newest.row.history().conflicts_with(row.history())) {
             Difference::Twin(host)
         } else if self.may_need(outsider) {
-            let is_contested = self.members.iter().any(|member| shape.fenced.contains(&member.replica))
-                || self.membership().is_some_and(|serving| has_diverged(row.replica, &shape.members, serving));
+            let is_contested =
+                self.members.iter().any(|member| shape.fenced.contains(&member.replica)) || self.has_diverged(outsider);
             Difference::OnlyCopy { host, is_contested }
         } else if !self.has_state_everywhere() {
             Difference::Reserve(host)
@@ -290,7 +304,9 @@ impl<'a> Judged<'a> {
         let Some(members) = self.membership() else { return false };
         let runs = |id| self.members.iter().any(|m| m.replica == id && m.condition == MemberCondition::Running);
         // They may all have moved since. A member that merely lags behind those moves still takes part.
-        let is_apart = |s: &Sighting<'_>| s.is_displaced(members) || (s.may_be_only_copy() && !runs(replica));
+        let is_apart = |s: &Sighting<'_>| {
+            s.is_displaced(members) || self.has_diverged(s) || (s.may_be_only_copy() && !runs(replica))
+        };
         self.held().any(|s| s.row.replica == replica && is_apart(s))
             && !is_blocked(members, |id| id == replica || !runs(id))
     }
@@ -532,19 +548,13 @@ pub(crate) fn is_displaced(own: ReplicaId, members: &Membership, fenced: &[Repli
         |id: &ReplicaId| recorded_store(members, *id).zip(recorded_store(serving, *id)).is_some_and(|(a, b)| a != b);
     let is_created_anew =
         members.is_voter(own) && !members.is_witness(own) && members.hosts.keys().any(has_other_store);
-    is_created_anew
-        || has_diverged(own, members, serving)
-        || (may_be_only_copy(own, members, fenced) && fenced.iter().any(|id| serving.contains(*id)))
+    is_created_anew || (may_be_only_copy(own, members, fenced) && fenced.iter().any(|id| serving.contains(*id)))
 }
 
-/// Whether a bootstrapped replica has seen a removal, and both its `members` and `serving` lack a change of the other.
-fn has_diverged(own: ReplicaId, members: &Membership, serving: &Membership) -> bool {
-    let is_bootstrapped = members.hosts.get(&own).is_some_and(|member| member.store.is_zero());
-    let may_precede = |earlier: &Membership, later: &Membership| {
-        earlier.removed.is_subset(&later.removed)
-            && earlier.hosts.keys().all(|id| later.contains(*id) || later.removed.contains(id))
-    };
-    is_bootstrapped && !members.removed.is_empty() && !may_precede(members, serving) && !may_precede(serving, members)
+/// Whether membership changes can lead from `earlier` to `later`. They forget no ID, and undo no removal.
+pub(crate) fn may_precede(earlier: &Membership, later: &Membership) -> bool {
+    earlier.removed.is_subset(&later.removed)
+        && earlier.hosts.keys().all(|id| later.contains(*id) || later.removed.contains(id))
 }
 
 /// Why the members on a host that has not answered are away.

@@ -339,7 +339,8 @@ fn with_repaired_members(on: &[u64]) -> Hosts {
     for &id in on {
         hosts.wipe(id);
         hosts.open(id);
-        wait_for("the fence", || reporters(&hosts[id]).contains(&HostId(1)));
+        hosts.connected();
+        wait_for("the fence", || !reporters(&hosts[id]).is_empty());
         repair(&hosts, id);
     }
     (0..2).for_each(|_| _ = hosts.put::<Sum>(1, GroupId(1), 1));
@@ -373,15 +374,43 @@ fn moved_members_that_are_bootstrapped_again_are_ignored() {
     assert_follows_nobody(&mut hosts);
 }
 
-#[test]
-fn a_member_that_knows_of_a_repair_keeps_its_data_when_a_group_begun_anew_removes_it() {
-    let mut hosts = with_repaired_members(&[2]);
+/// Begins the group anew, removes its member on host 1, and checks that the real replica there stays.
+fn assert_outlasts_a_removal(mut hosts: Hosts) {
+    let real = own_replica(&hosts[1]).replica;
     begin_anew_unseen(&mut hosts);
     hosts[2].cluster().remove_replica(GroupId(1), ReplicaId(1), None, TIMEOUT).wait().unwrap();
     hosts.open(1);
     finding(&hosts[2], FindingKind::Clash, "host 1 keeps a former member");
-    hosts[2].rebalance(&RebalanceOptions::default(), |_| ControlFlow::Continue(())).unwrap();
-    assert_eq!(own_replica(&hosts[1]).replica, ReplicaId(1));
+    hosts[2].cluster().remove_replica(GroupId(1), ReplicaId(1), None, TIMEOUT).wait().unwrap();
+    assert_eq!(own_replica(&hosts[1]).replica, real);
+}
+
+#[test]
+fn a_repaired_group_outlasts_a_removal_in_one_that_has_begun_anew() {
+    assert_outlasts_a_removal(with_repaired_members(&[2]));
+}
+
+#[test]
+fn a_repaired_member_outlasts_a_removal_in_a_group_that_has_begun_anew() {
+    assert_outlasts_a_removal(with_repaired_members(&[2, 1]));
+}
+
+#[test]
+fn a_grown_group_outlasts_a_removal_in_one_that_has_begun_anew() {
+    let mut hosts = with_adopted_group(3);
+    let new = hosts.add_host();
+    hosts.connected();
+    hosts[1].cluster().add_replica(GroupId(1), HostId(new), ReplicaKind::Voter, None, TIMEOUT).wait().unwrap();
+    (0..2).for_each(|_| _ = hosts.put::<Sum>(1, GroupId(1), 1));
+    hosts.wipe(new);
+    hosts.open(new);
+    assert_outlasts_a_removal(hosts);
+}
+
+#[test]
+fn an_empty_host_that_knows_no_other_is_told_to_check_its_directory() {
+    let hosts = Hosts::start(1, |_| {});
+    assert_has(&finding(&hosts[1], FindingKind::NoCatalog, "knows no other host").remedy, "check its `data_dir`");
 }
 
 #[test]
