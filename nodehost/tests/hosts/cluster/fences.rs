@@ -297,7 +297,7 @@ fn a_replica_that_has_missed_the_repair_does_not_fence_the_host_again() {
     assert_eq!(hosts[5].cluster().fenced(), None);
 }
 
-fn own_replica(host: &NodeHost) -> longboat_engine::HostedReplica {
+fn own_replica(host: &NodeHost) -> HostedReplica {
     host.cluster().node().host().hosted_replica(GroupId(1)).unwrap()
 }
 
