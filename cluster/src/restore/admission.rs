@@ -424,7 +424,10 @@ impl Admission {
             held.extend(matches!(obstacle, Obstacle::Awaited { .. }).then_some(group));
             // While hosts start, a relative may simply not have been checked or elected a leader yet.
             if self.node.rpc().now() >= self.grace && self.is_news(Some(group), obstacle) {
-                tracing::error!(%group, reason = %obstacle, "a restored group does not serve");
+                match obstacle.is_refusal() {
+                    true => tracing::error!(%group, reason = %obstacle, "a restored group does not serve"),
+                    false => tracing::warn!(%group, reason = %obstacle, "a restored group does not serve yet"),
+                }
             }
         }
         let (file, groups) = (self.file.clone(), refused.clone());

@@ -147,6 +147,10 @@ fn restore(dir: &Path) -> Result<Cluster> {
     for host in RESTORED_HOSTS {
         longboat(dir, &format!("restore --from backup --data-dir data-{host} --host-id {host} --hosts 1=4,2=5,3=6"))?;
         cluster.start(host)?;
+        // An operator takes a while to reach the next host. The wait must not be logged as an error.
+        if host == RESTORED_HOSTS[0] {
+            cluster.await_log(host, "a restored group does not serve")?;
+        }
     }
     Ok(cluster)
 }

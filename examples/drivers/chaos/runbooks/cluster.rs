@@ -58,6 +58,10 @@ impl Cluster {
         self.hosts.get_mut(&id).expect("a host of this cluster")
     }
 
+    fn log(&self, id: u64) -> PathBuf {
+        self.dir.join(format!("host-{id}.log"))
+    }
+
     /// Starts a host with the flags of release 0.1.0.
     pub(super) fn start_old(&mut self, id: u64, program: &Path) -> Result {
         let peers: Vec<_> = self.hosts.iter().map(|(id, host)| format!("{id}={}", host.raft)).collect();
@@ -83,7 +87,7 @@ impl Cluster {
         command.args(flags.split(' ')).current_dir(&self.dir);
         command.args(["--resp", &self.hosts[&id].resp.to_string(), "--groups", &GROUPS.to_string()]);
         self.host(id).is_old = is_old;
-        Ok(self.servers.start(id, &mut command, Some(&self.dir.join(format!("host-{id}.log"))))?)
+        Ok(self.servers.start(id, &mut command, Some(&self.log(id)))?)
     }
 
     fn terminate(&mut self, id: u64) -> Result {
@@ -114,7 +118,7 @@ impl Cluster {
     pub(super) fn stop(mut self) -> Result {
         for id in Vec::from_iter(self.hosts.keys().copied()) {
             self.terminate(id)?;
-            check_log(&self.dir.join(format!("host-{id}.log")))?;
+            check_log(&self.log(id))?;
         }
         Ok(())
     }
@@ -167,6 +171,14 @@ impl Cluster {
             Reply::Simple(line) => Ok(line),
             other => Err(format!("{command} on host {id}: {other:?}").into()),
         }
+    }
+
+    /// Waits until the host has logged `text`.
+    pub(super) fn await_log(&self, id: u64, text: &str) -> Result {
+        retry(&format!("host {id} to log {text:?}"), || match fs::read_to_string(self.log(id))? {
+            log if log.contains(text) => Ok(()),
+            log => Err(log.into()),
+        })
     }
 
     /// Waits until the TLS status of every host contains `text`.
