@@ -53,7 +53,8 @@ impl Replica {
         // The core answers this with a removal notice, and takes nothing from it.
         let gets_notice = matches!(message.body, Body::RequestVote { .. }) && self.core.removed_may_go();
         let name = (self.config.group, self.history.epoch(), from);
-        if members.removed.contains(&from) && !gets_notice && stores.is_former_member_fenced(host, name) {
+        let is_fenced = || stores.is_former_member_fenced(host, name, &self.shared.initial_membership);
+        if members.removed.contains(&from) && !gets_notice && is_fenced() {
             return Err(Rejection::Fenced);
         }
         Self::set_route(&mut self.cold.routes, from, host);

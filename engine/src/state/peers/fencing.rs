@@ -54,6 +54,14 @@ struct PeerRecord {
     is_shown: bool,
 }
 
+impl PeerRecord {
+    /// Whether a member on this peer is fenced. `store` is the one that its membership records, if any.
+    fn fences(&self, name: Name, store: StoreId) -> bool {
+        let is_recorded = !store.is_zero() && store != STORE_NOT_KNOWN;
+        self.fenced.contains(&name) || (is_recorded && store != self.standing.store)
+    }
+}
+
 /// A replica within one epoch of its group.
 type Name = (GroupId, GroupEpoch, ReplicaId);
 
@@ -270,17 +278,18 @@ impl PeerStores {
     pub fn fenced(&self, group: GroupId, epoch: GroupEpoch, members: &Membership) -> Vec<ReplicaId> {
         let table = self.table.read();
         let is_fenced = |(replica, member): &(&ReplicaId, &Member)| {
-            let Some(known) = table.get(&member.host) else { return false };
-            let recorded = !member.store.is_zero() && member.store != STORE_NOT_KNOWN;
-            known.fenced.contains(&(group, epoch, **replica)) || (recorded && member.store != known.standing.store)
+            table.get(&member.host).is_some_and(|known| known.fences((group, epoch, **replica), member.store))
         };
         members.hosts.iter().filter(is_fenced).map(|(replica, _)| *replica).collect()
     }
 
-    /// Whether a former member is fenced. It may then belong to a group that wiped hosts have bootstrapped again, which has
-    /// the same history, and repeats the terms and indexes of the real one.
-    pub(crate) fn is_former_member_fenced(&self, host: HostId, name: Name) -> bool {
-        self.table.read().get(&host).is_some_and(|known| known.fenced.contains(&name))
+    /// Whether a former member is fenced. It may then belong to a group that wiped hosts have begun anew, which has the
+    /// same history, and repeats the terms and indexes of the real one.
+    pub(crate) fn is_former_member_fenced(&self, host: HostId, name: Name, initial: &Membership) -> bool {
+        let (.., replica) = name;
+        let member = initial.hosts.get(&replica).filter(|member| member.host == host);
+        let store = member.map_or(STORE_NOT_KNOWN, |member| member.store);
+        self.table.read().get(&host).is_some_and(|known| known.fences(name, store))
     }
 
     /// The store that a member is held to, or [`STORE_NOT_KNOWN`]. A member that is not bound yet may be on a later store
