@@ -235,11 +235,11 @@ impl<'a> Judged<'a> {
 
     /// Whether a replica has applied a change that the newest membership lacks. One of the two has begun the group anew.
     fn has_diverged(&self, Sighting { row, shape, .. }: &Sighting<'_>) -> bool {
-        // An older release does not report the catalog's former members.
         let has_changed = !row.change_id.is_zero() && !row.is_unchecked && !shape.is_catalog();
         has_changed
             && self.newest.is_some_and(|newest| {
                 Relation::of(row.history(), newest.row.history()) == Relation::Same
+                    && !newest.shape.omits_removed
                     && !may_precede(&shape.members, &newest.shape.members)
             })
     }
@@ -248,6 +248,14 @@ impl<'a> Judged<'a> {
     pub(super) fn has_removed(&self, Sighting { row, .. }: &Sighting<'_>) -> bool {
         Some(row.epoch()) == self.epoch()
             && self.membership().is_some_and(|members| members.removed.contains(&row.replica))
+    }
+
+    /// Whether it leads a quorum that needs no member. Former members have one only if they have begun the group anew.
+    fn leads_outsiders(&self, leader: &Sighting<'_>) -> bool {
+        let follows = |s: &&Sighting<'_>| s.runs() && s.row.term == leader.row.term && self.has_removed(s);
+        leader.leads()
+            && self.has_removed(leader)
+            && !is_blocked(&leader.shape.members, |id| self.outsiders().filter(follows).all(|s| s.row.replica != id))
     }
 
     /// What to make of a replica that is not a member.
@@ -261,6 +269,8 @@ impl<'a> Judged<'a> {
             let is_contested =
                 self.members.iter().any(|member| shape.fenced.contains(&member.replica)) || self.has_diverged(outsider);
             Difference::OnlyCopy { host, is_contested }
+        } else if self.leads_outsiders(outsider) {
+            Difference::Twin(host)
         } else if !self.has_state_everywhere() {
             Difference::Reserve(host)
         } else if shape.machine.is_some() && self.has_removed(outsider) {

@@ -290,6 +290,11 @@ impl Survey {
         self.reports.get(&host)?.as_ref().ok()
     }
 
+    /// Whether a host runs, but its release is too old to report.
+    pub(crate) fn is_outdated(&self, host: HostId) -> bool {
+        matches!(self.reports.get(&host), Some(Err(CallError::OlderBuild | CallError::NoService)))
+    }
+
     /// The report of a host that serves, and has restarted its replicas.
     pub(crate) fn ready(&self, host: HostId) -> Option<&Report> {
         self.report(host).filter(|report| report.setup.is_ready)

@@ -248,7 +248,8 @@ async fn examine(
                 _ => {
                     let members = membership(page.layouts.get(layout).map_or(&[], Vec::as_slice));
                     let machine = node.host().factories.is_catalog(group).then(|| FACTORY.to_owned());
-                    (History::from(epoch).0, examined.change_id, Shape { members, machine, fenced: Vec::new() })
+                    let shape = Shape { members, machine, fenced: Vec::new(), omits_removed: true };
+                    (History::from(epoch).0, examined.change_id, shape)
                 }
             };
             let fault = match problem {

@@ -141,6 +141,9 @@ pub(crate) struct Shape {
     /// The factory that manages the replica.
     pub(crate) machine: Option<String>,
     pub(crate) fenced: Vec<ReplicaId>,
+    /// An older release does not report the former members of the catalog, or of any group while it starts.
+    #[serde(skip)]
+    pub(super) omits_removed: bool,
 }
 
 /// A replica.
@@ -252,7 +255,7 @@ impl Row {
         };
         let change_id = std::mem::take(&mut membership.change_id);
         let row = Self { history, change_id, applied, ..Self::new(group, replica, role) };
-        (row, Shape { members: membership, machine, fenced })
+        (row, Shape { members: membership, machine, fenced, omits_removed: false })
     }
 
     /// A replica of which nothing else is known.

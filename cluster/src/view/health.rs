@@ -85,8 +85,8 @@ impl Finding {
                 };
                 let lost = if away.is_empty() { away } else { format!(" --lost {away}") };
                 format!(
-                    "check `data_dir` on {emptied}, and restart on the original directory, or on a wrong one if the \
-                     host was repaired there{next} lost for good, run `longboat cluster recover{lost}`"
+                    "check `data_dir` on {emptied}, and restart on the directory where the group last served with its \
+                     earlier writes{next} lost for good, run `longboat cluster recover{lost}`"
                 )
             }
             FindingKind::NoQuorum if !may_return && !away.is_empty() => {

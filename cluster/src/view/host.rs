@@ -60,7 +60,7 @@ impl HostView {
         let condition = match answer {
             _ if survey.departures.is_retired(host) => HostCondition::Retired,
             None if survey.departures.is_lost(host) => HostCondition::Lost,
-            Some(Err(CallError::OlderBuild | CallError::NoService)) => HostCondition::Outdated,
+            _ if survey.is_outdated(host) => HostCondition::Outdated,
             Some(Err(_)) | None => HostCondition::Down,
             Some(Ok(report)) if report.facts.has_failed => HostCondition::Failed,
             Some(Ok(report)) if report.facts.is_leaving => HostCondition::Leaving,

@@ -358,18 +358,43 @@ fn repaired_members_that_are_bootstrapped_again_are_ignored() {
     assert_disputed(&hosts[2], 3);
 }
 
-#[test]
-fn moved_members_that_are_bootstrapped_again_are_ignored() {
-    let mut hosts = with_adopted_group(3);
+/// Moves the replicas of hosts 2 and 3 to hosts 4 and 5, and closes those. Snapshots cover the moves.
+fn with_moved_members(mut hosts: Hosts) -> Hosts {
     for from in [2, 3] {
         let to = hosts.add_host();
         hosts.connected();
         move_replica(&hosts, from, to);
     }
-    (0..2).for_each(|_| _ = hosts.put::<Sum>(1, GroupId(1), 1));
-    hosts.group::<Sum>(1, GroupId(1)).request_snapshot(SnapshotOptions::default(), TIMEOUT).unwrap().wait().unwrap();
+    for id in [1, 4, 5] {
+        (0..2).for_each(|_| _ = hosts.put::<Sum>(id, GroupId(1), 1));
+        let group = hosts.group::<Sum>(id, GroupId(1));
+        until("the snapshot", || group.request_snapshot(SnapshotOptions::default(), TIMEOUT).ok()?.wait().ok());
+    }
     [4, 5].into_iter().for_each(|id| hosts.close(id));
+    hosts
+}
+
+#[test]
+fn moved_members_that_are_bootstrapped_again_are_ignored() {
+    let mut hosts = with_moved_members(with_adopted_group(3));
     begin_anew_unseen(&mut hosts);
+    raise_term(&hosts);
+    assert_follows_nobody(&mut hosts);
+    finding(&hosts[1], FindingKind::Clash, "has a different group with the same ID");
+}
+
+#[test]
+fn moved_members_that_are_created_again_are_ignored() {
+    let wrong = testkit::temp_dir();
+    let hosts = Hosts::in_memory(3, |s| s.factory::<Sum>("sum"));
+    hosts.create(GroupId(1), "sum", &[1, 2, 3]).unwrap();
+    let mut hosts = with_moved_members(hosts);
+    hosts.close_all();
+    (1..=3).for_each(|id| hosts.open_with(id, |s| s.config.data_dir = wrong.path().join(id.to_string())));
+    hosts.connected();
+    until("the group", || hosts.create(GroupId(1), "sum", &[1, 2, 3]).ok());
+    hosts.put::<Sum>(2, GroupId(1), 1);
+    hosts.close(1);
     raise_term(&hosts);
     assert_follows_nobody(&mut hosts);
 }
