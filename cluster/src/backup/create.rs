@@ -481,7 +481,12 @@ impl Attempt<'_, '_> {
         for (mut task, barrier) in barrier::run(barriers.collect(), &mut self.waiter).await? {
             let (group, earlier) = (task.spec.group, self.contents.entry(task.spec.group));
             let is_unchecked = survey.is_unchecked(group) || (cluster.is_none() && is_waiting(&source.host, group));
+            let is_removed = || source.host.group(group).is_some_and(|own| survey.has_removed(group, own.replica));
             match barrier {
+                Ok(_) if cluster.is_none() && is_removed() => {
+                    let reason = "the group has removed the replica on this host; back up a member's host";
+                    self.failures.insert(group, SkippedGroup::new(group, SkipCause::Elsewhere, reason));
+                }
                 Ok((index, factory)) => {
                     self.factories.extend(factory.map(|factory| (group, factory)));
                     task.spec.barrier = Some(index);

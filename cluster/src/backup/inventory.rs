@@ -10,7 +10,7 @@ use crate::ownership::{KeySpace, OwnershipFault};
 use crate::survey::{Consult, Copies, Difference, Scope, Sighting, Survey};
 use longboat_engine::ReplicaRole;
 use longboat_engine::calls::CallError;
-use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, Index, stable_hash};
+use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, Index, Relation, ReplicaId, stable_hash};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -52,6 +52,8 @@ struct Location {
     is_unchecked: bool,
     /// The running full replicas of that epoch.
     holders: Vec<Holder>,
+    /// The replicas that the newest membership has removed. They may have begun the group anew, and then pass a barrier.
+    removed: Vec<ReplicaId>,
 }
 
 struct Holder {
@@ -64,8 +66,17 @@ impl Location {
     fn of(replicas: &[&Sighting<'_>]) -> Option<Self> {
         let epoch = replicas.iter().map(|replica| replica.row.epoch()).max()?;
         let current = || replicas.iter().filter(|replica| replica.row.epoch() == epoch);
-        let can_export = |Sighting { row, shape, .. }: &Sighting<'_>| {
+        let members = replicas.iter().filter(|replica| !replica.shape.members.voters.is_empty());
+        let newest = members.max_by_key(|replica| (replica.row.epoch(), replica.row.change_id));
+        let is_removed = |Sighting { row, .. }: &Sighting<'_>| {
+            newest.is_some_and(|newest| {
+                Relation::of(row.history(), newest.row.history()) == Relation::Same
+                    && newest.shape.members.removed.contains(&row.replica)
+            })
+        };
+        let can_export = |replica @ Sighting { row, shape, .. }: &Sighting<'_>| {
             row.role != ReplicaRole::Stopped
+                && !is_removed(replica)
                 && shape.members.contains(row.replica)
                 && !shape.members.is_witness(row.replica)
         };
@@ -74,8 +85,7 @@ impl Location {
             leads: replica.leads(),
             applied: replica.row.applied,
         };
-        let members = replicas.iter().filter(|replica| !replica.shape.members.voters.is_empty());
-        let hosts = match members.max_by_key(|replica| (replica.row.epoch(), replica.row.change_id)) {
+        let hosts = match newest {
             Some(newest) => newest.shape.members.hosts.values().map(|member| member.host).collect(),
             // They are joining, and know no members yet.
             None => replicas.iter().map(|replica| replica.host).collect(),
@@ -88,6 +98,7 @@ impl Location {
             factory: current().find_map(|replica| replica.shape.machine.clone()),
             is_unchecked: replicas.iter().all(|replica| replica.row.is_unchecked),
             holders: current().filter(|replica| can_export(replica)).map(|replica| holder(replica)).collect(),
+            removed: current().filter(|replica| is_removed(replica)).map(|replica| replica.row.replica).collect(),
         })
     }
 }
@@ -206,6 +217,10 @@ impl Inventory {
             (Reverse(stale.then_some(h.applied)), h.host != local, h.leads, stable_hash([group.0, h.host.0]))
         });
         holders.into_iter().map(|holder| holder.host).collect()
+    }
+
+    pub(super) fn has_removed(&self, group: GroupId, replica: ReplicaId) -> bool {
+        self.groups.get(&group).is_some_and(|location| location.removed.contains(&replica))
     }
 
     pub(super) fn has_member_on(&self, group: GroupId, host: HostId) -> bool {
