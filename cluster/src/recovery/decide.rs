@@ -1,5 +1,6 @@
 //! The decisions of a recovery, as pure functions of the survivors' logs. The model checker calls them too.
 
+use crate::survey::{have_other_stores, may_precede};
 use longboat_engine::ReplicaLog;
 use longboat_raft::quorum::is_blocked;
 use longboat_raft::{HostId, Membership, ReplicaId};
@@ -91,6 +92,13 @@ impl<'a> Survivors<'a> {
         Some(Choice { log, is_whole: !is_behind && self.were_in_every_quorum(log) })
     }
 
+    /// A survivor whose committed members show that it has another history than `log`. One of the two has begun the group
+    /// anew, so the positions of their logs say nothing about each other.
+    pub fn rival_of(self, log: &ReplicaLog) -> Option<&'a ReplicaLog> {
+        let mut others = self.logs.iter().filter(|other| other.epoch == log.epoch && !other.memberships.is_empty());
+        others.find(|other| contradicts(log, other) || contradicts(other, log))
+    }
+
     /// Whether no entry can have been committed without a survivor. `log` is the most advanced.
     fn were_in_every_quorum(self, log: &ReplicaLog) -> bool {
         let survives = |members: &Membership, id| {
@@ -118,6 +126,14 @@ impl<'a> Survivors<'a> {
 fn covers(log: &ReplicaLog, other: &ReplicaLog) -> bool {
     let term = |of: &ReplicaLog| of.terms.iter().rfind(|(_, first)| *first <= other.commit).map(|(term, _)| *term);
     log.commit >= other.commit || (log.last.1 >= other.commit && term(log) == term(other))
+}
+
+/// Whether `log` is committed beyond the last committed membership change of `other`, and yet lacks it.
+fn contradicts(log: &ReplicaLog, other: &ReplicaLog) -> bool {
+    let (own, theirs) = (&log.memberships[committed(log)], &other.memberships[committed(other)]);
+    let has_change = own.change_id >= theirs.change_id && may_precede(theirs, own) && !have_other_stores(theirs, own);
+    // Only an intact log lists all its changes.
+    log.is_intact && log.commit >= theirs.change_id && !has_change
 }
 
 /// The position of the last membership that a replica knows to be committed.

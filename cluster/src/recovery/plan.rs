@@ -679,7 +679,11 @@ impl Planner<'_> {
             let (one, other) = (log.host, other.host);
             return Some(format!("hosts {one} and {other} have unrelated groups with this ID; remove the data of one"));
         }
-        None
+        let (one, other) = (log.host, survivors.rival_of(log)?.host);
+        Some(format!(
+            "hosts {one} and {other} have different histories of it, as after it has begun anew on empty directories; stop \
+             the hosts that run on those, start them on their own or name them as lost, and repeat the recovery"
+        ))
     }
 
     /// Refuses a log with a split into the ID of a surviving group, unless that split is the one that created it.

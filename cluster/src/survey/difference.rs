@@ -213,7 +213,7 @@ impl Difference {
             }
             Self::Twin(host) => format!(
                 "keep one of the two; to give up the one on host {host}, run `longboat stop-replica GROUP` and \
-                 `longboat remove-data GROUP --yes` on each of its hosts"
+                 `longboat remove-data GROUP --yes` on each of its hosts, except those that have the other group"
             ),
             Self::Outsider(host) => format!(
                 "on host {host}, run `longboat stop-replica GROUP` if it runs, and `longboat remove-data GROUP --yes`"

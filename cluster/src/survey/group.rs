@@ -554,11 +554,13 @@ pub(crate) fn may_be_only_copy(own: ReplicaId, members: &Membership, fenced: &[R
 ///
 /// Members that were repaired one by one have other IDs. `create_group` gives the same IDs again, and records other stores.
 pub(crate) fn is_displaced(own: ReplicaId, members: &Membership, fenced: &[ReplicaId], serving: &Membership) -> bool {
-    let has_other_store =
-        |id: &ReplicaId| recorded_store(members, *id).zip(recorded_store(serving, *id)).is_some_and(|(a, b)| a != b);
-    let is_created_anew =
-        members.is_voter(own) && !members.is_witness(own) && members.hosts.keys().any(has_other_store);
+    let is_created_anew = members.is_voter(own) && !members.is_witness(own) && have_other_stores(members, serving);
     is_created_anew || (may_be_only_copy(own, members, fenced) && fenced.iter().any(|id| serving.contains(*id)))
+}
+
+/// Whether two memberships record different stores for one ID.
+pub(crate) fn have_other_stores(one: &Membership, other: &Membership) -> bool {
+    one.hosts.keys().any(|id| recorded_store(one, *id).zip(recorded_store(other, *id)).is_some_and(|(a, b)| a != b))
 }
 
 /// Whether membership changes can lead from `earlier` to `later`. They forget no ID, and undo no removal.

@@ -36,7 +36,9 @@ pub(crate) use departures::Departures;
 pub(crate) use difference::Difference;
 pub(crate) use fetch::report_of;
 pub use group::{Condition, GroupView, MemberCondition, MemberView};
-pub(crate) use group::{Judged, Sighting, is_displaced, may_be_only_copy, may_precede, recorded_store};
+pub(crate) use group::{
+    Judged, Sighting, have_other_stores, is_displaced, may_be_only_copy, may_precede, recorded_store,
+};
 pub(crate) use layout::Arrangement;
 pub(crate) use links::{BrokenLink, Mesh};
 pub(crate) use marks::Marks;

@@ -32,12 +32,16 @@ impl Model {
                 (1..=now.nodes.len() as u64).filter(|id| mask >> (id - 1) & 1 == 1).map(HostId).collect();
             let logs: Vec<ReplicaLog> = all.iter().filter(|log| !lost.contains(&log.host)).cloned().collect();
             let known = logs.iter().filter(|log| log.is_intact).map(|log| log.commit.0 as usize).max();
-            let choice = Survivors { logs: &logs, lost: &lost, destroyed: &destroyed }.choose();
+            let survivors = Survivors { logs: &logs, lost: &lost, destroyed: &destroyed };
+            let choice = survivors.choose();
             let (choice, known) = match (choice, known) {
                 (None, None) => continue,
                 (Some(choice), Some(known)) if choice.log.is_intact => (choice, known),
                 _ => return Err(format!("without {lost:?}, the choice is {choice:?}")),
             };
+            if let Some(rival) = survivors.rival_of(choice.log) {
+                return Err(format!("without {lost:?}, {rival:?} is taken for another history than {choice:?}"));
+            }
             let history = &self.node(now, choice.log.replica.0 as u8 - 1).disk.history;
             let has = history.iter().zip(committed).take_while(|(own, (mark, _))| *own == mark).count();
             let needed = if choice.is_whole { committed.len() } else { known };

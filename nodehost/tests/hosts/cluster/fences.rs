@@ -365,7 +365,7 @@ fn with_moved_members(mut hosts: Hosts) -> Hosts {
         hosts.connected();
         move_replica(&hosts, from, to);
     }
-    for id in [1, 4, 5] {
+    for id in [4, 5, 1] {
         (0..2).for_each(|_| _ = hosts.put::<Sum>(id, GroupId(1), 1));
         let group = hosts.group::<Sum>(id, GroupId(1));
         until("the snapshot", || group.request_snapshot(SnapshotOptions::default(), TIMEOUT).ok()?.wait().ok());
@@ -381,6 +381,37 @@ fn moved_members_that_are_bootstrapped_again_are_ignored() {
     raise_term(&hosts);
     assert_follows_nobody(&mut hosts);
     finding(&hosts[1], FindingKind::Clash, "has a different group with the same ID");
+}
+
+#[test]
+fn a_recovery_does_not_continue_the_group_of_former_members() {
+    let mut hosts = with_moved_members(with_adopted_group(3));
+    begin_anew_unseen(&mut hosts);
+    hosts.open(1);
+    let recover = |host: &NodeHost, lost: &[u64]| {
+        let options = RecoverOptions::new(lost.iter().copied().map(HostId)).timeout(TIMEOUT);
+        until("the recovery", || host.cluster().recover(options.clone()).wait().ok())
+    };
+    hosts.connected();
+    let report = recover(&hosts[1], &[4, 5]);
+    assert_eq!(report.groups[0].outcome, RecoveryOutcome::NotRecovered);
+    assert_has(report.groups[0].reason.as_ref().unwrap(), "different histories");
+
+    [2, 3].into_iter().for_each(|id| hosts.close(id));
+    assert!(recover(&hosts[1], &[2, 3, 4, 5]).is_complete());
+    assert_eq!(hosts.read::<Sum>(1, GroupId(1)), 9);
+}
+
+#[test]
+fn a_backup_does_not_export_the_group_of_former_members() {
+    let mut hosts = with_moved_members(with_adopted_group(3));
+    begin_anew_unseen(&mut hosts);
+    hosts.open(1);
+    finding(&hosts[2], FindingKind::Clash, "has a different group with the same ID");
+    let dir = testkit::temp_dir();
+    let report = hosts[2].backup(dir.path(), BackupOptions::default(), |_| ControlFlow::Continue(())).unwrap();
+    assert_eq!(report.manifest.groups.len(), 0);
+    assert_has(&report.manifest.skipped[0].reason, "has removed the replica on this host");
 }
 
 #[test]
