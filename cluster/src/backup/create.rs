@@ -481,10 +481,10 @@ impl Attempt<'_, '_> {
         for (mut task, barrier) in barrier::run(barriers.collect(), &mut self.waiter).await? {
             let (group, earlier) = (task.spec.group, self.contents.entry(task.spec.group));
             let is_unchecked = survey.is_unchecked(group) || (cluster.is_none() && is_waiting(&source.host, group));
-            let is_removed = || source.host.group(group).is_some_and(|own| survey.has_removed(group, own.replica));
+            let is_excluded = || source.host.group(group).is_some_and(|own| survey.has_excluded(group, own.replica));
             match barrier {
-                Ok(_) if cluster.is_none() && is_removed() => {
-                    let reason = "the group has removed the replica on this host; back up a member's host";
+                Ok(_) if cluster.is_none() && is_excluded() => {
+                    let reason = "the group has removed or fenced the replica on this host; back up another host";
                     self.failures.insert(group, SkippedGroup::new(group, SkipCause::Elsewhere, reason));
                 }
                 Ok((index, factory)) => {

@@ -52,8 +52,9 @@ struct Location {
     is_unchecked: bool,
     /// The running full replicas of that epoch.
     holders: Vec<Holder>,
-    /// The replicas that the newest membership has removed. They may have begun the group anew, and then pass a barrier.
-    removed: Vec<ReplicaId>,
+    /// The replicas that one with a newer membership has removed or fenced. They may have begun the group anew, and then
+    /// pass a barrier.
+    excluded: Vec<ReplicaId>,
 }
 
 struct Holder {
@@ -68,15 +69,17 @@ impl Location {
         let current = || replicas.iter().filter(|replica| replica.row.epoch() == epoch);
         let members = replicas.iter().filter(|replica| !replica.shape.members.voters.is_empty());
         let newest = members.max_by_key(|replica| (replica.row.epoch(), replica.row.change_id));
-        let is_removed = |Sighting { row, .. }: &Sighting<'_>| {
+        let is_excluded = |Sighting { row, .. }: &Sighting<'_>| {
             newest.is_some_and(|newest| {
                 Relation::of(row.history(), newest.row.history()) == Relation::Same
-                    && newest.shape.members.removed.contains(&row.replica)
+                    && row.change_id < newest.row.change_id
+                    && (newest.shape.members.removed.contains(&row.replica)
+                        || newest.shape.fenced.contains(&row.replica))
             })
         };
         let can_export = |replica @ Sighting { row, shape, .. }: &Sighting<'_>| {
             row.role != ReplicaRole::Stopped
-                && !is_removed(replica)
+                && !is_excluded(replica)
                 && shape.members.contains(row.replica)
                 && !shape.members.is_witness(row.replica)
         };
@@ -98,7 +101,7 @@ impl Location {
             factory: current().find_map(|replica| replica.shape.machine.clone()),
             is_unchecked: replicas.iter().all(|replica| replica.row.is_unchecked),
             holders: current().filter(|replica| can_export(replica)).map(|replica| holder(replica)).collect(),
-            removed: current().filter(|replica| is_removed(replica)).map(|replica| replica.row.replica).collect(),
+            excluded: current().filter(|replica| is_excluded(replica)).map(|replica| replica.row.replica).collect(),
         })
     }
 }
@@ -219,8 +222,8 @@ impl Inventory {
         holders.into_iter().map(|holder| holder.host).collect()
     }
 
-    pub(super) fn has_removed(&self, group: GroupId, replica: ReplicaId) -> bool {
-        self.groups.get(&group).is_some_and(|location| location.removed.contains(&replica))
+    pub(super) fn has_excluded(&self, group: GroupId, replica: ReplicaId) -> bool {
+        self.groups.get(&group).is_some_and(|location| location.excluded.contains(&replica))
     }
 
     pub(super) fn has_member_on(&self, group: GroupId, host: HostId) -> bool {

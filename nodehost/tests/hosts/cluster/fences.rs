@@ -403,15 +403,17 @@ fn a_recovery_does_not_continue_the_group_of_former_members() {
 }
 
 #[test]
-fn a_backup_does_not_export_the_group_of_former_members() {
-    let mut hosts = with_moved_members(with_adopted_group(3));
+fn a_backup_exports_no_removed_or_fenced_replica_that_has_begun_anew() {
+    let mut hosts = with_repaired_members(&[3]);
     begin_anew_unseen(&mut hosts);
     hosts.open(1);
-    finding(&hosts[2], FindingKind::Clash, "has a different group with the same ID");
-    let dir = testkit::temp_dir();
-    let report = hosts[2].backup(dir.path(), BackupOptions::default(), |_| ControlFlow::Continue(())).unwrap();
-    assert_eq!(report.manifest.groups.len(), 0);
-    assert_has(&report.manifest.skipped[0].reason, "has removed the replica on this host");
+    hosts.connected();
+    wait_for("its replay", || own_replica(&hosts[1]).fenced == [2, 4].map(ReplicaId));
+    for id in [2, 3] {
+        let (dir, options) = (testkit::temp_dir(), BackupOptions::default());
+        let manifest = hosts[id].backup(dir.path(), options, |_| ControlFlow::Continue(())).unwrap().manifest;
+        assert_eq!((manifest.groups.len(), manifest.skipped.len()), (0, 1));
+    }
 }
 
 #[test]
