@@ -88,14 +88,17 @@ impl<'a> Survivors<'a> {
         let is_current = |log: &ReplicaLog| intact.clone().all(|other| other.epoch != log.epoch || covers(log, other));
         let rank = |log: &&ReplicaLog| (log.epoch, is_current(log), log.last, !is_deferred(log), Reverse(log.host));
         let log = intact.clone().max_by_key(rank)?;
-        let is_behind = self.logs.iter().any(|other| (other.epoch, other.last) > (log.epoch, log.last));
+        let is_behind = self.logs.iter().any(|other| {
+            (other.epoch, other.last) > (log.epoch, log.last) || (other.epoch, other.commit) > (log.epoch, log.last.1)
+        });
         Some(Choice { log, is_whole: !is_behind && self.were_in_every_quorum(log) })
     }
 
     /// A survivor whose committed members show that it has another history than `log`. One of the two has begun the group
     /// anew, so the positions of their logs say nothing about each other.
     pub fn rival_of(self, log: &ReplicaLog) -> Option<&'a ReplicaLog> {
-        let mut others = self.logs.iter().filter(|other| other.epoch == log.epoch && !other.memberships.is_empty());
+        let has_data = |other: &&ReplicaLog| !other.memberships.is_empty() && !other.last.1.is_zero();
+        let mut others = self.logs.iter().filter(|other| other.epoch == log.epoch).filter(has_data);
         others.find(|other| contradicts(log, other) || contradicts(other, log))
     }
 
@@ -139,4 +142,44 @@ fn contradicts(log: &ReplicaLog, other: &ReplicaLog) -> bool {
 /// The position of the last membership that a replica knows to be committed.
 fn committed(log: &ReplicaLog) -> usize {
     log.memberships.iter().rposition(|members| members.change_id <= log.commit).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use longboat_raft::{Index, Member, StoreId, Term};
+
+    /// An intact log that is committed to its end, and has no membership change.
+    fn log(id: u64, voters: &[u64], term: u64, last: u64) -> ReplicaLog {
+        let voters = voters.iter().map(|&id| (ReplicaId(id), Member { host: HostId(id), store: StoreId::default() }));
+        ReplicaLog {
+            host: HostId(id),
+            replica: ReplicaId(id),
+            last: (Term(term), Index(last)),
+            commit: Index(last),
+            memberships: vec![Membership::from_voters(voters)],
+            is_intact: true,
+            ..ReplicaLog::default()
+        }
+    }
+
+    fn survivors(logs: &[ReplicaLog]) -> Survivors<'_> {
+        Survivors { logs, lost: const { &BTreeSet::new() }, destroyed: const { &BTreeSet::new() } }
+    }
+
+    #[test]
+    fn a_log_that_ends_before_the_commit_index_of_a_witness_is_not_whole() {
+        let witness = ReplicaLog { is_intact: false, ..log(6, &[4, 5, 6], 2, 49) };
+        let logs = [log(2, &[1, 2, 3], 7, 9), log(3, &[1, 2, 3], 7, 9), witness];
+        assert!(survivors(&logs[..2]).choose().unwrap().is_whole);
+        assert!(!survivors(&logs).choose().unwrap().is_whole);
+    }
+
+    #[test]
+    fn a_replica_with_other_members_is_a_rival_only_if_it_has_entries() {
+        for (last, is_rival) in [(0, false), (1, true)] {
+            let logs = [log(1, &[1, 2, 3], 2, 9), log(4, &[1, 2, 3, 4], last, last)];
+            assert_eq!(survivors(&logs).rival_of(&logs[0]).is_some(), is_rival);
+        }
+    }
 }
