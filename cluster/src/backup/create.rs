@@ -469,7 +469,8 @@ impl Attempt<'_, '_> {
             let site = match cluster {
                 Some(cluster) => {
                     let holders = survey.holders(group, source.host.config.host, false);
-                    Site::Cluster(&cluster.remote, Sources { holders, life: cluster.life(group) })
+                    let excluded = survey.excluded(group).into_keys().collect();
+                    Site::Cluster(&cluster.remote, Sources { holders, excluded, life: cluster.life(group) })
                 }
                 None => Site::Local(source.exportable(group)?),
             };
@@ -481,7 +482,8 @@ impl Attempt<'_, '_> {
         for (mut task, barrier) in barrier::run(barriers.collect(), &mut self.waiter).await? {
             let (group, earlier) = (task.spec.group, self.contents.entry(task.spec.group));
             let is_unchecked = survey.is_unchecked(group) || (cluster.is_none() && is_waiting(&source.host, group));
-            let is_excluded = || source.host.group(group).is_some_and(|own| survey.has_excluded(group, own.replica));
+            let excluded = survey.excluded(group).remove(&source.host.config.host);
+            let is_excluded = || source.host.group(group).is_some_and(|own| Some(own.replica) == excluded);
             match barrier {
                 Ok(_) if cluster.is_none() && is_excluded() => {
                     let reason = "the group has removed or fenced the replica on this host; back up another host";

@@ -54,7 +54,7 @@ struct Location {
     holders: Vec<Holder>,
     /// The replicas that one with a newer membership has removed or fenced. They may have begun the group anew, and then
     /// pass a barrier.
-    excluded: Vec<ReplicaId>,
+    excluded: BTreeMap<HostId, ReplicaId>,
 }
 
 struct Holder {
@@ -101,7 +101,7 @@ impl Location {
             factory: current().find_map(|replica| replica.shape.machine.clone()),
             is_unchecked: replicas.iter().all(|replica| replica.row.is_unchecked),
             holders: current().filter(|replica| can_export(replica)).map(|replica| holder(replica)).collect(),
-            excluded: current().filter(|replica| is_excluded(replica)).map(|replica| replica.row.replica).collect(),
+            excluded: current().filter(|it| is_excluded(it)).map(|it| (it.host, it.row.replica)).collect(),
         })
     }
 }
@@ -222,8 +222,9 @@ impl Inventory {
         holders.into_iter().map(|holder| holder.host).collect()
     }
 
-    pub(super) fn has_excluded(&self, group: GroupId, replica: ReplicaId) -> bool {
-        self.groups.get(&group).is_some_and(|location| location.excluded.contains(&replica))
+    /// The replicas whose barriers prove nothing.
+    pub(super) fn excluded(&self, group: GroupId) -> BTreeMap<HostId, ReplicaId> {
+        self.groups.get(&group).map(|location| location.excluded.clone()).unwrap_or_default()
     }
 
     pub(super) fn has_member_on(&self, group: GroupId, host: HostId) -> bool {

@@ -35,6 +35,8 @@ pub(super) struct Remote {
 pub(super) struct Sources {
     /// The hosts that are known to have it, in the order in which they are asked.
     pub(super) holders: Vec<HostId>,
+    /// The hosts whose replicas it has removed or fenced. They can give only a stale export.
+    pub(super) excluded: Vec<HostId>,
     /// The life that the catalog records.
     pub(super) life: Option<GroupIdentity>,
 }
@@ -86,6 +88,10 @@ impl Remote {
                     continue;
                 }
                 match rpc.call(host, &Barrier { group, epoch }, turn.min(share)).await {
+                    Ok(Ok(_)) if sources.excluded.contains(&host) => {
+                        let reason = "only a removed or fenced replica has a quorum; see `longboat cluster health`";
+                        failure = at(host, &SkippedGroup::new(group, SkipCause::NoQuorum, reason));
+                    }
                     Ok(Ok(passed)) => return Ok((host, passed)),
                     // A replica that could give a stale export says more than one that is stopped.
                     Ok(Err(skipped))
@@ -116,7 +122,8 @@ impl Remote {
     ) -> Result<Index, SkippedGroup> {
         let mut failure = None;
         for host in self.hosts(&sources.holders).into_iter().take_while(|_| !cancelled.load(Ordering::Relaxed)) {
-            if !self.may_have(host, sources, CALL_TIMEOUT).await {
+            let is_excluded = spec.barrier.is_some() && sources.excluded.contains(&host);
+            if is_excluded || !self.may_have(host, sources, CALL_TIMEOUT).await {
                 continue;
             }
             let outcome = match host == self.node.rpc().id() {
