@@ -9,6 +9,7 @@ use longboat_engine::calls::{CallError, Service};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 use testkit::{Hosts, Sum, TIMEOUT, assert_has, group_config, until, wait_for};
 
 #[test]
@@ -414,6 +415,30 @@ fn a_backup_exports_no_removed_or_fenced_replica_that_has_begun_anew() {
         let manifest = hosts[id].backup(dir.path(), options, |_| ControlFlow::Continue(())).unwrap().manifest;
         assert_eq!((manifest.groups.len(), manifest.skipped.len()), (0, 1));
     }
+}
+
+#[test]
+fn a_cluster_backup_does_not_fall_back_on_replicas_that_have_begun_anew() {
+    let mut hosts = with_repaired_members(&[3]);
+    (0..2).for_each(|_| _ = hosts.add_host());
+    hosts.connected();
+    hosts.finalized();
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    let policy = PolicyChange::default().repair_after(None);
+    wait_for("the policy", || hosts[1].cluster().set_policy(policy, TIMEOUT).wait().is_ok());
+    wait_for("five voters of the catalog", || {
+        let mut replicas = hosts[1].cluster().node().host().registry.running().into_iter();
+        replicas.any(|own| own.membership().voters.len() == 5 && !own.membership().is_joint())
+    });
+    begin_anew_unseen(&mut hosts);
+    hosts.open(1);
+    hosts.connected();
+    wait_for("its replay", || own_replica(&hosts[1]).fenced == [2, 4].map(ReplicaId));
+    let (dir, mut options) = (testkit::temp_dir(), BackupOptions::default());
+    options.barrier_timeout = Duration::from_secs(4);
+    let backup = || hosts[1].cluster().backup(dir.path(), options.clone(), |_| ControlFlow::Continue(())).wait();
+    let manifest = until("the backup", || backup().ok()).manifest;
+    assert_eq!((manifest.groups.len(), manifest.skipped.len()), (0, 1));
 }
 
 #[test]
