@@ -69,6 +69,8 @@ fn print(out: &mut Out, report: &RecoveryReport) -> Outcome<()> {
         out.line("no catalog answered, so groups that were only on lost hosts may be missing from this list")?;
     } else if report.groups.iter().any(|g| Some(g.group) == report.catalog && g.outcome == MayHaveLostWrites) {
         out.line("the catalog may have lost writes, so new groups that were only on lost hosts may be missing from this list")?;
+    } else {
+        out.line("if the catalog was rebuilt, groups that were only on lost hosts may be missing from this list")?;
     }
     if report.dry_run { out.line("dry run: nothing was changed") } else { Ok(()) }
 }

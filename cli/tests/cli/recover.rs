@@ -1,7 +1,7 @@
 //! `longboat cluster recover`.
 
 use crate::cluster::{json, refusal, text};
-use longboat::GroupId;
+use longboat::{GroupId, InitOptions};
 use testkit::{Hosts, Sum, assert_has};
 
 #[test]
@@ -39,4 +39,15 @@ fn recover_needs_confirmation_and_reports_each_group() {
     assert!(!hosts[1].has_replica(GroupId(1)));
     let unknown = crate::cluster::on(&dir, "cluster delete-group 9 --yes --json").stdout;
     assert_eq!(serde_json::from_slice::<serde_json::Value>(&unknown).unwrap()["error"]["kind"], "unknown_group");
+}
+
+#[test]
+fn recover_warns_that_a_rebuilt_catalog_may_lack_groups() {
+    let hosts = Hosts::start(1, |s| {
+        s.options.admin.enabled = true;
+        s.factory::<Sum>("sum");
+    });
+    hosts.finalized();
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    assert_has(&text(hosts.dir(1), "cluster recover --dry-run"), "if the catalog was rebuilt");
 }
