@@ -171,8 +171,8 @@ mod tests {
     fn a_log_that_ends_before_the_commit_index_of_a_witness_is_not_whole() {
         let witness = ReplicaLog { is_intact: false, ..log(6, &[4, 5, 6], 2, 49) };
         let logs = [log(2, &[1, 2, 3], 7, 9), log(3, &[1, 2, 3], 7, 9), witness];
-        assert!(survivors(&logs[..2]).choose().unwrap().is_whole);
-        assert!(!survivors(&logs).choose().unwrap().is_whole);
+        assert!(survivors(&logs[..2]).choose().expect("an intact log").is_whole);
+        assert!(!survivors(&logs).choose().expect("an intact log").is_whole);
     }
 
     #[test]
