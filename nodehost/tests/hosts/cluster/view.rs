@@ -308,8 +308,11 @@ fn a_host_of_an_older_release_is_drained_around_and_reported_until_it_is_upgrade
     // Like release 0.1.1, it can only list its replicas.
     hosts[3].cluster().node().host().calls.serve(Service::Cluster, |request| request.refuse(CallError::NoService));
     assert_has(&finding(&hosts[1], FindingKind::HostOutdated).remedy, "upgrade it");
-    let uncounted = super::second_faults::finding(&hosts[1], FindingKind::UnderReplicated, "runs an older release");
-    assert_has(&uncounted.remedy, "upgrade host 3");
+    // The kind of the group's finding depends on which host leads it.
+    wait_for("the group's remedy", || {
+        let findings = hosts[1].cluster().health(TIMEOUT).wait().unwrap().findings;
+        findings.iter().any(|found| found.cause.contains("is not counted") && found.remedy == "upgrade host 3")
+    });
     let at_risk =
         || longboat_cluster::restart::groups_at_risk(hosts[1].cluster().node(), |_| true, TIMEOUT).wait().unwrap();
     wait_for("a quorum without host 1", || at_risk().is_empty());
