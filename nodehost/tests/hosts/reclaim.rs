@@ -44,15 +44,16 @@ fn compaction_frees_rocksdb_rows() {
     let (host, groups) = open(&dir, 2);
     // Each record is mostly padding, so checkpoints copy the entries instead of archiving their segments.
     groups.iter().for_each(|group| write(group, 400, 800));
-    wait_for("checkpoint", || host.info().log.settled_entries > 600 && host.info().log.segments == 1);
-    let before = file_bytes(&dir, "kv", "sst");
+    // How many entries the active segment holds depends on timing. It is at most 256, and they may become rows later.
+    let one_group_bytes_max = 400 * 1050;
+    wait_for("checkpoint", || host.info().log.segments == 1 && file_bytes(&dir, "kv", "sst") > one_group_bytes_max);
     compact(&groups[0]);
     // RocksDB can report a compaction as done just before its thread deletes the inputs.
-    wait_for("a third of the space", || file_bytes(&dir, "kv", "sst") < before * 2 / 3);
+    wait_for("the space of one group", || file_bytes(&dir, "kv", "sst") < one_group_bytes_max);
     let kept = groups[1].query_entries(Index(2)..Index(102), EntryLimits::default(), TIMEOUT).unwrap().wait();
     assert_eq!(kept.unwrap().entries.len(), 100);
     compact(&groups[1]);
-    wait_for("nearly all of the space", || file_bytes(&dir, "kv", "sst") < before / 16);
+    wait_for("nearly all of the space", || file_bytes(&dir, "kv", "sst") < one_group_bytes_max / 10);
 }
 
 #[test]
