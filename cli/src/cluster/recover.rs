@@ -69,8 +69,14 @@ fn print(out: &mut Out, report: &RecoveryReport) -> Outcome<()> {
         out.line("no catalog answered, so groups that were only on lost hosts may be missing from this list")?;
     } else if report.groups.iter().any(|g| Some(g.group) == report.catalog && g.outcome == MayHaveLostWrites) {
         out.line("the catalog may have lost writes, so new groups that were only on lost hosts may be missing from this list")?;
-    } else {
-        out.line("if the catalog was rebuilt, groups that were only on lost hosts may be missing from this list")?;
+    } else if report.may_omit_groups {
+        out.line("the catalog was rebuilt, restored or recovered, so groups that were only on lost hosts may be missing from this list")?;
+    }
+    for gap in &report.gaps {
+        out.line(format_args!("gap: {gap}"))?;
+    }
+    if !report.gaps.is_empty() {
+        out.line("bring those keys back with `longboat cluster restore`, or give them up by having the application fill the gaps")?;
     }
     if report.dry_run { out.line("dry run: nothing was changed") } else { Ok(()) }
 }

@@ -1,7 +1,7 @@
 //! `longboat cluster recover`.
 
 use crate::cluster::{json, refusal, text};
-use longboat::{GroupId, InitOptions};
+use longboat::{GroupId, HostId, InitOptions};
 use testkit::{Hosts, Sum, assert_has};
 
 #[test]
@@ -42,12 +42,19 @@ fn recover_needs_confirmation_and_reports_each_group() {
 }
 
 #[test]
-fn recover_warns_that_a_rebuilt_catalog_may_lack_groups() {
-    let hosts = Hosts::start(1, |s| {
+fn recover_warns_of_unlisted_groups_only_after_a_rebuild() {
+    let mut hosts = Hosts::start(1, |s| {
         s.options.admin.enabled = true;
         s.factory::<Sum>("sum");
     });
     hosts.finalized();
     hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
-    assert_has(&text(hosts.dir(1), "cluster recover --dry-run"), "if the catalog was rebuilt");
+    assert!(!text(hosts.dir(1), "cluster recover --dry-run").contains("may be missing"));
+
+    hosts.add_host();
+    testkit::until("the catalog's record", || hosts[2].cluster().record());
+    hosts.abort(1);
+    let rebuild = || hosts[2].cluster().init(InitOptions::default().rebuild([HostId(1)])).wait();
+    testkit::until("the rebuild", || rebuild().ok());
+    assert_has(&text(hosts.dir(2), "cluster recover --lost 1 --dry-run"), "the catalog was rebuilt");
 }

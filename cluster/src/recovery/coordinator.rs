@@ -1,6 +1,7 @@
 //! The calling host's side of a recovery.
 
 use super::RecoverOptions;
+use super::keys::KeyCheck;
 use super::plan::{Listing, Planner, Step};
 use super::report::{GroupRecovery, RecoveryOutcome, RecoveryPhase, RecoveryProgress, RecoveryReport};
 use super::service::{
@@ -26,9 +27,9 @@ type Records = BTreeMap<GroupId, GroupRecord>;
 /// How long a survivor may take for the first request, which includes its wait for the lost hosts.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a survivor that is busy or starting is asked again for its groups.
-const LIST_GRACE: Duration = Duration::from_secs(3);
+pub(super) const LIST_GRACE: Duration = Duration::from_secs(3);
 /// The pause between two surveys of the ranges, or of the restored groups that wait.
-const SURVEY_PAUSE: Duration = Duration::from_millis(250);
+pub(super) const SURVEY_PAUSE: Duration = Duration::from_millis(250);
 /// How long those groups may take to be admitted, which is two pauses of their hosts' checks.
 const ADMISSION_GRACE: Duration = Duration::from_secs(10);
 /// How long a catalog with a quorum may take to list the groups.
@@ -611,7 +612,7 @@ impl Coordinator {
             }
             self.record_gone(listing, &steps, &absorbed).await?;
         }
-        Ok(RecoveryReport {
+        let mut report = RecoveryReport {
             dry_run: self.options.dry_run,
             lost: self.options.lost.iter().copied().collect(),
             healthy: listed
@@ -622,7 +623,15 @@ impl Coordinator {
             used_catalog: recorded.is_some(),
             catalog,
             groups: groups.into_values().collect(),
-        })
+            may_omit_groups: recorded.is_none() || listing.is_catalog_behind,
+            gaps: Vec::new(),
+        };
+        if report.is_complete() {
+            let is_preview = steps.values().any(|step| step.order().is_some());
+            let (node, survivors, deadline) = (&self.node, &self.survivors, self.deadline);
+            KeyCheck { node, survivors, deadline, listing, is_preview }.add_to(&mut report).await?;
+        }
+        Ok(report)
     }
 
     /// Reports the groups that need no recovery, but whose quorum has members that do not start.

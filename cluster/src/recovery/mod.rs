@@ -25,6 +25,7 @@
 mod coordinator;
 #[doc(hidden)]
 pub mod decide;
+mod keys;
 mod plan;
 mod report;
 mod service;

@@ -165,7 +165,7 @@ impl Listing {
         self.records.as_ref()
     }
 
-    fn record(&self, group: GroupId) -> Option<&GroupRecord> {
+    pub(super) fn record(&self, group: GroupId) -> Option<&GroupRecord> {
         self.records()?.get(&group)
     }
 

@@ -1,5 +1,6 @@
 //! The progress and the result of a recovery.
 
+use crate::ownership::OwnershipFault;
 use longboat_raft::{GroupEpoch, GroupId, HostId};
 use serde::{Deserialize, Serialize};
 
@@ -19,13 +20,20 @@ pub struct RecoveryReport {
     pub catalog: Option<GroupId>,
     /// The groups that lost their quorum, sorted. Includes those that an earlier call for these hosts has recovered.
     pub groups: Vec<GroupRecovery>,
+    /// Whether `groups` may lack one that was only on lost hosts: no catalog answered, or it was rebuilt or restored, or
+    /// may have lost writes.
+    #[serde(default)]
+    pub may_omit_groups: bool,
+    /// The first 100 spans of keys that no range owns. They are looked for only once every group in the report serves.
+    #[serde(default)]
+    pub gaps: Vec<OwnershipFault>,
 }
 
 impl RecoveryReport {
-    /// Whether every group in the report serves again, with or without all its writes.
+    /// Whether every group in the report serves again, with or without all its writes, and no keys lack a range.
     pub fn is_complete(&self) -> bool {
         let serves = |outcome| matches!(outcome, RecoveryOutcome::Whole | RecoveryOutcome::MayHaveLostWrites);
-        self.groups.iter().all(|group| serves(group.outcome))
+        self.groups.iter().all(|group| serves(group.outcome)) && self.gaps.is_empty()
     }
 }
 

@@ -18,6 +18,7 @@ mod operations;
 mod outdated;
 mod ownership;
 mod random;
+mod recovery_gaps;
 mod seeds;
 mod simulated;
 mod storage;

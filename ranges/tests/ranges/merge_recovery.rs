@@ -36,10 +36,16 @@ pub(crate) fn lose_hosts_2_and_3(hosts: &mut Hosts) {
     hosts.restart(1);
 }
 
+#[track_caller]
 pub(crate) fn recover(hosts: &Hosts) {
+    recover_with_gaps(hosts, &[]);
+}
+
+/// Recovers every group, and expects the report to have gaps that begin at `starts`.
+#[track_caller]
+pub(crate) fn recover_with_gaps(hosts: &Hosts, starts: &[&str]) {
     hosts.connected();
-    let report = hosts[1].cluster().recover(RecoverOptions::new([2, 3].map(HostId))).wait().unwrap();
-    assert!(report.is_complete(), "{report:?}");
+    assert_gaps(&hosts[1].cluster().recover(RecoverOptions::new([2, 3].map(HostId))).wait().unwrap(), starts);
 }
 
 #[test]
@@ -191,7 +197,7 @@ fn a_target_that_loses_its_commit_after_the_source_was_deleted_leaves_a_gap_and_
     wait_for("the deletion", || hosts.holders(merge.source).is_empty());
     catch_up_with_the_catalog(&hosts);
     lose_hosts_2_and_3(&mut hosts);
-    recover(&hosts);
+    recover_with_gaps(&hosts, &["m"]);
 
     assert_eq!(kv(&hosts[1]).get("a").wait().unwrap(), Some("kept".into()));
     let faults =

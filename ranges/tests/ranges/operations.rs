@@ -140,7 +140,7 @@ fn a_recovery_after_a_restore_does_not_take_a_merged_range_for_gone() {
         // A host that has just responded is refused for some seconds.
         let is_final = |outcome: &Result<_, _>| !matches!(outcome, Err(ClusterError::LostHostAnswers(_)));
         let report = until("the recovery", || Some(recover()).filter(is_final)).unwrap();
-        assert!(report.is_complete(), "{report:?}");
+        assert_gaps(&report, &[&key(20)]);
     }
     assert!(restored.get(key(5)).wait().unwrap().is_some());
 }

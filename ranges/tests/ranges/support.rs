@@ -89,6 +89,14 @@ pub(crate) fn create<M: RangeMachine>(hosts: &Hosts, name: &str, replicas: u64) 
     ranges
 }
 
+/// Checks that every group of a recovery serves, and that its gaps begin at `starts`.
+#[track_caller]
+pub(crate) fn assert_gaps(report: &longboat::RecoveryReport, starts: &[&str]) {
+    assert!(report.groups.iter().all(|group| group.reason.is_none()), "{report:?}");
+    assert_eq!(Vec::from_iter(report.gaps.iter().map(|gap| String::from_utf8_lossy(&gap.start))), starts);
+    assert_eq!(report.is_complete(), starts.is_empty());
+}
+
 pub(crate) fn key(number: usize) -> String {
     format!("k{number:05}")
 }

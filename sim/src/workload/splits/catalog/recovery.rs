@@ -149,7 +149,9 @@ impl Context {
             self.awaits(format!("the recovery gave {report:?}"));
             let is_impaired = |outcome| matches!(outcome, RecoveryOutcome::MayHaveLostWrites | RecoveryOutcome::Gone);
             impaired.borrow_mut().extend(report.groups.iter().filter(|g| is_impaired(g.outcome)).map(|g| g.group));
-            if report.is_complete() && report.used_catalog == self.has(Feature::Catalog) {
+            // A group that is given up leaves a gap.
+            let all_serve = report.groups.iter().all(|group| group.reason.is_none());
+            if all_serve && report.used_catalog == self.has(Feature::Catalog) {
                 let recoveries = &mut self.outcomes.borrow_mut().recoveries;
                 *recoveries = (*recoveries).max(report.groups.len() as u64);
                 return;

@@ -1,0 +1,77 @@
+//! A recovery is incomplete while keys have no range, also if nothing names the range that had them.
+
+use crate::merge_recovery::{catch_up, lose_hosts_2_and_3, recover_with_gaps};
+use crate::support::*;
+use longboat::{HostId, InitOptions, RecoverOptions, RecoveryReport};
+use longboat_ranges::Kv;
+use testkit::{Hosts, TIMEOUT, until};
+
+/// Host 1 has the catalog, and two ranges that meet at "m". Host 2 has nothing.
+fn with_empty_second_host() -> Hosts {
+    let mut hosts = start(1, |_| manual_store(NEVER));
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    divide(&kv, "m");
+    kv.put("x", "kept").wait().unwrap();
+    hosts.add_host();
+    until("the catalog's record", || hosts[2].cluster().record());
+    hosts
+}
+
+fn recover(hosts: &Hosts, dry_run: bool) -> RecoveryReport {
+    until("the recovery", || hosts[2].cluster().recover(RecoverOptions::new([HostId(1)]).dry_run(dry_run)).wait().ok())
+}
+
+fn lose_the_catalog(hosts: &mut Hosts) {
+    hosts.abort(1);
+    assert!(!recover(hosts, false).is_complete());
+    until("the rebuild", || hosts[2].cluster().init(InitOptions::default().rebuild([HostId(1)])).wait().ok());
+}
+
+#[test]
+fn a_parent_that_was_lost_with_the_catalog_is_a_gap_until_that_is_filled() {
+    let mut hosts = with_empty_second_host();
+    move_replica(&hosts[2], range_of(&kv(&hosts[1]), "x").group, 1, 2);
+    lose_the_catalog(&mut hosts);
+    for report in [true, false].map(|dry_run| recover(&hosts, dry_run)) {
+        assert_gaps(&report, &[""]);
+        assert!(report.may_omit_groups && report.gaps[0].end == Some("m".into()), "{report:?}");
+    }
+    kv(&hosts[2]).fill_gaps([HostId(2)]).wait().unwrap();
+    assert_gaps(&recover(&hosts, false), &[]);
+    assert_eq!(kv(&hosts[2]).get("x").wait().unwrap(), Some("kept".into()));
+}
+
+#[test]
+fn a_key_space_that_was_lost_with_the_catalog_is_a_gap_until_it_is_created_again() {
+    let mut hosts = with_empty_second_host();
+    lose_the_catalog(&mut hosts);
+    assert_gaps(&recover(&hosts, false), &[""]);
+    kv(&hosts[2]).create([HostId(2)]).wait().unwrap();
+    assert_gaps(&recover(&hosts, false), &[]);
+}
+
+#[test]
+fn a_key_space_that_was_never_created_is_no_gap() {
+    let (mut hosts, _stores) = start_in_memory(3, manual_store(NEVER).space::<Kv>("unused"));
+    verify(&hosts, &create::<Kv>(&hosts, "kv", 3));
+    catch_up(&hosts, hosts[1].cluster().record().unwrap().group);
+    lose_hosts_2_and_3(&mut hosts);
+    recover_with_gaps(&hosts, &[]);
+}
+
+#[test]
+fn the_keys_that_a_recovered_range_gives_up_in_its_check_are_a_gap() {
+    let (mut hosts, _stores) = start_in_memory(3, manual_store(NEVER));
+    let first = create::<Kv>(&hosts, "kv", 3);
+    verify(&hosts, &first);
+    stop(&hosts, range_of(&first, "").group);
+    let via = kv(&hosts[2]);
+    ["t", "m"].into_iter().for_each(|boundary| divide(&via, boundary));
+    via.put("n", "new").wait().unwrap();
+    let last = range_of(&via, "t").group;
+    until("the deletion", || hosts[2].cluster().delete_group(last, TIMEOUT).wait().ok());
+    catch_up(&hosts, hosts[1].cluster().record().unwrap().group);
+    catch_up(&hosts, range_of(&via, "n").group);
+    lose_hosts_2_and_3(&mut hosts);
+    recover_with_gaps(&hosts, &["t"]);
+}
