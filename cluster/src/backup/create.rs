@@ -8,6 +8,7 @@
 //! The backup is a future that uses only the host's clock and calls, so that the simulator can run it.
 
 use super::contents::{Contents, Export};
+use super::continuity::{SeenStores, Verdict};
 use super::directory::BackupDir;
 use super::exports::{ExportSpec, Exporter, Site, Task};
 use super::inventory::Inventory;
@@ -151,9 +152,10 @@ impl BackupSource {
         // The others must not be found again once their groups are known.
         dir.remove_unlisted(contents.entries().chain(manifest.groups.iter().copied()))?;
         let earlier: Vec<_> = contents.entries().collect();
+        let stores = if earlier.is_empty() { SeenStores::default() } else { SeenStores::read(dir)? };
         let (failures, factories) = Default::default();
         let mut attempt =
-            Attempt { source: self, cluster, options, dir, waiter, manifest, contents, failures, factories };
+            Attempt { source: self, cluster, options, dir, waiter, manifest, contents, stores, failures, factories };
         let survey = attempt.run().await?;
         let added = attempt.added(&survey);
         attempt.read_catalog().await?;
@@ -209,7 +211,7 @@ impl BackupSource {
             _ => None,
         };
         if let Some(reason) = refusal {
-            return Err(BackupError::CannotResume { dir: dir.path().to_owned(), reason });
+            return Err(dir.cannot_resume(reason));
         }
         dir.sync_exports()?;
         Ok(manifest)
@@ -320,6 +322,7 @@ struct Attempt<'a, 'w> {
     waiter: Waiter<'w>,
     manifest: BackupManifest,
     contents: Contents,
+    stores: SeenStores,
     /// The last failure of each group's barrier or export.
     failures: BTreeMap<GroupId, SkippedGroup>,
     /// The factories that other hosts have named, in a survey or with their barriers.
@@ -340,6 +343,9 @@ impl Attempt<'_, '_> {
             self.contents.add_children(|parent, split| {
                 source.is_child_gone(self.cluster.as_ref(), &survey, parent, split.child)
             });
+            if passes == 0 {
+                self.check_earlier_exports(&survey).await?;
+            }
             let added = self.added(&survey);
             if passes == PASSES_MAX || (passes > 0 && added.is_empty()) {
                 return Ok(survey);
@@ -358,6 +364,29 @@ impl Attempt<'_, '_> {
             }
             passes += 1;
             self.read_catalog().await?;
+        }
+    }
+
+    /// Fails unless the exports of earlier attempts are of the groups that run now, or can be replaced by such.
+    async fn check_earlier_exports(&mut self, survey: &Inventory) -> Result<(), BackupError> {
+        self.stores.observe(&self.source.host, survey);
+        let mut doubtful = Vec::new();
+        for export in self.contents.exports() {
+            match self.stores.judge(export, survey) {
+                Verdict::Keep => {}
+                Verdict::Renew => doubtful.push(export.entry),
+                Verdict::Refuse(reason) => return Err(self.dir.cannot_resume(reason)),
+            }
+        }
+        if !doubtful.is_empty() {
+            self.export(survey, &Vec::from_iter(doubtful.iter().map(|old| old.group))).await?;
+        }
+        match doubtful.into_iter().find(|old| self.contents.entry(old.group) == Some(*old)) {
+            Some(BackupGroup { group, .. }) => Err(self.dir.cannot_resume(format!(
+                "the members of group {group} have changed, and it cannot be exported again ({})",
+                self.explain(survey, group).reason
+            ))),
+            None => Ok(()),
         }
     }
 
@@ -484,7 +513,7 @@ impl Attempt<'_, '_> {
             let is_unchecked = survey.is_unchecked(group) || (cluster.is_none() && is_waiting(&source.host, group));
             let excluded = survey.excluded(group).remove(&source.host.config.host);
             let is_excluded = || source.host.group(group).is_some_and(|own| Some(own.replica) == excluded);
-            match barrier {
+            match survey.dispute(group).map_or(barrier, Err) {
                 Ok(_) if cluster.is_none() && is_excluded() => {
                     let reason = "the group has removed or fenced the replica on this host; back up another host";
                     self.failures.insert(group, SkippedGroup::new(group, SkipCause::Elsewhere, reason));
@@ -508,6 +537,8 @@ impl Attempt<'_, '_> {
                 Err(skipped) => drop(self.failures.insert(skipped.group, skipped)),
             }
         }
+        self.stores.observe(&source.host, survey);
+        self.stores.save(self.dir)?;
         let exporter = Exporter::new(&source.host, self.dir);
         for result in exporter.run(tasks, source.host.config.snapshot_saves_max, &mut self.waiter).await? {
             match result {
@@ -599,7 +630,7 @@ impl Attempt<'_, '_> {
         };
         let Some((over, heir)) = self.contents.possible_heir(is_over) else { return Ok(()) };
         let reason = format!("group {over} has ended since its export, and group {heir} may have its keys");
-        Err(BackupError::CannotResume { dir: self.dir.path().to_owned(), reason })
+        Err(self.dir.cannot_resume(reason))
     }
 
     fn finish(mut self, survey: &Inventory, added: Vec<GroupId>) -> Result<BackupManifest, BackupError> {
@@ -680,8 +711,7 @@ async fn pass(mut task: Task<'_>) -> (Task<'_>, Result<(Index, Option<String>), 
 }
 
 fn restored_since(dir: &BackupDir, group: GroupId) -> BackupError {
-    let reason = format!("group {group} has been imported or restored since it began");
-    BackupError::CannotResume { dir: dir.path().to_owned(), reason }
+    dir.cannot_resume(format!("group {group} has been imported or restored since it began"))
 }
 
 fn log(dir: &BackupDir, manifest: &BackupManifest) {

@@ -1,4 +1,4 @@
-//! The files of a backup: `manifest`, and exports in `groups/` or, if they had no read barrier, in `stale/`.
+//! The files of a backup: `manifest`, `stores`, and exports in `groups/` or, if they had no read barrier, in `stale/`.
 //!
 //! Invariant: an export gets its final name only when it is whole, and its parent says whether it had a barrier. So the
 //! directory listing is the progress record of an interrupted backup.
@@ -14,9 +14,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 const MANIFEST: &str = "manifest";
-const MANIFEST_NEXT: &str = "manifest.tmp";
 /// Names that a directory without a manifest may hold, besides hidden ones.
-const LEFTOVERS: [&str; 3] = ["LOCK", MANIFEST_NEXT, "lost+found"];
+const LEFTOVERS: [&str; 3] = ["LOCK", "manifest.tmp", "lost+found"];
 
 /// The name of an export within a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -89,17 +88,25 @@ impl BackupDir {
     }
 
     pub(super) fn has_manifest(&self) -> io::Result<bool> {
-        self.disk.exists(&self.path.join(MANIFEST))
+        self.has_file(MANIFEST)
+    }
+
+    pub(super) fn has_file(&self, name: &str) -> io::Result<bool> {
+        self.disk.exists(&self.path.join(name))
     }
 
     pub(super) fn read_manifest(&self) -> Result<BackupManifest, BackupError> {
+        BackupManifest::decode(&self.read_file(MANIFEST)?).map_err(|reason| self.invalid(MANIFEST, reason))
+    }
+
+    pub(super) fn read_file(&self, name: &str) -> Result<Vec<u8>, BackupError> {
         check_local_path(&self.path)?;
-        let file = self.disk.open_read(&self.path.join(MANIFEST))?;
+        let file = self.disk.open_read(&self.path.join(name))?;
         let length = file.len()?;
-        check_size(length).map_err(|reason| self.invalid(reason))?;
+        check_size(length).map_err(|reason| self.invalid(name, reason))?;
         let mut bytes = vec![0; length as usize];
         file.read_exact_at(&mut bytes, 0)?;
-        BackupManifest::decode(&bytes).map_err(|reason| self.invalid(reason))
+        Ok(bytes)
     }
 
     /// Reads the manifest, which must be finished.
@@ -108,22 +115,29 @@ impl BackupDir {
         manifest.finished_unix_s.map(|_| manifest).ok_or_else(|| BackupError::Unfinished(self.path.clone()))
     }
 
-    /// Replaces the manifest atomically and durably.
     pub(super) fn write_manifest(&self, manifest: &BackupManifest) -> Result<(), BackupError> {
-        let bytes = manifest.encode().map_err(|reason| self.invalid(reason))?;
-        let next = self.path.join(MANIFEST_NEXT);
+        self.write_file(MANIFEST, &manifest.encode().map_err(|reason| self.invalid(MANIFEST, reason))?)
+    }
+
+    /// Replaces a file atomically and durably.
+    pub(super) fn write_file(&self, name: &str, bytes: &[u8]) -> Result<(), BackupError> {
+        let next = self.path.join(format!("{name}.tmp"));
         if self.disk.exists(&next)? {
             self.disk.remove_file(&next)?;
         }
         let mut file = self.disk.create(&next)?;
-        file.write_all_at(&bytes, 0)?;
+        file.write_all_at(bytes, 0)?;
         file.sync_data()?;
-        self.disk.rename(&next, &self.path.join(MANIFEST))?;
+        self.disk.rename(&next, &self.path.join(name))?;
         Ok(self.disk.sync_dir(&self.path)?)
     }
 
-    fn invalid(&self, reason: String) -> BackupError {
-        BackupError::Manifest { path: self.path.join(MANIFEST), reason }
+    fn invalid(&self, name: &str, reason: String) -> BackupError {
+        BackupError::Manifest { path: self.path.join(name), reason }
+    }
+
+    pub(super) fn cannot_resume(&self, reason: String) -> BackupError {
+        BackupError::CannotResume { dir: self.path.clone(), reason }
     }
 
     /// Creates the parents of the exports, and makes the names in them durable: a crashed process may not have.

@@ -30,7 +30,7 @@ pub enum BackupError {
     /// The directory holds a backup to which nothing can be added. A backup is never overwritten.
     #[error("{0} already holds a finished backup; use a new directory for a new backup")]
     AlreadyFinished(PathBuf),
-    /// The directory holds a backup of another host, another store or another epoch of a group.
+    /// The directory holds a backup of another host, another store, or another epoch or history of a group.
     #[error("cannot resume the backup in {}: {reason}; use a new directory", dir.display())]
     CannotResume {
         /// The backup directory.

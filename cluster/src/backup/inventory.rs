@@ -10,7 +10,8 @@ use crate::ownership::{KeySpace, OwnershipFault};
 use crate::survey::{Consult, Copies, Difference, Scope, Sighting, Survey};
 use longboat_engine::ReplicaRole;
 use longboat_engine::calls::CallError;
-use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, Index, Relation, ReplicaId, stable_hash};
+use longboat_raft::quorum::is_blocked;
+use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, Index, Membership, Relation, ReplicaId, stable_hash};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,7 +29,9 @@ pub(super) struct Inventory {
     unseen: BTreeSet<GroupId>,
     /// The groups that have no replicas but those of an offline restore which may not serve.
     held_back: BTreeSet<GroupId>,
-    /// The hosts that did not answer.
+    /// The hosts that were asked.
+    hosts: Vec<HostId>,
+    /// Those that did not answer.
     silent: BTreeSet<HostId>,
     /// The hosts that could hide a group, or have lost one unnoticed.
     hiding: BTreeSet<HostId>,
@@ -55,6 +58,12 @@ struct Location {
     /// The replicas that one with a newer membership has removed or fenced. They may have begun the group anew, and then
     /// pass a barrier.
     excluded: BTreeMap<HostId, ReplicaId>,
+    /// The newest membership, unless all replicas of that epoch are joining.
+    members: Option<Membership>,
+    /// The replicas of those members that none has fenced.
+    trusted: BTreeMap<HostId, ReplicaId>,
+    /// A host that has fenced a quorum, of which a member runs. Nothing shows whether that has begun the group anew.
+    dissenter: Option<HostId>,
 }
 
 struct Holder {
@@ -93,7 +102,20 @@ impl Location {
             // They are joining, and know no members yet.
             None => replicas.iter().map(|replica| replica.host).collect(),
         };
+        let members = newest.filter(|newest| newest.row.epoch() == epoch);
+        let members = members.map(|it| Membership { change_id: it.row.change_id, ..it.shape.members.clone() });
+        let is_trusted = |Sighting { host, row, .. }: &Sighting<'_>| {
+            members.as_ref().is_some_and(|members| members.host_of(row.replica) == Some(*host))
+                && current().all(|other| !other.shape.fenced.contains(&row.replica))
+        };
+        let dissents = |Sighting { shape, .. }: &Sighting<'_>| {
+            current().any(|other| can_export(other) && shape.fenced.contains(&other.row.replica))
+                && !is_blocked(&shape.members, |id| !shape.fenced.contains(&id))
+        };
         Some(Self {
+            trusted: current().filter(|it| is_trusted(it)).map(|it| (it.host, it.row.replica)).collect(),
+            dissenter: current().find(|it| dissents(it)).map(|it| it.host),
+            members,
             applied: replicas.iter().map(|replica| replica.row.applied).max()?,
             applied_by_all: Index::ZERO,
             hosts,
@@ -165,6 +187,7 @@ impl Inventory {
             groups,
             unseen,
             held_back,
+            hosts: survey.reports.keys().copied().collect(),
             unlisted: survey.unlisted(&silent),
             silent,
             hiding,
@@ -225,6 +248,29 @@ impl Inventory {
     /// The replicas whose barriers prove nothing.
     pub(super) fn excluded(&self, group: GroupId) -> BTreeMap<HostId, ReplicaId> {
         self.groups.get(&group).map(|location| location.excluded.clone()).unwrap_or_default()
+    }
+
+    /// Why no barrier of the group proves that it has all acknowledged writes.
+    pub(super) fn dispute(&self, group: GroupId) -> Option<SkippedGroup> {
+        let host = self.groups.get(&group)?.dissenter?;
+        let reason = format!(
+            "host {host} ignores a majority of the voters, which may have begun the group anew; see `longboat cluster health`"
+        );
+        Some(SkippedGroup::new(group, SkipCause::NoQuorum, reason))
+    }
+
+    /// The group's newest membership, if it is in this epoch.
+    pub(super) fn members(&self, group: GroupId, epoch: GroupEpoch) -> Option<&Membership> {
+        self.groups.get(&group).filter(|location| location.epoch == epoch)?.members.as_ref()
+    }
+
+    /// Whether the host has reported this member, and no replica has fenced it.
+    pub(super) fn is_trusted(&self, group: GroupId, host: HostId, replica: ReplicaId) -> bool {
+        self.groups.get(&group).is_some_and(|location| location.trusted.get(&host) == Some(&replica))
+    }
+
+    pub(super) fn hosts(&self) -> impl Iterator<Item = HostId> {
+        self.hosts.iter().copied()
     }
 
     pub(super) fn has_member_on(&self, group: GroupId, host: HostId) -> bool {

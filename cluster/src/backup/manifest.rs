@@ -310,14 +310,14 @@ macro_rules! stored_as {
         stored_as!($module, $type, u64, |id: &$type| id.0, |number| Ok::<_, &str>($type(number)));
     };
     ($module:ident, $type:ty, $stored:ty, $encode:expr, $decode:expr) => {
-        mod $module {
+        pub(super) mod $module {
             use super::*;
 
-            pub(super) fn serialize<S: serde::Serializer>(value: &$type, s: S) -> Result<S::Ok, S::Error> {
+            pub(crate) fn serialize<S: serde::Serializer>(value: &$type, s: S) -> Result<S::Ok, S::Error> {
                 $encode(value).serialize(s)
             }
 
-            pub(super) fn deserialize<'de, D: serde::Deserializer<'de>>(d: D) -> Result<$type, D::Error> {
+            pub(crate) fn deserialize<'de, D: serde::Deserializer<'de>>(d: D) -> Result<$type, D::Error> {
                 $decode(<$stored>::deserialize(d)?).map_err(serde::de::Error::custom)
             }
         }

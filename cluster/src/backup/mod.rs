@@ -9,6 +9,7 @@
 
 pub(crate) mod barrier;
 mod contents;
+mod continuity;
 mod create;
 mod directory;
 pub mod envelope;

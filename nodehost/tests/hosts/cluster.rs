@@ -17,6 +17,7 @@ mod replacement;
 mod restore;
 mod second_faults;
 mod timelines;
+mod twin_backups;
 mod verify;
 mod view;
 mod wrong_directories;

@@ -217,7 +217,7 @@ fn a_fence_that_an_older_release_has_reported_ends_while_that_host_is_down() {
 }
 
 /// Hosts with one group on all, whose membership records no stores.
-fn with_adopted_group(count: u64) -> Hosts {
+pub(super) fn with_adopted_group(count: u64) -> Hosts {
     let hosts = Hosts::start(count, |s| s.factory_with::<Sum>("sum", |factory| factory.adopts(|_| true)));
     for id in 1..=count {
         hosts[id].start_replica(testkit::bootstrap(1..=count), group_config(1, id), Sum::default).unwrap();
@@ -298,12 +298,12 @@ fn a_replica_that_has_missed_the_repair_does_not_fence_the_host_again() {
     assert_eq!(hosts[5].cluster().fenced(), None);
 }
 
-fn own_replica(host: &NodeHost) -> HostedReplica {
+pub(super) fn own_replica(host: &NodeHost) -> HostedReplica {
     host.cluster().node().host().hosted_replica(GroupId(1)).unwrap()
 }
 
 /// Wipes hosts 2 and 3 while host 1 is down, and bootstraps the group again on them.
-fn begin_anew_unseen(hosts: &mut Hosts) {
+pub(super) fn begin_anew_unseen(hosts: &mut Hosts) {
     hosts.close(1);
     [2, 3].into_iter().for_each(|id| hosts.wipe(id));
     for id in [2, 3] {
@@ -331,7 +331,7 @@ fn assert_follows_nobody(hosts: &mut Hosts) {
     });
 }
 
-fn move_replica(hosts: &Hosts, from: u64, to: u64) {
+pub(super) fn move_replica(hosts: &Hosts, from: u64, to: u64) {
     hosts[to].cluster().move_replica(GroupId(1), ReplicaId(from), HostId(to), None, TIMEOUT).wait().unwrap();
 }
 
