@@ -4,7 +4,7 @@ use crate::Node;
 use crate::rpc::Method;
 use crate::survey::Survey;
 use longboat_engine::calls::CallError;
-use longboat_raft::GroupId;
+use longboat_raft::{GroupId, HostId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -43,6 +43,24 @@ impl KeySpace {
         let hosts = survey.answers().filter(|(_, report)| has_factory(&report.setup.machines));
         let hosts = Vec::from_iter(hosts.map(|(host, _)| host));
         node.rpc().call_all(hosts, &ListSpaces, timeout).all().await.into_values().flatten().flatten().collect()
+    }
+
+    /// Like [`Self::list`], but fails if a host with a range store does not answer.
+    pub(crate) async fn list_all(
+        node: &Node,
+        survey: &Survey,
+        timeout: Duration,
+    ) -> Result<BTreeSet<Self>, (HostId, CallError)> {
+        let has_store = |names: &[String]| names.iter().any(|name| name.starts_with(Self::FACTORY_PREFIX));
+        let hosts = survey.answers().filter(|(_, report)| has_store(&report.setup.machines));
+        let (hosts, mut spaces) = (Vec::from_iter(hosts.map(|(host, _)| host)), BTreeSet::new());
+        for (host, answer) in node.rpc().call_all(hosts, &ListSpaces, timeout).all().await {
+            match answer {
+                Err(CallError::NoService | CallError::OlderBuild) => {}
+                answer => spaces.extend(answer.map_err(|error| (host, error))?),
+            }
+        }
+        Ok(spaces)
     }
 
     /// Whether `factory` may be that of a key space. Its name decides, unless a host that has it says otherwise.

@@ -10,6 +10,7 @@ use super::service::{
 };
 use crate::catalog::record::Exchange;
 use crate::catalog::{Catalog, Command, GroupRecord, GroupState, TICK};
+use crate::ownership::KeySpace;
 use crate::rpc::{FanOut, Method};
 use crate::survey::{Consult, Detail, Scope, Survey};
 use crate::{ClusterError, Node, ownership};
@@ -84,8 +85,8 @@ pub(crate) async fn declare_lost(node: Arc<Node>, host: HostId, survivors: BTree
     coordinator.ban(&Ban { stores: stores.into_iter().collect() }).await
 }
 
-/// Records the children and ancestors that none of these hosts has, and that a rebuilt catalog therefore lacks. They are
-/// then missing until they return, or are restored or deleted.
+/// Records the children, ancestors and key spaces that none of these hosts has, and that a rebuilt catalog therefore lacks.
+/// They are then missing until they return, or are restored or deleted.
 pub(crate) async fn record_absent_relatives(
     catalog: &Catalog,
     survivors: BTreeSet<HostId>,
@@ -406,8 +407,10 @@ impl Coordinator {
         let (timeout, hosts) = (self.node.rpc().until(self.deadline), Some(self.survivors.clone()));
         let grace = LIST_GRACE.min(timeout);
         let scope = Scope { grace, detail: Detail::Survivors, hosts, ..Scope::new(timeout, Consult::Never) };
-        let mut listing = Listing::default();
-        for (host, report) in Survey::take(&self.node, &scope).await?.reports {
+        let (survey, mut listing) = (Survey::take(&self.node, &scope).await?, Listing::default());
+        let spaces = KeySpace::list_all(&self.node, &survey, self.node.rpc().until(self.deadline)).await;
+        listing.spaces = spaces.map_err(|(host, error)| self.failure(host, error))?;
+        for (host, report) in survey.reports {
             let report = report.map_err(|error| self.failure(host, error))?;
             listing.stores.insert(host, report.facts.store);
             report.traces.into_iter().for_each(|(group, trace)| listing.add(host, group, trace));

@@ -7,7 +7,6 @@ use super::report::{GroupRecovery, RecoveryOutcome, RecoveryReport};
 use crate::ownership::{FAULTS_MAX, KeySpace, MERGED_LEVEL, OwnershipFault, gaps, ownership_faults};
 use crate::survey::{Consult, Detail, Scope, Sighting, Survey};
 use crate::{ClusterError, Node};
-use longboat_engine::config::FIRST_EPOCH;
 use longboat_raft::{GroupId, HostId, Time};
 use longboat_rsm::{RangeDescriptor, RangeState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,21 +74,16 @@ impl KeyCheck<'_> {
         if let Some((host, _)) = survey.reports.iter().find(|(_, report)| report.is_err()) {
             return Err(ClusterError::Unreachable(*host));
         }
-        let mut spaces = KeySpace::list(self.node, &survey, timeout).await;
-        spaces.retain(|space| self.may_have_begun(space));
-        Ok(self.judge(&survey, &spaces))
+        Ok(self.judge(&survey))
     }
 
-    /// A rebuilt catalog cannot tell a key space that has lost all its ranges from one that was never created.
     fn may_have_begun(&self, space: &KeySpace) -> bool {
-        let later = self.node.catalog_record().filter(|record| record.generation > 1);
-        // A restored one is in a later epoch.
-        let is_rebuilt = later.is_some_and(|record| self.listing.epochs(record.group).0 == Some(FIRST_EPOCH));
-        is_rebuilt || self.listing.record(space.first).is_some_and(|first| first.is_deleted() || first.has_begun())
+        let first = self.listing.record(space.first);
+        first.map_or(self.listing.is_catalog_behind, |first| first.is_deleted() || first.has_begun())
     }
 
-    /// Each of `spaces` must have ranges.
-    fn judge(&self, survey: &Survey, spaces: &BTreeSet<KeySpace>) -> Keys {
+    fn judge(&self, survey: &Survey) -> Keys {
+        let spaces = &self.listing.spaces;
         let exists = |own: &Sighting<'_>| {
             let record = self.listing.record(own.row.group);
             !own.row.is_unchecked && !record.is_some_and(|it| it.is_deleted() && it.epoch >= own.row.epoch())
@@ -101,7 +95,8 @@ impl KeyCheck<'_> {
         }
         let descriptors = || ranges.iter().map(|(group, range)| (*group, range));
         let mut gaps = gaps(descriptors());
-        let empty = spaces.iter().filter(|space| ranges.values().all(|range| range.space != space.name));
+        let begun = spaces.iter().filter(|space| self.may_have_begun(space));
+        let empty = begun.filter(|space| ranges.values().all(|range| range.space != space.name));
         gaps.extend(empty.map(|space| OwnershipFault::whole_gap(&space.name)));
         gaps.truncate(FAULTS_MAX);
 

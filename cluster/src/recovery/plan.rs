@@ -4,6 +4,7 @@ use super::decide::Survivors;
 use super::service::Inspected;
 use crate::catalog::{FACTORY, GroupRecord, GroupState};
 use crate::claims::{Branches, Claims};
+use crate::ownership::KeySpace;
 use crate::survey::Trace;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::{EPOCH_MAX, EpochOrder, HostedReplica, HostedState, ReplicaLog, STORE_NOT_KNOWN};
@@ -54,6 +55,8 @@ pub(super) struct Listing {
     ancestors: BTreeMap<GroupId, Option<GroupId>>,
     /// The catalog may have lost writes in a recovery or a rebuild, such as the record of a later epoch.
     pub(super) is_catalog_behind: bool,
+    /// The key spaces that the survivors expect.
+    pub(super) spaces: BTreeSet<KeySpace>,
     /// The survivors' stores.
     pub(super) stores: BTreeMap<HostId, StoreId>,
     /// The survivors that have missed a start of a lost host, which another has seen.
@@ -259,9 +262,24 @@ impl Listing {
         self.parents.get(&group).copied().filter(|parent| !is_known && self.merges(*parent))
     }
 
-    /// The record that the catalog lacks of a gone group that a survivor's lineage names. Without it, a backup would take
-    /// the group for deleted.
+    /// The key spaces of which neither a survivor nor the catalog has a trace. Only a whole catalog shows that they were
+    /// never created, so otherwise their first groups count as gone.
+    fn untraced_spaces(&self) -> impl Iterator<Item = &KeySpace> {
+        let is_unrecorded = |space: &&KeySpace| self.records().is_some_and(|all| !all.contains_key(&space.first));
+        self.spaces.iter().filter(is_unrecorded).filter(|space| {
+            let is_range = |group| self.replicas(group).any(|(_, own)| own.machine.as_ref() == Some(&space.factory));
+            !self.groups().any(|group| is_range(group) && self.has_state(group))
+        })
+    }
+
+    /// The record that the catalog lacks of a gone group that a survivor's lineage or key space names. Without it, a backup
+    /// would take the group for deleted.
     pub(super) fn missing_record(&self, gone: GroupId) -> Option<GroupRecord> {
+        if let Some(space) = self.spaces.iter().find(|space| space.first == gone)
+            && self.untraced_spaces().any(|untraced| untraced == space)
+        {
+            return Some(GroupRecord::live(Some(space.factory.clone()), FIRST_EPOCH, None, Vec::new()));
+        }
         let parent = self.parents.get(&gone).copied().or_else(|| *self.ancestors.get(&gone)?);
         // Nothing records the children that were merged since.
         let listed = parent.filter(|parent| !self.merges(*parent)).and_then(|parent| self.groups.get(&parent));
@@ -274,9 +292,10 @@ impl Listing {
             .then(|| GroupRecord::live(None, FIRST_EPOCH, parent, Vec::new()))
     }
 
-    /// The records that the catalog lacks of the children and ancestors that no survivor has.
+    /// The records that the catalog lacks of the children, ancestors and key spaces that no survivor has.
     pub(super) fn missing_records(&self) -> Vec<(GroupId, GroupRecord)> {
-        let named = BTreeSet::from_iter(self.parents.keys().chain(self.ancestors.keys()).copied());
+        let firsts = self.untraced_spaces().map(|space| &space.first);
+        let named = BTreeSet::from_iter(self.parents.keys().chain(self.ancestors.keys()).chain(firsts).copied());
         let absent = named.into_iter().filter(|group| !self.has_state(*group) && self.record(*group).is_none());
         absent.filter_map(|group| Some((group, self.missing_record(group)?))).collect()
     }
@@ -343,8 +362,8 @@ impl Listing {
         self.groups.get(&group)?.iter().find(|(_, listed)| listed.order.is_some()).map(|(host, _)| *host)
     }
 
-    /// The groups that may lack a quorum, the children of splits that no survivor lists, and the ancestors that the catalog
-    /// may have forgotten.
+    /// The groups that may lack a quorum, the children of splits that no survivor lists, and the ancestors and key spaces
+    /// that the catalog may have forgotten.
     pub(super) fn suspects(&self) -> BTreeSet<GroupId> {
         let serves = |group| {
             let Some(newest) = self.newest(group) else { return false };
@@ -358,7 +377,8 @@ impl Listing {
         });
         let is_forgotten =
             |group: &GroupId| self.is_catalog_behind && self.records().is_some_and(|all| !all.contains_key(group));
-        let ancestors = self.ancestors.keys().copied().filter(is_forgotten);
+        let firsts = self.untraced_spaces().map(|space| space.first);
+        let ancestors = self.ancestors.keys().copied().chain(firsts).filter(is_forgotten);
         self.groups().chain(children).chain(ancestors).filter(|group| !serves(*group)).collect()
     }
 

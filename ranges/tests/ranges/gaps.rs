@@ -192,12 +192,14 @@ fn a_frozen_source_whose_target_is_deleted_serves_no_old_rows_until_a_remedy() {
 }
 
 #[test]
-fn a_key_space_that_is_created_again_serves_a_host_that_knew_a_later_epoch() {
+fn a_key_space_that_is_restored_after_a_rebuild_serves_a_host_that_knew_a_later_epoch() {
     let (mut hosts, dir) = (start(1, |_| manual_store(NEVER)), temp_dir());
     let first = create::<Kv>(&hosts, "kv", 1);
     back_up_whole(&hosts, dir.path());
-    delete_range(&hosts, &first, "");
-    hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    for _ in 0..2 {
+        delete_range(&hosts, &first, "");
+        hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    }
     let id = hosts.add_closed();
     hosts.open(id);
     hosts.connected();
@@ -209,7 +211,7 @@ fn a_key_space_that_is_created_again_serves_a_host_that_knew_a_later_epoch() {
     let cluster = hosts[id].cluster();
     until("the recovery", || cluster.recover(RecoverOptions::new([HostId(1)])).wait().ok());
     until("the catalog", || cluster.init(InitOptions::default().rebuild([HostId(1)])).wait().ok());
-    bystander.create([HostId(id)]).wait().unwrap();
+    cluster.restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
     bystander.put("b", "new").wait().unwrap();
     assert_eq!(collect(bystander.scan(..)), [("b".into(), "new".into())]);
 }

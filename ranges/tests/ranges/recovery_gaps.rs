@@ -1,10 +1,13 @@
 //! A recovery is incomplete while keys have no range, also if nothing names the range that had them.
 
 use crate::merge_recovery::{catch_up, lose_hosts_2_and_3, recover_with_gaps};
+use crate::merge_remedies::await_catalog_voters;
 use crate::support::*;
-use longboat::{HostId, InitOptions, RecoverOptions, RecoveryReport};
+use longboat::{BackupOptions, GroupId, HostId, InitOptions, RecoverOptions, RecoveryOutcome, RecoveryReport};
 use longboat_ranges::Kv;
-use testkit::{Hosts, TIMEOUT, until};
+use std::ops::ControlFlow;
+use std::time::Duration;
+use testkit::{Hosts, TIMEOUT, temp_dir, until};
 
 /// Host 1 has the catalog, and two ranges that meet at "m". Host 2 has nothing.
 fn with_empty_second_host() -> Hosts {
@@ -19,6 +22,10 @@ fn with_empty_second_host() -> Hosts {
 
 fn recover(hosts: &Hosts, dry_run: bool) -> RecoveryReport {
     until("the recovery", || hosts[2].cluster().recover(RecoverOptions::new([HostId(1)]).dry_run(dry_run)).wait().ok())
+}
+
+fn gone(report: &RecoveryReport) -> Vec<GroupId> {
+    report.groups.iter().filter(|it| it.outcome == RecoveryOutcome::Gone).map(|it| it.group).collect()
 }
 
 fn lose_the_catalog(hosts: &mut Hosts) {
@@ -42,21 +49,44 @@ fn a_parent_that_was_lost_with_the_catalog_is_a_gap_until_that_is_filled() {
 }
 
 #[test]
-fn a_key_space_that_was_lost_with_the_catalog_is_a_gap_until_it_is_created_again() {
+fn a_key_space_that_was_lost_with_the_catalog_is_missing_until_it_is_given_up() {
     let mut hosts = with_empty_second_host();
+    let first = range_of(&kv(&hosts[1]), "").group;
     lose_the_catalog(&mut hosts);
+    let (dir, cluster, mut hasty) = (temp_dir(), hosts[2].cluster(), BackupOptions::default());
+    hasty.barrier_timeout = Duration::from_millis(300);
+    let backup = || cluster.backup(dir.path(), hasty.clone(), |_| ControlFlow::Continue(())).wait();
+    assert_eq!(until("a backup", || backup().ok()).manifest.skipped[0].group, first);
+    kv(&hosts[2]).with_timeout(Duration::from_secs(1)).create([HostId(2)]).wait().unwrap_err();
+    assert_eq!(gone(&recover(&hosts, false)), [first]);
+
+    until("the deletion", || cluster.delete_group(first, TIMEOUT).wait().ok());
     assert_gaps(&recover(&hosts, false), &[""]);
-    kv(&hosts[2]).create([HostId(2)]).wait().unwrap();
+    kv(&hosts[2]).fill_gaps([HostId(2)]).wait().unwrap();
     assert_gaps(&recover(&hosts, false), &[]);
 }
 
 #[test]
-fn a_key_space_that_was_never_created_is_no_gap() {
-    let (mut hosts, _stores) = start_in_memory(3, manual_store(NEVER).space::<Kv>("unused"));
-    verify(&hosts, &create::<Kv>(&hosts, "kv", 3));
-    catch_up(&hosts, hosts[1].cluster().record().unwrap().group);
-    lose_hosts_2_and_3(&mut hosts);
-    recover_with_gaps(&hosts, &[]);
+fn a_whole_catalog_shows_that_a_key_space_was_never_created() {
+    let hosts = start(1, |_| manual_store(NEVER).space::<Kv>("unused"));
+    create::<Kv>(&hosts, "kv", 1);
+    assert_gaps(&hosts[1].cluster().recover(RecoverOptions::new([])).wait().unwrap(), &[]);
+}
+
+#[test]
+fn a_key_space_whose_creation_the_recovered_catalog_has_missed_is_gone() {
+    let (mut hosts, _stores) = start_in_memory(3, manual_store(NEVER));
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    await_catalog_voters(&hosts);
+    hosts.close(1);
+    until("the creation", || kv(&hosts[2]).create([2, 3].map(HostId)).wait().ok());
+    let first = range_of(&kv(&hosts[2]), "").group;
+    [2, 3].into_iter().for_each(|id| hosts.abort(id));
+    hosts.open(1);
+    hosts.connected();
+    let report = hosts[1].cluster().recover(RecoverOptions::new([2, 3].map(HostId))).wait().unwrap();
+    assert_eq!(gone(&report), [first]);
+    assert!(hosts[1].cluster().group_record(first, TIMEOUT).wait().unwrap().is_some());
 }
 
 #[test]
