@@ -18,7 +18,7 @@ const FILE: &str = "stores";
 const MAGIC: &str = "longboat-backup-stores";
 const VERSION: u32 = 1;
 
-/// Every store that a host has run on during the backup.
+/// Every store that a host has run on during the backup. Zero stands for a survey that the host has missed.
 #[derive(Default)]
 pub(super) struct SeenStores {
     seen: BTreeSet<HostStore>,
@@ -57,8 +57,13 @@ impl SeenStores {
 
     /// Adds the store that each surveyed host has last presented to `own`.
     pub(super) fn observe(&mut self, own: &HostShared, survey: &Inventory) {
-        let current = survey.hosts().map(|host| HostStore { host, store: own.last_store_of(host) });
-        self.seen.extend(current.filter(|seen| !seen.store.is_zero()));
+        let is_first = self.seen.is_empty();
+        for (host, has_answered) in survey.hosts() {
+            if !has_answered || (!is_first && self.of(host).next().is_none()) {
+                self.seen.insert(HostStore { host, store: StoreId::ZERO });
+            }
+            self.seen.insert(HostStore { host, store: own.last_store_of(host) });
+        }
     }
 
     /// Must precede the exports that these stores have served.
@@ -70,9 +75,18 @@ impl SeenStores {
         Ok(())
     }
 
-    fn has_changed(&self, host: HostId) -> bool {
+    fn of(&self, host: HostId) -> impl Iterator<Item = StoreId> {
         let own = self.seen.range(HostStore { host, store: StoreId::ZERO }..);
-        own.take_while(|seen| seen.host == host).count() > 1
+        own.take_while(move |seen| seen.host == host).map(|seen| seen.store)
+    }
+
+    fn has_changed(&self, host: HostId) -> bool {
+        self.of(host).filter(|store| !store.is_zero()).count() > 1
+    }
+
+    /// Whether every survey has seen the host's replicas, which would have prevented the export of another group.
+    fn was_always_there(&self, host: HostId) -> bool {
+        !self.has_changed(host) && self.of(host).all(|store| !store.is_zero())
     }
 
     pub(super) fn judge(&self, Export { entry, members, .. }: &Export, survey: &Inventory) -> Verdict {
@@ -97,7 +111,13 @@ impl SeenStores {
         if have_other_stores(members, current) || (!is_same_or_behind && current.change_id <= entry.index) {
             return Verdict::Refuse(format!("the members of group {group} show another history than its export"));
         }
-        if is_same_or_behind { Verdict::Keep } else { Verdict::Renew }
+        let can_confirm = |id| has_stayed(id) && members.host_of(id).is_some_and(|host| self.was_always_there(host));
+        match is_same_or_behind {
+            true if members.all_voters().any(can_confirm) => Verdict::Keep,
+            true => Verdict::Refuse(format!("too few voters of group {group} answer to confirm its export")),
+            false if self.seen.iter().all(|seen| self.was_always_there(seen.host)) => Verdict::Keep,
+            false => Verdict::Renew,
+        }
     }
 }
 
@@ -109,11 +129,12 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn version_1_shows_which_host_has_changed_its_store() {
+    fn version_1_shows_which_host_has_changed_its_store_or_missed_a_survey() {
         let disk: SharedDisk = Arc::new(RealDisk);
         let dir = BackupDir::new(&disk, &Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures"));
         let stores = SeenStores::read(&dir).expect("a valid file");
         assert_eq!([1, 2, 3].map(|host| stores.has_changed(HostId(host))), [false, true, false]);
+        assert_eq!([1, 2, 3].map(|host| stores.was_always_there(HostId(host))), [true, false, false]);
         assert_eq!(envelope::encode(MAGIC, VERSION, &stores.seen).ok(), dir.read_file(FILE).ok());
     }
 }

@@ -29,9 +29,9 @@ pub(super) struct Inventory {
     unseen: BTreeSet<GroupId>,
     /// The groups that have no replicas but those of an offline restore which may not serve.
     held_back: BTreeSet<GroupId>,
-    /// The hosts that were asked.
-    hosts: Vec<HostId>,
-    /// Those that did not answer.
+    /// Whether each host that was asked has listed its replicas.
+    hosts: Vec<(HostId, bool)>,
+    /// The hosts that did not answer.
     silent: BTreeSet<HostId>,
     /// The hosts that could hide a group, or have lost one unnoticed.
     hiding: BTreeSet<HostId>,
@@ -60,7 +60,7 @@ struct Location {
     excluded: BTreeMap<HostId, ReplicaId>,
     /// The newest membership, unless all replicas of that epoch are joining.
     members: Option<Membership>,
-    /// The replicas of those members that none has fenced.
+    /// The replicas of those members that none has fenced, and that have not fenced a quorum.
     trusted: BTreeMap<HostId, ReplicaId>,
     /// A host that has fenced a quorum, of which a member runs. Nothing shows whether that has begun the group anew.
     dissenter: Option<HostId>,
@@ -104,13 +104,16 @@ impl Location {
         };
         let members = newest.filter(|newest| newest.row.epoch() == epoch);
         let members = members.map(|it| Membership { change_id: it.row.change_id, ..it.shape.members.clone() });
-        let is_trusted = |Sighting { host, row, .. }: &Sighting<'_>| {
+        let ignores_quorum =
+            |Sighting { shape, .. }: &Sighting<'_>| !is_blocked(&shape.members, |id| !shape.fenced.contains(&id));
+        let is_trusted = |replica @ Sighting { host, row, .. }: &Sighting<'_>| {
             members.as_ref().is_some_and(|members| members.host_of(row.replica) == Some(*host))
                 && current().all(|other| !other.shape.fenced.contains(&row.replica))
+                && !ignores_quorum(replica)
         };
-        let dissents = |Sighting { shape, .. }: &Sighting<'_>| {
+        let dissents = |replica @ Sighting { shape, .. }: &Sighting<'_>| {
             current().any(|other| can_export(other) && shape.fenced.contains(&other.row.replica))
-                && !is_blocked(&shape.members, |id| !shape.fenced.contains(&id))
+                && ignores_quorum(replica)
         };
         Some(Self {
             trusted: current().filter(|it| is_trusted(it)).map(|it| (it.host, it.row.replica)).collect(),
@@ -187,7 +190,7 @@ impl Inventory {
             groups,
             unseen,
             held_back,
-            hosts: survey.reports.keys().copied().collect(),
+            hosts: survey.reports.keys().map(|host| (*host, survey.ready(*host).is_some())).collect(),
             unlisted: survey.unlisted(&silent),
             silent,
             hiding,
@@ -264,12 +267,12 @@ impl Inventory {
         self.groups.get(&group).filter(|location| location.epoch == epoch)?.members.as_ref()
     }
 
-    /// Whether the host has reported this member, and no replica has fenced it.
+    /// Whether the host has reported this member, and no fence sets it apart from the others.
     pub(super) fn is_trusted(&self, group: GroupId, host: HostId, replica: ReplicaId) -> bool {
         self.groups.get(&group).is_some_and(|location| location.trusted.get(&host) == Some(&replica))
     }
 
-    pub(super) fn hosts(&self) -> impl Iterator<Item = HostId> {
+    pub(super) fn hosts(&self) -> impl Iterator<Item = (HostId, bool)> {
         self.hosts.iter().copied()
     }
 

@@ -100,12 +100,32 @@ fn an_export_outlasts_the_loss_of_one_directory() {
 }
 
 #[test]
-fn an_export_is_taken_again_once_most_of_its_voters_have_moved() {
-    let (dir, hosts) = (temp_dir(), with_catalog());
-    interrupt_backup(&hosts, dir.path());
+fn an_export_outlasts_the_loss_of_its_quorum_only_beside_a_voter_that_was_there() {
+    let ([seen, unseen], mut hosts) = ([temp_dir(), temp_dir()], with_catalog());
+    interrupt_backup(&hosts, seen.path());
+    // Nothing will show whether the other two have run on their own directories meanwhile.
+    hosts.close(1);
+    interrupt_backup(&hosts, unseen.path());
+    hosts.open(1);
+    [2, 3].into_iter().for_each(|id| hosts.close(id));
+    wait_for("its start", || hosts[1].has_replica(GROUP));
+    assert_eq!(until("its answer", || resume(&hosts, seen.path()).ok()).groups_reused, 1);
+    assert_cannot_resume(&hosts, unseen.path(), "too few voters of group 1 answer");
+}
+
+#[test]
+fn a_moved_group_is_exported_again_only_if_a_host_was_away() {
+    let ([seen, unseen], mut hosts) = ([temp_dir(), temp_dir()], with_catalog());
+    interrupt_backup(&hosts, seen.path());
+    hosts.close(5);
+    interrupt_backup(&hosts, unseen.path());
+    hosts.open(5);
+    hosts.connected();
     [2, 3].into_iter().for_each(|from| move_replica(&hosts, from, from + 2));
-    let report = resume(&hosts, dir.path()).unwrap();
-    assert!(report.manifest.is_complete() && report.groups_reused == 0, "{report:?}");
+    for (dir, reused) in [(seen, 1), (unseen, 0)] {
+        let report = resume(&hosts, dir.path()).unwrap();
+        assert!(report.manifest.is_complete() && report.groups_reused == reused, "{report:?}");
+    }
 }
 
 #[test]
