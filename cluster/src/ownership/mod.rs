@@ -148,14 +148,14 @@ async fn confirmed_faults(
     Ok(faults)
 }
 
-/// The key spaces whose first group is deleted, and of which the survey has no range that owns keys.
+/// The key spaces whose first group is deleted or missing, and of which the survey has no range that owns keys.
 async fn emptied_spaces(node: &Arc<Node>, survey: &Survey, timeout: Duration) -> Vec<KeySpace> {
     let (Ok(catalog), deadline) = (node.catalog(), node.rpc().after(timeout)) else { return Vec::new() };
     let (owned, mut emptied) = (Ranges::of(survey).spaces(), Vec::new());
     for space in KeySpace::list(node, survey, timeout).await {
         if !owned.contains(&space.name)
             && let Ok(Some(first)) = catalog.group(space.first, node.rpc().until(deadline)).await
-            && first.is_deleted()
+            && (first.is_deleted() || (first.has_begun() && survey.sightings().all(|it| it.row.group != space.first)))
         {
             emptied.push(space);
         }

@@ -816,7 +816,9 @@ impl Coordinator {
                             )
                         }
                     };
-                    (RecoveryOutcome::Gone, Some(format!("no surviving replica has its state; {remedy}")))
+                    let space = listing.spaces.iter().find(|space| space.first == group);
+                    let role = space.map(|space| format!(", the first range of {:?}", space.name)).unwrap_or_default();
+                    (RecoveryOutcome::Gone, Some(format!("no surviving replica has its state{role}; {remedy}")))
                 }
                 Step::Refuse(reason) => (RecoveryOutcome::NotRecovered, Some(reason.clone())),
                 Step::Propose(_) | Step::Finish(_) => {

@@ -2,7 +2,7 @@
 //!
 //! 1. All hosts describe themselves. A caller continues the proposal that it finds, or makes a new one.
 //! 2. They accept it in the order of their IDs, so the first one decides between concurrent callers.
-//! 3. The first voter starts, every host reports its groups, and the catalog grows.
+//! 3. The first voter starts, every host reports its groups, a rebuild records the absent ones, and the catalog grows.
 //! 4. The record is established. Until then nothing uses the catalog, so a later proposal may replace it.
 
 use crate::catalog::record::{Description, Exchange, LEVEL, Proposal, Stored};
@@ -162,6 +162,11 @@ impl Init {
         let catalog = Catalog::new(&self.node, record);
         let reports = FanOut::new(hosts.keys().copied(), |host| catalog.await_report(host, self.remaining()));
         reports.all().await.into_values().collect::<Result<()>>()?;
+        // A first catalog lacks nothing, even if rival proposals have raised its generation.
+        if record.generation > 1 && self.options.rebuild {
+            crate::recovery::record_absent_relatives(&catalog, hosts.keys().copied().collect(), self.remaining())
+                .await?;
+        }
         catalog.place_voters(&self.options.lost, self.remaining()).await?;
         for host in hosts.keys() {
             if self.offer(*host, Stored { established: Some(record), proposed: None }).await?.established
@@ -169,11 +174,6 @@ impl Init {
             {
                 return Err(overtaken());
             }
-        }
-        // An earlier rebuild may have ended before this step.
-        if record.generation > 1 && (created || self.options.rebuild) {
-            crate::recovery::record_absent_relatives(&catalog, hosts.keys().copied().collect(), self.remaining())
-                .await?;
         }
         let members = self.node.placement().locate_group(record.group, self.remaining()).await?.membership;
         let voters = BTreeSet::from_iter(members.voters.iter().filter_map(|voter| members.host_of(*voter)));

@@ -28,7 +28,7 @@ impl<M: RangeMachine> Ranges<M> {
     /// It succeeds without a change if the key space exists, so several hosts may call it, and repeat it. It also creates the
     /// cluster's catalog, and turns on balancing if the cluster has no group yet. The first time, `hosts` and all other known
     /// hosts must answer.
-    /// It fails if all ranges of the key space were deleted, or it has another machine.
+    /// It fails if all ranges of the key space were deleted or lost, or it has another machine.
     ///
     /// Call it when you set up the cluster, and not at each start. If all of `hosts` have lost their data directories and know
     /// no other host yet, it founds a second, empty cluster.
@@ -65,6 +65,15 @@ impl<M: RangeMachine> Ranges<M> {
         if catalog.groups.get(&first).is_some_and(GroupRecord::is_deleted) {
             let (space, remedy) = (&router.space, "restore them from a backup, or call `fill_gaps` for an empty one");
             let detail = format!("all ranges of the key space {space:?} were deleted; {remedy}");
+            return Err(Error::new(ErrorKind::Failed, detail));
+        }
+        // Only a rebuild or a recovery records a group without hosts.
+        if catalog.groups.get(&first).is_some_and(|record| record.hosts.is_empty()) {
+            let detail = format!(
+                "the key space {:?} may have been lost with the catalog; restore it from a backup, or run \
+                 `longboat cluster delete-group {first}` and call `fill_gaps` for an empty one",
+                router.space
+            );
             return Err(Error::new(ErrorKind::Failed, detail));
         }
         if !catalog.groups.contains_key(&first) {

@@ -7,7 +7,7 @@ use longboat::{BackupOptions, GroupId, HostId, InitOptions, RecoverOptions, Reco
 use longboat_ranges::Kv;
 use std::ops::ControlFlow;
 use std::time::Duration;
-use testkit::{Hosts, TIMEOUT, temp_dir, until};
+use testkit::{Hosts, TIMEOUT, assert_has, temp_dir, until, wait_for};
 
 /// Host 1 has the catalog, and two ranges that meet at "m". Host 2 has nothing.
 fn with_empty_second_host() -> Hosts {
@@ -26,6 +26,10 @@ fn recover(hosts: &Hosts, dry_run: bool) -> RecoveryReport {
 
 fn gone(report: &RecoveryReport) -> Vec<GroupId> {
     report.groups.iter().filter(|it| it.outcome == RecoveryOutcome::Gone).map(|it| it.group).collect()
+}
+
+fn assert_cannot_create(hosts: &Hosts) {
+    assert_has(&kv(&hosts[2]).create([HostId(2)]).wait().unwrap_err().to_string(), "may have been lost");
 }
 
 fn lose_the_catalog(hosts: &mut Hosts) {
@@ -57,13 +61,26 @@ fn a_key_space_that_was_lost_with_the_catalog_is_missing_until_it_is_given_up() 
     hasty.barrier_timeout = Duration::from_millis(300);
     let backup = || cluster.backup(dir.path(), hasty.clone(), |_| ControlFlow::Continue(())).wait();
     assert_eq!(until("a backup", || backup().ok()).manifest.skipped[0].group, first);
-    kv(&hosts[2]).with_timeout(Duration::from_secs(1)).create([HostId(2)]).wait().unwrap_err();
+    assert_cannot_create(&hosts);
     assert_eq!(gone(&recover(&hosts, false)), [first]);
+    wait_for("the gap", || !cluster.ranges(TIMEOUT).wait().unwrap().faults.is_empty());
 
     until("the deletion", || cluster.delete_group(first, TIMEOUT).wait().ok());
     assert_gaps(&recover(&hosts, false), &[""]);
     kv(&hosts[2]).fill_gaps([HostId(2)]).wait().unwrap();
     assert_gaps(&recover(&hosts, false), &[]);
+}
+
+#[test]
+fn a_rebuilt_catalog_knows_the_lost_key_space_before_it_is_used() {
+    let mut hosts = with_empty_second_host();
+    let lost = hosts[2].cluster().record();
+    hosts.abort(1);
+    recover(&hosts, false);
+    let _rebuild = hosts[2].cluster().init(InitOptions::default().rebuild([HostId(1)]));
+    wait_for("the new catalog", || hosts[2].cluster().record() != lost);
+    hosts.restart(2);
+    assert_cannot_create(&hosts);
 }
 
 #[test]
