@@ -7,10 +7,10 @@ use super::contents::Export;
 use super::directory::BackupDir;
 use super::inventory::Inventory;
 use super::{BackupError, envelope};
-use crate::survey::{have_other_stores, may_precede};
+use crate::survey::{have_other_stores, may_precede, recorded_store};
 use longboat_engine::HostShared;
 use longboat_raft::quorum::is_blocked;
-use longboat_raft::{HostId, StoreId};
+use longboat_raft::{GroupId, HostId, StoreId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -18,12 +18,14 @@ const FILE: &str = "stores";
 const MAGIC: &str = "longboat-backup-stores";
 const VERSION: u32 = 1;
 
-/// Every store that a host has run on during the backup. Zero stands for a survey that the host has missed.
+/// Every store that a host has run on during the backup. Zero stands for one that is unknown.
 #[derive(Default)]
 pub(super) struct SeenStores {
     seen: BTreeSet<HostStore>,
     /// How many of them the file has.
     saved: usize,
+    /// Release 0.1.2 or an earlier one has taken exports, and recorded nothing.
+    is_partial: bool,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -37,32 +39,29 @@ struct HostStore {
 /// What to do with the export of an earlier attempt.
 pub(super) enum Verdict {
     Keep,
-    /// Too few of its voters are left to show that the group continues it.
+    /// Too few of its voters can show that the group continues it.
     Renew,
     /// Either it or the running group may have begun anew, so neither may replace the other.
     Refuse(String),
 }
 
 impl SeenStores {
-    /// A backup that release 0.1.2 or an earlier one began has recorded none.
+    /// Reads those of a backup that has exports.
     pub(super) fn read(dir: &BackupDir) -> Result<Self, BackupError> {
         if !dir.has_file(FILE)? {
-            return Ok(Self::default());
+            return Ok(Self { is_partial: true, ..Self::default() });
         }
         match envelope::decode::<BTreeSet<_>>(MAGIC, VERSION, &dir.read_file(FILE)?) {
-            Ok((_, seen)) => Ok(Self { saved: seen.len(), seen }),
+            Ok((_, seen)) => Ok(Self { saved: seen.len(), seen, is_partial: false }),
             Err(reason) => Err(dir.cannot_resume(format!("its file `{FILE}` is invalid: {reason}"))),
         }
     }
 
     /// Adds the store that each surveyed host has last presented to `own`.
     pub(super) fn observe(&mut self, own: &HostShared, survey: &Inventory) {
-        let is_first = self.seen.is_empty();
-        for (host, has_answered) in survey.hosts() {
-            if !has_answered || (!is_first && self.of(host).next().is_none()) {
-                self.seen.insert(HostStore { host, store: StoreId::ZERO });
-            }
+        for host in survey.hosts() {
             self.seen.insert(HostStore { host, store: own.last_store_of(host) });
+            self.seen.extend(self.is_partial.then_some(HostStore { host, store: StoreId::ZERO }));
         }
     }
 
@@ -75,30 +74,35 @@ impl SeenStores {
         Ok(())
     }
 
-    fn of(&self, host: HostId) -> impl Iterator<Item = StoreId> {
-        let own = self.seen.range(HostStore { host, store: StoreId::ZERO }..);
-        own.take_while(move |seen| seen.host == host).map(|seen| seen.store)
-    }
-
     fn has_changed(&self, host: HostId) -> bool {
-        self.of(host).filter(|store| !store.is_zero()).count() > 1
+        let own = self.seen.range(HostStore { host, store: StoreId::ZERO }..);
+        own.take_while(|seen| seen.host == host).filter(|seen| !seen.store.is_zero()).count() > 1
     }
 
-    /// Whether every survey has seen the host's replicas, which would have prevented the export of another group.
-    fn was_always_there(&self, host: HostId) -> bool {
-        !self.has_changed(host) && self.of(host).all(|store| !store.is_zero())
+    fn was_always_known(&self, host: HostId) -> bool {
+        !self.seen.contains(&HostStore { host, store: StoreId::ZERO })
     }
 
-    pub(super) fn judge(&self, Export { entry, members, .. }: &Export, survey: &Inventory) -> Verdict {
+    /// `exporter` is the host whose store has given all exports, if there is one.
+    pub(super) fn judge(&self, export: &Export, exporter: Option<HostId>, survey: &Inventory) -> Verdict {
+        let Export { entry, members, .. } = export;
         let group = entry.group;
+        // The catalog learns of a new epoch only after it has begun.
+        if survey.epoch(group) > Some(entry.epoch) && !survey.is_unchecked(group) {
+            return Verdict::Refuse(superseded(group));
+        }
         let Some(current) = survey.members(group, entry.epoch).filter(|_| !entry.stale) else { return Verdict::Keep };
         if let Some(dispute) = survey.dispute(group) {
             return Verdict::Refuse(format!("in group {group}, {}", dispute.reason));
         }
         let has_stayed =
             |id| members.host_of(id).is_some_and(|host| !self.has_changed(host) && survey.is_trusted(group, host, id));
-        // One of them is in the quorum that has confirmed the export's barrier.
-        if is_blocked(members, has_stayed) && !have_other_stores(members, current) {
+        // A replica was part of the exported group if it gave the export, is named there by its store, or was in the quorum.
+        let is_named = |id| members.host_of(id) == exporter || recorded_store(members, id).is_some();
+        let is_known = |id| members.host_of(id).is_some_and(|host| self.was_always_known(host));
+        let is_confirmed = members.hosts.keys().any(|id| has_stayed(*id) && is_named(*id))
+            || is_blocked(members, |id| has_stayed(id) && is_known(id));
+        if is_confirmed && !have_other_stores(members, current) {
             return Verdict::Keep;
         }
         let mut voters = members.all_voters().filter_map(|id| members.host_of(id));
@@ -111,14 +115,18 @@ impl SeenStores {
         if have_other_stores(members, current) || (!is_same_or_behind && current.change_id <= entry.index) {
             return Verdict::Refuse(format!("the members of group {group} show another history than its export"));
         }
-        let can_confirm = |id| has_stayed(id) && members.host_of(id).is_some_and(|host| self.was_always_there(host));
-        match is_same_or_behind {
-            true if members.all_voters().any(can_confirm) => Verdict::Keep,
-            true => Verdict::Refuse(format!("too few voters of group {group} answer to confirm its export")),
-            false if self.seen.iter().all(|seen| self.was_always_there(seen.host)) => Verdict::Keep,
+        match is_same_or_behind && !is_blocked(members, has_stayed) {
+            true => {
+                Verdict::Refuse(format!("the export of group {group} cannot be confirmed until more voters answer"))
+            }
             false => Verdict::Renew,
         }
     }
+}
+
+/// Why the export of a group's earlier life cannot be kept.
+pub(super) fn superseded(group: GroupId) -> String {
+    format!("group {group} has been recovered, imported or restored since it began")
 }
 
 #[cfg(test)]
@@ -129,12 +137,11 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn version_1_shows_which_host_has_changed_its_store_or_missed_a_survey() {
+    fn version_1_shows_which_host_has_changed_its_store() {
         let disk: SharedDisk = Arc::new(RealDisk);
         let dir = BackupDir::new(&disk, &Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures"));
         let stores = SeenStores::read(&dir).expect("a valid file");
         assert_eq!([1, 2, 3].map(|host| stores.has_changed(HostId(host))), [false, true, false]);
-        assert_eq!([1, 2, 3].map(|host| stores.was_always_there(HostId(host))), [true, false, false]);
         assert_eq!(envelope::encode(MAGIC, VERSION, &stores.seen).ok(), dir.read_file(FILE).ok());
     }
 }

@@ -8,7 +8,7 @@
 //! The backup is a future that uses only the host's clock and calls, so that the simulator can run it.
 
 use super::contents::{Contents, Export};
-use super::continuity::{SeenStores, Verdict};
+use super::continuity::{SeenStores, Verdict, superseded};
 use super::directory::BackupDir;
 use super::exports::{ExportSpec, Exporter, Site, Task};
 use super::inventory::Inventory;
@@ -246,7 +246,7 @@ impl BackupSource {
                 _ => None,
             };
             if let Some(group) = restored {
-                return Err(restored_since(dir, group));
+                return Err(dir.cannot_resume(superseded(group)));
             }
             match read {
                 Ok(export) => drop(found.insert(name.group, export)),
@@ -370,9 +370,9 @@ impl Attempt<'_, '_> {
     /// Fails unless the exports of earlier attempts are of the groups that run now, or can be replaced by such.
     async fn check_earlier_exports(&mut self, survey: &Inventory) -> Result<(), BackupError> {
         self.stores.observe(&self.source.host, survey);
-        let mut doubtful = Vec::new();
+        let (exporter, mut doubtful) = (self.cluster.is_none().then_some(self.manifest.host), Vec::new());
         for export in self.contents.exports() {
-            match self.stores.judge(export, survey) {
+            match self.stores.judge(export, exporter, survey) {
                 Verdict::Keep => {}
                 Verdict::Renew => doubtful.push(export.entry),
                 Verdict::Refuse(reason) => return Err(self.dir.cannot_resume(reason)),
@@ -381,13 +381,10 @@ impl Attempt<'_, '_> {
         if !doubtful.is_empty() {
             self.export(survey, &Vec::from_iter(doubtful.iter().map(|old| old.group))).await?;
         }
-        match doubtful.into_iter().find(|old| self.contents.entry(old.group) == Some(*old)) {
-            Some(BackupGroup { group, .. }) => Err(self.dir.cannot_resume(format!(
-                "the members of group {group} have changed, and it cannot be exported again ({})",
-                self.explain(survey, group).reason
-            ))),
-            None => Ok(()),
-        }
+        let kept = doubtful.into_iter().find(|old| self.contents.entry(old.group) == Some(*old));
+        let Some(BackupGroup { group, .. }) = kept else { return Ok(()) };
+        let cause = self.failures.get(&group).map(|failure| format!(" ({})", failure.reason)).unwrap_or_default();
+        Err(self.dir.cannot_resume(format!("the export of group {group} can be neither confirmed nor renewed{cause}")))
     }
 
     /// Reads the catalog again, and checks that the backup has not lost its lock to an operation.
@@ -623,7 +620,7 @@ impl Attempt<'_, '_> {
     /// away from a host's backup.
     fn check_lives(&self, survey: &Inventory) -> Result<(), BackupError> {
         if let Some((_, ancestor)) = self.contents.undone_splits().find(|(group, _)| !survey.has(*group)) {
-            return Err(restored_since(self.dir, ancestor));
+            return Err(self.dir.cannot_resume(superseded(ancestor)));
         }
         let is_over = |entry: BackupGroup| {
             self.source.is_absent(survey, entry.group) || survey.epoch(entry.group) > Some(entry.epoch)
@@ -634,7 +631,8 @@ impl Attempt<'_, '_> {
     }
 
     fn finish(mut self, survey: &Inventory, added: Vec<GroupId>) -> Result<BackupManifest, BackupError> {
-        let reason = "it appeared during the backup, and the earlier exports could not be renewed; repeat the backup";
+        let reason = "it appeared during the backup, and the earlier exports could not be renewed; repeat the backup, \
+                      in a new directory if one of those groups is gone";
         let added = added.into_iter().map(|group| SkippedGroup::new(group, SkipCause::Added, reason));
         if let Some(cluster) = &self.cluster {
             let (named, factories) = (&self.factories, &self.source.host.factories);
@@ -708,10 +706,6 @@ async fn pass(mut task: Task<'_>) -> (Task<'_>, Result<(Index, Option<String>), 
         }
     };
     (task, outcome)
-}
-
-fn restored_since(dir: &BackupDir, group: GroupId) -> BackupError {
-    dir.cannot_resume(format!("group {group} has been imported or restored since it began"))
 }
 
 fn log(dir: &BackupDir, manifest: &BackupManifest) {

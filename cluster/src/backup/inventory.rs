@@ -29,8 +29,8 @@ pub(super) struct Inventory {
     unseen: BTreeSet<GroupId>,
     /// The groups that have no replicas but those of an offline restore which may not serve.
     held_back: BTreeSet<GroupId>,
-    /// Whether each host that was asked has listed its replicas.
-    hosts: Vec<(HostId, bool)>,
+    /// The hosts that were asked.
+    hosts: Vec<HostId>,
     /// The hosts that did not answer.
     silent: BTreeSet<HostId>,
     /// The hosts that could hide a group, or have lost one unnoticed.
@@ -190,7 +190,7 @@ impl Inventory {
             groups,
             unseen,
             held_back,
-            hosts: survey.reports.keys().map(|host| (*host, survey.ready(*host).is_some())).collect(),
+            hosts: survey.reports.keys().copied().collect(),
             unlisted: survey.unlisted(&silent),
             silent,
             hiding,
@@ -272,7 +272,7 @@ impl Inventory {
         self.groups.get(&group).is_some_and(|location| location.trusted.get(&host) == Some(&replica))
     }
 
-    pub(super) fn hosts(&self) -> impl Iterator<Item = (HostId, bool)> {
+    pub(super) fn hosts(&self) -> impl Iterator<Item = HostId> {
         self.hosts.iter().copied()
     }
 

@@ -10,7 +10,10 @@ const GROUP: GroupId = GroupId(1);
 
 /// The group is on hosts 1 to 3, and the catalog on all five.
 fn with_catalog() -> Hosts {
-    let mut hosts = with_adopted_group(3);
+    add_catalog(with_adopted_group(3))
+}
+
+fn add_catalog(mut hosts: Hosts) -> Hosts {
     (0..2).for_each(|_| _ = hosts.add_host());
     hosts.connected();
     hosts.finalized();
@@ -90,6 +93,17 @@ fn a_backup_from_the_right_directories_is_resumed_only_on_them() {
 }
 
 #[test]
+fn the_export_of_a_release_that_records_no_stores_is_taken_again() {
+    let (dir, hosts) = (temp_dir(), with_catalog());
+    interrupt_backup(&hosts, dir.path());
+    std::fs::remove_file(dir.path().join("stores")).unwrap();
+    // Like the elections of an upgrade, this advances the log.
+    hosts.put::<Sum>(1, GROUP, 1);
+    let report = resume(&hosts, dir.path()).unwrap();
+    assert!(report.manifest.is_complete() && report.groups_reused == 0, "{report:?}");
+}
+
+#[test]
 fn an_export_outlasts_the_loss_of_one_directory() {
     let (dir, mut hosts) = (temp_dir(), with_catalog());
     interrupt_backup(&hosts, dir.path());
@@ -100,32 +114,30 @@ fn an_export_outlasts_the_loss_of_one_directory() {
 }
 
 #[test]
-fn an_export_outlasts_the_loss_of_its_quorum_only_beside_a_voter_that_was_there() {
-    let ([seen, unseen], mut hosts) = ([temp_dir(), temp_dir()], with_catalog());
-    interrupt_backup(&hosts, seen.path());
-    // Nothing will show whether the other two have run on their own directories meanwhile.
-    hosts.close(1);
-    interrupt_backup(&hosts, unseen.path());
-    hosts.open(1);
+fn one_voter_confirms_an_export_only_if_that_names_its_store() {
+    let created = Hosts::start(3, |s| s.factory::<Sum>("sum"));
+    created.create(GROUP, "sum", &[1, 2, 3]).unwrap();
+    let (dir, mut hosts) = (temp_dir(), add_catalog(created));
+    interrupt_backup(&hosts, dir.path());
     [2, 3].into_iter().for_each(|id| hosts.close(id));
-    wait_for("its start", || hosts[1].has_replica(GROUP));
-    assert_eq!(until("its answer", || resume(&hosts, seen.path()).ok()).groups_reused, 1);
-    assert_cannot_resume(&hosts, unseen.path(), "too few voters of group 1 answer");
+    assert_eq!(resume(&hosts, dir.path()).unwrap().groups_reused, 1);
+
+    // Nothing shows whether hosts 2 and 3 have run on their own directories.
+    let (dir, mut hosts) = (temp_dir(), with_catalog());
+    interrupt_backup(&hosts, dir.path());
+    [2, 3].into_iter().for_each(|id| hosts.close(id));
+    assert_cannot_resume(&hosts, dir.path(), "until more voters answer");
+    until("the recovery", || hosts[1].cluster().recover(RecoverOptions::new([2, 3].map(HostId))).wait().ok());
+    assert_cannot_resume(&hosts, dir.path(), "group 1 has been recovered");
 }
 
 #[test]
-fn a_moved_group_is_exported_again_only_if_a_host_was_away() {
-    let ([seen, unseen], mut hosts) = ([temp_dir(), temp_dir()], with_catalog());
-    interrupt_backup(&hosts, seen.path());
-    hosts.close(5);
-    interrupt_backup(&hosts, unseen.path());
-    hosts.open(5);
-    hosts.connected();
+fn an_export_is_taken_again_once_most_of_its_voters_have_moved() {
+    let (dir, hosts) = (temp_dir(), with_catalog());
+    interrupt_backup(&hosts, dir.path());
     [2, 3].into_iter().for_each(|from| move_replica(&hosts, from, from + 2));
-    for (dir, reused) in [(seen, 1), (unseen, 0)] {
-        let report = resume(&hosts, dir.path()).unwrap();
-        assert!(report.manifest.is_complete() && report.groups_reused == reused, "{report:?}");
-    }
+    let report = resume(&hosts, dir.path()).unwrap();
+    assert!(report.manifest.is_complete() && report.groups_reused == 0, "{report:?}");
 }
 
 #[test]
