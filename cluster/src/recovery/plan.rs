@@ -262,22 +262,15 @@ impl Listing {
         self.parents.get(&group).copied().filter(|parent| !is_known && self.merges(*parent))
     }
 
-    /// The key spaces of which neither a survivor nor the catalog has a trace. Only a whole catalog shows that they were
-    /// never created, so otherwise their first groups count as gone.
-    fn untraced_spaces(&self) -> impl Iterator<Item = &KeySpace> {
-        let is_unrecorded = |space: &&KeySpace| self.records().is_some_and(|all| !all.contains_key(&space.first));
-        self.spaces.iter().filter(is_unrecorded).filter(|space| {
-            let is_range = |group| self.replicas(group).any(|(_, own)| own.machine.as_ref() == Some(&space.factory));
-            !self.groups().any(|group| is_range(group) && self.has_state(group))
-        })
+    /// The key spaces whose first groups the catalog lacks. Only a whole catalog shows that they were never created.
+    fn unrecorded_spaces(&self) -> impl Iterator<Item = &KeySpace> {
+        self.spaces.iter().filter(|space| self.records().is_some_and(|all| !all.contains_key(&space.first)))
     }
 
     /// The record that the catalog lacks of a gone group that a survivor's lineage or key space names. Without it, a backup
     /// would take the group for deleted.
     pub(super) fn missing_record(&self, gone: GroupId) -> Option<GroupRecord> {
-        if let Some(space) = self.spaces.iter().find(|space| space.first == gone)
-            && self.untraced_spaces().any(|untraced| untraced == space)
-        {
+        if let Some(space) = self.unrecorded_spaces().find(|space| space.first == gone) {
             return Some(GroupRecord::live(Some(space.factory.clone()), FIRST_EPOCH, None, Vec::new()));
         }
         let parent = self.parents.get(&gone).copied().or_else(|| *self.ancestors.get(&gone)?);
@@ -294,7 +287,7 @@ impl Listing {
 
     /// The records that the catalog lacks of the children, ancestors and key spaces that no survivor has.
     pub(super) fn missing_records(&self) -> Vec<(GroupId, GroupRecord)> {
-        let firsts = self.untraced_spaces().map(|space| &space.first);
+        let firsts = self.unrecorded_spaces().map(|space| &space.first);
         let named = BTreeSet::from_iter(self.parents.keys().chain(self.ancestors.keys()).chain(firsts).copied());
         let absent = named.into_iter().filter(|group| !self.has_state(*group) && self.record(*group).is_none());
         absent.filter_map(|group| Some((group, self.missing_record(group)?))).collect()
@@ -377,7 +370,7 @@ impl Listing {
         });
         let is_forgotten =
             |group: &GroupId| self.is_catalog_behind && self.records().is_some_and(|all| !all.contains_key(group));
-        let firsts = self.untraced_spaces().map(|space| space.first);
+        let firsts = self.unrecorded_spaces().map(|space| space.first);
         let ancestors = self.ancestors.keys().copied().chain(firsts).filter(is_forgotten);
         self.groups().chain(children).chain(ancestors).filter(|group| !serves(*group)).collect()
     }

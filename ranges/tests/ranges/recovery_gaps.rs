@@ -41,11 +41,15 @@ fn lose_the_catalog(hosts: &mut Hosts) {
 #[test]
 fn a_parent_that_was_lost_with_the_catalog_is_a_gap_until_that_is_filled() {
     let mut hosts = with_empty_second_host();
-    move_replica(&hosts[2], range_of(&kv(&hosts[1]), "x").group, 1, 2);
+    divide(&kv(&hosts[1]), "t");
+    let [first, last] = ["", "x"].map(|key| range_of(&kv(&hosts[1]), key).group);
+    move_replica(&hosts[2], last, 1, 2);
     lose_the_catalog(&mut hosts);
+    assert_eq!(gone(&recover(&hosts, false)), [first]);
+    until("the deletion", || hosts[2].cluster().delete_group(first, TIMEOUT).wait().ok());
     for report in [true, false].map(|dry_run| recover(&hosts, dry_run)) {
         assert_gaps(&report, &[""]);
-        assert!(report.may_omit_groups && report.gaps[0].end == Some("m".into()), "{report:?}");
+        assert!(report.may_omit_groups && report.gaps[0].end == Some("t".into()), "{report:?}");
     }
     kv(&hosts[2]).fill_gaps([HostId(2)]).wait().unwrap();
     assert_gaps(&recover(&hosts, false), &[]);
