@@ -95,14 +95,16 @@ impl SeenStores {
         if let Some(dispute) = survey.dispute(group) {
             return Verdict::Refuse(format!("in group {group}, {}", dispute.reason));
         }
+        let is_on = |id, test: &dyn Fn(HostId) -> bool| members.host_of(id).is_some_and(test);
+        let has_changed = |id| is_on(id, &|host| self.has_changed(host));
         let has_stayed =
-            |id| members.host_of(id).is_some_and(|host| !self.has_changed(host) && survey.is_trusted(group, host, id));
+            |id| !has_changed(id) && is_on(id, &|host| survey.last_change(group, host, id) >= Some(members.change_id));
         // A replica was part of the exported group if it gave the export, is named there by its store, or was in the quorum.
-        let is_named = |id| members.host_of(id) == exporter || recorded_store(members, id).is_some();
-        let is_known = |id| members.host_of(id).is_some_and(|host| self.was_always_known(host));
-        let is_confirmed = members.hosts.keys().any(|id| has_stayed(*id) && is_named(*id))
-            || is_blocked(members, |id| has_stayed(id) && is_known(id));
-        if is_confirmed && !have_other_stores(members, current) {
+        let names_stores = members.hosts.keys().all(|id| recorded_store(members, *id).is_some());
+        let was_part = |id| names_stores || members.host_of(id) == exporter;
+        let is_confirmed = members.hosts.keys().any(|id| has_stayed(*id) && was_part(*id))
+            || is_blocked(members, |id| has_stayed(id) && is_on(id, &|host| self.was_always_known(host)));
+        if is_confirmed && !is_blocked(members, has_changed) && !have_other_stores(members, current) {
             return Verdict::Keep;
         }
         let mut voters = members.all_voters().filter_map(|id| members.host_of(id));
@@ -119,6 +121,8 @@ impl SeenStores {
             true => {
                 Verdict::Refuse(format!("the export of group {group} cannot be confirmed until more voters answer"))
             }
+            // An export at the same index cannot take its place.
+            false if survey.applied(group) == entry.index => Verdict::Keep,
             false => Verdict::Renew,
         }
     }

@@ -60,8 +60,8 @@ struct Location {
     excluded: BTreeMap<HostId, ReplicaId>,
     /// The newest membership, unless all replicas of that epoch are joining.
     members: Option<Membership>,
-    /// The replicas of those members that none has fenced, and that have not fenced a quorum.
-    trusted: BTreeMap<HostId, ReplicaId>,
+    /// The replicas of those members that none has fenced, and that have not fenced a quorum, with their last changes.
+    trusted: BTreeMap<(HostId, ReplicaId), Index>,
     /// A host that has fenced a quorum, of which a member runs. Nothing shows whether that has begun the group anew.
     dissenter: Option<HostId>,
 }
@@ -116,7 +116,10 @@ impl Location {
                 && ignores_quorum(replica)
         };
         Some(Self {
-            trusted: current().filter(|it| is_trusted(it)).map(|it| (it.host, it.row.replica)).collect(),
+            trusted: current()
+                .filter(|it| is_trusted(it))
+                .map(|it| ((it.host, it.row.replica), it.row.change_id))
+                .collect(),
             dissenter: current().find(|it| dissents(it)).map(|it| it.host),
             members,
             applied: replicas.iter().map(|replica| replica.row.applied).max()?,
@@ -267,9 +270,9 @@ impl Inventory {
         self.groups.get(&group).filter(|location| location.epoch == epoch)?.members.as_ref()
     }
 
-    /// Whether the host has reported this member, and no fence sets it apart from the others.
-    pub(super) fn is_trusted(&self, group: GroupId, host: HostId, replica: ReplicaId) -> bool {
-        self.groups.get(&group).is_some_and(|location| location.trusted.get(&host) == Some(&replica))
+    /// The last membership change of a member that its host has reported, unless a fence sets it apart from the others.
+    pub(super) fn last_change(&self, group: GroupId, host: HostId, replica: ReplicaId) -> Option<Index> {
+        self.groups.get(&group)?.trusted.get(&(host, replica)).copied()
     }
 
     pub(super) fn hosts(&self) -> impl Iterator<Item = HostId> {

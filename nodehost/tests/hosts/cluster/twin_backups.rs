@@ -82,6 +82,19 @@ fn a_backup_from_wrong_directories_is_not_resumed_on_the_right_ones() {
 }
 
 #[test]
+fn a_member_that_has_joined_the_wrong_group_does_not_confirm_its_export() {
+    let (wrong, dir, mut hosts) = (temp_dir(), temp_dir(), with_group_on_hosts_2_and_3());
+    begin_anew_in(&mut hosts, wrong.path(), 50);
+    until("the voter", || {
+        hosts[2].cluster().add_replica(GROUP, HostId(5), ReplicaKind::Voter, None, TIMEOUT).wait().ok()
+    });
+    interrupt_backup(&hosts, dir.path());
+    [2, 3].into_iter().for_each(|id| hosts.close(id));
+    [2, 3].into_iter().for_each(|id| hosts.open(id));
+    assert_cannot_resume(&hosts, dir.path(), "group 1");
+}
+
+#[test]
 fn a_backup_from_the_right_directories_is_resumed_only_on_them() {
     let (wrong, dir, mut hosts) = (temp_dir(), temp_dir(), with_group_on_hosts_2_and_3());
     interrupt_backup(&hosts, dir.path());
