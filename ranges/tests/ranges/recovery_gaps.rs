@@ -88,6 +88,20 @@ fn a_rebuilt_catalog_knows_the_lost_key_space_before_it_is_used() {
 }
 
 #[test]
+fn no_gap_is_filled_while_a_host_that_has_missed_the_rebuild_may_return() {
+    let mut hosts = with_empty_second_host();
+    move_replica(&hosts[2], range_of(&kv(&hosts[1]), "").group, 1, 2);
+    hosts.close(1);
+    until("the rebuild", || hosts[2].cluster().init(InitOptions::default().rebuild([HostId(1)])).wait().ok());
+    wait_for("the refusal", || {
+        let error = kv(&hosts[2]).with_timeout(Duration::from_secs(3)).fill_gaps([HostId(2)]).wait().unwrap_err();
+        error.to_string().contains("host 1 may have the keys")
+    });
+    hosts.open(1);
+    assert_eq!(kv(&hosts[2]).get("x").wait().unwrap(), Some("kept".into()));
+}
+
+#[test]
 fn a_whole_catalog_shows_that_a_key_space_was_never_created() {
     let hosts = start(1, |_| manual_store(NEVER).space::<Kv>("unused"));
     create::<Kv>(&hosts, "kv", 1);
