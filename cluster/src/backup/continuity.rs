@@ -119,10 +119,8 @@ impl SeenStores {
         }
         match is_same_or_behind && !is_blocked(members, has_stayed) {
             true => {
-                Verdict::Refuse(format!("the export of group {group} cannot be confirmed until more voters answer"))
+                Verdict::Refuse(format!("the export of group {group} cannot be confirmed until more of its voters run"))
             }
-            // An export at the same index cannot take its place.
-            false if survey.applied(group) == entry.index => Verdict::Keep,
             false => Verdict::Renew,
         }
     }
