@@ -102,7 +102,7 @@ fn a_backup_from_the_right_directories_is_resumed_only_on_them() {
     assert_cannot_resume(&hosts, dir.path(), "host 2 has changed its data directory");
     [2, 3].into_iter().for_each(|id| hosts.close(id));
     [2, 3].into_iter().for_each(|id| hosts.open(id));
-    assert_eq!(resume(&hosts, dir.path()).unwrap().groups_reused, 1);
+    assert_eq!(until("their replay", || resume(&hosts, dir.path()).ok()).groups_reused, 1);
 }
 
 #[test]
