@@ -335,6 +335,22 @@ pub(super) fn move_replica(hosts: &Hosts, from: u64, to: u64) {
     hosts[to].cluster().move_replica(GroupId(1), ReplicaId(from), HostId(to), None, TIMEOUT).wait().unwrap();
 }
 
+/// Adds two hosts to three, and a catalog on all five that repairs nothing.
+pub(super) fn add_catalog(mut hosts: Hosts) -> Hosts {
+    (0..2).for_each(|_| _ = hosts.add_host());
+    hosts.connected();
+    hosts.finalized();
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    let policy = PolicyChange::default().repair_after(None);
+    wait_for("the policy", || hosts[1].cluster().set_policy(policy, TIMEOUT).wait().is_ok());
+    let catalog = hosts[1].cluster().record().unwrap().group;
+    wait_for("five voters of the catalog", || {
+        let mut members = hosts.iter().map(|host| host.replica(catalog).map(|own| own.membership()));
+        members.all(|members| members.is_ok_and(|it| it.voters.len() == 5 && !it.is_joint()))
+    });
+    hosts
+}
+
 fn with_repaired_members(on: &[u64]) -> Hosts {
     let mut hosts = with_adopted_group(3);
     for &id in on {
@@ -419,17 +435,7 @@ fn a_backup_exports_no_removed_or_fenced_replica_that_has_begun_anew() {
 
 #[test]
 fn a_cluster_backup_does_not_fall_back_on_replicas_that_have_begun_anew() {
-    let mut hosts = with_repaired_members(&[3]);
-    (0..2).for_each(|_| _ = hosts.add_host());
-    hosts.connected();
-    hosts.finalized();
-    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
-    let policy = PolicyChange::default().repair_after(None);
-    wait_for("the policy", || hosts[1].cluster().set_policy(policy, TIMEOUT).wait().is_ok());
-    wait_for("five voters of the catalog", || {
-        let mut replicas = hosts[1].cluster().node().host().registry.running().into_iter();
-        replicas.any(|own| own.membership().voters.len() == 5 && !own.membership().is_joint())
-    });
+    let mut hosts = add_catalog(with_repaired_members(&[3]));
     begin_anew_unseen(&mut hosts);
     hosts.open(1);
     hosts.connected();

@@ -1,6 +1,6 @@
 //! Backups of a group that hosts on wrong directories have begun anew, and of one that only looks like it.
 
-use super::fences::{begin_anew_unseen, move_replica, own_replica, with_adopted_group};
+use super::fences::{add_catalog, begin_anew_unseen, move_replica, own_replica, with_adopted_group};
 use longboat::*;
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -11,21 +11,6 @@ const GROUP: GroupId = GroupId(1);
 /// The group is on hosts 1 to 3, and the catalog on all five.
 fn with_catalog() -> Hosts {
     add_catalog(with_adopted_group(3))
-}
-
-fn add_catalog(mut hosts: Hosts) -> Hosts {
-    (0..2).for_each(|_| _ = hosts.add_host());
-    hosts.connected();
-    hosts.finalized();
-    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
-    let policy = PolicyChange::default().repair_after(None);
-    wait_for("the policy", || hosts[1].cluster().set_policy(policy, TIMEOUT).wait().is_ok());
-    let catalog = hosts[1].cluster().record().unwrap().group;
-    wait_for("five voters of the catalog", || {
-        let mut members = hosts.iter().map(|host| host.replica(catalog).map(|own| own.membership()));
-        members.all(|members| members.is_ok_and(|it| it.voters.len() == 5 && !it.is_joint()))
-    });
-    hosts
 }
 
 /// Bootstraps the group on wrong directories of hosts 2 and 3, and writes to it.
