@@ -154,7 +154,6 @@ impl RayonSpawner {
         let again = match state.unwrap_or(JobState::Done) {
             JobState::Done => {
                 let_go(job);
-                self.0.running.fetch_sub(1, Ordering::AcqRel);
                 None
             }
             JobState::Again => {
@@ -166,7 +165,11 @@ impl RayonSpawner {
                 Some(job)
             }
         };
-        if self.0.line.end(id, again) {
+        let is_done = again.is_none();
+        let has_queued = self.0.line.end(id, again);
+        // A job counts as running until its step has released its slot.
+        self.0.running.fetch_sub(is_done.into(), Ordering::AcqRel);
+        if has_queued {
             self.call();
         }
     }
