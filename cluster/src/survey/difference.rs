@@ -50,6 +50,8 @@ pub(crate) enum Difference {
     Unchecked(HostId),
     /// A restore or a recovery of an ancestor has ended it.
     Displaced,
+    /// The catalog expects it, but has no record of its hosts.
+    Unplaced,
     /// The catalog records that it is being created, and it has not served yet.
     Creating,
     Deleting,
@@ -123,7 +125,9 @@ impl Difference {
             }
             Self::Leftover(host) | Self::Restored(host, _) | Self::Unchecked(host) => Some(host),
             Self::Lopsided(refusing) => refusing,
-            Self::Creating | Self::Deleting | Self::Joint | Self::Displaced | Self::Reduced { .. } => None,
+            Self::Creating | Self::Deleting | Self::Joint | Self::Displaced | Self::Unplaced | Self::Reduced { .. } => {
+                None
+            }
         }
     }
 
@@ -229,6 +233,7 @@ impl Difference {
             ),
             Self::Displaced => "if that ancestor serves its keys, run `longboat cluster delete-group GROUP`; otherwise run \
                                 `longboat cluster restore` with a backup".to_owned(),
+            Self::Unplaced => "run `longboat cluster restore` with a backup, or `longboat cluster delete-group GROUP`".to_owned(),
             Self::Unchecked(host) => format!("wait for the check; if this stays, do what the log of host {host} names"),
             Self::Electing => Problem::NoLeader.remedy().to_owned(),
             Self::Lopsided(None) => "add a host in another zone, and run `longboat rebalance`".to_owned(),
@@ -283,6 +288,7 @@ impl Difference {
             Self::Reduced { has } => format!("a recovery or a restore has reduced the voters to {has}"),
             Self::FewVoters { has, needs } => format!("only {has} of {needs} voters exist"),
             Self::Twin(host) => format!("host {host} has a different group with the same ID"),
+            Self::Unplaced => "no host has reported it since the catalog was rebuilt, restored or recovered".to_owned(),
             Self::Displaced => "a restore or a recovery may have returned its keys to an ancestor".to_owned(),
             Self::Restored(host, reason) => format!("host {host} keeps a replica that does not serve: {reason}"),
             Self::Outsider(host) | Self::Stray(host) | Self::Leftover(host) | Self::Reserve(host) => {

@@ -439,6 +439,9 @@ impl<'a> Judged<'a> {
         self.differences.extend(hosts.filter(|host| self.sightings.iter().all(|s| s.host != **host)).map(away));
         self.differences.extend(self.sightings.iter().map(blank));
         self.differences.extend(expected.is_some_and(|it| it.is_displaced).then_some(Difference::Displaced));
+        if self.differences.is_empty() && expected.is_some_and(|it| !it.is_changing) {
+            self.differences.push(Difference::Unplaced);
+        }
         if self.sightings.is_empty() { Condition::Missing } else { Condition::NoQuorum }
     }
 

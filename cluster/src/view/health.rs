@@ -62,10 +62,7 @@ impl Finding {
                 "check `data_dir` on {lacking}, and restart on the directory that has the group; if the data is lost for \
                  good, run `longboat cluster restore` with a backup, or `longboat cluster delete-group GROUP`"
             ),
-            FindingKind::Missing if !may_return => match restored {
-                Some(restored) => restored.remedy(),
-                None => "run `longboat cluster restore` with a backup, or `longboat cluster delete-group GROUP`".to_owned(),
-            },
+            FindingKind::Missing if !may_return => restored.unwrap_or(&Difference::Unplaced).remedy(),
             FindingKind::NoQuorum if is_declared => {
                 "run `longboat cluster recover`, which says what is left of them".to_owned()
             }
