@@ -78,5 +78,8 @@ fn print(out: &mut Out, report: &RecoveryReport) -> Outcome<()> {
     if !report.gaps.is_empty() {
         out.line("bring those keys back with `longboat cluster restore`, or give them up by having the application fill the gaps")?;
     }
+    for overlap in &report.overlaps {
+        out.line(format_args!("overlap: {overlap}; see `longboat cluster health`"))?;
+    }
     if report.dry_run { out.line("dry run: nothing was changed") } else { Ok(()) }
 }

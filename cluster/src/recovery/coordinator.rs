@@ -628,6 +628,7 @@ impl Coordinator {
             groups: groups.into_values().collect(),
             may_omit_groups: recorded.is_none() || listing.is_catalog_behind,
             gaps: Vec::new(),
+            overlaps: Vec::new(),
         };
         if report.is_complete() {
             let is_preview = steps.values().any(|step| step.order().is_some());

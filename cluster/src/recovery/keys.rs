@@ -1,5 +1,5 @@
-//! Finds the keys that a recovery leaves without an owner. The outcomes of the groups cannot show them: the catalog may
-//! have forgotten a range, and a recovered range may have lost a merge or given up keys in its check.
+//! Finds the keys that a recovery leaves without an owner, or with two. The outcomes of the groups cannot show them: the
+//! catalog may have forgotten a range, and a recovered range may have lost a merge or given up keys in its check.
 
 use super::coordinator::{LIST_GRACE, SURVEY_PAUSE};
 use super::plan::Listing;
@@ -28,14 +28,14 @@ pub(super) struct KeyCheck<'a> {
 
 /// What one survey shows of the keys.
 enum Keys {
-    /// The first spans without an owner. A split or a merge can cause one for a moment.
-    Gaps(Vec<OwnershipFault>),
+    /// The first spans without an owner, or with two. A split or a merge can cause one for a moment.
+    Faults(Vec<OwnershipFault>),
     /// These ranges are starting or checking, and may yet close a gap or open one.
     Unsettled(BTreeSet<GroupId>),
 }
 
 impl KeyCheck<'_> {
-    /// Reports the gaps that last, or else the ranges that leave it open whether there are any.
+    /// Reports the faults that last, or else the ranges that leave it open whether there are any.
     pub(super) async fn add_to(&self, report: &mut RecoveryReport) -> Result<(), ClusterError> {
         // Hosts of earlier releases report no descriptors.
         if self.node.host().finalized_level() < MERGED_LEVEL {
@@ -46,14 +46,14 @@ impl KeyCheck<'_> {
         let (settled_by, mut suspected) = (within(SETTLE_TIME), None);
         loop {
             match self.survey().await? {
-                Keys::Gaps(mut gaps) => {
-                    let (earlier, until) = suspected.unwrap_or_else(|| (gaps.clone(), within(LIST_GRACE)));
-                    gaps.retain(|gap| earlier.iter().any(|other| overlap(gap, other)));
-                    if gaps.is_empty() || rpc.now() >= until {
-                        report.gaps = gaps;
+                Keys::Faults(mut faults) => {
+                    let (earlier, until) = suspected.unwrap_or_else(|| (faults.clone(), within(LIST_GRACE)));
+                    faults.retain(|fault| earlier.iter().any(|other| is_same_fault(fault, other)));
+                    if faults.is_empty() || rpc.now() >= until {
+                        (report.gaps, report.overlaps) = faults.into_iter().partition(|fault| fault.owners.is_empty());
                         return Ok(());
                     }
-                    suspected = Some((gaps, until));
+                    suspected = Some((faults, until));
                 }
                 Keys::Unsettled(_) if self.is_preview => return Ok(()),
                 Keys::Unsettled(ranges) if rpc.now() >= settled_by => {
@@ -107,7 +107,19 @@ impl KeyCheck<'_> {
         if !gaps.is_empty() || !checking.is_empty() {
             unsettled.extend(starting_ranges(&replicas, spaces));
         }
-        if unsettled.is_empty() { Keys::Gaps(gaps) } else { Keys::Unsettled(unsettled) }
+        if unsettled.is_empty() {
+            Keys::Faults([gaps, self.overlaps(&ranges)].concat())
+        } else {
+            Keys::Unsettled(unsettled)
+        }
+    }
+
+    /// A preview has none, since the checks of the recovered ranges may yet end them.
+    fn overlaps(&self, ranges: &BTreeMap<GroupId, RangeDescriptor>) -> Vec<OwnershipFault> {
+        let is_stored = |range: &RangeDescriptor| self.listing.spaces.iter().any(|space| space.name == range.space);
+        let serving = ranges.iter().filter(|(_, range)| !self.is_preview && range.state.serves() && is_stored(range));
+        let faults = ownership_faults(serving.map(|(group, range)| (*group, range)));
+        faults.into_iter().filter(|fault| !fault.owners.is_empty()).take(FAULTS_MAX).collect()
     }
 }
 
@@ -127,9 +139,10 @@ fn starting_ranges(replicas: &[Sighting<'_>], spaces: &BTreeSet<KeySpace>) -> BT
     candidates.map(|own| own.row.group).filter(|group| !loaded.contains(group)).collect()
 }
 
-fn overlap(one: &OwnershipFault, other: &OwnershipFault) -> bool {
+fn is_same_fault(one: &OwnershipFault, other: &OwnershipFault) -> bool {
     let start = (&one.start).max(&other.start);
-    one.space == other.space && one.end.iter().chain(&other.end).all(|end| end > start)
+    (&one.space, &one.owners) == (&other.space, &other.owners)
+        && one.end.iter().chain(&other.end).all(|end| end > start)
 }
 
 fn report_unsettled(report: &mut RecoveryReport, ranges: &BTreeSet<GroupId>) {

@@ -27,13 +27,16 @@ pub struct RecoveryReport {
     /// The first 100 spans of keys that no range owns. They are looked for only once every group in the report serves.
     #[serde(default)]
     pub gaps: Vec<OwnershipFault>,
+    /// Likewise, the first 100 spans that two ranges of the range store serve.
+    #[serde(default)]
+    pub overlaps: Vec<OwnershipFault>,
 }
 
 impl RecoveryReport {
-    /// Whether every group in the report serves again, with or without all its writes, and no keys lack a range.
+    /// Whether every group in the report serves again, with or without all its writes, and no keys lack a range or have two.
     pub fn is_complete(&self) -> bool {
         let serves = |outcome| matches!(outcome, RecoveryOutcome::Whole | RecoveryOutcome::MayHaveLostWrites);
-        self.groups.iter().all(|group| serves(group.outcome)) && self.gaps.is_empty()
+        self.groups.iter().all(|group| serves(group.outcome)) && self.gaps.is_empty() && self.overlaps.is_empty()
     }
 }
 
