@@ -167,6 +167,8 @@ pub struct ConfigError {
 pub const CATALOG_GROUPS: std::ops::Range<u64> = 0x001C_A7A1_0600_0000..0x001C_A7A1_0700_0000;
 /// The name of the factory that builds the catalog's replicas.
 pub const CATALOG_FACTORY: &str = "longboat.catalog";
+/// How the names of the range store's factories begin.
+pub const RANGE_FACTORY_PREFIX: &str = "ranges.";
 
 /// The read leases that a host's leaders propose.
 #[derive(Clone)]

@@ -11,7 +11,7 @@ pub(super) struct Init {
     /// Replace a catalog that has no quorum by a new one, built from what the hosts have. This resets the policy.
     #[arg(long)]
     rebuild: bool,
-    /// The hosts that are off, and need not answer.
+    /// The hosts that are off, and need not answer. Those that have ranges stop serving if they return.
     #[arg(long, value_name = "HOSTS", value_delimiter = ',', requires = "rebuild")]
     lost: Vec<u64>,
     /// The time limit.

@@ -6,6 +6,7 @@
 //! Invariants:
 //! - Both only move to higher generations, and are durable before they take effect.
 //! - A host that has a record stays on its timeline.
+//! - A host with ranges takes the record of a rebuilt catalog only if it has taken part in the rebuild.
 //! - Below feature level 3 a restore starts no timeline. A host that has missed one forgets its deletions, which the
 //!   restore may have undone, before it takes the new record. It tells another host of a deletion only after the two have compared their records.
 //! - A host that joins a cluster after its initialization forgets its deletions too. The catalog has all of the cluster's
@@ -14,6 +15,7 @@
 use super::{Catalog, REQUEST_TIMEOUT, RETRY_PAUSE, Result, TICK};
 use crate::rpc::Method;
 use crate::{ClusterError, Node};
+use longboat_engine::state::peers::timeline::CatalogId;
 use longboat_engine::{HostShared, PeerFile, TimelineId};
 use longboat_raft::{GroupId, HostId, StoreId, crc::crc32c};
 use parking_lot::Mutex;
@@ -73,6 +75,15 @@ impl ClusterRecord {
         Self { generation: self.generation.saturating_add(1), ..self }
     }
 
+    fn id(self) -> CatalogId {
+        CatalogId { cluster: self.cluster.0, generation: self.generation, group: self.group }
+    }
+
+    /// Fails, and stops the host, if that has ranges and this catalog was built without it.
+    pub(crate) fn check_includes(self, host: &HostShared) -> Result<()> {
+        if host.hear_of_catalog(self.id()) { Err(ClusterError::Unreachable(host.config.host)) } else { Ok(()) }
+    }
+
     /// A rebuild raises the generation too, but gives the catalog another group.
     fn is_restored_from(self, earlier: Self) -> bool {
         self.generation > earlier.generation && self.group == earlier.group
@@ -114,6 +125,8 @@ impl Stored {
     /// Has the host keep these groups from the application, and stay with their cluster.
     pub(crate) fn note_catalogs(&self, host: &HostShared) {
         self.bind(host);
+        let proposed = self.proposed.map(|proposal| proposal.record.id());
+        host.stores.timeline.exclusion.note_catalogs(self.established.map(ClusterRecord::id), proposed);
         self.records().for_each(|record| host.factories.note_catalog(record.group));
     }
 
@@ -259,6 +272,7 @@ pub(crate) fn serve(node: &Arc<Node>) {
 }
 
 async fn accept(node: &Arc<Node>, offered: Stored) -> Result<()> {
+    offered.established.map_or(Ok(()), |record| record.check_includes(node.host()))?;
     let own = node.local().records.stored();
     if own.merged(offered) == own {
         return Ok(());

@@ -30,7 +30,7 @@ impl Method for ListSpaces {
 
 impl KeySpace {
     /// How the names of the range store's factories begin.
-    pub const FACTORY_PREFIX: &str = "ranges.";
+    pub const FACTORY_PREFIX: &str = longboat_engine::config::RANGE_FACTORY_PREFIX;
 
     /// Tells other hosts that each of `spaces` must have ranges, once it has been created.
     pub fn announce(node: &Node, spaces: Vec<Self>) {

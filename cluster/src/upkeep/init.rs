@@ -4,6 +4,8 @@
 //! 2. They accept it in the order of their IDs, so the first one decides between concurrent callers.
 //! 3. The first voter starts, every host reports its groups, a rebuild records the absent ones, and the catalog grows.
 //! 4. The record is established. Until then nothing uses the catalog, so a later proposal may replace it.
+//!
+//! Invariant: a store that has accepted the proposal of a rebuilt catalog has reported its groups before that is established.
 
 use crate::catalog::record::{Description, Exchange, LEVEL, Proposal, Stored};
 use crate::catalog::state::Command;
@@ -13,7 +15,7 @@ use crate::rpc::{FanOut, Method};
 use crate::survey::Departures;
 use crate::{ClusterError, Node};
 use longboat_engine::config::CATALOG_GROUPS;
-use longboat_raft::{GroupId, HostId, Time};
+use longboat_raft::{GroupId, HostId, StoreId, Time};
 use longboat_rsm::RequestError;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,7 +48,8 @@ impl InitOptions {
 
     /// Replaces a catalog that has no quorum by a new one, built from what the hosts have. The policy is reset.
     ///
-    /// The `lost` hosts need not answer, and must not. Groups that only they have are taken in if they return.
+    /// The `lost` hosts need not answer, and must not. Groups that only they have are taken in if they return. But a data
+    /// directory that has ranges and misses the rebuild stops serving when it returns, and keeps its data.
     pub fn rebuild(self, lost: impl IntoIterator<Item = HostId>) -> Self {
         Self { rebuild: true, lost: lost.into_iter().collect(), ..self }
     }
@@ -93,6 +96,10 @@ struct Init {
     deadline: Time,
     /// Some host may have accepted a proposal, so an unreachable host is awaited until the deadline.
     has_begun: bool,
+    /// The stores that take part in a rebuild.
+    stores: Vec<StoreId>,
+    /// The highest generation when this call first met them. Other stores may have accepted a proposal up to it.
+    outdated: u64,
 }
 
 pub(super) async fn run(node: Arc<Node>, options: InitOptions) -> Result<InitReport> {
@@ -103,7 +110,8 @@ pub(super) async fn run(node: Arc<Node>, options: InitOptions) -> Result<InitRep
     let deadline = rpc.after(options.timeout);
     await_seeds(&node, rpc.after(GRACE.min(options.timeout / 2))).await?;
     let grace = rpc.after(GRACE.min(rpc.until(deadline) / 2));
-    let mut init = Init { node: Arc::clone(&node), options, grace, deadline, has_begun: false };
+    let mut init =
+        Init { node: Arc::clone(&node), options, grace, deadline, has_begun: false, stores: Vec::new(), outdated: 0 };
     loop {
         let error = match init.attempt().await {
             Ok(report) => return Ok(report),
@@ -226,9 +234,7 @@ impl Init {
         let proposal = self.choose(hosts, established).await?;
         self.has_begun = true;
         for host in hosts.keys() {
-            if self.offer(*host, Stored { established: None, proposed: Some(proposal) }).await?.proposed
-                != Some(proposal)
-            {
+            if self.offer(*host, Stored { established, proposed: Some(proposal) }).await?.proposed != Some(proposal) {
                 return Err(overtaken());
             }
         }
@@ -239,17 +245,23 @@ impl Init {
         Ok(record)
     }
 
-    /// The latest proposal, if it is unrivalled and its first voter's store exists. Otherwise one of a higher generation.
+    /// The latest proposal, if it is unrivalled, not outdated, and its first voter's store exists. Otherwise one of a higher
+    /// generation.
     async fn choose(
-        &self,
+        &mut self,
         hosts: &BTreeMap<HostId, Description>,
         established: Option<ClusterRecord>,
     ) -> Result<Proposal> {
         let generation = hosts.values().map(|host| host.stored.generation()).max().unwrap_or(0);
+        let stores = Vec::from_iter(hosts.values().map(|host| host.store));
+        if established.is_some() && self.stores != stores {
+            (self.stores, self.outdated) = (stores, generation);
+        }
         let proposals = hosts.values().filter_map(|host| host.stored.proposed);
         let is_open = |record: ClusterRecord| established.is_none_or(|done| done.generation < record.generation);
         let latest: Vec<_> = proposals.filter(|p| p.record.generation == generation && is_open(p.record)).collect();
         if let Some(&proposal @ Proposal { first: (host, store), .. }) = latest.last()
+            && generation > self.outdated
             && latest.iter().all(|other| *other == proposal)
             && hosts.get(&host).is_some_and(|host| host.store == store)
         {

@@ -23,7 +23,7 @@ use crate::host::start::Starter;
 use crate::log::inbox::WriterInbox;
 use crate::log::writer::LogWriter;
 use crate::mailbox::workers::Mailboxes;
-use crate::net::timeline::Gate;
+use crate::net::timeline::{Dismissal, Gate};
 use crate::snapshot::SnapshotIo;
 use crate::state::flow::budgets::Budgets;
 use crate::state::lifecycle::Lifecycle;
@@ -181,7 +181,7 @@ impl<L: LogDb> Host<L> {
             splits: Default::default(),
             shrink: Default::default(),
         });
-        shared.fail_if_banned();
+        Dismissal::of(&shared).into_iter().for_each(|dismissal| dismissal.fail(&shared));
         let reader = log.log.reader();
         let writer_inbox = WriterInbox::new(Arc::clone(&notifiers.writer));
         let io = SnapshotIo::new(

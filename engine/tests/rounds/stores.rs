@@ -311,7 +311,8 @@ fn a_ban_stops_only_the_store_that_it_names() {
     let own = single.host.shared.incarnations.store();
     for (banned, stops) in [(StoreId(own.0 ^ 1), false), (own, true)] {
         let (wants_reply, statement, decided_at, ban_of_store) = (false, (None::<()>, None::<()>, false), 1_u64, 2_u8);
-        let notice = postcard::to_extend(&(wants_reply, statement, decided_at, ban_of_store, banned), Vec::new());
+        let (ban, catalog) = ((ban_of_store, banned), None::<()>);
+        let notice = postcard::to_extend(&(wants_reply, statement, decided_at, ban, catalog), Vec::new());
         single.arrive(2, timeline::statement(&notice.expect("encodes")));
         single.poll();
         single.run_jobs();

@@ -23,27 +23,27 @@ impl<M: RangeMachine> Ranges<M> {
     ///
     /// A retired range that begins in a gap serves again, with the rows that it had at its merge. The other keys get an empty
     /// range on `hosts`, which begins at a fixed boundary. Existing ranges keep their keys, and need a quorum. A group that is
-    /// gone must be deleted first, and a host that has been away since a rebuild of the catalog must return or be declared
-    /// lost. After an error, repeat the call. Then remove and create the watches of those keys.
+    /// gone must be deleted first. After an error, repeat the call. Then remove and create the watches of those keys.
     pub fn fill_gaps(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
         let (hosts, this) = (Vec::from_iter(hosts), self.clone());
         self.call(Access::Write, async move {
-            let deadline = &mut this.deadline();
-            while let Err(error) = this.try_fill(&hosts, deadline).await {
-                deadline.retry(error).await.map_err(|error| error.after_effects(true))?;
+            let (deadline, mut has_effects) = (&mut this.deadline(), false);
+            while let Err(error) = this.try_fill(&hosts, deadline, &mut has_effects).await {
+                deadline.retry(error).await.map_err(|error| error.after_effects(has_effects))?;
             }
             Ok(())
         })
     }
 
     /// Succeeds if there is no gap. Otherwise it begins to close one.
-    async fn try_fill(&self, hosts: &[HostId], deadline: &Deadline<'_>) -> Result<()> {
+    async fn try_fill(&self, hosts: &[HostId], deadline: &Deadline<'_>, has_effects: &mut bool) -> Result<()> {
         let (view, cluster) = (self.view().await?, Cluster::new(Arc::clone(&self.router.node)));
         if let Some((group, _)) = view.iter().find(|(_, range)| *range.state() == State::Checking) {
             return Err(Error::new(ErrorKind::Timeout, format_args!("group {group} is checking its keys")));
         }
         let Some(gap) = first_gap(&view) else { return Ok(()) };
         self.check_catalog(&view, deadline).await?;
+        *has_effects = true;
         let retired = Vec::from_iter(view.iter().filter(|(_, range)| gap.contains(range.span.start())));
         for (group, range) in &retired {
             self.step(**group, Step::Obey(range.version(), Verdict::Revive), STEP_TIMEOUT).await?;
@@ -59,18 +59,9 @@ impl<M: RangeMachine> Ranges<M> {
         Err(Error::new(ErrorKind::Timeout, format_args!("the keys {gap} have no owner yet")))
     }
 
-    /// Fails if the catalog expects a range that the view lacks, or may not know of one. That could return beside the empty one.
+    /// Fails if the catalog expects a range that the view lacks. That could return beside the empty one.
     async fn check_catalog(&self, view: &BTreeMap<GroupId, Descriptor>, deadline: &Deadline<'_>) -> Result<()> {
-        let catalog = self.catalog(deadline.remaining()).await?;
-        let (space, summary, groups) = (&self.router.space, catalog.summary, catalog.groups);
-        // A rebuilt catalog knows nothing of the ranges on a host that has been away since.
-        let is_unheard = |host: &HostId| summary.hosts.get(host).is_none_or(|known| known.store.is_zero());
-        if summary.record.generation > 1
-            && let Some(host) = self.router.node.hosts().into_iter().find(is_unheard)
-        {
-            let remedy = "start it, or name it in `longboat cluster recover --lost`";
-            return Err(Error::new(ErrorKind::Timeout, format_args!("host {host} may have the keys; {remedy}")));
-        }
+        let (space, groups) = (&self.router.space, self.catalog(deadline.remaining()).await?.groups);
         if view.is_empty() && !groups.contains_key(&first_group(space)) {
             return Err(Error::new(ErrorKind::Invalid, format_args!("the key space {space:?} was never created")));
         }

@@ -14,6 +14,7 @@ mod merge_recovery;
 mod merge_remedies;
 mod merged_ids;
 mod merges;
+mod missed_rebuild;
 mod operations;
 mod outdated;
 mod ownership;

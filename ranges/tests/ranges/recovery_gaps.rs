@@ -10,7 +10,7 @@ use std::time::Duration;
 use testkit::{Hosts, TIMEOUT, assert_has, temp_dir, until, wait_for};
 
 /// Host 1 has the catalog, and two ranges that meet at "m". Host 2 has nothing.
-fn with_empty_second_host() -> Hosts {
+pub(crate) fn with_empty_second_host() -> Hosts {
     let mut hosts = start(1, |_| manual_store(NEVER));
     let kv = create::<Kv>(&hosts, "kv", 1);
     divide(&kv, "m");
@@ -68,6 +68,10 @@ fn a_key_space_that_was_lost_with_the_catalog_is_missing_until_it_is_given_up() 
     assert_cannot_create(&hosts);
     assert_eq!(gone(&recover(&hosts, false)), [first]);
     wait_for("the gap", || !cluster.ranges(TIMEOUT).wait().unwrap().faults.is_empty());
+    let findings = || cluster.health(TIMEOUT).wait().unwrap().findings;
+    wait_for("the cause", || findings().iter().any(|it| it.cause.contains("since the catalog was rebuilt")));
+    let refusal = kv(&hosts[2]).with_timeout(Duration::from_secs(1)).fill_gaps([HostId(2)]).wait().unwrap_err();
+    assert!(!refusal.may_have_applied, "{refusal}");
 
     until("the deletion", || cluster.delete_group(first, TIMEOUT).wait().ok());
     assert_gaps(&recover(&hosts, false), &[""]);
@@ -85,20 +89,6 @@ fn a_rebuilt_catalog_knows_the_lost_key_space_before_it_is_used() {
     wait_for("the new catalog", || hosts[2].cluster().record() != lost);
     hosts.restart(2);
     assert_cannot_create(&hosts);
-}
-
-#[test]
-fn no_gap_is_filled_while_a_host_that_has_missed_the_rebuild_may_return() {
-    let mut hosts = with_empty_second_host();
-    move_replica(&hosts[2], range_of(&kv(&hosts[1]), "").group, 1, 2);
-    hosts.close(1);
-    until("the rebuild", || hosts[2].cluster().init(InitOptions::default().rebuild([HostId(1)])).wait().ok());
-    wait_for("the refusal", || {
-        let error = kv(&hosts[2]).with_timeout(Duration::from_secs(3)).fill_gaps([HostId(2)]).wait().unwrap_err();
-        error.to_string().contains("host 1 may have the keys")
-    });
-    hosts.open(1);
-    assert_eq!(kv(&hosts[2]).get("x").wait().unwrap(), Some("kept".into()));
 }
 
 #[test]

@@ -168,6 +168,12 @@ pub(super) fn is_lost(host: HostId, store: StoreId, own: &Notice, theirs: &Notic
     theirs.ban != Ban::None && is_earlier && ours.cluster == said.cluster && !will_join
 }
 
+/// Whether a host and a peer that it has not banned both serve on one timeline.
+pub(super) fn serve_together(own: &Notice, theirs: &Notice) -> bool {
+    let timeline = |notice: &Notice| notice.statement.timeline().filter(|_| !notice.statement.is_replaced);
+    timeline(own).is_some() && timeline(own) == timeline(theirs) && !matches!(own.ban, Ban::Store(_))
+}
+
 /// Whether a settled host gives way to another timeline, whose plan names it.
 ///
 /// It does if a majority of its own plan's hosts are there. Otherwise a majority of the other plan's must be. Then the

@@ -9,10 +9,12 @@
 //! - A record is durable before it is stated or acted on.
 
 mod agreement;
+mod dismissal;
 mod gate;
 mod problems;
 mod writer;
 
+pub(crate) use dismissal::Dismissal;
 pub(crate) use gate::Gate;
 
 use crate::state::HostShared;
@@ -20,6 +22,7 @@ use crate::state::peers::timeline::record::{self, Ban, Notice, REPLACED, Record,
 use crate::state::peers::timeline::{Routes, nonce};
 use crate::status::timeline::{TimelineId, TimelineState, TimelineStatus};
 use bytes::Bytes;
+use dismissal::DismissalJob;
 use longboat_io::Spawner;
 use longboat_raft::{HostId, StoreId, Time, stable_hash};
 use longboat_transport::wire::timeline::{self as wire, Opened};
@@ -27,7 +30,7 @@ use longboat_transport::{FrameSink, Lane, NOTICE_BYTES_MAX, Transport};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use writer::{BanJob, Write};
+use writer::Write;
 
 /// The feature level of seals and statements.
 pub const TIMELINE_LEVEL: u32 = 3;
@@ -54,7 +57,7 @@ pub(crate) struct Gatekeeper {
     peers: BTreeMap<HostId, Peer>,
     /// What the hosts that refuse this one's handshake have said. It can only stop this host.
     refusers: BTreeMap<HostId, Notice>,
-    /// A recovery has declared this host lost.
+    /// The host has had a [`Dismissal`].
     is_lost: bool,
     /// Whether anything has happened since the last review.
     has_news: bool,
@@ -64,8 +67,8 @@ pub(crate) struct Gatekeeper {
     progress_at: Time,
     /// Set while the host is halted to record its successor.
     recording_until: Option<Time>,
-    /// When a lost host fails, even if its ban is not recorded yet.
-    banning_until: Option<Time>,
+    /// When a lost host fails, even if its dismissal is not recorded yet.
+    dismissing: Option<(Time, Dismissal)>,
 }
 
 /// What is being made durable.
@@ -101,7 +104,7 @@ impl Gatekeeper {
         let (has_news, progress_at) = (record.is_some(), host.clock.now());
         let keeper = Self {
             refusers: BTreeMap::new(),
-            is_lost: host.is_banned(host.config.host),
+            is_lost: Dismissal::of(&host).is_some(),
             host,
             gate,
             pool,
@@ -113,7 +116,7 @@ impl Gatekeeper {
             repeat_at: None,
             reminded_at: progress_at,
             recording_until: None,
-            banning_until: None,
+            dismissing: None,
             progress_at,
         };
         keeper.open_routes();
@@ -125,10 +128,13 @@ impl Gatekeeper {
     pub(crate) fn poll(&mut self, now: Time, sink: &mut dyn FrameSink) -> usize {
         // First, so that nothing which was delivered on the former timeline is still being handled.
         self.finish_write(now, sink);
-        if self.banning_until.take_if(|until| *until <= now).is_some() {
-            self.host.fail_as_lost();
+        if let Some((_, dismissal)) = self.dismissing.take_if(|(until, _)| *until <= now) {
+            dismissal.fail(&self.host);
         }
         let frames = Arc::clone(&self.gate).poll(&mut Filter { keeper: self, sink });
+        if !self.is_lost && self.is_excluded() {
+            self.dismiss(Dismissal::Excluded);
+        }
         let is_due = self.repeat_at.take_if(|at| *at <= now).is_some();
         if !self.host.stores.timeline.is_plain() && (is_due || self.repeat_at.is_none()) {
             self.note_wanted();
@@ -148,7 +154,7 @@ impl Gatekeeper {
 
     /// When to poll again, if nothing arrives.
     pub(crate) fn deadline(&self) -> Option<Time> {
-        self.repeat_at.into_iter().chain(self.banning_until).min()
+        self.repeat_at.into_iter().chain(self.dismissing.map(|(until, _)| until)).min()
     }
 
     /// The timeline whose frames pass. There is none while the host agrees on one, or adopts one.
@@ -158,6 +164,10 @@ impl Gatekeeper {
             (None, Some((Change::Record(_), _))) => None,
             (None, _) => Some(TimelineId::ZERO),
         }
+    }
+
+    fn is_excluded(&self) -> bool {
+        self.host.stores.timeline.exclusion.is_excluded()
     }
 
     fn admits(&self, peer: &Peer) -> bool {
@@ -178,14 +188,15 @@ impl Gatekeeper {
     /// What this host has to tell a peer with this store.
     fn notice(&self, to: HostId, store: Option<StoreId>) -> Notice {
         let (decided_at, ban) = (self.host.stores.timeline.decided_at(), self.host.stores.recoveries.ban_of(to, store));
-        Notice { statement: self.statement(), decided_at, ban }
+        let catalog = self.host.stores.timeline.exclusion.later_catalog();
+        Notice { statement: self.statement(), decided_at, ban, catalog }
     }
 
     fn store_of(&self, peer: HostId) -> Option<StoreId> {
         Some(self.peers.get(&peer)?.process?.0)
     }
 
-    /// Notes that a peer with this store runs, and stops the host if it tells of a recovery that has declared it lost.
+    /// Notes that a peer with this store runs, and stops the host if it tells of a recovery or a rebuild that excludes it.
     fn heed(&mut self, from: HostId, store: Option<StoreId>, theirs: &Notice) {
         self.has_news = true;
         let (said, cluster) = (&theirs.statement, self.host.stores.timeline.cluster());
@@ -193,12 +204,20 @@ impl Gatekeeper {
             self.host.links.stated_apart(self.host.clock.now(), from);
         }
         let (host, own_store) = (self.host.config.host, self.host.incarnations.store());
-        if !self.is_lost && agreement::is_lost(host, own_store, &self.notice(from, store), theirs) {
-            self.is_lost = true;
+        let own = self.notice(from, store);
+        if !self.is_lost && agreement::is_lost(host, own_store, &own, theirs) {
             self.host.halt_as_lost();
-            self.banning_until = Some(self.host.clock.now().plus_nanos(RECORDING_NANOS));
-            self.pool.spawn(Box::new(BanJob(Arc::clone(&self.host))));
+            self.dismiss(Dismissal::Banned);
+        } else if let Some(catalog) = theirs.catalog.filter(|_| agreement::serve_together(&own, theirs)) {
+            self.host.hear_of_catalog(catalog);
         }
+    }
+
+    /// Records why the host has halted.
+    fn dismiss(&mut self, dismissal: Dismissal) {
+        (self.is_lost, self.has_news) = (true, true);
+        self.dismissing = Some((self.host.clock.now().plus_nanos(RECORDING_NANOS), dismissal));
+        self.pool.spawn(Box::new(DismissalJob(Arc::clone(&self.host), dismissal)));
     }
 
     /// The peer's record, if it is that of a restore whose hosts a later recovery has declared lost.
@@ -385,7 +404,7 @@ impl Gatekeeper {
 
     fn open_routes(&self) {
         let peers = |is_admitted| self.peers.iter().filter(move |(_, peer)| self.admits(peer) == is_admitted);
-        self.host.stores.timeline.set_routes(match self.timeline() {
+        self.host.stores.timeline.set_routes(match self.timeline().filter(|_| !self.is_excluded()) {
             Some(TimelineId::ZERO) => Routes::Except(peers(false).map(|(host, _)| *host).collect()),
             Some(id) => Routes::Only(id, peers(true).map(|(host, _)| *host).collect()),
             None => Routes::None,
@@ -453,7 +472,9 @@ impl Filter<'_> {
 
     fn admits(&mut self, from: HostId, sealed: TimelineId) -> bool {
         let keeper = &mut *self.keeper;
-        if sealed == TimelineId::ZERO && keeper.host.stores.timeline.is_plain() {
+        if keeper.is_excluded() {
+            return false;
+        } else if sealed == TimelineId::ZERO && keeper.host.stores.timeline.is_plain() {
             return true;
         } else if keeper.timeline() != Some(sealed) {
             return false;
@@ -504,14 +525,15 @@ impl FrameSink for Filter<'_> {
             keeper.has_news = true;
             keeper.report(self.sink);
         }
-        if keeper.record.is_some() || keeper.host.stores.recoveries.ban_of(host, Some(store)) == Ban::Store(store) {
+        let notice = keeper.notice(host, Some(store));
+        if keeper.record.is_some() || notice.ban == Ban::Store(store) || notice.catalog.is_some() {
             keeper.state(host, true);
         }
     }
 
     fn notice_for(&mut self, host: HostId, store: StoreId) -> Vec<u8> {
         let mut notice = self.keeper.notice(host, Some(store));
-        if notice.statement.record.is_none() && notice.ban == Ban::None {
+        if notice.statement.record.is_none() && notice.ban == Ban::None && notice.catalog.is_none() {
             return Vec::new();
         }
         let is_long = record::encode(&notice).len() > NOTICE_BYTES_MAX;

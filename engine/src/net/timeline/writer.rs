@@ -1,6 +1,5 @@
 //! Writes the files of the gate on a pool, so that the poller never waits for the disk.
 
-use crate::state::HostShared;
 use crate::state::peers::fencing::PeerFile;
 use longboat_io::{Job, JobState, Spawner};
 use longboat_transport::Transport;
@@ -45,18 +44,6 @@ impl Job for WriteJob {
         self.outcome.get_or_init(|| written.is_ok());
         if let Some(poller) = self.poller.upgrade() {
             poller.wake();
-        }
-        JobState::Done
-    }
-}
-
-/// Bans the host's own store, which stops the host.
-pub(super) struct BanJob(pub(super) Arc<HostShared>);
-
-impl Job for BanJob {
-    fn step(&mut self, _budget: usize) -> JobState {
-        if let Err(error) = self.0.ban(&[(self.0.config.host, self.0.incarnations.store())]) {
-            tracing::warn!(%error, "cannot record that this host was declared lost");
         }
         JobState::Done
     }

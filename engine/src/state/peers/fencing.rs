@@ -128,6 +128,10 @@ impl PeerFile {
         Ok(self.read()?.values().map(|known| known.standing.store).collect())
     }
 
+    pub(crate) fn exists(&self, name: &str) -> io::Result<bool> {
+        self.disk.exists(&self.path(name))
+    }
+
     /// Reads a small file, if it exists.
     pub fn read_bytes(&self, name: &str, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
         let path = self.path(name);
@@ -168,7 +172,7 @@ impl PeerFile {
 
     /// Deletes a file durably, if it exists.
     pub(crate) fn remove(&self, name: &str) -> io::Result<()> {
-        if self.disk.exists(&self.path(name))? {
+        if self.exists(name)? {
             self.disk.remove_file(&self.path(name))?;
             self.disk.sync_dir(&self.dir)?;
         }

@@ -361,13 +361,6 @@ impl HostShared {
         written
     }
 
-    /// Fails a host that opens a banned store.
-    pub(crate) fn fail_if_banned(&self) {
-        if self.is_banned(self.config.host) {
-            self.fail_as_lost();
-        }
-    }
-
     /// Stops serving before the ban of its own store is written.
     pub(crate) fn halt_as_lost(&self) {
         self.halt(BANNED);

@@ -4,8 +4,10 @@
 //! - A store leaves its timeline only by a restore, unless it belongs to no cluster, or its plan has started one.
 //! - A store that waits for a timeline has no replica that has run.
 
+mod exclusion;
 pub(crate) mod record;
 
+pub use exclusion::{CatalogId, Exclusion};
 pub use record::RestorePlan;
 
 use crate::state::HostShared;
@@ -23,6 +25,8 @@ pub(crate) const EARLIER_MAX: usize = 256;
 
 /// The timeline of a host's store.
 pub struct Timeline {
+    /// Whether the store has missed a rebuild of the catalog on this timeline.
+    pub exclusion: Exclusion,
     pub(crate) file: PeerFile,
     /// The files, as they were when the store was opened.
     pub(crate) record: Option<Record>,
@@ -68,6 +72,7 @@ impl Timeline {
             is_waiting: AtomicBool::new(record.as_ref().is_some_and(|record| record.timeline().is_none())),
             decided_at: AtomicU64::new(DECIDED.read(&file)?.unwrap_or(0)),
             deciding: Mutex::default(),
+            exclusion: Exclusion::open(&file)?,
             file,
             record,
             successor,
@@ -99,9 +104,10 @@ impl Timeline {
         *belonging != Belonging::Adopting
     }
 
-    /// Whether a stopped host's last restore had this plan, and no other has replaced it.
+    /// Whether a stopped host's last restore had this plan, and it has missed no restore or rebuild since.
     pub fn has_plan(&self, plan: &RestorePlan) -> bool {
-        self.successor.is_none() && self.record.as_ref().is_some_and(|record| record.plan.digest == plan.digest)
+        let is_current = self.successor.is_none() && !self.exclusion.is_excluded();
+        is_current && self.record.as_ref().is_some_and(|record| record.plan.digest == plan.digest)
     }
 
     /// Whether a stopped host was last restored from this backup, or is on a timeline that `has_taken_it`.
@@ -133,6 +139,7 @@ impl Timeline {
         };
         let record = Record { plan, nonce, stage, joined, earlier: earlier.take(EARLIER_MAX).collect() };
         self.file.write(TIMELINE.name, &TIMELINE.encode(&record))?;
+        self.file.remove(exclusion::FILE)?;
         self.file.remove(REPLACED.name)
     }
 

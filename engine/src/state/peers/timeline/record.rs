@@ -1,6 +1,7 @@
 //! What a store records about its timeline, what hosts tell each other of it, and the files `timeline`, `replaced`
 //! and `decided`. See `docs/internals/timelines.md`.
 
+use super::CatalogId;
 use crate::state::peers::fencing::PeerFile;
 use crate::status::timeline::TimelineId;
 use longboat_raft::{HostId, StoreId, crc};
@@ -140,6 +141,8 @@ pub(crate) struct Notice {
     pub(crate) decided_at: u64,
     /// What its recoveries have declared of the receiver.
     pub(crate) ban: Ban,
+    /// Its catalog, unless that is the cluster's first.
+    pub(crate) catalog: Option<CatalogId>,
 }
 
 /// What recoveries have declared lost of a host.

@@ -1,0 +1,159 @@
+//! A data directory with ranges stops when it hears of a catalog that was rebuilt without it.
+
+use crate::recovery_gaps::with_empty_second_host;
+use crate::support::*;
+use longboat::{HostId, InitOptions, OnlineRestoreOptions, RecoverOptions, RestoreOptions, restore_backup};
+use std::ops::ControlFlow;
+use std::time::Duration;
+use testkit::{Hosts, TIMEOUT, assert_has, temp_dir, until, wait_for};
+
+/// Host 1 has the catalog and the range of "x". Host 2 has the first range.
+fn with_a_range_each() -> Hosts {
+    let hosts = with_empty_second_host();
+    move_replica(&hosts[2], range_of(&kv(&hosts[1]), "").group, 1, 2);
+    hosts
+}
+
+fn rebuild(hosts: &Hosts, lost: &[u64]) {
+    let options = InitOptions::default().rebuild(lost.iter().copied().map(HostId));
+    until("the rebuild", || hosts[2].cluster().init(options.clone()).wait().ok());
+}
+
+fn rebuild_without_host_1(hosts: &mut Hosts) {
+    hosts.close(1);
+    rebuild(hosts, &[1]);
+}
+
+fn fill_and_write(hosts: &Hosts, via: u64) {
+    kv(&hosts[via]).fill_gaps([HostId(2)]).wait().unwrap();
+    kv(&hosts[via]).put("x", "new").wait().unwrap();
+}
+
+fn assert_is_excluded_on_return(hosts: &mut Hosts) {
+    hosts.open(1);
+    wait_for("the file `excluded`", || hosts.dir(1).join("excluded").exists());
+    assert_does_not_serve(hosts);
+    assert_ne!(hosts[1].cluster().record(), hosts[2].cluster().record());
+}
+
+fn assert_does_not_serve(hosts: &Hosts) {
+    assert_has(&until("the failure", || hosts[1].info().failed), "rebuilt without this data directory");
+    kv(&hosts[1]).with_timeout(Duration::from_secs(1)).get("x").wait().unwrap_err();
+}
+
+fn assert_reads(hosts: &Hosts, id: u64, value: &str) {
+    assert_eq!(kv(&hosts[id]).get("x").wait().unwrap(), Some(value.into()));
+}
+
+fn readmit(hosts: &mut Hosts) {
+    hosts.close(1);
+    for name in ["excluded", "cluster"] {
+        std::fs::remove_file(hosts.dir(1).join(name)).unwrap();
+    }
+    hosts.open(1);
+    wait_for("the record", || hosts[1].cluster().record() == hosts[2].cluster().record());
+}
+
+#[test]
+fn a_directory_does_not_serve_keys_that_were_filled_while_its_host_ran_on_an_empty_one() {
+    let (empty, mut hosts) = (temp_dir(), with_a_range_each());
+    hosts.close(1);
+    hosts.open_with(1, |s| s.config.data_dir = empty.path().join("1"));
+    rebuild(&hosts, &[]);
+    fill_and_write(&hosts, 2);
+    hosts.close(1);
+    assert_is_excluded_on_return(&mut hosts);
+    assert_reads(&hosts, 2, "new");
+
+    hosts.close_all();
+    hosts.open(1);
+    assert_does_not_serve(&hosts);
+}
+
+#[test]
+fn a_host_that_has_never_known_the_directory_excludes_it() {
+    let mut hosts = with_a_range_each();
+    rebuild_without_host_1(&mut hosts);
+    hosts.add_host();
+    until("the record", || hosts[3].cluster().record());
+    fill_and_write(&hosts, 3);
+    hosts.close(2);
+    hosts.open(1);
+    assert_does_not_serve(&hosts);
+    hosts.open(2);
+    assert_reads(&hosts, 3, "new");
+}
+
+#[test]
+fn a_restored_first_range_does_not_outlive_its_deletion_in_the_rebuilt_catalog() {
+    let (dir, mut hosts) = (temp_dir(), with_empty_second_host());
+    let [first, last] = ["", "x"].map(|key| range_of(&kv(&hosts[1]), key).group);
+    move_replica(&hosts[2], last, 1, 2);
+    back_up_whole(&hosts, dir.path());
+    until("the deletion", || hosts[1].cluster().delete_group(first, TIMEOUT).wait().ok());
+    hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    wait_for("the restored range", || hosts.holders(first).len() == 1);
+    if hosts.holders(first) == [2] {
+        move_replica(&hosts[2], first, 2, 1);
+        wait_for("the move", || hosts.holders(first) == [1]);
+    }
+    rebuild_without_host_1(&mut hosts);
+    let cluster = hosts[2].cluster();
+    let is_deleted = || cluster.group_record(first, TIMEOUT).wait().unwrap().is_some_and(|it| it.is_deleted());
+    wait_for("the deletion to begin", || {
+        cluster.delete_group(first, Duration::from_secs(2)).wait().is_ok() || is_deleted()
+    });
+    fill_and_write(&hosts, 2);
+    assert_is_excluded_on_return(&mut hosts);
+    assert!(is_deleted());
+}
+
+#[test]
+fn an_excluded_directory_brings_its_ranges_back_once_it_is_readmitted() {
+    let mut hosts = with_a_range_each();
+    rebuild_without_host_1(&mut hosts);
+    assert_is_excluded_on_return(&mut hosts);
+    readmit(&mut hosts);
+    assert_reads(&hosts, 2, "kept");
+    wait_for("health", || hosts[2].cluster().health(TIMEOUT).wait().unwrap().healthy);
+}
+
+#[test]
+fn a_recovery_reports_the_overlap_of_a_directory_that_was_readmitted_too_late() {
+    let mut hosts = with_a_range_each();
+    rebuild_without_host_1(&mut hosts);
+    fill_and_write(&hosts, 2);
+    assert_is_excluded_on_return(&mut hosts);
+    readmit(&mut hosts);
+    let recover = || hosts[2].cluster().recover(RecoverOptions::new([])).wait().ok();
+    let report = until("the overlap", || recover().filter(|report| !report.overlaps.is_empty()));
+    assert!(!report.is_complete() && report.overlaps[0].start == b"m", "{report:?}");
+}
+
+#[test]
+fn a_restore_of_the_cluster_brings_an_excluded_directory_back() {
+    let (dir, mut hosts) = (temp_dir(), with_a_range_each());
+    back_up_whole(&hosts, dir.path());
+    rebuild_without_host_1(&mut hosts);
+    assert_is_excluded_on_return(&mut hosts);
+    hosts.close_all();
+    for id in [1, 2] {
+        restore_backup(&hosts.config(id), dir.path(), RestoreOptions::default(), |_| ControlFlow::Continue(()))
+            .unwrap();
+        hosts.open(id);
+    }
+    [1, 2].into_iter().for_each(|id| assert_reads(&hosts, id, "kept"));
+}
+
+#[test]
+fn a_directory_without_ranges_rejoins() {
+    let mut hosts = with_a_range_each();
+    let last = range_of(&kv(&hosts[1]), "x").group;
+    move_replica(&hosts[2], last, 1, 2);
+    let placement = || hosts[1].cluster().node().host().factories.catalog().unwrap().groups();
+    wait_for("the catalog to be its only replica", || placement().len() == 1);
+    rebuild_without_host_1(&mut hosts);
+    hosts.open(1);
+    wait_for("the record", || hosts[1].cluster().record() == hosts[2].cluster().record());
+    assert_reads(&hosts, 1, "kept");
+}
