@@ -79,9 +79,9 @@ impl ClusterRecord {
         CatalogId { cluster: self.cluster.0, generation: self.generation, group: self.group }
     }
 
-    /// Fails, and stops the host, if that has ranges and this catalog was built without it.
-    pub(crate) fn check_includes(self, host: &HostShared) -> Result<()> {
-        if host.hear_of_catalog(self.id()) { Err(ClusterError::Unreachable(host.config.host)) } else { Ok(()) }
+    /// Fails, and stops the host, if that has ranges and this catalog of `peer` was built without it.
+    pub(crate) fn check_includes(self, host: &HostShared, peer: HostId) -> Result<()> {
+        if host.hear_of_catalog(peer, self.id()) { Err(ClusterError::Unreachable(host.config.host)) } else { Ok(()) }
     }
 
     /// A rebuild raises the generation too, but gives the catalog another group.
@@ -152,7 +152,9 @@ impl Stored {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
             Err(error) => return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display()))),
         };
-        let remedy = "is corrupt or has an unknown version; delete it, and the host copies it from another";
+        let remedy = "is corrupt or has an unknown version; if the directory has ranges, and the catalog was rebuilt since \
+            it last served, see \"A host has missed a rebuild\" in docs/operate/lost-quorum.md; otherwise delete it, and the \
+            host copies it from another";
         stored.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, format!("{} {remedy}", path.display())))
     }
 
@@ -259,8 +261,8 @@ impl Method for Exchange {
 }
 
 pub(crate) fn serve(node: &Arc<Node>) {
-    node.serve(|node, Exchange(offered), _| async move {
-        accept(&node, offered).await?;
+    node.serve(|node, Exchange(offered), call| async move {
+        accept(&node, call.from, offered).await?;
         Ok(Description {
             stored: node.local().records.stored(),
             store: node.host().incarnations.store(),
@@ -271,8 +273,8 @@ pub(crate) fn serve(node: &Arc<Node>) {
     });
 }
 
-async fn accept(node: &Arc<Node>, offered: Stored) -> Result<()> {
-    offered.established.map_or(Ok(()), |record| record.check_includes(node.host()))?;
+async fn accept(node: &Arc<Node>, from: HostId, offered: Stored) -> Result<()> {
+    offered.established.map_or(Ok(()), |record| record.check_includes(node.host(), from))?;
     let own = node.local().records.stored();
     if own.merged(offered) == own {
         return Ok(());
@@ -325,7 +327,7 @@ impl Node {
                 is_complete = false;
                 continue;
             };
-            accept(self, offer(stored.established)).await?;
+            accept(self, host, offer(stored.established)).await?;
             if records.established() != own {
                 break;
             }
@@ -411,7 +413,7 @@ impl Node {
             while let Some((host, answer)) = answers.next().await {
                 match answer {
                     Ok(Ok(Description { stored: Stored { established: established @ Some(_), .. }, .. })) => {
-                        accept(self, Stored { established, proposed: None }).await?;
+                        accept(self, host, Stored { established, proposed: None }).await?;
                         return self.catalog();
                     }
                     Err(error) if error.is_transient() => silent = Some(host),

@@ -125,7 +125,7 @@ pub(super) fn serve(node: &Arc<Node>) {
         if node.catalog_record().is_some_and(|own| own.cluster != record.cluster) {
             return Err(ClusterError::ClusterMismatch { host: call.from, other: node.rpc().id() });
         }
-        record.check_includes(node.host())?;
+        record.check_includes(node.host(), call.from)?;
         if node.catalog_record().is_none() {
             node.placement().forget_deletions_of_twins().await?;
         }

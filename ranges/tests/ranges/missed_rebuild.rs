@@ -119,6 +119,27 @@ fn an_excluded_directory_brings_its_ranges_back_once_it_is_readmitted() {
 }
 
 #[test]
+fn the_hosts_that_an_abandoned_rebuild_has_stopped_can_give_it_up() {
+    let mut hosts = with_empty_second_host();
+    rebuild_without_host_1(&mut hosts);
+    assert_is_excluded_on_return(&mut hosts);
+    assert_has(&hosts[1].info().failed.unwrap(), "host 2 reports");
+    hosts.close_all();
+    std::fs::remove_file(hosts.dir(1).join("excluded")).unwrap();
+    hosts.wipe(2);
+    [1, 2].into_iter().for_each(|id| hosts.open(id));
+    assert_reads(&hosts, 2, "kept");
+}
+
+#[test]
+fn the_remedy_for_a_corrupt_record_warns_of_a_rebuild() {
+    let mut hosts = with_empty_second_host();
+    hosts.close(1);
+    std::fs::write(hosts.dir(1).join("cluster"), "corrupt").unwrap();
+    assert_has(&hosts.try_open_with(1, |_| {}).unwrap_err().to_string(), "A host has missed a rebuild");
+}
+
+#[test]
 fn a_recovery_reports_the_overlap_of_a_directory_that_was_readmitted_too_late() {
     let mut hosts = with_a_range_each();
     rebuild_without_host_1(&mut hosts);

@@ -209,7 +209,7 @@ impl Gatekeeper {
             self.host.halt_as_lost();
             self.dismiss(Dismissal::Banned);
         } else if let Some(catalog) = theirs.catalog.filter(|_| agreement::serve_together(&own, theirs)) {
-            self.host.hear_of_catalog(catalog);
+            self.host.hear_of_catalog(from, catalog);
         }
     }
 

@@ -6,7 +6,7 @@
 
 use crate::state::HostShared;
 use crate::state::peers::fencing::PeerFile;
-use longboat_raft::GroupId;
+use longboat_raft::{GroupId, HostId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -28,21 +28,20 @@ pub struct CatalogId {
     pub group: GroupId,
 }
 
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 struct Catalogs {
     established: Option<CatalogId>,
-    proposed: Option<CatalogId>,
+    /// All since the host opened, because one may be established after a concurrent rebuild has replaced it here.
+    proposed: Vec<CatalogId>,
 }
 
 impl Catalogs {
     /// Two rebuilds that knew nothing of each other can have the same generation. Each side has then missed the other.
-    fn have_missed(self, theirs: CatalogId) -> bool {
+    fn have_missed(&self, theirs: CatalogId) -> bool {
         let is_replaced = |own: CatalogId| {
             own.cluster == theirs.cluster && own.generation <= theirs.generation && own.group != theirs.group
         };
-        // A concurrent rebuild may have replaced the proposal.
-        let has_taken_part = |own: CatalogId| own == theirs || own.generation > theirs.generation;
-        self.established.is_some_and(is_replaced) && !self.proposed.is_some_and(has_taken_part)
+        self.established.is_some_and(is_replaced) && !self.proposed.contains(&theirs)
     }
 }
 
@@ -59,7 +58,9 @@ impl Exclusion {
 
     /// Notes the store's durable records of its catalog, and of one that is being built.
     pub fn note_catalogs(&self, established: Option<CatalogId>, proposed: Option<CatalogId>) {
-        *self.catalogs.lock() = Catalogs { established, proposed };
+        let mut own = self.catalogs.lock();
+        own.established = established;
+        own.proposed.extend(proposed);
     }
 
     /// The established catalog, unless it is the cluster's first.
@@ -73,12 +74,12 @@ impl Exclusion {
 }
 
 impl HostShared {
-    /// Stops the host if this catalog, which a peer on its timeline uses, excludes it. Returns whether the host is excluded.
-    pub fn hear_of_catalog(&self, theirs: CatalogId) -> bool {
+    /// Stops the host if this catalog, which `peer` on its timeline uses, excludes it. Returns whether the host is excluded.
+    pub fn hear_of_catalog(&self, peer: HostId, theirs: CatalogId) -> bool {
         let exclusion = &self.stores.timeline.exclusion;
         let has_missed = exclusion.catalogs.lock().have_missed(theirs);
         if has_missed && self.factories.has_ranges() {
-            self.halt(REASON);
+            self.halt(&format!("host {peer} reports that {REASON}"));
             exclusion.is_excluded.store(true, SeqCst);
         }
         exclusion.is_excluded()
@@ -91,7 +92,10 @@ impl HostShared {
 
     pub(crate) fn fail_as_excluded(&self) {
         self.stop_serving(REASON, || {
-            tracing::error!(reason = REASON, "this host has missed a rebuild, and has stopped serving")
+            tracing::error!(
+                reason = self.lifecycle.failure(),
+                "this host has missed a rebuild, and has stopped serving"
+            )
         });
     }
 }
@@ -104,19 +108,20 @@ mod tests {
     fn only_a_rebuild_without_the_store_is_missed() {
         let id = |generation, group| CatalogId { cluster: 1, generation, group: GroupId(group) };
         for (proposed, theirs, is_missed) in [
-            (None, id(2, 20), false),
-            (None, id(1, 10), false),
-            (None, id(3, 20), false),
-            (None, CatalogId { cluster: 2, ..id(3, 30) }, false),
-            (Some(id(3, 30)), id(3, 30), false),
-            (Some(id(4, 40)), id(3, 30), false),
-            (None, id(3, 30), true),
-            (None, id(2, 21), true),
-            (Some(id(3, 31)), id(3, 30), true),
-            (Some(id(3, 30)), id(4, 40), true),
+            (vec![], id(2, 20), false),
+            (vec![], id(1, 10), false),
+            (vec![], id(3, 20), false),
+            (vec![], CatalogId { cluster: 2, ..id(3, 30) }, false),
+            (vec![id(3, 30)], id(3, 30), false),
+            (vec![id(3, 30), id(4, 40)], id(3, 30), false),
+            (vec![id(4, 40)], id(3, 30), true),
+            (vec![], id(3, 30), true),
+            (vec![], id(2, 21), true),
+            (vec![id(3, 31)], id(3, 30), true),
+            (vec![id(3, 30)], id(4, 40), true),
         ] {
             let own = Catalogs { established: Some(id(2, 20)), proposed };
-            assert_eq!(own.have_missed(theirs), is_missed, "{proposed:?} {theirs:?}");
+            assert_eq!(own.have_missed(theirs), is_missed, "{:?} {theirs:?}", own.proposed);
             assert!(!Catalogs::default().have_missed(theirs));
         }
     }
