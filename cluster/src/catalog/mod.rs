@@ -66,6 +66,7 @@ impl Node {
     ) -> io::Result<()> {
         let records = record::Records::open(file)?;
         records.stored().note_catalogs(self.host());
+        self.host().stores.timeline.exclusion.begin_rejoin()?;
         let client = self.clients().client::<_, machine::CatalogMachine>(FACTORY).map_err(io::Error::other)?;
         let local = Local { records, zone, client, tokens: AtomicU64::new(0), on_record };
         assert!(self.catalog.set(local).is_ok(), "the catalog is started once");

@@ -6,7 +6,8 @@
 //! Invariants:
 //! - Both only move to higher generations, and are durable before they take effect.
 //! - A host that has a record stays on its timeline.
-//! - A host with ranges takes the record of a rebuilt catalog only if it has taken part in the rebuild.
+//! - A host with ranges takes the record of a rebuilt catalog only if it has taken part in the rebuild, or may rejoin.
+//! - A host that has missed a rebuild forgets its deletions of later epochs, which the new catalog may use again.
 //! - Below feature level 3 a restore starts no timeline. A host that has missed one forgets its deletions, which the
 //!   restore may have undone, before it takes the new record. It tells another host of a deletion only after the two have compared their records.
 //! - A host that joins a cluster after its initialization forgets its deletions too. The catalog has all of the cluster's
@@ -15,6 +16,7 @@
 use super::{Catalog, REQUEST_TIMEOUT, RETRY_PAUSE, Result, TICK};
 use crate::rpc::Method;
 use crate::{ClusterError, Node};
+use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::state::peers::timeline::CatalogId;
 use longboat_engine::{HostShared, PeerFile, TimelineId};
 use longboat_raft::{GroupId, HostId, StoreId, crc::crc32c};
@@ -75,7 +77,7 @@ impl ClusterRecord {
         Self { generation: self.generation.saturating_add(1), ..self }
     }
 
-    fn id(self) -> CatalogId {
+    pub(crate) fn id(self) -> CatalogId {
         CatalogId { cluster: self.cluster.0, generation: self.generation, group: self.group }
     }
 
@@ -230,6 +232,9 @@ impl Records {
             placement.retain_deletions(|_| false);
             placement.flush()?;
         }
+        if before.established.is_some() && merged.established.is_some_and(|new| !before.names(new.group)) {
+            forget_deletions_of_later_epochs(host)?;
+        }
         merged.write(&file)?;
         merged.note_catalogs(host);
         *self.stored.lock() = merged;
@@ -239,6 +244,13 @@ impl Records {
         }
         Ok(before.established.is_none() && merged.established.is_some())
     }
+}
+
+/// No restore or recovery begins a first epoch, so only the other deletions could end a life that has begun since.
+fn forget_deletions_of_later_epochs(host: &HostShared) -> io::Result<()> {
+    let Some(placement) = host.factories.catalog() else { return Ok(()) };
+    placement.retain_deletions(|group| placement.deleted(group).is_some_and(|it| it.history().epoch() <= FIRST_EPOCH));
+    placement.flush()
 }
 
 /// Offers records to a host, which keeps those that are later than its own.

@@ -354,6 +354,7 @@ impl Reconciler {
             self.compared.clear();
         }
         let scan = self.pass(catalog).await?;
+        end_rejoin(catalog).await?;
         catalog.register(&summary, mark).await.map(|()| scan)
     }
 
@@ -423,6 +424,17 @@ impl Reconciler {
         }
         Ok(())
     }
+}
+
+/// Lets a host that rejoins after a rebuild restart, now that the catalog has its groups.
+async fn end_rejoin(catalog: &Catalog) -> Result<()> {
+    let (timeline, id) = (Arc::clone(&catalog.node.host().stores.timeline), catalog.record().id());
+    if timeline.exclusion.is_rejoining()
+        && let Err(error) = catalog.node.on_pool(move || timeline.exclusion.end_rejoin(id)).await?
+    {
+        tracing::warn!(%error, "cannot record that this host has rejoined");
+    }
+    Ok(())
 }
 
 /// Deletes the replicas of catalogs that have been replaced.

@@ -2,7 +2,10 @@
 
 use crate::recovery_gaps::with_empty_second_host;
 use crate::support::*;
-use longboat::{HostId, InitOptions, OnlineRestoreOptions, RecoverOptions, RestoreOptions, restore_backup};
+use longboat::{
+    GroupId, HostId, InitOptions, NodeHost, OnlineRestoreOptions, RecoverOptions, RestoreOptions, restore_backup,
+};
+use longboat_ranges::Kv;
 use std::ops::ControlFlow;
 use std::time::Duration;
 use testkit::{Hosts, TIMEOUT, assert_has, temp_dir, until, wait_for};
@@ -22,6 +25,29 @@ fn rebuild(hosts: &Hosts, lost: &[u64]) {
 fn rebuild_without_host_1(hosts: &mut Hosts) {
     hosts.close(1);
     rebuild(hosts, &[1]);
+}
+
+/// Returns that directory.
+fn rebuild_with_host_1_on_an_empty_directory(hosts: &mut Hosts) -> impl Drop + use<> {
+    let empty = temp_dir();
+    hosts.close(1);
+    hosts.open_with(1, |s| s.config.data_dir = empty.path().join("1"));
+    rebuild(hosts, &[]);
+    empty
+}
+
+fn await_no_ranges_on_host_1(hosts: &Hosts) {
+    let placement = || hosts[1].cluster().node().host().factories.catalog().unwrap().groups();
+    wait_for("the catalog to be its only replica", || placement().len() == 1);
+}
+
+/// A restore may have put the only replica on any host.
+fn move_to(hosts: &Hosts, group: GroupId, to: u64) {
+    let [from] = until("a single replica", || <[u64; 1]>::try_from(hosts.holders(group)).ok());
+    if from != to {
+        move_replica(&hosts[to], group, from, to);
+    }
+    wait_for("the move", || hosts.holders(group) == [to]);
 }
 
 fn fill_and_write(hosts: &Hosts, via: u64) {
@@ -45,21 +71,79 @@ fn assert_reads(hosts: &Hosts, id: u64, value: &str) {
     assert_eq!(kv(&hosts[id]).get("x").wait().unwrap(), Some(value.into()));
 }
 
+fn begin_rejoin(hosts: &mut Hosts, peer: u64) {
+    // Its old catalog has a quorum, and ends the permission if it answers before the peer connects.
+    loop {
+        std::fs::write(hosts.dir(1).join("rejoin"), "").unwrap();
+        hosts.open(1);
+        let has_record = || hosts[1].cluster().record() == hosts[peer].cluster().record();
+        wait_for("the record", || has_record() || hosts[1].info().failed.is_some());
+        if has_record() {
+            return;
+        }
+        hosts.close(1);
+    }
+}
+
 fn readmit(hosts: &mut Hosts) {
     hosts.close(1);
-    for name in ["excluded", "cluster"] {
-        std::fs::remove_file(hosts.dir(1).join(name)).unwrap();
-    }
+    begin_rejoin(hosts, 2);
+    wait_for("the end of the exclusion", || !hosts.dir(1).join("excluded").exists());
+    hosts.restart(1);
+}
+
+#[test]
+fn a_directory_stays_excluded_until_the_catalog_has_its_ranges() {
+    let mut hosts = with_a_range_each();
+    rebuild_without_host_1(&mut hosts);
+    hosts.add_host();
+    until("the record", || hosts[3].cluster().record());
+    hosts.close(2);
+    begin_rejoin(&mut hosts, 3);
+    hosts.close(1);
+    hosts.open(2);
+    fill_and_write(&hosts, 2);
     hosts.open(1);
+    assert_does_not_serve(&hosts);
+    assert_reads(&hosts, 3, "new");
+}
+
+#[test]
+fn a_deletion_from_before_the_rebuild_spares_a_range_that_was_restored_since() {
+    let (dir, mut hosts) = (temp_dir(), start(1, |_| manual_store(NEVER)));
+    divide(&create::<Kv>(&hosts, "kv", 1), "m");
+    let [first, last] = ["", "x"].map(|key| range_of(&kv(&hosts[1]), key).group);
+    let restore = |host: &NodeHost| {
+        until("the restore", || host.cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().ok())
+    };
+    let delete = || until("the deletion", || hosts[1].cluster().delete_group(last, TIMEOUT).wait().ok());
+    back_up_whole(&hosts, dir.path());
+    delete();
+    // The last deletion has a higher epoch than the restore after the rebuild.
+    for _ in 0..2 {
+        restore(&hosts[1]);
+        delete();
+    }
+    hosts.add_host();
+    until("the record", || hosts[2].cluster().record());
+    move_replica(&hosts[2], first, 1, 2);
+    await_no_ranges_on_host_1(&hosts);
+    let _empty = rebuild_with_host_1_on_an_empty_directory(&mut hosts);
+    restore(&hosts[2]);
+    move_to(&hosts, last, 2);
+    kv(&hosts[2]).put("x", "new").wait().unwrap();
+
+    hosts.restart(1);
     wait_for("the record", || hosts[1].cluster().record() == hosts[2].cluster().record());
+    until("its report", || hosts[1].cluster().init(InitOptions::default()).wait().ok());
+    assert!(!hosts[2].cluster().group_record(last, TIMEOUT).wait().unwrap().unwrap().is_deleted());
+    assert_reads(&hosts, 1, "new");
 }
 
 #[test]
 fn a_directory_does_not_serve_keys_that_were_filled_while_its_host_ran_on_an_empty_one() {
-    let (empty, mut hosts) = (temp_dir(), with_a_range_each());
-    hosts.close(1);
-    hosts.open_with(1, |s| s.config.data_dir = empty.path().join("1"));
-    rebuild(&hosts, &[]);
+    let mut hosts = with_a_range_each();
+    let _empty = rebuild_with_host_1_on_an_empty_directory(&mut hosts);
     fill_and_write(&hosts, 2);
     hosts.close(1);
     assert_is_excluded_on_return(&mut hosts);
@@ -92,11 +176,7 @@ fn a_restored_first_range_does_not_outlive_its_deletion_in_the_rebuilt_catalog()
     back_up_whole(&hosts, dir.path());
     until("the deletion", || hosts[1].cluster().delete_group(first, TIMEOUT).wait().ok());
     hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
-    wait_for("the restored range", || hosts.holders(first).len() == 1);
-    if hosts.holders(first) == [2] {
-        move_replica(&hosts[2], first, 2, 1);
-        wait_for("the move", || hosts.holders(first) == [1]);
-    }
+    move_to(&hosts, first, 1);
     rebuild_without_host_1(&mut hosts);
     let cluster = hosts[2].cluster();
     let is_deleted = || cluster.group_record(first, TIMEOUT).wait().unwrap().is_some_and(|it| it.is_deleted());
@@ -171,8 +251,7 @@ fn a_directory_without_ranges_rejoins() {
     let mut hosts = with_a_range_each();
     let last = range_of(&kv(&hosts[1]), "x").group;
     move_replica(&hosts[2], last, 1, 2);
-    let placement = || hosts[1].cluster().node().host().factories.catalog().unwrap().groups();
-    wait_for("the catalog to be its only replica", || placement().len() == 1);
+    await_no_ranges_on_host_1(&hosts);
     rebuild_without_host_1(&mut hosts);
     hosts.open(1);
     wait_for("the record", || hosts[1].cluster().record() == hosts[2].cluster().record());

@@ -37,7 +37,7 @@ impl Job for DismissalJob {
         let Self(host, dismissal) = self;
         let written = match dismissal {
             Dismissal::Banned => host.ban(&[(host.config.host, host.incarnations.store())]),
-            Dismissal::Excluded => host.record_exclusion(),
+            Dismissal::Excluded => host.stores.timeline.exclusion.record(),
         };
         if let Err(error) = written {
             tracing::warn!(%error, "cannot record that the cluster has continued without this host");

@@ -72,7 +72,7 @@ impl Timeline {
             is_waiting: AtomicBool::new(record.as_ref().is_some_and(|record| record.timeline().is_none())),
             decided_at: AtomicU64::new(DECIDED.read(&file)?.unwrap_or(0)),
             deciding: Mutex::default(),
-            exclusion: Exclusion::open(&file)?,
+            exclusion: Exclusion::open(file.clone())?,
             file,
             record,
             successor,
@@ -139,7 +139,7 @@ impl Timeline {
         };
         let record = Record { plan, nonce, stage, joined, earlier: earlier.take(EARLIER_MAX).collect() };
         self.file.write(TIMELINE.name, &TIMELINE.encode(&record))?;
-        self.file.remove(exclusion::FILE)?;
+        self.exclusion.forget()?;
         self.file.remove(REPLACED.name)
     }
 
