@@ -157,6 +157,8 @@ pub struct SimHost {
     pub(crate) unreadable: BTreeSet<GroupId>,
     /// Its store refuses to open.
     pub(crate) is_refused: bool,
+    /// Its operator lets it rejoin whenever it has been excluded.
+    pub(crate) may_rejoin: bool,
     /// It was wiped, and runs with its former replica IDs.
     as_before: bool,
     /// Its process, while it runs.
@@ -205,6 +207,7 @@ impl SimHost {
             corrupt: Corruption::None,
             unreadable: BTreeSet::new(),
             is_refused: false,
+            may_rejoin: false,
             as_before: false,
             incarnation: None,
             lived: Vec::new(),
@@ -249,6 +252,12 @@ impl SimHost {
         let log = Recorder::new(opened.log, oracle, self.id);
         let log = Opened { log, store: opened.store, place: opened.place, groups: opened.groups };
         let file = PeerFile::new(Arc::clone(&disk), "/data");
+        if self.may_rejoin
+            && disk.exists(&file.path("excluded")).unwrap_or(true)
+            && let Err(error) = file.write("rejoin", &[])
+        {
+            return self.not_opened(error.into());
+        }
         let incarnations = match Incarnations::begin(file.clone(), log.store, self.clock.date(), log.place) {
             Ok(incarnations) => incarnations,
             Err(error) => return self.not_opened(error),
@@ -294,7 +303,7 @@ impl SimHost {
         let (node, zone) =
             (Node::new(&host, move || (1..=hosts).map(HostId).map(entry).collect()), entry(self.id).zone);
         self.lived.push((Arc::clone(&host.shared), Arc::clone(&spawner)));
-        if host.shared.is_banned(self.id) {
+        if host.shared.is_banned(self.id) || host.shared.stores.timeline.exclusion.is_excluded() {
             return self.refuse("host-refused-as-lost");
         }
         if is_outsider && host.shared.timeline_status().state == TimelineState::Replaced {

@@ -323,6 +323,7 @@ impl World {
             self.wipe_shards(host);
         }
         for host in &mut self.hosts {
+            host.may_rejoin = context.facts.rejoining.borrow().contains(&host.id);
             let permille =
                 context.facts.busy_pool.get().filter(|(id, _)| *id == host.id).map_or(0, |(_, permille)| permille);
             host.incarnation.iter_mut().for_each(|incarnation| incarnation.queued_permille = permille);

@@ -24,6 +24,7 @@ impl Workload {
         match episode {
             Episode::Lag => _ = self.lag().await,
             Episode::OnlineRestore => self.delete_and_restore().await,
+            Episode::Rebuild => self.count("rejoined hosts", self.sim.rebuild_and_rejoin().await),
             Episode::Restore => return self.restore_cluster().await,
             Episode::Recovery => return self.lose_and_recover().await,
         }

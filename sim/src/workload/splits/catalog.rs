@@ -105,6 +105,8 @@ pub(crate) struct Facts {
     pub(super) to_wipe: RefCell<BTreeSet<HostId>>,
     /// The hosts that have refused to start on their directories.
     pub(super) refused: RefCell<BTreeSet<HostId>>,
+    /// The hosts that have missed a rebuild of the catalog, and may rejoin.
+    pub(super) rejoining: RefCell<BTreeSet<HostId>>,
     /// Random faults must wait, so that they strike the mishap and not the initialization.
     pub(super) is_calm: Cell<bool>,
     /// The host whose pool of threads must be busy, and the jobs in 1,000 that wait for it.

@@ -35,6 +35,8 @@ pub enum Episode {
     Recovery,
     /// Groups are deleted, and restored into the running cluster.
     OnlineRestore,
+    /// Hosts miss a rebuild of the catalog, and return. Only extensions draw it.
+    Rebuild,
 }
 
 /// What a restore or a recovery leaves to be repaired.
@@ -53,6 +55,7 @@ impl Context {
                 Episode::Lag => _ = self.lag().await,
                 Episode::Restore => return self.restore_cluster().await,
                 Episode::OnlineRestore => _ = self.delete_and_restore().await,
+                Episode::Rebuild => _ = self.rebuild_and_rejoin().await,
                 Episode::Recovery => return self.lose_and_recover().await,
             }
             BTreeSet::new()
@@ -69,6 +72,7 @@ impl Context {
             episodes.extend(self.has(Feature::Recovery).then_some(Episode::Recovery));
             episodes.extend(self.features.restores_online().then_some(Episode::OnlineRestore));
         }
+        episodes.extend((self.is_extension && self.has(Feature::Recovery)).then_some(Episode::Rebuild));
         while !episodes.is_empty() {
             self.pause(PAUSE_NANOS).await;
             let at = self.rng().below(episodes.len() as u64);

@@ -7,6 +7,7 @@ use longboat::{InitOptions, InitialMembers, NewGroup, PlacementError, RestoreOpt
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_raft::{HostId, ProposeOptions, ReplicaId};
 use longboat_rsm::{Pending, PendingBatch};
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -69,6 +70,27 @@ impl Context {
         self.rebuild(MAJORITY.into()).await;
         self.pause(SECOND).await;
         self.facts.held.take();
+    }
+
+    /// Rebuilds the catalog while hosts are down. They return, and those that are excluded rejoin as the runbook says.
+    /// Returns the number of those.
+    pub async fn rebuild_and_rejoin(&self) -> u64 {
+        self.await_catalog_voters().await;
+        let away = self.lose_hosts().await;
+        self.rebuild(away.clone()).await;
+        self.facts.rejoining.replace(away.clone());
+        self.facts.held.take();
+        self.awaits(format!("the hosts {away:?} do not join the rebuilt catalog"));
+        let (catalog, excluded) = (self.facts.record.get().map(|record| record.group), RefCell::new(BTreeSet::new()));
+        let has_joined = |id: &&HostId| {
+            let Some(host) = self.host(**id) else { return false };
+            let is_rejoining = host.shared.stores.timeline.exclusion.is_rejoining();
+            excluded.borrow_mut().extend(is_rejoining.then_some(**id));
+            !is_rejoining && host.cluster().record().map(|record| record.group) == catalog
+        };
+        self.wait_until(|| away.iter().filter(has_joined).count() == away.len()).await;
+        self.resume_requests();
+        excluded.into_inner().len() as u64
     }
 
     pub(super) async fn rebuild(&self, lost: BTreeSet<HostId>) {

@@ -62,6 +62,7 @@ impl Context {
                 && host.shared.timeline_status().id.is_some()
         };
         self.wait_until(|| !self.has(Feature::Catalog) || self.hosts().iter().any(knows_catalog)).await;
+        self.facts.rejoining.borrow_mut().retain(|host| !lost.contains(host));
         self.hold(lost.clone()).await;
         self.pause_requests().await;
         lost
