@@ -7,7 +7,7 @@
 //! - Both only move to higher generations, and are durable before they take effect.
 //! - A host that has a record stays on its timeline.
 //! - A host with ranges takes the record of a rebuilt catalog only if it has taken part in the rebuild, or may rejoin.
-//! - A host that has missed a rebuild forgets its deletions of later epochs, which the new catalog may use again.
+//! - A host that joins a missed rebuild unasked forgets its deletions of later epochs, which may have been used again.
 //! - Below feature level 3 a restore starts no timeline. A host that has missed one forgets its deletions, which the
 //!   restore may have undone, before it takes the new record. It tells another host of a deletion only after the two have compared their records.
 //! - A host that joins a cluster after its initialization forgets its deletions too. The catalog has all of the cluster's
@@ -232,7 +232,10 @@ impl Records {
             placement.retain_deletions(|_| false);
             placement.flush()?;
         }
-        if before.established.is_some() && merged.established.is_some_and(|new| !before.names(new.group)) {
+        let has_missed_rebuild =
+            before.established.is_some() && merged.established.is_some_and(|new| !before.names(new.group));
+        // An operator lets a host rejoin only if no epoch has begun since.
+        if has_missed_rebuild && !host.stores.timeline.exclusion.is_rejoining() {
             forget_deletions_of_later_epochs(host)?;
         }
         merged.write(&file)?;

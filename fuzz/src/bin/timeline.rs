@@ -10,7 +10,9 @@ use longboat_raft::{HostId, StoreId};
 libfuzzer_sys::fuzz_target!(|data: &[u8]| bounded(FILE_BYTES_MAX, || {
     drop(longboat_transport::wire::timeline::open(data.to_vec().into()));
     let plan = RestorePlan { cluster: 1, backup: 2, digest: 3, hosts: [HostId(1)].into(), flags: String::new() };
-    for (name, magic) in [("timeline", b"LBTIMEL1"), ("replaced", b"LBREPLA1"), ("decided", b"LBDECID1")] {
+    for (name, magic) in
+        [("timeline", b"LBTIMEL1"), ("replaced", b"LBREPLA1"), ("excluded", b"LBEXCLU1"), ("decided", b"LBDECID1")]
+    {
         let file = with_file(name, magic, data);
         match Timeline::open(file.clone()) {
             Ok(timeline) => {

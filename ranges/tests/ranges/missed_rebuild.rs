@@ -7,6 +7,7 @@ use longboat::{
 };
 use longboat_ranges::Kv;
 use std::ops::ControlFlow;
+use std::path::Path;
 use std::time::Duration;
 use testkit::{Hosts, TIMEOUT, assert_has, temp_dir, until, wait_for};
 
@@ -50,6 +51,24 @@ fn move_to(hosts: &Hosts, group: GroupId, to: u64) {
     wait_for("the move", || hosts.holders(group) == [to]);
 }
 
+fn restore(host: &NodeHost, dir: &Path) {
+    until("the restore", || host.cluster().restore(dir, OnlineRestoreOptions::default()).wait().ok());
+}
+
+fn delete(host: &NodeHost, group: GroupId) {
+    until("the deletion", || host.cluster().delete_group(group, TIMEOUT).wait().ok());
+}
+
+/// A host that is off may keep it from finishing.
+fn begin_deletion(host: &NodeHost, group: GroupId) {
+    let attempt = || host.cluster().delete_group(group, Duration::from_secs(2)).wait();
+    wait_for("the deletion to begin", || attempt().is_ok() || is_deleted(host, group));
+}
+
+fn is_deleted(host: &NodeHost, group: GroupId) -> bool {
+    host.cluster().group_record(group, TIMEOUT).wait().unwrap().is_some_and(|it| it.is_deleted())
+}
+
 fn fill_and_write(hosts: &Hosts, via: u64) {
     kv(&hosts[via]).fill_gaps([HostId(2)]).wait().unwrap();
     kv(&hosts[via]).put("x", "new").wait().unwrap();
@@ -71,23 +90,14 @@ fn assert_reads(hosts: &Hosts, id: u64, value: &str) {
     assert_eq!(kv(&hosts[id]).get("x").wait().unwrap(), Some(value.into()));
 }
 
-fn begin_rejoin(hosts: &mut Hosts, peer: u64) {
-    // Its old catalog has a quorum, and ends the permission if it answers before the peer connects.
-    loop {
-        std::fs::write(hosts.dir(1).join("rejoin"), "").unwrap();
-        hosts.open(1);
-        let has_record = || hosts[1].cluster().record() == hosts[peer].cluster().record();
-        wait_for("the record", || has_record() || hosts[1].info().failed.is_some());
-        if has_record() {
-            return;
-        }
-        hosts.close(1);
-    }
+fn begin_rejoin(hosts: &mut Hosts) {
+    hosts.close(1);
+    std::fs::write(hosts.dir(1).join("rejoin"), "").unwrap();
+    hosts.open(1);
 }
 
 fn readmit(hosts: &mut Hosts) {
-    hosts.close(1);
-    begin_rejoin(hosts, 2);
+    begin_rejoin(hosts);
     wait_for("the end of the exclusion", || !hosts.dir(1).join("excluded").exists());
     hosts.restart(1);
 }
@@ -98,8 +108,13 @@ fn a_directory_stays_excluded_until_the_catalog_has_its_ranges() {
     rebuild_without_host_1(&mut hosts);
     hosts.add_host();
     until("the record", || hosts[3].cluster().record());
-    hosts.close(2);
-    begin_rejoin(&mut hosts, 3);
+    assert_is_excluded_on_return(&mut hosts);
+    [2, 3].into_iter().for_each(|id| hosts.close(id));
+    begin_rejoin(&mut hosts);
+    until("its report to the old catalog", || hosts[1].cluster().init(InitOptions::default()).wait().ok());
+    // This host has the record of the new catalog, but no replica of it.
+    hosts.open(3);
+    wait_for("the record", || hosts[1].cluster().record() == hosts[3].cluster().record());
     hosts.close(1);
     hosts.open(2);
     fill_and_write(&hosts, 2);
@@ -109,34 +124,61 @@ fn a_directory_stays_excluded_until_the_catalog_has_its_ranges() {
 }
 
 #[test]
+fn a_needless_permission_to_rejoin_has_no_effect() {
+    let mut hosts = start(1, |_| manual_store(NEVER));
+    begin_rejoin(&mut hosts);
+    hosts.restart(1);
+    assert!(hosts[1].info().failed.is_none() && !hosts.dir(1).join("rejoin").exists());
+}
+
+#[test]
+fn a_rejoining_directory_finishes_the_deletion_of_a_restored_range() {
+    let (dir, mut hosts) = (temp_dir(), with_empty_second_host());
+    let last = range_of(&kv(&hosts[1]), "x").group;
+    back_up_whole(&hosts, dir.path());
+    delete(&hosts[1], last);
+    restore(&hosts[1], dir.path());
+    move_to(&hosts, last, 2);
+    hosts.close(2);
+    begin_deletion(&hosts[1], last);
+    kv(&hosts[1]).fill_gaps([HostId(1)]).wait().unwrap();
+    kv(&hosts[1]).put("x", "new").wait().unwrap();
+    let recorded = || hosts[1].cluster().node().host().factories.deleted(last);
+    wait_for("its record of the deletion", || recorded().is_some_and(|it| it.history().epoch().0 == 2));
+    hosts.close(1);
+    hosts.open(2);
+    rebuild(&hosts, &[]);
+    assert_is_excluded_on_return(&mut hosts);
+    readmit(&mut hosts);
+    wait_for("the deletion", || hosts.holders(last).is_empty());
+    assert_reads(&hosts, 2, "new");
+}
+
+#[test]
 fn a_deletion_from_before_the_rebuild_spares_a_range_that_was_restored_since() {
     let (dir, mut hosts) = (temp_dir(), start(1, |_| manual_store(NEVER)));
     divide(&create::<Kv>(&hosts, "kv", 1), "m");
     let [first, last] = ["", "x"].map(|key| range_of(&kv(&hosts[1]), key).group);
-    let restore = |host: &NodeHost| {
-        until("the restore", || host.cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().ok())
-    };
-    let delete = || until("the deletion", || hosts[1].cluster().delete_group(last, TIMEOUT).wait().ok());
     back_up_whole(&hosts, dir.path());
-    delete();
+    delete(&hosts[1], last);
     // The last deletion has a higher epoch than the restore after the rebuild.
     for _ in 0..2 {
-        restore(&hosts[1]);
-        delete();
+        restore(&hosts[1], dir.path());
+        delete(&hosts[1], last);
     }
     hosts.add_host();
     until("the record", || hosts[2].cluster().record());
     move_replica(&hosts[2], first, 1, 2);
     await_no_ranges_on_host_1(&hosts);
     let _empty = rebuild_with_host_1_on_an_empty_directory(&mut hosts);
-    restore(&hosts[2]);
+    restore(&hosts[2], dir.path());
     move_to(&hosts, last, 2);
     kv(&hosts[2]).put("x", "new").wait().unwrap();
 
     hosts.restart(1);
     wait_for("the record", || hosts[1].cluster().record() == hosts[2].cluster().record());
     until("its report", || hosts[1].cluster().init(InitOptions::default()).wait().ok());
-    assert!(!hosts[2].cluster().group_record(last, TIMEOUT).wait().unwrap().unwrap().is_deleted());
+    assert!(!is_deleted(&hosts[2], last));
     assert_reads(&hosts, 1, "new");
 }
 
@@ -174,18 +216,14 @@ fn a_restored_first_range_does_not_outlive_its_deletion_in_the_rebuilt_catalog()
     let [first, last] = ["", "x"].map(|key| range_of(&kv(&hosts[1]), key).group);
     move_replica(&hosts[2], last, 1, 2);
     back_up_whole(&hosts, dir.path());
-    until("the deletion", || hosts[1].cluster().delete_group(first, TIMEOUT).wait().ok());
-    hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    delete(&hosts[1], first);
+    restore(&hosts[1], dir.path());
     move_to(&hosts, first, 1);
     rebuild_without_host_1(&mut hosts);
-    let cluster = hosts[2].cluster();
-    let is_deleted = || cluster.group_record(first, TIMEOUT).wait().unwrap().is_some_and(|it| it.is_deleted());
-    wait_for("the deletion to begin", || {
-        cluster.delete_group(first, Duration::from_secs(2)).wait().is_ok() || is_deleted()
-    });
+    begin_deletion(&hosts[2], first);
     fill_and_write(&hosts, 2);
     assert_is_excluded_on_return(&mut hosts);
-    assert!(is_deleted());
+    assert!(is_deleted(&hosts[2], first));
 }
 
 #[test]

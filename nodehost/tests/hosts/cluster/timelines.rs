@@ -708,6 +708,7 @@ fn a_store_with_a_corrupt_file_of_the_cluster_fails_its_verification() {
     for name in [
         "timeline",
         "replaced",
+        "excluded",
         "decided",
         "unchecked",
         "refused",

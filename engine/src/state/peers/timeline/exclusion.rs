@@ -6,6 +6,7 @@
 //!   it serves nothing and exchanges only statements.
 //! - An operator can let it rejoin, for one start and one catalog. On disk it stays excluded until that has its groups.
 
+use super::record::EXCLUDED;
 use crate::state::HostShared;
 use crate::state::peers::fencing::PeerFile;
 use longboat_raft::{GroupId, HostId};
@@ -14,9 +15,7 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
-/// An empty file, which keeps the store excluded after a restart.
-const EXCLUDED: &str = "excluded";
-/// The file with which an operator lets it rejoin.
+/// The file with which an operator lets an excluded store rejoin.
 const REJOIN: &str = "rejoin";
 const REASON: &str = "the catalog was rebuilt without this data directory, so other ranges may have the keys of its own; stop \
     the host, keep the directory, and see \"A host has missed a rebuild\" in docs/operate/lost-quorum.md";
@@ -44,13 +43,17 @@ struct Catalogs {
     established: Option<CatalogId>,
     /// All since the host opened, because one may be established after a concurrent rebuild has replaced it here.
     proposed: Vec<CatalogId>,
-    rejoin: Option<Rejoin>,
+    standing: Standing,
 }
 
-/// An operator's permission to take a catalog that the store has missed.
-struct Rejoin {
-    /// The first one that it has heard of.
-    target: Option<CatalogId>,
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Standing {
+    #[default]
+    Included,
+    /// The store has missed this catalog.
+    Excluded(CatalogId),
+    /// The same, and an operator lets it take that catalog.
+    Rejoining(CatalogId),
 }
 
 impl Catalogs {
@@ -58,14 +61,19 @@ impl Catalogs {
         self.established.is_some_and(|own| own.is_replaced_by(theirs)) && !self.proposed.contains(&theirs)
     }
 
-    /// Returns whether the store has missed this catalog, and may not rejoin it.
-    fn hear_of(&mut self, theirs: CatalogId) -> bool {
-        self.have_missed(theirs) && self.rejoin.as_mut().is_none_or(|it| *it.target.get_or_insert(theirs) != theirs)
+    /// No permission covers a rival of the same generation, since the store would never take its record.
+    fn may_rejoin(&self, theirs: CatalogId) -> bool {
+        self.standing == Standing::Rejoining(theirs)
+            && self.established.is_none_or(|own| own.generation < theirs.generation)
     }
 
     fn end_rejoin(&mut self, catalog: CatalogId) -> bool {
-        let is_reached = |it: &mut Rejoin| it.target.is_none_or(|target| !catalog.is_replaced_by(target));
-        self.established == Some(catalog) && self.rejoin.take_if(is_reached).is_some()
+        let is_reached = matches!(self.standing, Standing::Rejoining(missed) if !catalog.is_replaced_by(missed));
+        let has_ended = is_reached && self.established == Some(catalog);
+        if has_ended {
+            self.standing = Standing::Included;
+        }
+        has_ended
     }
 }
 
@@ -73,6 +81,7 @@ impl Catalogs {
 pub struct Exclusion {
     file: PeerFile,
     catalogs: Mutex<Catalogs>,
+    /// Spares frames the lock.
     is_excluded: AtomicBool,
     /// Held while the file `excluded` changes.
     writing: Mutex<()>,
@@ -80,23 +89,26 @@ pub struct Exclusion {
 
 impl Exclusion {
     pub(super) fn open(file: PeerFile) -> io::Result<Self> {
-        let rejoin = file.exists(REJOIN)?.then_some(Rejoin { target: None });
-        let is_excluded = AtomicBool::new(rejoin.is_none() && file.exists(EXCLUDED)?);
-        let catalogs = Mutex::new(Catalogs { rejoin, ..Catalogs::default() });
+        let standing = match EXCLUDED.read(&file)? {
+            Some(missed) if file.exists(REJOIN)? => Standing::Rejoining(missed),
+            missed => missed.map_or(Standing::Included, Standing::Excluded),
+        };
+        let is_excluded = AtomicBool::new(matches!(standing, Standing::Excluded(_)));
+        let catalogs = Mutex::new(Catalogs { standing, ..Catalogs::default() });
         Ok(Self { file, catalogs, is_excluded, writing: Mutex::default() })
     }
 
     /// Uses up an operator's permission to rejoin, if there is one. Call it before the host meets a peer.
     ///
     /// # Errors
-    /// If the files cannot be changed.
+    /// If its file cannot be removed.
     pub fn begin_rejoin(&self) -> io::Result<()> {
-        if self.is_rejoining() { self.record().and_then(|()| self.file.remove(REJOIN)) } else { Ok(()) }
+        self.file.remove(REJOIN)
     }
 
     /// Whether the store serves only by that permission.
     pub fn is_rejoining(&self) -> bool {
-        self.catalogs.lock().rejoin.is_some()
+        matches!(self.catalogs.lock().standing, Standing::Rejoining(_))
     }
 
     /// Ends the exclusion, if `catalog` is the one that the store rejoins. It must have all its groups. Blocks.
@@ -106,18 +118,19 @@ impl Exclusion {
     pub fn end_rejoin(&self, catalog: CatalogId) -> io::Result<()> {
         let _alone = self.writing.lock();
         let has_ended = self.catalogs.lock().end_rejoin(catalog);
-        if has_ended && !self.is_excluded() { self.file.remove(EXCLUDED) } else { Ok(()) }
+        if has_ended { self.file.remove(EXCLUDED.name) } else { Ok(()) }
     }
 
     /// Keeps the store excluded after a restart. Blocks.
     pub(crate) fn record(&self) -> io::Result<()> {
         let _alone = self.writing.lock();
-        self.file.write(EXCLUDED, &[])
+        let Standing::Excluded(missed) = self.catalogs.lock().standing else { return Ok(()) };
+        self.file.write(EXCLUDED.name, &EXCLUDED.encode(&missed))
     }
 
     /// Removes the files from the store of a stopped host.
     pub(super) fn forget(&self) -> io::Result<()> {
-        [EXCLUDED, REJOIN].into_iter().try_for_each(|name| self.file.remove(name))
+        [EXCLUDED.name, REJOIN].into_iter().try_for_each(|name| self.file.remove(name))
     }
 
     /// Notes the store's durable records of its catalog, and of one that is being built.
@@ -142,8 +155,10 @@ impl HostShared {
     /// Stops the host if this catalog, which `peer` on its timeline uses, excludes it. Returns whether the host is excluded.
     pub fn hear_of_catalog(&self, peer: HostId, theirs: CatalogId) -> bool {
         let exclusion = &self.stores.timeline.exclusion;
-        let has_missed = exclusion.catalogs.lock().hear_of(theirs);
-        if has_missed && self.factories.has_ranges() {
+        let mut own = exclusion.catalogs.lock();
+        if own.have_missed(theirs) && !own.may_rejoin(theirs) && self.factories.has_ranges() {
+            own.standing = Standing::Excluded(theirs);
+            drop(own);
             self.halt(&format!("host {peer} reports that {REASON}"));
             exclusion.is_excluded.store(true, SeqCst);
         }
@@ -163,17 +178,28 @@ impl HostShared {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use longboat_io::RealDisk;
+    use std::sync::Arc;
 
     fn id(generation: u64, group: u64) -> CatalogId {
         CatalogId { cluster: 1, generation, group: GroupId(group) }
     }
 
     #[test]
+    fn version_1_of_the_file_names_the_missed_catalog() {
+        let file = PeerFile::new(Arc::new(RealDisk), concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures"));
+        assert_eq!(file.read_bytes(EXCLUDED.name, 100).expect("readable"), Some(EXCLUDED.encode(&id(2, 20))));
+        assert_eq!(Exclusion::open(file).expect("valid").catalogs.lock().standing, Standing::Excluded(id(2, 20)));
+    }
+
+    #[test]
     fn a_permission_holds_for_one_catalog_until_that_has_the_groups() {
         let [old, new, next] = [id(1, 10), id(2, 20), id(3, 30)];
-        let mut own = Catalogs { established: Some(old), proposed: Vec::new(), rejoin: Some(Rejoin { target: None }) };
-        assert!(!own.hear_of(new) && own.hear_of(next));
+        let mut own = Catalogs { established: Some(old), proposed: Vec::new(), standing: Standing::Rejoining(new) };
+        assert!(own.may_rejoin(new) && !own.may_rejoin(next));
         assert!(!own.end_rejoin(old) && !own.end_rejoin(new));
+        own.established = Some(id(2, 21));
+        assert!(!own.may_rejoin(new));
         own.established = Some(new);
         assert!(!own.end_rejoin(old) && own.end_rejoin(new));
     }
@@ -193,7 +219,7 @@ mod tests {
             (vec![id(3, 31)], id(3, 30), true),
             (vec![id(3, 30)], id(4, 40), true),
         ] {
-            let own = Catalogs { established: Some(id(2, 20)), proposed, rejoin: None };
+            let own = Catalogs { established: Some(id(2, 20)), proposed, standing: Standing::Included };
             assert_eq!(own.have_missed(theirs), is_missed, "{:?} {theirs:?}", own.proposed);
             assert!(!Catalogs::default().have_missed(theirs));
         }

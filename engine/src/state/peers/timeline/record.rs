@@ -1,5 +1,5 @@
-//! What a store records about its timeline, what hosts tell each other of it, and the files `timeline`, `replaced`
-//! and `decided`. See `docs/internals/timelines.md`.
+//! What a store records about its timeline, what hosts tell each other of it, and the files `timeline`, `replaced`,
+//! `excluded` and `decided`. See `docs/internals/timelines.md`.
 
 use super::CatalogId;
 use crate::state::peers::fencing::PeerFile;
@@ -25,6 +25,13 @@ pub(crate) const REPLACED: StoredFile<(HostId, Statement)> = StoredFile {
     magic: *b"LBREPLA1",
     remedy: "the host has missed a restore, so move the data directory away and keep it, and restore the host or \
              start it empty",
+    contents: PhantomData,
+};
+/// The rebuilt catalog that this store has missed.
+pub(crate) const EXCLUDED: StoredFile<CatalogId> = StoredFile {
+    name: "excluded",
+    magic: *b"LBEXCLU1",
+    remedy: "delete it only if \"A host has missed a rebuild\" in docs/operate/lost-quorum.md lets the directory serve again",
     contents: PhantomData,
 };
 
