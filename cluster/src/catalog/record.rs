@@ -18,6 +18,7 @@ use crate::rpc::Method;
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::state::peers::timeline::CatalogId;
+use longboat_engine::state::registry::placement_file::PlacementFile;
 use longboat_engine::{HostShared, PeerFile, TimelineId};
 use longboat_raft::{GroupId, HostId, StoreId, crc::crc32c};
 use parking_lot::Mutex;
@@ -235,25 +236,29 @@ impl Records {
         let has_missed_rebuild =
             before.established.is_some() && merged.established.is_some_and(|new| !before.names(new.group));
         // An operator lets a host rejoin only if no epoch has begun since.
-        if has_missed_rebuild && !host.stores.timeline.exclusion.is_rejoining() {
-            forget_deletions_of_later_epochs(host)?;
-        }
+        let outdated =
+            host.factories.catalog().filter(|_| has_missed_rebuild && !host.stores.timeline.exclusion.is_rejoining());
+        outdated.into_iter().for_each(forget_deletions_of_later_epochs);
+        outdated.map_or(Ok(()), PlacementFile::flush)?;
         merged.write(&file)?;
         merged.note_catalogs(host);
-        *self.stored.lock() = merged;
+        let mut stored = self.stored.lock();
+        // A host of the old catalog may have repeated one during the writes.
+        outdated.into_iter().for_each(forget_deletions_of_later_epochs);
+        *stored = merged;
+        drop(stored);
         self.former.lock().extend(before.records().map(|record| record.group).filter(|group| !merged.names(*group)));
         if merged.established != before.established {
             self.compared.lock().clear();
         }
+        outdated.map_or(Ok(()), PlacementFile::flush)?;
         Ok(before.established.is_none() && merged.established.is_some())
     }
 }
 
 /// No restore or recovery begins a first epoch, so only the other deletions could end a life that has begun since.
-fn forget_deletions_of_later_epochs(host: &HostShared) -> io::Result<()> {
-    let Some(placement) = host.factories.catalog() else { return Ok(()) };
+fn forget_deletions_of_later_epochs(placement: &PlacementFile) {
     placement.retain_deletions(|group| placement.deleted(group).is_some_and(|it| it.history().epoch() <= FIRST_EPOCH));
-    placement.flush()
 }
 
 /// Offers records to a host, which keeps those that are later than its own.

@@ -170,7 +170,7 @@ async fn delete(
             lock.begin_deletion(life, left()).await?.then_some(life).ok_or(ClusterError::LockLost)?
         }
     };
-    node.placement().finish_deletion(catalog, life, &Intent::Delete, left()).await?;
+    node.placement().finish_deletion(life, &Intent::Delete, left()).await?;
     catalog.finish(Command::Deleted(group, life.history.0)).await;
     Ok(())
 }

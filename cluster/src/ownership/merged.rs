@@ -32,7 +32,7 @@ impl Node {
         if catalog.begin(group, record, Intent::DeleteMerged, timeout).await?.is_some() {
             return Ok(());
         }
-        match self.placement().finish_deletion(&catalog, life, &Intent::DeleteMerged, timeout).await {
+        match self.placement().finish_deletion(life, &Intent::DeleteMerged, timeout).await {
             Ok(()) => catalog.finish(Command::Deleted(group, history.0)).await,
             Err(PlacementError::Closed) => return Err(ClusterError::Closed),
             Err(error) => {

@@ -40,8 +40,6 @@ struct Deletion {
     known: BTreeSet<HostId>,
     last_states: BTreeMap<ReplicaId, LastState>,
     is_merged: bool,
-    /// The catalog on whose word it deletes a later epoch. One that has replaced it may have used that epoch again.
-    catalog: Option<Catalog>,
 }
 
 impl Placement {
@@ -117,14 +115,12 @@ impl Placement {
     /// Repeats a deletion that the catalog has recorded.
     pub(crate) fn finish_deletion(
         self: &Arc<Self>,
-        catalog: &Catalog,
         GroupIdentity { group, history }: GroupIdentity,
         intent: &Intent,
         timeout: Duration,
     ) -> PendingPlacement<()> {
         let notice = Notice { group, deleted: DeletedGroup::new(history), remains: Remains::default(), exact: true };
-        let catalog = (history.epoch() > FIRST_EPOCH).then(|| catalog.clone());
-        let deletion = Deletion { is_merged: *intent == Intent::DeleteMerged, catalog, ..Deletion::new(notice) };
+        let deletion = Deletion { is_merged: *intent == Intent::DeleteMerged, ..Deletion::new(notice) };
         self.run(timeout, move |op| async move { deletion.run(&op).await })
     }
 
@@ -289,7 +285,7 @@ fn plan(found: &Survey, earlier: Option<DeletedGroup>) -> Result<Option<DeletedG
 impl Deletion {
     fn new(notice: Notice) -> Self {
         let (done, deferring, known) = Default::default();
-        Self { notice, done, deferring, known, last_states: BTreeMap::new(), is_merged: false, catalog: None }
+        Self { notice, done, deferring, known, last_states: BTreeMap::new(), is_merged: false }
     }
 
     async fn run(mut self, op: &Operation) -> Result<()> {
@@ -360,18 +356,10 @@ impl Deletion {
         &self.done | &self.deferring
     }
 
-    /// Those of `hosts` that may have another catalog than the one that has recorded the deletion.
-    fn withheld(&self, hosts: &BTreeSet<HostId>) -> BTreeSet<HostId> {
-        let Some(catalog) = &self.catalog else { return BTreeSet::new() };
-        let is_current = catalog.node.catalog_record().is_some_and(|own| own.group == catalog.id());
-        if is_current { hosts & &catalog.node.uncompared_hosts() } else { hosts.clone() }
-    }
-
     /// Has `hosts` delete the group, and narrows the record by their answers. Returns why some are not done.
     async fn tell(&mut self, op: &Operation, hosts: BTreeSet<HostId>) -> BTreeMap<HostId, PlacementError> {
-        let withheld = self.withheld(&hosts);
-        let mut failures = BTreeMap::from_iter(withheld.iter().map(|host| (*host, PlacementError::Unreachable(*host))));
-        for (host, receipt) in send(op, &hosts - &withheld, &self.notice).await {
+        let mut failures = BTreeMap::new();
+        for (host, receipt) in send(op, hosts, &self.notice).await {
             match receipt {
                 Ok(Receipt::Done { last_state, remains, known }) => {
                     self.done.insert(host);

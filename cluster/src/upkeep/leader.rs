@@ -119,7 +119,7 @@ async fn finish(catalog: Catalog, Unfinished { group, record, since, intent }: U
             }
         }
         Intent::Delete | Intent::DeleteMerged => placement
-            .finish_deletion(&catalog, record.identity(group), &intent, ATTEMPT_TIMEOUT)
+            .finish_deletion(record.identity(group), &intent, ATTEMPT_TIMEOUT)
             .await
             .map(|()| Command::Deleted(group, history.0)),
         // A split finishes by itself. If it has happened, or still does, the child's hosts report the child.

@@ -28,10 +28,9 @@ fn rebuild_without_host_1(hosts: &mut Hosts) {
     rebuild(hosts, &[1]);
 }
 
-/// Returns that directory.
+/// Host 1 must be closed. Returns that directory.
 fn rebuild_with_host_1_on_an_empty_directory(hosts: &mut Hosts) -> impl Drop + use<> {
     let empty = temp_dir();
-    hosts.close(1);
     hosts.open_with(1, |s| s.config.data_dir = empty.path().join("1"));
     rebuild(hosts, &[]);
     empty
@@ -155,6 +154,46 @@ fn a_rejoining_directory_finishes_the_deletion_of_a_restored_range() {
 }
 
 #[test]
+fn a_host_of_the_old_catalog_cannot_pass_a_deletion_on_to_one_of_the_new() {
+    let (dir, mut hosts) = (temp_dir(), with_a_range_each());
+    let last = range_of(&kv(&hosts[1]), "x").group;
+    back_up_whole(&hosts, dir.path());
+    delete(&hosts[1], last);
+    restore(&hosts[1], dir.path());
+    move_to(&hosts, last, 1);
+    hosts.close(2);
+    hosts.add_host();
+    until("the record", || hosts[3].cluster().record());
+    move_to(&hosts, last, 3);
+    await_no_ranges_on_host_1(&hosts);
+    hosts.wipe(3);
+    hosts.add_host();
+    until("the record", || hosts[4].cluster().record());
+    // It cannot finish without host 3, so hosts 1 and 4 keep repeating it.
+    begin_deletion(&hosts[1], last);
+    [1, 4].into_iter().for_each(|id| hosts.close(id));
+    hosts.open(2);
+    let _empty = rebuild_with_host_1_on_an_empty_directory(&mut hosts);
+    restore(&hosts[1], dir.path());
+    move_to(&hosts, last, 2);
+    kv(&hosts[2]).put("x", "new").wait().unwrap();
+
+    hosts.close(1);
+    // The pauses favour the order in which host 1 repeats it just after host 4 has joined the new catalog.
+    let pause = || std::thread::sleep(Duration::from_millis(300));
+    hosts.open_with(1, |s| s.is_introduced = false);
+    pause();
+    hosts.open_with(4, |s| s.is_introduced = false);
+    testkit::connect([&hosts[1], &hosts[4]]);
+    pause();
+    testkit::connect([&hosts[2], &hosts[4]]);
+    wait_for("the record", || hosts[1].cluster().record() == hosts[2].cluster().record());
+    until("their reports", || hosts[4].cluster().init(InitOptions::default()).wait().ok());
+    assert!(!is_deleted(&hosts[2], last));
+    assert_reads(&hosts, 2, "new");
+}
+
+#[test]
 fn a_deletion_from_before_the_rebuild_spares_a_range_that_was_restored_since() {
     let (dir, mut hosts) = (temp_dir(), start(1, |_| manual_store(NEVER)));
     divide(&create::<Kv>(&hosts, "kv", 1), "m");
@@ -170,6 +209,7 @@ fn a_deletion_from_before_the_rebuild_spares_a_range_that_was_restored_since() {
     until("the record", || hosts[2].cluster().record());
     move_replica(&hosts[2], first, 1, 2);
     await_no_ranges_on_host_1(&hosts);
+    hosts.close(1);
     let _empty = rebuild_with_host_1_on_an_empty_directory(&mut hosts);
     restore(&hosts[2], dir.path());
     move_to(&hosts, last, 2);
@@ -185,6 +225,7 @@ fn a_deletion_from_before_the_rebuild_spares_a_range_that_was_restored_since() {
 #[test]
 fn a_directory_does_not_serve_keys_that_were_filled_while_its_host_ran_on_an_empty_one() {
     let mut hosts = with_a_range_each();
+    hosts.close(1);
     let _empty = rebuild_with_host_1_on_an_empty_directory(&mut hosts);
     fill_and_write(&hosts, 2);
     hosts.close(1);
