@@ -87,6 +87,11 @@ impl ClusterRecord {
         if host.hear_of_catalog(peer, self.id()) { Err(ClusterError::Unreachable(host.config.host)) } else { Ok(()) }
     }
 
+    /// Whether the two are different catalogs of one cluster.
+    pub(crate) fn is_rival_of(self, other: Self) -> bool {
+        self.cluster == other.cluster && self.group != other.group
+    }
+
     /// A rebuild raises the generation too, but gives the catalog another group.
     fn is_restored_from(self, earlier: Self) -> bool {
         self.generation > earlier.generation && self.group == earlier.group
@@ -233,8 +238,7 @@ impl Records {
             placement.retain_deletions(|_| false);
             placement.flush()?;
         }
-        let has_missed_rebuild =
-            before.established.is_some() && merged.established.is_some_and(|new| !before.names(new.group));
+        let has_missed_rebuild = merged.established.is_some_and(|new| new.generation > 1 && !before.names(new.group));
         // An operator lets a host rejoin only if no epoch has begun since.
         let outdated =
             host.factories.catalog().filter(|_| has_missed_rebuild && !host.stores.timeline.exclusion.is_rejoining());
@@ -251,7 +255,9 @@ impl Records {
         if merged.established != before.established {
             self.compared.lock().clear();
         }
-        outdated.map_or(Ok(()), PlacementFile::flush)?;
+        if let Some(Err(error)) = outdated.map(PlacementFile::flush) {
+            tracing::warn!(%error, "cannot forget the deletions of an earlier catalog yet");
+        }
         Ok(before.established.is_none() && merged.established.is_some())
     }
 }

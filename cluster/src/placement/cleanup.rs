@@ -7,7 +7,6 @@
 //! Invariants:
 //! - The intent is durable before the tombstone, and the tombstone before the storage is deleted.
 //! - Nothing is deleted while a known host belongs to another cluster.
-//! - A catalog after the first may have used an epoch again, so it must confirm a deletion that another host passes on.
 //! - A *twin*, which is created or restored alike on other directories, has the same history. So a replica is not
 //!   deleted by a record that places it or one of its members on another store, nor on the word of a member's host that
 //!   has finished a deletion on another store than the member's. Nor are two records merged that place a member on
@@ -21,7 +20,6 @@ use crate::catalog::ClusterId;
 use crate::survey::{Survey, may_be_only_copy, recorded_store};
 use longboat_engine::STORE_NOT_KNOWN;
 use longboat_engine::calls::nanos;
-use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::group::admin::Reply;
 use longboat_engine::mailbox::Command;
 use longboat_engine::mailbox::deletion::{LastState, StoppedForDeletion};
@@ -169,9 +167,6 @@ impl Placement {
             let remedy = format!("to delete this one too, repeat the call at host {}", self.id());
             return Err(self.failed(format!("host {by} has deleted group {group} on another data directory; {remedy}")));
         }
-        if *exact && !is_recorded {
-            self.confirm_ended(*group, deleted.history().epoch(), deadline).await?;
-        }
         // Only an operator's call replaces the record of the other group.
         if records_twin && *exact {
             return Ok(Receipt::Done { last_state: None, remains: Remains::default(), known: Default::default() });
@@ -179,22 +174,6 @@ impl Placement {
             self.host.factories.catalog().into_iter().for_each(|file| file.forget_deletion(*group));
         }
         self.delete_here(notice, deadline).await
-    }
-
-    /// Fails unless the catalog agrees that this epoch is over, if it may have begun that a second time.
-    async fn confirm_ended(&self, group: GroupId, epoch: GroupEpoch, deadline: Time) -> Result<()> {
-        let catalog = self.node().and_then(|node| node.catalog().ok());
-        let Some(catalog) = catalog.filter(|it| it.record().generation > 1 && epoch > FIRST_EPOCH) else {
-            return Ok(());
-        };
-        match catalog.group(group, self.rpc.until(deadline)).await {
-            _ if catalog.node.catalog_record() != Some(catalog.record()) => Err(PlacementError::Busy(self.id())),
-            Ok(Some(record)) if record.epoch > epoch || (record.epoch == epoch && record.is_deleted()) => Ok(()),
-            Ok(_) => {
-                Err(self.failed(format!("its catalog has not recorded the deletion of group {group}; repeat the call")))
-            }
-            Err(_) => Err(PlacementError::Busy(self.id())),
-        }
     }
 
     /// Whether the deletion that `teller` records may be that of another group than this replica's, with the same history.

@@ -136,7 +136,7 @@ impl Placement {
             while this.sleep(SPREAD_INTERVAL).await.is_ok() {
                 // Cleared first, so that a deletion which is recorded meanwhile is not missed.
                 this.is_spreading.store(false, Ordering::SeqCst);
-                let mut silent = this.uncompared_hosts();
+                let (round, mut silent) = (this.operation(Duration::ZERO), this.uncompared_hosts());
                 let unfinished = catalog.unfinished_deletions();
                 if unfinished.is_empty() || this.is_spreading.swap(true, Ordering::SeqCst) {
                     return;
@@ -149,7 +149,7 @@ impl Placement {
                     let notice = Notice { group, deleted, remains, exact: true };
                     let mut deletion = deletion.unwrap_or_else(|| Deletion::new(notice.clone()));
                     deletion.notice = notice;
-                    deletion.spread(&this.operation(2 * CALL_TIMEOUT), &mut silent).await;
+                    deletion.spread(&round.follow_up(2 * CALL_TIMEOUT), &mut silent).await;
                     deletions.insert(group, deletion);
                 }
             }
@@ -388,7 +388,7 @@ impl Deletion {
     async fn share_progress(&self, op: &Operation, before: &Notice) {
         if self.notice != *before {
             let notice = Notice { exact: true, ..self.notice.clone() };
-            send(&op.placement.operation(CALL_TIMEOUT), self.recorded(), &notice).await;
+            send(&op.follow_up(CALL_TIMEOUT), self.recorded(), &notice).await;
         }
     }
 }
@@ -398,10 +398,20 @@ pub(super) async fn send(
     hosts: BTreeSet<HostId>,
     notice: &Notice,
 ) -> BTreeMap<HostId, Result<Receipt>> {
-    let mut receipts = op.ask_all(hosts, &Ask::Notify(Box::new(notice.clone()))).await;
-    // Release 0.1.1 refuses that request as malformed.
-    let older = receipts.iter().filter(|(_, receipt)| matches!(receipt, Err(PlacementError::Invalid(_))));
-    let older: Vec<_> = older.map(|(host, _)| *host).collect();
+    // An older release refuses a newer form of the request as malformed.
+    let untold = |receipts: &BTreeMap<HostId, Result<Receipt>>| {
+        let is_untold = |host: &HostId| matches!(receipts.get(host), None | Some(Err(PlacementError::Invalid(_))));
+        Vec::from_iter(hosts.iter().copied().filter(is_untold))
+    };
+    // Another catalog may have begun the same epoch, unless that is the first.
+    let catalog = op.catalog.filter(|_| notice.deleted.history().epoch() > FIRST_EPOCH);
+    let (boxed, mut receipts) = (|| Box::new(notice.clone()), BTreeMap::new());
+    if let Some(catalog) = catalog {
+        receipts = op.ask_all(untold(&receipts), &Ask::NotifyUnder(boxed(), catalog)).await;
+    }
+    let rest = untold(&receipts);
+    receipts.extend(op.ask_all::<Receipt>(rest, &Ask::Notify(boxed())).await);
+    let older = untold(&receipts);
     let request = Ask::Delete { group: notice.group, deleted: notice.deleted.clone(), exact: notice.exact };
     let done = |()| Receipt::Done { last_state: None, remains: Remains::default(), known: BTreeSet::new() };
     receipts.extend(op.ask_all(older, &request).await.into_iter().map(|(host, outcome)| (host, outcome.map(done))));

@@ -32,7 +32,7 @@ pub use operation::{GroupLocation, PendingPlacement};
 pub(crate) use protocol::{Inspect, Inspection};
 
 use crate::Node;
-use crate::catalog::{Catalog, REQUEST_TIMEOUT};
+use crate::catalog::{Catalog, ClusterRecord, REQUEST_TIMEOUT};
 use crate::rpc::Rpc;
 use crate::survey::Survey;
 use longboat_engine::calls::Service;
@@ -142,9 +142,13 @@ impl Placement {
         self.node().map(|node| node.uncompared_hosts()).unwrap_or_default()
     }
 
+    fn catalog_record(&self) -> Option<ClusterRecord> {
+        self.node()?.catalog_record()
+    }
+
     /// Whether this host knows of a catalog.
     fn has_catalog(&self) -> bool {
-        self.node().is_some_and(|node| node.catalog_record().is_some())
+        self.catalog_record().is_some()
     }
 
     /// The catalog, if this host or one that has answered the survey knows of one.

@@ -2,6 +2,7 @@
 
 use super::protocol::{Ask, Encoded, Inspect, Role, View, decode, encode};
 use super::{Placement, PlacementError, Result};
+use crate::catalog::ClusterRecord;
 use crate::locate::{Located, backoff, locate};
 use crate::pending::pending_task;
 use crate::rpc::FanOut;
@@ -68,6 +69,8 @@ pub(super) enum Search {
 /// One running operation.
 pub(super) struct Operation {
     pub(super) placement: Arc<Placement>,
+    /// The host's catalog when it began.
+    pub(super) catalog: Option<ClusterRecord>,
     began: Time,
     deadline: Time,
     /// The host on which the group's leader was last found.
@@ -85,7 +88,8 @@ impl Placement {
     pub(super) fn operation(self: &Arc<Self>, timeout: Duration) -> Operation {
         let began = self.host.clock.now();
         let deadline = began.plus_nanos(nanos(timeout));
-        Operation { placement: Arc::clone(self), began, deadline, leader: None, has_begun: false }
+        let catalog = self.catalog_record();
+        Operation { placement: Arc::clone(self), catalog, began, deadline, leader: None, has_begun: false }
     }
 
     pub(super) fn run<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
@@ -111,6 +115,11 @@ impl Operation {
     pub(super) fn half(&self) -> Self {
         let deadline = self.now().plus_nanos(nanos(self.remaining() / 2));
         Self { placement: Arc::clone(&self.placement), deadline, ..*self }
+    }
+
+    /// A later step with a deadline of its own, which acts on what this one has learned.
+    pub(super) fn follow_up(&self, timeout: Duration) -> Self {
+        Self { catalog: self.catalog, ..self.placement.operation(timeout) }
     }
 
     fn age(&self) -> Duration {

@@ -4,6 +4,7 @@
 
 use super::abandon::IfDisplaced;
 use super::{Abandoned, PlacementError, Result};
+use crate::catalog::ClusterRecord;
 use bytes::Bytes;
 use longboat_engine::calls::Service;
 use longboat_engine::mailbox::deletion::LastState;
@@ -52,6 +53,8 @@ pub(super) enum Ask {
     Remains { group: GroupId },
     /// The `Links` of a running replica, without its keys. Those releases refuse it too.
     Links { group: GroupId },
+    /// Like [`Ask::Notify`], unless the host has another catalog of the cluster than this. Those releases refuse it too.
+    NotifyUnder(Box<Notice>, ClusterRecord),
 }
 
 /// Tells a host that a group is deleted. It never affects a replica of a later epoch.

@@ -55,7 +55,12 @@ impl Placement {
                     Receipt::Deferred => return Err(PlacementError::Busy(self.id())),
                 }
             }
-            Ask::Notify(notice) => self.delete_as_told(from, *notice, deadline).await.map(ok)?,
+            Ask::NotifyUnder(_, theirs) if self.catalog_record().is_some_and(|own| own.is_rival_of(theirs)) => {
+                return Err(PlacementError::Busy(self.id()));
+            }
+            Ask::Notify(notice) | Ask::NotifyUnder(notice, _) => {
+                self.delete_as_told(from, *notice, deadline).await.map(ok)?
+            }
             Ask::Remains { group } => ok(self.remains(group)),
             Ask::Links { group } => {
                 let running = loaded(&self.host, group).ok_or(PlacementError::Busy(self.id()))?;

@@ -93,6 +93,9 @@ async fn cannot_begin(catalog: &Catalog, group: GroupId, hosts: &[HostId]) -> bo
 }
 
 async fn finish(catalog: Catalog, Unfinished { group, record, since, intent }: Unfinished) {
+    if catalog.node.catalog_record().is_some_and(|own| own.is_rival_of(catalog.record())) {
+        return;
+    }
     let (placement, history) = (catalog.node.placement(), record.history());
     let command = match &intent {
         Intent::CreateWith(_, command) | Intent::CreateOn(.., Some(command)) => Some(command.clone()),

@@ -50,6 +50,12 @@ fn move_to(hosts: &Hosts, group: GroupId, to: u64) {
     wait_for("the move", || hosts.holders(group) == [to]);
 }
 
+/// Adds a host, and waits until it knows the catalog.
+fn add_member(hosts: &mut Hosts) {
+    let id = hosts.add_host();
+    until("the record", || hosts[id].cluster().record());
+}
+
 fn restore(host: &NodeHost, dir: &Path) {
     until("the restore", || host.cluster().restore(dir, OnlineRestoreOptions::default()).wait().ok());
 }
@@ -105,8 +111,7 @@ fn readmit(hosts: &mut Hosts) {
 fn a_directory_stays_excluded_until_the_catalog_has_its_ranges() {
     let mut hosts = with_a_range_each();
     rebuild_without_host_1(&mut hosts);
-    hosts.add_host();
-    until("the record", || hosts[3].cluster().record());
+    add_member(&mut hosts);
     assert_is_excluded_on_return(&mut hosts);
     [2, 3].into_iter().for_each(|id| hosts.close(id));
     begin_rejoin(&mut hosts);
@@ -162,13 +167,11 @@ fn a_host_of_the_old_catalog_cannot_pass_a_deletion_on_to_one_of_the_new() {
     restore(&hosts[1], dir.path());
     move_to(&hosts, last, 1);
     hosts.close(2);
-    hosts.add_host();
-    until("the record", || hosts[3].cluster().record());
+    add_member(&mut hosts);
     move_to(&hosts, last, 3);
     await_no_ranges_on_host_1(&hosts);
     hosts.wipe(3);
-    hosts.add_host();
-    until("the record", || hosts[4].cluster().record());
+    add_member(&mut hosts);
     // It cannot finish without host 3, so hosts 1 and 4 keep repeating it.
     begin_deletion(&hosts[1], last);
     [1, 4].into_iter().for_each(|id| hosts.close(id));
@@ -194,6 +197,24 @@ fn a_host_of_the_old_catalog_cannot_pass_a_deletion_on_to_one_of_the_new() {
 }
 
 #[test]
+fn the_deletion_of_a_restored_range_spreads_while_the_rebuilt_catalog_is_down() {
+    let (dir, mut hosts) = (temp_dir(), with_a_range_each());
+    let last = range_of(&kv(&hosts[1]), "x").group;
+    back_up_whole(&hosts, dir.path());
+    hosts.close(1);
+    let _empty = rebuild_with_host_1_on_an_empty_directory(&mut hosts);
+    restore(&hosts[2], dir.path());
+    add_member(&mut hosts);
+    move_to(&hosts, last, 3);
+    hosts.close(3);
+    begin_deletion(&hosts[2], last);
+    wait_for("the notice", || hosts[1].cluster().node().host().factories.is_deleted(last));
+    hosts.close(2);
+    hosts.open(3);
+    wait_for("the deletion", || hosts.holders(last).is_empty());
+}
+
+#[test]
 fn a_deletion_from_before_the_rebuild_spares_a_range_that_was_restored_since() {
     let (dir, mut hosts) = (temp_dir(), start(1, |_| manual_store(NEVER)));
     divide(&create::<Kv>(&hosts, "kv", 1), "m");
@@ -205,8 +226,7 @@ fn a_deletion_from_before_the_rebuild_spares_a_range_that_was_restored_since() {
         restore(&hosts[1], dir.path());
         delete(&hosts[1], last);
     }
-    hosts.add_host();
-    until("the record", || hosts[2].cluster().record());
+    add_member(&mut hosts);
     move_replica(&hosts[2], first, 1, 2);
     await_no_ranges_on_host_1(&hosts);
     hosts.close(1);
@@ -241,8 +261,7 @@ fn a_directory_does_not_serve_keys_that_were_filled_while_its_host_ran_on_an_emp
 fn a_host_that_has_never_known_the_directory_excludes_it() {
     let mut hosts = with_a_range_each();
     rebuild_without_host_1(&mut hosts);
-    hosts.add_host();
-    until("the record", || hosts[3].cluster().record());
+    add_member(&mut hosts);
     fill_and_write(&hosts, 3);
     hosts.close(2);
     hosts.open(1);
