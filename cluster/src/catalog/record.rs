@@ -333,6 +333,12 @@ pub(crate) fn spread(node: &Arc<Node>) {
 }
 
 impl Node {
+    /// Keeps the established record from changing during `action`, which must neither block nor read it again.
+    pub(crate) fn with_catalog_record<T>(&self, action: impl FnOnce(Option<ClusterRecord>) -> T) -> T {
+        let stored = self.catalog.get().map(|local| local.records.stored.lock());
+        action(stored.as_ref().and_then(|stored| stored.established))
+    }
+
     /// The hosts that may know of a restore which this one has missed.
     pub(crate) fn uncompared_hosts(&self) -> BTreeSet<HostId> {
         let Some(_) = self.catalog_record() else { return BTreeSet::new() };

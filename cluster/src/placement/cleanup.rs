@@ -7,6 +7,7 @@
 //! Invariants:
 //! - The intent is durable before the tombstone, and the tombstone before the storage is deleted.
 //! - Nothing is deleted while a known host belongs to another cluster.
+//! - The host's catalog does not change between the check of a notice and its recording.
 //! - A *twin*, which is created or restored alike on other directories, has the same history. So a replica is not
 //!   deleted by a record that places it or one of its members on another store, nor on the word of a member's host that
 //!   has finished a deletion on another store than the member's. Nor are two records merged that place a member on
@@ -14,7 +15,7 @@
 
 use super::abandon::may_be_needed;
 use super::operation::{PendingPlacement, Search};
-use super::protocol::{Notice, Receipt, View};
+use super::protocol::{Notice, Receipt, SenderCatalog, View};
 use super::{LOCAL_POLL, Placement, PlacementError, Result};
 use crate::catalog::ClusterId;
 use crate::survey::{Survey, may_be_only_copy, recorded_store};
@@ -136,7 +137,7 @@ impl Placement {
     pub(crate) async fn delete_recorded(self: &Arc<Self>, hosted: &HostedReplica) {
         let (group, deleted) = (hosted.group, DeletedGroup::new(hosted.history()));
         let notice = Notice { group, deleted, remains: Remains::default(), exact: true };
-        if let Err(error) = self.delete_here(notice, self.rpc.now()).await {
+        if let Err(error) = self.delete_here(notice, None, self.rpc.now()).await {
             tracing::debug!(%group, %error, "cannot delete the replica of a deleted group yet");
         }
     }
@@ -154,6 +155,7 @@ impl Placement {
         self: &Arc<Self>,
         by: HostId,
         notice: Notice,
+        under: Option<SenderCatalog>,
         deadline: Time,
     ) -> Result<Receipt> {
         let Notice { group, deleted, remains, exact } = &notice;
@@ -173,7 +175,7 @@ impl Placement {
         } else if records_twin {
             self.host.factories.catalog().into_iter().for_each(|file| file.forget_deletion(*group));
         }
-        self.delete_here(notice, deadline).await
+        self.delete_here(notice, under, deadline).await
     }
 
     /// Whether the deletion that `teller` records may be that of another group than this replica's, with the same history.
@@ -313,7 +315,12 @@ impl Placement {
     }
 
     /// Records that a group is deleted, and deletes its replica.
-    async fn delete_here(self: &Arc<Self>, notice: Notice, deadline: Time) -> Result<Receipt> {
+    async fn delete_here(
+        self: &Arc<Self>,
+        notice: Notice,
+        under: Option<SenderCatalog>,
+        deadline: Time,
+    ) -> Result<Receipt> {
         let (group, history) = (notice.group, notice.deleted.history());
         let _claim = self.claim_to_delete(group, deadline).await?;
         let hosted = self.host.hosted_replica(group);
@@ -330,10 +337,16 @@ impl Placement {
         else {
             return Ok(Receipt::Done { last_state: None, remains: Remains::default(), known });
         };
-        self.record(catalog, &notice);
+        self.with_catalog_record(|own| {
+            if under.zip(own).is_some_and(|(theirs, own)| theirs.may_differ_from(own)) {
+                return Err(PlacementError::Busy(self.id()));
+            }
+            self.record(catalog, &notice);
+            Ok(())
+        })?;
         self.spread_deletions();
         if let Some(hosted) = &hosted
-            && !self.stop_deleted(catalog, hosted, &notice).await
+            && !self.stop_deleted(hosted, &notice).await
         {
             return self.purge(group, None).await.map(|()| Receipt::Deferred);
         }
@@ -349,12 +362,14 @@ impl Placement {
         Ok(Receipt::Done { last_state, remains: catalog.ranked_remains(group), known })
     }
 
-    /// Updates the record of a deletion, unless an invitation to a later epoch has replaced it. Does not flush.
+    /// Updates the record of a deletion, unless it was forgotten or replaced since. Does not flush.
     pub(super) fn record_progress(&self, notice: &Notice) {
         let Some(catalog) = self.host.factories.catalog() else { return };
-        if catalog.deleted(notice.group).is_some_and(|deleted| deleted.history == notice.deleted.history) {
-            self.record(catalog, notice);
-        }
+        self.with_catalog_record(|_| {
+            if catalog.deleted(notice.group).is_some_and(|deleted| deleted.history == notice.deleted.history) {
+                self.record(catalog, notice);
+            }
+        });
     }
 
     fn record(&self, catalog: &PlacementFile, notice: &Notice) {
@@ -363,7 +378,7 @@ impl Placement {
     }
 
     /// Stops a deleted group's replica, and keeps what it knew. Returns false if it must run for a while longer.
-    async fn stop_deleted(&self, catalog: &PlacementFile, hosted: &HostedReplica, notice: &Notice) -> bool {
+    async fn stop_deleted(&self, hosted: &HostedReplica, notice: &Notice) -> bool {
         let Some(shared) = self.host.group(hosted.group) else { return true };
         let (now, history) = (self.host.clock.now(), notice.deleted.history);
         let fresh = || Deleting { history, defer_until: now.plus_nanos(nanos(DEFERRAL_MAX)), last_state: None };
@@ -379,7 +394,7 @@ impl Placement {
                 let known = shared.remains(!is_splitting && !state.may_change);
                 let told = MemberStores::in_remains(notice.remains.bytes());
                 let remains = self.remains_of([self.member_stores(hosted, self.store()), told], progress, known.into());
-                self.record(catalog, &Notice { remains, ..notice.clone() });
+                self.record_progress(&Notice { remains, ..notice.clone() });
                 self.deleting.lock().entry(hosted.group).and_modify(|deleting| deleting.last_state = Some(state));
                 true
             }

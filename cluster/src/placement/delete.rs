@@ -13,7 +13,7 @@
 
 use super::cleanup::{are_of_twins, replicas_with_stores};
 use super::operation::{CALL_TIMEOUT, Operation, PendingPlacement, Search};
-use super::protocol::{Ask, Notice, Receipt};
+use super::protocol::{Ask, Notice, Receipt, SenderCatalog};
 use super::{Placement, PlacementError, Result};
 use crate::catalog::{Catalog, Command, GroupRecord, GroupState, Intent};
 use crate::survey::Survey;
@@ -45,12 +45,13 @@ struct Deletion {
 impl Placement {
     /// Deletes all replicas of a group, and their storage.
     pub fn delete_group(self: &Arc<Self>, group: GroupId, timeout: Duration) -> PendingPlacement<()> {
-        self.run(timeout, move |op| async move {
+        self.run(timeout, move |mut op| async move {
             if op.placement.host.factories.is_catalog(group) {
                 return Err(PlacementError::Invalid("the cluster's catalog cannot be deleted".to_owned()));
             }
             let (mut deleted, remains, catalog) = find(&op, group).await?;
             if let Some(catalog) = &catalog {
+                op.catalog = Some(catalog.record());
                 let record = |deleted: &DeletedGroup| GroupRecord::new(GroupState::Deleting, None, deleted.history());
                 // The inspection may have reached only the replicas of an earlier epoch.
                 while let Some(later) = catalog.begin(group, record(&deleted), Intent::Delete, op.remaining()).await? {
@@ -403,11 +404,10 @@ pub(super) async fn send(
         let is_untold = |host: &HostId| matches!(receipts.get(host), None | Some(Err(PlacementError::Invalid(_))));
         Vec::from_iter(hosts.iter().copied().filter(is_untold))
     };
-    // Another catalog may have begun the same epoch, unless that is the first.
-    let catalog = op.catalog.filter(|_| notice.deleted.history().epoch() > FIRST_EPOCH);
     let (boxed, mut receipts) = (|| Box::new(notice.clone()), BTreeMap::new());
-    if let Some(catalog) = catalog {
-        receipts = op.ask_all(untold(&receipts), &Ask::NotifyUnder(boxed(), catalog)).await;
+    // Another catalog may have begun the same epoch, unless that is the first.
+    if notice.deleted.history().epoch() > FIRST_EPOCH {
+        receipts = op.ask_all(untold(&receipts), &Ask::NotifyUnder(boxed(), SenderCatalog(op.catalog))).await;
     }
     let rest = untold(&receipts);
     receipts.extend(op.ask_all::<Receipt>(rest, &Ask::Notify(boxed())).await);

@@ -146,6 +146,14 @@ impl Placement {
         self.node()?.catalog_record()
     }
 
+    /// See [`Node::with_catalog_record`].
+    fn with_catalog_record<T>(&self, action: impl FnOnce(Option<ClusterRecord>) -> T) -> T {
+        match self.node() {
+            Some(node) => node.with_catalog_record(action),
+            None => action(None),
+        }
+    }
+
     /// Whether this host knows of a catalog.
     fn has_catalog(&self) -> bool {
         self.catalog_record().is_some()

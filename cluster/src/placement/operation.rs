@@ -69,7 +69,7 @@ pub(super) enum Search {
 /// One running operation.
 pub(super) struct Operation {
     pub(super) placement: Arc<Placement>,
-    /// The host's catalog when it began.
+    /// The catalog under which it acts. At first, that of the host.
     pub(super) catalog: Option<ClusterRecord>,
     began: Time,
     deadline: Time,

@@ -54,7 +54,7 @@ pub(super) enum Ask {
     /// The `Links` of a running replica, without its keys. Those releases refuse it too.
     Links { group: GroupId },
     /// Like [`Ask::Notify`], unless the host has another catalog of the cluster than this. Those releases refuse it too.
-    NotifyUnder(Box<Notice>, ClusterRecord),
+    NotifyUnder(Box<Notice>, SenderCatalog),
 }
 
 /// Tells a host that a group is deleted. It never affects a replica of a later epoch.
@@ -65,6 +65,17 @@ pub(super) struct Notice {
     pub(super) remains: Remains,
     /// Also spares a replica of an earlier epoch, or of another origin.
     pub(super) exact: bool,
+}
+
+/// The catalog, if any, that the sender of a [`Notice`] had when it read the deletion.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct SenderCatalog(pub(super) Option<ClusterRecord>);
+
+impl SenderCatalog {
+    /// Whether the receiver's catalog may have begun the deleted epoch again. A sender without one may have lost its record.
+    pub(super) fn may_differ_from(self, own: ClusterRecord) -> bool {
+        self.0.map_or(own.generation > 1, |theirs| own.is_rival_of(theirs))
+    }
 }
 
 /// A host's answer to a [`Notice`].
@@ -191,4 +202,18 @@ pub(super) fn encode(message: &impl Serialize) -> Bytes {
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     let message = bytes.strip_prefix(&[VERSION]).and_then(|body| postcard::from_bytes(body).ok());
     message.ok_or_else(|| PlacementError::Invalid("malformed placement message, or one of a newer build".to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_first_catalog_trusts_a_sender_without_a_record() {
+        let first = ClusterRecord { generation: 1, group: GroupId(10), ..ClusterRecord::default() };
+        let rebuilt = ClusterRecord { generation: 2, group: GroupId(20), ..first };
+        let differs = |own| [None, Some(first), Some(rebuilt)].map(|theirs| SenderCatalog(theirs).may_differ_from(own));
+        assert_eq!(differs(first), [false, false, true]);
+        assert_eq!(differs(rebuilt), [true, true, false]);
+    }
 }

@@ -50,16 +50,14 @@ impl Placement {
             }
             Ask::Delete { group, deleted, exact } => {
                 let notice = Notice { group, deleted, remains: Remains::default(), exact };
-                match self.delete_as_told(from, notice, deadline).await? {
+                match self.delete_as_told(from, notice, None, deadline).await? {
                     Receipt::Done { .. } => ok(()),
                     Receipt::Deferred => return Err(PlacementError::Busy(self.id())),
                 }
             }
-            Ask::NotifyUnder(_, theirs) if self.catalog_record().is_some_and(|own| own.is_rival_of(theirs)) => {
-                return Err(PlacementError::Busy(self.id()));
-            }
-            Ask::Notify(notice) | Ask::NotifyUnder(notice, _) => {
-                self.delete_as_told(from, *notice, deadline).await.map(ok)?
+            Ask::Notify(notice) => self.delete_as_told(from, *notice, None, deadline).await.map(ok)?,
+            Ask::NotifyUnder(notice, under) => {
+                self.delete_as_told(from, *notice, Some(under), deadline).await.map(ok)?
             }
             Ask::Remains { group } => ok(self.remains(group)),
             Ask::Links { group } => {
