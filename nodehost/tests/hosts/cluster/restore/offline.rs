@@ -243,6 +243,9 @@ fn a_child_that_was_deleted_and_restored_elsewhere_is_known_at_its_parents_host(
         let before = back_up(&hosts);
         split(&hosts, 1, G, CHILD, 50);
         let after = back_up(&hosts);
+        // A catalog that has never learned the size of the child would regrow it onto host 3.
+        let record = || hosts[1].cluster().group_record(CHILD, TIMEOUT).wait().ok().flatten();
+        wait_for("the report of the child", || !has_catalog || record().is_some_and(|it| it.voters == 1));
         delete(&hosts, 1, CHILD);
         restore_offline(&mut hosts, &after, CHILD, &[2]);
         assert_eq!(span(&hosts, 2, CHILD), (50, 100));
