@@ -4,24 +4,37 @@ use crate::TIMEOUT;
 use longboat::{FileHandle, FileSystem, OsFileSystem};
 use std::ffi::OsString;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 /// Delays the syncs of the host that is opened with it. Clones share the delay.
 #[derive(Clone, Debug, Default)]
-pub struct SlowDisk(Arc<(Mutex<Duration>, Condvar)>, Arc<Mutex<Option<u64>>>);
+pub struct SlowDisk(Arc<Faults>);
+
+#[derive(Debug, Default)]
+struct Faults {
+    delay: Mutex<Duration>,
+    delay_changed: Condvar,
+    only_file: Mutex<Option<&'static str>>,
+    free_bytes: Mutex<Option<u64>>,
+}
 
 impl SlowDisk {
     /// Sets the delay of each sync. A sync in progress ends if the delay changes.
     pub fn delay(&self, delay: Duration) {
-        *self.0.0.lock().unwrap() = delay;
-        self.0.1.notify_all();
+        *self.0.delay.lock().unwrap() = delay;
+        self.0.delay_changed.notify_all();
     }
 
     /// Blocks syncs for longer than a test waits.
     pub fn hang(&self) {
         self.delay(10 * TIMEOUT);
+    }
+
+    /// Delays only the files with this name from now on.
+    pub fn restrict_to(&self, name: &'static str) {
+        *self.0.only_file.lock().unwrap() = Some(name);
     }
 
     /// Ends the delay.
@@ -31,17 +44,20 @@ impl SlowDisk {
 
     /// Reports this much free space from now on.
     pub fn set_free_bytes(&self, bytes: u64) {
-        *self.1.lock().unwrap() = Some(bytes);
+        *self.0.free_bytes.lock().unwrap() = Some(bytes);
     }
 
-    fn wait(&self) {
-        let current = self.0.0.lock().unwrap();
+    fn wait(&self, path: &Path) {
+        if self.0.only_file.lock().unwrap().is_some_and(|name| !path.ends_with(name)) {
+            return;
+        }
+        let current = self.0.delay.lock().unwrap();
         let delay = *current;
-        drop(self.0.1.wait_timeout_while(current, delay, |current| *current == delay).unwrap());
+        drop(self.0.delay_changed.wait_timeout_while(current, delay, |current| *current == delay).unwrap());
     }
 
-    fn wrap(&self, file: Box<dyn FileHandle>) -> Box<dyn FileHandle> {
-        Box::new(SlowFile(file, self.clone()))
+    fn wrap(&self, file: Box<dyn FileHandle>, path: &Path) -> Box<dyn FileHandle> {
+        Box::new(SlowFile(file, self.clone(), path.to_owned()))
     }
 }
 
@@ -55,11 +71,11 @@ impl FileSystem for SlowDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn FileHandle>> {
-        OsFileSystem::default().create(path).map(|file| self.wrap(file))
+        OsFileSystem::default().create(path).map(|file| self.wrap(file, path))
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn FileHandle>> {
-        OsFileSystem::default().open(path).map(|file| self.wrap(file))
+        OsFileSystem::default().open(path).map(|file| self.wrap(file, path))
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
@@ -79,7 +95,7 @@ impl FileSystem for SlowDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.wait();
+        self.wait(dir);
         OsFileSystem::default().sync_dir(dir)
     }
 
@@ -88,12 +104,12 @@ impl FileSystem for SlowDisk {
     }
 
     fn free_bytes(&self, dir: &Path) -> io::Result<Option<u64>> {
-        let set = *self.1.lock().unwrap();
+        let set = *self.0.free_bytes.lock().unwrap();
         Ok(set.or(OsFileSystem::default().free_bytes(dir)?))
     }
 }
 
-struct SlowFile(Box<dyn FileHandle>, SlowDisk);
+struct SlowFile(Box<dyn FileHandle>, SlowDisk, PathBuf);
 
 impl FileHandle for SlowFile {
     fn size(&self) -> io::Result<u64> {
@@ -109,7 +125,7 @@ impl FileHandle for SlowFile {
     }
 
     fn sync(&mut self) -> io::Result<()> {
-        self.1.wait();
+        self.1.wait(&self.2);
         self.0.sync()
     }
 

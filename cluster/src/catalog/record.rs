@@ -7,7 +7,8 @@
 //! - Both only move to higher generations, and are durable before they take effect.
 //! - A host that has a record stays on its timeline.
 //! - A host with ranges takes the record of a rebuilt catalog only if it has taken part in the rebuild, or may rejoin.
-//! - A host that joins a missed rebuild unasked forgets its deletions of later epochs, which may have been used again.
+//! - A host that joins a missed rebuild unasked forgets its deletions of later epochs, which may have been used again,
+//!   and its orders for groups that it does not store. No deletion is recorded while the record changes.
 //! - Below feature level 3 a restore starts no timeline. A host that has missed one forgets its deletions, which the
 //!   restore may have undone, before it takes the new record. It tells another host of a deletion only after the two have compared their records.
 //! - A host that joins a cluster after its initialization forgets its deletions too. The catalog has all of the cluster's
@@ -21,7 +22,7 @@ use longboat_engine::state::peers::timeline::CatalogId;
 use longboat_engine::state::registry::placement_file::PlacementFile;
 use longboat_engine::{HostShared, PeerFile, TimelineId};
 use longboat_raft::{GroupId, HostId, StoreId, crc::crc32c};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -191,8 +192,8 @@ pub fn write_record(file: &PeerFile, record: &ClusterRecord) -> io::Result<()> {
 
 /// The records of a running host.
 pub(crate) struct Records {
-    /// Locked during a write.
-    file: Mutex<PeerFile>,
+    /// Locked exclusively while the records change.
+    file: RwLock<PeerFile>,
     stored: Mutex<Stored>,
     /// The hosts that have compared their record with this one since they connected.
     compared: Mutex<BTreeSet<HostId>>,
@@ -206,7 +207,7 @@ impl Records {
     pub(crate) fn open(file: PeerFile) -> io::Result<Self> {
         let stored = Mutex::new(Stored::read(&file)?);
         let (compared, foreign, former) = Default::default();
-        Ok(Self { stored, file: Mutex::new(file), compared, foreign, former })
+        Ok(Self { stored, file: RwLock::new(file), compared, foreign, former })
     }
 
     pub(crate) fn stored(&self) -> Stored {
@@ -219,9 +220,12 @@ impl Records {
 
     /// Blocks on the disk. Returns whether the host has got its first established record.
     fn accept(&self, host: &HostShared, offered: Stored) -> io::Result<bool> {
-        let file = self.file.lock();
+        let file = self.file.write();
         let before = self.stored();
         let merged = before.merged(offered);
+        if merged == before {
+            return Ok(false);
+        }
         let missed = match (before.established, merged.established) {
             (Some(old), Some(new)) if new.is_restored_from(old) => {
                 (host.timeline_status().id == Some(TimelineId::ZERO)).then_some("restored")
@@ -240,31 +244,28 @@ impl Records {
         }
         let has_missed_rebuild = merged.established.is_some_and(|new| new.generation > 1 && !before.names(new.group));
         // An operator lets a host rejoin only if no epoch has begun since.
-        let outdated =
-            host.factories.catalog().filter(|_| has_missed_rebuild && !host.stores.timeline.exclusion.is_rejoining());
-        outdated.into_iter().for_each(forget_deletions_of_later_epochs);
-        outdated.map_or(Ok(()), PlacementFile::flush)?;
+        if has_missed_rebuild && !host.stores.timeline.exclusion.is_rejoining() {
+            host.factories.catalog().map_or(Ok(()), forget_deletions_of_later_epochs)?;
+            // A host that has only lost its record may be the last to know of a recovery.
+            if before.established.is_some() {
+                host.forget_orders_of_absent_groups()?;
+            }
+        }
         merged.write(&file)?;
         merged.note_catalogs(host);
-        let mut stored = self.stored.lock();
-        // A host of the old catalog may have repeated one during the writes.
-        outdated.into_iter().for_each(forget_deletions_of_later_epochs);
-        *stored = merged;
-        drop(stored);
+        *self.stored.lock() = merged;
         self.former.lock().extend(before.records().map(|record| record.group).filter(|group| !merged.names(*group)));
         if merged.established != before.established {
             self.compared.lock().clear();
-        }
-        if let Some(Err(error)) = outdated.map(PlacementFile::flush) {
-            tracing::warn!(%error, "cannot forget the deletions of an earlier catalog yet");
         }
         Ok(before.established.is_none() && merged.established.is_some())
     }
 }
 
 /// No restore or recovery begins a first epoch, so only the other deletions could end a life that has begun since.
-fn forget_deletions_of_later_epochs(placement: &PlacementFile) {
+fn forget_deletions_of_later_epochs(placement: &PlacementFile) -> io::Result<()> {
     placement.retain_deletions(|group| placement.deleted(group).is_some_and(|it| it.history().epoch() <= FIRST_EPOCH));
+    placement.flush()
 }
 
 /// Offers records to a host, which keeps those that are later than its own.
@@ -333,10 +334,11 @@ pub(crate) fn spread(node: &Arc<Node>) {
 }
 
 impl Node {
-    /// Keeps the established record from changing during `action`, which must neither block nor read it again.
-    pub(crate) fn with_catalog_record<T>(&self, action: impl FnOnce(Option<ClusterRecord>) -> T) -> T {
-        let stored = self.catalog.get().map(|local| local.records.stored.lock());
-        action(stored.as_ref().and_then(|stored| stored.established))
+    /// Keeps the established record from changing during `action`, which must not block. `None` if it is changing.
+    pub(crate) fn with_catalog_record<T>(&self, action: impl FnOnce(Option<ClusterRecord>) -> T) -> Option<T> {
+        let Some(local) = self.catalog.get() else { return Some(action(None)) };
+        let _unchanged = local.records.file.try_read()?;
+        Some(action(local.records.established()))
     }
 
     /// The hosts that may know of a restore which this one has missed.

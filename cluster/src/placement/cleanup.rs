@@ -17,7 +17,7 @@ use super::abandon::may_be_needed;
 use super::operation::{PendingPlacement, Search};
 use super::protocol::{Notice, Receipt, SenderCatalog, View};
 use super::{LOCAL_POLL, Placement, PlacementError, Result};
-use crate::catalog::ClusterId;
+use crate::catalog::{ClusterId, ClusterRecord};
 use crate::survey::{Survey, may_be_only_copy, recorded_store};
 use longboat_engine::STORE_NOT_KNOWN;
 use longboat_engine::calls::nanos;
@@ -26,7 +26,7 @@ use longboat_engine::mailbox::Command;
 use longboat_engine::mailbox::deletion::{LastState, StoppedForDeletion};
 use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
 use longboat_engine::state::registry::merged::MergedGroups;
-use longboat_engine::state::registry::placement_file::{DeletedGroup, Managed, PlacementFile, Remains};
+use longboat_engine::state::registry::placement_file::{DeletedGroup, Managed, Remains};
 use longboat_engine::util::NEVER;
 use longboat_raft::{GroupEpoch, GroupId, History, HostId, Index, Member, ReplicaId, StoreId, Time};
 use longboat_rsm::RequestError;
@@ -133,11 +133,11 @@ impl Placement {
         self.purge(group, hosted).await
     }
 
-    /// Deletes a replica whose history the catalog records as deleted. The caller repeats this while the replica exists.
-    pub(crate) async fn delete_recorded(self: &Arc<Self>, hosted: &HostedReplica) {
+    /// Deletes a replica whose history `catalog` records as deleted. The caller repeats this while the replica exists.
+    pub(crate) async fn delete_recorded(self: &Arc<Self>, hosted: &HostedReplica, catalog: ClusterRecord) {
         let (group, deleted) = (hosted.group, DeletedGroup::new(hosted.history()));
         let notice = Notice { group, deleted, remains: Remains::default(), exact: true };
-        if let Err(error) = self.delete_here(notice, None, self.rpc.now()).await {
+        if let Err(error) = self.delete_here(notice, Some(SenderCatalog(Some(catalog))), self.rpc.now()).await {
             tracing::debug!(%group, %error, "cannot delete the replica of a deleted group yet");
         }
     }
@@ -337,13 +337,11 @@ impl Placement {
         else {
             return Ok(Receipt::Done { last_state: None, remains: Remains::default(), known });
         };
-        self.with_catalog_record(|own| {
-            if under.zip(own).is_some_and(|(theirs, own)| theirs.may_differ_from(own)) {
-                return Err(PlacementError::Busy(self.id()));
-            }
-            self.record(catalog, &notice);
-            Ok(())
-        })?;
+        let recorded = self.with_catalog_record(|own| {
+            let is_valid = under.zip(own).is_none_or(|(theirs, own)| !theirs.may_differ_from(own));
+            is_valid.then(|| catalog.record_deletion(group, notice.deleted.clone(), self.storable_remains(&notice)))
+        });
+        recorded.flatten().ok_or(PlacementError::Busy(self.id()))?;
         self.spread_deletions();
         if let Some(hosted) = &hosted
             && !self.stop_deleted(hosted, &notice).await
@@ -365,16 +363,11 @@ impl Placement {
     /// Updates the record of a deletion, unless it was forgotten or replaced since. Does not flush.
     pub(super) fn record_progress(&self, notice: &Notice) {
         let Some(catalog) = self.host.factories.catalog() else { return };
-        self.with_catalog_record(|_| {
-            if catalog.deleted(notice.group).is_some_and(|deleted| deleted.history == notice.deleted.history) {
-                self.record(catalog, notice);
-            }
-        });
+        catalog.update_deletion(notice.group, notice.deleted.clone(), self.storable_remains(notice));
     }
 
-    fn record(&self, catalog: &PlacementFile, notice: &Notice) {
-        let remains = if self.host.finalized_level() >= 2 { notice.remains.clone() } else { Remains::default() };
-        catalog.record_deletion(notice.group, notice.deleted.clone(), remains);
+    fn storable_remains(&self, notice: &Notice) -> Remains {
+        if self.host.finalized_level() >= 2 { notice.remains.clone() } else { Remains::default() }
     }
 
     /// Stops a deleted group's replica, and keeps what it knew. Returns false if it must run for a while longer.

@@ -147,10 +147,10 @@ impl Placement {
     }
 
     /// See [`Node::with_catalog_record`].
-    fn with_catalog_record<T>(&self, action: impl FnOnce(Option<ClusterRecord>) -> T) -> T {
+    fn with_catalog_record<T>(&self, action: impl FnOnce(Option<ClusterRecord>) -> T) -> Option<T> {
         match self.node() {
             Some(node) => node.with_catalog_record(action),
-            None => action(None),
+            None => Some(action(None)),
         }
     }
 

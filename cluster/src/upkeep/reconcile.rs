@@ -391,7 +391,9 @@ impl Reconciler {
                         }
                     }
                     Comparison::New => {}
-                    Comparison::Deleted if hosted.machine.is_some() => node.placement().delete_recorded(hosted).await,
+                    Comparison::Deleted if hosted.machine.is_some() => {
+                        node.placement().delete_recorded(hosted, catalog.record()).await;
+                    }
                     Comparison::Deleted => set_aside(node, hosted, StrayReason::Deleted).await?,
                     Comparison::Superseded => set_aside(node, hosted, StrayReason::Superseded).await?,
                     Comparison::Clash => set_aside(node, hosted, StrayReason::Clash).await?,

@@ -3,7 +3,8 @@
 use crate::recovery_gaps::with_empty_second_host;
 use crate::support::*;
 use longboat::{
-    GroupId, HostId, InitOptions, NodeHost, OnlineRestoreOptions, RecoverOptions, RestoreOptions, restore_backup,
+    GroupId, HostId, InitOptions, NodeHost, OnlineRestoreOptions, RecoverOptions, ReplicaKind, RestoreOptions,
+    restore_backup,
 };
 use longboat_ranges::Kv;
 use std::ops::ControlFlow;
@@ -240,6 +241,35 @@ fn a_deletion_from_before_the_rebuild_spares_a_range_that_was_restored_since() {
     until("its report", || hosts[1].cluster().init(InitOptions::default()).wait().ok());
     assert!(!is_deleted(&hosts[2], last));
     assert_reads(&hosts, 1, "new");
+}
+
+#[test]
+fn a_recovery_from_before_the_rebuild_does_not_stop_a_range_that_was_restored_since() {
+    let (dir, mut hosts) = (temp_dir(), with_empty_second_host());
+    let last = range_of(&kv(&hosts[1]), "x").group;
+    back_up_whole(&hosts, dir.path());
+    // This gives the recovery a higher epoch than the restore after the rebuild.
+    delete(&hosts[1], last);
+    restore(&hosts[1], dir.path());
+    move_to(&hosts, last, 1);
+    hosts[1].cluster().add_replica(last, HostId(2), ReplicaKind::Voter, None, TIMEOUT).wait().unwrap();
+    add_member(&mut hosts);
+    hosts.wipe(2);
+    let recover = || hosts[1].cluster().recover(RecoverOptions::new([HostId(2)])).wait().ok();
+    until("the recovery", || recover().filter(|report| report.is_complete()));
+    hosts.close(3);
+    hosts.open(2);
+    until("the record", || hosts[2].cluster().record());
+    hosts.close(1);
+    let _empty = rebuild_with_host_1_on_an_empty_directory(&mut hosts);
+    restore(&hosts[2], dir.path());
+    kv(&hosts[2]).put("x", "new").wait().unwrap();
+
+    hosts.open(3);
+    wait_for("the record", || hosts[3].cluster().record() == hosts[2].cluster().record());
+    move_to(&hosts, last, 3);
+    hosts.restart(3);
+    assert_reads(&hosts, 3, "new");
 }
 
 #[test]

@@ -161,6 +161,21 @@ struct State {
 }
 
 impl State {
+    fn merge_deletion(&mut self, group: GroupId, deleted: DeletedGroup, remains: Remains) {
+        let Self { records, version, changed, .. } = self;
+        changed.insert(group);
+        let (history, earlier) = (deleted.history, records.deleted.remove(&group));
+        let before = earlier.as_ref().map(|earlier| (earlier.history, earlier.is_final()));
+        let merged = earlier.into_iter().fold(deleted, |deleted, earlier| earlier.merge(deleted));
+        // Fewer hosts alone are not worth a write: after a crash they are told again.
+        *version += u64::from(before != Some((merged.history, merged.is_final())));
+        let is_same = before.is_some_and(|(history, _)| history == merged.history);
+        let mut kept = records.remains.remove(&group).filter(|_| is_same).unwrap_or_default();
+        *version += u64::from(history == merged.history && kept.merge(remains));
+        records.remains.extend((!kept.bytes.is_empty()).then_some((group, kept)));
+        records.deleted.insert(group, merged);
+    }
+
     fn note_merged(&mut self, has_changed: bool) {
         self.version += u64::from(has_changed);
         self.must_replace |= has_changed;
@@ -325,18 +340,15 @@ impl PlacementFile {
 
     /// Merges a deletion into the group's record.
     pub fn record_deletion(&self, group: GroupId, deleted: DeletedGroup, remains: Remains) {
-        let State { records, version, changed, .. } = &mut *self.state.lock();
-        changed.insert(group);
-        let (history, earlier) = (deleted.history, records.deleted.remove(&group));
-        let before = earlier.as_ref().map(|earlier| (earlier.history, earlier.is_final()));
-        let merged = earlier.into_iter().fold(deleted, |deleted, earlier| earlier.merge(deleted));
-        // Fewer hosts alone are not worth a write: after a crash they are told again.
-        *version += u64::from(before != Some((merged.history, merged.is_final())));
-        let is_same = before.is_some_and(|(history, _)| history == merged.history);
-        let mut kept = records.remains.remove(&group).filter(|_| is_same).unwrap_or_default();
-        *version += u64::from(history == merged.history && kept.merge(remains));
-        records.remains.extend((!kept.bytes.is_empty()).then_some((group, kept)));
-        records.deleted.insert(group, merged);
+        self.state.lock().merge_deletion(group, deleted, remains);
+    }
+
+    /// The same, but only while the record is of that history.
+    pub fn update_deletion(&self, group: GroupId, deleted: DeletedGroup, remains: Remains) {
+        let mut state = self.state.lock();
+        if state.records.deleted.get(&group).is_some_and(|own| own.history == deleted.history) {
+            state.merge_deletion(group, deleted, remains);
+        }
     }
 
     /// Drops the record of a deleted group, because an import has brought it back.

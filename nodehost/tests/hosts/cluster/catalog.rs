@@ -3,6 +3,7 @@
 use longboat::*;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::time::Duration;
 use testkit::*;
 
@@ -95,6 +96,26 @@ fn the_ids_from_which_a_catalog_draws_are_the_applications_before_and_after_init
     assert_eq!(read(&by_hand(&hosts[1], manual.0, 1, &[1])), 5);
     hosts[1].delete_group(child, TIMEOUT).wait().expect("deletes");
     assert_eq!((state(&hosts[2], manual.0), listed(&hosts)), (Some(GroupState::Live), vec![manual, parent]));
+}
+
+#[test]
+fn a_host_records_no_deletion_while_it_writes_its_record() {
+    let (mut hosts, disk, group) = (start(1), SlowDisk::default(), GroupId(5));
+    hosts.create(group, "sum", &[1]).expect("creates");
+    let (second, slow) = (hosts.add_closed(), Arc::new(disk.clone()));
+    hosts.open_with(second, |s| s.builder(|builder| builder.file_system(slow)));
+    hosts.connected();
+    hosts.finalized();
+    disk.restrict_to("cluster.tmp");
+    disk.hang();
+    let initialization = hosts[1].cluster().init(InitOptions::default());
+    wait_for("the write", || hosts.dir(second).join("cluster.tmp").exists());
+    let deletion = hosts[1].delete_group(group, TIMEOUT).wait();
+    let is_recorded = hosts[second].cluster().node().host().factories.is_deleted(group);
+    disk.recover();
+    assert_eq!((deletion, is_recorded), (Ok(()), false));
+    initialization.wait().expect("initializes");
+    assert_eq!(state(&hosts[second], group.0), Some(GroupState::Deleted));
 }
 
 #[test]
