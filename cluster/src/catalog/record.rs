@@ -7,8 +7,8 @@
 //! - Both only move to higher generations, and are durable before they take effect.
 //! - A host that has a record stays on its timeline.
 //! - A host with ranges takes the record of a rebuilt catalog only if it has taken part in the rebuild, or may rejoin.
-//! - A host that joins a missed rebuild unasked forgets its deletions of later epochs, which may have been used again,
-//!   and its orders for groups that it does not store. No deletion is recorded while the record changes.
+//! - A host that joins a missed rebuild unasked forgets its deletions of later epochs, which may have been used again.
+//! - No deletion is recorded while the record changes.
 //! - Below feature level 3 a restore starts no timeline. A host that has missed one forgets its deletions, which the
 //!   restore may have undone, before it takes the new record. It tells another host of a deletion only after the two have compared their records.
 //! - A host that joins a cluster after its initialization forgets its deletions too. The catalog has all of the cluster's
@@ -21,7 +21,7 @@ use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::state::peers::timeline::CatalogId;
 use longboat_engine::state::registry::placement_file::PlacementFile;
 use longboat_engine::{HostShared, PeerFile, TimelineId};
-use longboat_raft::{GroupId, HostId, StoreId, crc::crc32c};
+use longboat_raft::{GroupEpoch, GroupId, HostId, StoreId, crc::crc32c};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeSet;
@@ -34,6 +34,9 @@ const MAGIC: &[u8; 8] = b"LBCLUST1";
 const FILE_BYTES_MAX: u64 = 4096;
 /// The feature level of the file, and of the catalog.
 pub(crate) const LEVEL: u32 = 2;
+/// The epochs that an online restore leaves to each earlier generation, and to all of them together.
+const EPOCHS_PER_GENERATION: u64 = 1000;
+const EARLIER_EPOCHS_MAX: u64 = 50_000;
 /// How long a host that is not suspected has to connect.
 const CONNECT_GRACE: Duration = Duration::from_secs(2);
 
@@ -81,6 +84,11 @@ impl ClusterRecord {
 
     pub(crate) fn id(self) -> CatalogId {
         CatalogId { cluster: self.cluster.0, generation: self.generation, group: self.group }
+    }
+
+    /// The last epoch that a group is assumed to have used under earlier catalogs, on hosts that this one may not know.
+    pub(crate) fn last_earlier_epoch(self) -> GroupEpoch {
+        GroupEpoch(self.generation.saturating_sub(1).saturating_mul(EPOCHS_PER_GENERATION).min(EARLIER_EPOCHS_MAX))
     }
 
     /// Fails, and stops the host, if that has ranges and this catalog of `peer` was built without it.
@@ -246,10 +254,6 @@ impl Records {
         // An operator lets a host rejoin only if no epoch has begun since.
         if has_missed_rebuild && !host.stores.timeline.exclusion.is_rejoining() {
             host.factories.catalog().map_or(Ok(()), forget_deletions_of_later_epochs)?;
-            // A host that has only lost its record may be the last to know of a recovery.
-            if before.established.is_some() {
-                host.forget_orders_of_absent_groups()?;
-            }
         }
         merged.write(&file)?;
         merged.note_catalogs(host);

@@ -20,7 +20,7 @@ use crate::{ClusterError, Node};
 use longboat_engine::Starter;
 use longboat_engine::host::recovery::StagedReplica;
 use longboat_io::SharedDisk;
-use longboat_raft::{GroupEpoch, GroupId, History, HostId, StoreId, Time};
+use longboat_raft::{GroupId, History, HostId, StoreId, Time};
 use longboat_rsm::snapshot::export_descriptor;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -327,7 +327,7 @@ impl Coordinator {
     ///
     /// Also fails if a host is on another directory now, which may have any of the groups that seemed gone.
     async fn check_unchanged(&self, turn: &Turn, plans: &[&Planned]) -> Result<()> {
-        let own = plans.iter().map(|plan| (plan.life.group, GroupEpoch(plan.life.epoch().0 - 1)));
+        let own = plans.iter().map(|plan| (plan.life.group, plan.last_epoch));
         let expected = Vec::from_iter(own.chain(plans.iter().filter_map(|plan| plan.ancestor)));
         let groups = expected.iter().map(|(group, _)| *group).collect();
         let census = Census::of_hosts(&self.node, turn.hosts.clone(), Some(&groups)).await?.complete()?;

@@ -37,6 +37,8 @@ pub(super) struct Planned {
     pub(super) lost_voters: Vec<HostId>,
     /// The hosts that had state of an earlier life during the checks.
     pub(super) earlier_hosts: BTreeSet<HostId>,
+    /// The last epoch that the group was known to have used then.
+    pub(super) last_epoch: GroupEpoch,
     /// What is left of earlier lives.
     pub(super) leftovers: Vec<(HostId, ReplicaId, GroupEpoch)>,
     /// The ancestor that has given up the group's keys, and the last epoch that it has used.
@@ -266,6 +268,7 @@ impl Planner<'_> {
                 voters_wanted,
                 lost_voters: imported.as_ref().map(|replica| self.lost_voters(replica)).unwrap_or_default(),
                 earlier_hosts: self.census.hosts_with_state(group),
+                last_epoch: self.last_epoch(export),
                 leftovers,
                 ancestor,
                 kept_ids: self.kept_ids(group, &header.links)?,
@@ -294,8 +297,12 @@ impl Planner<'_> {
         }
     }
 
+    fn last_epoch(&self, export: &BackupGroup) -> GroupEpoch {
+        self.census.last_epoch(export.group).max(export.epoch)
+    }
+
     fn next_life(&self, export: &BackupGroup) -> Result<GroupIdentity> {
-        let last = self.census.last_epoch(export.group).max(export.epoch);
+        let last = self.last_epoch(export).max(self.catalog().summary.record.last_earlier_epoch());
         let next = (last < EPOCH_MAX).then(|| self.life(export, GroupEpoch(last.0 + 1), self.own));
         next.ok_or(OnlineRestoreError::NoEpochLeft(export.group))
     }

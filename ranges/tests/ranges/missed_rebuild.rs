@@ -3,8 +3,8 @@
 use crate::recovery_gaps::with_empty_second_host;
 use crate::support::*;
 use longboat::{
-    GroupId, HostId, InitOptions, NodeHost, OnlineRestoreOptions, RecoverOptions, ReplicaKind, RestoreOptions,
-    restore_backup,
+    GroupEpoch, GroupId, HostId, InitOptions, NodeHost, OnlineRestoreOptions, RecoverOptions, ReplicaKind,
+    RestoreOptions, restore_backup,
 };
 use longboat_ranges::Kv;
 use std::ops::ControlFlow;
@@ -59,6 +59,25 @@ fn add_member(hosts: &mut Hosts) {
 
 fn restore(host: &NodeHost, dir: &Path) {
     until("the restore", || host.cluster().restore(dir, OnlineRestoreOptions::default()).wait().ok());
+}
+
+fn restore_in_place(hosts: &mut Hosts, dir: &Path, options: &RestoreOptions) {
+    let ids = hosts.ids();
+    hosts.close_all();
+    for id in ids {
+        restore_backup(&hosts.config(id), dir, options.clone(), |_| ControlFlow::Continue(())).unwrap();
+        hosts.open(id);
+    }
+}
+
+/// Backs up all ranges in an epoch above those that a restore skips, so that one after a rebuild uses an epoch again.
+fn back_up_in_a_high_epoch(hosts: &mut Hosts, dir: &Path) {
+    let (first, mut options) = (temp_dir(), RestoreOptions::default());
+    options.epoch = Some(GroupEpoch(60_000));
+    back_up_whole(hosts, first.path());
+    restore_in_place(hosts, first.path(), &options);
+    collect(kv(&hosts[1]).scan(..));
+    back_up_whole(hosts, dir);
 }
 
 fn delete(host: &NodeHost, group: GroupId) {
@@ -163,7 +182,7 @@ fn a_rejoining_directory_finishes_the_deletion_of_a_restored_range() {
 fn a_host_of_the_old_catalog_cannot_pass_a_deletion_on_to_one_of_the_new() {
     let (dir, mut hosts) = (temp_dir(), with_a_range_each());
     let last = range_of(&kv(&hosts[1]), "x").group;
-    back_up_whole(&hosts, dir.path());
+    back_up_in_a_high_epoch(&mut hosts, dir.path());
     delete(&hosts[1], last);
     restore(&hosts[1], dir.path());
     move_to(&hosts, last, 1);
@@ -220,7 +239,7 @@ fn a_deletion_from_before_the_rebuild_spares_a_range_that_was_restored_since() {
     let (dir, mut hosts) = (temp_dir(), start(1, |_| manual_store(NEVER)));
     divide(&create::<Kv>(&hosts, "kv", 1), "m");
     let [first, last] = ["", "x"].map(|key| range_of(&kv(&hosts[1]), key).group);
-    back_up_whole(&hosts, dir.path());
+    back_up_in_a_high_epoch(&mut hosts, dir.path());
     delete(&hosts[1], last);
     // The last deletion has a higher epoch than the restore after the rebuild.
     for _ in 0..2 {
@@ -248,7 +267,7 @@ fn a_recovery_from_before_the_rebuild_does_not_stop_a_range_that_was_restored_si
     let (dir, mut hosts) = (temp_dir(), with_empty_second_host());
     let last = range_of(&kv(&hosts[1]), "x").group;
     back_up_whole(&hosts, dir.path());
-    // This gives the recovery a higher epoch than the restore after the rebuild.
+    // The recovery's epoch is then more than one above that of the backup.
     delete(&hosts[1], last);
     restore(&hosts[1], dir.path());
     move_to(&hosts, last, 1);
@@ -365,12 +384,7 @@ fn a_restore_of_the_cluster_brings_an_excluded_directory_back() {
     back_up_whole(&hosts, dir.path());
     rebuild_without_host_1(&mut hosts);
     assert_is_excluded_on_return(&mut hosts);
-    hosts.close_all();
-    for id in [1, 2] {
-        restore_backup(&hosts.config(id), dir.path(), RestoreOptions::default(), |_| ControlFlow::Continue(()))
-            .unwrap();
-        hosts.open(id);
-    }
+    restore_in_place(&mut hosts, dir.path(), &RestoreOptions::default());
     [1, 2].into_iter().for_each(|id| assert_reads(&hosts, id, "kept"));
 }
 

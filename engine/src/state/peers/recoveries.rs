@@ -348,19 +348,6 @@ impl HostShared {
         self.splits.deferrals.list().into_keys().collect()
     }
 
-    /// Forgets the orders of the groups without a replica here, which a rebuilt catalog may continue in a lower epoch. Blocks.
-    ///
-    /// # Errors
-    /// If the file cannot be written. Nothing has changed then.
-    pub fn forget_orders_of_absent_groups(&self) -> io::Result<()> {
-        let stored = BTreeSet::from_iter(self.registry.groups());
-        self.stores.recoveries.change(|contents| {
-            contents.orders.retain(|group, _| stored.contains(group));
-            // A child may have yet to start from its first snapshot.
-            contents.confirmed.retain(|group, new| new.is_child || stored.contains(group));
-        })
-    }
-
     /// Bans stores for good. If this host's own is among them, the host stops serving. Blocks.
     ///
     /// # Errors

@@ -360,6 +360,31 @@ fn a_child_that_is_gone_with_the_catalog_is_missing_after_the_rebuild() {
 }
 
 #[test]
+fn a_life_that_the_rebuilt_catalog_does_not_know_yields_to_a_later_restore() {
+    for earlier_restores in [1, 2] {
+        let (mut hosts, wrong) = (start(1, &[1]), temp_dir());
+        split(&hosts, G, CHILD, 50);
+        let dir = back_up(&hosts);
+        for _ in 0..earlier_restores {
+            delete(&hosts, CHILD);
+            restore(&hosts, 1, &dir, &[CHILD]).unwrap();
+        }
+        hosts.add_host();
+        wait_for("its record", || hosts[2].cluster().record().is_some());
+        reopen_on(&mut hosts, 1, &wrong);
+        until("the rebuild", || hosts[2].cluster().init(InitOptions::default().rebuild([])).wait().ok());
+        let report = restore(&hosts, 2, &dir, &[G, CHILD]).unwrap();
+        assert!(report.groups.iter().all(|restored| restored.epoch.0 > 1000), "{report:?}");
+        if hosts[1].has_replica(CHILD) {
+            move_child(&hosts, 1, 2);
+        }
+        let count = hosts.put::<Counters>(2, CHILD, 70);
+        assert_child_returns_superseded(&mut hosts, 1);
+        assert!(hosts.put::<Counters>(2, CHILD, 70) > count);
+    }
+}
+
+#[test]
 fn a_replica_of_an_earlier_life_does_not_count_towards_the_quorum() {
     let mut hosts = start(5, &[3, 4, 5]);
     hosts.read::<Counters>(5, G);
