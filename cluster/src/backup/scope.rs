@@ -107,9 +107,8 @@ impl ClusterScope {
         more.or((!members.promotions.is_empty()).then_some(members.voters.len()))
     }
 
-    /// A restore in place can raise the hosts' generation above the one in the catalog's state.
     fn generation(&self) -> u64 {
-        self.contents.summary.record.generation.max(self.catalog.record().generation)
+        self.contents.summary.record.generation
     }
 
     /// Whether an operation may have held the lock since `earlier` was written. A rebuilt or recovered catalog cannot tell.

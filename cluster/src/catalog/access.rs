@@ -54,7 +54,10 @@ impl Catalog {
 
     /// Reads everything except the groups.
     pub async fn summary(&self, timeout: Duration) -> Result<Summary> {
-        self.read(&Query::Summary, timeout).await
+        let mut summary: Summary = self.read(&Query::Summary, timeout).await?;
+        // A restore in place can raise the hosts' generation above the one in the catalog's state.
+        summary.record.generation = summary.record.generation.max(self.record().generation);
+        Ok(summary)
     }
 
     /// Reads one group's record.

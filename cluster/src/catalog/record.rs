@@ -34,9 +34,10 @@ const MAGIC: &[u8; 8] = b"LBCLUST1";
 const FILE_BYTES_MAX: u64 = 4096;
 /// The feature level of the file, and of the catalog.
 pub(crate) const LEVEL: u32 = 2;
-/// The epochs that an online restore leaves to each earlier generation, and to all of them together.
+/// The epochs that an online restore leaves to each earlier generation.
 const EPOCHS_PER_GENERATION: u64 = 1000;
-const EARLIER_EPOCHS_MAX: u64 = 50_000;
+/// The limit for all of them together. The result fits in a signed 16-bit number.
+const EARLIER_EPOCHS_MAX: u64 = 30_000;
 /// How long a host that is not suspected has to connect.
 const CONNECT_GRACE: Duration = Duration::from_secs(2);
 

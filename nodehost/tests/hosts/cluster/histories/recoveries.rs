@@ -385,6 +385,22 @@ fn a_life_that_the_rebuilt_catalog_does_not_know_yields_to_a_later_restore() {
 }
 
 #[test]
+fn a_restore_skips_the_epochs_of_every_rollback_to_one_backup() {
+    let (mut hosts, mut options) = (start(1, &[1]), in_place());
+    let dir = back_up(&hosts);
+    for epoch in [10, 20] {
+        hosts.close(1);
+        options.epoch = Some(GroupEpoch(epoch));
+        restore_backup(&hosts.config(1), &dir, options.clone(), proceed).unwrap();
+        hosts.open(1);
+        hosts.put::<Counters>(1, G, 70);
+    }
+    delete(&hosts, G);
+    let epoch = restore(&hosts, 1, &dir, &[G]).unwrap().groups[0].epoch;
+    assert_eq!((hosts[1].cluster().record().unwrap().generation, epoch), (3, GroupEpoch(2001)));
+}
+
+#[test]
 fn a_replica_of_an_earlier_life_does_not_count_towards_the_quorum() {
     let mut hosts = start(5, &[3, 4, 5]);
     hosts.read::<Counters>(5, G);
