@@ -185,10 +185,10 @@ fn a_group_that_lost_its_data_is_not_created_again_even_by_a_new_host() {
 
 #[test]
 fn the_leader_finishes_a_creation_that_its_caller_left() {
-    let broken = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(true));
-    let is_broken = std::sync::Arc::clone(&broken);
+    let broken = Arc::new(std::sync::atomic::AtomicBool::new(true));
+    let is_broken = Arc::clone(&broken);
     let mut hosts = Hosts::start(3, move |s: &mut Setup| {
-        let is_broken = std::sync::Arc::clone(&is_broken);
+        let is_broken = Arc::clone(&is_broken);
         s.factories.push(Factory::new("sum", move |_, _| match is_broken.load(std::sync::atomic::Ordering::SeqCst) {
             true => Err(MachineError::user("broken".to_owned())),
             false => Ok(Sum::default()),
@@ -372,7 +372,7 @@ fn the_lock_excludes_backups_until_it_is_released_or_expires() {
     let hosts = Hosts::in_memory(3, |_: &mut Setup| {});
     init(&hosts, 1);
     let backup = |hosts: &Hosts, timeout| {
-        let node = std::sync::Arc::clone(hosts[1].cluster().node());
+        let node = Arc::clone(hosts[1].cluster().node());
         let catalog = node.catalog().expect("has one");
         node.run(async move { catalog.lock(LockKind::Backup, "backup", timeout).await })
     };
