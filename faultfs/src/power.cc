@@ -1,6 +1,6 @@
 // Extends RocksDB's FaultInjectionTestFS to cut the power after a given number of changes. Unsynced file and directory
-// changes are then lost, except optionally for a random prefix of each file's unsynced data. It can also run out of
-// space.
+// changes are then lost, except optionally for the new files and a random prefix of each file's unsynced data. It can
+// also run out of space.
 
 #include <atomic>
 #include <map>
@@ -111,14 +111,14 @@ class PowerFs : public FaultInjectionTestFS {
     unsynced_.erase(name);
   }
 
-  // Appends a random prefix of the unsynced data to each existing file. Renamed files lose all of it.
-  IOStatus KeepSome(uint32_t seed) {
+  // Appends none, all or a random prefix of the unsynced data to each existing file. Renamed files lose all of it.
+  // A random prefix alone would hardly ever end at a record boundary, where RocksDB cannot notice the loss.
+  IOStatus KeepSome(Random& random) {
     std::lock_guard<std::mutex> lock(mutex_);
-    // Its first numbers are multiples of small seeds.
-    Random random(seed * 2654435761u);
     IOStatus status;
     for (const auto& [name, data] : unsynced_) {
-      Slice kept(data.data(), random.Uniform(static_cast<int>(data.size()) + 1));
+      const size_t lengths[] = {0, data.size(), random.Uniform(static_cast<int>(data.size()) + 1)};
+      Slice kept(data.data(), lengths[random.Uniform(3)]);
       if (kept.empty() || !target()->FileExists(name, IOOptions(), nullptr).ok()) continue;
       std::unique_ptr<FSWritableFile> file;
       status = target()->ReopenWritableFile(name, FileOptions(), &file, nullptr);
@@ -226,9 +226,12 @@ bool longboat_power_restore(longboat_power* power, uint32_t seed) {
   IOStatus dropped = fs.DropUnsyncedFileData();
   fs.SetFilesystemActive(true);
   fs.returning_ = true;
-  IOStatus removed = fs.DeleteFilesCreatedAfterLastDirSync(IOOptions(), nullptr);
+  // Its first numbers are multiples of small seeds.
+  Random random(seed * 2654435761u);
+  bool keeps_new_files = seed != 0 && random.OneIn(2);
+  IOStatus removed = keeps_new_files ? IOStatus::OK() : fs.DeleteFilesCreatedAfterLastDirSync(IOOptions(), nullptr);
   fs.returning_ = false;
-  IOStatus kept = seed == 0 ? IOStatus::OK() : fs.KeepSome(seed);
+  IOStatus kept = seed == 0 ? IOStatus::OK() : fs.KeepSome(random);
   fs.unsynced_.clear();
   fs.ResetState();
   return dropped.ok() && removed.ok() && kept.ok();

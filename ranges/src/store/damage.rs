@@ -51,7 +51,7 @@ impl Files {
     fn lacks_log(&self, dir: &Path) -> bool {
         let has_records = self.0.lock().as_ref().is_some_and(|db| {
             let entries = db.property_int_value("rocksdb.num-entries-active-mem-table");
-            entries.is_ok_and(|entries| entries > Some(0)) && db.flush_wal(false).is_ok()
+            entries.is_ok_and(|entries| entries > Some(0))
         });
         let is_emptied = |path: &Path| {
             let mut header = [0; 8];

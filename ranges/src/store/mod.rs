@@ -12,6 +12,8 @@ pub(crate) mod logged;
 pub(crate) mod memory;
 mod overlay;
 pub(crate) mod pairing;
+#[cfg(test)]
+mod power_tests;
 mod replicas;
 pub(crate) mod rocks;
 pub(crate) mod tuning;

@@ -1,4 +1,8 @@
 //! The store on RocksDB. It uses only calls that every supported version of `rocksdb` has.
+//!
+//! Invariant: every batch is synced before the next one is written. RocksDB does not sync a write-ahead log (WAL) when it
+//! starts the next one, and does not notice an older WAL that ends early. A power cut could otherwise lose a batch and keep
+//! later batches, whose applied index would stop Raft from replaying the lost commands.
 
 use super::combined::Combined;
 use super::damage;
@@ -6,7 +10,7 @@ use super::{Batch, Freed, Mutation, Order, ReadStore, Row, RowIter, Store};
 use crate::span::Span;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DBWithThreadMode, FlushOptions, IngestExternalFileOptions};
 use rocksdb::{IteratorMode, Options, PerfContext, PerfMetric, ReadOptions, SingleThreaded};
-use rocksdb::{SnapshotWithThreadMode, SstFileWriter, WriteBatch};
+use rocksdb::{SnapshotWithThreadMode, SstFileWriter, WriteBatch, WriteOptions};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -163,7 +167,9 @@ impl Store for Rocks {
             }
         }
         if !batch.is_empty() {
-            self.db.write(batch).map_err(|error| self.failed(error))?;
+            let mut synced = WriteOptions::default();
+            synced.set_sync(true);
+            self.db.write_opt(batch, &synced).map_err(|error| self.failed(error))?;
         }
         if needs_flush {
             let mut options = FlushOptions::default();
@@ -188,7 +194,7 @@ impl Store for Rocks {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.db.flush_wal(true).map_err(|error| self.failed(error))
+        Ok(())
     }
 
     fn reclaim(&self, span: &Span) {

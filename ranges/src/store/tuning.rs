@@ -67,7 +67,7 @@ pub(crate) fn options(cache_bytes: usize, overrides: &str) -> Result<Options, St
     options.set_compression_type(DBCompressionType::None);
     // Otherwise the journal's syncs wait behind that of a whole SST file.
     options.set_bytes_per_sync(1 << 20);
-    // Saves a system call per command. The Raft log has whatever a crash loses.
+    // With this option a failed write to the WAL is final, so no batch follows a torn one.
     options.set_manual_wal_flush(true);
     // With fallocate, each file reserves tens of megabytes, which may be all that the disk has left.
     let mut options = options.get_options_from_string("allow_fallocate=false").unwrap_or(options);
