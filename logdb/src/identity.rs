@@ -14,15 +14,15 @@ use std::path::Path;
 const MAGIC: [u8; 8] = *b"LONGBOAT";
 /// The version at feature level 0. Finalizing a level adds it, so that builds below that level refuse the store.
 const VERSION: u32 = 3;
-/// The version at feature level 3.
-const VERSION_MAX: u32 = 6;
+/// This build's feature level.
+const LEVEL: u32 = 4;
+const VERSION_MAX: u32 = VERSION + LEVEL;
 /// The low bits of the ID of a store that was created at feature level 1 or later. An older store's are random.
 const LEVEL_1_TAG: u32 = 0x4C42_0001;
 /// The same for level 2. It includes level 1's tag, so that builds of that level see a new store.
 const LEVEL_2_TAG: u64 = 0x4C42_0002 << 32 | LEVEL_1_TAG as u64;
-/// The same for level 3, in the low [`LEVEL_3_TAG_BITS`] bits.
-const LEVEL_3_TAG: u128 = 0x4C_0003 << 64 | LEVEL_2_TAG as u128;
-const LEVEL_3_TAG_BITS: u32 = 88;
+/// The length of the [`tag`] of level 3 and later levels. The other 40 bits of an ID are random.
+const TAG_BITS: u32 = 88;
 pub(crate) const FILE: &str = "store";
 const FILE_NEXT: &str = "store.next";
 const BYTES: usize = 40;
@@ -37,12 +37,14 @@ pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
 /// The feature level of the build that created a store.
 pub fn created_level(store: StoreId) -> u32 {
-    let tags = [
-        store.0 as u32 == LEVEL_1_TAG,
-        store.0 as u64 == LEVEL_2_TAG,
-        store.0 % (1 << LEVEL_3_TAG_BITS) == LEVEL_3_TAG,
-    ];
-    tags.into_iter().map(u32::from).sum()
+    let early_level = u32::from(store.0 as u32 == LEVEL_1_TAG) + u32::from(store.0 as u64 == LEVEL_2_TAG);
+    (3..=LEVEL).find(|level| store.0 % (1 << TAG_BITS) == tag(*level)).unwrap_or(early_level)
+}
+
+/// The low bits of the ID of a store that was created at `level`, from 3 on. These levels share a field, because longer tags
+/// would leave too few random bits. An older build takes such a store for one of level 2, and so leaves finalization to others.
+fn tag(level: u32) -> u128 {
+    u128::from(0x4C_0000 + level) << 64 | u128::from(LEVEL_2_TAG)
 }
 
 /// The feature level that the store in `dir` has finalized.
@@ -58,7 +60,7 @@ pub fn finalized_level(disk: &SharedDisk, dir: &Path, host: HostId) -> Result<u3
 /// # Errors
 /// After a failure or a crash, the store has either level.
 pub fn finalize(disk: &SharedDisk, dir: &Path, host: HostId, store: StoreId, level: u32) -> io::Result<()> {
-    assert!(level <= VERSION_MAX - VERSION, "feature level {level} has no store version");
+    assert!(level <= LEVEL, "feature level {level} has no store version");
     write_version(disk, dir, host, store, VERSION + level)
 }
 
@@ -127,7 +129,7 @@ pub(crate) enum Ids {
 impl Ids {
     pub(crate) fn store(self) -> io::Result<StoreId> {
         match self {
-            Self::Random => Ok(StoreId(u128::from_le_bytes(random()?) << LEVEL_3_TAG_BITS | LEVEL_3_TAG)),
+            Self::Random => Ok(StoreId(u128::from_le_bytes(random()?) << TAG_BITS | tag(LEVEL))),
             Self::Seeded(seed) => Ok(StoreId(u128::from(mix(seed, 1)) << 64 | u128::from(mix(seed, 2)))),
         }
     }

@@ -37,7 +37,7 @@ use longboat_raft::{DecodeError, RunError};
 pub const WIRE_VERSION: u8 = 1;
 
 /// The additions to [`WIRE_VERSION`] that this build understands. A peer is sent only those of its own level.
-pub const FEATURE_LEVEL: u32 = 3;
+pub const FEATURE_LEVEL: u32 = 4;
 
 /// A [`FrameBuilder`] is full at this many bytes. Large enough that a round is one frame, small enough that the frames
 /// of one connection interleave with those of others at the receiver.

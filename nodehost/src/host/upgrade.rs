@@ -8,7 +8,7 @@ use longboat_transport::Finalizer;
 pub const FEATURE_LEVEL: u32 = longboat_transport::FEATURE_LEVEL;
 
 /// The version and the feature level of this build, as `--version` prints them.
-pub const BUILD_VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (feature level 3)");
+pub const BUILD_VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (feature level 4)");
 
 impl NodeHost {
     /// Ends a rolling upgrade by finalizing [`FEATURE_LEVEL`]. **Afterwards no host can be rolled back to a build of a

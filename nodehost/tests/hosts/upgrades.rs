@@ -9,7 +9,7 @@ fn store_version(cluster: &Groups, i: u64) -> u8 {
 
 fn expect_finalized(cluster: &Groups, i: u64) {
     wait_for("finalization", || cluster.host(i).finalized_level() == FEATURE_LEVEL);
-    assert_eq!(store_version(cluster, i), 6);
+    assert_eq!(store_version(cluster, i), 7);
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn a_host_reads_no_frame_of_a_finalized_peer_until_its_own_store_is_finalized() 
     assert_eq!((blocked.info().transport.frames_received, store_version(&cluster, 2)), (before.frames_received, 3));
     std::fs::remove_dir(&obstacle).unwrap();
     until("frame", || announce().filter(|()| blocked.info().transport.frames_received > before.frames_received));
-    assert_eq!(store_version(&cluster, 2), 6);
+    assert_eq!(store_version(&cluster, 2), 7);
 }
 
 #[test]

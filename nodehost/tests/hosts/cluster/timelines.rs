@@ -681,7 +681,7 @@ fn an_old_disk_joins_two_new_ones_in_a_rollback_in_mid_upgrade() {
     hosts.put::<Sum>(1, G, 1);
     hosts.open(3);
     assert_ne!(agreed(&hosts, &[1, 2, 3]), TimelineId::ZERO);
-    assert_eq!((hosts.put::<Sum>(3, G, 1), hosts[3].finalized_level()), (3, 3));
+    assert_eq!((hosts.put::<Sum>(3, G, 1), hosts[3].finalized_level()), (3, FEATURE_LEVEL));
 }
 
 #[test]
