@@ -43,6 +43,7 @@ pub mod rebalance;
 pub mod recovery;
 pub mod restart;
 pub mod restore;
+mod retry;
 pub mod rpc;
 pub mod split;
 pub mod stream;

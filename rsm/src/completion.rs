@@ -18,6 +18,7 @@ use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -68,6 +69,10 @@ pub struct Completion<T> {
     inner: Mutex<Slots<T>>,
     ready: Condvar,
     measured: Option<Measured>,
+    /// Whether [`AnyCompletion::fail`] was called. It saves [`Completion::begin`] the lock.
+    has_failures: AtomicBool,
+    /// The slot whose work began last, plus one.
+    begun: AtomicU32,
 }
 
 impl<T: Send + 'static> Completion<T> {
@@ -79,7 +84,18 @@ impl<T: Send + 'static> Completion<T> {
     /// Like [`Completion::new`], for requests that may count in the host's metrics.
     pub fn measured(measured: Option<Measured>) -> Arc<Self> {
         let inner = Mutex::new(Slots { slots: SmallVec::from_buf([Slot::Waiting(None)]), blocked: 0 });
-        Arc::new(Self { inner, ready: Condvar::new(), measured })
+        Arc::new(Self { inner, ready: Condvar::new(), measured, has_failures: false.into(), begun: 0.into() })
+    }
+
+    /// Records that the work for `slot` begins. Returns `false` instead if the slot has failed, as at its deadline.
+    #[inline]
+    pub(crate) fn begin(&self, slot: u32) -> bool {
+        let is_awaited = !self.has_failures.load(Ordering::Relaxed)
+            || matches!(self.inner.lock().range(slot..slot + 1), [Slot::Waiting(_)]);
+        if is_awaited {
+            self.begun.store(slot + 1, Ordering::Relaxed);
+        }
+        is_awaited
     }
 
     /// Resolves consecutive slots, starting at `first`, under one lock. Resolved slots keep their outcome.
@@ -206,6 +222,11 @@ pub trait AnyCompletion: Send + Sync + fmt::Debug {
     /// Resolves `count` slots from `first` on with an error.
     fn fail(&self, first: u32, count: u32, error: &RequestError);
 
+    /// The slot of the lookup that began last.
+    fn last_begun(&self) -> Option<u32> {
+        None
+    }
+
     /// The measurement of the requests, if they have one.
     fn measurement(&self) -> Option<&Measured> {
         None
@@ -225,7 +246,12 @@ pub trait AnyCompletion: Send + Sync + fmt::Debug {
 
 impl<T: Send + 'static> AnyCompletion for Completion<T> {
     fn fail(&self, first: u32, count: u32, error: &RequestError) {
+        self.has_failures.store(true, Ordering::Relaxed);
         self.complete(first, (0..count).map(|_| Err(error.clone())));
+    }
+
+    fn last_begun(&self) -> Option<u32> {
+        self.begun.load(Ordering::Relaxed).checked_sub(1)
     }
 
     fn measurement(&self) -> Option<&Measured> {

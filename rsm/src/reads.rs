@@ -24,6 +24,7 @@ pub struct Reads<S: Machine> {
     /// The unanswered queries.
     queries: VecDeque<S::Query>,
     answered: usize,
+    delivers_singly: bool,
     completion: Arc<Completion<S::Answer>>,
 }
 
@@ -35,7 +36,12 @@ impl<S: Machine> Reads<S> {
 
     /// Creates an empty batch that may count in the host's metrics.
     pub fn measured(measured: Option<Measured>) -> Self {
-        Self { queries: VecDeque::new(), answered: 0, completion: Completion::measured(measured) }
+        Self {
+            queries: VecDeque::new(),
+            answered: 0,
+            delivers_singly: false,
+            completion: Completion::measured(measured),
+        }
     }
 
     /// Adds a query.
@@ -52,7 +58,13 @@ impl<S: Machine> Reads<S> {
         (Arc::clone(&self.completion), first)
     }
 
-    /// Resolves queries by calling `answer` until `slice` ends. Returns the batch if any are left.
+    /// Delivers each answer before the next lookup begins, so that it cannot time out behind a slow lookup.
+    pub fn deliver_singly(&mut self) {
+        self.delivers_singly = true;
+    }
+
+    /// Resolves queries by calling `answer` until `slice` ends, and skips those that have timed out. Returns the batch if
+    /// any are left.
     pub(crate) fn answer(
         mut batch: Box<dyn AnyReads>,
         mut slice: TimeSlice<'_>,
@@ -71,11 +83,17 @@ impl<S: Machine> Reads<S> {
         // Errors are delivered separately, because a `Result` is several times as large as most answers.
         let mut answers = SmallVec::<[_; 1]>::with_capacity(reads.queries.len());
         while !reads.queries.is_empty() && slice.admit() {
-            match one(reads.queries.pop_front().expect("the queue is not empty")) {
-                Ok(answer) => answers.push(answer),
-                Err(error) => {
+            let query = reads.queries.pop_front().expect("the queue is not empty");
+            if !reads.completion.begin((reads.answered + answers.len()) as u32) {
+                reads.deliver(answers.drain(..).map(Ok));
+                reads.answered += 1;
+                continue;
+            }
+            match one(query) {
+                Ok(answer) if !reads.delivers_singly => answers.push(answer),
+                result => {
                     reads.deliver(answers.drain(..).map(Ok));
-                    reads.deliver(std::iter::once(Err(error)));
+                    reads.deliver(std::iter::once(result));
                 }
             }
         }

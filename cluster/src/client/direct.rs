@@ -5,12 +5,12 @@
 //! unresolved ends the call too, which releases the host.
 
 use super::message::{Action, Condition, Failure, Items, Request};
-use super::operation::{Operation, first_timeout};
+use super::operation::{Operation, Times};
 use super::pending::{Caller, Outcome};
 use super::route::HeldLease;
 use super::router::Router;
+use crate::retry::AttemptTimeout;
 use bytes::Bytes;
-use longboat_engine::calls::nanos;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::group::GroupShared;
 use longboat_engine::group::client::Parts;
@@ -18,7 +18,6 @@ use longboat_raft::{GroupEpoch, GroupId, Time};
 use longboat_rsm::{Codec, Completion};
 use parking_lot::Mutex;
 use std::any::Any;
-use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
 use std::task::{Poll, Wake, Waker};
@@ -28,23 +27,21 @@ use std::time::Duration;
 pub(super) fn start<T: Codec>(
     router: &Arc<Router>,
     (mut request, in_session): (Request, bool),
-    timeout: Duration,
+    times: Times,
     caller: Caller,
     enqueue: impl FnOnce(&GroupShared, &Request, Duration) -> Result<Parts<T>, Failure>,
 ) {
-    let (now, group) = (router.host().clock.now(), request.group);
-    let deadline = now.plus_nanos(nanos(timeout));
-    let local = (now < deadline).then(|| prepare(router, &mut request, in_session, now)).flatten();
+    let (now, group) = (times.began, request.group);
+    let local = (now < times.attempts_end).then(|| prepare(router, &mut request, in_session, now)).flatten();
     let Some((replica, lease)) = local else {
-        return Operation::new(router.path(group), request, in_session, None, now..deadline, caller).spawn(None);
+        return Operation::new(router.path(group), request, in_session, None, times, caller).spawn(None);
     };
-    let failure = match catch_unwind(AssertUnwindSafe(|| enqueue(&replica, &request, first_timeout(&request, timeout))))
-    {
+    let timeout = times.plan_attempt(now, &mut request, AttemptTimeout::FIRST);
+    let failure = match catch_unwind(AssertUnwindSafe(|| enqueue(&replica, &request, timeout))) {
         Ok(Ok(parts)) => {
             let (router, action, item) = (Arc::clone(router), request.action, request.items.swap_remove(0));
             let is_unless_retired = request.condition == Some(Condition::UnlessRetired);
-            let call =
-                Call { group, action, is_unless_retired, span: now..deadline, lease: lease.map(Box::new), caller };
+            let call = Call { group, action, is_unless_retired, times, lease: lease.map(Box::new), caller };
             let state = Mutex::new(State::Waiting(call));
             let (attempt, slot) = (Arc::downgrade(&parts[0].0), parts[0].1.start);
             return Arc::new(Continuation { state, router, item, attempt, slot }).wake();
@@ -53,7 +50,7 @@ pub(super) fn start<T: Codec>(
         // Nothing was queued. The task meets the codec's panic again, and reports it.
         Err(_) => None,
     };
-    Operation::new(router.path(group), request, in_session, lease, now..deadline, caller).spawn(failure);
+    Operation::new(router.path(group), request, in_session, lease, times, caller).spawn(failure);
 }
 
 /// Returns the local replica if a single, unconditional item needs no search, registration or wait there.
@@ -91,8 +88,7 @@ struct Call {
     group: GroupId,
     action: Action,
     is_unless_retired: bool,
-    /// From its submission to its deadline.
-    span: Range<Time>,
+    times: Times,
     lease: Option<Box<HeldLease>>,
     caller: Caller,
 }
@@ -118,7 +114,7 @@ impl<T: Codec> Wake for Continuation<T> {
         let Poll::Ready(result) = attempt.poll_slot(self.slot, &Waker::from(Arc::clone(&self))) else { return };
         let (next, error) = result.map_or_else(|e| (State::Ended, Some(e)), |value| (State::Succeeded(value), None));
         let previous = std::mem::replace(&mut *self.state.lock(), next);
-        let State::Waiting(Call { group, action, is_unless_retired, span, lease, caller }) = previous else {
+        let State::Waiting(Call { group, action, is_unless_retired, times, lease, caller }) = previous else {
             unreachable!("a slot is resolved once")
         };
         let Some(error) = error else {
@@ -128,7 +124,7 @@ impl<T: Codec> Wake for Continuation<T> {
         let items = Items::from_buf([self.item.clone()]);
         let condition = is_unless_retired.then_some(Condition::UnlessRetired);
         let request = Request { items, condition, ..Request::new(action, group, GroupEpoch::default()) };
-        Operation::new(self.router.path(group), request, lease.is_some(), lease.map(|lease| *lease), span, caller)
+        Operation::new(self.router.path(group), request, lease.is_some(), lease.map(|lease| *lease), times, caller)
             .spawn(Some(Failure::failed(error)));
     }
 }

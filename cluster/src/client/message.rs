@@ -26,6 +26,12 @@ const CONDITIONAL: u8 = 0x10;
 const DELETION: u8 = 0x20;
 /// Added to the action of a proposal that a retired range must refuse.
 const UNLESS_RETIRED: u8 = 0x40;
+/// Added to the action of a request that has an extension.
+const EXTENDED: u8 = 0x80;
+/// Bytes of an extension.
+const EXTENSION_BYTES: usize = 4;
+/// The feature level from which a host reads extensions.
+pub(super) const EXTENSION_LEVEL: u32 = 4;
 const MARKS: u8 = DELETION | UNLESS_RETIRED;
 /// The feature level from which a host reads those marks.
 pub(super) const MARKS_LEVEL: u32 = 3;
@@ -85,6 +91,8 @@ pub struct Request {
     pub session: Option<InSession>,
     /// Only for a proposal or read.
     pub condition: Option<Condition>,
+    /// How long the attempt may outlast its timeout while the replica is working on it.
+    pub extension_ms: u32,
     /// At least one for a proposal or read, and otherwise none.
     pub items: Items,
 }
@@ -103,12 +111,20 @@ pub struct Reply {
 impl Request {
     /// A request without items.
     pub(super) fn new(action: Action, group: GroupId, epoch: GroupEpoch) -> Self {
-        Self { action, group, epoch, session: None, condition: None, items: Items::new() }
+        Self { action, group, epoch, session: None, condition: None, extension_ms: 0, items: Items::new() }
     }
 
     /// Whether the request may be sent again while its outcome is unknown.
-    pub(super) fn is_repeatable(&self) -> bool {
+    fn is_repeatable(&self) -> bool {
         self.action != Action::Propose || self.session.is_some()
+    }
+
+    /// Divides the `remaining` time into the timeout of an attempt, which it returns, and the request's extension. A request
+    /// that cannot be repeated gets all the time at once.
+    pub(super) fn plan_attempt(&mut self, timeout: Duration, remaining: Duration) -> Duration {
+        let timeout = if self.is_repeatable() { timeout } else { remaining };
+        self.extension_ms = u32::try_from(remaining.saturating_sub(timeout).as_millis()).unwrap_or(u32::MAX);
+        timeout
     }
 
     /// A proposal's options.
@@ -144,8 +160,11 @@ impl Request {
             Some(Condition::UnlessRetired) => UNLESS_RETIRED,
             _ => 0,
         };
-        let mut out = BytesMut::with_capacity(REQUEST_BYTES + CONDITION_BYTES + name.len() + self.items_len());
-        out.put_slice(&[self.action as u8 | condition.map_or(mark, |_| CONDITIONAL), name.len() as u8]);
+        let bytes_max = REQUEST_BYTES + CONDITION_BYTES + EXTENSION_BYTES + name.len() + self.items_len();
+        // The size limit has no room for an extension.
+        let extended = if self.extension_ms > 0 && bytes_max <= CALL_BYTES_MAX { EXTENDED } else { 0 };
+        let mut out = BytesMut::with_capacity(bytes_max);
+        out.put_slice(&[self.action as u8 | condition.map_or(mark, |_| CONDITIONAL) | extended, name.len() as u8]);
         out.put_slice(name.as_bytes());
         let session = match self.session {
             Some(InSession { call: SessionCall::Propose { session, series, responded_to }, history }) => {
@@ -158,6 +177,9 @@ impl Request {
             .chain(session)
             .chain(condition)
             .for_each(|field| out.put_u64_le(field));
+        if extended != 0 {
+            out.put_u32_le(self.extension_ms);
+        }
         out.put_u32_le(self.items.len() as u32);
         self.items.iter().for_each(|item| put_bytes(&mut out, item));
         out.freeze()
@@ -172,6 +194,8 @@ impl Request {
     /// Returns the type's name and the request, or `None` if `input` is malformed.
     pub fn decode(input: &Bytes) -> Option<(&str, Self)> {
         let (&[code, name_bytes], rest) = input.split_first_chunk()?;
+        let is_extended = code & EXTENDED != 0;
+        let code = code & !EXTENDED;
         let actions = [Action::Locate, Action::Register, Action::Propose, Action::Read];
         let action = actions.into_iter().find(|known| *known as u8 == code & !(CONDITIONAL | MARKS))?;
         let (name, mut rest) = rest.split_at_checked(name_bytes.into())?;
@@ -192,13 +216,14 @@ impl Request {
             Action::Read => Some(Condition::Staleness(Duration::from_nanos(word()?))),
             Action::Locate | Action::Register => return None,
         };
+        let extension_ms = if is_extended { rest.try_get_u32_le().ok()? } else { 0 };
         let call = SessionCall::Propose { session, series, responded_to };
         let session = (!session.is_zero()).then_some(InSession { call, history });
         let items: Items = (0..take_count(&mut rest)?).map(|_| take_bytes(input, &mut rest)).collect::<Option<_>>()?;
         let is_valid = rest.is_empty()
             && items.is_empty() == matches!(action, Action::Locate | Action::Register)
             && (session.is_none() || (action == Action::Propose && items.len() == 1 && responded_to < series));
-        is_valid.then_some((name, Self { action, group, epoch, session, condition, items }))
+        is_valid.then_some((name, Self { action, group, epoch, session, condition, extension_ms, items }))
     }
 }
 

@@ -25,9 +25,11 @@ pub use pending::{PendingRequest, PendingRequests};
 use crate::placement::Placement;
 use crate::rpc::Rpc;
 use bytes::{Bytes, BytesMut};
+use longboat_engine::calls::nanos;
 use longboat_raft::{GroupEpoch, GroupId, ProposeOptions};
 use longboat_rsm::{Codec, Machine, Pending};
 use message::{Action, Condition, Items, NAME_BYTES_MAX, Request};
+use operation::Times;
 use parking_lot::Mutex;
 use pending::{Caller, Outcome, Submitted};
 use router::Router;
@@ -147,6 +149,22 @@ impl<S: RemoteMachine> Client<S> {
         PendingRequest::new(self.submit(Request { condition, ..request(Action::Read, group, [query]) }, false, timeout))
     }
 
+    /// Like [`Client::read`] or [`Client::bounded_read`], but times out after `start_within` if no replica is working on the
+    /// query by then. Its caller can then try another group.
+    #[doc(hidden)]
+    pub fn read_unless_unserved(
+        &self,
+        group: GroupId,
+        query: &S::Query,
+        staleness_max: Option<Duration>,
+        start_within: Duration,
+        timeout: Duration,
+    ) -> PendingRequest<S::Answer> {
+        let request =
+            Request { condition: staleness_max.map(Condition::Staleness), ..request(Action::Read, group, [query]) };
+        PendingRequest::new(self.submit_with(request, false, self.times(start_within.min(timeout), timeout)))
+    }
+
     /// Performs several linearizable reads at the same applied index.
     pub fn read_batch<'a>(
         &self,
@@ -182,12 +200,21 @@ impl<S: RemoteMachine> Client<S> {
     }
 
     fn submit(&self, request: Request, in_session: bool, timeout: Duration) -> (Pending<Outcome>, Submitted) {
+        self.submit_with(request, in_session, self.times(timeout, timeout))
+    }
+
+    fn times(&self, start_within: Duration, timeout: Duration) -> Times {
+        let began = self.router.host().clock.now();
+        Times { began, attempts_end: began.plus_nanos(nanos(start_within)), deadline: began.plus_nanos(nanos(timeout)) }
+    }
+
+    fn submit_with(&self, request: Request, in_session: bool, times: Times) -> (Pending<Outcome>, Submitted) {
         let (group, (pending, caller)) = (request.group, Caller::new());
         let submitted = Submitted { group, items: request.items.len(), writes: request.action == Action::Propose };
         if submitted.writes {
-            direct::start(&self.router, (request, in_session), timeout, caller, server::enqueue_commands::<S>);
+            direct::start(&self.router, (request, in_session), times, caller, server::enqueue_commands::<S>);
         } else {
-            direct::start(&self.router, (request, in_session), timeout, caller, server::enqueue_reads::<S>);
+            direct::start(&self.router, (request, in_session), times, caller, server::enqueue_reads::<S>);
         }
         (pending, submitted)
     }

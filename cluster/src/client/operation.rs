@@ -8,17 +8,37 @@ use super::message::{Action, Cause, Condition, Failure, Outcomes, Request};
 use super::pending::{Caller, Outcome, Results};
 use super::route::HeldLease;
 use super::router::Path;
+use crate::retry::AttemptTimeout;
 use bytes::Bytes;
 use longboat_engine::calls::nanos;
 use longboat_raft::{HostId, Time};
 use longboat_rsm::retry::{BACKOFF_MS_MAX, BACKOFF_MS_MIN};
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The timeout of the first attempt that can be repeated. It doubles whenever one times out, so that an overloaded
-/// group is not sent ever more copies.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The times of a call.
+#[derive(Clone, Copy)]
+pub(super) struct Times {
+    pub(super) began: Time,
+    /// No attempt begins after this time, and none goes on unless its replica is working on it.
+    pub(super) attempts_end: Time,
+    pub(super) deadline: Time,
+}
+
+impl Times {
+    /// Gives `request` its extension for an attempt at `now`, and returns the attempt's timeout.
+    pub(super) fn plan_attempt(&self, now: Time, request: &mut Request, timeout: AttemptTimeout) -> Duration {
+        request.plan_attempt(timeout.within(self.left_for_attempts(now)), self.left(now))
+    }
+
+    fn left_for_attempts(&self, now: Time) -> Duration {
+        Duration::from_nanos(self.attempts_end.nanos_since(now))
+    }
+
+    fn left(&self, now: Time) -> Duration {
+        Duration::from_nanos(self.deadline.nanos_since(now))
+    }
+}
 
 pub(super) struct Operation {
     path: Path,
@@ -26,9 +46,9 @@ pub(super) struct Operation {
     request: Request,
     in_session: bool,
     lease: Option<HeldLease>,
-    deadline: Time,
+    times: Times,
     trace: Trace,
-    attempt_timeout: Duration,
+    attempt_timeout: AttemptTimeout,
     /// Whether an earlier attempt in the session may have been applied.
     may_have_applied: bool,
     results: Results,
@@ -36,8 +56,8 @@ pub(super) struct Operation {
 }
 
 /// Where the time of a call went.
+#[derive(Default)]
 struct Trace {
-    began: Time,
     /// The attempts that were sent.
     attempts: u32,
     /// The host of the last of them.
@@ -56,27 +76,24 @@ impl Trace {
 }
 
 impl Operation {
-    /// The call lasts from its submission to its deadline.
     pub(super) fn new(
         path: Path,
         request: Request,
         in_session: bool,
         lease: Option<HeldLease>,
-        Range { start: began, end: deadline }: Range<Time>,
+        times: Times,
         caller: Caller,
     ) -> Self {
-        let trace = Trace { began, attempts: 0, target: None, sent_nanos: 0, backoff_nanos: 0 };
-        let (attempt_timeout, results) = (ATTEMPT_TIMEOUT, Results::new());
         Self {
             path,
             request,
             in_session,
             lease,
-            deadline,
-            trace,
-            attempt_timeout,
+            times,
+            trace: Trace::default(),
+            attempt_timeout: AttemptTimeout::FIRST,
             may_have_applied: false,
-            results,
+            results: Results::new(),
             caller,
         }
     }
@@ -86,7 +103,7 @@ impl Operation {
         if let Some(failure) = &mut failed {
             let own = self.path.host().config.host;
             failure.at(own);
-            self.trace.note_attempt(own, self.path.now().nanos_since(self.trace.began));
+            self.trace.note_attempt(own, self.path.now().nanos_since(self.times.began));
             if failure.cause.blames_host() {
                 self.path.route.lock().failed(own, self.path.now());
             }
@@ -98,7 +115,7 @@ impl Operation {
     async fn run(mut self, mut failed: Option<Failure>) {
         let mut backoff_ms = BACKOFF_MS_MIN;
         let patience = self.path.patience().filter(|_| self.in_session);
-        let unapplied_deadline = patience.map_or(self.deadline, |limit| self.path.now().plus_nanos(nanos(limit)));
+        let unapplied_deadline = patience.map_or(self.times.deadline, |limit| self.path.now().plus_nanos(nanos(limit)));
         while !self.request.items.is_empty() {
             let attempt = match failed.take() {
                 Some(failure) => Err(failure),
@@ -114,12 +131,12 @@ impl Operation {
                 break;
             }
             self.settle(outcomes.drain(..settled), false);
-            let backoff = Duration::from_millis(backoff_ms).min(self.remaining(self.path.now()));
+            let backoff = Duration::from_millis(backoff_ms).min(self.times.left_for_attempts(self.path.now()));
             self.trace.backoff_nanos += nanos(backoff);
             backoff_ms = (2 * backoff_ms).min(BACKOFF_MS_MAX);
             if self.path.host().calls.sleep(backoff).await.is_err() {
                 self.settle(outcomes.iter().map(|_| Err(Failure::closed())), false);
-            } else if self.path.now() >= self.deadline
+            } else if self.path.now() >= self.times.attempts_end
                 || (!self.may_have_applied && self.path.now() >= unapplied_deadline && is_unanswered(&outcomes))
             {
                 self.settle(outcomes.into_iter(), true);
@@ -132,8 +149,8 @@ impl Operation {
 
     /// A replica logs only its own part of one attempt.
     fn log_if_slow(&self) {
-        let Trace { began, attempts, target, sent_nanos, backoff_nanos } = self.trace;
-        let total_nanos = self.path.now().nanos_since(began);
+        let Trace { attempts, target, sent_nanos, backoff_nanos } = self.trace;
+        let total_nanos = self.path.now().nanos_since(self.times.began);
         if self.path.host().metrics.is_slow(total_nanos) {
             let millis = |nanos: u64| nanos / 1_000_000;
             tracing::warn!(
@@ -150,10 +167,6 @@ impl Operation {
         }
     }
 
-    fn remaining(&self, now: Time) -> Duration {
-        Duration::from_nanos(self.deadline.nanos_since(now))
-    }
-
     /// Sends the remaining items once. An error means that nothing was sent.
     async fn attempt(&mut self) -> Result<Outcomes, Failure> {
         self.request.check_size()?;
@@ -167,10 +180,10 @@ impl Operation {
                 return Err(Failure::closed());
             }
             let now = self.path.now();
-            if now >= self.deadline {
+            if now >= self.times.attempts_end {
                 return Err(Failure::new(Cause::Timeout, "the deadline passed before the request was sent"));
             }
-            let timeout = self.remaining(now).min(self.attempt_timeout);
+            let timeout = self.attempt_timeout.within(self.times.left_for_attempts(now));
             // Whatever has to wait starts over, so `now` stays current.
             let local = self.request.condition.map_or(Ok(None), |c| c.local_target(&self.path, self.request.group))?;
             let found = if local.is_some() { Ok(local) } else { self.path.target(now, timeout).await };
@@ -203,9 +216,9 @@ impl Operation {
                 }
             }
             let (epoch, session) = (self.path.route.lock().epoch(), self.lease.as_ref().map(HeldLease::session));
-            let request = Request { epoch, session, condition, ..self.request.clone() };
-            let timeout = timeout_of(&request, self.remaining(now), self.attempt_timeout);
-            let reply = self.path.send(target, request, timeout, self.remaining(now)).await;
+            let mut request = Request { epoch, session, condition, ..self.request.clone() };
+            let timeout = self.times.plan_attempt(now, &mut request, self.attempt_timeout);
+            let reply = self.path.send(target, request, timeout, self.times.left(now)).await;
             self.trace.note_attempt(target, self.path.now().nanos_since(now));
             return Ok(reply.outcomes);
         }
@@ -215,7 +228,7 @@ impl Operation {
     fn settled(&mut self, outcomes: &Outcomes) -> usize {
         let mut failures = outcomes.iter().filter_map(|outcome| outcome.as_ref().err());
         if failures.clone().any(|failure| failure.cause == Cause::Timeout) {
-            self.attempt_timeout = self.attempt_timeout.saturating_mul(2);
+            self.attempt_timeout.double();
         }
         if self.request.action == Action::Read {
             // All are repeated, so that the answers are of one index.
@@ -247,16 +260,6 @@ impl Operation {
             })
         }));
     }
-}
-
-/// The timeout of an attempt. One that cannot be repeated gets all the remaining time.
-fn timeout_of(request: &Request, remaining: Duration, attempt_timeout: Duration) -> Duration {
-    if request.is_repeatable() { remaining.min(attempt_timeout) } else { remaining }
-}
-
-/// The same for a call's first attempt.
-pub(super) fn first_timeout(request: &Request, timeout: Duration) -> Duration {
-    timeout_of(request, timeout, ATTEMPT_TIMEOUT)
 }
 
 /// Only a suffix of a batch is retried, only if it was not applied, and only if no earlier command may still be.

@@ -1,6 +1,6 @@
 //! Chooses the host for each attempt, and searches for groups and registers sessions on behalf of all requests.
 
-use super::message::{Action, Cause, Failure, Reply, Request};
+use super::message::{Action, Cause, EXTENSION_LEVEL, Failure, Reply, Request};
 use super::route::{HeldLease, Losses, Route, SharedRoute};
 use super::route_cache::RouteCache;
 use super::server::{Server, decode, leader_host};
@@ -9,6 +9,7 @@ use crate::locate::{IsDeleted, Located, OUTSIDE_CLUSTER, locate};
 use crate::placement::Placement;
 use crate::rpc::Rpc;
 use longboat_engine::HealthCause;
+use longboat_engine::calls::Service;
 use longboat_engine::group::GroupShared;
 use longboat_engine::state::HostShared;
 use longboat_raft::{GroupId, History, HostId, SessionId, Time};
@@ -231,7 +232,7 @@ impl Path {
         race.await.unwrap_or_else(|_| Err(Failure::closed()))
     }
 
-    /// Makes one attempt at `target`, and updates the route. A congested link extends `timeout` up to `limit`.
+    /// Makes one attempt at `target`, and updates the route. An attempt that is slow but not lost may last for `limit`.
     pub(super) async fn send(&self, target: HostId, request: Request, timeout: Duration, limit: Duration) -> Reply {
         let reply = self.ask(target, request, timeout, limit).await;
         let blames_host = reply.outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(|f| f.cause.blames_host()));
@@ -259,7 +260,7 @@ impl Path {
     }
 
     /// Returns a reply with one outcome per result, or with one failure.
-    async fn ask(&self, target: HostId, request: Request, timeout: Duration, limit: Duration) -> Reply {
+    async fn ask(&self, target: HostId, mut request: Request, timeout: Duration, limit: Duration) -> Reply {
         let Router { name, server, .. } = &*self.router;
         let mut reply = if target == server.host.config.host {
             server.execute(name, request, timeout).await
@@ -267,7 +268,16 @@ impl Path {
             let results = request.items.len().max(1);
             let is_complete = |reply: &Reply| reply.outcomes.len() == results || matches!(reply.outcomes[..], [Err(_)]);
             let malformed = || Failure { may_have_applied: true, ..Failure::new(Cause::Failed, "malformed reply") };
-            match server.host.calls.call_attempt(target, self.group, request.encode(name), timeout, limit).await {
+            if server.host.peer_level(target) < Some(EXTENSION_LEVEL) {
+                request.extension_ms = 0;
+            }
+            let payload = request.encode(name);
+            match server
+                .host
+                .calls
+                .call_attempt(target, Service::Client, Some(self.group), payload, timeout, limit)
+                .await
+            {
                 Ok(reply) => Reply::decode(&reply).filter(is_complete).unwrap_or_else(|| Reply::failure(malformed())),
                 Err(error) => Reply::failure(Failure::of_call(error)),
             }

@@ -12,7 +12,7 @@ use longboat_engine::group::GroupShared;
 use longboat_engine::group::client::Parts;
 use longboat_engine::group::machine::MachineHandle;
 use longboat_engine::state::HostShared;
-use longboat_engine::state::metrics::Operation;
+use longboat_engine::state::metrics::{Operation, RequestTimes};
 use longboat_raft::HostId;
 use longboat_rsm::session::REFUSALS_LEVEL;
 use longboat_rsm::{Codec, Payload, Pending, PendingBatch, RequestError, SessionAnswer};
@@ -210,9 +210,12 @@ pub(super) fn enqueue_reads<S: RemoteMachine>(
     timeout: Duration,
 ) -> Result<Parts<S::Answer>, Failure> {
     let queries = request.items.iter().map(decode).collect::<Result<SmallVec<[S::Query; 1]>, _>>()?;
-    let enqueue = |times| match request.condition {
-        Some(Condition::Staleness(bound)) => replica.enqueue_bounded_reads::<S>(queries.into_iter(), bound, times),
-        _ => replica.enqueue_reads::<S>(queries.into_iter(), times),
+    let enqueue = |times: RequestTimes| {
+        let times = times.with_extension(request.extension_ms);
+        match request.condition {
+            Some(Condition::Staleness(bound)) => replica.enqueue_bounded_reads::<S>(queries.into_iter(), bound, times),
+            _ => replica.enqueue_reads::<S>(queries.into_iter(), times),
+        }
     };
     let part = replica.submit(Operation::Read, request.items.len(), timeout, enqueue);
     Ok(Parts::from_buf([part.map_err(Failure::refused)?]))
@@ -229,7 +232,14 @@ pub(super) fn enqueue_commands<S: RemoteMachine>(
         return replica.submit(Operation::Proposal, request.items.len(), timeout, enqueue).map_err(Failure::refused);
     }
     let call = request.session.map(|session| session.call);
-    let enqueue = |times| replica.enqueue_encoded::<S>(call, &request.items, request.options(), times);
+    let enqueue = |times: RequestTimes| {
+        replica.enqueue_encoded::<S>(
+            call,
+            &request.items,
+            request.options(),
+            times.with_extension(request.extension_ms),
+        )
+    };
     replica.submit(Operation::Proposal, request.items.len(), timeout, enqueue).map_err(Failure::refused)
 }
 

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use longboat_raft::Time;
 use longboat_transport::Sent;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 /// How long a reply waits for its connection, which may be established later than the request's.
 const CONNECT_WAIT_NANOS: u64 = 1_000_000_000;
@@ -14,14 +14,25 @@ const FULL_WAIT_NANOS: u64 = 30_000_000_000;
 
 #[derive(Default)]
 pub(super) struct Backlog {
-    /// Each frame with the time at which it was refused.
-    frames: VecDeque<(Bytes, Time)>,
+    frames: VecDeque<Refused>,
+    /// The call numbers of all replies in the frames.
+    numbers: BTreeSet<u64>,
     bytes: usize,
     /// Since when the link has been too full for the first frame.
     full_since: Option<Time>,
 }
 
+struct Refused {
+    frame: Bytes,
+    numbers: Vec<u64>,
+    at: Time,
+}
+
 impl Backlog {
+    pub(super) fn has_reply(&self, number: u64) -> bool {
+        self.numbers.contains(&number)
+    }
+
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -32,13 +43,14 @@ impl Backlog {
 
     /// The frame to send next.
     pub(super) fn first(&self) -> Option<Bytes> {
-        self.frames.front().map(|(frame, _)| frame.clone())
+        self.frames.front().map(|refused| refused.frame.clone())
     }
 
-    /// Adds a frame that was refused with `sent`.
-    pub(super) fn push(&mut self, now: Time, frame: Bytes, sent: Sent) {
+    /// Adds a frame that was refused with `sent`. It has the replies to the calls with these numbers.
+    pub(super) fn push(&mut self, now: Time, frame: Bytes, numbers: Vec<u64>, sent: Sent) {
         self.bytes += frame.len();
-        self.frames.push_back((frame, now));
+        self.numbers.extend(&numbers);
+        self.frames.push_back(Refused { frame, numbers, at: now });
         if sent == Sent::Full {
             self.full_since.get_or_insert(now);
         }
@@ -50,10 +62,17 @@ impl Backlog {
             Sent::Queued => 1,
             Sent::Full if now.nanos_since(*self.full_since.get_or_insert(now)) < FULL_WAIT_NANOS => return 0,
             Sent::Full => self.frames.len(),
-            Sent::Unreachable => self.frames.partition_point(|(_, at)| now.nanos_since(*at) >= CONNECT_WAIT_NANOS),
+            Sent::Unreachable => {
+                self.frames.partition_point(|refused| now.nanos_since(refused.at) >= CONNECT_WAIT_NANOS)
+            }
         };
         self.full_since = None;
-        self.bytes -= self.frames.drain(..ended).map(|(frame, _)| frame.len()).sum::<usize>();
+        for refused in self.frames.drain(..ended) {
+            self.bytes -= refused.frame.len();
+            for number in &refused.numbers {
+                self.numbers.remove(number);
+            }
+        }
         if sent == Sent::Queued { 0 } else { ended }
     }
 }

@@ -6,13 +6,15 @@
 //! Invariants: a request is sent at most once. Every call resolves, and only a reply from the called host with this
 //! store, incarnation and number counts. No handler, task or waker is run or dropped while any state is locked.
 //!
-//! A full link holds replies back (`backlog`), and then the requests that would make more (`turns`).
+//! A full link holds replies back (`backlog`), and then the requests that would make more (`turns`). A slow call is told from a
+//! lost call by `probes`, and a slow host from a lost host by `pings`.
 
 mod backlog;
 mod error;
 mod executor;
 mod peer;
 mod pings;
+mod probes;
 mod request;
 mod stripe;
 mod turns;
@@ -20,6 +22,7 @@ mod turns;
 pub use error::CallError;
 pub(crate) use executor::Runner;
 pub use longboat_transport::wire::CALL_BYTES_MAX;
+pub use probes::PROBE_LEVEL;
 pub use request::{PendingCall, Request};
 pub use turns::Access;
 
@@ -34,6 +37,7 @@ use longboat_transport::wire::{CallId, CallKind, CallRecord, WireError};
 use parking_lot::Mutex;
 use peer::{Caller, Peer, Wait};
 use pings::PING_SERVICE;
+use probes::PROBE_SERVICE;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -79,6 +83,8 @@ pub struct Calls {
     transport: Weak<dyn Transport>,
     /// Whether the poller has been woken for queued work.
     signalled: AtomicBool,
+    /// Whether a step worker has stopped making progress, so that handlers may miss their deadlines.
+    has_stalled_worker: AtomicBool,
     /// The most bytes of unsent replies per peer. Requests that take turns reach it only if their replies grow suddenly.
     reply_bytes_max: usize,
     /// The peers, in as many parts as there are step workers to contend for them.
@@ -113,6 +119,7 @@ impl Calls {
                 clock,
                 transport,
                 signalled: AtomicBool::new(false),
+                has_stalled_worker: AtomicBool::new(false),
                 reply_bytes_max: usize::try_from(memory_bytes_max.saturating_mul(2))
                     .unwrap_or(usize::MAX)
                     .max(REPLY_BYTES_MIN),
@@ -135,17 +142,18 @@ impl Calls {
         self.start(to, service, payload, self.wait(timeout, timeout, to != self.host), None)
     }
 
-    /// Like [`Calls::call_watched`], for a client's request to `group` that is repeated after `timeout`. While the link
-    /// from the host is congested, the reply is more likely queued than lost, so the call then waits for up to `limit`.
+    /// Like [`Calls::call_watched`], for a request that its caller would repeat. After `timeout` it fails only if it is
+    /// [lost](probes), and otherwise waits for up to `limit`. The step worker of `group`, if any, passes the reply on.
     pub fn call_attempt(
         &self,
         to: HostId,
-        group: GroupId,
+        service: Service,
+        group: Option<GroupId>,
         payload: Bytes,
         timeout: Duration,
         limit: Duration,
     ) -> PendingCall {
-        self.start(to, Service::Client, payload, self.wait(timeout, limit, to != self.host), Some(group))
+        self.start(to, service, payload, self.wait(timeout, limit.max(timeout), to != self.host), group)
     }
 
     /// Asks the peers whose clients use this host to stop. Each reply follows that peer's last request, so no request is
@@ -257,12 +265,12 @@ impl Calls {
     }
 
     /// Returns `None` if a request may begin at once, and otherwise whether it may later.
-    fn take_turn(&self, from: HostId, access: Access, deadline: Time) -> Option<Pending<bool>> {
+    fn take_turn(&self, from: HostId, access: Access, wait_max: Duration) -> Option<Pending<bool>> {
         let now = self.clock.now();
         let wait = |peer: &mut Peer| {
             (!peer.take_turn(now, access)).then(|| {
                 let (pending, turn) = Pending::single();
-                peer.wait_for_turn(access, turn, now.plus_nanos(deadline.nanos_since(now) / 2));
+                peer.wait_for_turn(access, turn, now.plus_nanos(nanos(wait_max)));
                 pending
             })
         };
@@ -320,10 +328,16 @@ impl Calls {
             CallKind::Request { service, .. } if service == Service::Closing as u8 => {
                 stripe.with_peer(from, |peer| peer.closes(id, now.plus_nanos(CLOSING_NANOS)));
             }
+            CallKind::Request { service: PROBE_SERVICE, .. } => {
+                let is_stalled = self.has_stalled_worker.load(Ordering::Relaxed);
+                stripe.with_peer(from, |peer| peer.answer_probe(now, id, &payload, is_stalled));
+                self.signal();
+            }
             CallKind::Request { service, timeout_nanos } => {
+                let deadline = now.plus_nanos(timeout_nanos);
                 let handler = self.with(|state| state.handlers.get(&service).cloned())?;
-                let is_admitted = stripe.with_peer(from, |peer| peer.admit(service, payload.len()))?;
-                let request = Request::new(Arc::clone(self), from, id, payload, now.plus_nanos(timeout_nanos));
+                let is_admitted = stripe.with_peer(from, |peer| peer.admit(id, service, payload.len(), deadline))?;
+                let request = Request::new(Arc::clone(self), from, id, payload, deadline);
                 match handler {
                     _ if !is_admitted => request.refuse(CallError::Busy),
                     None => request.refuse(CallError::NoService),
@@ -334,11 +348,13 @@ impl Calls {
             }
             // A late reply to an earlier incarnation.
             CallKind::Reply { .. } if !stripe.has_made(id) => {}
-            CallKind::Reply { status: ANNOUNCED } => {
-                stripe.with_known(from, |peer| peer.announced(id.number));
-            }
+            // Feature level 3 announces its large replies.
+            CallKind::Reply { status: ANNOUNCED } => {}
             CallKind::Reply { status } => {
-                let caller = stripe.with_known(from, |peer| peer.replied(now, id.number, payload.len()))??;
+                if let Some(sent_at) = probes::sent_at(id.number) {
+                    fail(stripe.with_known(from, |peer| peer.end_lost(sent_at, &payload))?, CallError::Timeout);
+                }
+                let caller = stripe.with_known(from, |peer| peer.replied(id.number))??;
                 return Some((
                     caller.group(),
                     Job::Reply(caller, CallError::from_status(status).map_or(Ok(payload), Err)),
@@ -351,6 +367,10 @@ impl Calls {
     /// Calls `listener` for each later connection, until the host closes. It runs on the poller and must not block.
     pub fn on_connect(&self, listener: impl Fn(HostId) + Send + Sync + 'static) {
         self.with(|state| state.on_connect.push(Arc::new(listener)));
+    }
+
+    pub(crate) fn set_has_stalled_worker(&self, has_stalled_worker: bool) {
+        self.has_stalled_worker.store(has_stalled_worker, Ordering::Relaxed);
     }
 
     pub(crate) fn connected(&self, peer: HostId) {

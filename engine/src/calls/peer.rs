@@ -2,23 +2,22 @@
 
 use super::backlog::Backlog;
 use super::pings::Pings;
+use super::probes::{self, PROBE_SERVICE};
 use super::turns::{Access, Turn, Turns};
 use super::{CallError, PendingCall, Service};
 use crate::util::NEVER;
+use ahash::AHashMap;
 use bytes::Bytes;
 use longboat_raft::{GroupId, Time};
 use longboat_rsm::{Completion, Pending};
 use longboat_transport::wire::{CallId, CallKind, CallRecord};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The most calls in flight per peer and direction.
 const CALLS_MAX: usize = 16 << 10;
 /// The most bytes of requests in flight per peer and direction.
 const BYTES_MAX: usize = 64 << 20;
-/// The link from a peer is congested while this many bytes of replies keep arriving this late.
-const LATE_BYTES: usize = 64 << 10;
-const LATE_NANOS: u64 = 250_000_000;
 
 /// The receiver of a call's outcome.
 #[derive(Clone)]
@@ -48,16 +47,15 @@ impl Caller {
 pub(super) struct Wait {
     pub(super) made_at: Time,
     pub(super) timeout_nanos: u64,
-    /// Until when a congested link may extend the timeout.
+    /// Until when the call waits while the peer is working on it. See [`probes`].
     pub(super) limit: Time,
     /// Whether it ends when the peer stops answering pings.
     pub(super) is_watched: bool,
 }
 
 impl Wait {
-    pub(super) fn deadline(&self, congested_at: Time) -> Time {
-        let extended = congested_at.plus_nanos(self.timeout_nanos).min(self.limit);
-        self.made_at.plus_nanos(self.timeout_nanos).max(extended)
+    pub(super) fn overdue_at(&self) -> Time {
+        self.made_at.plus_nanos(self.timeout_nanos)
     }
 }
 
@@ -74,11 +72,10 @@ pub(super) struct Peer {
     call_bytes: usize,
     watched_calls: usize,
     pings: Pings,
-    /// When the link from the peer was last seen to be congested, and the bytes of late replies since.
-    congested_at: Time,
-    late_bytes: usize,
-    /// The peer's requests that handlers hold.
-    served: usize,
+    /// No probe is sent before this time.
+    probe_at: Time,
+    /// The deadlines of the peer's requests that handlers hold, by incarnation and number.
+    served: AHashMap<(u64, u64), Time>,
     served_bytes: usize,
     /// It has called the client service.
     has_clients: bool,
@@ -91,7 +88,7 @@ pub(super) struct Peer {
     /// The replies that were replaced by errors, and have not been logged.
     pub(super) replaced_replies: usize,
     /// By [`Access`].
-    turns: [Turns; 2],
+    turns: [Turns; 3],
 }
 
 impl Peer {
@@ -114,34 +111,25 @@ impl Peer {
 
     /// Ends a call, unless it has ended.
     pub(super) fn end(&mut self, number: u64) -> Option<Caller> {
-        self.remove(number).map(|call| call.caller)
-    }
-
-    fn remove(&mut self, number: u64) -> Option<Call> {
         let call = self.calls.remove(&number)?;
         self.call_bytes -= call.bytes;
         self.watched_calls -= usize::from(call.wait.is_watched);
-        Some(call)
+        Some(call.caller)
     }
 
-    /// Lets a call wait longer, because its reply is on the way. Half of its time is left for a repeat, if the reply is lost.
-    pub(super) fn announced(&mut self, number: u64) {
-        if let Some(Call { wait, .. }) = self.calls.get_mut(&number) {
-            wait.timeout_nanos = wait.timeout_nanos.max(wait.limit.nanos_since(wait.made_at) / 2);
-        }
+    fn numbers_where(&self, matches: impl Fn(u64, &Wait) -> bool) -> Vec<u64> {
+        self.calls.iter().filter(|(number, call)| matches(**number, &call.wait)).map(|(number, _)| *number).collect()
+    }
+
+    /// Ends the calls that match by their number and wait.
+    pub(super) fn end_where(&mut self, matches: impl Fn(u64, &Wait) -> bool) -> Vec<Caller> {
+        self.numbers_where(matches).into_iter().filter_map(|number| self.end(number)).collect()
     }
 
     /// Ends the call that a reply answers, if any.
-    pub(super) fn replied(&mut self, now: Time, number: u64, bytes: usize) -> Option<Caller> {
+    pub(super) fn replied(&mut self, number: u64) -> Option<Caller> {
         self.pings.replied(self.watched_calls > 0);
-        let call = self.remove(number);
-        if call.as_ref().is_none_or(|call| now.nanos_since(call.wait.made_at) >= LATE_NANOS) {
-            self.late_bytes += bytes;
-            if self.late_bytes >= LATE_BYTES {
-                (self.congested_at, self.late_bytes) = (now, 0);
-            }
-        }
-        call.map(|call| call.caller)
+        self.end(number)
     }
 
     pub(super) fn is_silent(&self) -> bool {
@@ -156,9 +144,7 @@ impl Peer {
     pub(super) fn tick(&mut self, is_suspected: bool, ended: &mut Vec<Caller>) -> bool {
         let pings = self.pings.tick(self.has_watched_calls(), is_suspected);
         if self.is_silent() && self.has_watched_calls() {
-            let watched: Vec<_> =
-                self.calls.iter().filter(|(_, call)| call.wait.is_watched).map(|(at, _)| *at).collect();
-            ended.extend(watched.into_iter().filter_map(|number| self.end(number)));
+            ended.extend(self.end_where(|_, wait| wait.is_watched));
         }
         pings
     }
@@ -188,29 +174,52 @@ impl Peer {
         self.unsent.push(CallRecord { id, kind: CallKind::Reply { status: 0 }, payload: Bytes::new() });
     }
 
-    /// Ends the calls whose deadline is not after `now`. Also returns the next deadline.
-    pub(super) fn end_due(&mut self, now: Time) -> (Vec<Caller>, Time) {
-        let congested_at = self.congested_at;
-        let deadline = |call: &Call| call.wait.deadline(congested_at);
-        let due: Vec<_> = self.calls.iter().filter(|(_, call)| deadline(call) <= now).map(|(at, _)| *at).collect();
-        let ended = due.into_iter().filter_map(|number| self.end(number)).collect();
-        (ended, self.calls.values().map(deadline).fold(NEVER, Time::min))
+    /// Queues a probe of the overdue calls, if one is due. Returns when a call next needs a probe or reaches its limit.
+    pub(super) fn probe(&mut self, now: Time, caller: CallId) -> Time {
+        let overdue =
+            if self.probe_at <= now { self.numbers_where(|_, wait| wait.overdue_at() <= now) } else { Vec::new() };
+        if !overdue.is_empty() {
+            self.probe_at = now.plus_nanos(probes::interval_nanos(overdue.len()));
+            self.unsent.push(CallRecord {
+                id: CallId { number: probes::number(now), ..caller },
+                kind: CallKind::Request { service: PROBE_SERVICE, timeout_nanos: 0 },
+                payload: probes::encode(overdue),
+            });
+        }
+        let next = |call: &Call| call.wait.overdue_at().max(self.probe_at).min(call.wait.limit);
+        self.calls.values().map(next).fold(NEVER, Time::min)
+    }
+
+    /// Queues the reply to a probe. If a step worker `is_stalled`, requests past their deadline may never be answered.
+    pub(super) fn answer_probe(&mut self, now: Time, id: CallId, listed: &[u8], is_stalled: bool) {
+        let is_in_progress = |number: &u64| match self.served.get(&(id.incarnation, *number)) {
+            Some(deadline) => now < *deadline || !is_stalled,
+            // This reply could overtake the backlog.
+            None => self.backlog.has_reply(*number),
+        };
+        let payload = probes::encode(probes::decode(listed).take(CALLS_MAX).filter(is_in_progress));
+        self.unsent.push(CallRecord { id, kind: CallKind::Reply { status: 0 }, payload });
+    }
+
+    /// Ends the calls that the probe of `sent_at` has listed, and that its reply lacks.
+    pub(super) fn end_lost(&mut self, sent_at: Time, reply: &[u8]) -> Vec<Caller> {
+        let in_progress = BTreeSet::from_iter(probes::decode(reply).take(CALLS_MAX));
+        self.end_where(|number, wait| wait.overdue_at() <= sent_at && !in_progress.contains(&number))
     }
 
     /// Ends the calls whose request was sent.
     pub(super) fn end_sent(&mut self) -> Vec<Caller> {
-        let first_unsent = self.unsent.iter().find(|record| matches!(record.kind, CallKind::Request { .. }));
-        let end = first_unsent.map_or(u64::MAX, |request| request.id.number);
-        let sent: Vec<_> = self.calls.range(..end).map(|(number, _)| *number).collect();
-        sent.into_iter().filter_map(|number| self.end(number)).collect()
+        let unsent = self.unsent.iter().filter(|record| matches!(record.kind, CallKind::Request { .. }));
+        let first_unsent = unsent.map(|request| request.id.number).min().unwrap_or(u64::MAX);
+        self.end_where(|number, _| number < first_unsent)
     }
 
     /// Counts a request of the peer until [`Peer::reply`]. Returns whether it is within the limits.
-    pub(super) fn admit(&mut self, service: u8, bytes: usize) -> bool {
+    pub(super) fn admit(&mut self, id: CallId, service: u8, bytes: usize, deadline: Time) -> bool {
         self.has_clients |= service == Service::Client as u8;
-        self.served += 1;
+        self.served.insert((id.incarnation, id.number), deadline);
         self.served_bytes += bytes;
-        self.served <= CALLS_MAX && self.served_bytes <= BYTES_MAX
+        self.served.len() <= CALLS_MAX && self.served_bytes <= BYTES_MAX
     }
 
     /// Returns whether a request may begin at once. If not, it should [wait](Self::wait_for_turn).
@@ -242,7 +251,7 @@ impl Peer {
         outcome: Result<Bytes, CallError>,
         unsent_bytes_max: usize,
     ) {
-        self.served -= 1;
+        self.served.remove(&(id.incarnation, id.number));
         self.served_bytes -= request_bytes;
         if let Some(access) = turn {
             self.turns[access as usize].replied(outcome.as_ref().map_or(0, Bytes::len));

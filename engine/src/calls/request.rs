@@ -74,8 +74,14 @@ impl Request {
     /// Waits until the link to the caller is likely to take the reply. For requests whose replies may be large.
     ///
     /// Once half of the caller's time has passed, refuses the request as [`CallError::Busy`] and returns `None`.
-    pub async fn in_turn(mut self, access: Access) -> Option<Self> {
-        if let Some(turn) = self.calls.take_turn(self.from, access, self.deadline)
+    pub fn in_turn(self, access: Access) -> impl Future<Output = Option<Self>> {
+        let wait_max = self.remaining() / 2;
+        self.in_turn_within(access, wait_max)
+    }
+
+    /// Like [`Request::in_turn`], but refuses the request after `wait_max`.
+    pub async fn in_turn_within(mut self, access: Access, wait_max: Duration) -> Option<Self> {
+        if let Some(turn) = self.calls.take_turn(self.from, access, wait_max)
             && turn.await != Ok(true)
         {
             self.refuse(CallError::Busy);

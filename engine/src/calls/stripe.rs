@@ -14,9 +14,10 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// A reply of this size is announced on the control lane, so that its caller does not take a slow link for a loss.
+/// A reply of this size is announced on the control lane, so that a caller without probes does not take a slow link for
+/// a loss.
 const ANNOUNCED_BYTES: usize = 256 << 10;
-/// The status of that announcement, and the feature level that understands it.
+/// The status of that announcement, and the feature level that needs it.
 pub(super) const ANNOUNCED: u8 = 5;
 const ANNOUNCED_LEVEL: u32 = 3;
 /// A frame ends at this size, so that the transport can refuse part of a backlog and appends can interleave.
@@ -98,7 +99,7 @@ impl Stripe {
         caller: &Caller,
         wait: Wait,
     ) -> Result<(), CallError> {
-        let (now, deadline) = (wait.made_at, wait.made_at.plus_nanos(wait.timeout_nanos));
+        let (now, deadline) = (wait.made_at, wait.overdue_at());
         let queue = |state: &mut State| {
             state.number += 1;
             let id = CallId { number: state.number, ..self.ping_id };
@@ -142,15 +143,15 @@ impl Stripe {
         fail(ended, CallError::Disconnected);
     }
 
-    /// Fails the calls whose deadline has passed.
+    /// Fails the calls that have reached their limit, and probes the overdue ones.
     pub(super) fn expire(&self, now: Time) {
         let mut callers = Vec::new();
         self.with(|state| {
             if state.expire_at.is_some_and(|at| at <= now) {
                 let mut next = NEVER;
-                for (ended, deadline) in state.peers.values_mut().map(|peer| peer.end_due(now)) {
-                    callers.extend(ended);
-                    next = next.min(deadline);
+                for peer in state.peers.values_mut() {
+                    callers.extend(peer.end_where(|_, wait| wait.limit <= now));
+                    next = next.min(peer.probe(now, self.ping_id));
                 }
                 state.expire_at = (next != NEVER).then(|| next.max(now.plus_nanos(TICK_NANOS)));
             }
@@ -189,7 +190,7 @@ impl Stripe {
     fn send(&self, now: Time, transport: &dyn Transport, to: HostId, records: &[CallRecord]) {
         let is_large = |record: &&CallRecord| record.payload.len() >= ANNOUNCED_BYTES;
         for reply in records.iter().filter(is_large).filter(|record| matches!(record.kind, CallKind::Reply { .. })) {
-            if transport.peer_level(to) >= Some(ANNOUNCED_LEVEL) {
+            if transport.peer_level(to) == Some(ANNOUNCED_LEVEL) {
                 send_control(transport, to, reply.id, CallKind::Reply { status: ANNOUNCED });
             }
         }
@@ -206,7 +207,8 @@ impl Stripe {
         fail(requests.iter().filter_map(|request| self.with_known(to, |peer| peer.end(request.id.number))?), error);
         if !replies.is_empty() {
             let frame = if requests.is_empty() { frame } else { CallRecord::encode(&replies) };
-            self.with_peer(to, |peer| peer.backlog.push(now, frame, sent));
+            let numbers = replies.iter().map(|reply| reply.id.number).collect();
+            self.with_peer(to, |peer| peer.backlog.push(now, frame, numbers, sent));
         }
     }
 
@@ -254,7 +256,7 @@ impl Stripe {
     /// Fails all calls, also later ones.
     pub(super) fn close(&self) {
         let Some(mut state) = self.state.lock().take() else { return };
-        state.peers.values_mut().for_each(|peer| fail(peer.end_due(NEVER).0, CallError::Closed));
+        state.peers.values_mut().for_each(|peer| fail(peer.end_where(|_, _| true), CallError::Closed));
     }
 }
 

@@ -32,6 +32,8 @@ pub enum Access {
     Read,
     /// Commands.
     Write,
+    /// Pages of change streams.
+    Stream,
 }
 
 /// Tells a waiting request whether it may begin.

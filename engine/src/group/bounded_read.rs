@@ -105,10 +105,7 @@ impl GroupShared {
             if chunk.reads.len() + count > limit {
                 return Err(RequestError::Busy);
             }
-            let reads: &mut Reads<S> = chunk.reads.as_any_mut().downcast_mut().expect("the type was checked");
-            let (completion, first) = reads.add_many(queries);
-            chunk.deadlines.note(first, times.deadline);
-            Ok((completion, first..first + count as u32))
+            Ok(chunk.add::<S>(queries, times))
         })?
     }
 }

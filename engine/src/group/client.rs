@@ -328,7 +328,7 @@ impl GroupShared {
             }
         };
         let bytes = pushed.map_err(|bytes| RequestError::PayloadTooLarge { bytes, limit })?;
-        chunk.deadlines.note(slot, times.deadline);
+        chunk.deadlines.note(slot, times);
         chunk.charge_growth(self.host.budgets.memory());
         inbox.entries += 1;
         inbox.bytes += bytes;
@@ -412,11 +412,7 @@ impl GroupShared {
             if chunk.reads.len() + count > limit {
                 return Err(RequestError::Busy);
             }
-            let reads: &mut Reads<S> =
-                chunk.reads.as_any_mut().downcast_mut().expect("the reads match the state machine type");
-            let (completion, first) = reads.add_many(queries);
-            chunk.deadlines.note(first, times.deadline);
-            (completion, first..first + count as u32)
+            chunk.add::<S>(queries, times)
         };
         self.notify_worker();
         Ok(part)
@@ -542,6 +538,22 @@ impl GroupShared {
         if let Some((inbox, error)) = self.inbox.abandoned() {
             inbox.fail(&error);
         }
+    }
+}
+
+impl ReadChunk {
+    /// Adds the queries of one request. The chunk must hold queries of `S`.
+    #[inline]
+    pub(super) fn add<S: Machine>(&mut self, queries: SmallVec<[S::Query; 1]>, times: RequestTimes) -> Part<S::Answer> {
+        let reads: &mut Reads<S> =
+            self.reads.as_any_mut().downcast_mut().expect("the reads match the state machine type");
+        let count = queries.len() as u32;
+        if times.extension_ms > 0 && count == 1 {
+            reads.deliver_singly();
+        }
+        let (completion, first) = reads.add_many(queries);
+        self.deadlines.note(first, times);
+        (completion, first..first + count)
     }
 }
 

@@ -9,6 +9,7 @@ pub mod client;
 mod commit_notice;
 mod control;
 mod cursors;
+mod deadlines;
 mod encoded;
 mod inline_read;
 pub mod log;

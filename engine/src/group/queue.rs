@@ -3,80 +3,15 @@
 //! Invariants: an empty queue costs one pointer, and capacity is never preallocated. A client sets the ready flag after
 //! enqueuing, so a worker that clears the flag and then drains misses nothing.
 
+pub use crate::group::deadlines::Deadlines;
+
 use crate::group::snapshot::SnapshotRequest;
 use crate::state::flow::memory::{LogMemory, QueueCharge, UNCHARGED_BYTES_MAX};
 use crate::util::NEVER;
 use longboat_raft::{Index, ProposeOptions, RunBuilder, Time};
 use longboat_rsm::{AnyCompletion, AnyReads, RequestError, Stage};
 use smallvec::SmallVec;
-
-use std::ops::Range;
 use std::sync::Arc;
-
-/// The deadlines of a chunk's slots. There are few, since slots that arrive together share one.
-#[derive(Debug, Default)]
-pub struct Deadlines {
-    /// Each deadline applies from its slot up to the next one listed.
-    from: SmallVec<[(u32, Time); 2]>,
-}
-
-impl Clone for Deadlines {
-    /// The derived method would copy them one by one.
-    fn clone(&self) -> Self {
-        Self { from: SmallVec::from_slice(&self.from) }
-    }
-}
-
-impl Deadlines {
-    /// Sets the deadline of the slots from `slot` on. Must be called in slot order.
-    #[inline]
-    pub fn note(&mut self, slot: u32, at: Time) {
-        if self.from.last().is_none_or(|d| d.1 != at) {
-            self.from.push((slot, at));
-        }
-    }
-
-    /// Removes the deadlines of the slots from `slot` on.
-    pub fn forget_from(&mut self, slot: u32) {
-        while self.from.last().is_some_and(|d| d.0 >= slot) {
-            self.from.pop();
-        }
-    }
-
-    /// The earliest deadline that has not passed; `Time(u64::MAX)` when all have.
-    #[inline]
-    pub fn earliest(&self) -> Time {
-        match self.from[..] {
-            [(_, at)] => at,
-            _ => self.from.iter().map(|d| d.1).min().unwrap_or(NEVER),
-        }
-    }
-
-    /// Whether some deadline is later than `now`.
-    pub fn reach_beyond(&self, now: Time) -> bool {
-        self.from.iter().any(|d| d.1 > now && d.1 != NEVER)
-    }
-
-    /// Like [`Deadlines::expire`], restricted to `slots`.
-    pub fn expire_within(&mut self, now: Time, slots: Range<u32>, results: &dyn AnyCompletion, error: &RequestError) {
-        for i in 0..self.from.len() {
-            let (from, at) = self.from[i];
-            if at <= now {
-                let from = from.max(slots.start);
-                let end = self.from.get(i + 1).map_or(slots.end, |d| d.0).min(slots.end);
-                if from < end {
-                    results.fail(from, end - from, error);
-                }
-                self.from[i].1 = NEVER;
-            }
-        }
-    }
-
-    /// Fails the slots whose deadline has passed, of `count` in all, once.
-    pub fn expire(&mut self, now: Time, count: u32, results: &dyn AnyCompletion, error: &RequestError) {
-        self.expire_within(now, 0..count, results, error);
-    }
-}
 
 /// Proposals that will become one run.
 #[derive(Debug)]

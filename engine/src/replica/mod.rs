@@ -44,11 +44,12 @@ use crate::replica::retention::LogRetention;
 use crate::replica::snapshot::state::SnapshotState;
 use crate::replica::snapshot::transfers::OutgoingSnapshots;
 use crate::replica::tracker::Tracker;
+use crate::status::health::{HealthCause, HostHealth};
 use crate::util::{NEVER, SlotRef};
 use longboat_logdb::Bootstrap;
 use longboat_raft::lazy_box::LazyBox;
 use longboat_raft::prefetch::prefetch;
-use longboat_raft::{ClosedForwards, Core, Guard, History, Index, Origin, Time};
+use longboat_raft::{ClosedForwards, Core, Guard, History, Index, Origin, Role, Time};
 use longboat_rsm::RequestError;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -235,9 +236,7 @@ impl Replica {
         self.take_applied();
         self.core.advance_behind(now, backlog_nanos);
         self.ask_about_forwards(now);
-        if let Some(tracker) = self.tracker.get_mut() {
-            tracker.expire(now);
-        }
+        self.expire_requests(now);
         if let Some(waiting) = self.waiting.get_mut() {
             waiting.expire(now, &mut self.core);
         }
@@ -252,6 +251,21 @@ impl Replica {
             self.admin_drive(now);
         }
         self.unpark(now);
+    }
+
+    /// Fails the requests whose deadline has passed, unless they have an extension and this replica is working on them.
+    fn expire_requests(&mut self, now: Time) {
+        let Some(tracker) = self.tracker.get_mut().filter(|tracker| tracker.deadline() <= now) else { return };
+        let vitals = &self.shared.host.vitals;
+        // A lookup may be waiting for the same disk.
+        if vitals.judged() != HostHealth::Unfit(HealthCause::DiskStalled) {
+            tracker.extend_running_read(now);
+        }
+        // Any other replica would only pass a copy of the proposal to this leader.
+        if self.core.role() == Role::Leader && !self.core.machine_is_unavailable() && !vitals.delays_proposals() {
+            tracker.extend_proposals(now);
+        }
+        tracker.expire(now);
     }
 
     /// Whether ready handling is needed after a durability notice or an acknowledgement, which affect only the core.

@@ -451,6 +451,23 @@ impl Tracker {
         local.chain(forwarded).chain(handed).map(|count| count as usize).sum()
     }
 
+    /// Extends the deadlines of the proposals that this replica has appended as leader, or is applying.
+    pub(crate) fn extend_proposals(&mut self, now: Time) {
+        self.local.iter_mut().for_each(|local| local.ticket.deadlines.extend_all(now));
+        for handed in self.handed.iter_mut().filter(|handed| handed.reads.is_none()) {
+            handed.deadlines.extend_all(now);
+        }
+    }
+
+    /// Extends the deadline of the read whose lookup is running. The reads behind it can be answered elsewhere.
+    pub(crate) fn extend_running_read(&mut self, now: Time) {
+        for handed in self.handed.iter_mut() {
+            if let Some(slot) = handed.results.last_begun() {
+                handed.deadlines.extend_request(now, slot);
+            }
+        }
+    }
+
     /// Fails the expired requests.
     pub fn expire(&mut self, now: Time) {
         if now < self.deadline() {

@@ -52,12 +52,21 @@ pub enum Counted {
 #[derive(Clone, Copy, Debug)]
 pub struct RequestTimes {
     pub(crate) deadline: Time,
+    pub(crate) extension_ms: u32,
     pub(crate) submitted: Option<Time>,
+}
+
+impl RequestTimes {
+    /// Lets the request outlast its deadline by up to `extension_ms`, while the replica is working on it.
+    #[must_use]
+    pub fn with_extension(self, extension_ms: u32) -> Self {
+        Self { extension_ms, ..self }
+    }
 }
 
 impl From<Time> for RequestTimes {
     fn from(deadline: Time) -> Self {
-        Self { deadline, submitted: None }
+        Self { deadline, extension_ms: 0, submitted: None }
     }
 }
 
@@ -195,7 +204,7 @@ impl GroupShared {
     ) -> Result<T, RequestError> {
         let (now, deadline) = self.now_and_deadline(timeout);
         let submitted = self.host.metrics.is_recording().then_some(now);
-        enqueue(RequestTimes { deadline, submitted }).inspect_err(|error| {
+        enqueue(RequestTimes { deadline, extension_ms: 0, submitted }).inspect_err(|error| {
             if submitted.is_some() {
                 self.failure_counters(operation).add(error, requests as u64);
             }

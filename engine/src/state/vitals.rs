@@ -10,7 +10,7 @@ use longboat_io::SharedDisk;
 use longboat_raft::Time;
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU8, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
 
 /// The syncs whose median is the host's sync latency, so that one or two outliers change nothing.
 const SYNCS_KEPT: usize = 5;
@@ -25,6 +25,7 @@ const POLLER_STALL_NANOS_MIN: u64 = 300_000_000;
 pub(crate) struct Vitals {
     pub(crate) snapshot_calls: DiskCalls,
     judged: AtomicU8,
+    delays_proposals: AtomicBool,
     /// When the poller's next round is due, or zero before its first.
     poll_at: AtomicU64,
     writer_rounds: AtomicU64,
@@ -37,6 +38,15 @@ impl Vitals {
     /// Records when the poller's next round is due. Only its thread calls this.
     pub(crate) fn expect_poll(&self, at: Time) {
         self.poll_at.store(at.0, Relaxed);
+    }
+
+    /// Whether the disk or an apply worker is stuck, even if not yet for long enough to count as stalled.
+    pub(crate) fn delays_proposals(&self) -> bool {
+        self.delays_proposals.load(Relaxed)
+    }
+
+    pub(crate) fn set_delays_proposals(&self, delays_proposals: bool) {
+        self.delays_proposals.store(delays_proposals, Relaxed);
     }
 
     /// Counts a round of the log writer. Only its thread calls this.

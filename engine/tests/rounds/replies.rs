@@ -2,12 +2,13 @@
 
 use crate::single_host::SingleHost;
 use bytes::Bytes;
-use longboat_engine::calls::{Access, CallError, Request, Service};
+use longboat_engine::calls::{Access, CallError, PendingCall, Request, Service};
 use longboat_engine::{EngineConfig, GroupShared};
 use longboat_raft::{GroupId, HostId, StoreId};
 use longboat_transport::Lane;
 use longboat_transport::wire::{CallId, CallKind, CallRecord};
 use parking_lot::Mutex;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, Waker};
@@ -17,8 +18,10 @@ const PEER: u64 = 2;
 const SECOND: u64 = 1_000_000_000;
 /// The statuses of a reply.
 const ANSWERED: u8 = 0;
+const NO_SERVICE: u8 = 1;
 const BUSY: u8 = 2;
 const UNANSWERED: u8 = 4;
+const PROBE: CallKind = CallKind::Request { service: 8, timeout_nanos: 0 };
 
 /// A host that passes the requests that have their turn to the test.
 struct Server {
@@ -104,27 +107,62 @@ fn small_replies_and_requests_that_take_long_both_let_more_begin() {
     assert_eq!(server.sent(), [16, 0, 984]);
 }
 
+fn numbers(list: &[u64]) -> Bytes {
+    list.iter().flat_map(|number| number.to_le_bytes()).collect()
+}
+
 #[test]
-fn an_attempt_outlasts_its_timeout_only_while_late_replies_arrive() {
+fn an_attempt_outlasts_its_timeout_until_a_probe_finds_it_lost_or_its_limit_passes() {
     let mut server = Server::with_requests(0, 0);
-    let (calls, [timeout, limit]) = (Arc::clone(&server.single.host.shared.calls), [1, 5].map(Duration::from_secs));
-    let call = |limit| Box::pin(calls.call_attempt(HostId(PEER), GroupId(1), Bytes::new(), timeout, limit));
-    let (mut short, mut long, _others) = (call(timeout * 2), call(limit), [(); 3].map(|()| call(limit)));
-    let mut ended = || {
-        let timed_out = Poll::Ready(Err(CallError::Timeout));
-        [&mut short, &mut long].map(|call| call.as_mut().poll(&mut Context::from_waker(Waker::noop())) == timed_out)
+    let calls = Arc::clone(&server.single.host.shared.calls);
+    let call = |timeout, limit| {
+        let [timeout, limit] = [timeout, limit].map(Duration::from_secs);
+        Box::pin(calls.call_attempt(HostId(PEER), Service::Client, None, Bytes::new(), timeout, limit))
     };
+    let [mut slow, mut lost, mut unlisted] = [call(1, 5), call(1, 5), call(2, 9)];
+    let poll = |call: &mut Pin<Box<PendingCall>>| call.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+    let timed_out = Poll::Ready(Err(CallError::Timeout));
+    let next_probe = |server: &mut Server, millis| {
+        server.pass(millis);
+        server.single.said_in_calls().into_iter().rfind(|record| record.kind == PROBE).unwrap()
+    };
+    let reply = |server: &mut Server, id, status, payload| {
+        let record = CallRecord { id, kind: CallKind::Reply { status }, payload };
+        server.single.arrive_on(PEER, Lane::Bulk, CallRecord::encode(&[record]));
+        server.pass(0);
+    };
+
+    let probe = next_probe(&mut server, 1000);
+    assert_eq!(probe.payload, numbers(&[1, 2]));
+    // A slow link delays the probe's reply.
+    server.pass(2000);
+    assert!(poll(&mut lost).is_pending());
+    reply(&mut server, probe.id, ANSWERED, numbers(&[1]));
+    assert_eq!([&mut slow, &mut lost, &mut unlisted].map(poll), [Poll::Pending, timed_out.clone(), Poll::Pending]);
+
+    let probe = next_probe(&mut server, 2000);
+    assert_eq!((poll(&mut slow), probe.payload), (timed_out.clone(), numbers(&[3])));
+    // An older build knows no probes.
+    reply(&mut server, probe.id, NO_SERVICE, Bytes::new());
+    assert_eq!(poll(&mut unlisted), timed_out);
+}
+
+#[test]
+fn a_probe_finds_the_requests_that_are_held_and_the_replies_that_wait_for_the_link() {
+    let mut server = Server::with_requests(3, SECOND);
+    server.begun.lock().remove(0).reply(Bytes::new());
+    server.pass(2000);
+    server.single.wire.is_full.store(true, Relaxed);
+    server.begun.lock().remove(0).reply(Bytes::new());
     server.pass(0);
-    let mut requests = server.single.said_in_calls();
-    for expected in [[false; 2], [false; 2], [true, false]] {
-        let id = requests.pop().unwrap().id;
-        let reply = CallRecord { id, kind: CallKind::Reply { status: ANSWERED }, payload: vec![0; 1 << 20].into() };
-        server.single.arrive_on(PEER, Lane::Bulk, CallRecord::encode(&[reply]));
-        server.pass(800);
-        assert_eq!(ended(), expected);
-    }
-    server.pass(1000);
-    assert_eq!(long.as_mut().poll(&mut Context::from_waker(Waker::noop())), Poll::Ready(Err(CallError::Timeout)));
+    let id = CallId { store: StoreId(2), incarnation: 1, number: u64::MAX };
+    let probe = CallRecord { id, kind: PROBE, payload: numbers(&[1, 2, 3, 4]) };
+    server.single.arrive_on(PEER, Lane::Bulk, CallRecord::encode(&[probe]));
+    server.pass(0);
+    server.single.wire.is_full.store(false, Relaxed);
+    server.pass(10);
+    let reply = server.single.said_in_calls().into_iter().find(|record| record.id == id).unwrap();
+    assert_eq!(reply.payload, numbers(&[2, 3]));
 }
 
 /// A host with two step workers that has received a request for each of twenty groups, and one that names none.

@@ -613,7 +613,7 @@ impl Core {
     }
 
     /// Whether the state machine cannot answer clients for now.
-    fn machine_is_unavailable(&self) -> bool {
+    pub fn machine_is_unavailable(&self) -> bool {
         self.machine_stalled || self.spilling
     }
 

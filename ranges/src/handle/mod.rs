@@ -179,7 +179,8 @@ impl<M: RangeMachine> Ranges<M> {
 
     async fn propose(&self, target: &Target, proposal: Proposal<M>, deadline: &mut Deadline<'_>) -> Result<Vec<u8>> {
         let frees_space = matches!(proposal, Proposal::FreesSpace(_));
-        let attempt = move |group, timeout| {
+        let attempt = move |group, deadline: &Deadline<'_>| {
+            let timeout = deadline.remaining();
             let pending = match &proposal {
                 Proposal::FreesSpace(entry) if self.router.may_lack_space(group) => {
                     self.client.propose_deletion(group, entry, timeout)
@@ -221,9 +222,14 @@ impl<M: RangeMachine> Ranges<M> {
         deadline: &mut Deadline<'_>,
     ) -> Result<(GroupId, T)> {
         let query = Postcard(query);
-        let attempt = |group, timeout| match staleness_max {
-            Some(bound) => self.client.bounded_read(group, &query, bound, timeout),
-            None => self.client.read(group, &query, timeout),
+        let attempt = |group, deadline: &Deadline<'_>| {
+            self.client.read_unless_unserved(
+                group,
+                &query,
+                staleness_max,
+                deadline.attempt_timeout(),
+                deadline.remaining(),
+            )
         };
         let (group, answer) = self.router.send(target, Access::Read, deadline, attempt).await?;
         Ok((group, decode_output(&answer)?))

@@ -2,6 +2,9 @@
 //!
 //! On a miss it asks all hosts at once, so no request depends on the catalog or on another range.
 //!
+//! The client of `longboat-cluster` decides when to repeat a request within a group. This module only chooses the group again,
+//! after a refusal or once no replica has begun to work on the request.
+//!
 //! Invariant: a command that may have been applied goes to no other group, and is never sent again from here.
 
 mod cache;
@@ -26,7 +29,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// How long a lookup waits for the hosts, and a read for a group, before either starts over. It doubles each time.
+/// How long a lookup waits for the hosts, and a request for a replica that works on it, before the group is chosen again.
+/// It doubles each time.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause between attempts grows by a quarter, so a call waits at most about a quarter longer than its obstacle lasts.
 const BACKOFF_MIN: Duration = Duration::from_millis(2);
@@ -123,7 +127,7 @@ impl Router {
         target: &Target,
         access: Access,
         deadline: &mut Deadline<'_>,
-        mut attempt: impl FnMut(GroupId, Duration) -> F,
+        mut attempt: impl FnMut(GroupId, &Deadline<'_>) -> F,
     ) -> Result<(GroupId, Vec<u8>)> {
         check_length(target)?;
         let mut refuted = Vec::new();
@@ -134,9 +138,7 @@ impl Router {
                 // The rare steps are boxed, because every request copies this future several times.
                 None => Box::pin(self.search(target, &mut refuted, deadline)).await?.group,
             };
-            // Once a write may have been applied it cannot go elsewhere, so it gets all the time.
-            let timeout = if access == Access::Write { deadline.remaining() } else { deadline.attempt_timeout() };
-            match attempt(group, timeout).await.map(|Postcard(reply)| reply) {
+            match attempt(group, deadline).await.map(|Postcard(reply)| reply) {
                 Ok(Reply::Changed(Blob(result)) | Reply::Unchanged(Blob(result))) => return Ok((group, result)),
                 Ok(Reply::Refused(kind, detail)) => return Err(Error::new(kind, detail)),
                 Ok(Reply::NotOwner(descriptor)) => {

@@ -22,6 +22,7 @@ mod random;
 mod recovery_gaps;
 mod seeds;
 mod simulated;
+mod slow_requests;
 mod storage;
 mod support;
 mod versions;

@@ -269,8 +269,16 @@ pub fn a_replica_refuses_a_newer_epoch_and_a_session_of_another_history() {
     let mut scene = Scene::start(1, 1, true);
     let (before, history) = (scene.length(), scene.cluster.replica(LEADER, GROUP).history());
     let mut send = |action, epoch, session, items| {
-        let request =
-            Request { action, group: GROUP, epoch: GroupEpoch(epoch), session, condition: None, items }.encode(NAME);
+        let request = Request {
+            action,
+            group: GROUP,
+            epoch: GroupEpoch(epoch),
+            session,
+            condition: None,
+            extension_ms: 0,
+            items,
+        }
+        .encode(NAME);
         let pending = scene.cluster.calls(OUTSIDE).call(LEADER, Service::Client, request, TIMEOUT);
         let reply = scene.cluster.block_on(pending).expect("the host replies");
         Reply::decode(&reply).expect("a valid reply").outcomes.remove(0).map_err(|failure| failure.cause)

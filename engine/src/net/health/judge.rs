@@ -12,6 +12,8 @@ use longboat_raft::Time;
 use longboat_transport::wire::StalledWorkers;
 
 const MILLI: u64 = 1_000_000;
+/// A part that has been stuck this long is not yet judged stalled, but clients' requests no longer outlast their timeout for it.
+const OVERDUE_NANOS: u64 = 500 * MILLI;
 /// The time without progress that makes a stall, in quarters of the shortest election timeout. A worker's is shorter,
 /// since its groups need up to another timeout for their elections.
 const WORKER_STALL_QUARTERS: u64 = 5;
@@ -64,6 +66,10 @@ struct Waiting {
 }
 
 impl Waiting {
+    fn is_overdue(&self) -> bool {
+        self.nanos >= OVERDUE_NANOS
+    }
+
     fn observe(&mut self, progress: Progress, elapsed_nanos: u64) {
         let is_stuck = progress.is_some() && progress == self.progress;
         *self = Self { progress, nanos: if is_stuck { self.nanos + elapsed_nanos } else { 0 } };
@@ -101,6 +107,14 @@ impl Judge {
     /// Whether some part may be stalling, so that the next sample should be on time.
     pub(super) fn is_waiting(&self) -> bool {
         self.steps.iter().chain(&self.applies).chain([&self.disk, &self.snapshots]).any(|part| part.nanos > 0)
+    }
+
+    pub(super) fn is_step_worker_overdue(&self) -> bool {
+        self.steps.iter().any(Waiting::is_overdue)
+    }
+
+    pub(super) fn is_disk_or_apply_worker_overdue(&self) -> bool {
+        self.disk.is_overdue() || self.applies.iter().any(Waiting::is_overdue)
     }
 
     /// Whether the judgement depends on further syncs.

@@ -71,6 +71,8 @@ impl HealthWatch {
             peer_sync_nanos: peers.get(peers.len() / 2).map(|(_, nanos)| *nanos),
         };
         self.judge.observe(now, timeout, &sample);
+        host.calls.set_has_stalled_worker(self.judge.is_step_worker_overdue());
+        host.vitals.set_delays_proposals(self.judge.is_disk_or_apply_worker_overdue());
         if self.judge.health() != host.vitals.judged() {
             announce(host, self.judge.health());
         }
