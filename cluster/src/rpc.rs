@@ -177,6 +177,17 @@ impl Rpc {
         ask(&self.host, to, request, timeout)
     }
 
+    /// Like [`Rpc::ask`], but a request that is slow and not lost may outlast `timeout`, up to `limit`.
+    pub(crate) fn attempt<C: Call>(
+        &self,
+        to: HostId,
+        request: &C,
+        timeout: Duration,
+        limit: Duration,
+    ) -> impl Future<Output = Result<C::Reply, CallError>> + Send + use<C> {
+        reply::<C>(self.host.calls.call_attempt(to, C::SERVICE, None, request.encode(), timeout, limit))
+    }
+
     /// [Asks](Rpc::ask) each of `hosts` at once.
     pub fn call_all<C: Call, H: IntoIterator<Item = HostId>>(
         &self,

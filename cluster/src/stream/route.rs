@@ -3,8 +3,10 @@
 //! An attempt with an unknown outcome may still arrive after its call has returned. Creations and deletions therefore
 //! name the state that they were prepared on. Below feature level 2 they cannot, and such a deletion is not repeated.
 
+use super::service::PAGE_TRANSFER_MAX;
 use super::{CursorCall, Gap, StreamError};
 use crate::locate::{ABSENT_PASSES, OUTSIDE_CLUSTER, backoff};
+use crate::retry::AttemptTimeout;
 use crate::rpc::{Call, Rpc};
 use bytes::Bytes;
 use longboat_engine::calls::{CallError, Service};
@@ -16,9 +18,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The time that a host has to respond at first. It doubles after each slow failure.
-const FIRST_ATTEMPT: Duration = Duration::from_secs(1);
-/// The most time that one host has to respond.
+/// The most time that one replica has to serve a request.
 const ATTEMPT_MAX: Duration = Duration::from_secs(8);
 
 /// The way from this host to one group.
@@ -35,7 +35,7 @@ pub(crate) struct Route {
 /// The state of one request across its attempts.
 struct Attempts {
     deadline: Time,
-    timeout: Duration,
+    timeout: AttemptTimeout,
     last_error: String,
     /// An update that failed may have taken effect.
     may_have_applied: bool,
@@ -196,7 +196,7 @@ impl Route {
     fn attempts(&self, timeout: Duration) -> Attempts {
         Attempts {
             deadline: self.rpc.after(timeout),
-            timeout: FIRST_ATTEMPT,
+            timeout: AttemptTimeout::FIRST,
             last_error: "no host was tried".to_owned(),
             may_have_applied: false,
             absent_passes: 0,
@@ -262,9 +262,16 @@ impl Route {
     ) -> Result<Option<Response>, StreamError> {
         let wait = if let Request::Read(_, read) = request { read.wait } else { Duration::ZERO };
         let start = self.rpc.now();
-        let limit = if attempts.is_single { Duration::MAX } else { wait + attempts.timeout };
-        let timeout = self.remaining(attempts).min(limit);
-        let response = self.rpc.call(host, &(self.group, request), timeout).await;
+        let remaining = self.remaining(attempts);
+        let timeout = attempts.timeout.within(ATTEMPT_MAX);
+        let call = (self.group, request);
+        let response = if attempts.is_single {
+            self.rpc.call(host, &call, remaining).await
+        } else {
+            // Only a stream waits for changes. After a timeout it would ask for the same page again.
+            let limit = if wait.is_zero() { remaining } else { remaining.max(PAGE_TRANSFER_MAX) };
+            self.rpc.attempt(host, &call, remaining.min(wait + timeout), limit).await
+        };
         let (reason, may_have_run) = match &response {
             Ok(Some(Response::NotFinalized)) => return Err(StreamError::NotFinalized),
             Ok(Some(Response::Unavailable { reason, may_have_applied })) => (reason.clone(), *may_have_applied),
@@ -273,8 +280,8 @@ impl Route {
             Err(CallError::Closed) => return Err(StreamError::Closed),
             Err(error) => (error.to_string(), error.may_have_run()),
         };
-        if Duration::from_nanos(self.rpc.now().nanos_since(start)) > attempts.timeout / 2 {
-            attempts.timeout = ATTEMPT_MAX.min(2 * attempts.timeout);
+        if Duration::from_nanos(self.rpc.now().nanos_since(start)) > timeout / 2 {
+            attempts.timeout.double();
         }
         // A last attempt that ran out of time says nothing about the group.
         if !self.remaining(attempts).is_zero() || attempts.absent_passes <= ABSENT_PASSES {

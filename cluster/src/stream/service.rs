@@ -3,7 +3,7 @@
 //! Invariant: a replica that may be stale only returns changes, which are committed. It returns a refusal or an empty
 //! page only after a read barrier, so a partitioned replica causes an error instead of silence.
 
-use longboat_engine::calls::Service;
+use longboat_engine::calls::{self, Access, PROBE_LEVEL, Service};
 use longboat_engine::group::GroupShared;
 use longboat_engine::state::HostShared;
 use longboat_raft::{ControlKind, GroupId, Time};
@@ -12,9 +12,12 @@ use longboat_rsm::cursor::wire::{self, Read, Request, Response};
 use longboat_rsm::cursor::{CursorInfo, Page, Refusal, StreamPosition, Update, Updated};
 use longboat_rsm::lineage::Remains;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The feature level of cursor generations.
 const GENERATIONS_LEVEL: u32 = 2;
+/// How long a stream waits for a page that is not lost. The page may spend half of this waiting for its turn on the link.
+pub(super) const PAGE_TRANSFER_MAX: Duration = Duration::from_secs(240);
 
 /// Registers the service.
 pub(crate) fn serve(host: &Arc<HostShared>) {
@@ -26,6 +29,8 @@ pub(crate) fn serve(host: &Arc<HostShared>) {
         };
         // Leaves time for the reply.
         let deadline = shared.deadline_after(call.remaining() / 8 * 7);
+        let is_stream = matches!(&request, Request::Read(_, read) if !read.wait.is_zero());
+        let waits_for_page = is_stream && host.peer_level(call.from()) >= Some(PROBE_LEVEL);
         host.calls.spawn(async move {
             let response = respond(&shared, request, deadline).await.unwrap_or_else(|error| match error {
                 RequestError::NotFinalized { waiting_for: None } => Response::NotFinalized,
@@ -33,9 +38,19 @@ pub(crate) fn serve(host: &Arc<HostShared>) {
                     Response::Unavailable { reason: error.to_string(), may_have_applied: error.may_have_applied() }
                 }
             });
-            call.reply(response.encode());
+            reply(call, response, waits_for_page).await;
         });
     });
+}
+
+/// Sends pages no faster than the link takes them. Until then a page shares its memory with the cursor's changes.
+async fn reply(call: calls::Request, response: Response, caller_waits: bool) {
+    let has_changes = matches!(&response, Response::Page(page) if !page.changes.is_empty());
+    let wait_max = if caller_waits { PAGE_TRANSFER_MAX } else { call.remaining() } / 2;
+    let call = if has_changes { call.in_turn_within(Access::Stream, wait_max).await } else { Some(call) };
+    if let Some(call) = call {
+        call.reply(response.encode());
+    }
 }
 
 /// The response of a host that runs no replica with state.

@@ -74,6 +74,7 @@ mod restarts;
 mod serde_types;
 mod session_refusals;
 mod sessions;
+mod slow_links;
 mod snapshots;
 mod splits;
 mod stalls;
