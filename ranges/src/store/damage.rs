@@ -22,10 +22,14 @@ pub(super) fn noted(dir: &Path, error: rocksdb::Error) -> io::Error {
     }
     let recorded = fs::File::create_new(dir.join(RECORD_NAME)).and_then(|mut file| write!(file, "{error}"));
     if !recorded.is_err_and(|failure| failure.kind() == io::ErrorKind::AlreadyExists) {
-        let remedy = HostWarning::RangesCorrupt(String::new(), String::new()).remedy();
-        tracing::error!(dir = %dir.display(), %error, remedy, "the store of the ranges is corrupt");
+        tracing::error!(dir = %dir.display(), %error, remedy = remedy(), "the store of the ranges is corrupt");
     }
     io::Error::new(io::ErrorKind::InvalidData, error)
+}
+
+/// What to do about a corrupt store.
+pub(super) fn remedy() -> &'static str {
+    HostWarning::RangesCorrupt(String::new(), String::new()).remedy()
 }
 
 /// Lists the files of a store, without keeping it open.

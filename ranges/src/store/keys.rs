@@ -22,6 +22,20 @@ fn key(table: u8, number: u64, rest: &[u8]) -> Key {
     key
 }
 
+/// The row of the batch with this number. It is in the owner's table.
+pub(super) fn batch(number: u64) -> Key {
+    key(OWNER[0], number, &[])
+}
+
+pub(super) fn batches() -> Span {
+    Span::prefix(OWNER).after(&OWNER)
+}
+
+/// The number in the key of a batch or a range.
+pub(super) fn number_of(key: &[u8]) -> Option<u64> {
+    Some(u64::from_be_bytes(key.get(1..)?.try_into().ok()?))
+}
+
 pub(super) fn range(group: GroupId) -> Key {
     key(RANGE, group.0, &[])
 }
@@ -31,7 +45,7 @@ pub(super) fn ranges() -> Span {
 }
 
 pub(super) fn group_of(range: &[u8]) -> Option<GroupId> {
-    Some(GroupId(u64::from_be_bytes(range.get(1..)?.try_into().ok()?)))
+    number_of(range).map(GroupId)
 }
 
 pub(super) fn progress(group: GroupId) -> Key {

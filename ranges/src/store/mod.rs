@@ -17,6 +17,7 @@ mod power_tests;
 mod replicas;
 pub(crate) mod rocks;
 pub(crate) mod tuning;
+mod wal;
 
 pub(crate) use batch::{Batch, Mutation};
 pub(crate) use keys::Prefix;

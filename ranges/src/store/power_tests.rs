@@ -61,6 +61,8 @@ fn a_prefix_of_the_batches_survives_and_includes_the_last_sync() {
         let found = Vec::from_iter(store.scan(&Span::prefix("w"), Order::Bulk).map(|row| row.unwrap().0));
         let prefix = Vec::from_iter((0..synced.max(found.len() as u32)).map(|number| key(b'w', number)));
         assert_eq!(found, prefix, "cut {cut}");
+        let mut names = std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().file_name());
+        assert!(!names.any(|name| name.to_string_lossy().ends_with(".damaged")), "cut {cut} was taken for damage");
     }
 }
 

@@ -6,11 +6,13 @@
 
 use super::combined::Combined;
 use super::damage;
+use super::wal::Wal;
 use super::{Batch, Freed, Mutation, Order, ReadStore, Row, RowIter, Store};
 use crate::span::Span;
+use parking_lot::Mutex;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DBWithThreadMode, FlushOptions, IngestExternalFileOptions};
 use rocksdb::{IteratorMode, Options, PerfContext, PerfMetric, ReadOptions, SingleThreaded};
-use rocksdb::{SnapshotWithThreadMode, SstFileWriter, WriteBatch, WriteOptions};
+use rocksdb::{SnapshotWithThreadMode, SstFileWriter, WriteBatch};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -34,6 +36,7 @@ const FREED_SPANS_MAX: usize = 256;
 
 pub(crate) struct Rocks {
     db: Arc<Db>,
+    wal: Mutex<Wal>,
     listing: Arc<damage::Files>,
     options: Options,
     /// The directory for files that are about to be ingested.
@@ -62,6 +65,7 @@ impl Rocks {
         freed: Arc<Freed>,
         listing: Arc<damage::Files>,
     ) -> io::Result<Combined<Self>> {
+        let wal = Mutex::new(Wal::check(dir, &options)?);
         let db = Arc::new(Db::open(&options, dir).map_err(|error| damage::noted(dir, error))?);
         let incoming = dir.join("incoming");
         fs::create_dir_all(&incoming)?;
@@ -70,7 +74,11 @@ impl Rocks {
         listing.set_store(Some(Arc::clone(&db)));
         // By default a thread counts every comparison of two keys.
         let stop_counting = || rocksdb::perf::set_perf_stats(rocksdb::PerfStatsLevel::Disable);
-        Combined::new(Self { db, listing, options, incoming, files, span_deletions, freed }, WRITE_DELAY, stop_counting)
+        Combined::new(
+            Self { db, wal, listing, options, incoming, files, span_deletions, freed },
+            WRITE_DELAY,
+            stop_counting,
+        )
     }
 
     fn failed(&self, error: rocksdb::Error) -> io::Error {
@@ -167,9 +175,7 @@ impl Store for Rocks {
             }
         }
         if !batch.is_empty() {
-            let mut synced = WriteOptions::default();
-            synced.set_sync(true);
-            self.db.write_opt(batch, &synced).map_err(|error| self.failed(error))?;
+            self.wal.lock().append(&self.db, batch).map_err(|error| self.failed(error))?;
         }
         if needs_flush {
             let mut options = FlushOptions::default();
@@ -194,7 +200,7 @@ impl Store for Rocks {
     }
 
     fn sync(&self) -> io::Result<()> {
-        Ok(())
+        self.wal.lock().require_all()
     }
 
     fn reclaim(&self, span: &Span) {
@@ -217,7 +223,7 @@ mod tests {
         let (dir, freed) = (tempfile::tempdir().expect("is created"), Arc::<Freed>::default());
         let options = tuning::options(1 << 20, "").expect("are valid");
         let rocks = Rocks::open(dir.path(), options, Arc::clone(&freed), Arc::default()).expect("opens");
-        let (key, deleted) = (|number: u64| number.to_be_bytes().to_vec(), 2 * SKIPPED_ROWS_MAX);
+        let (key, deleted) = (|number: u64| [&b"k"[..], &number.to_be_bytes()].concat(), 2 * SKIPPED_ROWS_MAX);
         let mut batch = Batch::of_rows((0..=2 * deleted).map(|number| (key(number), [])));
         (0..=2 * deleted).filter(|number| *number != deleted).for_each(|number| batch.delete(&key(number)));
         rocks.write(batch).expect("writes");

@@ -26,4 +26,5 @@ mod slow_requests;
 mod storage;
 mod support;
 mod versions;
+mod wal;
 mod watch;
