@@ -1,7 +1,8 @@
 //! An on-disk key-value state machine with one RocksDB per replica.
 //!
 //! - The applied index is written atomically with the commands' changes, so it is exact after any crash.
-//! - Applying does not sync, because the Raft log can replay whatever a power failure loses.
+//! - RocksDB's write-ahead log is off, because the Raft log can replay whatever a crash loses. Memtables are flushed in
+//!   order, so a prefix of the writes survives. An unsynced write-ahead log does not ensure that.
 //! - Snapshots are written from a checkpoint while commands continue.
 //! - A received snapshot is restored beside the old state and replaces it atomically.
 //!
@@ -10,7 +11,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use longboat::{Codec, CodecError, Commands, DiskMachine, Index, MachineError, Payload, SavePart, StopSignal};
 use rocksdb::checkpoint::Checkpoint;
-use rocksdb::{DB, Direction, Env, IteratorMode, Options, WriteBatch, WriteOptions};
+use rocksdb::{DB, Direction, Env, IteratorMode, Options, WriteBatch};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::ops::Deref;
@@ -340,11 +341,11 @@ impl DiskMachine for DiskKv {
         }
         // Both or neither: the storage never has a command's effect without its index, or the other way round.
         pending.batch.put(APPLIED_KEY, self.applied.0.to_le_bytes());
-        db.write(pending.batch).map_err(failed)
+        db.write_without_wal(pending.batch).map_err(failed)
     }
 
     fn sync(&mut self) -> Result<(), MachineError> {
-        self.db().flush_wal(true).map_err(failed)
+        self.db().flush().map_err(failed)
     }
 
     fn prepare(&mut self) -> Result<View, MachineError> {
@@ -385,18 +386,15 @@ impl DiskMachine for DiskKv {
         let dir = self.fresh("state")?;
         let db = DB::open(&self.options(), &dir).map_err(failed)?;
         let mut batch = WriteBatch::default();
-        let mut unlogged = WriteOptions::default();
-        // Made durable by a flush at the end, before anything points to it.
-        unlogged.disable_wal(true);
         while let Some(key) = item(input)? {
             let value = item(input)?.ok_or_else(|| MachineError::user("snapshot is truncated: a key has no value"))?;
             batch.put(key, value);
             if batch.size_in_bytes() >= PART_BYTES {
-                db.write_opt(std::mem::take(&mut batch), &unlogged).map_err(failed)?;
+                db.write_without_wal(std::mem::take(&mut batch)).map_err(failed)?;
             }
         }
         batch.put(APPLIED_KEY, applied.0.to_le_bytes());
-        db.write_opt(batch, &unlogged).map_err(failed)?;
+        db.write_without_wal(batch).map_err(failed)?;
         db.flush().map_err(failed)?;
         let name = name_of(&dir)?;
         self.point_to(&name)?;

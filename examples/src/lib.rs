@@ -14,3 +14,4 @@ pub mod resp;
 pub mod server;
 pub mod slot_map;
 pub mod slots;
+mod synced;

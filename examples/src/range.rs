@@ -8,6 +8,7 @@ mod pairing;
 
 pub use pairing::Pairing;
 
+use crate::synced;
 use longboat::{Commands, DiskMachine, GroupId, Index, MachineError, OutputCodec, Postcard, RecoveredFiles, SavePart};
 use longboat::{SnapshotFiles, Split, SplitMethod, SplitRefusal, StopSignal};
 use rocksdb::{DB, Direction, IngestExternalFileOptions, IteratorMode, Options, ReadOptions};
@@ -116,7 +117,7 @@ impl Store {
     pub fn delete(&self, group: GroupId) -> Result {
         let mut batch = self.clear(group)?;
         batch.delete_cf(self.cf("meta"), group.0.to_be_bytes());
-        user(self.db.write(batch).and_then(|()| self.db.flush_wal(true)))
+        synced::write(&self.db, batch)
     }
 
     /// The key after the first half of `bytes`, if the group has more than `bytes`.
@@ -160,7 +161,7 @@ impl Store {
         for (group, meta) in rows {
             batch.put_cf(self.cf("meta"), group.0.to_be_bytes(), user(serde_json::to_vec(meta))?);
         }
-        user(self.db.write(batch))
+        synced::write(&self.db, batch)
     }
 
     /// A batch that deletes `keys`.
@@ -289,7 +290,8 @@ impl DiskMachine for RangeKv {
     }
 
     fn sync(&mut self) -> Result {
-        user(self.store.db.flush_wal(true))
+        // Every write is synced.
+        Ok(())
     }
 
     fn session_results() -> Option<OutputCodec<Self::Output>> {
@@ -313,7 +315,7 @@ impl DiskMachine for RangeKv {
         for row in self.store.db.iterator_cf_opt(refused, options, IteratorMode::Start) {
             batch.delete_cf(refused, user(row)?.0);
         }
-        user(self.store.db.write(batch))?;
+        synced::write(&self.store.db, batch)?;
         self.refusals_from = end;
         Ok(())
     }
@@ -350,8 +352,7 @@ impl DiskMachine for RangeKv {
         let meta: Meta = user(serde_json::from_reader(input))?;
         self.store.claim(self.group, &meta.keys)?;
         (self.meta, self.refusals_from) = (meta, 0);
-        // Otherwise a power loss could leave the ingested keys without their range.
-        self.sync()
+        Ok(())
     }
 
     fn recover_files(&mut self, files: &RecoveredFiles) -> Result {
@@ -360,8 +361,7 @@ impl DiskMachine for RangeKv {
         if !files.is_empty() {
             user(self.store.db.ingest_external_file_opts(&options, files.iter().map(|file| file.path()).collect()))?;
         }
-        self.store.write(WriteBatch::default(), &[(self.group, &self.meta)])?;
-        self.sync()
+        self.store.write(WriteBatch::default(), &[(self.group, &self.meta)])
     }
 
     fn check_split(&self, split: &Split) -> std::result::Result<(), SplitRefusal> {

@@ -6,6 +6,7 @@
 
 use super::shard::{Get, Put, Scan, Shard, SplitPlan};
 use super::{Answer, Command, Output, Query, Stamp, snapshot};
+use crate::synced;
 use bytes::{Bytes, BytesMut};
 use longboat::{
     Codec, Commands, DiskMachine, GroupId, Index, MachineError, Payload, Postcard, ReplicaId, SavePart, Split,
@@ -51,7 +52,7 @@ impl Database {
     pub fn delete(&self, group: GroupId, replica: ReplicaId) -> Result<(), MachineError> {
         let (space, mut batch) = (self.space(group, replica)?, WriteBatch::default());
         batch.delete_range(&space.prefix[..], &space.key(u64::MAX, &[])[..]);
-        space.db.write(batch).and_then(|()| space.db.flush_wal(true)).map_err(MachineError::user)
+        synced::write(&space.db, batch)
     }
 
     /// Lets the database close with its last state machine.
@@ -109,7 +110,7 @@ impl Space {
         let mut encoded = BytesMut::new();
         Postcard(head.clone()).encode(&mut encoded);
         batch.put(self.prefix, encoded);
-        self.db.write(batch).map_err(MachineError::user)
+        synced::write(&self.db, batch)
     }
 
     fn clear(&self, batch: &mut WriteBatch, generation: u64) {
@@ -263,7 +264,8 @@ impl DiskMachine for DiskShard {
     }
 
     fn sync(&mut self) -> Result<(), MachineError> {
-        self.space.db.flush_wal(true).map_err(MachineError::user)
+        // Every write is synced.
+        Ok(())
     }
 
     fn prepare(&mut self) -> Result<View, MachineError> {
@@ -301,7 +303,7 @@ impl DiskMachine for DiskShard {
         let (applied, shard) = snapshot::read(input, |key, value| {
             batch.put(space.key(generation, &key), value);
             if batch.size_in_bytes() >= PART_BYTES {
-                space.db.write(std::mem::take(&mut batch)).map_err(MachineError::user)?;
+                synced::write(&space.db, std::mem::take(&mut batch))?;
             }
             Ok(())
         })?;
@@ -311,7 +313,7 @@ impl DiskMachine for DiskShard {
         space.write(batch, &head)?;
         self.head = head;
         self.space.stamp = self.space.stamp.renewed();
-        self.sync()
+        Ok(())
     }
 
     fn state_hash(&self) -> Option<u64> {

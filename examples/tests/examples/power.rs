@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 /// Power losses of one and the same storage.
 const LOSSES: u32 = 24;
 /// Changes of its files until the power goes, at most: some saves' worth.
-const CHANGES_MAX: u64 = 600;
+const CHANGES_MAX: u64 = 150;
 /// Commands that are on their way at once.
 const WINDOW: usize = 32;
 /// Nothing here takes so long, unless it never comes.

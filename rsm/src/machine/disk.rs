@@ -84,6 +84,9 @@ pub trait DiskMachine: Send + 'static {
 
     /// Makes all applied commands durable.
     ///
+    /// A crash may lose the batches after the last call, but must not keep a batch and lose an earlier one. RocksDB ensures
+    /// that only if every write is synced, or if its write-ahead log is off.
+    ///
     /// # Errors
     /// An error stops this replica.
     fn sync(&mut self) -> Result<(), MachineError>;
