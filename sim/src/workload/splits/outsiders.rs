@@ -16,8 +16,8 @@ use longboat_raft::{GroupId, HostId, Membership};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 
-/// An epoch that no other restore of a run names.
-const OTHER_EPOCH: GroupEpoch = GroupEpoch(1_000);
+/// How far the epoch of a mistaken restore is above the right one.
+const OTHER_EPOCH_STEP: u64 = 1_000;
 /// The attempts at a request that may be impossible, because the outsiders are a quorum of the catalog.
 const ATTEMPTS_MAX: usize = 3;
 /// The mean time for which the outsiders keep running after they were told. Hosts report to the catalog every second.
@@ -43,8 +43,10 @@ impl Context {
     pub(super) fn other_options(&self, host: HostId, backup: &Backup, options: &RestoreOptions) -> RestoreOptions {
         let mut other = options.clone();
         other.zones.clear();
+        let right_epoch = options.epoch.max(backup.manifest.cluster.as_ref().map(|cluster| cluster.catalog_epoch));
+        let other_epoch = GroupEpoch(right_epoch.unwrap_or_default().0 + OTHER_EPOCH_STEP);
         match [options, &other].map(|options| self.preview(host, backup, options)) {
-            [Ok(meant), Ok(mistaken)] => other.epoch = if meant == mistaken { Some(OTHER_EPOCH) } else { other.epoch },
+            [Ok(meant), Ok(mistaken)] => other.epoch = if meant == mistaken { Some(other_epoch) } else { other.epoch },
             failed => self.oracle.violate(format!("host {host} cannot be restored on an empty disk: {failed:?}")),
         }
         other

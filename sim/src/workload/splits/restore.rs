@@ -9,7 +9,7 @@ use crate::check::backups::BackupOracle;
 use crate::check::splits::Checkpoint;
 use crate::check::timelines::Outsider;
 use crate::workload::mixed::Feature;
-use longboat::{BackupError, GroupEpoch, RestoreOptions, RestorePlacement};
+use longboat::{BackupError, GroupEpoch, ImportError, RestoreOptions, RestorePlacement};
 use longboat_io::sim::SimDisk;
 use longboat_logdb::{GroupState, SharedLog};
 use longboat_raft::HostId;
@@ -23,7 +23,7 @@ use std::rc::Rc;
 const BACKUP_ATTEMPTS_MAX: usize = 6;
 /// The mean length of the history that a restore undoes.
 pub(super) const UNDONE_NANOS: u64 = 400 * MILLI;
-/// Each restore in place of an earlier backup names an epoch that is this much higher. Recoveries use fewer.
+/// Each restore in place of an earlier backup names an epoch that is at least this much higher.
 const EPOCH_STEP: u64 = 50;
 
 /// The replicas that each host has after a restore.
@@ -68,7 +68,7 @@ impl Context {
         self.pause(UNDONE_NANOS).await;
         self.hold(self.all_hosts()).await;
         self.pause_requests().await;
-        let (options, present) = (self.draw_options(is_earlier), &self.all_hosts().collect() - &absent);
+        let (options, present) = (self.draw_options(backup, is_earlier), &self.all_hosts().collect() - &absent);
         if !options.remove_unknown_groups {
             self.wipe(present.clone()).await;
         }
@@ -91,7 +91,7 @@ impl Context {
         self.keep_out_and_replace(&outsiders, backup, &options).await
     }
 
-    fn draw_options(&self, is_earlier: bool) -> RestoreOptions {
+    fn draw_options(&self, backup: &Backup, is_earlier: bool) -> RestoreOptions {
         let mut options = RestoreOptions::default();
         options.remove_unknown_groups = self.has(Feature::Catalog) && self.rng().chance(500);
         if options.remove_unknown_groups && is_earlier {
@@ -101,7 +101,27 @@ impl Context {
             options.placement = RestorePlacement::Onto(self.all_hosts().collect());
             options.zones = self.all_hosts().map(|host| (host, self.rng().below(3).to_string())).collect();
         }
+        if options.epoch.is_some() {
+            self.raise_epoch(backup, &mut options);
+        }
         options
+    }
+
+    /// Tries the restore on a copy of each stopped host, and takes the epoch that a refusal advises, as the runbook says. An
+    /// online restore may have skipped thousands of epochs.
+    fn raise_epoch(&self, backup: &Backup, options: &mut RestoreOptions) {
+        for host in self.all_hosts() {
+            let (disk, seed) = self.disk(host);
+            let copy = disk.fork();
+            while backup.copy_to(&copy).is_ok()
+                && let Err(BackupError::Import { source, .. }) =
+                    backup.restore(&copy, &self.swarm.store(host, seed), options)
+                && let ImportError::EpochTaken { found, .. } = *source
+                && options.epoch <= Some(found)
+            {
+                options.epoch = Some(GroupEpoch(found.0 + 1));
+            }
+        }
     }
 
     /// Gives stopped hosts empty directories.

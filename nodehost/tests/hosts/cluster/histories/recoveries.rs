@@ -451,3 +451,30 @@ fn a_gone_child_is_ended_before_its_parent_serves_its_keys_again() {
     [4, 5].into_iter().for_each(|id| hosts.restart(id));
     wait_for("the child to stop", || [4, 5].into_iter().all(|id| hosts[id].stopped_groups().contains(&CHILD)));
 }
+
+#[test]
+fn a_rollback_across_skipped_epochs_succeeds_with_the_epoch_that_its_refusal_names() {
+    let mut hosts = start(3, &[1, 2, 3]);
+    let dir = back_up(&hosts);
+    let roll_back = |hosts: &mut Hosts, options: RestoreOptions| {
+        (1..=3).for_each(|id| drop(restore_backup(&hosts.config(id), &dir, options.clone(), proceed).unwrap()));
+        (1..=3).for_each(|id| hosts.open(id));
+        assert_eq!(hosts.put::<Counters>(1, G, 70), 2);
+    };
+    hosts.close_all();
+    roll_back(&mut hosts, in_place());
+    delete_whole(&hosts, G);
+    let skipped_to = restore(&hosts, 1, &dir, &[G]).unwrap().groups[0].epoch;
+    assert!(skipped_to.0 > 1000, "{skipped_to}");
+    hosts.put::<Counters>(1, G, 70);
+    hosts.close_all();
+
+    let mut options = in_place();
+    options.epoch = Some(GroupEpoch(100));
+    let refusal = restore_backup(&hosts.config(1), &dir, options.clone(), proceed).unwrap_err();
+    let BackupError::Import { source, .. } = refusal else { panic!("{refusal}") };
+    assert!(matches!(*source, ImportError::EpochTaken { found, .. } if found == skipped_to), "{source}");
+    options.epoch = Some(GroupEpoch(skipped_to.0 + 1));
+    roll_back(&mut hosts, options);
+    wait_for("clean health", || hosts[1].cluster().health(TIMEOUT).wait().unwrap().healthy);
+}
