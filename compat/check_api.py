@@ -1,8 +1,10 @@
-"""check_api.py OLD_DIR NEW_DIR: compares the public API of `longboat` in two directories of rustdoc JSON.
+"""check_api.py OLD_DIR NEW_DIR: compares the public API in two directories of rustdoc JSON.
+
+That is the API of `longboat`, and of `longboat-ranges` in the releases that have it.
 
 cargo-semver-checks does not follow re-exports into other crates, and most of this API is re-exported.
 
-Old and new items are paired by their paths under `longboat::`, so a type may move, or be renamed with the old name
+Old and new items are paired by their public paths, so a type may move, or be renamed with the old name
 re-exported by `pub use`. Each item is reduced to facts (a method's signature, a trait impl, the list of variants), and
 every old fact must still hold. A type that is not exported but appears in a signature is paired by that position, and
 its members are not compared. Signatures must be equal: a relaxed bound or renamed type parameter is reported too.
@@ -18,6 +20,7 @@ from typing import Any
 
 Json = Any
 ROOT = "longboat"
+PUBLIC_CRATES = [ROOT, "longboat_ranges"]
 UNSTABLE_AUTO_TRAITS = {"Freeze", "UnsafeUnpin"}
 
 
@@ -145,7 +148,8 @@ class Api:
                     self.definitions[crate.paths[key]] = crate, item
         if ROOT not in self.definitions:
             sys.exit(f"{directory} has no {ROOT}.json")
-        self.exports = dict(self.walk(ROOT, ROOT))
+        crates = [name for name in PUBLIC_CRATES if name in self.definitions]
+        self.exports = dict(export for name in crates for export in self.walk(name, name))
 
     def walk(self, public: str, definition: str) -> Iterator[tuple[str, str]]:
         """Yields the public path and definition path of an item, or of everything in a module."""

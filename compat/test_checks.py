@@ -10,7 +10,7 @@ from check_cli import parse_help
 
 RUSTDOC = Path(__file__).resolve().parent.parent / "scripts/rustdoc-json.sh"
 
-# An inner crate, and a `longboat` that only re-exports from it.
+# An inner crate, a `longboat` that only re-exports from it, and `longboat_ranges`.
 SOURCE = """
 mod private {
     pub struct Term(pub u64);
@@ -36,6 +36,8 @@ mod private {
 pub use private::*;
 ---
 pub use longboat_inner::{Gone, Codec, Error, Handle, Index, Info, Kind, Limits, Machine, Options, Term};
+---
+pub fn scan() {}
 """
 
 BREAKING = [
@@ -91,12 +93,13 @@ def document(edits: list[tuple[str, str]]) -> Api:
     for before, after in edits:
         assert before in source, before
         source = source.replace(before, after)
-    inner, outer = source.split("---")
+    inner, outer, ranges = source.split("---")
     with tempfile.TemporaryDirectory() as directory:
         for command, name, text in [
             (["rustc", "--emit=metadata", "--cap-lints=allow"], "longboat_inner", inner),
             ([str(RUSTDOC)], "longboat_inner", inner),
             ([str(RUSTDOC), "--extern=longboat_inner=liblongboat_inner.rmeta"], "longboat", outer),
+            ([str(RUSTDOC)], "longboat_ranges", ranges),
         ]:
             options = ["-", "--edition=2024", "--crate-type=lib", f"--crate-name={name}"]
             subprocess.run([*command, *options], input=text, text=True, cwd=directory, check=True)
@@ -108,6 +111,10 @@ class Checks(unittest.TestCase):
         _, problems = compare(document([]), document([(before, after) for before, after, _ in BREAKING]))
         expected = [problem for _, _, problem in BREAKING] + ["Error::Closed (exhaustive fields): removed"]
         self.assertCountEqual(problems, [f"longboat::{problem}" for problem in expected])
+
+    def test_the_range_store_is_compared_too(self) -> None:
+        _, problems = compare(document([]), document([("pub fn scan", "fn scan")]))
+        self.assertEqual(problems, ["longboat_ranges::scan: removed"])
 
     def test_moves_renames_and_additions_are_accepted(self) -> None:
         self.assertEqual(compare(document([]), document(COMPATIBLE))[1], [])

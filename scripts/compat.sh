@@ -3,9 +3,10 @@
 # compat.sh fixture COMMIT: builds the fixture generator against COMMIT and writes compat/fixtures/COMMIT.tar.gz.
 source "$(dirname "$0")/common.sh"
 scripts/setup.sh git python3
+load_rocksdb
 
-# The released commits, by feature level: 0.1.0, 0.1.1 and 0.1.2.
-releases=(de78fd6 ab347b5 5ed098cb)
+# The released commits, by feature level: 0.1.0 to 0.1.3.
+releases=(de78fd6 ab347b5 5ed098cb 0c9dd528)
 root=$PWD
 target_dir=$(readlink -m "$target_dir")
 scratch=$(mktemp -d)
@@ -76,6 +77,7 @@ check_release() {
     local release=${releases[$1]} binaries=(chaos demo disk_kv longboat longboat-bench longboat-sim sharded_kv)
     [ "$1" -lt 1 ] || binaries+=(demo_scale)
     [ "$1" -lt 2 ] || binaries+=(range_kv)
+    [ "$1" -lt 3 ] || binaries+=(range_redis)
     step "$release: build"
     unpack "$release"
     build_old
@@ -95,6 +97,11 @@ check_release() {
     if [ "$1" -ge 2 ]; then
         step "$release: rollback in mid-upgrade"
         "$scratch/release/rolling_upgrade" --rollback "$old/out/release/sharded_kv" "$scratch/release/sharded_kv" "$1"
+    fi
+
+    if [ "$1" -ge 3 ]; then
+        step "$release: rolling upgrade of the range store"
+        "$scratch/release/rolling_upgrade" --ranges "$old/out/release/range_redis" "$scratch/release/range_redis" "$1"
     fi
 
     step "$release: runbooks"

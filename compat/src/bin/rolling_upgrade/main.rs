@@ -8,10 +8,12 @@
 //! upgrade is finalized, and the catalog must have every group. Each binary needs its `longboat` beside it.
 //!
 //! `rolling_upgrade --rollback OLD NEW LEVEL` instead restores a backup in mid-upgrade. It needs level 2.
+//! `rolling_upgrade --ranges OLD NEW LEVEL` upgrades three `range_redis` processes. It needs level 3.
 #![forbid(unsafe_code)]
 
 mod cluster;
 mod finalization;
+mod ranges;
 mod rollback;
 
 use longboat::FEATURE_LEVEL;
@@ -41,9 +43,12 @@ fn main() -> ExitCode {
         [mode, old, new, level] if mode == "--rollback" => {
             level.parse().map_err(Into::into).and_then(|level| rollback::run(old, new, level))
         }
+        [mode, old, new, level] if mode == "--ranges" => {
+            level.parse().map_err(Into::into).and_then(|level| ranges::run(old, new, level))
+        }
         [old, new] => check(old, new, 0),
         [old, new, level] => level.parse().map_err(Into::into).and_then(|level| check(old, new, level)),
-        _ => Err("usage: rolling_upgrade [--rollback] OLD_SHARDED_KV NEW_SHARDED_KV [OLD_FEATURE_LEVEL]".into()),
+        _ => Err("usage: rolling_upgrade [--rollback|--ranges] OLD_SERVER NEW_SERVER [OLD_FEATURE_LEVEL]".into()),
     };
     outcome.inspect_err(|error| eprintln!("rolling_upgrade: {error}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
@@ -60,9 +65,8 @@ fn run(old: &str, new: &str, old_level: u32) -> Result {
     let load = Load::default();
     let expect_levels = |level| (0..HOSTS).try_for_each(|host| expect_level(dir.path(), host, level));
     let verify_all = || -> Result<usize> {
-        load.wait_for_writes(None)?;
-        let keys = load.acknowledged.lock().expect("not poisoned").concat();
-        resp.iter().try_for_each(|&address| verify(address, &keys)).map(|()| keys.len())
+        let writes = load.verify(resp)?;
+        resp.iter().copied().try_for_each(expect_no_refused_frames).map(|()| writes)
     };
     let roll = || -> Result {
         let mut processes = Servers::default();
@@ -110,14 +114,7 @@ fn run(old: &str, new: &str, old_level: u32) -> Result {
         println!("the catalog has {groups} groups: all {} acknowledged writes are on every host", verify_all()?);
         Ok(())
     };
-    std::thread::scope(|scope| {
-        for client in 0..HOSTS * CLIENTS_PER_HOST {
-            let load = &load;
-            scope.spawn(move || load.run_client(client, resp[client % HOSTS]));
-        }
-        let _stop = SetOnDrop(&load.stop);
-        roll()
-    })
+    load.run_during(resp, roll)
 }
 
 /// Creates the catalog if there is none, checks that it has every group, and uses it. Returns the number of groups.
@@ -171,9 +168,29 @@ struct Load {
     /// Keys, by the host that acknowledged them.
     acknowledged: Mutex<[Vec<String>; HOSTS]>,
     stop: AtomicBool,
+    /// The time between the writes of a client.
+    pause: Duration,
 }
 
 impl Load {
+    /// Runs clients at each host's address until `work` returns.
+    fn run_during(&self, resp: &[SocketAddr], work: impl FnOnce() -> Result) -> Result {
+        std::thread::scope(|scope| {
+            for client in 0..HOSTS * CLIENTS_PER_HOST {
+                scope.spawn(move || self.run_client(client, resp[client % HOSTS]));
+            }
+            let _stop = SetOnDrop(&self.stop);
+            work()
+        })
+    }
+
+    /// Waits for more writes, and reads every acknowledged one through every host. Returns their number.
+    fn verify(&self, resp: &[SocketAddr]) -> Result<usize> {
+        self.wait_for_writes(None)?;
+        let keys = self.acknowledged.lock().expect("not poisoned").concat();
+        resp.iter().try_for_each(|&address| expect_keys(address, &keys)).map(|()| keys.len())
+    }
+
     fn run_client(&self, client: usize, address: SocketAddr) {
         let mut connection = None;
         for n in (0u64..).take_while(|_| !self.stop.load(Ordering::Relaxed)) {
@@ -182,6 +199,7 @@ impl Load {
             let reply = connection.as_mut().map(|c: &mut Client| c.ask(&[b"SET", key.as_bytes(), key.as_bytes()]));
             if matches!(reply, Some(Ok(Reply::Simple(ok))) if ok == "OK") {
                 self.acknowledged.lock().expect("not poisoned")[client % HOSTS].push(key);
+                std::thread::sleep(self.pause);
             } else {
                 connection = None;
                 std::thread::sleep(Duration::from_millis(50));
@@ -202,8 +220,7 @@ impl Load {
     }
 }
 
-/// Checks that a host has all `keys` and has accepted every frame from its peers.
-fn verify(address: SocketAddr, keys: &[String]) -> Result {
+fn expect_keys(address: SocketAddr, keys: &[String]) -> Result {
     for keys in keys.chunks(500) {
         let command: Vec<_> = ["MGET"].into_iter().chain(keys.iter().map(String::as_str)).collect();
         let values = retry(&format!("a read at {address}"), || match ask(address, &command)? {
@@ -216,6 +233,10 @@ fn verify(address: SocketAddr, keys: &[String]) -> Result {
             }
         }
     }
+    Ok(())
+}
+
+fn expect_no_refused_frames(address: SocketAddr) -> Result {
     match counter(address, "frames_refused")? {
         0 => Ok(()),
         count => Err(format!("{address} refused {count} frames from its peers").into()),

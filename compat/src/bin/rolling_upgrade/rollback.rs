@@ -3,6 +3,9 @@
 use super::cluster::Cluster;
 use super::{FINALIZE, HOSTS, Result, ask, expect_level, longboat, longboat_at, retry};
 
+/// The feature level from which a restore starts a timeline.
+const TIMELINE_LEVEL: u32 = 3;
+
 pub(super) fn run(old: &str, new: &str, old_level: u32) -> Result {
     let mut cluster = Cluster::new()?;
     let dir = cluster.dir.path().to_owned();
@@ -39,13 +42,17 @@ pub(super) fn run(old: &str, new: &str, old_level: u32) -> Result {
 
     roll_back(&mut cluster, &mixed[..2], 3)?;
     cluster.start(2, old, HOSTS)?;
-    expect_output(old, 2, "groups", "superseded")?;
+    if old_level < TIMELINE_LEVEL {
+        expect_output(old, 2, "groups", "superseded")?;
+    } else {
+        expect_output(new, 0, "cluster health", "host 3 has missed the restore")?;
+    }
     cluster.read(0)?;
     restore(&mut cluster, 2, old, 3)?;
     cluster.start(2, old, HOSTS)?;
     cluster.read(2)?;
     (0..HOSTS).try_for_each(|host| expect_level(&dir, host, old_level))?;
-    println!("an old host that missed a rollback hears of the new epochs, and rejoins once it is restored");
+    println!("an old host that missed a rollback stops serving, and rejoins once it is restored");
 
     cluster.start(2, new, HOSTS)?;
     retry("finalization", || ask(cluster.resp(0), &FINALIZE))?;
