@@ -13,16 +13,14 @@ SERVERS = range_redis sharded_kv
 BIN := "$(or $(CARGO_TARGET_DIR),target)/release"
 
 help: ## list the targets
-	@echo "Longboat: a multi-group Raft engine. The first build compiles RocksDB: 10 to 20 minutes on 2 cores, once."
+	@echo "Longboat: a multi-group Raft engine. Without micromamba or conda, the first build compiles RocksDB: 10 to 20 minutes on 2 cores, once."
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-demo: setup ## kill hosts of a 3-host, 64-group cluster under load; check that no acknowledged write is lost
-	@scripts/cargo.sh build --bin demo --bin sharded_kv
-	@$(BIN)/demo
+demo: ## kill hosts of a 3-host, 64-group cluster under load; check that no acknowledged write is lost
+	@scripts/demo.sh
 
-demo-repair: setup ## lose two of three hosts and restore their groups from exported snapshots
-	@scripts/cargo.sh build --bin demo --bin sharded_kv
-	@$(BIN)/demo --repair --groups 16
+demo-repair: ## lose two of three hosts and restore their groups from exported snapshots
+	@scripts/demo.sh --repair --groups 16
 
 demo-scale: setup ## under load, grow 3 hosts to 5, split and merge, replace a dead host, back up, restore, and recover from a lost quorum; on each of SERVERS (default range_redis sharded_kv)
 	@scripts/cargo.sh build --bin demo_scale --bin range_redis --bin sharded_kv --bin longboat
@@ -47,7 +45,7 @@ models: setup ## model-check every configuration to STATES states (default 30000
 	@scripts/cargo.sh build --bin longboat-sim
 	@$(BIN)/longboat-sim model --states $(STATES)
 
-compat: ## compare with releases 0.1.0, 0.1.1 and 0.1.2: public API, command lines, stored data, a rolling upgrade under load
+compat: ## compare with releases 0.1.0 to 0.1.3: public API, command lines, stored data, a rolling upgrade under load
 	@scripts/compat.sh
 
 chaos: setup ## kill, pause and partition processes and fill disks for MINUTES (default 10); check linearizability; ARGS=--tls uses TLS

@@ -2,6 +2,7 @@
 # bench-compare.sh [ARGS...]: checks and builds the peers' load generators, builds ours, and passes ARGS to
 # benches/compare/compare.py.
 source "$(dirname "$0")/common.sh"
+[ -n "${ROCKSDB_LIB_DIR:-}" ] || export ROCKSDB_COMPILE=1
 scripts/setup.sh go python3 rust_linters
 
 source=benches/compare/dragonboat

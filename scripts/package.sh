@@ -1,9 +1,13 @@
 #!/usr/bin/env bash
-# package.sh: builds the library and CLI packages into target/package, and uses the working tree as a user would: the
+# package.sh: builds the library and CLI packages and uses the working tree as a user would: the
 # README's example from the unpacked packages and from a git URL, the tutorial on three hosts, and `cargo install`.
 # CARGO names another cargo, and PROFILE another profile than release.
 source "$(dirname "$0")/common.sh"
+# Users compile RocksDB, and so does this check, unless ROCKSDB_LIB_DIR names a library.
+[ -n "${ROCKSDB_LIB_DIR:-}" ] || export ROCKSDB_COMPILE=1
 scripts/setup.sh git
+# In one directory, the two builds of RocksDB would replace each other.
+[ ! -e "$prebuilt_rocksdb" ] || target_dir=$target_dir/from-source
 
 root=$PWD
 cargo=${CARGO:-cargo}

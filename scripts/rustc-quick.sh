@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # The compiler wrapper of scripts/cargo.sh: optimizes each workspace crate only as far as the tests repay it.
 # Another profile could say the same, but would compile RocksDB again.
+set -- "${0%/*}/rustc.sh" "$@"
 level=1
 if [[ " $* " == *" --test "* ]]; then
     # Test code mostly waits or calls libraries. That of these packages computes.

@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# setup.sh [rust_linters|script_linters|btrfs|git|go|jq|openssl|prometheus|python3|strace|valgrind]...: installs what a build needs, then the named extras.
+# setup.sh [rust_linters|script_linters|btrfs|git|go|jq|nextest|openssl|prometheus|python3|strace|valgrind]...: installs what a build needs, then the named extras.
 # Does nothing, and needs no privileges, when nothing is missing.
 #
-# A build needs a C++ compiler for RocksDB, and libclang with its headers for the bindings. `target` becomes a link into
-# the user's cache, so that a new clone finds RocksDB compiled.
+# A build needs a C++ compiler, and libclang with its headers for RocksDB's bindings. RocksDB comes from conda-forge if
+# micromamba or conda is present, and is otherwise compiled. `target` becomes a link into the user's cache, so that a new
+# clone finds the dependencies compiled.
 source "$(dirname "$0")/common.sh"
 
 any() { compgen -G "$1" >/dev/null; }
@@ -72,6 +73,37 @@ target() {
     fi
 }
 
+# from_conda_forge DIR PACKAGE: installs a package into DIR, once. Fails without micromamba or conda.
+from_conda_forge() {
+    [ ! -e "$1/installed" ] || return 0
+    local conda
+    conda=$(command -v micromamba || command -v conda) || return
+    say "installing $2 from conda-forge into $1"
+    rm -rf "$1"
+    "$conda" create --quiet --yes --prefix "$1" --override-channels --channel conda-forge "$2" </dev/null >/dev/null &&
+        touch "$1/installed"
+}
+
+# The generated configuration gives plain cargo commands the same library as the scripts.
+rocksdb() {
+    local config=.cargo/rocksdb.toml library=$prebuilt_rocksdb/lib
+    # Elsewhere, durable syncs need the compiler flags in .cargo/config.toml.
+    [ "$(uname)" = Linux ] && [ -z "${ROCKSDB_LIB_DIR:-}${ROCKSDB_COMPILE:-}" ] || return 0
+    # The other variant links jemalloc, and crashes unless that is loaded first.
+    if from_conda_forge "$prebuilt_rocksdb" "rocksdb=$rocksdb_version=*_default"; then
+        grep -qsF "$library" $config ||
+            printf '%s\n' "env.ROCKSDB_LIB_DIR = '$library'" "build.rustdocflags = ['-Clink-arg=-Wl,-rpath,$library']" >$config
+    else
+        rm -f $config
+    fi
+}
+
+nextest() {
+    local version=0.9.132
+    command -v cargo-nextest >/dev/null || from_conda_forge "$cache/nextest" "cargo-nextest=$version" ||
+        cargo install --locked --debug --root "$cache/nextest" "cargo-nextest@$version"
+}
+
 program() { command -v "$1" >/dev/null || install_packages "$1"; }
 
 component() {
@@ -117,6 +149,7 @@ prometheus_programs() {
 
 machine
 target
+rocksdb
 for extra in "$@"; do
     case $extra in
         rust_linters) component fmt rustfmt; component clippy clippy ;;
@@ -124,6 +157,7 @@ for extra in "$@"; do
         go) command -v go >/dev/null || install_packages golang-go ;;
         # Only root can mount the volume that the tests make with it.
         btrfs) [ "$(id -u)" != 0 ] || ! grep -qw btrfs /proc/filesystems || command -v mkfs.btrfs >/dev/null || install_packages btrfs-progs ;;
+        nextest) nextest ;;
         prometheus) prometheus_programs ;;
         git | jq | openssl | python3 | strace | valgrind) program "$extra" ;;
         *) die "unknown extra: $extra" ;;

@@ -3,7 +3,7 @@
 //!
 //! The checker treats all atomics as sequentially consistent, so it does not find memory orderings that are too weak.
 //!
-//! Each case prints its name before it runs. `LONGBOAT_CASE=NAME SHUTTLE_RANDOM_SEED=SEED` replays a failure, and
+//! Running a case by its name with `SHUTTLE_RANDOM_SEED=SEED` replays a failure, and
 //! `LONGBOAT_INTERLEAVINGS=100000` sets the number of schedules per case. With the `plant` feature, every planted bug
 //! must be found.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
@@ -86,13 +86,14 @@ fn cases() -> impl Iterator<Item = &'static Case> {
 
 fn main() {
     let orders = std::env::var("LONGBOAT_INTERLEAVINGS").ok().map_or(SCHEDULES, |n| n.parse().expect("a number"));
-    let only = std::env::var("LONGBOAT_CASE").ok();
-    for (name, case, _) in cases().filter(|(name, ..)| only.as_ref().is_none_or(|only| only == name)) {
-        println!("{name}");
-        shuttle::check_random(case, orders);
-        shuttle::check_pct(case, orders, DEPTH);
-    }
-    println!("{} cases passed {} schedules each", cases().count(), 2 * orders);
+    let trials = cases().map(|(name, case, _)| {
+        libtest_mimic::Trial::test(*name, move || {
+            shuttle::check_random(case, orders);
+            shuttle::check_pct(case, orders, DEPTH);
+            Ok(())
+        })
+    });
+    libtest_mimic::run(&libtest_mimic::Arguments::from_args(), trials.collect()).exit_if_failed();
     #[cfg(feature = "plant")]
     planted(orders);
 }

@@ -151,6 +151,10 @@ impl Cluster {
             .args(["--snapshot-entries", &plan.snapshot_entries.to_string()])
             .args(["--compaction-overhead", &plan.compaction_overhead.to_string()])
             .args(["--election-timeout", &plan.election_timeout_ms.to_string()]);
+        // The hosts would warn of every fault that the demo causes.
+        if std::env::var_os("RUST_LOG").is_none() {
+            command.env("RUST_LOG", "error");
+        }
         command
     }
 

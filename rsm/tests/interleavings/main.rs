@@ -29,16 +29,20 @@ use std::time::Duration;
 /// The number of schedules to try for each case.
 const ORDERS: usize = 3000;
 
-/// A case, and the planted bugs that it finds.
-type Case = (fn(), &'static [&'static str]);
+/// A case's name, its function, and the planted bugs that it finds.
+type Case = (&'static str, fn(), &'static [&'static str]);
 
 const CASES: &[Case] = &[
-    (who_blocks_is_woken, &["waiters-counted-too-early"]),
-    (a_future_is_woken, &["waker-forgotten"]),
-    (who_waits_for_a_time_may_ask_again, &["waiters-counted-too-early"]),
-    (the_first_outcome_wins, &["resolved-twice"]),
-    (a_batch_waits_for_all_of_its_parts, &["waiters-counted-too-early"]),
-    (a_future_batch_is_woken_for_each_of_its_slots, &["waker-forgotten"]),
+    ("who_blocks_is_woken", who_blocks_is_woken, &["waiters-counted-too-early"]),
+    ("a_future_is_woken", a_future_is_woken, &["waker-forgotten"]),
+    ("who_waits_for_a_time_may_ask_again", who_waits_for_a_time_may_ask_again, &["waiters-counted-too-early"]),
+    ("the_first_outcome_wins", the_first_outcome_wins, &["resolved-twice"]),
+    ("a_batch_waits_for_all_of_its_parts", a_batch_waits_for_all_of_its_parts, &["waiters-counted-too-early"]),
+    (
+        "a_future_batch_is_woken_for_each_of_its_slots",
+        a_future_batch_is_woken_for_each_of_its_slots,
+        &["waker-forgotten"],
+    ),
 ];
 
 fn who_blocks_is_woken() {
@@ -114,11 +118,14 @@ fn a_future_batch_is_woken_for_each_of_its_slots() {
 
 fn main() {
     let orders = std::env::var("LONGBOAT_INTERLEAVINGS").ok().map_or(ORDERS, |n| n.parse().expect("a number"));
-    for (case, _) in CASES {
-        shuttle::check_random(case, orders);
-        shuttle::check_pct(case, orders, 3);
-    }
-    println!("{} cases hold in {} orders each", CASES.len(), 2 * orders);
+    let trials = CASES.iter().map(|(name, case, _)| {
+        libtest_mimic::Trial::test(*name, move || {
+            shuttle::check_random(case, orders);
+            shuttle::check_pct(case, orders, 3);
+            Ok(())
+        })
+    });
+    libtest_mimic::run(&libtest_mimic::Arguments::from_args(), trials.collect()).exit_if_failed();
     #[cfg(feature = "plant")]
     planted(orders);
 }
@@ -129,13 +136,13 @@ fn planted(orders: usize) {
     use longboat_raft::plant;
     std::panic::set_hook(Box::new(|_| {}));
     let mut missed = Vec::new();
-    for (at, (case, bugs)) in CASES.iter().enumerate() {
+    for (name, case, bugs) in CASES {
         for bug in *bugs {
             plant::set(Some(bug));
             let outcome = std::panic::catch_unwind(|| shuttle::check_random(case, orders));
             plant::set(None);
             println!("{bug} {} of 1", u32::from(outcome.is_err()));
-            missed.extend(outcome.is_ok().then_some((at, bug)));
+            missed.extend(outcome.is_ok().then_some((name, bug)));
         }
     }
     let _ = std::panic::take_hook();
