@@ -48,6 +48,7 @@ pub mod rpc;
 pub mod split;
 pub mod stream;
 mod survey;
+pub mod timing;
 pub mod upkeep;
 pub mod versions;
 pub mod view;

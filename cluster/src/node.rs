@@ -4,6 +4,7 @@ use crate::client::Clients;
 use crate::placement::Placement;
 use crate::restart::MissingReplicas;
 use crate::rpc::{self, Context, HostEntry, Method, Rpc};
+use crate::timing::Timing;
 use crate::view::host_warnings::FileCheck;
 use crate::{ClusterError, PendingCluster};
 use longboat_engine::calls::{CallError, Request, Service};
@@ -39,8 +40,12 @@ pub struct Node {
 
 impl Node {
     /// Starts the services of `host`. `directory` lists the hosts that discovery knows, and must not block.
-    pub fn new<L: LogDb>(host: &Host<L>, directory: impl Fn() -> Vec<HostEntry> + Send + Sync + 'static) -> Arc<Self> {
-        let rpc = Rpc::new(Arc::clone(&host.shared), directory);
+    pub fn new<L: LogDb>(
+        host: &Host<L>,
+        timing: Timing,
+        directory: impl Fn() -> Vec<HostEntry> + Send + Sync + 'static,
+    ) -> Arc<Self> {
+        let rpc = Rpc::new(Arc::clone(&host.shared), timing, directory);
         crate::stream::serve(&host.shared);
         crate::split::serve(&host.shared);
         let placement = Placement::new(rpc.clone(), &host.starter, Arc::clone(&host.snapshots.spawner));
@@ -104,6 +109,10 @@ impl Node {
     /// Calls to other hosts.
     pub fn rpc(&self) -> &Rpc {
         &self.rpc
+    }
+
+    pub(crate) fn timing(&self) -> &Timing {
+        self.rpc.timing()
     }
 
     /// Placement operations.

@@ -2,6 +2,7 @@
 //!
 //! The five older services have encodings of their own, which are released. Every other request is a [`Method`].
 
+use crate::timing::Timing;
 use bytes::Bytes;
 use longboat_engine::calls::{CallError, PendingCall, Service};
 use longboat_engine::{HealthCause, HostShared};
@@ -92,11 +93,20 @@ impl From<HostId> for HostEntry {
 pub struct Rpc {
     host: Arc<HostShared>,
     directory: Arc<dyn Fn() -> Vec<HostEntry> + Send + Sync>,
+    timing: Arc<Timing>,
 }
 
 impl Rpc {
-    pub(crate) fn new(host: Arc<HostShared>, directory: impl Fn() -> Vec<HostEntry> + Send + Sync + 'static) -> Self {
-        Self { host, directory: Arc::new(directory) }
+    pub(crate) fn new(
+        host: Arc<HostShared>,
+        timing: Timing,
+        directory: impl Fn() -> Vec<HostEntry> + Send + Sync + 'static,
+    ) -> Self {
+        Self { host, directory: Arc::new(directory), timing: Arc::new(timing) }
+    }
+
+    pub(crate) fn timing(&self) -> &Timing {
+        &self.timing
     }
 
     /// The local host.

@@ -123,6 +123,7 @@ pub mod driven {
     pub use crate::host::factory::checked as checked_factories;
     pub use crate::ops::backup::{BackupSource, restore_into, restore_on};
     pub use crate::ops::import::import_into;
+    pub use longboat_cluster::timing::Timing;
     pub use longboat_raft::Rng;
 }
 /// Planted bugs, for testing the checkers. Not part of the public API.

@@ -2,6 +2,7 @@
 
 use crate::network::{Network, Port};
 use crate::{Probe, TIMEOUT, TestMachine, group_config, host_config, temp_dir, until, wait_for};
+use longboat::driven::Timing;
 use longboat::*;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -37,6 +38,8 @@ pub struct Setup {
     pub options: HostOptions,
     pub listeners: Listeners,
     pub factories: Vec<Factory>,
+    /// Default: [`Timing::SHORT`].
+    pub timing: Timing,
     /// The directory for the files of on-disk state machines.
     pub storage: PathBuf,
     /// The probe of the host's test machines.
@@ -93,6 +96,14 @@ impl Hosts {
         Self::on(None, count, Box::new(configure))
     }
 
+    /// Like [`Hosts::start`], with the waits of production. The CLI's tests run each cluster operation this way.
+    pub fn with_default_timing(count: u64, configure: impl Fn(&mut Setup) + Send + Sync + 'static) -> Self {
+        Self::start(count, move |setup| {
+            setup.timing = Timing::DEFAULT;
+            configure(setup);
+        })
+    }
+
     /// Opens the hosts on an in-memory network, which can be partitioned.
     pub fn in_memory(count: u64, configure: impl Fn(&mut Setup) + Send + Sync + 'static) -> Self {
         Self::on(Some(Arc::default()), count, Box::new(configure))
@@ -137,7 +148,8 @@ impl Hosts {
         }
         let mut setup = self.setup(id);
         change(&mut setup);
-        let mut builder = NodeHost::builder(setup.config).options(setup.options).listeners(setup.listeners);
+        let mut builder =
+            NodeHost::builder(setup.config).options(setup.options).listeners(setup.listeners).timing(setup.timing);
         builder = setup.factories.into_iter().fold(builder, NodeHostBuilder::factory);
         if let Some(network) = &self.network {
             builder = builder.transport(Arc::new(Port(id, Arc::clone(network))));
@@ -155,6 +167,7 @@ impl Hosts {
             options: HostOptions::default(),
             listeners: Listeners::default(),
             factories: Vec::new(),
+            timing: Timing::SHORT,
             storage: self.storage(id).to_owned(),
             probe: self.probe(id).clone(),
             is_introduced: true,

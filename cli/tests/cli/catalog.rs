@@ -7,7 +7,7 @@ use testkit::{Hosts, Sum, TIMEOUT, assert_has, bootstrap, group_config, put, wai
 
 #[test]
 fn init_is_repeatable_and_cleanup_deletes_only_when_told_to() {
-    let mut hosts = Hosts::start(3, |setup| setup.options.admin.enabled = true);
+    let mut hosts = Hosts::with_default_timing(3, |setup| setup.options.admin.enabled = true);
     let start = |id| hosts[id].start_replica(bootstrap(1..=3), group_config(1, id), Sum::default).unwrap();
     put(&[1, 2, 3].map(start)[0], 1);
     let dir = hosts.dir(1).to_owned();

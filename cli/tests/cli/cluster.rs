@@ -42,7 +42,7 @@ pub(crate) fn administered(host: &mut Setup) {
 
 /// Starts groups 1 to `groups` on hosts 1 to 3, and waits until each has a leader.
 pub(crate) fn three_hosts(groups: u64) -> Hosts {
-    let hosts = Hosts::start(3, administered);
+    let hosts = Hosts::with_default_timing(3, administered);
     for id in 1..=3 {
         hosts[id].start_replicas((1..=groups).map(|group| spec(group, id, 3, Sum::default()))).unwrap();
     }

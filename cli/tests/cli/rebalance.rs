@@ -12,7 +12,7 @@ const BROKEN: u64 = 5;
 
 /// No hosts yet. Each will have a factory and an admin socket.
 fn no_hosts() -> Hosts {
-    Hosts::start(0, |host| {
+    Hosts::with_default_timing(0, |host| {
         administered(host);
         let is_broken = host.id == BROKEN;
         let build = move |_, _| if is_broken { Err(MachineError::user("no \x1b[2J room")) } else { Ok(Sum::default()) };

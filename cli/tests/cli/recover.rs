@@ -6,7 +6,7 @@ use testkit::{Hosts, Sum, assert_has};
 
 #[test]
 fn recover_needs_confirmation_and_reports_each_group() {
-    let mut hosts = Hosts::start(3, |s| {
+    let mut hosts = Hosts::with_default_timing(3, |s| {
         s.options.admin.enabled = true;
         s.factory::<Sum>("sum");
     });
@@ -43,7 +43,7 @@ fn recover_needs_confirmation_and_reports_each_group() {
 
 #[test]
 fn recover_warns_of_unlisted_groups_only_after_a_rebuild() {
-    let mut hosts = Hosts::start(1, |s| {
+    let mut hosts = Hosts::with_default_timing(1, |s| {
         s.options.admin.enabled = true;
         s.factory::<Sum>("sum");
     });

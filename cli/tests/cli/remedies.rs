@@ -27,7 +27,7 @@ fn start(count: u64) -> Hosts {
 
 /// The same without a catalog, so that no controller follows a remedy first.
 fn start_unattended(count: u64, configure: impl Fn(&mut Setup) + Send + Sync + 'static) -> Hosts {
-    let hosts = Hosts::start(count, move |setup| {
+    let hosts = Hosts::with_default_timing(count, move |setup| {
         setup.options.admin.enabled = true;
         setup.factory::<Sum>("sum");
         configure(setup);
@@ -243,7 +243,7 @@ fn a_host_that_advertises_the_address_of_another_fails_its_check() {
 
 #[test]
 fn a_cluster_without_a_catalog_is_warned_of() {
-    let hosts = Hosts::start(3, |setup| setup.options.admin.enabled = true);
+    let hosts = Hosts::with_default_timing(3, |setup| setup.options.admin.enabled = true);
     let found = finding(hosts.dir(1), "no_catalog", "nothing is repaired");
     assert_eq!(found["severity"], "warning");
     wait_for("the warning", || text(hosts.dir(2), "status").contains("there is no catalog"));
@@ -467,7 +467,7 @@ fn a_replica_that_has_missed_its_removal_is_deleted() {
 
 #[test]
 fn a_long_log_is_compacted() {
-    let hosts = Hosts::start(1, |setup| setup.options.admin.enabled = true);
+    let hosts = Hosts::with_default_timing(1, |setup| setup.options.admin.enabled = true);
     let config = GroupConfig { snapshot_entries: 0, compaction_overhead: 0, ..group_config(1, 1) };
     let group = hosts[1].start_replica(bootstrap([1]), config, Sum::default).unwrap();
     put(&group, 1);

@@ -7,7 +7,7 @@ use serde_json::json;
 use testkit::{Hosts, Setup, Sum, assert_has, wait_for};
 
 fn start() -> Hosts {
-    let hosts = Hosts::start(3, |s: &mut Setup| {
+    let hosts = Hosts::with_default_timing(3, |s: &mut Setup| {
         s.options.admin.enabled = true;
         s.factory::<Sum>("sum");
     });
@@ -84,7 +84,7 @@ fn fewer_replicas_need_a_yes_at_a_terminal_and_are_warned_of_elsewhere() {
 
 #[test]
 fn a_first_setting_of_replicas_warns_if_a_group_has_more() {
-    let hosts = Hosts::start(4, |setup| {
+    let hosts = Hosts::with_default_timing(4, |setup| {
         setup.options.admin.enabled = true;
         setup.factory::<Sum>("sum");
     });

@@ -7,7 +7,7 @@ use testkit::{Hosts, Sum, assert_has, temp_dir};
 
 #[test]
 fn restore_brings_back_a_deleted_group_and_names_each_refusal() {
-    let mut hosts = Hosts::start(3, |s| {
+    let mut hosts = Hosts::with_default_timing(3, |s| {
         s.options.admin.enabled = true;
         s.factory::<Sum>("sum");
     });

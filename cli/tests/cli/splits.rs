@@ -62,7 +62,7 @@ impl StateMachine for FirstRange {
 
 #[test]
 fn cluster_ranges_lists_spans_and_fails_at_a_gap() {
-    let hosts = Hosts::start(1, |setup| {
+    let hosts = Hosts::with_default_timing(1, |setup| {
         let build = |_, _| Ok(FirstRange(RangeDescriptor::new("keys", Vec::new(), Some(vec![0]), 1)));
         setup.factories.push(Factory::new("first", build));
         setup.options.admin.enabled = true;
@@ -84,7 +84,7 @@ fn cluster_ranges_lists_spans_and_fails_at_a_gap() {
 
 #[test]
 fn status_group_and_cluster_ranges_show_a_frozen_range() {
-    let hosts = Hosts::start(1, |setup| {
+    let hosts = Hosts::with_default_timing(1, |setup| {
         let build = |group, _| {
             let left = RangeDescriptor::new("keys", Vec::new(), Some("m".into()), 2).with_state(RangeState::Merging);
             let right = RangeDescriptor::new("keys", "m".into(), None, 2).with_state(RangeState::Frozen);
@@ -116,7 +116,7 @@ fn status_group_and_cluster_ranges_show_a_frozen_range() {
 
 #[test]
 fn a_range_is_deleted_only_with_its_version() {
-    let hosts = Hosts::start(1, |setup| {
+    let hosts = Hosts::with_default_timing(1, |setup| {
         let build = |_, _| Ok(FirstRange(RangeDescriptor::new("keys", Vec::new(), Some("m".into()), 7)));
         setup.factories.push(Factory::new("first", build));
         setup.options.admin.enabled = true;

@@ -8,7 +8,7 @@ use std::process::Command;
 use testkit::{Hosts, Sum, assert_has, group_config, members, temp_dir, wait_for};
 
 fn start() -> Hosts {
-    let hosts = Hosts::start(3, |setup| setup.options.admin.enabled = true);
+    let hosts = Hosts::with_default_timing(3, |setup| setup.options.admin.enabled = true);
     for id in 1..=3 {
         let spec = |group| (ReplicaStart::bootstrap(members(3)), group_config(group, id), Sum::default());
         hosts[id].start_replicas((1..=2).map(spec)).unwrap();
@@ -88,7 +88,7 @@ fn an_empty_data_directory_in_the_environment_counts_as_unset() {
 
 #[test]
 fn errors_are_json_and_the_data_directory_may_come_from_the_environment() {
-    let (hosts, empty) = (Hosts::start(1, |setup| setup.options.admin.enabled = true), temp_dir());
+    let (hosts, empty) = (Hosts::with_default_timing(1, |setup| setup.options.admin.enabled = true), temp_dir());
     let error = |command: &mut Command| {
         let output = command.output().unwrap();
         let line: Value = serde_json::from_slice(&output.stdout).unwrap();

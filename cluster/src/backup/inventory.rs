@@ -8,6 +8,7 @@ use super::{BackupError, BackupSource, SkipCause, SkippedGroup};
 use crate::catalog::GroupRecord;
 use crate::ownership::{KeySpace, OwnershipFault};
 use crate::survey::{Consult, Copies, Difference, Scope, Sighting, Survey};
+use crate::timing::CALL_TIMEOUT;
 use longboat_engine::ReplicaRole;
 use longboat_engine::calls::CallError;
 use longboat_raft::quorum::is_blocked;
@@ -16,10 +17,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// The time for one reply of a host, and for the catalog's list of groups.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long hosts are asked again if they could hide a group, and if they could not.
-const RETRY_TIME: Duration = Duration::from_secs(10);
+/// How long hosts are asked again if they could not hide a group.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// The groups of the cluster, as far as a survey has found them.
@@ -142,7 +140,7 @@ impl Inventory {
         waiter: &mut Waiter<'_>,
     ) -> Result<Self, BackupError> {
         let (host, node) = (&source.host, source.placement.node().ok_or(BackupError::HostStopped)?);
-        let retry_until = deadline(host, RETRY_TIME.min(timeout));
+        let retry_until = deadline(host, node.timing().inventory_retry.min(timeout));
         // A backup of the cluster has read the catalog's groups already.
         let catalog = if cluster.is_some() { Consult::IfSilent(CALL_TIMEOUT) } else { Consult::Always(CALL_TIMEOUT) };
         let scope = Scope { grace: GRACE.min(timeout), ..Scope::new(CALL_TIMEOUT, catalog) };

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 /// The time of a host's first turn at a barrier. It doubles with each round that a replica has answered.
 const FIRST_TURN: Duration = Duration::from_secs(2);
-const CALL_TIMEOUT: Duration = Duration::from_secs(15);
+const EXPORT_CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// The attempts at each chunk, and the chunks in flight per export.
 const READ_ATTEMPTS: usize = 3;
 const WINDOW: usize = 4;
@@ -46,7 +46,7 @@ struct Lease<'a>(&'a Node, HostId, Token);
 
 impl Drop for Lease<'_> {
     fn drop(&mut self) {
-        drop(self.0.rpc().call(self.1, &Release(self.2), CALL_TIMEOUT));
+        drop(self.0.rpc().call(self.1, &Release(self.2), EXPORT_CALL_TIMEOUT));
     }
 }
 
@@ -123,7 +123,7 @@ impl Remote {
         let mut failure = None;
         for host in self.hosts(&sources.holders).into_iter().take_while(|_| !cancelled.load(Ordering::Relaxed)) {
             let is_excluded = spec.barrier.is_some() && sources.excluded.contains(&host);
-            if is_excluded || !self.may_have(host, sources, CALL_TIMEOUT).await {
+            if is_excluded || !self.may_have(host, sources, EXPORT_CALL_TIMEOUT).await {
                 continue;
             }
             let outcome = match host == self.node.rpc().id() {
@@ -151,7 +151,11 @@ impl Remote {
         };
         self.last_token.set(stable_hash([self.last_token.get()]));
         let lease = Lease(&self.node, host, self.last_token.get());
-        self.node.rpc().call(host, &Start(lease.2, spec), CALL_TIMEOUT).await.map_err(|error| failed(&error))??;
+        self.node
+            .rpc()
+            .call(host, &Start(lease.2, spec), EXPORT_CALL_TIMEOUT)
+            .await
+            .map_err(|error| failed(&error))??;
         let copied = self.copy(&lease, spec, dir, cancelled).await;
         if copied.is_err() {
             // The end of the attempt removes it otherwise.
@@ -197,7 +201,7 @@ impl Remote {
         cancelled: &'a AtomicBool,
     ) -> impl Future<Output = Result<Chunk, Box<dyn Error>>> + use<'a> {
         let (node, host, token): (&'a Node, _, _) = (lease.0, lease.1, lease.2);
-        let ask = move || node.rpc().call(host, &Read { token, file, offset }, CALL_TIMEOUT);
+        let ask = move || node.rpc().call(host, &Read { token, file, offset }, EXPORT_CALL_TIMEOUT);
         let mut call = ask();
         async move {
             let mut failures = 0;

@@ -9,9 +9,6 @@ use longboat_raft::{GroupIdentity, Index};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long the catalog's leader keeps a holder that does not renew.
-pub(crate) const LEASE: Duration = Duration::from_secs(15);
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval at which a waiting caller asks again.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const HOLDER_BYTES_MAX: usize = 256;
@@ -51,7 +48,9 @@ impl Catalog {
         }
         let (catalog, held) = (self.clone(), Arc::downgrade(&lock.token));
         self.node.spawn(async move {
-            while catalog.node.sleep(RENEWAL_INTERVAL).await.is_ok() && held.strong_count() > 0 {
+            while catalog.node.sleep(catalog.node.timing().lock_renewal_interval).await.is_ok()
+                && held.strong_count() > 0
+            {
                 if catalog.renew(token, REQUEST_TIMEOUT).await == Err(ClusterError::LockLost) {
                     return;
                 }

@@ -41,8 +41,8 @@ pub(crate) type Result<T> = std::result::Result<T, ClusterError>;
 
 /// The longest that a background task waits for one request.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// The interval of the background tasks.
-pub(crate) const TICK: Duration = Duration::from_secs(1);
+/// The timeout of a request that its task repeats, or can do without.
+pub(crate) const BRIEF_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before a request is repeated.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 

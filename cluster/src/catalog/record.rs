@@ -14,7 +14,7 @@
 //! - A host that joins a cluster after its initialization forgets its deletions too. The catalog has all of the cluster's
 //!   own, and another one may name a group that was created alike on other directories.
 
-use super::{Catalog, REQUEST_TIMEOUT, RETRY_PAUSE, Result, TICK};
+use super::{BRIEF_TIMEOUT, Catalog, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
 use crate::rpc::Method;
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
@@ -331,7 +331,7 @@ pub(crate) fn spread(node: &Arc<Node>) {
         node.local().records.compared.lock().remove(&host);
     });
     node.spawn(async move {
-        while task.sleep(TICK).await.is_ok() {
+        while task.sleep(task.timing().tick).await.is_ok() {
             // A host that fails is asked again in the next round.
             let _ = task.compare_records(task.hosts(), REQUEST_TIMEOUT).await;
         }
@@ -434,7 +434,7 @@ impl Node {
         timeout: Duration,
     ) -> Result<Option<Catalog>> {
         if self.catalog.get().is_some() && self.catalog_record().is_none() && self.host().finalized_level() >= LEVEL {
-            self.compare_records(hosts, timeout.min(TICK)).await?;
+            self.compare_records(hosts, timeout.min(BRIEF_TIMEOUT)).await?;
         }
         Ok(self.catalog().ok())
     }
@@ -447,7 +447,7 @@ impl Node {
         let (rpc, grace) = (self.rpc(), self.rpc().after(CONNECT_GRACE.min(timeout / 2)));
         while self.catalog.get().is_some() && self.catalog_record().is_none() {
             let others = self.hosts().into_iter().filter(|host| *host != rpc.id());
-            let mut answers = rpc.call_all(others, &Exchange::default(), TICK.min(timeout / 2));
+            let mut answers = rpc.call_all(others, &Exchange::default(), BRIEF_TIMEOUT.min(timeout / 2));
             let (mut silent, mut has_answer) = (None, false);
             while let Some((host, answer)) = answers.next().await {
                 match answer {

@@ -7,6 +7,7 @@
 //! Invariant: no client learns the epoch of a restored replica that has yet to be checked. It may never replace the group.
 
 use super::message::{Action, Request};
+use crate::timing::CALL_TIMEOUT;
 use longboat_engine::calls::{CallError, Service};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::state::HostShared;
@@ -19,7 +20,6 @@ use std::time::Duration;
 
 /// The most announcements in flight to one host.
 const BATCH_GROUPS: usize = 256;
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The first pause before a batch is repeated, and the attempts. Each pause doubles, so they span a minute and a half.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const ATTEMPTS_MAX: u32 = 14;

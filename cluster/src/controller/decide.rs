@@ -23,6 +23,7 @@ pub(super) struct Inputs<'a> {
     pub(super) differences: &'a BTreeMap<GroupId, Vec<Difference>>,
     pub(super) downtimes: Downtimes,
     pub(super) failures: Failures,
+    pub(super) progress_timeout: Duration,
     /// The groups that only the catalog lists, because their hosts are down, with those hosts.
     pub(super) unseen: BTreeMap<GroupId, &'a [HostId]>,
 }
@@ -64,7 +65,8 @@ pub(super) fn decide(layout: &mut Layout, inputs: &Inputs<'_>) -> Result<Decisio
         let Some(group) = layout.groups.get_mut(id) else { continue };
         group.wanted = Wanted { by_policy: policy.replicas.filter(|_| id != catalog), ..Wanted::ending(differences) };
     }
-    let failed = failed::give_up(layout, differences, (policy, &inputs.failures), &mut waiting);
+    let failed =
+        failed::give_up(layout, differences, (policy, &inputs.failures), inputs.progress_timeout, &mut waiting);
     failed::mark_rebuildable(layout, differences, &failed);
     // The catalog is no load, and does not wait for its turn.
     let own = layout.groups.remove(catalog);

@@ -13,7 +13,6 @@ use crate::Node;
 use crate::catalog::{FACTORY, Policy};
 use crate::placement::Abandoned;
 use crate::planner::{GroupLayout, HostLayout, Layout, MemberLayout, MemberState, Plan, SkipReason};
-use crate::rebalance::PATIENCE_MIN;
 use crate::rpc::Method;
 use crate::survey::{Difference, Fault, fault_here};
 use longboat_raft::{GroupId, HostId};
@@ -41,6 +40,7 @@ pub(super) fn give_up(
     layout: &mut Layout,
     differences: &BTreeMap<GroupId, Vec<Difference>>,
     (policy, failures): (&Policy, &Failures),
+    progress_timeout: Duration,
     waiting: &mut Vec<ControllerWait>,
 ) -> Vec<(GroupId, HostId)> {
     let hosts = |is_it: fn(&HostLayout) -> bool| {
@@ -87,7 +87,7 @@ pub(super) fn give_up(
             given_up.push((*id, host));
         }
         match (&stuck[..], policy.repair_after) {
-            (&[host], Some(delay)) if is_due(host, delay.max(PATIENCE_MIN)) => evict(group, host, &unsound),
+            (&[host], Some(delay)) if is_due(host, delay.max(progress_timeout)) => evict(group, host, &unsound),
             ([], _) | ([_], Some(_)) => {}
             _ => kept.push(*id),
         }

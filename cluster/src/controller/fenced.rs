@@ -7,6 +7,7 @@ mod check;
 mod peers;
 
 use crate::rpc::Method;
+use crate::timing::CONNECT_GRACE;
 use crate::{Cluster, Node};
 use check::{Fence, ITEMS_MAX};
 use longboat_raft::{GroupId, HostId};
@@ -17,14 +18,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The time between two rounds of questions.
-const INTERVAL: Duration = Duration::from_secs(1);
-/// How long a starting host waits for the answers of peers that may be down.
-const CONNECT_GRACE: Duration = Duration::from_secs(3);
 /// How long a host that has opened without replicas waits for connected peers to start theirs.
 const START_PATIENCE: Duration = Duration::from_secs(60);
-/// How often a host that is not fenced asks again about pending groups, or about all groups if it may have been wiped.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The most groups that a report names.
 const NAMED_MAX: usize = 10;
 
@@ -132,11 +127,11 @@ pub(super) fn serve(node: &Arc<Node>) {
 pub(super) async fn watch(node: Arc<Node>, was_empty: bool) {
     let rpc = node.rpc();
     let (grace, patience) = (rpc.after(CONNECT_GRACE), rpc.after(START_PATIENCE));
-    let (mut peers, mut recheck_at) = (Peers::default(), rpc.after(RECHECK_INTERVAL));
-    while node.sleep(INTERVAL).await.is_ok() {
+    let (mut peers, mut recheck_at) = (Peers::default(), rpc.after(node.timing().survey_interval));
+    while node.sleep(node.timing().tick).await.is_ok() {
         let (is_patient, rechecks) = (was_empty && rpc.now() < patience, rpc.now() >= recheck_at);
         if rechecks {
-            recheck_at = rpc.after(RECHECK_INTERVAL);
+            recheck_at = rpc.after(node.timing().survey_interval);
             if is_patient || node.host().registry.running_count() == 0 {
                 peers.recheck_all_groups();
             }

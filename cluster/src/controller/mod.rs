@@ -31,10 +31,6 @@ use crate::Node;
 use longboat_io::Spawner;
 use parking_lot::Mutex;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
-
-/// How often a host checks whether it leads the catalog.
-const LEADER_POLL: Duration = Duration::from_millis(500);
 
 /// What this host's tasks publish.
 #[derive(Default)]
@@ -59,7 +55,7 @@ pub fn start(node: &Arc<Node>, pool: Arc<dyn Spawner>) {
 }
 
 async fn run_while_leader(node: Arc<Node>, pool: Arc<dyn Spawner>) {
-    while node.sleep(LEADER_POLL).await.is_ok() {
+    while node.sleep(node.timing().tick / 2).await.is_ok() {
         if let Ok(catalog) = node.catalog()
             && let Some(term) = catalog.leader_term()
         {

@@ -2,10 +2,10 @@
 //!
 //! A slow survey may only have waited for a silent host, so an interval at most doubles from one survey to the next.
 
+use crate::timing::Timing;
 use std::time::Duration;
 
-/// The shortest and the longest interval of a cluster that needs no work.
-pub(super) const INTERVAL_MIN: Duration = Duration::from_secs(5);
+/// The longest interval of a cluster that needs no work.
 const INTERVAL_MAX: Duration = Duration::from_secs(300);
 /// In the long run, surveys take one part in this many of the time: without work, and with it.
 const IDLE_SHARE: u32 = 100;
@@ -13,13 +13,13 @@ const BUSY_SHARE: u32 = 10;
 
 /// The interval after a survey that has taken `elapsed` and found no work. `last` is the one before it, or zero if
 /// anything has happened since.
-pub(super) fn idle(last: Duration, elapsed: Duration) -> Duration {
-    (elapsed * IDLE_SHARE).min(2 * last).clamp(INTERVAL_MIN, INTERVAL_MAX)
+pub(super) fn idle(timing: &Timing, last: Duration, elapsed: Duration) -> Duration {
+    (elapsed * IDLE_SHARE).min(2 * last).clamp(timing.survey_interval, INTERVAL_MAX)
 }
 
 /// The interval after such a survey if there is work, unless the steps run out. `last` is the previous result.
-pub(super) fn busy(last: Duration, elapsed: Duration) -> Duration {
-    (elapsed * BUSY_SHARE).min(INTERVAL_MIN.max(2 * last))
+pub(super) fn busy(timing: &Timing, last: Duration, elapsed: Duration) -> Duration {
+    (elapsed * BUSY_SHARE).min(timing.survey_interval.max(2 * last))
 }
 
 #[cfg(test)]
@@ -30,7 +30,7 @@ mod tests {
     fn only_surveys_that_stay_slow_become_rare() {
         let mut last = Duration::ZERO;
         let intervals = [5_000, 10, 5_000, 10, 4_000, 4_000, 4_000, 4_000, 4_000, 4_000, 1_000].map(|millis| {
-            last = idle(last, Duration::from_millis(millis));
+            last = idle(&Timing::DEFAULT, last, Duration::from_millis(millis));
             last.as_secs()
         });
         assert_eq!(intervals, [5, 5, 10, 5, 10, 20, 40, 80, 160, 300, 100]);
@@ -40,7 +40,7 @@ mod tests {
     fn one_slow_survey_does_not_put_off_the_work() {
         let mut last = Duration::ZERO;
         let intervals = [100, 10_000, 100, 3_000, 3_000, 3_000, 3_000].map(|millis| {
-            last = busy(last, Duration::from_millis(millis));
+            last = busy(&Timing::DEFAULT, last, Duration::from_millis(millis));
             last.as_secs()
         });
         assert_eq!(intervals, [1, 5, 1, 5, 10, 20, 30]);

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 /// The pause between two attempts, in which the hosts connect to the new machine.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+const REACH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Asks a host to accept the machine at `address`, or else the one that claims the ID by gossip.
 #[derive(Clone, Serialize, Deserialize)]
@@ -90,7 +90,7 @@ impl Cluster {
                 let problem = format!("host {host} is unknown or retired; see `longboat cluster hosts`");
                 return Err(ClusterError::Invalid(problem));
             }
-            let answers = async || node.placement().list_replicas(host, None, CALL_TIMEOUT).await.is_ok();
+            let answers = async || node.placement().list_replicas(host, None, REACH_TIMEOUT).await.is_ok();
             let mut trial = Trial(None);
             // Without an address, a host that answers has been accepted already, or needs no replacement.
             while request.address.is_some() || !answers().await {
@@ -98,7 +98,7 @@ impl Cluster {
                 trial.0 = trial.0.take().or(undo);
                 if request.address.is_none() || answers().await {
                     let others = node.hosts().into_iter().filter(|other| ![host, rpc.id()].contains(other));
-                    let replies = rpc.call_all(others, &request, CALL_TIMEOUT).all().await;
+                    let replies = rpc.call_all(others, &request, REACH_TIMEOUT).all().await;
                     // Without an address, they learn of the change by gossip.
                     let missed = replies.iter().filter(|(_, reply)| reply.is_err() && request.address.is_some());
                     let missed = missed.map(|(other, _)| *other).collect();

@@ -13,7 +13,7 @@ use std::time::Duration;
 /// The pause before asking again while no host runs the controller.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The longest wait for one round of answers.
-const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What the controller does. Returned by [`Cluster::controller_status`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -213,7 +213,7 @@ impl Cluster {
             node.find_catalog(timeout).await?;
             loop {
                 let mut answers =
-                    FanOut::new(node.hosts(), |host| status_of(&node, host, rpc.until(deadline).min(CALL_TIMEOUT)));
+                    FanOut::new(node.hosts(), |host| status_of(&node, host, rpc.until(deadline).min(ROUND_TIMEOUT)));
                 while let Some((_, answer)) = answers.next().await {
                     if let Ok(Some(status)) = answer {
                         return Ok(status);

@@ -7,8 +7,9 @@ use super::{ControllerStatus, ControllerWait, Trouble, failed, pace};
 use crate::Node;
 use crate::catalog::{Catalog, Policy};
 use crate::planner::{Hindrance, HostLayout, MemberLayout, MemberState, SkipReason};
-use crate::rebalance::{PATIENCE_MIN, RebalanceOptions, Steps, Surveyed, Surveyor, TICK, now};
+use crate::rebalance::{RebalanceOptions, Steps, Surveyed, Surveyor, TICK, now};
 use crate::survey::{Arrangement, CatalogAccess, Consult, Departures, Difference, Fault, Scope, service};
+use crate::timing::CALL_TIMEOUT;
 use longboat_engine::Problem;
 use longboat_engine::group::admin::AdminRequest;
 use longboat_io::Spawner;
@@ -18,10 +19,6 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The time between two probes of the hosts and the policy, which cost a few small calls.
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// The timeout of a read of the policy, and of the deletion of a failed replica.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of a read of all groups.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -94,7 +91,7 @@ impl Controller {
             }
             if self.now() >= probe_due {
                 failure = self.review().await.err().map(|error| error.to_string());
-                probe_due = self.now() + PROBE_INTERVAL;
+                probe_due = self.now() + self.node.timing().tick;
                 if failure.is_some() {
                     self.steps.clear();
                     self.surveyed = None;
@@ -105,7 +102,7 @@ impl Controller {
             }
             self.steps.start(self.node.placement(), &options, now(self.node.host()));
             self.publish(failure.clone());
-            let pause = if self.steps.is_idle() { PROBE_INTERVAL } else { TICK };
+            let pause = if self.steps.is_idle() { self.node.timing().tick } else { TICK };
             if self.node.sleep(pause).await.is_err() {
                 break;
             }
@@ -149,13 +146,14 @@ impl Controller {
             awaits_replica || !self.cut_off.is_empty() || plan.skipped.iter().any(|skipped| may_change(skipped.reason));
         (self.status.surveyed, self.status.replacing, self.status.waiting) = (true, replacing, waiting);
         let (elapsed, progress) = (self.now() - started, self.steps.progress());
-        self.busy_interval = pace::busy(self.busy_interval, elapsed);
+        self.busy_interval = pace::busy(self.node.timing(), self.busy_interval, elapsed);
         self.survey_due = match progress.running + progress.remaining + discards.len() {
             _ if is_outage => started,
             // No probe shows an election, a change of a replica, the removal of a stray or the death of a host that is cut off.
-            0 if awaits_group => self.now() + pace::INTERVAL_MIN.max(self.busy_interval),
+            0 if awaits_group => self.now() + self.node.timing().survey_interval.max(self.busy_interval),
             0 => {
-                self.idle_interval = pace::idle(if is_unchanged { last_interval } else { Duration::ZERO }, elapsed);
+                self.idle_interval =
+                    pace::idle(self.node.timing(), if is_unchanged { last_interval } else { Duration::ZERO }, elapsed);
                 self.now() + self.idle_interval
             }
             _ => self.now() + self.busy_interval,
@@ -242,8 +240,9 @@ impl Controller {
             let is_unprobed = !host.up || self.cut_off.contains(id);
             host.zone = host.zone.take().or_else(|| survey.zone(*id).filter(|_| is_unprobed).map(str::to_owned));
         }
+        let progress_timeout = self.node.timing().progress_timeout;
         // Such a member can start and vote without a quorum, and its replacement could not. Its host may never start it, though.
-        let patience = delay_of(policy).max(PATIENCE_MIN);
+        let patience = delay_of(policy).max(progress_timeout);
         for (id, replica) in &found.inherited {
             let members = layout.groups.get_mut(id).into_iter().flat_map(|group| &mut group.members);
             members
@@ -252,7 +251,7 @@ impl Controller {
         }
         self.history.note_joiners(layout, |hindrance| match hindrance {
             Some(Hindrance::Machine | Hindrance::Link) => policy.repair_after,
-            Some(Hindrance::Waiting) | None => policy.repair_after.map(|delay| delay.max(PATIENCE_MIN)),
+            Some(Hindrance::Waiting) | None => policy.repair_after.map(|delay| delay.max(progress_timeout)),
         });
         self.steps.overlay(layout);
         self.steps.targets.mark_evicted(layout, time);
@@ -267,7 +266,8 @@ impl Controller {
         let is_busy = |host| survey.report(host).is_some_and(|report| report.facts.unexamined > 0);
         let unexamined = Vec::from_iter(self.history.failures().filter(|(_, host)| is_busy(*host)));
         let failures = self.history.note_failures(failed.chain(stuck).chain(unexamined));
-        let inputs = Inputs { policy, catalog: self.catalog.id(), differences, downtimes, failures, unseen };
+        let inputs =
+            Inputs { policy, catalog: self.catalog.id(), differences, downtimes, failures, progress_timeout, unseen };
         let decision = decide::decide(layout, &inputs)?;
         for (group, host) in &decision.failed {
             self.steps.targets.note_failed_replica(

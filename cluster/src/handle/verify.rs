@@ -19,7 +19,7 @@ const CHECKS_MAX: usize = 16;
 /// The time limit of a check that a member cannot answer, and which therefore lasts until its limit.
 const DEGRADED_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time for each host's list of groups, and for a check's reply after its time limit.
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
 /// The options of [`Cluster::verify`].
@@ -158,7 +158,7 @@ async fn run(
     } else if selected.as_ref().is_some_and(BTreeSet::is_empty) {
         return Err(ClusterError::Invalid("no group is selected".to_owned()));
     }
-    let (survey, mut groups) = (examine(&cluster.node, Detail::Rows, CALL_TIMEOUT).await?, Vec::new());
+    let (survey, mut groups) = (examine(&cluster.node, Detail::Rows, REPLY_TIMEOUT).await?, Vec::new());
     let listing = survey.each_group(|judged| {
         if selected.as_ref().map_or(!judged.is_forming_or_ending(), |ids| ids.contains(&judged.group)) {
             groups.push(judged.into_view(&survey, false));
@@ -214,7 +214,7 @@ async fn check(node: Arc<Node>, view: GroupView, timeout: Duration) -> Result<Ch
     let deadline = node.rpc().after(timeout);
     for host in hosts {
         let timeout = node.rpc().until(deadline);
-        match node.rpc().ask(host, &Check { group, timeout }, timeout + CALL_TIMEOUT).await {
+        match node.rpc().ask(host, &Check { group, timeout }, timeout + REPLY_TIMEOUT).await {
             Ok(Ok((verdict, hosts))) => return Ok(judge(&view, &verdict, &hosts)),
             Ok(Err(reason)) => failure = format!("host {host}: {reason}"),
             Err(error) => match ClusterError::of_call(host, error) {

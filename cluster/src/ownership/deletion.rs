@@ -7,7 +7,7 @@
 use super::{KeySpace, MERGED_LEVEL, RangeView, Ranges, view};
 use crate::backup::barrier;
 use crate::catalog::state::{Query, Unfinished};
-use crate::catalog::{Catalog, Command, GroupRecord, Intent, LockKind, REQUEST_TIMEOUT, TICK};
+use crate::catalog::{BRIEF_TIMEOUT, Catalog, Command, GroupRecord, Intent, LockKind, REQUEST_TIMEOUT};
 use crate::rpc::Method;
 use crate::survey::{Consult, Detail, Scope, Selection, Survey};
 use crate::{Cluster, ClusterError, Node, PendingCluster};
@@ -207,9 +207,9 @@ async fn check(
 
 /// Asks all hosts until a replica has read the range, or the catalog says that this life of it has ended.
 async fn read(catalog: &Catalog, request: ReadRange, deadline: Time) -> Result<Reading, ClusterError> {
-    let (node, rpc, mut turn) = (&catalog.node, catalog.node.rpc(), TICK);
+    let (node, rpc, mut turn) = (&catalog.node, catalog.node.rpc(), BRIEF_TIMEOUT);
     while rpc.now() < deadline {
-        let record = catalog.group(request.group, rpc.until(deadline).max(TICK)).await?;
+        let record = catalog.group(request.group, rpc.until(deadline).max(BRIEF_TIMEOUT)).await?;
         if record.is_some_and(|record| record.is_deleted() || record.epoch > request.epoch) {
             return Err(ClusterError::RangeChanged(request.group));
         }
@@ -220,7 +220,7 @@ async fn read(catalog: &Catalog, request: ReadRange, deadline: Time) -> Result<R
             }
         }
         turn = turn.saturating_mul(2);
-        node.sleep(TICK.min(rpc.until(deadline))).await?;
+        node.sleep(node.timing().tick.min(rpc.until(deadline))).await?;
     }
     Err(ClusterError::Timeout(format!(
         "no quorum of group {} answers in epoch {}, so nothing was deleted; see `longboat cluster ranges`",

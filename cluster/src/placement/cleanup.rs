@@ -37,8 +37,7 @@ use std::time::Duration;
 
 /// How long a removed replica has to receive its notice, which gives its clients a better error than a stop does.
 const NOTICE_WAIT: Duration = Duration::from_secs(1);
-/// The interval of the watch, and the first delay of a search. Later delays double, up to the maximum.
-const WATCH_INTERVAL: Duration = Duration::from_secs(2);
+/// The longest delay between two searches.
 const SEARCH_DELAY_MAX: Duration = Duration::from_secs(60);
 const SEARCHES_PER_INTERVAL: usize = 64;
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -432,7 +431,8 @@ impl Placement {
     /// Watches a replica that has just started, or that writes to a former member.
     pub(super) fn watch(self: &Arc<Self>, group: GroupId) {
         let mut unsettled = self.unsettled.lock();
-        let first = (self.host.clock.now().plus_nanos(nanos(WATCH_INTERVAL)), WATCH_INTERVAL);
+        let delay = self.rpc.timing().search_delay;
+        let first = (self.rpc.after(delay), delay);
         unsettled.groups.entry(group).or_insert(first);
         if std::mem::replace(&mut unsettled.is_watching, true) {
             return;
@@ -440,7 +440,7 @@ impl Placement {
         drop(unsettled);
         let this = Arc::clone(self);
         self.host.calls.spawn(async move {
-            while this.sleep(WATCH_INTERVAL).await.is_ok() {
+            while this.sleep(this.rpc.timing().search_delay).await.is_ok() {
                 let Some(due) = this.take_due() else { return };
                 for group in due {
                     this.delete_if_abandoned(group).await;

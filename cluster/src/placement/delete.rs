@@ -12,11 +12,12 @@
 //! can serve again, and the catalog has them delete their replicas when they return.
 
 use super::cleanup::{are_of_twins, replicas_with_stores};
-use super::operation::{CALL_TIMEOUT, Operation, PendingPlacement, Search};
+use super::operation::{Operation, PendingPlacement, Search};
 use super::protocol::{Ask, Notice, Receipt, SenderCatalog};
 use super::{Placement, PlacementError, Result};
 use crate::catalog::{Catalog, Command, GroupRecord, GroupState, Intent};
 use crate::survey::Survey;
+use crate::timing::CALL_TIMEOUT;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::mailbox::deletion::LastState;
 use longboat_engine::state::registry::placement_file::{DeletedGroup, Remains};
@@ -25,9 +26,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-
-/// The pause between two attempts to reach the hosts that have missed a deletion.
-const SPREAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The progress of one deletion, as one host sees it.
 struct Deletion {
@@ -134,7 +132,7 @@ impl Placement {
         self.host.calls.spawn(async move {
             let Some(catalog) = this.host.factories.catalog() else { return };
             let mut deletions = BTreeMap::new();
-            while this.sleep(SPREAD_INTERVAL).await.is_ok() {
+            while this.sleep(this.rpc.timing().tick).await.is_ok() {
                 // Cleared first, so that a deletion which is recorded meanwhile is not missed.
                 this.is_spreading.store(false, Ordering::SeqCst);
                 let (round, mut silent) = (this.operation(Duration::ZERO), this.uncompared_hosts());

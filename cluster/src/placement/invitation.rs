@@ -9,10 +9,10 @@
 
 use super::delete::send;
 use super::inheritance::is_unnamed;
-use super::operation::CALL_TIMEOUT;
 use super::protocol::{Ask, Inspection, Invitation, Notice, Receipt};
 use super::{Placement, PlacementError, Result};
 use crate::survey::recorded_store;
+use crate::timing::CALL_TIMEOUT;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::error::StartError;
 use longboat_engine::host::start::{Start, StartSpec, Starter};

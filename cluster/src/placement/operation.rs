@@ -7,6 +7,7 @@ use crate::locate::{Located, backoff, locate};
 use crate::pending::pending_task;
 use crate::rpc::FanOut;
 use crate::survey::Survey;
+use crate::timing::CALL_TIMEOUT;
 use longboat_engine::HostedReplica;
 use longboat_engine::calls::nanos;
 use longboat_raft::{ChangeError, GroupEpoch, GroupId, History, HostId, Membership, ReplicaId, Time};
@@ -16,8 +17,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The longest wait for one reply. The request is then repeated.
-pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest wait at a leader for a membership change. The operation then checks its target again.
 pub(super) const SETTLE_WAIT: Duration = Duration::from_millis(250);
 /// The feature level from which a host answers [`Ask::Settle`] and [`Ask::Elect`].

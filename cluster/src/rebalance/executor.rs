@@ -126,7 +126,9 @@ impl Executor {
             Some(Hindrance::Link) => Some(Duration::ZERO),
             // A recovery may take the whole timeout.
             Some(Hindrance::Machine) => None,
-            Some(Hindrance::Waiting) | None => Some(patience_within(self.options.stall_timeout)),
+            Some(Hindrance::Waiting) | None => {
+                Some(patience_within(self.surveyor.node.timing(), self.options.stall_timeout))
+            }
         });
         for (host, group) in self.kept(&survey) {
             survey.found.layout.groups.entry(group).and_modify(|group| group.dissenters.retain(|it| *it != host));

@@ -1,18 +1,17 @@
 //! Times the new members of moves, to find those that make no progress, whatever the cause.
 
 use crate::planner::{Hindrance, Joiner, Layout};
+use crate::timing::Timing;
 use longboat_raft::{GroupId, Index, ReplicaId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The least time for which a replica that runs may show no progress, because a busy host looks the same.
-pub(crate) const PATIENCE_MIN: Duration = Duration::from_secs(15);
 /// A command's new member may make no progress for one part in this many of its timeout.
 const PATIENCE_SHARE: u32 = 3;
 
 /// The patience of a command with this timeout. It leaves time for another host.
-pub(crate) fn patience_within(timeout: Duration) -> Duration {
-    PATIENCE_MIN.max(timeout / PATIENCE_SHARE)
+pub(crate) fn patience_within(timing: &Timing, timeout: Duration) -> Duration {
+    timing.progress_timeout.max(timeout / PATIENCE_SHARE)
 }
 
 #[derive(Default)]

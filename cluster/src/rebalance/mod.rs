@@ -23,7 +23,7 @@ mod targets;
 pub use crate::survey::service::{PlannerService, verify_marks};
 pub use error::RebalanceError;
 pub use executor::Executor;
-pub(crate) use joiners::{Joiners, PATIENCE_MIN, patience_within};
+pub(crate) use joiners::{Joiners, patience_within};
 pub use options::RebalanceOptions;
 pub use report::{HostReport, HostState, RebalanceProgress, RebalanceReport};
 pub(crate) use running::{Decommissions, running_decommissions};

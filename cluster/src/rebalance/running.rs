@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The hosts that local executors are decommissioning.
 #[derive(Clone, Default)]
@@ -41,5 +41,5 @@ pub(super) fn serve(node: &Node) {
 
 /// Returns the hosts that an executor on one of `hosts` is decommissioning. One that fails to answer reports none.
 pub(crate) async fn running_decommissions(rpc: &Rpc, hosts: Vec<HostId>) -> BTreeSet<HostId> {
-    rpc.call_all(hosts, &ListDecommissions, CALL_TIMEOUT).all().await.into_values().flatten().flatten().collect()
+    rpc.call_all(hosts, &ListDecommissions, LIST_TIMEOUT).all().await.into_values().flatten().flatten().collect()
 }

@@ -11,6 +11,7 @@ use crate::planner::{Goal, HostLayout, Layout, MemberLayout, MemberState, PlanEr
 use crate::rpc::{FanOut, HostEntry};
 use crate::survey::service::{Answer, CALL_TIMEOUT, Call, call};
 use crate::survey::{Arrangement, Consult, Copies, Departures, Marks, Scope, Sighting, Survey};
+use crate::timing::CONNECT_GRACE;
 use longboat_engine::calls::CallError;
 use longboat_engine::{HealthCause, HostHealth};
 use longboat_raft::{GroupId, HostId, ReplicaId};
@@ -18,8 +19,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a host that is not known to be down may fail to answer, because it may be connecting or starting.
-const GRACE: Duration = Duration::from_secs(3);
 /// The pause before asking such a host again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long a disk counts as slow after its host has said so. Without the moves to it, it may have too few writes to tell.
@@ -201,7 +200,8 @@ impl Surveyor {
         }
         let down = hosts.iter().filter(|(_, host)| !host.up).map(|(id, _)| *id).collect();
         let leaving = self.marks.leaving().collect();
-        let scope = Scope { grace: GRACE, examination: Some(EXAMINATION), down, leaving, checks_links: true, ..scope };
+        let scope =
+            Scope { grace: CONNECT_GRACE, examination: Some(EXAMINATION), down, leaving, checks_links: true, ..scope };
         let survey = Survey::take(&self.node, &scope).await?;
         for (id, host) in &mut hosts {
             let HostLayout { up, leaving, machine_types, refuses_new_replicas, health, .. } = survey.host_layout(*id);
@@ -273,7 +273,7 @@ impl Surveyor {
 
     /// Calls a host until it answers, or its grace is over.
     async fn ask(&self, to: HostId, request: &Call) -> Result<Result<Answer, String>, CallError> {
-        let (rpc, until) = (self.node.rpc(), self.node.rpc().after(GRACE));
+        let (rpc, until) = (self.node.rpc(), self.node.rpc().after(CONNECT_GRACE));
         loop {
             let answer = call(rpc.host(), to, request).await;
             let may_retry = answer.as_ref().is_err_and(CallError::is_transient) && !self.down.contains(&to);

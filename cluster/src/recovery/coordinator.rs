@@ -9,7 +9,7 @@ use super::service::{
     PeekMerged,
 };
 use crate::catalog::record::Exchange;
-use crate::catalog::{Catalog, Command, GroupRecord, GroupState, TICK};
+use crate::catalog::{Catalog, Command, GroupRecord, GroupState};
 use crate::ownership::KeySpace;
 use crate::rpc::{FanOut, Method};
 use crate::survey::{Consult, Detail, Scope, Survey};
@@ -176,7 +176,7 @@ impl Coordinator {
                 if !is_transient || rpc.now() >= self.deadline {
                     return Err(error);
                 }
-                self.node.sleep(TICK).await?;
+                self.node.sleep(self.node.timing().tick).await?;
             }
         }
         Ok(())
@@ -750,7 +750,9 @@ impl Coordinator {
                 catalog.add_merged(&mut records, ranges.clone(), rpc.until(until)).await.map(|()| records)
             };
             match read.await {
-                Err(ClusterError::CatalogUnavailable { .. }) if rpc.now() < until => self.node.sleep(TICK).await?,
+                Err(ClusterError::CatalogUnavailable { .. }) if rpc.now() < until => {
+                    self.node.sleep(self.node.timing().tick).await?
+                }
                 Err(ClusterError::CatalogUnavailable { reason }) => {
                     return Err(ClusterError::Timeout(format!(
                         "the catalog has a quorum, but does not answer ({reason}); repeat the recovery, after a \

@@ -2,10 +2,11 @@
 //!
 //! Invariant: the search ends only when no peer that answers names a replica that this host would start and has not.
 
-use super::{CONNECT_GRACE, counterparts, pause_after};
+use super::{counterparts, pause_after};
 use crate::Node;
 use crate::rpc::FanOut;
 use crate::survey::Sighting;
+use crate::timing::CONNECT_GRACE;
 use longboat_engine::calls::CallError;
 use longboat_raft::{GroupId, HostId, Member, Time};
 use parking_lot::Mutex;

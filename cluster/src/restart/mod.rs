@@ -12,13 +12,11 @@ pub use unstarted::UnstartedMembers;
 
 use crate::Node;
 use crate::survey::{Consult, Report, Scope, Selection, report_of};
+use crate::timing::CALL_TIMEOUT;
 use longboat_engine::calls::CallError;
 use longboat_raft::{HostId, Time};
 use std::time::Duration;
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a peer that is not known to be unreachable may take to connect.
-const CONNECT_GRACE: Duration = Duration::from_secs(3);
 /// The shortest and the longest pause between two listings of a host.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(5);

@@ -3,9 +3,10 @@
 //! Such a replica lacks its factory, or the record of it. It looks like one that is unmanaged or obsolete, so the peers are
 //! asked for as long as it stays stopped.
 
-use super::{CALL_TIMEOUT, CONNECT_GRACE, pause_after};
+use super::pause_after;
 use crate::Node;
 use crate::survey::{Consult, Judged, MemberCondition, Scope, Selection, Survey};
+use crate::timing::{CALL_TIMEOUT, CONNECT_GRACE};
 use longboat_engine::HostShared;
 use longboat_raft::{GroupId, ReplicaId};
 use parking_lot::Mutex;

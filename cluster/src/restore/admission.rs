@@ -22,6 +22,7 @@ use super::unchecked::{REFUSED, SOURCE_BACKUPS, SOURCES, SourceBackup, TOGETHER,
 use super::{OnlineRestoreError, REQUEST_TIMEOUT, turn};
 use crate::catalog::{Catalog, ClusterId, Command, GroupRecord};
 use crate::survey::{Condition, Consult, Scope, Selection, Survey, loaded};
+use crate::timing::CONNECT_GRACE;
 use crate::upkeep::StrayReason;
 use crate::{ClusterError, Node};
 use longboat_engine::{AdminRequest, HostShared, HostedReplica, PeerFile};
@@ -39,8 +40,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The longest pause while hosts connect and replicas start.
 const PAUSE_STARTING: Duration = Duration::from_millis(160);
-/// How long a host without a catalog waits for its peers to connect, and for the application to name any.
-const CONNECT_GRACE: Duration = Duration::from_secs(3);
+/// How long a host without a catalog waits for the application to name any peer.
 const NAMING_GRACE: Duration = Duration::from_secs(1);
 /// How long a host waits for those that know its address to dial it again.
 const REDIAL_GRACE: Duration = Duration::from_millis(2 * RECONNECT_MS_MAX);

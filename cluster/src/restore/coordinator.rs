@@ -16,6 +16,7 @@ use crate::catalog::{Catalog, CatalogLock, Command, GroupRecord, GroupState};
 use crate::ownership::OwnershipFault;
 use crate::rpc::{FanOut, Method};
 use crate::survey::Links;
+use crate::timing::CONNECT_GRACE;
 use crate::{ClusterError, Node};
 use longboat_engine::Starter;
 use longboat_engine::host::recovery::StagedReplica;
@@ -28,7 +29,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
-use std::time::Duration;
 
 type Result<T> = std::result::Result<T, OnlineRestoreError>;
 
@@ -37,8 +37,6 @@ const BATCH_GROUPS: usize = 64;
 const BATCH_BYTES: u64 = 256 << 20;
 /// The most IDs that one entry of the catalog reserves.
 const BATCH_RECORDS: usize = 1024;
-/// How long a host may take to connect before it counts as unreachable.
-const CONNECT_GRACE: Duration = Duration::from_secs(3);
 
 type Reporter = Box<dyn Fn(OnlineRestoreProgress) + Send + Sync>;
 

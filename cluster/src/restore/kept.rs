@@ -10,6 +10,7 @@ use super::census::{Census, Holder};
 use super::service::End;
 use super::unchecked::KEPT;
 use crate::catalog::{Command, GroupRecord};
+use crate::timing::CONNECT_GRACE;
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::{AdminRequest, EPOCH_MAX, PeerFile};
@@ -19,9 +20,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long the other hosts may take to become known and to connect, once this one is on its timeline.
-const CONNECT_GRACE: Duration = Duration::from_secs(3);
-/// The pauses between two attempts, within that time and afterwards.
+/// The pauses between two attempts, within [`CONNECT_GRACE`] and afterwards.
 const PAUSE_FIRST: Duration = Duration::from_millis(100);
 const PAUSE_LATER: Duration = Duration::from_secs(1);
 

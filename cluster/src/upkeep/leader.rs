@@ -4,17 +4,15 @@
 //! delays again.
 
 use crate::Node;
-use crate::catalog::lock::LEASE;
 use crate::catalog::state::{Command, Intent, Unfinished};
-use crate::catalog::{Catalog, HostState, REQUEST_TIMEOUT, Result, TICK};
+use crate::catalog::{Catalog, HostState, REQUEST_TIMEOUT, Result};
 use crate::placement::PlacementError;
 use longboat_raft::{GroupId, HostId, Index, Term, Time};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The age at which an intent is first taken over. The delay doubles after each attempt, up to the maximum.
-const DELAY_MIN: Duration = Duration::from_secs(3);
+/// The longest delay between two attempts to take over an intent.
 const DELAY_MAX: Duration = Duration::from_secs(60);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 const CONCURRENT_ATTEMPTS_MAX: usize = 64;
@@ -32,7 +30,7 @@ struct Duties {
 
 pub(super) async fn run(node: Arc<Node>) {
     let (mut led, mut duties) = (None::<(GroupId, Term)>, Duties::default());
-    while node.sleep(TICK).await.is_ok() {
+    while node.sleep(node.timing().tick).await.is_ok() {
         let Ok(catalog) = node.catalog() else { continue };
         let Some(term) = catalog.leader_term() else { continue };
         if led.replace((catalog.id(), term)) != Some((catalog.id(), term)) {
@@ -51,7 +49,12 @@ impl Duties {
         let earlier = std::mem::take(&mut self.locks);
         for lock in summary.locks {
             let key = (lock.token, lock.renewed);
-            if *self.locks.entry(key).or_insert(earlier.get(&key).copied().unwrap_or(rpc.after(LEASE))) <= rpc.now() {
+            if *self
+                .locks
+                .entry(key)
+                .or_insert(earlier.get(&key).copied().unwrap_or(rpc.after(rpc.timing().lock_lease)))
+                <= rpc.now()
+            {
                 tracing::warn!(holder = lock.holder, host = %lock.host, "expiring a lock that was not renewed");
                 catalog.propose::<()>(&Command::Unlock(lock.token, lock.renewed), REQUEST_TIMEOUT).await?;
             }
@@ -61,8 +64,8 @@ impl Duties {
             for unfinished in catalog.unfinished(REQUEST_TIMEOUT).await? {
                 // Nothing is gained by giving up a split while its caller may be waiting for it.
                 let first = match unfinished.intent {
-                    Intent::Split { timeout, .. } => timeout.clamp(DELAY_MIN, DELAY_MAX),
-                    _ => DELAY_MIN,
+                    Intent::Split { timeout, .. } => timeout.clamp(rpc.timing().takeover_delay, DELAY_MAX),
+                    _ => rpc.timing().takeover_delay,
                 };
                 let key = (unfinished.group, unfinished.since);
                 let (mut due, mut delay) = earlier.get(&key).copied().unwrap_or((rpc.after(first), first));

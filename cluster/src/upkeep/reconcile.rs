@@ -7,7 +7,7 @@
 
 use super::merged::{self, Pruner};
 use crate::catalog::state::{Command, Comparison, Query, RECOVERED_VOTERS};
-use crate::catalog::{Catalog, ClusterRecord, GroupRecord, GroupState, REQUEST_TIMEOUT, Result, TICK};
+use crate::catalog::{Catalog, ClusterRecord, GroupRecord, GroupState, REQUEST_TIMEOUT, Result};
 use crate::placement::GroupLocation;
 use crate::rpc::Method;
 use crate::survey::may_be_only_copy;
@@ -26,9 +26,8 @@ use std::time::Duration;
 const BATCH_GROUPS: usize = 1024;
 /// What each replica adds to the pause between two passes, so that they take a small share of the time.
 const PAUSE_PER_REPLICA: Duration = Duration::from_micros(100);
-/// The most replicas without a leader whose groups are searched for in one pass, and the first and last pause for each.
+/// The most replicas without a leader whose groups are searched for in one pass, and the longest pause for each.
 const SEARCHES_MAX: usize = 32;
-const SEARCH_DELAY_MIN: Duration = Duration::from_secs(2);
 const SEARCH_DELAY_MAX: Duration = Duration::from_secs(60);
 /// The most strays that a host lists in one reply.
 const LISTED_MAX: usize = 100_000;
@@ -237,7 +236,7 @@ impl Node {
 
 pub(super) async fn run(node: Arc<Node>) {
     let (mut reconciler, mut last) = (Reconciler::default(), None);
-    while node.sleep(TICK + PAUSE_PER_REPLICA * reconciler.replicas as u32).await.is_ok() {
+    while node.sleep(node.timing().tick + PAUSE_PER_REPLICA * reconciler.replicas as u32).await.is_ok() {
         let Ok(catalog) = node.catalog() else { continue };
         // A recovered catalog may have lost what this host has reported.
         let identity = (catalog.record(), node.host().stores.recoveries.order(catalog.id()).map(|order| order.epoch));
@@ -408,8 +407,10 @@ impl Reconciler {
         let (rpc, earlier, strays) = (node.rpc(), std::mem::take(&mut self.searches), node.strays.lock().clone());
         let mut running = Vec::new();
         for group in leaderless.into_iter().filter(|group| !strays.contains_key(group)) {
-            let (mut due, mut delay) =
-                earlier.get(&group).copied().unwrap_or((rpc.after(SEARCH_DELAY_MIN), SEARCH_DELAY_MIN));
+            let (mut due, mut delay) = earlier
+                .get(&group)
+                .copied()
+                .unwrap_or((rpc.after(rpc.timing().search_delay), rpc.timing().search_delay));
             if due <= rpc.now() && running.len() < SEARCHES_MAX {
                 delay = SEARCH_DELAY_MAX.min(2 * delay);
                 due = rpc.after(delay);

@@ -7,7 +7,7 @@
 //! Invariant: no registration overtakes a withdrawal, or rests on a report that began before a start had ended.
 
 use crate::catalog::state::Command;
-use crate::catalog::{Catalog, HostState, REQUEST_TIMEOUT, RETRY_PAUSE, Result, Summary, TICK};
+use crate::catalog::{Catalog, HostState, REQUEST_TIMEOUT, RETRY_PAUSE, Result, Summary};
 use crate::rpc::Method;
 use crate::{ClusterError, Node};
 use longboat_engine::{STORE_NOT_KNOWN, is_worker_thread};
@@ -115,7 +115,7 @@ impl Node {
 
     /// Other hosts forget a withdrawal when they restart, and some may not have got it.
     async fn repeat_withdrawal(self: Arc<Self>) {
-        while self.sleep(TICK).await.is_ok() && self.registration.0.lock().is_withdrawn {
+        while self.sleep(self.timing().tick).await.is_ok() && self.registration.0.lock().is_withdrawn {
             self.leave_withdrawal().await;
         }
     }

@@ -6,7 +6,7 @@ use crate::ClusterError;
 use crate::catalog::{Catalog, HostState, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
 use crate::placement::PlacementError;
 use crate::planner::{Action, Layout, Reason, SkipReason, Wanted};
-use crate::rebalance::{Joiners, PATIENCE_MIN, Targets, now, patience_within};
+use crate::rebalance::{Joiners, Targets, now, patience_within};
 use crate::rebalance::{basis_of, begin_step, is_conflict, unstarted_step};
 use crate::survey::{Condition, Consult, Scope, Selection, Survey};
 use longboat_raft::HostId;
@@ -21,7 +21,7 @@ impl Catalog {
         loop {
             if let Some(mut layout) = self.survey_voters(absent, rpc.until(deadline)).await? {
                 let time = now(self.node.host());
-                joiners.mark(&mut layout, time, |_| Some(patience_within(timeout)));
+                joiners.mark(&mut layout, time, |_| Some(patience_within(rpc.timing(), timeout)));
                 targets.mark(&mut layout.hosts, time);
                 let plan = layout.plan_catalog(self.id());
                 let lacks_quorum = plan.skipped.iter().any(|skipped| skipped.reason == SkipReason::NoQuorum);
@@ -33,7 +33,7 @@ impl Catalog {
                         targets.note_abort(from, self.id(), group, time);
                     }
                     // A move outlasts its call, and only surveys can tell whether it makes progress.
-                    let wait = rpc.until(deadline).min(PATIENCE_MIN);
+                    let wait = rpc.until(deadline).min(rpc.timing().progress_timeout);
                     match begin_step(self.node.placement(), &step, basis_of(group), wait).await {
                         Err(PlacementError::Timeout(_)) if rpc.until(deadline) > RETRY_PAUSE => {}
                         outcome => outcome.err().filter(|error| !is_conflict(error)).map_or(Ok(()), Err)?,

@@ -8,6 +8,7 @@ use crate::ops::import::import_into_host;
 use crate::{
     Factory, FileSystem, HostOptions, Import, ImportError, Imported, Listeners, LogBackend, NodeHostConfig, TlsOptions,
 };
+use longboat_cluster::timing::Timing;
 use longboat_engine::PeerFile;
 use longboat_engine::config::LeasePolicy;
 use longboat_io::NamedDisk;
@@ -40,6 +41,7 @@ pub struct NodeHostBuilder {
     factories: Vec<Factory>,
     extensions: Vec<Arc<dyn Extension>>,
     leases: Option<LeasePolicy>,
+    timing: Timing,
     pub(super) network: NetworkParts,
 }
 
@@ -54,6 +56,7 @@ impl NodeHost {
             factories: Vec::new(),
             extensions: Vec::new(),
             leases: None,
+            timing: Timing::DEFAULT,
             network: NetworkParts::default(),
         }
     }
@@ -74,6 +77,12 @@ impl NodeHostBuilder {
     /// Reports events to `listeners`.
     pub fn listeners(self, listeners: Listeners) -> Self {
         Self { listeners, ..self }
+    }
+
+    /// Sets the waits of the cluster layer, for Longboat's own tests. Not part of the public API.
+    #[doc(hidden)]
+    pub fn timing(self, timing: Timing) -> Self {
+        Self { timing, ..self }
     }
 
     /// Registers a state machine factory. [`open`](Self::open) then restarts the replicas that it manages.
@@ -167,6 +176,7 @@ impl NodeHostBuilder {
             &self.storage,
             self.network,
             &self.factories,
+            self.timing,
         )?;
         if let Some(policy) = self.leases {
             host.inner.shared.leases.get_or_init(|| policy);

@@ -41,6 +41,7 @@ use crate::group::members::ReplicaStart;
 use crate::group::replica::Replica;
 use crate::host::events::Listeners;
 use longboat_cluster::restore::Introduction;
+use longboat_cluster::timing::Timing;
 use longboat_cluster::{Cluster, Node};
 use longboat_engine::events::TransferInfo;
 use longboat_engine::log::inbox::WriterInbox;
@@ -266,6 +267,7 @@ impl NodeHost {
         storage: &storage::Storage,
         network: network::NetworkParts,
         factories: &[crate::Factory],
+        timing: Timing,
     ) -> Result<Self, OpenError> {
         let factories = factory::checked(factories)?;
         network.validate(&options)?;
@@ -324,7 +326,7 @@ impl NodeHost {
         let (shared, starter, writer) =
             (Arc::clone(&host.shared), Arc::clone(&host.starter), Arc::clone(&host.writer_inbox));
         starter.set_unrestored(unrestored);
-        let node = Node::new(&host, discovery.lister(config.host_id, &transport));
+        let node = Node::new(&host, timing, discovery.lister(config.host_id, &transport));
         longboat_cluster::backup::serve(&node, disk.clone(), config.data_dir.join(longboat_cluster::backup::SPOOL_DIR));
         shared.factories.install([vec![longboat_cluster::catalog::factory()], factories].concat(), placement_file);
         shared

@@ -24,6 +24,7 @@ use crate::swarm::Swarm;
 use longboat_cluster::Node;
 use longboat_cluster::rebalance::PlannerService;
 use longboat_cluster::rpc::HostEntry;
+use longboat_cluster::timing::Timing;
 use longboat_engine::state::HostShared;
 use longboat_engine::{
     GroupShared, Host, HostParts, Incarnations, MachineFactory, Notifiers, PeerFile, PeerStores, PlacementFile,
@@ -300,8 +301,10 @@ impl SimHost {
         let hosts = self.around.swarm.hosts;
         let zone_of = self.zone_of;
         let entry = move |host| HostEntry { zone: zone_of.map(|zone_of| zone_of(host)), ..host.into() };
-        let (node, zone) =
-            (Node::new(&host, move || (1..=hosts).map(HostId).map(entry).collect()), entry(self.id).zone);
+        let (node, zone) = (
+            Node::new(&host, Timing::DEFAULT, move || (1..=hosts).map(HostId).map(entry).collect()),
+            entry(self.id).zone,
+        );
         self.lived.push((Arc::clone(&host.shared), Arc::clone(&spawner)));
         if host.shared.is_banned(self.id) || host.shared.stores.timeline.exclusion.is_excluded() {
             return self.refuse("host-refused-as-lost");

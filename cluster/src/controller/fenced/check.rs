@@ -6,15 +6,14 @@
 use crate::Node;
 use crate::placement::Inspect;
 use crate::rpc::{Method, Rpc};
+use crate::timing::CALL_TIMEOUT;
 use longboat_engine::calls::CallError;
 use longboat_engine::{HostShared, HostedReplica, HostedState};
 use longboat_raft::{GroupId, GroupIdentity, History, HostId, Relation, ReplicaId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most items in each list of a request or an answer: at most 3 MB.
 pub(super) const ITEMS_MAX: usize = 100_000;
 /// The most concurrent calls to a host of release 0.1.2.

@@ -4,6 +4,7 @@ use super::references::FIRST_GROUP;
 use crate::NodeHostConfig;
 use crate::testing::Storage;
 use longboat_cluster::Node;
+use longboat_cluster::timing::Timing;
 use longboat_engine::{BuiltReplica, MachineFactory, PlacementFile};
 use longboat_engine::{
     GroupShared, Host, HostParts, Incarnations, Notifiers, PeerFile, PeerStores, Start, StartSpec, Worker,
@@ -129,7 +130,7 @@ impl SimHost {
         hosts: &'static [HostId],
     ) -> Result<(), Box<dyn Error>> {
         let (shared, name) = (&self.host.shared, factory.name().to_owned());
-        let node = Node::new(&self.host, || hosts.iter().map(|host| (*host).into()).collect());
+        let node = Node::new(&self.host, Timing::DEFAULT, || hosts.iter().map(|host| (*host).into()).collect());
         self.node = Some(Arc::clone(&node));
         shared.factories.install(vec![factory], PlacementFile::open(self.file.clone())?);
         node.placement().subscribe();
