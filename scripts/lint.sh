@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# lint.sh: every format and lint check. lint.sh format: formats the code instead.
+# lint.sh [code|docs]: every format and lint check, or one part of them. lint.sh format: formats the code instead.
 source "$(dirname "$0")/common.sh"
 scripts/setup.sh rust_linters script_linters
 export RUFF_NO_CACHE=true
@@ -12,29 +12,35 @@ if [ "${1:-}" = format ]; then
     exec "$venv/bin/ruff" format "${python[@]}"
 fi
 
-step "format"
-cargo fmt --all --check
-for manifest in "${others[@]}"; do cargo fmt --manifest-path "$manifest" --check; done
-"$venv/bin/ruff" format --check "${python[@]}"
+lint_code() {
+    step "format"
+    cargo fmt --all --check
+    for manifest in "${others[@]}"; do cargo fmt --manifest-path "$manifest" --check; done
+    "$venv/bin/ruff" format --check "${python[@]}"
 
-step "scripts"
-shellcheck --external-sources --source-path=scripts .ci/run scripts/*.sh
-"$venv/bin/ruff" check "${python[@]}"
-"$venv/bin/mypy" --strict --cache-dir "$cache/mypy" "${python[@]}"
+    step "scripts"
+    shellcheck --external-sources --source-path=scripts .ci/run scripts/*.sh
+    "$venv/bin/ruff" check "${python[@]}"
+    "$venv/bin/mypy" --strict --cache-dir "$cache/mypy" "${python[@]}"
 
-step "clippy"
-with_progress scripts/clippy.sh --locked --release --workspace --all-targets --all-features
+    step "clippy"
+    with_progress scripts/clippy.sh --locked --release --workspace --all-targets --all-features
 
-step "clippy, the code that those features replace"
-scripts/clippy.sh --locked --release --package longboat-io --package longboat-raft --all-targets
+    step "clippy, the code that those features replace"
+    scripts/clippy.sh --locked --release --package longboat-io --package longboat-raft --all-targets
 
-step "clippy, fuzz targets"
-scripts/clippy.sh --locked --manifest-path fuzz/Cargo.toml --target-dir "$cache/fuzz/target"
+    step "clippy, fuzz targets"
+    scripts/clippy.sh --locked --manifest-path fuzz/Cargo.toml --target-dir "$cache/fuzz/target"
+}
 
-step "rustdoc"
-doc() { RUSTDOCFLAGS="-D warnings" scripts/clippy.sh exec scripts/cargo.sh doc --no-deps --all-features "$@"; }
-# Binaries named after a library share its output directory: hence a run of its own for `longboat`, and no --bins.
-doc --bin longboat
-doc --lib --bin={change_stream,chaos,demo,demo_scale,disk_kv,export_import,hello,on_disk,sharded_kv,tls,tokio_tasks}
+lint_docs() {
+    step "rustdoc"
+    doc() { RUSTDOCFLAGS="-D warnings" scripts/clippy.sh exec scripts/cargo.sh doc --no-deps --all-features "$@"; }
+    # Binaries named after a library share its output directory: hence a run of its own for `longboat`, and no --bins.
+    doc --bin longboat
+    doc --lib --bin={change_stream,chaos,demo,demo_scale,disk_kv,export_import,hello,on_disk,sharded_kv,tls,tokio_tasks}
+}
 
+[ "${1:-}" = docs ] || lint_code
+[ "${1:-}" = code ] || lint_docs
 step "lints passed"

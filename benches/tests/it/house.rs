@@ -43,7 +43,8 @@ fn files(extensions: &[&str]) -> Vec<PathBuf> {
         entries.sort();
         for path in entries {
             let name = path.file_name().expect("a name").to_string_lossy().into_owned();
-            if name == "target" || name == ".git" {
+            // Set-up generates the last one.
+            if ["target", ".git", "rocksdb.toml"].contains(&name.as_str()) {
                 continue;
             } else if path.is_dir() {
                 walk(&path, extensions, out);
