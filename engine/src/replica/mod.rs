@@ -44,13 +44,12 @@ use crate::replica::retention::LogRetention;
 use crate::replica::snapshot::state::SnapshotState;
 use crate::replica::snapshot::transfers::OutgoingSnapshots;
 use crate::replica::tracker::Tracker;
-use crate::status::health::{HealthCause, HostHealth};
 use crate::util::{NEVER, SlotRef};
 use longboat_logdb::Bootstrap;
 use longboat_raft::lazy_box::LazyBox;
 use longboat_raft::prefetch::prefetch;
 use longboat_raft::{ClosedForwards, Core, Guard, History, Index, Origin, Role, Time};
-use longboat_rsm::RequestError;
+use longboat_rsm::{MachineKind, RequestError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -257,9 +256,9 @@ impl Replica {
     fn expire_requests(&mut self, now: Time) {
         let Some(tracker) = self.tracker.get_mut().filter(|tracker| tracker.deadline() <= now) else { return };
         let vitals = &self.shared.host.vitals;
-        // A lookup may be waiting for the same disk.
-        if vitals.judged() != HostHealth::Unfit(HealthCause::DiskStalled) {
-            tracker.extend_running_read(now);
+        let is_reading = !vitals.delays_lookups() && tracker.extend_running_read(now);
+        if is_reading && self.shared.machine.kind() == MachineKind::OnDisk {
+            vitals.request_disk_probe();
         }
         // Any other replica would only pass a copy of the proposal to this leader.
         if self.core.role() == Role::Leader && !self.core.machine_is_unavailable() && !vitals.delays_proposals() {

@@ -459,13 +459,17 @@ impl Tracker {
         }
     }
 
-    /// Extends the deadline of the read whose lookup is running. The reads behind it can be answered elsewhere.
-    pub(crate) fn extend_running_read(&mut self, now: Time) {
+    /// Extends the deadline of the read whose lookup is running, and returns whether there is one. The reads behind it can
+    /// be answered elsewhere.
+    pub(crate) fn extend_running_read(&mut self, now: Time) -> bool {
+        let mut is_running = false;
         for handed in self.handed.iter_mut() {
             if let Some(slot) = handed.results.last_begun() {
                 handed.deadlines.extend_request(now, slot);
+                is_running = true;
             }
         }
+        is_running
     }
 
     /// Fails the expired requests.

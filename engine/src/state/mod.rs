@@ -10,6 +10,7 @@ pub mod registry;
 pub mod snapshots;
 pub mod stalls;
 mod status;
+pub mod storage_reads;
 mod upgrade;
 mod vitals;
 

@@ -5,12 +5,14 @@
 use crate::state::HostShared;
 use crate::state::flow::disk_space::DiskLevel;
 use crate::state::snapshots::disk_calls::DiskCalls;
+use crate::state::storage_reads::StorageReads;
 use crate::status::health::{HealthCause, HostHealth};
 use longboat_io::SharedDisk;
 use longboat_raft::Time;
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
+use std::sync::{Arc, OnceLock};
 
 /// The syncs whose median is the host's sync latency, so that one or two outliers change nothing.
 const SYNCS_KEPT: usize = 5;
@@ -25,7 +27,10 @@ const POLLER_STALL_NANOS_MIN: u64 = 300_000_000;
 pub(crate) struct Vitals {
     pub(crate) snapshot_calls: DiskCalls,
     judged: AtomicU8,
+    pub(crate) storage_reads: OnceLock<Arc<StorageReads>>,
     delays_proposals: AtomicBool,
+    delays_lookups: AtomicBool,
+    wants_disk_probe: AtomicBool,
     /// When the poller's next round is due, or zero before its first.
     poll_at: AtomicU64,
     writer_rounds: AtomicU64,
@@ -43,6 +48,24 @@ impl Vitals {
     /// Whether the disk or an apply worker is stuck, even if not yet for long enough to count as stalled.
     pub(crate) fn delays_proposals(&self) -> bool {
         self.delays_proposals.load(Relaxed)
+    }
+
+    /// Whether a running lookup may be waiting for a hung disk.
+    pub(crate) fn delays_lookups(&self) -> bool {
+        self.delays_lookups.load(Relaxed)
+    }
+
+    pub(crate) fn set_delays_lookups(&self, delays_lookups: bool) {
+        self.delays_lookups.store(delays_lookups, Relaxed);
+    }
+
+    /// Asks for a small write, without which an idle host would not notice that its disk has stalled.
+    pub(crate) fn request_disk_probe(&self) {
+        self.wants_disk_probe.store(true, Relaxed);
+    }
+
+    pub(crate) fn take_disk_probe_request(&self) -> bool {
+        self.wants_disk_probe.swap(false, Relaxed)
     }
 
     pub(crate) fn set_delays_proposals(&self, delays_proposals: bool) {
@@ -104,6 +127,11 @@ impl Vitals {
 }
 
 impl HostShared {
+    /// Where a store reports the reads of its lookups.
+    pub fn storage_reads(&self) -> Arc<StorageReads> {
+        Arc::clone(self.vitals.storage_reads.get_or_init(Arc::default))
+    }
+
     /// Whether the poller is so late that it counts as stalled. It cannot report that itself.
     pub fn has_stalled_poller(&self, now: Time) -> bool {
         let (due, timeout) = (self.vitals.poll_at.load(Relaxed), self.peers.shortest_timeout().unwrap_or(u64::MAX));

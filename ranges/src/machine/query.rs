@@ -5,7 +5,7 @@ use super::{MERGE_BYTES_MAX, RangeMachine, Rows, Space};
 use crate::codec::{Blob, decode, encode, encode_output};
 use crate::descriptor::State;
 use crate::span::Span;
-use crate::store::{Order, ReadStore, Row, StoredRange, size_of_rows};
+use crate::store::{Order, ReadStore, Row, StoredRange, TrackedView, size_of_rows};
 use longboat::GroupId;
 use std::io;
 
@@ -13,8 +13,8 @@ use std::io;
 const PAGE_BYTES: usize = 1 << 20;
 
 pub(super) fn answer<M: RangeMachine>(space: &Space, group: GroupId, query: Query) -> io::Result<Reply> {
-    let view = space.storage.view();
-    let (store, Some(range)) = (&*view, StoredRange::read(&*view, group)?) else { return Ok(Reply::NotOwner(None)) };
+    let view = TrackedView::new(&space.storage, &space.storage_reads);
+    let (store, Some(range)) = (&view, StoredRange::read(&view, group)?) else { return Ok(Reply::NotOwner(None)) };
     let descriptor = &range.descriptor;
     let answer = match (query, Reply::unless_serving(descriptor)) {
         (Query::Status, _) => encode_output(descriptor),

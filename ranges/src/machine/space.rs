@@ -7,6 +7,7 @@ use crate::store::Storage;
 use longboat::{GroupId, HealthCause, HostId, Index, SnapshotOptions};
 use longboat_cluster::ownership::KeySpace;
 use longboat_engine::HostShared;
+use longboat_engine::state::storage_reads::StorageReads;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -39,6 +40,7 @@ pub(crate) struct Space {
     pub(crate) factory: String,
     pub(crate) limits: Limits,
     pub(crate) storage: Arc<Storage>,
+    pub(super) storage_reads: Arc<StorageReads>,
     host: Weak<HostShared>,
     /// The stored replicas of which the `placement` file had no record when the host opened, as after its loss.
     unrecorded: BTreeSet<GroupId>,
@@ -111,6 +113,7 @@ impl Space {
             factory: factory.to_owned(),
             limits,
             storage,
+            storage_reads: host.upgrade().map(|host| host.storage_reads()).unwrap_or_default(),
             host,
             open,
             held_until,

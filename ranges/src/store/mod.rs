@@ -16,6 +16,7 @@ pub(crate) mod pairing;
 mod power_tests;
 mod replicas;
 pub(crate) mod rocks;
+mod tracked;
 pub(crate) mod tuning;
 mod wal;
 
@@ -23,6 +24,7 @@ pub(crate) use batch::{Batch, Mutation};
 pub(crate) use keys::Prefix;
 pub(crate) use overlay::{Overlay, Written, overlay};
 pub(crate) use replicas::{Progress, Size, Storage, StoredRange};
+pub(crate) use tracked::TrackedView;
 
 use crate::notes::Notes;
 use crate::span::Span;

@@ -5,6 +5,7 @@
 
 use super::calls::poll;
 use super::cluster::{Cluster, LEADER, MIB, MILLI, SECOND};
+use crate::env::host::Role;
 use crate::env::network::NetworkFaults;
 use crate::faults::gray::GrayFault;
 use crate::machines::in_memory::{Add, Ledger, Seen};
@@ -227,6 +228,20 @@ pub fn stale_hints_do_not_form_a_cycle() {
     let asked = asked.load(Ordering::Relaxed);
     assert!(asked > 0, "the stale route was not used");
     scene.finish(&[("requests to the stale host", asked, 2)]);
+}
+
+/// The leader's host may still answer pings and probes, but the client does not wait for it.
+pub fn a_client_leaves_a_paused_or_stalled_host() {
+    let stuck =
+        [Role::Poller, Role::Step(0), Role::Apply(0), Role::Writer].map(|role| GrayFault::StuckWorker(LEADER, role));
+    for fault in stuck.into_iter().chain([GrayFault::Paused(LEADER), GrayFault::HungDisk(LEADER)]) {
+        let mut scene = Scene::start(1, 4, true);
+        scene.slowest_request(SECOND);
+        scene.cluster.world.inject(fault, 12 * SECOND);
+        let slowest = scene.slowest_request(8 * SECOND);
+        println!("{fault:?} {slowest}");
+        scene.finish(&[(&format!("slowest request in ms under {fault:?}"), slowest, 9500)]);
+    }
 }
 
 /// A replica that is far behind answers the search first, and is local to another client. Neither waits for it.

@@ -50,6 +50,7 @@ pub(super) struct Sample {
     /// The time after which an apply worker leaves a state machine call to a spare thread.
     pub(super) apply_stall_nanos: u64,
     pub(super) snapshots: Progress,
+    pub(super) storage_reads: Vec<Progress>,
     /// The number of syncs so far, their recent latency, and that of the peers.
     pub(super) syncs: u64,
     pub(super) sync_nanos: u64,
@@ -85,6 +86,7 @@ pub(super) struct Judge {
     steps: Vec<Waiting>,
     applies: Vec<Waiting>,
     snapshots: Waiting,
+    storage_reads: Vec<Waiting>,
     /// Since when the disk has looked slow, and the number of syncs then.
     slow_since: Option<(Time, u64)>,
     symptom_at: Option<Time>,
@@ -106,7 +108,12 @@ impl Judge {
 
     /// Whether some part may be stalling, so that the next sample should be on time.
     pub(super) fn is_waiting(&self) -> bool {
-        self.steps.iter().chain(&self.applies).chain([&self.disk, &self.snapshots]).any(|part| part.nanos > 0)
+        self.steps
+            .iter()
+            .chain(&self.applies)
+            .chain(&self.storage_reads)
+            .chain([&self.disk, &self.snapshots])
+            .any(|part| part.nanos > 0)
     }
 
     pub(super) fn is_step_worker_overdue(&self) -> bool {
@@ -115,6 +122,10 @@ impl Judge {
 
     pub(super) fn is_disk_or_apply_worker_overdue(&self) -> bool {
         self.disk.is_overdue() || self.applies.iter().any(Waiting::is_overdue)
+    }
+
+    pub(super) fn is_storage_stuck(&self) -> bool {
+        self.health == HostHealth::Unfit(HealthCause::DiskStalled) || self.storage_reads.iter().any(Waiting::is_overdue)
     }
 
     /// Whether the judgement depends on further syncs.
@@ -149,7 +160,11 @@ impl Judge {
         self.disk.observe(sample.disk, elapsed);
         self.snapshots.observe(sample.snapshots, elapsed);
         let applies = sample.applies.iter().map(|backlog| backlog.map(|backlog| backlog.progress)).collect();
-        for (parts, seen) in [(&mut self.steps, &sample.steps), (&mut self.applies, &applies)] {
+        for (parts, seen) in [
+            (&mut self.steps, &sample.steps),
+            (&mut self.applies, &applies),
+            (&mut self.storage_reads, &sample.storage_reads),
+        ] {
             parts.resize(seen.len(), Waiting::default());
             parts.iter_mut().zip(seen).for_each(|(part, progress)| part.observe(*progress, elapsed));
         }

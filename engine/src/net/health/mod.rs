@@ -3,7 +3,7 @@
 //!
 //! Syncs are compared between hosts, so a host that writes nothing makes a small write when its latency matters.
 //!
-//! Invariant: while no disk looks slow and no worker is late, the watch causes no write and no wakeup.
+//! Invariant: while no disk looks slow and no worker or lookup is late, the watch causes no write and no wakeup.
 
 mod judge;
 
@@ -64,6 +64,7 @@ impl HealthWatch {
             applies: host.mailboxes.all_apply().iter().map(|inbox| inbox.backlog()).collect(),
             apply_stall_nanos: host.config.apply_stall_nanos,
             snapshots: host.vitals.snapshot_calls.oldest(),
+            storage_reads: host.vitals.storage_reads.get().map(|reads| reads.progress()).unwrap_or_default(),
             syncs: host.vitals.syncs(),
             sync_nanos: host.vitals.sync_nanos(),
             fastest_sync_nanos: host.vitals.fastest_sync_nanos(),
@@ -73,6 +74,7 @@ impl HealthWatch {
         self.judge.observe(now, timeout, &sample);
         host.calls.set_has_stalled_worker(self.judge.is_step_worker_overdue());
         host.vitals.set_delays_proposals(self.judge.is_disk_or_apply_worker_overdue());
+        host.vitals.set_delays_lookups(self.judge.is_storage_stuck());
         if self.judge.health() != host.vitals.judged() {
             announce(host, self.judge.health());
         }
@@ -81,7 +83,8 @@ impl HealthWatch {
         // An idle host would otherwise never collect enough slow syncs to be judged by.
         let is_doubtful =
             sample.peer_sync_nanos.is_some_and(|peers| looks_slow(host.vitals.last_sync_nanos() / 2, peers));
-        self.is_probing = self.judge.needs_syncs() || is_measure || is_doubtful;
+        self.is_probing =
+            host.vitals.take_disk_probe_request() || self.judge.needs_syncs() || is_measure || is_doubtful;
         let idle_nanos = now.nanos_since(host.vitals.synced_at().max(self.probe.1));
         if self.is_probing && sample.disk.is_none() && idle_nanos >= PROBE_NANOS {
             self.probe_disk(now, host);
