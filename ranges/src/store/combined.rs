@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// A larger batch is not held.
-const BATCH_BYTES_MAX: usize = 256 << 10;
+/// A larger batch is not held, since it is worth a sync of its own.
+const BATCH_BYTES_MAX: usize = FULL_BYTES;
 /// The size at which a buffer is written: about ten thousand small commands. More would delay a sync.
 const FULL_BYTES: usize = 2 << 20;
 /// The size at which writers wait for the store.
@@ -238,7 +238,7 @@ mod tests {
             let key = random_key(rng);
             match rng.u8(..50) {
                 0 => batch.delete_span(&random_span(rng)),
-                1 => batch.put(&key, &vec![rng.u8(..); rng.usize(..2 * BATCH_BYTES_MAX)]),
+                1 if rng.u8(..4) == 0 => batch.put(&key, &vec![rng.u8(..); rng.usize(..2 * BATCH_BYTES_MAX)]),
                 2..20 => batch.delete(&key),
                 _ => batch.put(&key, &rng.u64(..).to_le_bytes()),
             }

@@ -46,7 +46,12 @@ fn a_prefix_of_the_batches_survives_and_includes_the_last_sync() {
         power.stop_after(power.changes() + rng.u64(..80));
         let mut synced = 0;
         let failure = (0..).try_for_each(|number| {
-            store.write(Batch::of_rows([(key(b'w', number), vec![1; rng.usize(..400_000)])]))?;
+            let mut batch = Batch::of_rows([(key(b'w', number), vec![1; rng.usize(..400_000)])]);
+            if rng.bool() {
+                // Such a batch is not held.
+                batch.delete_span(&Span::prefix("d"));
+            }
+            store.write(batch)?;
             match rng.u8(..10) {
                 0 => store.sync().map(|()| synced = number + 1),
                 1 => store.ingest(vec![(key(b'i', number), vec![2; 1 << 20])]),

@@ -226,7 +226,7 @@ mod tests {
         let (key, deleted) = (|number: u64| [&b"k"[..], &number.to_be_bytes()].concat(), 2 * SKIPPED_ROWS_MAX);
         let mut batch = Batch::of_rows((0..=2 * deleted).map(|number| (key(number), [])));
         (0..=2 * deleted).filter(|number| *number != deleted).for_each(|number| batch.delete(&key(number)));
-        rocks.write(batch).expect("writes");
+        rocks.write(batch).and_then(|()| rocks.sync()).expect("writes");
 
         let all = Span::from(key(0)..key(u64::MAX));
         let scan = |order| Vec::from_iter(rocks.scan(&all, order).map(|row| row.expect("reads").0));

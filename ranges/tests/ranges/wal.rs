@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use testkit::{Hosts, TIMEOUT, assert_has, flip_a_bit, until};
 
 /// Keeps the WAL of a full memtable, as a flush does until it has finished.
-const DELAYED_FLUSH: &str = "write_buffer_size=1M;max_write_buffer_number=9;min_write_buffer_number_to_merge=8";
+const DELAYED_FLUSH: &str = "write_buffer_size=3M;max_write_buffer_number=9;min_write_buffer_number_to_merge=8";
 
 /// The files of host 1's store whose names have this ending, in order.
 fn files(hosts: &Hosts, ending: &str) -> Vec<PathBuf> {
@@ -34,11 +34,11 @@ fn compact_log(hosts: &Hosts) {
 
 /// Starts hosts with rows in several WAL files. Also returns the length of host 1's oldest file before those rows.
 fn start_filled(count: u64) -> (Hosts, Vec<Row>, u64) {
-    let hosts = start(count, |_| store().rocksdb_options(DELAYED_FLUSH));
+    let hosts = start(count, |_| store().log_bytes(64 << 20).rocksdb_options(DELAYED_FLUSH));
     let kv = create::<Kv>(&hosts, "kv", count);
     compact_log(&hosts);
     let synced_bytes = fs::metadata(&files(&hosts, ".log")[0]).unwrap().len();
-    let rows = fill(&kv, 0..10, 300_000);
+    let rows = fill(&kv, 0..60, 300_000);
     (hosts, rows, synced_bytes)
 }
 
