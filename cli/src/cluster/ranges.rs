@@ -34,7 +34,7 @@ impl Ranges {
             }
             for group in items(&result["stopped"]) {
                 note(format_args!(
-                    "warning: range {group} is stopped, and so not listed; see `longboat cluster health`"
+                    "warning: range {group} is stopped or has no state, and so is not listed; see `longboat cluster health`"
                 ));
             }
             if items(&result["ranges"]).is_empty() {

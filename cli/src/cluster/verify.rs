@@ -13,7 +13,7 @@ const LISTED_MAX: usize = 20;
 const OUTCOMES: [(&str, &str); 3] = [
     (
         "differs",
-        "fix the cause, which is a nondeterministic state machine or bad hardware; the majority may be copies of one \
+        "fix the cause, which is a nondeterministic state machine, bad hardware or a power cut before release 0.1.4; the majority may be copies of one \
          wrong replica, so first run `longboat cluster backup --to DIR` on the host that differs; if its state is the \
          right one, stop the group's clients, take a new backup there and roll the group back to it; \
          otherwise run there `longboat stop-replica GROUP`, \
@@ -28,7 +28,7 @@ const OUTCOMES: [(&str, &str); 3] = [
 ];
 
 /// The remedy for replicas that differ, unless all can be repaired.
-const KEEP: &str = "fix the cause, which is a nondeterministic state machine or bad hardware, and delete no replica: no quorum of \
+const KEEP: &str = "fix the cause, which is a nondeterministic state machine, bad hardware or a power cut before release 0.1.4, and delete no replica: no quorum of \
                     equal voters could rebuild it; start any hosts that are down and verify again, or stop \
                     the group's clients, run `longboat cluster backup --to DIR` on a host whose state is right, and \
                     roll the group back to that; --json says which groups are `repairable` instead";

@@ -51,7 +51,8 @@ pub struct RangeMap {
     pub faults: Vec<OwnershipFault>,
     /// The hosts that did not answer. Ranges that only they have are not listed.
     pub unreachable: Vec<HostId>,
-    /// The range store's groups that are not listed because their replicas are stopped. No gap is reported while there is one.
+    /// The range store's groups that are not listed because their replicas are stopped, or have no state. No gap is
+    /// reported while there is one.
     pub stopped: Vec<GroupId>,
 }
 
@@ -102,8 +103,9 @@ impl Cluster {
 fn stopped(survey: &Survey) -> Vec<GroupId> {
     let is_range =
         |own: &Sighting<'_>| own.shape.machine.as_ref().is_some_and(|it| it.starts_with(KeySpace::FACTORY_PREFIX));
+    let has_no_state = |own: &Sighting<'_>| !own.runs() || !own.row.is_loaded;
     let listed = Ranges::of(survey).0;
-    let groups = survey.sightings().filter(|own| !own.runs() && is_range(own)).map(|own| own.row.group);
+    let groups = survey.sightings().filter(|own| has_no_state(own) && is_range(own)).map(|own| own.row.group);
     Vec::from_iter(BTreeSet::from_iter(groups.filter(|group| !listed.contains_key(group))))
 }
 

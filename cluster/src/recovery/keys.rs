@@ -146,7 +146,7 @@ fn is_same_fault(one: &OwnershipFault, other: &OwnershipFault) -> bool {
 }
 
 fn report_unsettled(report: &mut RecoveryReport, ranges: &BTreeSet<GroupId>) {
-    let reason = "it is still starting or checking its keys; see `longboat cluster health`, and repeat the recovery";
+    let reason = "it is still starting or checking its keys, or has lost its state; see `longboat cluster health` before you repeat the recovery";
     let listed = report.groups.extract_if(.., |listed| ranges.contains(&listed.group)).count();
     report.healthy = report.healthy.saturating_sub(ranges.len() - listed);
     for &group in ranges {

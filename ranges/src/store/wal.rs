@@ -8,7 +8,7 @@
 
 use super::rocks::{Db, Rocks};
 use super::{damage, keys};
-use rocksdb::{IteratorMode, Options, ReadOptions, WriteBatch, WriteOptions};
+use rocksdb::{DBRecoveryMode, ErrorKind, IteratorMode, Options, ReadOptions, WriteBatch, WriteOptions};
 use siphasher::sip::SipHasher13;
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 const FILE_NAME: &str = "SYNCED";
 /// The extension of a WAL file that is kept from RocksDB.
 const KEPT_EXTENSION: &str = "damaged";
+const ONLY_COPY: &str = "if it has the only copy of a range, see \"A corrupt store\" in docs/guide/ranges.md";
 
 /// Writes numbered batches.
 pub(super) struct Wal {
@@ -50,13 +51,17 @@ impl Wal {
         let mut wal = Self { marks: Marks::read(&file)?, file };
         let Marks { written, required } = wal.marks;
         let mut logs = log_files(dir)?;
-        let names = Vec::from_iter(logs.iter().filter_map(|log| log.file_name()?.to_str())).join(", ");
+        let names = Vec::from_iter(logs.iter().filter_map(|log| log.file_name()?.to_str()));
+        let names = if names.is_empty() { "no *.log file exists".to_owned() } else { names.join(", ") };
         let refuse = |Recovered { prefix_end, .. }| {
             let problem = format!(
                 "its write-ahead log ({names}) or manifest is corrupt or incomplete: batch {} is lost, and the Raft logs cannot replace it",
                 prefix_end + 1
             );
-            io::Error::new(io::ErrorKind::InvalidData, format!("{problem}; no file was deleted; {}", damage::remedy()))
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("{problem}; no file was deleted; {}; {ONLY_COPY}", damage::remedy()),
+            )
         };
         let mut found = Recovered::read(dir, options)?;
         if found.prefix_end < required {
@@ -78,6 +83,15 @@ impl Wal {
                 lost_batches = written.saturating_sub(found.prefix_end),
                 remedy = "check the disk; the files are kept as *.damaged, and may be deleted",
                 "the write-ahead log of the ranges is corrupt or incomplete; the lost commands are applied again"
+            );
+        }
+        if written == 0 && !logs.is_empty() && has_corrupt_record(dir, options) {
+            logs.iter().try_for_each(|log| keep(log))?;
+            tracing::error!(
+                dir = %dir.display(),
+                files = names,
+                remedy = "see `longboat cluster health`; the files are kept as *.damaged",
+                "the write-ahead log of the ranges is corrupt or torn, and no record says how much of it was synced"
             );
         }
         wal.marks.written = found.prefix_end;
@@ -162,6 +176,13 @@ impl Recovered {
         let numbers = Vec::from_iter(rows.iter().filter_map(number));
         Ok(Self { prefix_end: numbers.first().copied().unwrap_or(0), has_gap: numbers.len() > 1 })
     }
+}
+
+/// For a store of release 0.1.3, whose batches have no numbers. A power cut can cause this too, so it justifies no refusal.
+fn has_corrupt_record(dir: &Path, options: &Options) -> bool {
+    let mut strict = options.clone();
+    strict.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
+    Db::open_for_read_only(&strict, dir, false).is_err_and(|error| error.kind() == ErrorKind::Corruption)
 }
 
 /// Opens `SYNCED`, and durably creates it and `dir` if needed.

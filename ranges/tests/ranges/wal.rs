@@ -73,6 +73,21 @@ fn a_corrupt_file_is_kept_even_if_raft_can_replay_it() {
 }
 
 #[test]
+fn a_corrupt_file_is_kept_without_a_record_of_the_syncs_and_its_lost_range_is_reported() {
+    let (mut hosts, ..) = start_filled(1);
+    compact_log(&hosts);
+    let group = range_of(&kv(&hosts[1]), "").group;
+    hosts.close(1);
+    // Release 0.1.3 has no such file.
+    fs::remove_file(hosts.dir(1).join("ranges/SYNCED")).unwrap();
+    let log = files(&hosts, ".log").remove(0);
+    flip_a_bit(&log);
+    hosts.open(1);
+    assert!(log.with_extension("damaged").exists());
+    until("the report", || hosts[1].cluster().ranges(TIMEOUT).wait().ok().filter(|map| map.stopped == [group]));
+}
+
+#[test]
 fn a_store_that_has_lost_the_only_copy_of_rows_is_refused_and_left_unchanged() {
     let (mut hosts, rows, synced_bytes) = start_filled(1);
     compact_log(&hosts);
