@@ -8,7 +8,7 @@ mod pairing;
 
 pub use pairing::Pairing;
 
-use crate::synced;
+use crate::ordered::OrderedWriter;
 use longboat::{Commands, DiskMachine, GroupId, Index, MachineError, OutputCodec, Postcard, RecoveredFiles, SavePart};
 use longboat::{SnapshotFiles, Split, SplitMethod, SplitRefusal, StopSignal};
 use rocksdb::{DB, Direction, IngestExternalFileOptions, IteratorMode, Options, ReadOptions};
@@ -28,6 +28,8 @@ pub const END: &str = "\u{10FFFF}";
 const FILE_BYTES: u64 = 16 << 20;
 /// The range deletions after which the memtable is flushed. Nested ones need memory quadratic in their number.
 const RANGE_DELETIONS_MAX: u64 = 100;
+/// The column families besides that of the keys.
+const FAMILIES: &[&str] = &["meta", "refused"];
 
 /// A write.
 #[derive(Debug, Serialize, Deserialize)]
@@ -79,6 +81,7 @@ impl Meta {
 #[derive(Debug)]
 pub struct Store {
     db: DB,
+    writer: OrderedWriter,
     /// The directory for the files of outgoing snapshots.
     scratch: PathBuf,
     /// Held from the check for an overlap until the claim is written.
@@ -108,16 +111,23 @@ impl Store {
         options.create_missing_column_families(true);
         options.set_bytes_per_sync(1 << 20); // else the journal's syncs wait behind that of a whole SST file
         std::fs::create_dir_all(&scratch)?;
-        let db = user(DB::open_cf(&options, Self::db_dir(dir), ["meta", "refused"]))?;
+        let db = user(DB::open_cf(&options, Self::db_dir(dir), FAMILIES))?;
         std::fs::read_dir(&scratch)?.try_for_each(|leftover| std::fs::remove_dir_all(leftover?.path()))?;
-        Ok(Arc::new(Self { db, scratch, claims: Default::default(), range_deletions: AtomicU64::new(0) }))
+        Ok(Arc::new(Self {
+            db,
+            writer: OrderedWriter::new(FAMILIES),
+            scratch,
+            claims: Default::default(),
+            range_deletions: AtomicU64::new(0),
+        }))
     }
 
     /// Deletes a group's state. Its range is the one stored here, which no child on this host overlaps.
     pub fn delete(&self, group: GroupId) -> Result {
         let mut batch = self.clear(group)?;
         batch.delete_cf(self.cf("meta"), group.0.to_be_bytes());
-        synced::write(&self.db, batch)
+        self.write(batch, &[])?;
+        user(self.db.flush_wal(true))
     }
 
     /// The key after the first half of `bytes`, if the group has more than `bytes`.
@@ -161,13 +171,13 @@ impl Store {
         for (group, meta) in rows {
             batch.put_cf(self.cf("meta"), group.0.to_be_bytes(), user(serde_json::to_vec(meta))?);
         }
-        synced::write(&self.db, batch)
+        self.writer.write(&self.db, batch)
     }
 
     /// A batch that deletes `keys`.
     fn deletion(&self, keys: Range<String>) -> Result<WriteBatch> {
         if (self.range_deletions.fetch_add(1, Ordering::Relaxed) + 1).is_multiple_of(RANGE_DELETIONS_MAX) {
-            user(self.db.flush())?;
+            self.writer.after_sync(&self.db, DB::flush)?;
         }
         let mut batch = WriteBatch::default();
         batch.delete_range(keys.start, keys.end);
@@ -290,8 +300,7 @@ impl DiskMachine for RangeKv {
     }
 
     fn sync(&mut self) -> Result {
-        // Every write is synced.
-        Ok(())
+        user(self.store.db.flush_wal(true))
     }
 
     fn session_results() -> Option<OutputCodec<Self::Output>> {
@@ -315,7 +324,7 @@ impl DiskMachine for RangeKv {
         for row in self.store.db.iterator_cf_opt(refused, options, IteratorMode::Start) {
             batch.delete_cf(refused, user(row)?.0);
         }
-        synced::write(&self.store.db, batch)?;
+        self.store.write(batch, &[])?;
         self.refusals_from = end;
         Ok(())
     }
@@ -352,16 +361,19 @@ impl DiskMachine for RangeKv {
         let meta: Meta = user(serde_json::from_reader(input))?;
         self.store.claim(self.group, &meta.keys)?;
         (self.meta, self.refusals_from) = (meta, 0);
-        Ok(())
+        // Otherwise a power loss could leave the ingested keys without their range.
+        self.sync()
     }
 
     fn recover_files(&mut self, files: &RecoveredFiles) -> Result {
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(true);
         if !files.is_empty() {
-            user(self.store.db.ingest_external_file_opts(&options, files.iter().map(|file| file.path()).collect()))?;
+            let paths = files.iter().map(|file| file.path()).collect();
+            self.store.writer.after_sync(&self.store.db, |db| db.ingest_external_file_opts(&options, paths))?;
         }
-        self.store.write(WriteBatch::default(), &[(self.group, &self.meta)])
+        self.store.write(WriteBatch::default(), &[(self.group, &self.meta)])?;
+        self.sync()
     }
 
     fn check_split(&self, split: &Split) -> std::result::Result<(), SplitRefusal> {

@@ -6,7 +6,7 @@
 
 use super::shard::{Get, Put, Scan, Shard, SplitPlan};
 use super::{Answer, Command, Output, Query, Stamp, snapshot};
-use crate::synced;
+use crate::ordered::OrderedWriter;
 use bytes::{Bytes, BytesMut};
 use longboat::{
     Codec, Commands, DiskMachine, GroupId, Index, MachineError, Payload, Postcard, ReplicaId, SavePart, Split,
@@ -29,12 +29,13 @@ const PART_BYTES: usize = 256 << 10;
 pub struct Database {
     dir: PathBuf,
     db: Mutex<Option<Arc<DB>>>,
+    writer: Arc<OrderedWriter>,
 }
 
 impl Database {
     /// The database in this directory.
     pub fn new(dir: PathBuf) -> Self {
-        Self { dir, db: Mutex::new(None) }
+        Self { dir, db: Mutex::new(None), writer: Arc::default() }
     }
 
     /// Returns the state machine of a replica.
@@ -52,7 +53,8 @@ impl Database {
     pub fn delete(&self, group: GroupId, replica: ReplicaId) -> Result<(), MachineError> {
         let (space, mut batch) = (self.space(group, replica)?, WriteBatch::default());
         batch.delete_range(&space.prefix[..], &space.key(u64::MAX, &[])[..]);
-        synced::write(&space.db, batch)
+        space.writer.write(&space.db, batch)?;
+        space.db.flush_wal(true).map_err(MachineError::user)
     }
 
     /// Lets the database close with its last state machine.
@@ -73,6 +75,7 @@ impl Database {
         };
         Ok(Space {
             db,
+            writer: Arc::clone(&self.writer),
             prefix: (u128::from(group.0) << 64 | u128::from(replica.0)).to_be_bytes(),
             stamp: Stamp::default(),
         })
@@ -83,6 +86,7 @@ impl Database {
 #[derive(Clone, Debug)]
 pub struct Space {
     db: Arc<DB>,
+    writer: Arc<OrderedWriter>,
     /// Also the key of the head.
     prefix: [u8; 16],
     stamp: Stamp,
@@ -110,7 +114,7 @@ impl Space {
         let mut encoded = BytesMut::new();
         Postcard(head.clone()).encode(&mut encoded);
         batch.put(self.prefix, encoded);
-        synced::write(&self.db, batch)
+        self.writer.write(&self.db, batch)
     }
 
     fn clear(&self, batch: &mut WriteBatch, generation: u64) {
@@ -264,8 +268,7 @@ impl DiskMachine for DiskShard {
     }
 
     fn sync(&mut self) -> Result<(), MachineError> {
-        // Every write is synced.
-        Ok(())
+        self.space.db.flush_wal(true).map_err(MachineError::user)
     }
 
     fn prepare(&mut self) -> Result<View, MachineError> {
@@ -303,7 +306,7 @@ impl DiskMachine for DiskShard {
         let (applied, shard) = snapshot::read(input, |key, value| {
             batch.put(space.key(generation, &key), value);
             if batch.size_in_bytes() >= PART_BYTES {
-                synced::write(&space.db, std::mem::take(&mut batch))?;
+                space.writer.write(&space.db, std::mem::take(&mut batch))?;
             }
             Ok(())
         })?;
@@ -313,7 +316,7 @@ impl DiskMachine for DiskShard {
         space.write(batch, &head)?;
         self.head = head;
         self.space.stamp = self.space.stamp.renewed();
-        Ok(())
+        self.sync()
     }
 
     fn state_hash(&self) -> Option<u64> {

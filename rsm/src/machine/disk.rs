@@ -84,8 +84,8 @@ pub trait DiskMachine: Send + 'static {
 
     /// Makes all applied commands durable.
     ///
-    /// A crash may lose the batches after the last call, but must not keep a batch and lose an earlier one. RocksDB ensures
-    /// that only if every write is synced, or if its write-ahead log is off.
+    /// A crash may lose the batches after the last call, but must not keep a batch and lose an earlier one. RocksDB's
+    /// default writes do not ensure that; `docs/guide/shared-store.md` lists the methods that do.
     ///
     /// # Errors
     /// An error stops this replica.
