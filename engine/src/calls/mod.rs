@@ -238,6 +238,11 @@ impl Calls {
         self.workers.iter().all(|worker| worker.has_finished())
     }
 
+    /// Whether a step worker has handlers or tasks to run.
+    pub(crate) fn waits_for(&self, worker: usize) -> bool {
+        !self.workers[worker].is_idle()
+    }
+
     /// The handlers and tasks of a step worker, for that worker to run.
     pub(crate) fn runner(&self, worker: usize) -> Runner {
         Runner::new(Arc::clone(&self.workers[worker]))

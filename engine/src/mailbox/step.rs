@@ -138,10 +138,10 @@ impl WorkerInbox {
         self.rounds.store((self.rounds.load(Ordering::Relaxed) | 1) + u64::from(!in_round), Ordering::Relaxed);
     }
 
-    /// If the worker has work, a number that changes with each of its rounds.
-    pub(crate) fn progress(&self) -> Option<u64> {
+    /// If the worker has work, a number that changes with each of its rounds. `has_calls` says whether calls wait for it.
+    pub(crate) fn progress(&self, has_calls: bool) -> Option<u64> {
         let rounds = self.rounds.load(Ordering::Relaxed);
-        let has_input = self.frame_bytes() > 0 || self.has_commands.load(Ordering::Relaxed);
+        let has_input = has_calls || self.frame_bytes() > 0 || self.has_commands.load(Ordering::Relaxed);
         (rounds % 2 == 1 || has_input || !self.ready.lock().is_empty()).then_some(rounds)
     }
 

@@ -232,15 +232,21 @@ pub fn stale_hints_do_not_form_a_cycle() {
 
 /// The leader's host may still answer pings and probes, but the client does not wait for it.
 pub fn a_client_leaves_a_paused_or_stalled_host() {
-    let stuck =
-        [Role::Poller, Role::Step(0), Role::Apply(0), Role::Writer].map(|role| GrayFault::StuckWorker(LEADER, role));
-    for fault in stuck.into_iter().chain([GrayFault::Paused(LEADER), GrayFault::HungDisk(LEADER)]) {
+    let stuck = |role| GrayFault::StuckWorker(LEADER, role);
+    // The longer limits include an election.
+    for (fault, limit_ms) in [
+        (GrayFault::Paused(LEADER), 2200),
+        (stuck(Role::Poller), 2200),
+        (stuck(Role::Step(0)), 2600),
+        (stuck(Role::Apply(0)), 1100),
+        (stuck(Role::Writer), 1100),
+        (GrayFault::HungDisk(LEADER), 1100),
+    ] {
         let mut scene = Scene::start(1, 4, true);
         scene.slowest_request(SECOND);
         scene.cluster.world.inject(fault, 12 * SECOND);
         let slowest = scene.slowest_request(8 * SECOND);
-        println!("{fault:?} {slowest}");
-        scene.finish(&[(&format!("slowest request in ms under {fault:?}"), slowest, 9500)]);
+        scene.finish(&[(&format!("slowest request in ms under {fault:?}"), slowest, limit_ms)]);
     }
 }
 

@@ -60,7 +60,13 @@ impl HealthWatch {
         peers.sort_unstable_by_key(|(_, nanos)| *nanos);
         let sample = Sample {
             disk: disk_progress(host),
-            steps: host.mailboxes.all_step().iter().map(|inbox| inbox.progress()).collect(),
+            steps: host
+                .mailboxes
+                .all_step()
+                .iter()
+                .enumerate()
+                .map(|(worker, inbox)| inbox.progress(host.calls.waits_for(worker)))
+                .collect(),
             applies: host.mailboxes.all_apply().iter().map(|inbox| inbox.backlog()).collect(),
             apply_stall_nanos: host.config.apply_stall_nanos,
             snapshots: host.vitals.snapshot_calls.oldest(),
