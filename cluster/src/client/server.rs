@@ -81,7 +81,7 @@ impl Server {
             Ok((replica, machine, request))
         };
         match admit() {
-            Ok((replica, machine, request)) => {
+            Ok((replica, machine, mut request)) => {
                 let host = Arc::clone(&self.host);
                 self.host.calls.spawn_for(request.group, async move {
                     let call = match request.action {
@@ -91,8 +91,12 @@ impl Server {
                     };
                     let Some(call) = call else { return };
                     let remaining = call.remaining();
-                    let timeout = remaining - (remaining / 10).min(REPLY_MARGIN_MAX);
-                    let mut reply = run(replica, machine, request, timeout).await;
+                    let margin = (remaining / 10).min(REPLY_MARGIN_MAX);
+                    if request.action == Action::Read {
+                        // A running lookup must not end before its call, or the caller would start it on another replica.
+                        request.extension_ms = request.extension_ms.saturating_add(margin.as_millis() as u32 + 1);
+                    }
+                    let mut reply = run(replica, machine, request, remaining - margin).await;
                     if let [Err(Failure { cause: cause @ Cause::CommandRefused, .. })] = &mut reply.outcomes[..]
                         && host.peer_level(call.from()) < Some(REFUSALS_LEVEL)
                     {

@@ -112,6 +112,15 @@ fn a_running_query_times_out_at_its_deadline_and_a_query_that_has_timed_out_neve
 }
 
 #[test]
+fn a_remote_query_that_outlasts_its_timeout_starts_on_no_other_replica() {
+    let (_hosts, ranges) = start_gated(3, 4);
+    assert_eq!(ranges.with_timeout(SLOW).read("too long".into()).wait().unwrap_err().kind, ErrorKind::Timeout);
+    release("too long");
+    ranges.write(()).wait().unwrap();
+    assert!(runs("too long") <= 1);
+}
+
+#[test]
 fn a_running_query_is_repeated_once_its_host_answers_nothing() {
     let hosts = Hosts::in_memory(4, |setup| install(setup, store().space::<Gated>("gated")));
     hosts.connected();
