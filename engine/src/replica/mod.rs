@@ -256,7 +256,8 @@ impl Replica {
     fn expire_requests(&mut self, now: Time) {
         let Some(tracker) = self.tracker.get_mut().filter(|tracker| tracker.deadline() <= now) else { return };
         let vitals = &self.shared.host.vitals;
-        let is_reading = !vitals.delays_lookups() && tracker.extend_running_read(now);
+        let is_better_elsewhere = vitals.delays_lookup(self.shared.group) && self.shared.membership().hosts.len() > 1;
+        let is_reading = !is_better_elsewhere && tracker.extend_running_read(now);
         if is_reading && self.shared.machine.kind() == MachineKind::OnDisk {
             vitals.request_disk_probe();
         }

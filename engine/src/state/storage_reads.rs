@@ -1,15 +1,20 @@
 //! The reads that lookups have in progress in their storage, for the stores that report them.
 //!
 //! They tell a lookup that waits for a hung disk from a lookup that is merely long. `net::health` samples them, so a read
-//! takes no lock and reads no clock.
+//! takes no lock and reads no clock. One read can step over millions of deleted rows, so its thread's CPU time counts as
+//! progress too.
 
+use longboat_io::platform::{cpu_nanos, thread_cpu_clock};
+use longboat_raft::GroupId;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, AtomicUsize};
 
 /// More than the threads that usually run lookups. A busy thread hides the hung read of a thread that shares its counter.
 const COUNTERS: usize = 128;
 /// A counter has the finished reads in units of this, and the reads in progress in its lower bits.
 const FINISHED: u64 = 1 << 16;
+/// The CPU time that counts as progress. A thread that only wakes to retry uses less.
+const PROGRESS_CPU_NANOS: u64 = 2_000_000;
 
 /// The storage reads of one host's lookups.
 #[derive(Debug)]
@@ -17,28 +22,53 @@ pub struct StorageReads([Counter; COUNTERS]);
 
 #[derive(Debug, Default)]
 #[repr(align(64))]
-struct Counter(AtomicU64);
+struct Counter {
+    reads: AtomicU64,
+    /// The group of the latest read, and the CPU clock of its thread or 0.
+    group: AtomicU64,
+    cpu_clock: AtomicI32,
+    is_stuck: AtomicBool,
+}
 
 struct InProgress<'a>(&'a Counter);
 
 impl StorageReads {
-    /// Runs `read`, which should need only a few disk accesses.
+    /// Runs `read` for a lookup of `group`.
     #[inline]
-    pub fn track<T>(&self, read: impl FnOnce() -> T) -> T {
+    pub fn track<T>(&self, group: GroupId, read: impl FnOnce() -> T) -> T {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
         thread_local! {
             static INDEX: usize = THREADS.fetch_add(1, Relaxed) % COUNTERS;
+            static CPU_CLOCK: i32 = thread_cpu_clock().unwrap_or(0);
         }
         let counter = &self.0[INDEX.with(|index| *index)];
-        counter.0.fetch_add(1, Relaxed);
+        counter.group.store(group.0, Relaxed);
+        counter.cpu_clock.store(CPU_CLOCK.with(|clock| *clock), Relaxed);
+        counter.reads.fetch_add(1, Relaxed);
         let _in_progress = InProgress(counter);
         read()
     }
 
-    /// For each counter with a read in progress, a number that changes whenever a read finishes.
+    /// For each counter with a read in progress, a number that changes whenever that thread advances.
     pub(crate) fn progress(&self) -> Vec<Option<u64>> {
-        let values = self.0.iter().map(|counter| counter.0.load(Relaxed));
-        values.map(|value| (value % FINISHED > 0).then_some(value / FINISHED)).collect()
+        self.0.iter().map(Counter::progress).collect()
+    }
+
+    /// Records for each counter whether its progress has stopped.
+    pub(crate) fn set_stuck(&self, stuck: impl Iterator<Item = bool>) {
+        self.0.iter().zip(stuck).for_each(|(counter, is_stuck)| counter.is_stuck.store(is_stuck, Relaxed));
+    }
+
+    pub(crate) fn is_stuck(&self, group: GroupId) -> bool {
+        self.0.iter().any(|counter| counter.is_stuck.load(Relaxed) && counter.group.load(Relaxed) == group.0)
+    }
+}
+
+impl Counter {
+    fn progress(&self) -> Option<u64> {
+        let reads = Some(self.reads.load(Relaxed)).filter(|reads| reads % FINISHED > 0)?;
+        let clock = Some(self.cpu_clock.load(Relaxed)).filter(|clock| *clock != 0);
+        Some(reads / FINISHED + clock.and_then(cpu_nanos).unwrap_or(0) / PROGRESS_CPU_NANOS)
     }
 }
 
@@ -51,6 +81,34 @@ impl Default for StorageReads {
 impl Drop for InProgress<'_> {
     #[inline]
     fn drop(&mut self) {
-        self.0.0.fetch_add(FINISHED - 1, Relaxed);
+        self.0.reads.fetch_add(FINISHED - 1, Relaxed);
+        self.0.is_stuck.store(false, Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_read_that_uses_the_cpu_makes_progress() {
+        let Some(clock) = thread_cpu_clock() else { return };
+        let reads = StorageReads::default();
+        reads.track(GroupId(1), || {
+            let before = reads.progress();
+            let until = cpu_nanos(clock).map(|nanos| nanos + PROGRESS_CPU_NANOS);
+            while cpu_nanos(clock) < until {}
+            assert_ne!(reads.progress(), before);
+        });
+    }
+
+    #[test]
+    fn a_stuck_read_concerns_only_its_group_until_it_returns() {
+        let reads = StorageReads::default();
+        reads.track(GroupId(1), || {
+            reads.set_stuck(reads.progress().iter().map(Option::is_some));
+            assert!(reads.is_stuck(GroupId(1)) && !reads.is_stuck(GroupId(2)));
+        });
+        assert!(!reads.is_stuck(GroupId(1)));
     }
 }

@@ -8,7 +8,7 @@ use crate::state::snapshots::disk_calls::DiskCalls;
 use crate::state::storage_reads::StorageReads;
 use crate::status::health::{HealthCause, HostHealth};
 use longboat_io::SharedDisk;
-use longboat_raft::Time;
+use longboat_raft::{GroupId, Time};
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
@@ -29,7 +29,6 @@ pub(crate) struct Vitals {
     judged: AtomicU8,
     pub(crate) storage_reads: OnceLock<Arc<StorageReads>>,
     delays_proposals: AtomicBool,
-    delays_lookups: AtomicBool,
     wants_disk_probe: AtomicBool,
     /// When the poller's next round is due, or zero before its first.
     poll_at: AtomicU64,
@@ -50,13 +49,10 @@ impl Vitals {
         self.delays_proposals.load(Relaxed)
     }
 
-    /// Whether a running lookup may be waiting for a hung disk.
-    pub(crate) fn delays_lookups(&self) -> bool {
-        self.delays_lookups.load(Relaxed)
-    }
-
-    pub(crate) fn set_delays_lookups(&self, delays_lookups: bool) {
-        self.delays_lookups.store(delays_lookups, Relaxed);
+    /// Whether the running lookup of `group` may be waiting for a hung disk.
+    pub(crate) fn delays_lookup(&self, group: GroupId) -> bool {
+        self.judged() == HostHealth::Unfit(HealthCause::DiskStalled)
+            || self.storage_reads.get().is_some_and(|reads| reads.is_stuck(group))
     }
 
     /// Asks for a small write, without which an idle host would not notice that its disk has stalled.

@@ -187,6 +187,21 @@ pub fn uptime_nanos() -> u64 {
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
+/// The ID of the calling thread's CPU clock, for [`cpu_nanos`].
+pub fn thread_cpu_clock() -> Option<i32> {
+    let mut clock = 0;
+    // SAFETY: the thread is the caller, so it exists, and `clock` is valid for a write.
+    (unsafe { libc::pthread_getcpuclockid(libc::pthread_self(), &raw mut clock) } == 0).then_some(clock)
+}
+
+/// The CPU time of a thread of this process, unless the thread has ended.
+pub fn cpu_nanos(clock: i32) -> Option<u64> {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: `time` is valid for a write, and an unknown clock only fails the call.
+    let is_known = unsafe { libc::clock_gettime(clock, &raw mut time) } == 0;
+    is_known.then(|| time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -97,3 +97,13 @@ pub fn uptime_nanos() -> u64 {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
+
+/// Not every system lets a thread read another thread's CPU clock.
+pub fn thread_cpu_clock() -> Option<i32> {
+    None
+}
+
+/// See [`thread_cpu_clock`].
+pub fn cpu_nanos(_clock: i32) -> Option<u64> {
+    None
+}

@@ -13,7 +13,7 @@ use std::io;
 const PAGE_BYTES: usize = 1 << 20;
 
 pub(super) fn answer<M: RangeMachine>(space: &Space, group: GroupId, query: Query) -> io::Result<Reply> {
-    let view = TrackedView::new(&space.storage, &space.storage_reads);
+    let view = TrackedView::new(&space.storage, &space.storage_reads, group);
     let (store, Some(range)) = (&view, StoredRange::read(&view, group)?) else { return Ok(Reply::NotOwner(None)) };
     let descriptor = &range.descriptor;
     let answer = match (query, Reply::unless_serving(descriptor)) {

@@ -2,28 +2,30 @@
 
 use super::{Order, ReadStore, RowIter, Storage};
 use crate::span::Span;
+use longboat::GroupId;
 use longboat_engine::state::storage_reads::StorageReads;
 use std::io;
 
 pub(crate) struct TrackedView<'a> {
     view: Box<dyn ReadStore>,
     reads: &'a StorageReads,
+    group: GroupId,
 }
 
 impl<'a> TrackedView<'a> {
-    pub(crate) fn new(storage: &Storage, reads: &'a StorageReads) -> Self {
-        Self { view: reads.track(|| storage.view()), reads }
+    pub(crate) fn new(storage: &Storage, reads: &'a StorageReads, group: GroupId) -> Self {
+        Self { view: reads.track(group, || storage.view()), reads, group }
     }
 }
 
 impl ReadStore for TrackedView<'_> {
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        self.reads.track(|| self.view.get(key))
+        self.reads.track(self.group, || self.view.get(key))
     }
 
     fn scan(&self, span: &Span, order: Order) -> RowIter<'_> {
-        let mut rows = self.reads.track(|| self.view.scan(span, order));
-        Box::new(std::iter::from_fn(move || self.reads.track(|| rows.next())))
+        let mut rows = self.reads.track(self.group, || self.view.scan(span, order));
+        Box::new(std::iter::from_fn(move || self.reads.track(self.group, || rows.next())))
     }
 }
 

@@ -124,8 +124,8 @@ impl Judge {
         self.disk.is_overdue() || self.applies.iter().any(Waiting::is_overdue)
     }
 
-    pub(super) fn is_storage_stuck(&self) -> bool {
-        self.health == HostHealth::Unfit(HealthCause::DiskStalled) || self.storage_reads.iter().any(Waiting::is_overdue)
+    pub(super) fn overdue_storage_reads(&self) -> impl Iterator<Item = bool> {
+        self.storage_reads.iter().map(Waiting::is_overdue)
     }
 
     /// Whether the judgement depends on further syncs.

@@ -80,7 +80,9 @@ impl HealthWatch {
         self.judge.observe(now, timeout, &sample);
         host.calls.set_has_stalled_worker(self.judge.is_step_worker_overdue());
         host.vitals.set_delays_proposals(self.judge.is_disk_or_apply_worker_overdue());
-        host.vitals.set_delays_lookups(self.judge.is_storage_stuck());
+        if let Some(reads) = host.vitals.storage_reads.get() {
+            reads.set_stuck(self.judge.overdue_storage_reads());
+        }
         if self.judge.health() != host.vitals.judged() {
             announce(host, self.judge.health());
         }
