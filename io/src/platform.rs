@@ -41,6 +41,14 @@ mod tests {
                 }
 
                 #[test]
+                fn another_thread_can_read_a_threads_cpu_clock() {
+                    let Some(clock) = thread_cpu_clock() else { return };
+                    let before = cpu_nanos(clock);
+                    let seen = std::thread::spawn(move || cpu_nanos(clock)).join().expect("does not panic");
+                    assert!(before.is_some() && seen >= before);
+                }
+
+                #[test]
                 fn allocating_extends_a_file_with_zeros_and_never_shortens_it() -> io::Result<()> {
                     let file = tempfile::tempfile()?;
                     file.write_all_at(b"abc", 0)?;
