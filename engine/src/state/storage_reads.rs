@@ -6,10 +6,11 @@
 
 use longboat_io::platform::{cpu_nanos, thread_cpu_clock};
 use longboat_raft::GroupId;
+use parking_lot::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64};
 
-/// More than the threads that usually run lookups. A busy thread hides the hung read of a thread that shares its counter.
+/// More than the threads that usually run lookups at a time. A busy thread hides the hung read of a thread that shares its counter.
 const COUNTERS: usize = 128;
 /// A counter has the finished reads in units of this, and the reads in progress in its lower bits.
 const FINISHED: u64 = 1 << 16;
@@ -32,16 +33,21 @@ struct Counter {
 
 struct InProgress<'a>(&'a Counter);
 
+/// The index of a thread's counter, which it gives back when it ends. Each long lookup starts a new thread.
+struct Slot(usize);
+
+/// The number of live threads that use each index.
+static USERS: Mutex<[u32; COUNTERS]> = Mutex::new([0; COUNTERS]);
+
 impl StorageReads {
     /// Runs `read` for a lookup of `group`.
     #[inline]
     pub fn track<T>(&self, group: GroupId, read: impl FnOnce() -> T) -> T {
-        static THREADS: AtomicUsize = AtomicUsize::new(0);
         thread_local! {
-            static INDEX: usize = THREADS.fetch_add(1, Relaxed) % COUNTERS;
+            static SLOT: Slot = Slot::take();
             static CPU_CLOCK: i32 = thread_cpu_clock().unwrap_or(0);
         }
-        let counter = &self.0[INDEX.with(|index| *index)];
+        let counter = &self.0[SLOT.with(|slot| slot.0)];
         counter.group.store(group.0, Relaxed);
         counter.cpu_clock.store(CPU_CLOCK.with(|clock| *clock), Relaxed);
         counter.reads.fetch_add(1, Relaxed);
@@ -72,6 +78,21 @@ impl Counter {
     }
 }
 
+impl Slot {
+    fn take() -> Self {
+        let mut users = USERS.lock();
+        let index = (0..COUNTERS).min_by_key(|index| users[*index]).expect("there are counters");
+        users[index] += 1;
+        Self(index)
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        USERS.lock()[self.0] -= 1;
+    }
+}
+
 impl Default for StorageReads {
     fn default() -> Self {
         Self(std::array::from_fn(|_| Counter::default()))
@@ -99,6 +120,19 @@ mod tests {
             let until = cpu_nanos(clock).map(|nanos| nanos + PROGRESS_CPU_NANOS);
             while cpu_nanos(clock) < until {}
             assert_ne!(reads.progress(), before);
+        });
+    }
+
+    #[test]
+    fn threads_that_come_and_go_do_not_hide_a_stuck_read() {
+        let reads = StorageReads::default();
+        reads.track(GroupId(1), || {
+            for _ in 0..2 * COUNTERS {
+                let read = || reads.track(GroupId(2), || {});
+                std::thread::scope(|scope| scope.spawn(read).join().expect("it does not panic"));
+            }
+            reads.set_stuck(reads.progress().iter().map(Option::is_some));
+            assert!(reads.is_stuck(GroupId(1)));
         });
     }
 
