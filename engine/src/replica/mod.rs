@@ -44,11 +44,13 @@ use crate::replica::retention::LogRetention;
 use crate::replica::snapshot::state::SnapshotState;
 use crate::replica::snapshot::transfers::OutgoingSnapshots;
 use crate::replica::tracker::Tracker;
+use crate::state::HostShared;
+use crate::status::health::HealthCause;
 use crate::util::{NEVER, SlotRef};
 use longboat_logdb::Bootstrap;
 use longboat_raft::lazy_box::LazyBox;
 use longboat_raft::prefetch::prefetch;
-use longboat_raft::{ClosedForwards, Core, Guard, History, Index, Origin, Role, Time};
+use longboat_raft::{ClosedForwards, Core, Guard, History, Index, Membership, Origin, Role, Time, quorum};
 use longboat_rsm::{MachineKind, RequestError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -262,7 +264,8 @@ impl Replica {
             vitals.request_disk_probe();
         }
         // Any other replica would only pass a copy of the proposal to this leader.
-        if self.core.role() == Role::Leader && !self.core.machine_is_unavailable() && !vitals.delays_proposals() {
+        let is_working = self.core.role() == Role::Leader && !self.core.machine_is_unavailable();
+        if is_working && !vitals.delays_proposals() && reaches_quorum(&self.shared.host, self.core.membership()) {
             tracker.extend_proposals(now);
         }
         tracker.expire(now);
@@ -389,4 +392,11 @@ impl std::fmt::Debug for Replica {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Replica").field("group", &self.config.group).field("core", &self.core).finish_non_exhaustive()
     }
+}
+
+/// Whether a quorum's hosts are reachable. Without them a leader keeps its role for another election timeout, in which
+/// the others may elect its successor.
+fn reaches_quorum(host: &HostShared, members: &Membership) -> bool {
+    let is_unreachable = |on| host.health_of(on).cause() == Some(HealthCause::Unreachable);
+    !quorum::is_blocked(members, |replica| members.host_of(replica).is_some_and(is_unreachable))
 }

@@ -10,6 +10,7 @@ use crate::env::network::NetworkFaults;
 use crate::faults::gray::GrayFault;
 use crate::machines::in_memory::{Add, Ledger, Seen};
 use crate::machines::watched::Watched;
+use crate::swarm::Swarm;
 use bytes::BytesMut;
 use longboat_cluster::client::message::{Action, Cause, Failure, InSession, Reply, Request};
 use longboat_cluster::client::{Client, ClientError, ClientErrorKind, Clients, PendingRequest};
@@ -59,10 +60,15 @@ fn serve(cluster: &Cluster, host: HostId) -> Client<Ledger> {
 impl Scene {
     /// Without `streams`, the network carries whole frames and can lose them.
     fn start(seed: u64, groups: u64, streams: bool) -> Self {
+        Self::start_with(seed, groups, streams, |_| {})
+    }
+
+    fn start_with(seed: u64, groups: u64, streams: bool, change: impl Fn(&mut Swarm)) -> Self {
         let mut cluster = Cluster::start(seed, groups, |swarm| {
             swarm.hosts = OUTSIDE.0;
             swarm.streams = swarm.streams.filter(|_| streams);
             swarm.network.latency_nanos = 10 * MILLI;
+            change(swarm);
         });
         cluster.pass(SECOND);
         let client = (1..=OUTSIDE.0).map(|host| serve(&cluster, HostId(host))).collect::<Vec<_>>().remove(3);
@@ -248,6 +254,15 @@ pub fn a_client_leaves_a_paused_or_stalled_host() {
         let slowest = scene.slowest_request(8 * SECOND);
         scene.finish(&[(&format!("slowest request in ms under {fault:?}"), slowest, limit_ms)]);
     }
+}
+
+/// A leader that is cut off from its followers steps down only after two election timeouts.
+pub fn a_client_leaves_a_leader_without_a_quorum() {
+    let mut scene = Scene::start_with(1, 1, true, |swarm| swarm.election_timeout_nanos = 3 * SECOND);
+    scene.slowest_request(SECOND);
+    [2, 3].into_iter().for_each(|host| scene.cluster.world.inject(GrayFault::Cut(LEADER, HostId(host)), 12 * SECOND));
+    let slowest = scene.slowest_request(8 * SECOND);
+    scene.finish(&[("slowest request in ms", slowest, 5500)]);
 }
 
 /// A replica that is far behind answers the search first, and is local to another client. Neither waits for it.
