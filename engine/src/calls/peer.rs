@@ -192,10 +192,12 @@ impl Peer {
 
     /// Queues the reply to a probe. If a step worker `is_stalled`, requests past their deadline may never be answered.
     pub(super) fn answer_probe(&mut self, now: Time, id: CallId, listed: &[u8], is_stalled: bool) {
+        let replies = self.unsent.iter().filter(|record| matches!(record.kind, CallKind::Reply { .. }));
+        let unsent = BTreeSet::from_iter(replies.map(|reply| reply.id.number));
         let is_in_progress = |number: &u64| match self.served.get(&(id.incarnation, *number)) {
             Some(deadline) => now < *deadline || !is_stalled,
-            // This reply could overtake the backlog.
-            None => self.backlog.has_reply(*number),
+            // This reply could overtake the backlog, and a large reply that is about to join it.
+            None => self.backlog.has_reply(*number) || unsent.contains(number),
         };
         let payload = probes::encode(probes::decode(listed).take(CALLS_MAX).filter(is_in_progress));
         self.unsent.push(CallRecord { id, kind: CallKind::Reply { status: 0 }, payload });
@@ -272,5 +274,21 @@ impl Peer {
     pub(super) fn take_unsent(&mut self) -> Vec<CallRecord> {
         self.unsent_reply_bytes = 0;
         std::mem::take(&mut self.unsent)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use longboat_raft::StoreId;
+
+    #[test]
+    fn a_probe_does_not_report_an_unsent_reply_as_lost() {
+        let id = |number| CallId { store: StoreId(2), incarnation: 1, number };
+        let mut peer = Peer::default();
+        assert!(peer.admit(id(1), Service::Client as u8, 0, NEVER));
+        peer.reply(id(1), 0, None, Ok(Bytes::from_static(b"answer")), usize::MAX);
+        peer.answer_probe(Time::ZERO, id(probes::number(Time::ZERO)), &probes::encode([1, 2]), false);
+        assert_eq!(peer.take_unsent()[1].payload, probes::encode([1]));
     }
 }
