@@ -130,6 +130,10 @@ impl Controller {
         if surveyed.survey.listing.access != CatalogAccess::Available {
             return Err("the catalog did not list its groups".into());
         }
+        // A survey takes time. Balancing that was turned off meanwhile must not act on what the survey has found since.
+        if probe.policy.balance && !self.catalog.summary(CALL_TIMEOUT).await?.policy.balance {
+            return Ok(());
+        }
         // A host that answered only the probe must count as a change in the next one.
         probe.hosts.iter_mut().for_each(|(id, host)| host.up &= surveyed.found.layout.hosts[id].up);
         let on_live_host = |host| probe.hosts.get(&host).is_some_and(|host| host.up);
