@@ -1,7 +1,7 @@
 //! Real hosts in this process.
 
 use crate::network::{Network, Port};
-use crate::{Probe, TIMEOUT, TestMachine, group_config, host_config, temp_dir, until, wait_for};
+use crate::{Probe, TIMEOUT, TestMachine, await_closed_store, group_config, host_config, temp_dir, until, wait_for};
 use longboat::driven::Timing;
 use longboat::*;
 use std::collections::BTreeMap;
@@ -337,5 +337,6 @@ impl Drop for Hosts {
     /// Aborts, because a clean shutdown would hand leaders to hosts that are also going away.
     fn drop(&mut self) {
         self.iter().for_each(|host| drop(host.abort()));
+        self.running.keys().for_each(|id| await_closed_store(self.dir(*id)));
     }
 }

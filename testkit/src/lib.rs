@@ -33,5 +33,5 @@ pub use probe::{Call, Probe};
 pub use process::Process;
 pub use requests::{export, put, put_batch, read, read_once, snapshot, start_alone, write};
 pub use states::{Counters, KEYS, List, Shard, Sum};
-pub use system::{copy_dir, count_files, flip_a_bit, has_files, relay, temp_dir, tunnel};
+pub use system::{await_closed_store, copy_dir, count_files, flip_a_bit, has_files, relay, temp_dir, tunnel};
 pub use wait::{SetOnDrop, TIMEOUT, assert_has, until, wait_for};

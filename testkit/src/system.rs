@@ -4,11 +4,22 @@ use std::fs;
 use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
+use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 /// Creates a directory that is deleted on drop.
 pub fn temp_dir() -> TempDir {
     TempDir::new().unwrap()
+}
+
+/// Waits until the store of a stopped host is closed, which a job that has hung does only once it is released. RocksDB aborts
+/// a process that exits meanwhile. Gives up after some seconds, because the job may hang for good.
+pub fn await_closed_store(data_dir: &Path) {
+    let Ok(lock) = fs::File::open(data_dir.join("LOCK")) else { return };
+    let began = Instant::now();
+    while lock.try_lock_shared().is_err() && began.elapsed() < Duration::from_secs(5) {
+        std::thread::sleep(Duration::from_millis(2));
+    }
 }
 
 /// The number of entries in a directory.

@@ -66,7 +66,10 @@ fn close_beside_a_job(deadline: Duration) -> Result<(), CloseError> {
         told.recv_timeout(TIMEOUT).ok()
     });
     assert!(hanging.is_some(), "no state machine was dropped by a job");
-    host.close(deadline)
+    let closed = host.close(deadline);
+    drop(hanging);
+    await_closed_store(dir.path());
+    closed
 }
 
 #[test]
