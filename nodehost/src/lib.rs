@@ -118,6 +118,7 @@ pub use bytes;
 /// Internals for extensions, the simulator and test drivers. Not part of the public API.
 #[doc(hidden)]
 pub mod driven {
+    pub use crate::config::memory_limit::share as memory_share;
     pub use crate::host::backup_on;
     pub use crate::host::extension::ExtensionParts;
     pub use crate::host::factory::checked as checked_factories;

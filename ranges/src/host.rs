@@ -2,12 +2,13 @@
 
 use crate::handle::{Ranges, first_group};
 use crate::machine::message::Entry;
-use crate::machine::{Limits, MERGE_BYTES_MAX, RangeMachine, Replica, Space, check_name, factory_name};
+use crate::machine::{Limits, MERGE_BYTES_MAX, RangeMachine, Replica, Space, check_names, factory_name};
 use crate::split::Splitter;
 use crate::store::memory::MemoryStore;
 use crate::store::pairing::{Marker, Pairing};
 use crate::store::rocks::Rocks;
-use crate::store::{Freed, Storage, Store, damage, tuning};
+use crate::store::tuning::Tuning;
+use crate::store::{Garbage, Storage, Store, damage};
 use longboat::driven::ExtensionParts;
 use longboat::{
     Cluster, ConfigError, Extension, Factory, GroupConfig, HostOptions, MachineError, NodeHostConfig, OnDisk,
@@ -56,8 +57,7 @@ type Slot = Arc<OnceLock<Arc<Space>>>;
 pub struct RangeStore {
     spaces: Vec<Registered>,
     location: Location,
-    cache_bytes: usize,
-    rocksdb_options: String,
+    tuning: Tuning,
     limits: Limits,
     balances_leaders: bool,
     group_config: GroupConfig,
@@ -86,8 +86,7 @@ impl RangeStore {
         Self {
             spaces: Vec::new(),
             location: Location::DataDirectory,
-            cache_bytes: 256 << 20,
-            rocksdb_options: String::new(),
+            tuning: Tuning::default(),
             limits: Limits {
                 split_bytes: 256 << 20,
                 log_bytes: 8 << 20,
@@ -131,22 +130,26 @@ impl RangeStore {
         self
     }
 
-    /// Sets how much of its log a range keeps: between half of this and all of it. A replica that lags further needs a copy of
+    /// Sets how much of its log a range keeps, with the outputs of those commands: between half of this and all of it.
+    /// A replica that lags further needs a copy of
     /// the range. Default: 8 MiB. At least 1 KiB.
     pub fn log_bytes(mut self, bytes: u64) -> Self {
         self.limits.log_bytes = bytes;
         self
     }
 
-    /// Sets the size of RocksDB's block cache. Default: 256 MiB.
-    pub fn cache_bytes(self, bytes: usize) -> Self {
-        Self { cache_bytes: bytes, ..self }
+    /// Sets the size of RocksDB's block cache, which also holds its indexes and filters. Default: 256 MiB, or a sixth of the
+    /// memory limit of the process's cgroup if that is less.
+    pub fn cache_bytes(mut self, bytes: usize) -> Self {
+        self.tuning.cache_bytes = bytes;
+        self
     }
 
     /// Changes RocksDB's options by an option string, such as `write_buffer_size=128M;max_background_jobs=8`. Only options for
     /// memory, files, compaction and compression are accepted, since others could lose or hide rows. It needs `rocksdb` 0.25 or later.
-    pub fn rocksdb_options(self, options: &str) -> Self {
-        Self { rocksdb_options: options.to_owned(), ..self }
+    pub fn rocksdb_options(mut self, options: &str) -> Self {
+        options.clone_into(&mut self.tuning.overrides);
+        self
     }
 
     /// Keeps the store in `dir`, instead of `ranges` in the data directory. The host opens only if the two belong together.
@@ -176,9 +179,10 @@ impl RangeStore {
     }
 
     fn validate(&self) -> Result<(), ConfigError> {
-        for (at, Registered { name, .. }) in self.spaces.iter().enumerate() {
+        for (at, Registered { name, factory_name, .. }) in self.spaces.iter().enumerate() {
             let is_repeated = self.spaces[..at].iter().any(|earlier| earlier.name == *name);
-            let checked = if is_repeated { Err("must be added only once".to_owned()) } else { check_name(name) };
+            let checked =
+                if is_repeated { Err("must be added only once".to_owned()) } else { check_names(name, factory_name) };
             checked.map_err(|limit| ConfigError { field: "key space", value: format!("{name:?}"), limit })?;
         }
         let Limits { split_bytes, log_bytes, merge_bytes, merge_delay } = self.limits;
@@ -203,13 +207,14 @@ impl RangeStore {
     }
 
     fn open_storage(&self, node: &Node, data_dir: &Path, options: rocksdb::Options) -> io::Result<Storage> {
-        let (host, freed) = (node.host(), Arc::<Freed>::default());
+        let host = node.host();
+        let garbage = Arc::<Garbage>::default();
         let open = |store: Arc<dyn Store>, marker: Option<Marker>| {
             let pairing = Pairing::check(&*store, host.incarnations.store(), marker)?;
             // A replica is recorded as managed before a split creates its state.
             let is_managed = |group| host.factories.catalog().is_some_and(|file| file.replica(group).is_some());
             let is_known = |group| is_managed(group) || host.hosted_replica(group).is_some();
-            Storage::open(store, pairing, Arc::clone(&freed), is_known, |group| {
+            Storage::open(store, pairing, Arc::clone(&garbage), is_known, |group| {
                 node.placement().replaces_storage(group)
             })
         };
@@ -224,7 +229,7 @@ impl RangeStore {
             }
             let (store, marker_path) = (dir.clone(), marker.path().to_owned());
             let files = Arc::<damage::Files>::default();
-            let rocks = Rocks::open(&dir, options, Arc::clone(&freed), Arc::clone(&files))?;
+            let rocks = Rocks::open(&dir, options, self.tuning.clone(), Arc::clone(&garbage), Arc::clone(&files))?;
             let opened = OpenDirectory::new(dir.clone());
             node.add_file_check(Arc::new(move || {
                 damage::check(&files, &store, &marker_path).or_else(|| opened.check())
@@ -241,8 +246,8 @@ impl Extension for RangeStore {
     fn prepare(&self, config: &NodeHostConfig, options: &mut HostOptions) -> Result<ExtensionParts, ConfigError> {
         self.validate()?;
         let invalid =
-            |limit| ConfigError { field: "rocksdb_options", value: format!("{:?}", self.rocksdb_options), limit };
-        let rocks_options = tuning::options(self.cache_bytes, &self.rocksdb_options).map_err(invalid)?;
+            |limit| ConfigError { field: "rocksdb_options", value: format!("{:?}", self.tuning.overrides), limit };
+        let rocks_options = self.tuning.options().map_err(invalid)?;
         options.leadership.balance |= self.balances_leaders;
 
         let slots = Vec::from_iter(self.spaces.iter().map(|_| Slot::default()));
@@ -277,7 +282,8 @@ impl Extension for RangeStore {
                 first: first_group(name),
             });
             KeySpace::announce(&node, expected.collect());
-            crate::merge::start_host(&node, storage, spaces);
+            crate::merge::serve(&node, spaces);
+            crate::reclaim::start(&node, storage);
             StartResult::Ok(())
         };
         Ok(ExtensionParts { factories, start: Box::new(start) })
@@ -300,6 +306,7 @@ pub(crate) fn factory<M: RangeMachine>(name: &str, slot: Slot) -> Factory {
 
 fn start<M: RangeMachine>(node: &Arc<Node>, space: Arc<Space>) -> StartResult {
     crate::merge::start(Ranges::<M>::on(node, &space.name)?, &space);
+    crate::rest::start(node, Arc::clone(&space));
     Splitter::start(node, space, M::partition);
     Ok(())
 }

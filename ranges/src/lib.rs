@@ -71,6 +71,8 @@ mod kv;
 mod machine;
 mod merge;
 mod notes;
+mod reclaim;
+mod rest;
 mod route;
 mod span;
 mod split;

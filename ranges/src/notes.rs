@@ -2,7 +2,8 @@
 
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::task::{Poll, Waker};
+use std::ops::Bound;
+use std::task::{Context, Poll, Waker};
 
 pub(crate) struct Notes<T>(Mutex<(BTreeSet<T>, Option<Waker>)>);
 
@@ -13,10 +14,6 @@ impl<T: Ord> Notes<T> {
         let waker = notes.1.take();
         drop(notes);
         waker.into_iter().for_each(Waker::wake);
-    }
-
-    pub(crate) fn count(&self) -> usize {
-        self.0.lock().0.len()
     }
 
     /// Waits until there are some.
@@ -32,7 +29,25 @@ impl<T: Ord> Notes<T> {
     /// Waits until there are some, and takes them.
     pub(crate) async fn take(&self) -> BTreeSet<T> {
         self.wait().await;
+        self.take_now()
+    }
+
+    pub(crate) fn take_now(&self) -> BTreeSet<T> {
         std::mem::take(&mut self.0.lock().0)
+    }
+
+    /// Takes the item that follows `last`, or else the first one.
+    pub(crate) fn poll_after(&self, cx: &mut Context<'_>, last: T) -> Poll<T>
+    where
+        T: Copy,
+    {
+        let (items, waker) = &mut *self.0.lock();
+        let Some(&next) = items.range((Bound::Excluded(last), Bound::Unbounded)).next().or(items.first()) else {
+            *waker = Some(cx.waker().clone());
+            return Poll::Pending;
+        };
+        items.remove(&next);
+        Poll::Ready(next)
     }
 }
 

@@ -95,6 +95,11 @@ impl Span {
         Self::between(self.start().max(other.start()), end)
     }
 
+    /// The smallest span that covers both.
+    pub(crate) fn hull(&self, other: &Self) -> Self {
+        Self::between(self.start().min(other.start()), self.end().zip(other.end()).map(|(own, other)| own.max(other)))
+    }
+
     /// Its keys from `key` on.
     pub(crate) fn starting_at(&self, key: &[u8]) -> Self {
         Self::between(self.start().max(key), self.end())

@@ -6,7 +6,7 @@ use std::path::{Component, Path};
 use std::sync::LazyLock;
 
 /// Returns the memory limit divided by `divisor`, within `bytes`. Without a limit, that is the end of `bytes`.
-pub(super) fn share(divisor: u64, bytes: RangeInclusive<u64>) -> u64 {
+pub fn share(divisor: u64, bytes: RangeInclusive<u64>) -> u64 {
     static LIMIT: LazyLock<Option<u64>> = LazyLock::new(|| read_limit(Path::new("/")));
     share_of(*LIMIT, divisor, bytes)
 }

@@ -5,7 +5,7 @@ pub(crate) mod duration;
 pub(crate) mod file;
 mod hints;
 pub(crate) mod ids_serde;
-mod memory_limit;
+pub(crate) mod memory_limit;
 mod mistakes;
 pub(crate) mod options;
 

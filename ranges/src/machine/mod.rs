@@ -11,7 +11,7 @@ mod writes;
 
 pub(crate) use replica::{Replica, check_boundary};
 pub use rows::{Abort, KEY_BYTES_MAX, Rows, VALUE_BYTES_MAX};
-pub(crate) use space::{Limits, Local, Space, check_name, factory_name, is_of_space, lacks_space};
+pub(crate) use space::{Limits, Local, Space, check_name, check_names, factory_name, is_of_space, lacks_space};
 pub use step::MERGE_BYTES_MAX;
 
 use crate::span::Span;

@@ -11,7 +11,8 @@ use super::{KEY_BYTES_MAX, MERGE_BYTES_MAX, RangeMachine, Rows, Space, query};
 use crate::codec::{Blob, decode, encode, encode_output};
 use crate::descriptor::Descriptor;
 use crate::error::{Error, ErrorKind};
-use crate::span::{Shown, Span};
+use crate::rest;
+use crate::span::Shown;
 use crate::store::{Order, Progress, ReadStore, Row, Size, StoredRange, size_of_rows};
 use longboat::{Commands, DiskMachine, GroupId, Index, MachineError, OutputCodec, Postcard, RangeDescriptor, SavePart};
 use longboat::{GroupEpoch, Split, SplitMethod, SplitRefusal, StopSignal};
@@ -25,8 +26,10 @@ use std::sync::Arc;
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
 /// What a log entry counts besides its command.
 const ENTRY_BYTES: u64 = 64;
-/// A replica reconsiders its size this many times while it writes `split_bytes`. A large span deletion counts as one.
+/// A replica reconsiders its size this many times while it writes `split_bytes`.
 const SIZE_STEPS: u64 = 1_024;
+/// Deleted bytes count this many times as written, so that a listed size is at most a third too large.
+const DELETION_WEIGHT: u64 = 2;
 
 pub(crate) struct Replica<M> {
     space: Arc<Space>,
@@ -37,17 +40,19 @@ pub(crate) struct Replica<M> {
     progress: Progress,
     /// `progress.written` when the size was last reconsidered.
     noted: u64,
-    /// The index through which the log is compacted next, and the size of the entries after it.
+    /// The index through which the log is compacted next, and the size of the entries and replies after it.
     log_tail: (Index, u64),
     /// No reply through this index is stored.
     forgotten: Index,
+    /// The index at which it last told [`crate::rest`] that it is active.
+    active_at: Index,
     machine: PhantomData<fn() -> M>,
 }
 
 impl<M: RangeMachine> Replica<M> {
     pub(crate) fn new(space: Arc<Space>, group: GroupId) -> Self {
-        let (range, published, progress, noted, log_tail, forgotten) = Default::default();
-        Self { space, group, range, published, progress, noted, log_tail, forgotten, machine: PhantomData }
+        let (range, published, progress, noted, log_tail, forgotten, active_at) = Default::default();
+        Self { space, group, range, published, progress, noted, log_tail, forgotten, active_at, machine: PhantomData }
     }
 
     /// Continues from a stored state.
@@ -55,6 +60,12 @@ impl<M: RangeMachine> Replica<M> {
         (self.progress, self.log_tail, self.forgotten) = (progress, (progress.applied, 0), Index::ZERO);
         self.noted = progress.written;
         self.set_range(range);
+        self.note_active();
+    }
+
+    fn note_active(&mut self) {
+        self.active_at = self.progress.applied;
+        self.space.written.add(self.group);
     }
 
     fn set_range(&mut self, range: Option<StoredRange>) {
@@ -99,24 +110,43 @@ impl<M: RangeMachine> Replica<M> {
     }
 
     fn store(&mut self, reply: Reply, effects: Effects) -> io::Result<Reply> {
-        let (space, has_deletions) = (&self.space, effects.batch.has_deletions());
-        let step = space.limits.split_bytes.div_ceil(SIZE_STEPS);
-        let is_whole = |span: &Span| self.range.as_ref().is_some_and(|range| span.covers(&range.descriptor.span));
-        let deleted = effects.deleted.iter().map(|span| if is_whole(span) { step * SIZE_STEPS } else { step });
-        self.progress.written = deleted.chain([effects.bytes]).fold(self.progress.written, u64::wrapping_add);
+        let space = &self.space;
+        let split_bytes = space.limits.split_bytes;
+        let deletions = effects.batch.deletions(space.storage.latest());
+        let (deleted, size_before) = match &deletions {
+            // A span may have held all rows of the range.
+            Some(deletions) if deletions.has_spans => (split_bytes, self.estimate_size()?),
+            Some(deletions) => (DELETION_WEIGHT * deletions.row_bytes, 0),
+            None => (0, 0),
+        };
+        self.progress.written = self.progress.written.wrapping_add(effects.bytes).wrapping_add(deleted);
         let stored = (reply != Reply::DEFAULT).then(|| encode(&reply));
-        // Otherwise later writes free the space, at a fraction of the cost.
-        let freed = if has_deletions && space.lacks_space() { effects.batch.deleted_spans() } else { Vec::new() };
+        self.log_tail.1 += stored.as_ref().map_or(0, Vec::len) as u64;
         space.storage.apply(self.group, effects.batch, self.progress, stored)?;
-        freed.iter().for_each(|span| space.storage.note_freed(span));
-        if self.progress.written.wrapping_sub(self.noted) >= step {
+        if let Some((deletions, range)) = deletions.zip(self.range.as_ref()) {
+            space.storage.garbage.add_deleted(
+                self.group,
+                range.prefix,
+                deletions.span,
+                deletions.row_bytes,
+                size_before,
+            );
+            space.note_shrunk(self.group);
+        }
+        if self.progress.written.wrapping_sub(self.noted) >= split_bytes.div_ceil(SIZE_STEPS) {
             self.noted = self.progress.written;
             space.note_busy(self.group);
         }
-        if has_deletions {
-            space.note_shrunk(self.group);
-        }
         Ok(reply)
+    }
+
+    /// The last measurement plus the writes since, unless those include a span deletion.
+    fn estimate_size(&self) -> io::Result<u64> {
+        let split_bytes = self.space.limits.split_bytes;
+        let measured = StoredRange::read(self.space.storage.latest(), self.group)?.and_then(|range| range.size);
+        let Some(size) = measured else { return Ok(split_bytes) };
+        let written = self.progress.written.wrapping_sub(size.written);
+        Ok(if written < split_bytes { size.bytes + written } else { size.bytes })
     }
 
     fn step(&mut self, range: StoredRange, step: Step) -> io::Result<Reply> {
@@ -163,7 +193,7 @@ impl<M: RangeMachine> Replica<M> {
     fn retain_log(&mut self, entry_bytes: usize) {
         let (through, bytes) = &mut self.log_tail;
         *bytes += entry_bytes as u64 + ENTRY_BYTES;
-        if *bytes >= self.space.limits.log_bytes / 2 && self.space.compact_log(self.group, *through) {
+        if *bytes >= self.space.limits.log_bytes / 2 && self.space.snapshot(self.group, Some(*through)) {
             self.log_tail = (self.progress.applied, 0);
         }
     }
@@ -249,6 +279,10 @@ impl<M: RangeMachine> DiskMachine for Replica<M> {
         for (index, Entry { operation, bytes }) in commands {
             outputs.push(Postcard(self.apply(index, operation)?));
             self.retain_log(bytes.len());
+        }
+        // More often than a snapshot is worth it, so that few entries follow the last note.
+        if self.progress.applied.0 >= self.active_at.0 + rest::ENTRIES_MIN / 4 {
+            self.note_active();
         }
         Ok(())
     }

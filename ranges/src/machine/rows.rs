@@ -18,8 +18,12 @@ pub const VALUE_BYTES_MAX: usize = 4 << 20;
 const WRITTEN_BYTES_MAX: usize = 32 << 20;
 /// What a write counts besides its key and value.
 const WRITE_BYTES: usize = 32;
-/// A span with at most this many rows is deleted row by row, because span deletions slow down later reads.
-const ROW_DELETIONS_MAX: usize = 64;
+/// The rows of a span with at most this many count as writes. That decides outcomes, so it must never change.
+const COUNTED_DELETIONS_MAX: usize = 64;
+/// A span is deleted row by row up to this many rows, and up to this size of all such rows in a command. A span deletion
+/// waits for a sync, slows down later reads, and causes early flushes.
+const ROW_DELETIONS_MAX: usize = 4096;
+const ROW_DELETIONS_BYTES_MAX: usize = 4 << 20;
 /// The most characters of an abort's message.
 const MESSAGE_CHARS_MAX: usize = 1_000;
 
@@ -58,6 +62,8 @@ pub struct Rows<'a> {
     deleted: Vec<Span>,
     writes: Writes,
     written: usize,
+    /// The size of the rows that span deletions have read.
+    scanned: usize,
     fault: OnceCell<Fault>,
 }
 
@@ -72,14 +78,22 @@ enum Fault {
 #[derive(Default)]
 pub(super) struct Effects {
     pub(super) batch: Batch,
-    /// Their size, without that of the rows in `deleted`.
+    /// Their size, without that of the rows which they replace or delete.
     pub(super) bytes: u64,
-    pub(super) deleted: Vec<Span>,
 }
 
 impl<'a> Rows<'a> {
     pub(super) fn new(store: &'a dyn ReadStore, prefix: Prefix, span: Span) -> Self {
-        Self { store, prefix, span, deleted: Vec::new(), writes: Writes::default(), written: 0, fault: OnceCell::new() }
+        Self {
+            store,
+            prefix,
+            span,
+            deleted: Vec::new(),
+            writes: Writes::default(),
+            written: 0,
+            scanned: 0,
+            fault: OnceCell::new(),
+        }
     }
 
     /// The span that the machine has named for the request.
@@ -120,17 +134,30 @@ impl<'a> Rows<'a> {
         self.write(key.into(), None)
     }
 
-    /// Deletes the rows of `span`, in a time that does not depend on their number. Returns whether there were any.
+    /// Deletes the rows of `span`, in a bounded time however many they are. Returns whether there were any.
     pub fn delete_span(&mut self, span: impl Into<Span>) -> Result<bool, Abort> {
         let span = span.into();
-        let keys = self.scan(&span).take(ROW_DELETIONS_MAX + 1).map(|row| Ok(row?.0));
-        let keys = keys.collect::<Result<Vec<_>, Abort>>()?;
+        let mut keys = Vec::new();
+        let mut scanned = self.scanned;
+        let is_large =
+            |rows, bytes| rows > COUNTED_DELETIONS_MAX && (rows > ROW_DELETIONS_MAX || bytes > ROW_DELETIONS_BYTES_MAX);
+        for row in self.scan(&span) {
+            let (key, value) = row?;
+            scanned += key.len() + value.len() + WRITE_BYTES;
+            keys.push(key);
+            if is_large(keys.len(), scanned) {
+                break;
+            }
+        }
+        self.scanned = scanned;
         let has_rows = !keys.is_empty();
-        if keys.len() <= ROW_DELETIONS_MAX {
+        if keys.len() <= COUNTED_DELETIONS_MAX {
             keys.into_iter().try_for_each(|key| self.delete(key))?;
-        } else {
+        } else if is_large(keys.len(), scanned) {
             self.writes.remove(&span);
             self.deleted.push(span);
+        } else {
+            keys.into_iter().for_each(|key| self.writes.insert(key, None));
         }
         Ok(has_rows)
     }
@@ -204,7 +231,7 @@ impl<'a> Rows<'a> {
         let mut batch = Batch::with_capacity(self.written + WRITE_BYTES);
         self.deleted.iter().for_each(|span| batch.delete_span(&self.prefix.span(span)));
         self.writes.iter().for_each(|(key, value)| batch.set(&self.prefix.key(key), value.as_deref()));
-        Ok(Ok((value, Effects { batch, bytes: self.written as u64, deleted: self.deleted })))
+        Ok(Ok((value, Effects { batch, bytes: self.written as u64 })))
     }
 }
 

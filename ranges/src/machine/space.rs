@@ -16,6 +16,8 @@ use std::time::Duration;
 
 /// The longest name of a key space or a watch. The engine's names have 64 bytes, and get a prefix or suffix.
 const NAME_BYTES_MAX: usize = 48;
+/// The longest names of a key space and its machine together.
+const NAMES_BYTES_MAX: usize = 56;
 /// How long a snapshot may wait for its turn.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -50,6 +52,8 @@ pub(crate) struct Space {
     pub(crate) resized: Notes<GroupId>,
     /// Those that may have become small enough to merge.
     pub(crate) shrunk: Notes<GroupId>,
+    /// Those that have started, or have applied entries that a snapshot would save them from replaying.
+    pub(crate) written: Notes<GroupId>,
     /// Those that have left [`State::Serving`].
     pub(crate) unsettled: Notes<GroupId>,
 }
@@ -70,6 +74,16 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
         return Ok(());
     }
     Err(format!("must have 1 to {NAME_BYTES_MAX} ASCII letters, digits, '.', '-' and '_'"))
+}
+
+/// Like [`check_name`], for a key space whose machine gives it this `factory`.
+pub(crate) fn check_names(space: &str, factory: &str) -> Result<(), String> {
+    check_name(space)?;
+    let machine = factory.split_once(':').map_or("", |(_, machine)| machine);
+    if space.len() + machine.len() > NAMES_BYTES_MAX {
+        return Err(format!("must have at most {NAMES_BYTES_MAX} bytes together with its machine's name {machine:?}"));
+    }
+    Ok(())
 }
 
 /// The name of a key space's factory, and the one under which its groups are served. It includes the machine's, so the
@@ -97,7 +111,7 @@ impl Space {
         storage: Arc<Storage>,
         host: Weak<HostShared>,
     ) -> Self {
-        let (open, held_until, resized, shrunk, unsettled) = Default::default();
+        let (open, held_until, resized, shrunk, written, unsettled) = Default::default();
         let is_unrecorded = |host: Arc<HostShared>, group| {
             host.hosted_replica(group).is_some_and(|own| host.factories.record_of(group, own.replica).is_none())
         };
@@ -119,6 +133,7 @@ impl Space {
             held_until,
             resized,
             shrunk,
+            written,
             unsettled,
         }
     }
@@ -195,10 +210,12 @@ impl Space {
         self.now() < *self.held_until.lock()
     }
 
-    /// Asks for a snapshot that compacts the log through this index. Returns whether the request was accepted.
-    pub(super) fn compact_log(&self, group: GroupId, through: Index) -> bool {
+    /// Asks for a snapshot, which compacts the log at most through an index if one is given. Returns whether the request
+    /// was accepted.
+    pub(crate) fn snapshot(&self, group: GroupId, compact_through: Option<Index>) -> bool {
         let Some(replica) = self.host.upgrade().and_then(|host| host.group(group)) else { return false };
-        let options = SnapshotOptions::default().with_compaction_index(through);
+        let options = SnapshotOptions::default();
+        let options = compact_through.map_or(options.clone(), |index| options.with_compaction_index(index));
         replica.enqueue_snapshot(options, replica.deadline_after(SNAPSHOT_TIMEOUT)).is_ok()
     }
 

@@ -44,7 +44,7 @@ impl Method for ListRanges {
 }
 
 /// The node outlives its host, so it must not keep the store open.
-pub(super) fn serve(node: &Node, spaces: Vec<Weak<Space>>) {
+pub(crate) fn serve(node: &Node, spaces: Vec<Weak<Space>>) {
     node.serve(move |node, ListRanges { space: name, hold }, _| {
         let spaces = spaces.iter().map(Weak::upgrade).collect::<Option<Vec<_>>>();
         async move {

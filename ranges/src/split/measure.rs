@@ -1,6 +1,7 @@
 //! Measures a replica in short steps, and finds the boundary that is nearest to its middle.
 //!
 //! A replica is scanned again only after writes of an eighth to a half of its size, so scans cost a bounded share of them.
+//! A span deletion may change any size at no cost, so the scans that it causes are paced instead.
 
 use crate::machine::Space;
 use crate::span::Span;
@@ -32,6 +33,8 @@ pub(super) struct Measurement {
     partition: Partition,
     /// The generation in which a scan has found the range too large.
     oversized: Option<u64>,
+    /// The last scan was too recent for a span deletion to cause another.
+    is_paced: bool,
     scan: Option<Scan>,
 }
 
@@ -47,8 +50,14 @@ struct Scan {
 }
 
 impl Measurement {
-    pub(super) fn new(space: Arc<Space>, group: GroupId, partition: Partition, oversized: Option<u64>) -> Self {
-        Self { space, group, partition, oversized, scan: None }
+    pub(super) fn new(
+        space: Arc<Space>,
+        group: GroupId,
+        partition: Partition,
+        oversized: Option<u64>,
+        is_paced: bool,
+    ) -> Self {
+        Self { space, group, partition, oversized, is_paced, scan: None }
     }
 
     /// Returns `None` if another step is needed. Blocks.
@@ -63,9 +72,9 @@ impl Measurement {
                 // A size that was stored before a restart, or came with a snapshot, lacks its middle.
                 let needs_middle =
                     |size: &Size| size.bytes > split_bytes && self.oversized != Some(range.descriptor.generation);
-                if let Some(size) =
-                    range.size.filter(|size| !is_outdated(*size, written, split_bytes) && !needs_middle(size))
-                {
+                let must_wait = |size: &Size| self.is_paced && written.wrapping_sub(size.written) >= split_bytes;
+                let is_current = |size: &Size| !is_outdated(*size, written, split_bytes) && !needs_middle(size);
+                if let Some(size) = range.size.filter(|size| is_current(size) || must_wait(size)) {
                     return Ok(Some(Measured::Unchanged { bytes: size.bytes }));
                 }
                 let rest = range.descriptor.span.clone();

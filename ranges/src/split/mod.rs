@@ -25,6 +25,8 @@ const MEASURE_PAUSE: Duration = Duration::from_millis(100);
 /// The pause before a large range is considered again, after a failure or on a follower.
 const SPLIT_PAUSE: Duration = Duration::from_secs(1);
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The rate at which span deletions have a range scanned again and again. Smaller ranges are not paced.
+const PACED_BYTES_PER_SECOND: u64 = 16 << 20;
 /// The most splits of one key space that a host has in progress.
 const SPLITS_MAX: usize = 8;
 
@@ -56,6 +58,8 @@ pub(crate) struct Splitter {
 struct State {
     oversized: BTreeMap<GroupId, Oversized>,
     splitting: BTreeSet<GroupId>,
+    /// The large replicas that were scanned a moment ago.
+    paced: BTreeSet<GroupId>,
     /// The group after which the next pass begins, so that failing splits do not keep others waiting.
     turn: GroupId,
     is_polling: bool,
@@ -97,7 +101,8 @@ impl Splitter {
     /// Reports a replica's size to the planner, and nominates it if it is too large.
     async fn examine(self: &Arc<Self>, group: GroupId) {
         let oversized = self.state.lock().oversized.get(&group).map(|range| range.generation);
-        let mut measurement = Measurement::new(Arc::clone(&self.space), group, self.partition, oversized);
+        let is_paced = self.state.lock().paced.contains(&group);
+        let mut measurement = Measurement::new(Arc::clone(&self.space), group, self.partition, oversized, is_paced);
         let measured = loop {
             let step = self.node.on_pool(move || {
                 let step = catch_unwind(AssertUnwindSafe(|| measurement.step()));
@@ -114,8 +119,11 @@ impl Splitter {
         };
         let (Measured::Unchanged { bytes } | Measured::Scanned { bytes, .. }) = measured else { return };
         Cluster::new(Arc::clone(&self.node)).report_size(group, bytes);
-        if bytes <= self.space.limits.merged_bytes_max() && matches!(measured, Measured::Scanned { .. }) {
-            self.space.note_shrunk(group);
+        if matches!(measured, Measured::Scanned { .. }) {
+            if bytes <= self.space.limits.merged_bytes_max() {
+                self.space.note_shrunk(group);
+            }
+            self.pace(group, Duration::from_secs(bytes / PACED_BYTES_PER_SECOND));
         }
         let mut state = self.state.lock();
         if bytes <= self.space.limits.split_bytes {
@@ -126,6 +134,19 @@ impl Splitter {
             drop(state);
             if was_polling { self.start_splits() } else { self.node.spawn(Arc::clone(self).poll_oversized()) }
         }
+    }
+
+    /// Postpones the scans that span deletions cause.
+    fn pace(self: &Arc<Self>, group: GroupId, pause: Duration) {
+        if pause.is_zero() || !self.state.lock().paced.insert(group) {
+            return;
+        }
+        let this = Arc::clone(self);
+        self.node.spawn(async move {
+            drop(this.node.sleep(pause).await);
+            this.state.lock().paced.remove(&group);
+            this.space.resized.add(group);
+        });
     }
 
     /// Any replica may become the leader, so each tries until its range has split.

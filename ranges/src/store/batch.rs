@@ -1,5 +1,6 @@
 //! `Batch`: mutations that a store applies together. They share one buffer, so a command allocates once.
 
+use super::ReadStore;
 use crate::codec::blob;
 use crate::span::Span;
 use longboat_raft::prefetch::prefetch_range;
@@ -9,6 +10,8 @@ use serde::{Deserialize, Serialize};
 const HEAD_BYTES: usize = 1 + 2 * size_of::<u32>();
 /// What the next small batch will overwrite. Its writer would otherwise wait for that memory when it releases its lock.
 const PREFETCH_BYTES: usize = 512;
+/// The most deleted rows of a batch that are read to estimate the size of all.
+const SAMPLES_MAX: usize = 4;
 const PUT: u8 = 0;
 const DELETE: u8 = 1;
 const DELETE_SPAN: u8 = 2;
@@ -23,6 +26,16 @@ pub(crate) enum Mutation<'a> {
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Batch(#[serde(with = "blob")] Vec<u8>);
+
+/// What a batch deletes.
+pub(crate) struct Deletions {
+    /// From the first key to the last.
+    pub(crate) span: Span,
+    /// The estimated size of the rows that it deletes one by one.
+    pub(crate) row_bytes: u64,
+    /// Whether it also deletes whole spans, whose size is unknown.
+    pub(crate) has_spans: bool,
+}
 
 impl<'a> Mutation<'a> {
     /// The first key that it changes.
@@ -102,18 +115,26 @@ impl Batch {
         std::iter::from_fn(move || Some((self.0.len() - rest.len(), take(&mut rest)?)))
     }
 
-    pub(crate) fn has_deletions(&self) -> bool {
-        self.iter().any(|mutation| mutation.value().is_none())
+    /// Describes its deletions, if it has any, before it is written to `store`.
+    pub(crate) fn deletions(&self, store: &dyn ReadStore) -> Option<Deletions> {
+        let span = self.deleted_spans().reduce(|all, next| all.hull(&next))?;
+        let keys = Vec::from_iter(self.iter().filter(|it| matches!(it, Mutation::Delete(_))).map(Mutation::key));
+        let step = keys.len().div_ceil(SAMPLES_MAX).max(1);
+        // A failed read only spoils the estimate.
+        let size = |key: &[u8]| store.get(key).ok().flatten().map_or(0, |value| key.len() + value.len());
+        let row_bytes = keys.chunks(step).map(|keys| (size(keys[keys.len() / 2]) * keys.len()) as u64).sum();
+        let has_spans = self.iter().any(|mutation| matches!(mutation, Mutation::DeleteSpan(..)));
+        Some(Deletions { span, row_bytes, has_spans })
     }
 
     /// The keys that it deletes.
-    pub(crate) fn deleted_spans(&self) -> Vec<Span> {
+    pub(super) fn deleted_spans(&self) -> impl Iterator<Item = Span> {
         let deleted = |mutation| match mutation {
             Mutation::Put(..) => None,
             Mutation::Delete(key) => Some(Span::key(key)),
             Mutation::DeleteSpan(start, end) => Some(Span::from(start..end)),
         };
-        self.iter().filter_map(deleted).collect()
+        self.iter().filter_map(deleted)
     }
 }
 

@@ -9,6 +9,7 @@ use super::buffer::{Buffer, BufferView};
 use super::{Batch, Mutation, Order, ReadStore, Row, RowIter, Store, overlay};
 use crate::span::Span;
 use parking_lot::{Condvar, Mutex};
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -181,12 +182,13 @@ impl<S: Store> Store for Combined<S> {
         self.shared.store.sync()
     }
 
-    fn reclaim(&self, span: &Span) {
+    fn reclaim(&self, spans: &mut VecDeque<Span>) -> Result<(), Span> {
         // The deletions may be among the held rows.
         if let Err(error) = self.shared.write_held() {
-            return tracing::warn!(%error, "cannot free the space of deleted rows");
+            tracing::warn!(%error, "cannot free the space of deleted rows");
+            return spans.pop_front().map_or(Ok(()), Err);
         }
-        self.shared.store.reclaim(span);
+        self.shared.store.reclaim(spans)
     }
 }
 

@@ -5,7 +5,10 @@
 mod batch;
 mod buffer;
 mod combined;
+mod compaction;
 pub(crate) mod damage;
+mod file_sizes;
+mod garbage;
 mod keys;
 #[cfg(feature = "testing")]
 pub(crate) mod logged;
@@ -16,26 +19,27 @@ pub(crate) mod pairing;
 mod power_tests;
 mod replicas;
 pub(crate) mod rocks;
+mod rocks_scan;
+#[cfg(test)]
+mod rocks_tests;
 mod tracked;
 pub(crate) mod tuning;
 mod wal;
 
 pub(crate) use batch::{Batch, Mutation};
+pub(crate) use garbage::Garbage;
 pub(crate) use keys::Prefix;
 pub(crate) use overlay::{Overlay, Written, overlay};
 pub(crate) use replicas::{Progress, Size, Storage, StoredRange};
 pub(crate) use tracked::TrackedView;
 
-use crate::notes::Notes;
 use crate::span::Span;
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
 /// A key and its value.
 pub type Row = (Vec<u8>, Vec<u8>);
-
-/// The start and end of each span of deleted rows that is to be [reclaimed](Store::reclaim).
-pub(crate) type Freed = Notes<(Vec<u8>, Vec<u8>)>;
 
 /// The bytes of their keys and values.
 pub(crate) fn size_of_rows(rows: &[Row]) -> u64 {
@@ -75,6 +79,10 @@ pub(crate) trait Store: ReadStore + Sync {
 
     fn sync(&self) -> io::Result<()>;
 
-    /// Frees the space of the deleted rows in `span` now, instead of whenever later writes cause it. May take long.
-    fn reclaim(&self, _span: &Span) {}
+    /// Takes one or more of the first `spans`, which are ordered by their start, and frees the space of their deleted rows.
+    /// Returns their keys if that may have failed. May take long.
+    fn reclaim(&self, spans: &mut VecDeque<Span>) -> Result<(), Span> {
+        spans.clear();
+        Ok(())
+    }
 }

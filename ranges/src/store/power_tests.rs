@@ -5,7 +5,8 @@
 
 use super::combined::Combined;
 use super::rocks::Rocks;
-use super::{Batch, Order, ReadStore, Store, tuning};
+use super::tuning::Tuning;
+use super::{Batch, Order, ReadStore, Store};
 use crate::handle::first_group;
 use crate::{Kv, RangeStore, Ranges, Row, Span};
 use longboat::{HostId, InitOptions};
@@ -19,12 +20,11 @@ use testkit::{Hosts, TIMEOUT, temp_dir, until};
 
 /// Opens a store that flushes often, and usually has several WAL files.
 fn open(dir: &Path, power: &PowerFs) -> io::Result<Combined<Rocks>> {
-    let mut options = tuning::options(1 << 20, "").unwrap();
-    options.set_write_buffer_size(256 << 10);
-    options.set_max_write_buffer_number(5);
-    options.set_min_write_buffer_number_to_merge(3);
+    let overrides = "write_buffer_size=256K;max_write_buffer_number=5;min_write_buffer_number_to_merge=3";
+    let tuning = Tuning { cache_bytes: 1 << 20, overrides: overrides.to_owned() };
+    let mut options = tuning.options().unwrap();
     options.set_env(&power.env());
-    Rocks::open(dir, options, Arc::default(), Arc::default())
+    Rocks::open(dir, options, tuning, Arc::default(), Arc::default())
 }
 
 /// The number of power cuts, and a generator whose seed is printed.

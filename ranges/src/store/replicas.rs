@@ -4,7 +4,7 @@
 //! the stored row, and deletes the rows that it gives up in the same batch. Rows outside all claims are deleted at open.
 
 use super::pairing::Pairing;
-use super::{Batch, Freed, Order, Prefix, ReadStore, Row, Store, keys, size_of_rows};
+use super::{Batch, Garbage, Order, Prefix, ReadStore, Row, Store, keys, size_of_rows};
 use crate::codec::{decode, encode, encode_inline};
 use crate::descriptor::{Descriptor, FIRST_EPOCH};
 use crate::span::Span;
@@ -12,7 +12,7 @@ use longboat::{GroupId, Index, Split};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -54,7 +54,7 @@ pub(crate) struct Storage {
     /// Never locked during I/O, because the poller reads it.
     directory: RwLock<Directory>,
     pairing: Mutex<Pairing>,
-    pub(crate) freed: Arc<Freed>,
+    pub(crate) garbage: Arc<Garbage>,
 }
 
 /// One batch that changes claims.
@@ -126,13 +126,13 @@ impl Storage {
     pub(crate) fn open(
         store: Arc<dyn Store>,
         pairing: Pairing,
-        freed: Arc<Freed>,
+        garbage: Arc<Garbage>,
         is_known: impl Fn(GroupId) -> bool,
         is_replaced: impl Fn(GroupId) -> bool,
     ) -> io::Result<Self> {
         let next_prefix = AtomicU64::new(u64::from(pairing.count()) << 32);
         let (switching, directory) = Default::default();
-        let storage = Self { store, next_prefix, switching, directory, pairing: Mutex::new(pairing), freed };
+        let storage = Self { store, next_prefix, switching, directory, pairing: Mutex::new(pairing), garbage };
         let (mut switch, mut claims) = (Switch::default(), Vec::new());
         for row in storage.store.scan(&keys::ranges(), Order::Bulk) {
             let (key, value) = row?;
@@ -191,14 +191,9 @@ impl Storage {
         self.store.sync()
     }
 
-    /// Asks for the space of rows that have been deleted.
-    pub(crate) fn note_freed(&self, span: &Span) {
-        self.freed.add((span.start().to_vec(), span.end().expect("a deleted span has an end").to_vec()));
-    }
-
     /// See [`Store::reclaim`].
-    pub(crate) fn reclaim(&self, span: &Span) {
-        self.store.reclaim(span);
+    pub(crate) fn reclaim(&self, spans: &mut VecDeque<Span>) -> Result<(), Span> {
+        self.store.reclaim(spans)
     }
 
     /// Writes the effects of the command at `progress.applied`, and its reply if that must be kept.
@@ -319,6 +314,7 @@ impl Storage {
         let _switching = self.switching.lock();
         let current = StoredRange::read(&*self.store, group)?.filter(|current| current.claim() == measured.claim());
         let Some(current) = current else { return Ok(false) };
+        self.garbage.weigh(group, size.bytes);
         let row = encode(&StoredRange { size: Some(size), ..current });
         self.store.write(Batch::of_rows([(keys::range(group), row)])).map(|()| true)
     }
@@ -334,15 +330,16 @@ impl Storage {
     }
 
     fn commit(&self, switch: Switch) -> io::Result<()> {
-        let deleted = switch.batch.deleted_spans();
+        let unclaimed = Vec::from_iter(switch.batch.deleted_spans().filter(|span| keys::data().covers(span)));
         self.store.write(switch.batch)?;
-        deleted.iter().filter(|span| keys::data().covers(span)).for_each(|span| self.note_freed(span));
+        unclaimed.into_iter().for_each(|span| self.garbage.add_unclaimed(span));
         if switch.added.iter().any(|(group, range)| self.begins_epoch(*group, range)) {
             self.pairing.lock().raise(&*self.store)?;
         }
         let mut directory = self.directory.write();
         for (group, range) in switch.removed {
             directory.remove(&range.place(group));
+            self.garbage.forget(group);
         }
         directory.extend(switch.added.into_iter().map(|(group, range)| (range.place(group), range.descriptor)));
         Ok(())

@@ -1,11 +1,27 @@
 //! RocksDB's options, and those that an application may change.
 
-use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, Options};
+use super::file_sizes::{COMPACTION_FILES, FILE_BYTES_MAX};
+use longboat::driven::memory_share;
+use rocksdb::{BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, Options};
+use std::ops::RangeInclusive;
 
 /// Pinned, so that a program can go back to any supported version of RocksDB.
 const TABLE_FORMAT: i32 = 6;
 const FILTER_BITS_PER_KEY: f64 = 10.0;
 const OPEN_FILES_MAX: i32 = 4096;
+/// The store takes this part of the process's memory limit: two thirds for its cache, and the rest for two memtables.
+const MEMORY_DIVISOR: u64 = 4;
+const MEMORY_BYTES: RangeInclusive<u64> = 24 << 20..=384 << 20;
+
+/// Defaults that the bindings have no method for.
+const UNBOUND_DEFAULTS: &str = concat!(
+    // With fallocate, each file reserves tens of megabytes, which may be all that the disk has left.
+    "allow_fallocate=false;",
+    // Nested span deletions in a memtable need memory quadratic in their number.
+    "memtable_max_range_deletions=128;",
+    // A large row begins a new block, so that a read of the small rows before it does not load it.
+    "block_based_table_factory={block_size_deviation=99}",
+);
 
 /// These change only speed and space. Others can hide rows from scans, as `prefix_extractor` does, or delete them, as
 /// `compaction_style` does. A star stands for any ending.
@@ -50,32 +66,68 @@ const ACCEPTED: &[&str] = &[
     "write_buffer_size",
 ];
 
-/// The defaults, changed by the application's option string.
-pub(crate) fn options(cache_bytes: usize, overrides: &str) -> Result<Options, String> {
-    let (mut options, mut blocks) = (Options::default(), BlockBasedOptions::default());
-    blocks.set_format_version(TABLE_FORMAT);
-    blocks.set_block_cache(&Cache::new_lru_cache(cache_bytes));
-    blocks.set_bloom_filter(FILTER_BITS_PER_KEY, false);
-    options.set_block_based_table_factory(&blocks);
-    options.create_if_missing(true);
-    options.set_max_open_files(OPEN_FILES_MAX);
-    // Both files grow with every flush and compaction, by default without a limit and to a gigabyte.
-    options.set_keep_log_file_num(4);
-    options.set_max_log_file_size(1 << 20);
-    options.set_max_manifest_file_size(16 << 20);
-    // The default depends on the features of `rocksdb`, and a build with fewer could not read the files.
-    options.set_compression_type(DBCompressionType::None);
-    // Otherwise the journal's syncs wait behind that of a whole SST file.
-    options.set_bytes_per_sync(1 << 20);
-    // With this option a failed write to the WAL is final, so no batch follows a torn one.
-    options.set_manual_wal_flush(true);
-    // With fallocate, each file reserves tens of megabytes, which may be all that the disk has left.
-    let mut options = options.get_options_from_string("allow_fallocate=false").unwrap_or(options);
-    if overrides.is_empty() {
-        Ok(options)
-    } else {
-        check_names(overrides)?;
-        options.get_options_from_string(overrides).map_err(|e| e.to_string())
+/// The application's settings of RocksDB.
+#[derive(Clone)]
+pub(crate) struct Tuning {
+    pub(crate) cache_bytes: usize,
+    /// An option string.
+    pub(crate) overrides: String,
+}
+
+impl Default for Tuning {
+    fn default() -> Self {
+        Self { cache_bytes: (memory_share(MEMORY_DIVISOR, MEMORY_BYTES) / 3 * 2) as usize, overrides: String::new() }
+    }
+}
+
+impl Tuning {
+    /// The defaults, changed by the option string.
+    pub(crate) fn options(&self) -> Result<Options, String> {
+        let mut options = Options::default();
+        options.set_block_based_table_factory(&self.table_options());
+        options.create_if_missing(true);
+        options.set_max_open_files(OPEN_FILES_MAX);
+        options.set_write_buffer_size(self.memtable_bytes() as usize);
+        options.set_max_compaction_bytes(FILE_BYTES_MAX * COMPACTION_FILES);
+        // Both files grow with every flush and compaction, by default without a limit and to a gigabyte.
+        options.set_keep_log_file_num(4);
+        options.set_max_log_file_size(1 << 20);
+        options.set_max_manifest_file_size(16 << 20);
+        // The default depends on the features of `rocksdb`, and a build with fewer could not read the files.
+        options.set_compression_type(DBCompressionType::None);
+        // Otherwise the journal's syncs wait behind that of a whole SST file.
+        options.set_bytes_per_sync(1 << 20);
+        // With this option a failed write to the WAL is final, so no batch follows a torn one.
+        options.set_manual_wal_flush(true);
+        let mut options = options.get_options_from_string(UNBOUND_DEFAULTS).unwrap_or(options);
+        if self.overrides.is_empty() {
+            return Ok(options);
+        }
+        check_names(&self.overrides)?;
+        options.get_options_from_string(&self.overrides).map_err(|error| error.to_string())
+    }
+
+    fn table_options(&self) -> BlockBasedOptions {
+        let mut blocks = BlockBasedOptions::default();
+        blocks.set_format_version(TABLE_FORMAT);
+        blocks.set_block_cache(&Cache::new_lru_cache(self.cache_bytes));
+        blocks.set_bloom_filter(FILTER_BITS_PER_KEY, false);
+        // Indexes and filters grow with the data, so the cache holds them, in parts of about a block.
+        if !self.overrides("no_block_cache") {
+            blocks.set_cache_index_and_filter_blocks(true);
+            blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+            blocks.set_partition_filters(true);
+        }
+        blocks
+    }
+
+    pub(super) fn memtable_bytes(&self) -> u64 {
+        memory_share(MEMORY_DIVISOR, MEMORY_BYTES) / 6
+    }
+
+    /// Whether the option string sets this option.
+    pub(super) fn overrides(&self, name: &str) -> bool {
+        self.overrides.split([';', '{', '=']).any(|word| word.trim().rsplit('.').next() == Some(name))
     }
 }
 

@@ -88,13 +88,30 @@ fn random_steps(rng: &mut fastrand::Rng) -> Vec<Step> {
     }
 }
 
+/// Replicas of all releases must agree on this.
+#[test]
+fn only_a_deleted_span_of_up_to_64_rows_counts_towards_what_a_command_writes() {
+    let (hosts, _stores) = start_in_memory(1, store().space::<Scripts>("scripts"));
+    let scripts = create::<Scripts>(&hosts, "scripts", 1);
+    for (rows, outcome) in [(64, Err(ErrorKind::TooLarge)), (65, Ok(()))] {
+        let long_keys = (0..rows).map(|number| put(&format!("k{number:08000}"), 0));
+        scripts.write((Span::ALL, long_keys.collect())).wait().unwrap();
+        let mut steps = vec![put("large", VALUE_BYTES_MAX - 1_000); 8];
+        steps.push(Step::DeleteSpan(Span::prefix("k")));
+        assert_eq!(scripts.write((Span::ALL, steps)).wait().map(drop).map_err(|error| error.kind), outcome);
+    }
+}
+
 #[test]
 fn commands_read_their_own_writes_and_are_atomic() {
     let hosts = start(1, |_| store().space::<Scripts>("scripts"));
     let scripts = create::<Scripts>(&hosts, "scripts", 1);
     let (mut rng, mut model) = (fastrand::Rng::with_seed(1), BTreeMap::<Vec<u8>, Vec<u8>>::new());
-    for _ in 0..150 {
-        let steps = Vec::from_iter((0..8).flat_map(|_| random_steps(&mut rng)));
+    // After deleting this much, a command deletes a span of over 64 rows as a whole instead of row by row.
+    let large = [Step::Put(vec![255, 1], VALUE_BYTES_MAX), Step::DeleteSpan(Span::key([255, 1]))];
+    for round in 0..300 {
+        let mut steps = if round % 2 == 0 { large.to_vec() } else { Vec::new() };
+        steps.extend((0..8).flat_map(|_| random_steps(&mut rng)));
         let (mut next, mut expected) = (model.clone(), Ok(Vec::new()));
         for step in steps.clone() {
             let Ok(seen) = &mut expected else { break };

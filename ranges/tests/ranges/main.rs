@@ -3,6 +3,7 @@
 
 mod applications;
 mod deletion;
+mod disk_space;
 mod gaps;
 mod growth;
 mod history;

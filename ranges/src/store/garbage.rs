@@ -1,0 +1,181 @@
+//! `Garbage`: the deleted rows that still take disk space, and which of them are worth a compaction.
+//!
+//! RocksDB drops a deleted row only when later writes happen to compact it. Its collector for tombstones does not help here,
+//! since it ignores span deletions, and would count the tombstones of replies and batch numbers in every file.
+//!
+//! Invariant: this is only a hint. A restart forgets it, and no row depends on it.
+
+use super::Prefix;
+use crate::notes::Notes;
+use crate::span::Span;
+use longboat::GroupId;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, VecDeque};
+
+/// A range with less garbage is not compacted, unless the disk is nearly full.
+const GARBAGE_BYTES_MIN: u64 = 1 << 20;
+/// The deleted rows that scans step over in about a second. Waiting any longer would cost more than a compaction.
+const SKIPPED_ROWS_MAX: u64 = 4 << 20;
+/// The most spans that are kept for scans, and after failed compactions.
+const SPANS_MAX: usize = 256;
+
+#[derive(Default)]
+pub(crate) struct Garbage {
+    state: Mutex<State>,
+    added: Notes<()>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The spans to compact next.
+    due: Vec<Span>,
+    /// Those that have slowed scans down, and the rows that the scans have stepped over.
+    scanned: Vec<Span>,
+    skipped_rows: u64,
+    /// What each replica's commands have deleted, until that is due.
+    deleted: BTreeMap<GroupId, Deleted>,
+    /// The spans whose compaction has failed.
+    failed: VecDeque<Span>,
+}
+
+struct Deleted {
+    prefix: Prefix,
+    /// From the first deleted key to the last, with the prefix.
+    span: Span,
+    bytes: u64,
+    /// The replica's largest size before a span deletion, or zero.
+    size_before: u64,
+}
+
+impl Garbage {
+    /// Asks for the compaction of a span that no replica claims any more.
+    pub(super) fn add_unclaimed(&self, span: Span) {
+        self.state.lock().due.push(span);
+        self.added.add(());
+    }
+
+    /// Records that a scan has stepped over many deleted rows in `span`.
+    pub(super) fn add_skipped(&self, span: Span, rows: u64) {
+        let mut state = self.state.lock();
+        state.skipped_rows += rows;
+        if state.scanned.len() < SPANS_MAX && state.scanned.last() != Some(&span) {
+            state.scanned.push(span);
+        }
+        drop(state);
+        self.added.add(());
+    }
+
+    /// Records that a command has deleted rows of about `bytes` within `span`, which includes the prefix. If it has deleted
+    /// whole spans too, `size_before` is the replica's size before that, and otherwise zero.
+    pub(crate) fn add_deleted(&self, group: GroupId, prefix: Prefix, span: Span, bytes: u64, size_before: u64) {
+        let mut state = self.state.lock();
+        if let Some(earlier) = state.deleted.get_mut(&group).filter(|earlier| earlier.prefix == prefix) {
+            earlier.span = earlier.span.hull(&span);
+            earlier.bytes += bytes;
+            earlier.size_before = earlier.size_before.max(size_before);
+            return;
+        }
+        state.deleted.insert(group, Deleted { prefix, span, bytes, size_before });
+        drop(state);
+        self.added.add(());
+    }
+
+    /// Makes a replica's deleted rows due if they are half as large as its `live_bytes`. A compaction then rewrites at
+    /// most twice what it frees.
+    pub(super) fn weigh(&self, group: GroupId, live_bytes: u64) {
+        let mut state = self.state.lock();
+        let Some(deleted) = state.deleted.get(&group) else { return };
+        if deleted.bytes + deleted.size_before.saturating_sub(live_bytes) >= GARBAGE_BYTES_MIN.max(live_bytes / 2) {
+            let span = deleted.span.clone();
+            state.deleted.remove(&group);
+            state.due.push(span);
+        }
+    }
+
+    /// The replica's whole claim has ended.
+    pub(super) fn forget(&self, group: GroupId) {
+        self.state.lock().deleted.remove(&group);
+    }
+
+    /// Keeps a span until the disk is nearly full.
+    pub(crate) fn add_failed(&self, span: Span) {
+        let failed = &mut self.state.lock().failed;
+        failed.truncate(SPANS_MAX - 1);
+        failed.push_front(span);
+    }
+
+    /// Waits until there is any garbage.
+    pub(crate) async fn wait(&self) {
+        while self.state.lock().is_empty() {
+            self.added.take().await;
+        }
+    }
+
+    /// The number of spans that are due. It only grows until they are taken.
+    pub(crate) fn due_count(&self) -> usize {
+        let state = self.state.lock();
+        state.due.len() + state.scanned.len()
+    }
+
+    pub(crate) fn slows_scans(&self) -> bool {
+        self.state.lock().skipped_rows >= SKIPPED_ROWS_MAX
+    }
+
+    /// Makes all garbage due, however little a compaction would free.
+    pub(crate) fn make_all_due(&self) {
+        let State { due, deleted, failed, .. } = &mut *self.state.lock();
+        due.extend(std::mem::take(deleted).into_values().map(|deleted| deleted.span));
+        due.extend(failed.drain(..));
+    }
+
+    /// Takes the spans that are due, ordered by their start.
+    pub(crate) fn take_due(&self) -> VecDeque<Span> {
+        let mut state = self.state.lock();
+        let mut spans = std::mem::take(&mut state.due);
+        spans.append(&mut state.scanned);
+        state.skipped_rows = 0;
+        drop(state);
+        spans.sort_by(|one, other| one.start().cmp(other.start()));
+        spans.into()
+    }
+}
+
+impl State {
+    fn is_empty(&self) -> bool {
+        self.due.is_empty() && self.scanned.is_empty() && self.deleted.is_empty() && self.failed.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GROUP: GroupId = GroupId(1);
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn deleted_rows_are_due_once_they_are_half_as_large_as_the_live_ones() {
+        let garbage = Garbage::default();
+        garbage.add_deleted(GROUP, Prefix(1), Span::from("b".."c"), 2 * MIB, 0);
+        garbage.add_deleted(GROUP, Prefix(1), Span::from("m".."n"), 0, 12 * MIB);
+        // The first measurement began before that span was deleted.
+        [12, 10, 10].into_iter().for_each(|live| garbage.weigh(GROUP, live * MIB));
+        assert_eq!(garbage.due_count(), 0);
+        garbage.add_deleted(GROUP, Prefix(1), Span::from("x".."y"), MIB, 0);
+        garbage.weigh(GROUP, 10 * MIB);
+        assert_eq!(garbage.take_due(), [Span::from("b".."y")]);
+        garbage.weigh(GROUP, 0);
+        assert_eq!(garbage.due_count(), 0);
+    }
+
+    #[test]
+    fn a_full_disk_makes_small_and_failed_spans_due() {
+        let garbage = Garbage::default();
+        garbage.add_deleted(GROUP, Prefix(1), Span::key("ended claim"), 1, 0);
+        garbage.add_deleted(GROUP, Prefix(2), Span::key("small"), 1, 0);
+        garbage.add_failed(Span::key("failed"));
+        assert_eq!(garbage.due_count(), 0);
+        garbage.make_all_due();
+        assert_eq!(garbage.take_due(), [Span::key("failed"), Span::key("small")]);
+    }
+}
