@@ -74,9 +74,14 @@ impl<M: RangeMachine> Feed<M> {
         self.last_split > *self.source.acked.lock()
     }
 
+    /// Its position, unless that is acknowledged.
+    pub(super) fn unacked(&self) -> Option<StreamPosition> {
+        self.position().filter(|position| *position > *self.source.acked.lock())
+    }
+
     /// Acknowledges what it has yielded so far, once the future is polled.
     pub(super) fn ack(&self, ranges: &Ranges<M>) -> Option<impl Future<Output = Result<()>> + Send + use<M>> {
-        let through = self.position().filter(|position| *position > *self.source.acked.lock())?;
+        let through = self.unacked()?;
         let (source, ranges) = (Arc::clone(&self.source), ranges.clone());
         Some(async move {
             if let Err(error) = source.cursor.ack(through, ranges.timeout).await

@@ -4,6 +4,7 @@
 //! range merges only once all its changes are acknowledged. So the changes of a key come in order, and once.
 
 mod feed;
+mod feeds;
 mod list;
 mod open;
 
@@ -16,12 +17,13 @@ use crate::machine::RangeMachine;
 use crate::machine::message::{Entry, Operation};
 use crate::span::Span;
 use feed::{Event, Feed};
+use feeds::{FeedId, Feeds};
 use futures_core::Stream;
 use longboat::{ChangeKind, Cursor, GroupId, StreamPosition};
 use longboat_cluster::blocking::thread_waker;
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 /// The commands that have changed a span, from [`Ranges::watch`].
@@ -34,12 +36,9 @@ use std::time::{Duration, Instant};
 pub struct Watch<M: RangeMachine> {
     ranges: Ranges<M>,
     span: Span,
-    /// Parents precede their children.
-    feeds: Vec<Feed<M>>,
+    feeds: Feeds<M>,
     /// By parent: the feeds that begin once it has passed these positions.
     waiting: BTreeMap<GroupId, Vec<(StreamPosition, Feed<M>)>>,
-    /// The feed that is polled first.
-    turn: usize,
     /// Its first item, if a restore may have removed an earlier watch of this name.
     notice: Option<(GroupId, StreamPosition)>,
 }
@@ -60,7 +59,7 @@ pub struct Change<C> {
 
 impl<M: RangeMachine> Watch<M> {
     fn new(ranges: Ranges<M>, span: Span) -> Self {
-        Self { ranges, span, feeds: Vec::new(), waiting: BTreeMap::new(), turn: 0, notice: None }
+        Self { ranges, span, feeds: Feeds::new(), waiting: BTreeMap::new(), notice: None }
     }
 
     /// Waits for the next item in async code. Dropping the future loses nothing.
@@ -85,7 +84,7 @@ impl<M: RangeMachine> Watch<M> {
     /// a range that has split merges only once that is acknowledged.
     pub fn ack(&mut self) -> Call<()> {
         let (mut splits, mut others, ranges) = (Vec::new(), Vec::new(), self.ranges.clone());
-        for feed in &self.feeds {
+        for feed in self.feeds.unacked() {
             if feed.has_unacked_split() { &mut splits } else { &mut others }.extend(feed.ack(&ranges));
         }
         self.ranges.call(Access::Write, async move {
@@ -106,22 +105,15 @@ impl<M: RangeMachine> Watch<M> {
         if let Some((group, position)) = self.notice.take() {
             return Poll::Ready(Some(Ok(Change { group, position, command: None })));
         }
-        let (mut idle, mut has_ended) = (0, true);
-        while idle < self.feeds.len() {
-            let (at, count) = (self.turn % self.feeds.len(), self.feeds.len());
-            let polled = match self.feeds[at].poll(cx, &self.ranges) {
+        while let Some((at, polled)) = ready!(self.feeds.poll(cx, &self.ranges)) {
+            let polled = match polled {
                 Poll::Ready(Event::Failed(_)) if self.is_replaced(at) => Poll::Ready(Event::Merged),
                 polled => polled,
             };
-            self.turn = at + 1;
             self.release_children(at, matches!(polled, Poll::Ready(Event::Merged)));
             match polled {
-                Poll::Pending | Poll::Ready(Event::Ended) if self.feeds.len() == count => {
-                    (idle, has_ended) = (idle + 1, has_ended && polled.is_ready());
-                    continue;
-                }
                 Poll::Pending | Poll::Ready(Event::Ended) => {}
-                Poll::Ready(Event::Merged) => drop(self.feeds.remove(at)),
+                Poll::Ready(Event::Merged) => self.feeds.remove(at),
                 Poll::Ready(Event::Failed(error)) => return Poll::Ready(Some(Err(error))),
                 Poll::Ready(Event::Change(change)) => {
                     if let Some(change) = self.accept(at, change) {
@@ -129,19 +121,18 @@ impl<M: RangeMachine> Watch<M> {
                     }
                 }
             }
-            (idle, has_ended) = (0, true);
         }
-        if has_ended { Poll::Ready(None) } else { Poll::Pending }
+        Poll::Ready(None)
     }
 
     /// Whether the watch follows a range that has returned in place of the one at `at`.
-    fn is_replaced(&self, at: usize) -> bool {
+    fn is_replaced(&self, at: FeedId) -> bool {
         let waiting = self.waiting.values().flatten().map(|(_, feed)| feed);
         self.feeds.iter().chain(waiting).any(|feed| feed.replaces(&self.feeds[at]))
     }
 
     /// Begins the feeds that have waited for the one at `at`. It need not yield their splits, which may be acknowledged late.
-    fn release_children(&mut self, at: usize, has_merged: bool) {
+    fn release_children(&mut self, at: FeedId, has_merged: bool) {
         let (parent, position) = (self.feeds[at].group(), self.feeds[at].position());
         let Some(mut children) = self.waiting.remove(&parent) else { return };
         for (split, child) in children.extract_if(.., |(split, _)| has_merged || position >= Some(*split)) {
@@ -152,7 +143,7 @@ impl<M: RangeMachine> Watch<M> {
     }
 
     /// A merge that raced with the watch's creation may have added keys beyond its end.
-    fn accept(&mut self, at: usize, change: longboat::Change<Entry<M>>) -> Option<Change<M::Command>> {
+    fn accept(&mut self, at: FeedId, change: longboat::Change<Entry<M>>) -> Option<Change<M::Command>> {
         let longboat::Change { group, position, kind, .. } = change;
         match kind {
             ChangeKind::Command(Entry { operation: Operation::Write(command), .. }) => {

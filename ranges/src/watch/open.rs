@@ -128,7 +128,14 @@ impl<M: RangeMachine> Ranges<M> {
                     found => found,
                 }
             };
-            visited = self.each_cursor(name, &span, Ends::Divide, open).await?;
+            visited = match self.each_cursor(name, &span, Ends::Divide, open).await {
+                // The ranges before the one with too many watches would keep their commands for nobody.
+                Err(refusal) if refusal.kind == ErrorKind::TooLarge => {
+                    self.remove_watch(name, &span).await?;
+                    return Err(refusal);
+                }
+                created => created?,
+            };
             let restored = visited.iter().find(|(_, range, _)| range.has_checked_keys());
             watch.notice = restored.map(|(cursor, _, info)| (cursor.group(), info.position));
         }

@@ -296,3 +296,12 @@ fn an_open_watch_notices_when_an_earlier_range_of_its_keys_is_restored() {
     assert_eq!(take(&mut watch, 1), ["x=later"]);
     assert!(watch.next_timeout(5 * BRIEF).is_none(), "the unacknowledged split leads to a range that is gone");
 }
+
+#[test]
+fn a_watch_that_is_refused_as_one_too_many_leaves_nothing_behind() {
+    let (hosts, _stores) = start_in_memory(1, manual_store(NEVER));
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    (0..64).for_each(|number| drop(kv.watch(&format!("w{number}"), "m"..).wait().unwrap()));
+    assert_eq!(kv.watch("refused", ..).wait().unwrap_err().kind, ErrorKind::TooLarge);
+    assert_eq!(kv.watches().wait().unwrap().len(), 64);
+}
