@@ -104,7 +104,7 @@ enum Command {
     BusyNeighbour(Run<busy_neighbour::Options>),
     /// Scan, verify, split and move a large range in RocksDB, and measure the writes beside it.
     Ranges(Run<ranges::Options>),
-    /// Measure longboat-ranges: puts to many ranges, cold lookups, or the move and split of a large range.
+    /// Measure longboat-ranges: puts to many ranges, reads through new handles, or the move and split of a large range.
     RangeStore(Run<range_store::Options>),
     /// Split groups under load and measure the pause of their writes.
     Split(Run<split::Options>),

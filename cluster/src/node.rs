@@ -12,6 +12,7 @@ use longboat_engine::{Host, HostShared, HostedState};
 use longboat_logdb::LogDb;
 use longboat_raft::{GroupId, HostId, ReplicaId};
 use parking_lot::Mutex;
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -36,6 +37,7 @@ pub struct Node {
     pub(crate) missing: MissingReplicas,
     pub(crate) unstarted_members: crate::restart::UnstartedMembers,
     file_checks: Mutex<Vec<FileCheck>>,
+    extension_states: Mutex<Vec<Arc<dyn Any + Send + Sync>>>,
 }
 
 impl Node {
@@ -65,6 +67,7 @@ impl Node {
             missing: MissingReplicas::default(),
             unstarted_members: Default::default(),
             file_checks: Mutex::default(),
+            extension_states: Mutex::default(),
         });
         node.placement.attach(&node);
         crate::controller::serve(&node);
@@ -104,6 +107,17 @@ impl Node {
     /// The checks that were added.
     pub fn file_checks(&self) -> Vec<FileCheck> {
         self.file_checks.lock().clone()
+    }
+
+    /// The host's one value of type `T`, for a layer above this crate. It must not own the node.
+    pub fn extension_state<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
+        let mut states = self.extension_states.lock();
+        if let Some(state) = states.iter().find_map(|state| Arc::clone(state).downcast().ok()) {
+            return state;
+        }
+        let state = Arc::<T>::default();
+        states.push(Arc::clone(&state) as _);
+        state
     }
 
     /// Calls to other hosts.

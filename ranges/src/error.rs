@@ -42,6 +42,8 @@ pub enum ErrorKind {
     Closed,
     /// Any other failure.
     Failed,
+    /// The catalog has no key space of this name. A call waits for most of its timeout first, in case it is being created.
+    UnknownKeySpace,
 }
 
 impl Error {
@@ -147,6 +149,7 @@ impl fmt::Display for ErrorKind {
             Self::Gap => "the watch has a gap",
             Self::Closed => "host closed",
             Self::Failed => "failed",
+            Self::UnknownKeySpace => "unknown key space",
         })
     }
 }

@@ -1,4 +1,4 @@
-//! The loads of `longboat-ranges`: writes to many ranges, cold lookups among them, the move and split of a large one,
+//! The loads of `longboat-ranges`: writes to many ranges, reads through new handles, the move and split of a large one,
 //! many snapshots, and merges.
 
 mod merges;

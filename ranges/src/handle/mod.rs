@@ -11,7 +11,7 @@ use crate::call::{Access, Call};
 use crate::codec::{Blob, decode_output, try_encode};
 use crate::error::{Error, ErrorKind, Result};
 use crate::machine::message::{Entry, Operation, Proposal, Query, Target};
-use crate::machine::{RangeMachine, Replica, check_name, factory_name, is_of_space};
+use crate::machine::{RangeMachine, Replica, check_names, factory_name, is_of_space};
 use crate::route::{ATTEMPT_TIMEOUT, Deadline, Router};
 use crate::span::Span;
 use longboat::{Client, ClientErrorKind, Cluster, GroupId, NodeHost, OnDisk, Postcard};
@@ -25,8 +25,8 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A handle to a key space whose machine is `M`. It works on any host of the cluster, with or without replicas.
 ///
-/// It finds the range of each request, follows splits, merges and moves, and retries while that is safe. Clones are cheap, share
-/// their routes, and do not keep the host open. A call that starts after another has succeeded takes effect after it.
+/// It finds the range of each request, follows splits, merges and moves, and retries while that is safe. Handles are cheap, share
+/// their host's routes, and do not keep it open. A call that starts after another has succeeded takes effect after it.
 pub struct Ranges<M: RangeMachine> {
     pub(crate) router: Arc<Router>,
     pub(crate) client: Client<OnDisk<Replica<M>>>,
@@ -35,7 +35,7 @@ pub struct Ranges<M: RangeMachine> {
 }
 
 impl<M: RangeMachine> Ranges<M> {
-    /// Returns a handle to the key space `name`, which need not exist yet. Keep it, or a clone, for its routes.
+    /// Returns a handle to the key space `name`, which need not exist yet.
     ///
     /// Its requests fail with [`ErrorKind::Invalid`] if the key space has a machine with another [name](RangeMachine::NAME).
     ///
@@ -48,10 +48,11 @@ impl<M: RangeMachine> Ranges<M> {
     /// Like [`Ranges::new`], for the simulator. It also serves the key space's replicas to other hosts.
     #[doc(hidden)]
     pub fn on(node: &Arc<Node>, name: &str) -> Result<Self> {
-        let router = Arc::new(Router::new(Arc::clone(node), name, factory_name::<M>(name)));
-        let client = check_name(name).and_then(|()| node.clients().client_with_alias(&router.factory));
+        let factory = factory_name::<M>(name);
+        let client = check_names(name, &factory).and_then(|()| node.clients().client_with_alias(&factory));
         let invalid = |limit| Error::new(ErrorKind::Invalid, format_args!("the key space's name {name:?} {limit}"));
         let client: Client<OnDisk<Replica<M>>> = client.map_err(invalid)?;
+        let router = Arc::new(Router::new(Arc::clone(node), name, factory));
         // A group that takes no command may have given its keys away.
         client.limit_unapplied_retries(ATTEMPT_TIMEOUT);
         // A declaration costs each request a lock.

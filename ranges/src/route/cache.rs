@@ -1,4 +1,4 @@
-//! The ranges that a handle knows. They are only hints: a wrong one costs an attempt.
+//! The ranges of a key space that a host knows. They are only hints: a wrong one costs an attempt.
 //!
 //! Invariant: the cached spans do not overlap.
 
@@ -25,6 +25,10 @@ pub(crate) struct Route {
 pub(super) struct Cache(BTreeMap<Key, Route>);
 
 impl Cache {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(super) fn find(&self, target: &Target) -> Option<&Route> {
         let end = match target {
             Target::Key(key) => Bound::Included(&key[..]),

@@ -9,6 +9,7 @@
 
 mod cache;
 mod lookup;
+mod search;
 
 pub(crate) use cache::Route;
 pub(crate) use lookup::serve;
@@ -19,12 +20,11 @@ use crate::descriptor::Descriptor;
 use crate::error::{Error, ErrorKind, Result};
 use crate::machine::message::{Reply, Target};
 use crate::machine::{KEY_BYTES_MAX, lacks_space};
-use crate::span::Shown;
 use cache::Cache;
 use longboat::{ClientError, ClientErrorKind, GroupId, Postcard};
 use longboat_cluster::Node;
-use lookup::{FindRanges, Hint};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -39,7 +39,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(250);
 const NEW_OWNER_TIMEOUT_MIN: Duration = Duration::from_millis(20);
 /// An attempt that has less than this, and less than half of the call's time, may fail only for lack of time.
 const BRIEF_ATTEMPT: Duration = Duration::from_secs(1);
-/// How long a handle assumes that other hosts still lack space.
+/// How long a host assumes that other hosts still lack space.
 const LACK_OF_SPACE: Duration = Duration::from_secs(30);
 
 /// The routes of one key space.
@@ -47,7 +47,15 @@ pub(crate) struct Router {
     pub(crate) node: Arc<Node>,
     pub(crate) space: String,
     pub(crate) factory: String,
+    shared: Arc<Shared>,
+}
+
+/// What the handles of a key space share on a host. The node owns it, so it must not own the node.
+#[derive(Default)]
+struct Shared {
     cache: RwLock<Cache>,
+    /// Each search that is asking the hosts holds a clone.
+    searching: Arc<()>,
     /// On the host's clock.
     lacks_space_until_nanos: AtomicU64,
 }
@@ -117,8 +125,9 @@ impl<'a> Deadline<'a> {
 
 impl Router {
     pub(crate) fn new(node: Arc<Node>, space: &str, factory: String) -> Self {
-        let (cache, lacks_space_until_nanos) = Default::default();
-        Self { node, space: space.to_owned(), factory, cache, lacks_space_until_nanos }
+        let by_factory = node.extension_state::<Mutex<BTreeMap<String, Arc<Shared>>>>();
+        let shared = Arc::clone(by_factory.lock().entry(factory.clone()).or_default());
+        Self { node, space: space.to_owned(), factory, shared }
     }
 
     /// Calls `attempt` for the owner of `target`, until a group accepts. Returns that group, and its encoded result.
@@ -151,7 +160,7 @@ impl Router {
                 }
                 Err(error) if matches!(error.kind, ClientErrorKind::Timeout | ClientErrorKind::UnknownGroup) => {
                     // A group that does not answer may have given the key away long ago.
-                    self.cache.write().evict(target, group);
+                    self.shared.cache.write().evict(target, group);
                     if error.may_have_applied {
                         return Err(Error::of_client(error));
                     }
@@ -167,7 +176,7 @@ impl Router {
 
     /// The group that last had `target`, if that is known.
     pub(crate) fn cached_group(&self, target: &Target) -> Option<GroupId> {
-        self.cache.read().find(target).map(|route| route.group)
+        self.shared.cache.read().find(target).map(|route| route.group)
     }
 
     /// Pauses, and then learns whether another group has taken over from a frozen or checking one. A silent host delays that
@@ -178,8 +187,8 @@ impl Router {
         let accepts = |route: &Route| target.is_in(&route.span) && route.group != group;
         let timeout = deadline.backoff.max(NEW_OWNER_TIMEOUT_MIN).min(deadline.remaining());
         match self.ask_hosts(target, accepts, timeout).await {
-            Some(route) => self.cache.write().replace(route),
-            None => self.cache.write().evict(target, group),
+            Some(route) => self.shared.cache.write().replace(route),
+            None => self.shared.cache.write().evict(target, group),
         }
         Ok(())
     }
@@ -189,13 +198,13 @@ impl Router {
         let host = self.node.host();
         match host.group(group).and_then(|replica| replica.membership().host_of(replica.leader()?.1)) {
             Some(leader) => lacks_space(host, leader),
-            None => self.node.rpc().now().0 < self.lacks_space_until_nanos.load(Ordering::Relaxed),
+            None => self.node.rpc().now().0 < self.shared.lacks_space_until_nanos.load(Ordering::Relaxed),
         }
     }
 
     /// A group has reported it. Only hosts that share a group know each other's health.
     pub(crate) fn note_lack_of_space(&self) {
-        self.lacks_space_until_nanos.store(self.node.rpc().after(LACK_OF_SPACE).0, Ordering::Relaxed);
+        self.shared.lacks_space_until_nanos.store(self.node.rpc().after(LACK_OF_SPACE).0, Ordering::Relaxed);
     }
 
     /// Whether the local replica has retired. A write that met its deletion would end with an unknown outcome.
@@ -205,7 +214,7 @@ impl Router {
 
     /// Takes a group's own word for its keys. Fails if it has the target, and so only a part of the request's span.
     fn correct(&self, target: &Target, group: GroupId, descriptor: Option<Box<Descriptor>>) -> Result<()> {
-        let mut cache = self.cache.write();
+        let mut cache = self.shared.cache.write();
         cache.evict(target, group);
         let Some(descriptor) = descriptor else { return Ok(()) };
         cache.replace(Route::new(group, &descriptor));
@@ -219,57 +228,11 @@ impl Router {
     /// The range that probably has `target`.
     pub(crate) async fn locate(&self, target: &Target, deadline: &mut Deadline<'_>) -> Result<Route> {
         check_length(target)?;
-        let cached = self.cache.read().find(target).cloned();
+        let cached = self.shared.cache.read().find(target).cloned();
         match cached {
             Some(route) => Ok(route),
             None => self.search(target, &mut Vec::new(), deadline).await,
         }
-    }
-
-    /// Asks the hosts until one reports a range with `target`, other than the groups that have just denied having it.
-    async fn search(&self, target: &Target, refuted: &mut Vec<GroupId>, deadline: &mut Deadline<'_>) -> Result<Route> {
-        let key = target.key().unwrap_or_default();
-        loop {
-            let accepts = |route: &Route| target.is_in(&route.span) && !refuted.contains(&route.group);
-            if let Some(route) = self.ask_hosts(target, accepts, deadline.attempt_timeout()).await {
-                self.cache.write().replace(route.clone());
-                return Ok(route);
-            }
-            let (space, key, remedy) =
-                (&self.space, Shown(key), "see `longboat cluster health`, or create the key space if it is new");
-            let detail = format!("no host reports a range of the key space {space:?} at {key}; {remedy}");
-            deadline.extend_attempts();
-            deadline.retry(Error::new(ErrorKind::Timeout, detail)).await?;
-            refuted.clear();
-        }
-    }
-
-    /// Makes one round to all hosts, and caches their answers. Returns the first accepted route whose replica knows a
-    /// leader, or else the latest one.
-    pub(crate) async fn ask_hosts(
-        &self,
-        target: &Target,
-        accepts: impl Fn(&Route) -> bool,
-        timeout: Duration,
-    ) -> Option<Route> {
-        let request = FindRanges { space: self.space.clone(), target: target.clone() };
-        let (mut answers, mut latest) = (self.node.rpc().call_all(self.node.hosts(), &request, timeout), None::<Route>);
-        while let Some((_, answer)) = answers.next().await {
-            let (mut cache, mut settled) = (self.cache.write(), None);
-            for Hint { route, leader } in answer.unwrap_or_default() {
-                if accepts(&route) && latest.as_ref().is_none_or(|latest| latest.generation <= route.generation) {
-                    (settled, latest) = (leader.map(|leader| (route.group, leader)), Some(route));
-                } else if leader.is_some() && !target.is_in(&route.span) {
-                    cache.suggest(route);
-                }
-            }
-            drop(cache);
-            if let Some((group, leader)) = settled {
-                self.node.clients().suggest_leader(&self.factory, group, leader);
-                break;
-            }
-        }
-        latest
     }
 }
 

@@ -118,12 +118,25 @@ fn bad_requests_fail_clearly_and_change_nothing() {
 }
 
 #[test]
-fn a_missing_key_space_times_out_and_a_closed_host_fails() {
+fn a_mistyped_key_space_is_unknown_but_one_that_does_not_answer_is_not() {
+    let hosts = start(1, |_| store());
+    let group = range_of(&create::<Kv>(&hosts, "kv", 1), "").group;
+    let read =
+        |name| handle::<Kv>(&hosts[1], name).with_timeout(Duration::from_millis(600)).get("a").wait().unwrap_err();
+    let unknown = testkit::until("the catalog", || Some(read("vk")).filter(|error| error.kind != ErrorKind::Timeout));
+    assert_eq!((unknown.kind, unknown.may_have_applied), (ErrorKind::UnknownKeySpace, false));
+    assert_has(&unknown.to_string(), "no key space \"vk\"");
+    stop(&hosts, group);
+    assert_eq!([read("kv").kind, read("kv").kind], [ErrorKind::Timeout; 2]);
+}
+
+#[test]
+fn a_missing_key_space_times_out_without_a_catalog_and_a_closed_host_fails() {
     let mut hosts = start(1, |_| store());
     let kv = kv(&hosts[1]);
     let error = kv.with_timeout(Duration::from_millis(50)).put("a", "b").wait().unwrap_err();
     assert_eq!((error.kind, error.may_have_applied), (ErrorKind::Timeout, false));
-    assert_has(&error.to_string(), "create the key space");
+    assert!(!error.to_string().contains("create"), "{error}");
     let unknown_host = kv.create([HostId(9)]).wait().unwrap_err();
     assert_eq!((unknown_host.kind, unknown_host.may_have_applied), (ErrorKind::Invalid, false));
 

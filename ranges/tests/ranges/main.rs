@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod applications;
+mod costs;
 mod deletion;
 mod disk_space;
 mod gaps;

@@ -228,3 +228,15 @@ fn a_group_that_an_old_build_runs_by_another_factory_gets_no_new_command() {
         assert_has(&refusal.to_string(), "host 1 has a replica of group 1");
     }
 }
+
+#[test]
+fn names_that_are_too_long_together_are_refused_with_that_limit() {
+    let name = "s".repeat(48);
+    let message = "at most 56 bytes together with its machine's name \"versioned\"";
+    let mut hosts = start(1, |_| store());
+    assert_has(&Ranges::<Versioned<1>>::new(&hosts[1], &name).unwrap_err().to_string(), message);
+    hosts.close(1);
+    let refusal = hosts.try_open_with(1, |setup| install(setup, store().space::<Versioned<1>>(&name)));
+    assert_has(&refusal.unwrap_err().to_string(), message);
+    hosts.open_with(1, |setup| install(setup, store().space::<Versioned<1>>(&name[1..])));
+}

@@ -1,0 +1,116 @@
+//! Finds the range of a key that is not in the cache.
+
+use super::lookup::{FindRanges, Hint};
+use super::{BACKOFF_MIN, Deadline, Route, Router};
+use crate::error::{Error, ErrorKind, Result};
+use crate::handle::first_group;
+use crate::machine::is_of_space;
+use crate::machine::message::Target;
+use crate::span::Shown;
+use longboat::{Cluster, GroupId};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// While this many searches of a host run, further ones first wait for the routes that those bring.
+const SEARCHES_MAX: usize = 4;
+/// The longest that they wait, since the running searches may be for a lost range.
+const SEARCH_WAIT_MAX: Duration = Duration::from_millis(64);
+
+impl Router {
+    /// Asks the hosts until one reports a range with `target`, other than the groups that have just denied having it.
+    pub(super) async fn search(
+        &self,
+        target: &Target,
+        refuted: &mut Vec<GroupId>,
+        deadline: &mut Deadline<'_>,
+    ) -> Result<Route> {
+        if let Some(route) = self.await_other_searches(target, refuted, deadline).await {
+            return Ok(route);
+        }
+        let space = &self.space;
+        let mut has_asked_catalog = false;
+        loop {
+            let accepts = |route: &Route| target.is_in(&route.span) && !refuted.contains(&route.group);
+            let searching = Arc::clone(&self.shared.searching);
+            if let Some(route) = self.ask_hosts(target, accepts, deadline.attempt_timeout()).await {
+                self.shared.cache.write().replace(route.clone());
+                return Ok(route);
+            }
+            drop(searching);
+            // Not earlier, because a program may use a key space while another host creates it.
+            if !has_asked_catalog && deadline.remaining() < deadline.brief && self.shared.cache.read().is_empty() {
+                has_asked_catalog = true;
+                if self.is_unknown(deadline.remaining() / 2).await == Some(true) {
+                    let detail =
+                        format!("the catalog has no key space {space:?}; check its name, or create it if it is new");
+                    return Err(Error::new(ErrorKind::UnknownKeySpace, detail));
+                }
+            }
+            let key = Shown(target.key().unwrap_or_default());
+            let detail =
+                format!("no host reports a range of the key space {space:?} at {key}; see `longboat cluster health`");
+            deadline.extend_attempts();
+            deadline.retry(Error::new(ErrorKind::Timeout, detail)).await?;
+            refuted.clear();
+        }
+    }
+
+    /// Returns the route if another search finds it. A route is only a hint, so it cannot be too old for this request.
+    async fn await_other_searches(
+        &self,
+        target: &Target,
+        refuted: &[GroupId],
+        deadline: &Deadline<'_>,
+    ) -> Option<Route> {
+        let mut pause = BACKOFF_MIN;
+        while Arc::strong_count(&self.shared.searching) > SEARCHES_MAX
+            && 2 * pause <= SEARCH_WAIT_MAX.min(deadline.remaining() / 4)
+        {
+            self.node.sleep(pause).await.ok()?;
+            if let Some(route) = self.shared.cache.read().find(target).filter(|route| !refuted.contains(&route.group)) {
+                return Some(route.clone());
+            }
+            pause *= 2;
+        }
+        None
+    }
+
+    /// Whether the catalog has never had a group of the key space. `None` if it does not answer.
+    async fn is_unknown(&self, timeout: Duration) -> Option<bool> {
+        let cluster = Cluster::new(Arc::clone(&self.node));
+        let deadline = self.node.rpc().after(timeout);
+        if cluster.group_record(first_group(&self.space), timeout).await.ok()?.is_some() {
+            return Some(false);
+        }
+        let groups = cluster.catalog(self.node.rpc().until(deadline)).await.ok()?.groups;
+        Some(!groups.values().filter_map(|it| it.factory.as_deref()).any(|factory| is_of_space(factory, &self.space)))
+    }
+
+    /// Makes one round to all hosts, and caches their answers. Returns the first accepted route whose replica knows a
+    /// leader, or else the latest one.
+    pub(crate) async fn ask_hosts(
+        &self,
+        target: &Target,
+        accepts: impl Fn(&Route) -> bool,
+        timeout: Duration,
+    ) -> Option<Route> {
+        let request = FindRanges { space: self.space.clone(), target: target.clone() };
+        let (mut answers, mut latest) = (self.node.rpc().call_all(self.node.hosts(), &request, timeout), None::<Route>);
+        while let Some((_, answer)) = answers.next().await {
+            let (mut cache, mut settled) = (self.shared.cache.write(), None);
+            for Hint { route, leader } in answer.unwrap_or_default() {
+                if accepts(&route) && latest.as_ref().is_none_or(|latest| latest.generation <= route.generation) {
+                    (settled, latest) = (leader.map(|leader| (route.group, leader)), Some(route));
+                } else if leader.is_some() && !target.is_in(&route.span) {
+                    cache.suggest(route);
+                }
+            }
+            drop(cache);
+            if let Some((group, leader)) = settled {
+                self.node.clients().suggest_leader(&self.factory, group, leader);
+                break;
+            }
+        }
+        latest
+    }
+}
