@@ -104,7 +104,7 @@ impl HostWarning {
             }
             Self::RangesCorrupt(..) => {
                 "check its disk; then, on one such host at a time, and only if other hosts have all its ranges: stop it, move \
-                 that directory and the data directory's `ranges.paired` aside, and start it"
+                 that directory aside, delete `ranges.paired` in the data directory, and start it"
             }
         }
     }

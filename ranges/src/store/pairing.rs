@@ -64,7 +64,7 @@ impl Marker {
     }
 
     fn mismatch(&self, problem: &str) -> io::Error {
-        let remedy = format!("move it and {} aside, to copy the ranges from other hosts", self.path.display());
+        let remedy = format!("move it aside and delete {}, to copy the ranges from other hosts", self.path.display());
         io::Error::other(format!("{problem}; correct the path or, if the right store is lost, {remedy}"))
     }
 

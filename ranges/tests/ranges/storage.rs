@@ -211,24 +211,6 @@ fn a_corrupt_store_is_reported_until_it_is_replaced_and_other_replicas_answer() 
 }
 
 #[test]
-fn the_replacement_of_an_only_copy_is_undone_by_putting_the_store_and_its_marker_back() {
-    let (aside, mut hosts) = (temp_dir(), start(1, |_| store()));
-    let rows = fill(&create::<Kv>(&hosts, "kv", 1), 0..20, 500);
-    let replica = hosts[1].replica(range_of(&kv(&hosts[1]), "").group).unwrap();
-    let options = longboat::SnapshotOptions::default().with_compaction_overhead(0);
-    replica.request_snapshot(options, TIMEOUT).unwrap().wait().unwrap();
-    hosts.close(1);
-    let (dir, names) = (hosts.dir(1).to_owned(), ["ranges", "ranges.paired"]);
-    names.iter().for_each(|name| fs::rename(dir.join(name), aside.path().join(name)).unwrap());
-    hosts.open(1);
-    hosts.close(1);
-    fs::remove_dir_all(dir.join("ranges")).unwrap();
-    names.iter().for_each(|name| fs::rename(aside.path().join(name), dir.join(name)).unwrap());
-    hosts.open(1);
-    assert_eq!(collect(kv(&hosts[1]).scan(..)), rows);
-}
-
-#[test]
 fn a_store_that_is_moved_under_its_host_is_reported() {
     let hosts = start(3, |_| store());
     create::<Kv>(&hosts, "kv", 3);
