@@ -49,13 +49,21 @@ def settings_of(peer: str, case: str) -> list[dict[str, int]]:
     return [{key: int(value) for key, value in (argument.split("=") for argument in call)} for call in calls]
 
 
-def rocksdb_options(path: str) -> set[str]:
-    """The calls in a file's function `options`, with the values of constants."""
-    source = (HERE / path).read_text()
-    body = source.split("fn options(")[1].split("\n}")[0]
+def rocksdb_options(*paths: str) -> set[str]:
+    """The calls that set RocksDB's options in these files, with the values of constants, and the option strings."""
+    source = "".join((HERE / path).read_text() for path in paths)
+    options = re.findall(r"(?m)^ +((?:options|blocks)\.\w+\(.*\));$", source) + re.findall(r'"\w+=.*?"', source)
+    text = "\n".join(options)
+    # What the range store computes, as it is without a memory limit.
+    for computed, value in [
+        ("self.table_options()", "blocks"),
+        ("self.cache_bytes", "cache_bytes"),
+        ("self.memtable_bytes() as usize", "64 << 20"),
+    ]:
+        text = text.replace(computed, value)
     for name, value in re.findall(r"const (\w+): \w+ = (.*);", source):
-        body = re.sub(rf"\b{name}\b", value, body)
-    return set(re.findall(r"(?m)^ +(?:options|blocks)\.\w+\(.*\);$", body) + re.findall(r'"\w+=.*?"', body))
+        text = re.sub(rf"\b{name}\b", value, text)
+    return set(text.splitlines())
 
 
 class PeerSettings(unittest.TestCase):
@@ -113,8 +121,8 @@ class RangeStore(unittest.TestCase):
         self.assertLessEqual({"rocksdb=1", "seconds=60"}, peer)
 
     def test_the_peer_has_the_same_rocksdb_options(self) -> None:
-        ours = rocksdb_options("../../ranges/src/store/tuning.rs")
-        self.assertIn("    options.set_manual_wal_flush(true);", ours)
+        ours = rocksdb_options("../../ranges/src/store/tuning.rs", "../../ranges/src/store/file_sizes.rs")
+        self.assertIn("options.set_manual_wal_flush(true)", ours)
         self.assertEqual(rocksdb_options("raft-rs/src/rows.rs"), ours)
 
     def test_the_peer_has_the_same_rocksdb(self) -> None:

@@ -1,5 +1,5 @@
 //! The rows of all replicas of a host: one RocksDB, with one write batch for each round.
-use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, Options, WriteBatch, DB};
+use rocksdb::{BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, Options, WriteBatch, DB};
 use std::path::Path;
 
 /// A command is a key of this length, and then the value.
@@ -13,6 +13,14 @@ const CACHE_BYTES: usize = 256 << 20;
 const TABLE_FORMAT: i32 = 6;
 const FILTER_BITS_PER_KEY: f64 = 10.0;
 const OPEN_FILES_MAX: i32 = 4096;
+const MEMTABLE_BYTES: usize = 64 << 20;
+const FILE_BYTES_MAX: u64 = 64 << 20;
+const COMPACTION_FILES: u64 = 8;
+const UNBOUND_DEFAULTS: &str = concat!(
+    "allow_fallocate=false;",
+    "memtable_max_range_deletions=128;",
+    "block_based_table_factory={block_size_deviation=99}",
+);
 
 pub struct Rows {
     db: DB,
@@ -49,14 +57,19 @@ fn options(cache_bytes: usize) -> Options {
     blocks.set_format_version(TABLE_FORMAT);
     blocks.set_block_cache(&Cache::new_lru_cache(cache_bytes));
     blocks.set_bloom_filter(FILTER_BITS_PER_KEY, false);
+    blocks.set_cache_index_and_filter_blocks(true);
+    blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+    blocks.set_partition_filters(true);
     options.set_block_based_table_factory(&blocks);
     options.create_if_missing(true);
     options.set_max_open_files(OPEN_FILES_MAX);
+    options.set_write_buffer_size(MEMTABLE_BYTES);
+    options.set_max_compaction_bytes(FILE_BYTES_MAX * COMPACTION_FILES);
     options.set_keep_log_file_num(4);
     options.set_max_log_file_size(1 << 20);
     options.set_max_manifest_file_size(16 << 20);
     options.set_compression_type(DBCompressionType::None);
     options.set_bytes_per_sync(1 << 20);
     options.set_manual_wal_flush(true);
-    options.get_options_from_string("allow_fallocate=false").unwrap()
+    options.get_options_from_string(UNBOUND_DEFAULTS).unwrap()
 }
