@@ -149,11 +149,29 @@ fn tls_files_that_do_not_load_are_a_warning_of_health_status_and_drain() {
     await_clean(hosts.dir(1));
 }
 
+/// Issues a certificate with the CA of `cert init`, whose name follows from its key.
+fn issue(dir: &Path, host: u64, age_hours: u64, hours_left: u64) {
+    let ca_key = rcgen::KeyPair::from_pem(&fs::read_to_string(dir.join("ca.key")).unwrap()).unwrap();
+    let mut ca = rcgen::CertificateParams::default();
+    let id: String = ca.key_identifier(&ca_key).iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+    ca.distinguished_name.push(rcgen::DnType::CommonName, format!("Longboat CA {id}"));
+    let mut params = rcgen::CertificateParams::new([certificate_name(HostId(host), 0)]).unwrap();
+    let now = rcgen::date_time_ymd(1970, 1, 1) + std::time::UNIX_EPOCH.elapsed().unwrap();
+    params.not_before = now - Duration::from_secs(3600 * age_hours);
+    params.not_after = now + Duration::from_secs(3600 * hours_left);
+    let (key, files) = (rcgen::KeyPair::generate().unwrap(), TlsOptions::in_dir(dir, HostId(host)));
+    fs::write(files.certificate_file, params.signed_by(&key, &rcgen::Issuer::new(ca, ca_key)).unwrap().pem()).unwrap();
+    fs::write(files.key_file, key.serialize_pem()).unwrap();
+}
+
 #[test]
 fn certificates_that_expire_soon_share_one_warning() {
     let (hosts, files) = start_tls();
-    cert(files.path(), "issue --hosts 1,3 --deployment-id 0 --days 3 --renew").unwrap();
-    [1, 3].into_iter().for_each(|id| drop(text(hosts.dir(id), "cert reload")));
+    // Host 2's is short-lived, and has a third of its lifetime left.
+    for (id, age_hours, hours_left) in [(1, 300 * 24, 13 * 24), (2, 16, 8), (3, 19, 5)] {
+        issue(files.path(), id, age_hours, hours_left);
+        text(hosts.dir(id), "cert reload");
+    }
     let found = finding(hosts.dir(2), "certificate_expiry", "also on hosts");
     assert_eq!(found["hosts"], serde_json::json!([1, 3]));
     assert_has(&said(&on(hosts.dir(3), "drain")), "warning: its TLS certificate or CA expires at");

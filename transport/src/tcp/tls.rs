@@ -52,6 +52,9 @@ pub struct TlsStatus {
     pub mode: TlsMode,
     /// When this host's certificate, or a CA certificate that it depends on, expires.
     pub expires: SystemTime,
+    /// From when health warns of that: 14 days earlier, or a quarter of the certificate's lifetime if that is less.
+    #[serde(default = "SystemTime::now")]
+    pub renewal_due: SystemTime,
     /// The number of established connections without TLS, inbound and outbound.
     pub plaintext_connections: usize,
     /// Whether connections made with a previous certificate or mode may still be open.
@@ -147,6 +150,7 @@ impl TcpTransport {
         policy.0.as_ref().map(|ours| TlsStatus {
             mode: ours.mode(),
             expires: ours.expires(),
+            renewal_due: ours.renewal_due(),
             plaintext_connections: *plaintext_connections,
             reconnecting: *reconnecting,
         })

@@ -1,29 +1,31 @@
 //! Checks whether the host could start again with the TLS files that are on disk now, and for how long.
 
-use super::Tls;
+use super::{Files, Tls};
+use crate::TlsStatus;
 use longboat_cluster::view::host_warnings::HostWarning;
-use std::time::{Duration, SystemTime};
-
-/// How long before its expiry a certificate is reported, as in `monitoring/alerts.yml`.
-const EXPIRY_NOTICE: Duration = Duration::from_secs(14 * 86_400);
+use std::time::SystemTime;
 
 impl Tls {
-    /// `expires` is that of the certificate in use.
-    pub(in crate::host) fn check(&self, expires: SystemTime) -> Vec<HostWarning> {
+    /// `status` describes the certificate in use.
+    pub(in crate::host) fn check(&self, status: &TlsStatus) -> Vec<HostWarning> {
         let options = self.state.lock().loaded.as_ref().map(|(options, _)| options.clone());
         let on_disk = options
             .filter(|options| options.can_be_reread())
-            .map(|options| options.check(self.host, self.deployment_id));
-        let (expires, error) = match on_disk {
-            Some(Ok(next)) => (expires.min(next), None),
-            Some(Err(error)) => (expires, Some(HostWarning::TlsFiles(error.to_string()))),
-            None => (expires, None),
-        };
-        let at = humantime::format_rfc3339_seconds(expires).to_string();
-        let expiry = match expires.duration_since(SystemTime::now()) {
-            Ok(left) => (left < EXPIRY_NOTICE).then_some(HostWarning::CertificateExpiring(at)),
-            Err(_) => Some(HostWarning::CertificateExpired(at)),
-        };
-        error.into_iter().chain(expiry).collect()
+            .map(|options| Files::read(&options)?.credentials(&options, self.host, self.deployment_id));
+        let (mut expires, mut renewal_due, mut warnings) = (status.expires, status.renewal_due, Vec::new());
+        match on_disk {
+            Some(Ok(next)) => {
+                (expires, renewal_due) = (expires.min(next.expires()), renewal_due.min(next.renewal_due()))
+            }
+            Some(Err(error)) => warnings.push(HostWarning::TlsFiles(error.to_string())),
+            None => {}
+        }
+        let (now, at) = (SystemTime::now(), humantime::format_rfc3339_seconds(expires).to_string());
+        if now > expires {
+            warnings.push(HostWarning::CertificateExpired(at));
+        } else if now > renewal_due {
+            warnings.push(HostWarning::CertificateExpiring(at));
+        }
+        warnings
     }
 }

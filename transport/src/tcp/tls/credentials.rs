@@ -14,7 +14,7 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, Server
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use webpki::{EndEntityCert, KeyUsage};
 use x509_cert::der::Decode;
 
@@ -69,16 +69,23 @@ pub struct Credentials {
     mode: TlsMode,
     trust: Trust,
     identity: Arc<CertifiedKey>,
-    expires: SystemTime,
+    validity: Validity,
     client: Arc<ClientConfig>,
     server: Arc<ServerConfig>,
+}
+
+/// The two deadlines of a certificate, or the earliest ones of a chain.
+#[derive(Clone, Copy)]
+struct Validity {
+    expires: SystemTime,
+    renewal_due: SystemTime,
 }
 
 /// Decides which certificates belong to hosts of this deployment.
 struct Trust {
     deployment_id: u64,
-    /// Each CA with its expiry, which rustls does not check.
-    authorities: Vec<(TrustAnchor<'static>, SystemTime)>,
+    /// Each CA with its validity, which rustls does not check.
+    authorities: Vec<(TrustAnchor<'static>, Validity)>,
 }
 
 impl Credentials {
@@ -94,16 +101,22 @@ impl Credentials {
             return Err(CredentialsError::Certificate(format!("the chain is larger than {CHAIN_BYTES_MAX} bytes")));
         }
         let verify = |way| trust.verify(&chain, way, host);
-        let expires = verify(Direction::Inbound).and(verify(Direction::Outbound));
-        let expires = expires.map_err(|refusal| explain(&refusal, &roots, &chain))?;
+        let validity = verify(Direction::Inbound).and(verify(Direction::Outbound));
+        let validity = validity.map_err(|refusal| explain(&refusal, &roots, &chain))?;
         let identity = Arc::new(certified_key(chain, pem.key).map_err(CredentialsError::Key)?);
         let (client, server) = configure(&trust, &identity);
-        Ok(Self { mode, trust, identity, expires, client: Arc::new(client), server: Arc::new(server) })
+        Ok(Self { mode, trust, identity, validity, client: Arc::new(client), server: Arc::new(server) })
     }
 
     /// When the certificate, or a CA certificate that it depends on, expires.
     pub fn expires(&self) -> SystemTime {
-        self.expires
+        self.validity.expires
+    }
+
+    /// When one of those certificates should have been renewed: 14 days before it expires, or a quarter of its lifetime if
+    /// that is less.
+    pub fn renewal_due(&self) -> SystemTime {
+        self.validity.renewal_due
     }
 
     pub(super) fn mode(&self) -> TlsMode {
@@ -121,7 +134,7 @@ impl Credentials {
         way: Direction,
         host: HostId,
     ) -> Result<SystemTime, Refusal> {
-        self.trust.verify(chain, way, host)
+        self.trust.verify(chain, way, host).map(|validity| validity.expires)
     }
 
     pub(super) fn client(&self, host: HostId) -> Result<ClientConnection, Refusal> {
@@ -145,14 +158,14 @@ impl Credentials {
 
 impl Trust {
     fn new(deployment_id: u64, roots: &[CertificateDer<'_>]) -> Result<Self, Refusal> {
-        let authority = |der| Ok((webpki::anchor_from_trusted_cert(der)?.to_owned(), expiry(der)?));
+        let authority = |der| Ok((webpki::anchor_from_trusted_cert(der)?.to_owned(), Validity::of(der)?));
         Ok(Self { deployment_id, authorities: roots.iter().map(authority).collect::<Result<_, Refusal>>()? })
     }
 
-    fn verify(&self, chain: &[CertificateDer<'_>], way: Direction, host: HostId) -> Result<SystemTime, Refusal> {
+    fn verify(&self, chain: &[CertificateDer<'_>], way: Direction, host: HostId) -> Result<Validity, Refusal> {
         let (leaf, intermediates) = chain.split_first().ok_or(Refusal::Missing)?;
         let (certificate, now) = (EndEntityCert::try_from(leaf)?, SystemTime::now());
-        let unexpired = self.authorities.iter().filter(|(_, expires)| now < *expires);
+        let unexpired = self.authorities.iter().filter(|(_, validity)| now < validity.expires);
         let anchors: Vec<_> = unexpired.clone().map(|(anchor, _)| anchor.clone()).collect();
         let usage = if way == Direction::Inbound { KeyUsage::client_auth() } else { KeyUsage::server_auth() };
         let time = UnixTime::since_unix_epoch(now.duration_since(UNIX_EPOCH).unwrap_or_default());
@@ -166,12 +179,15 @@ impl Trust {
         }
 
         // A renewed CA may be listed beside its predecessor.
-        let authority = unexpired.filter(|(anchor, _)| anchor == path.anchor()).map(|(_, expires)| *expires).max();
-        let expires = expiry(leaf)?.min(authority.expect("the path ends at one of the anchors"));
-        let mut intermediates = path.intermediate_certificates();
-        let expires = intermediates.try_fold(expires, |expires, next| expiry(&next.der()).map(|at| at.min(expires)))?;
+        let authorities = unexpired.filter(|(anchor, _)| anchor == path.anchor()).map(|(_, validity)| *validity);
+        let authority =
+            authorities.max_by_key(|validity| validity.expires).expect("the path ends at one of the anchors");
+        let mut validity = authority.and(Validity::of(leaf)?);
+        for intermediate in path.intermediate_certificates() {
+            validity = validity.and(Validity::of(&intermediate.der())?);
+        }
         // webpki counts in whole seconds, and so allows one more.
-        if now < expires { Ok(expires) } else { Err(Refusal::Expired) }
+        if now < validity.expires { Ok(validity) } else { Err(Refusal::Expired) }
     }
 }
 
@@ -197,10 +213,22 @@ fn configure(trust: &Trust, identity: &Arc<CertifiedKey>) -> (ClientConfig, Serv
     (client, server)
 }
 
-/// A certificate's `notAfter`.
-fn expiry(der: &[u8]) -> Result<SystemTime, Refusal> {
-    let certificate = x509_cert::Certificate::from_der(der).map_err(|error| Refusal::Invalid(error.to_string()))?;
-    Ok(UNIX_EPOCH + certificate.tbs_certificate().validity().not_after.to_unix_duration())
+impl Validity {
+    /// Tools renew a certificate after half or two thirds of its lifetime, which may be hours.
+    const NOTICE_MAX: Duration = Duration::from_secs(14 * 86_400);
+    const LIFETIME_PER_NOTICE: u32 = 4;
+
+    fn of(der: &[u8]) -> Result<Self, Refusal> {
+        let certificate = x509_cert::Certificate::from_der(der).map_err(|error| Refusal::Invalid(error.to_string()))?;
+        let dates = certificate.tbs_certificate().validity();
+        let (start, end) = (dates.not_before.to_unix_duration(), dates.not_after.to_unix_duration());
+        let notice = Self::NOTICE_MAX.min(end.saturating_sub(start) / Self::LIFETIME_PER_NOTICE);
+        Ok(Self { expires: UNIX_EPOCH + end, renewal_due: UNIX_EPOCH + (end - notice) })
+    }
+
+    fn and(self, other: Self) -> Self {
+        Self { expires: self.expires.min(other.expires), renewal_due: self.renewal_due.min(other.renewal_due) }
+    }
 }
 
 /// Blames the file that has to change for a host's own chain to be accepted.
@@ -229,6 +257,9 @@ fn certified_key(chain: Vec<CertificateDer<'static>>, pem: &[u8]) -> Result<Cert
 
 impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Credentials").field("mode", &self.mode).field("expires", &self.expires).finish_non_exhaustive()
+        f.debug_struct("Credentials")
+            .field("mode", &self.mode)
+            .field("expires", &self.expires())
+            .finish_non_exhaustive()
     }
 }
