@@ -227,6 +227,11 @@ pub trait AnyCompletion: Send + Sync + fmt::Debug {
         None
     }
 
+    /// Whether all of `slots` have an outcome. Only reads need to tell.
+    fn is_resolved(&self, _slots: Range<u32>) -> bool {
+        false
+    }
+
     /// The measurement of the requests, if they have one.
     fn measurement(&self) -> Option<&Measured> {
         None
@@ -252,6 +257,10 @@ impl<T: Send + 'static> AnyCompletion for Completion<T> {
 
     fn last_begun(&self) -> Option<u32> {
         self.begun.load(Ordering::Relaxed).checked_sub(1)
+    }
+
+    fn is_resolved(&self, slots: Range<u32>) -> bool {
+        !self.inner.lock().range(slots).iter().rev().any(|slot| matches!(slot, Slot::Waiting(_)))
     }
 
     fn measurement(&self) -> Option<&Measured> {

@@ -159,6 +159,8 @@ pub enum Update {
     },
     /// Like [`Update::Delete`], unless the cursor has a later generation than this. Needs feature level 2.
     DeleteGeneration(StreamPosition),
+    /// Discards the changes of a cursor that still has this generation, as if it had exceeded its bound. Needs feature level 4.
+    Expire(StreamPosition),
 }
 
 /// The reason why an operation on a cursor changed or returned nothing.

@@ -161,7 +161,12 @@ pub trait Machine: Send + Sized + 'static {
 /// Answers queries concurrently with applies, without locking the state machine.
 pub trait Lookups: Send + Sync {
     /// Answers queries.
-    fn lookup(&self, reads: Box<dyn AnyReads>);
+    fn lookup(&self, reads: Box<dyn AnyReads>) {
+        self.lookup_slice(reads, TimeSlice::UNLIMITED);
+    }
+
+    /// Like [`Lookups::lookup`], but returns the batch if `slice` ends before all of it is answered.
+    fn lookup_slice(&self, reads: Box<dyn AnyReads>, slice: TimeSlice<'_>) -> Option<Box<dyn AnyReads>>;
 }
 
 /// A point-in-time view of a state machine, saved while later entries are applied.

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A group's tasks run in order. They wait while its state machine recovers or is saved under its lock.
 //! - A stalled call or a long lookup blocks its thread and its group. The worker's other groups continue on a spare thread
-//!   (see `mailbox::apply_queue` and `state::stalls`).
+//!   (see `mailbox::apply_queue` and `state::stalls`). So does its own group, if its kind has concurrent lookups.
 //! - At most one save and one stream of a view run alongside the applies. A recovery waits for both, and aborts the
 //!   stream, whose state is obsolete.
 //! - A state machine is closed after its last task.
@@ -29,7 +29,7 @@ use crate::util::{Work, Worker};
 use longboat_raft::{Index, Run, SnapshotMeta, Time};
 use longboat_rsm::measure::Measured;
 use longboat_rsm::snapshot::{Content, Prepared, SavedSnapshot, SnapshotHeader};
-use longboat_rsm::{DynMachine, MachineError, MachineKind, RequestError, TimeSlice, panic_text};
+use longboat_rsm::{AnyReads, DynMachine, MachineError, MachineKind, RequestError, TimeSlice, panic_text};
 use parking_lot::MutexGuard;
 use std::ops::Range;
 use std::panic::AssertUnwindSafe;
@@ -126,7 +126,10 @@ impl ApplyWorker {
     fn run_items(&self, shared: &Arc<GroupShared>, items: &mut ApplyItems, round: &mut Round) {
         let (machine, start, mut guard) = (&shared.machine, round.now, None);
         while let Some(mut item) = items.front_mut() {
-            if guard.is_none() {
+            let is_concurrent = item.is_concurrent_on(shared);
+            if is_concurrent {
+                guard = None;
+            } else if guard.is_none() {
                 guard = Some(machine.lock());
             }
             let failed = shared.refusal().or_else(|| state_lost(shared, item));
@@ -142,7 +145,11 @@ impl ApplyWorker {
             if item.is_lookup() {
                 self.host.stalls.watch_lookups();
             }
-            let outcome = self.run_item(shared, &mut guard, item, failed);
+            let outcome = if is_concurrent {
+                self.read_concurrently(shared, items, failed)
+            } else {
+                self.run_item(shared, &mut guard, item, failed)
+            };
             if !outcome.continues {
                 items.drop_front();
             }
@@ -170,6 +177,42 @@ impl ApplyWorker {
                 *items = back.into();
             }
         }
+    }
+
+    /// Runs a slice of the first item, which has reads. The queue keeps the others meanwhile, in case a lookup is long.
+    fn read_concurrently(
+        &self,
+        shared: &Arc<GroupShared>,
+        items: &mut ApplyItems,
+        failed: Option<RequestError>,
+    ) -> Outcome {
+        let Some(ApplyItem::Reads(needed, reads)) = items.pop_front() else { unreachable!("the caller has checked") };
+        self.queue().begin_lookup(self.runner, shared, items);
+        let (rest, reads_answered) = self.read(shared, None, (needed, reads), failed);
+        self.queue().end_lookup(self.runner, items);
+        if let Some(rest) = rest {
+            *items = std::iter::once(rest).chain(items.take()).collect();
+        }
+        Outcome { continues: true, starts_job: false, reads_answered }
+    }
+
+    /// Answers a slice of reads. Returns the item that continues them, or else their number.
+    fn read(
+        &self,
+        shared: &GroupShared,
+        locked: Option<&dyn DynMachine>,
+        (needed, reads): (Index, Box<dyn AnyReads>),
+        failed: Option<RequestError>,
+    ) -> (Option<ApplyItem>, u64) {
+        let (slice, count) = (TimeSlice::new(&*self.host.clock, SLICE_NANOS, u32::MAX), reads.len() as u64);
+        if let Some(error) = failed {
+            reads.fail(&error);
+        } else if let Some(left) = shared.lookup_slice(locked, needed, reads, slice) {
+            return (Some(ApplyItem::Reads(needed, left)), 0);
+        }
+        shared.published.reads_done.fetch_add(1, Ordering::Release);
+        shared.published.count_reads(count);
+        (None, count)
     }
 
     /// Runs one item, or a slice of it. What is left of it takes its place.
@@ -225,20 +268,7 @@ impl ApplyWorker {
                 runner.map(|runner| runner.run(task)).is_some()
             }
             ApplyItem::Reads(needed, reads) => {
-                let slice = TimeSlice::new(&*self.host.clock, SLICE_NANOS, u32::MAX);
-                let count = reads.len() as u64;
-                match failed {
-                    None => {
-                        let left = shared.lookup_slice(locked, needed, reads, slice);
-                        rest = left.map(|reads| ApplyItem::Reads(needed, reads));
-                    }
-                    Some(error) => reads.fail(&error),
-                }
-                if rest.is_none() {
-                    shared.published.reads_done.fetch_add(1, Ordering::Release);
-                    shared.published.count_reads(count);
-                    reads_answered = count;
-                }
+                (rest, reads_answered) = self.read(shared, Some(&*locked), (needed, reads), failed);
                 false
             }
             ApplyItem::Save(task) => {
@@ -539,6 +569,9 @@ impl ApplyWorker {
     /// Runs the remaining tasks of the group in which this runner was replaced, since it may stall again, then returns
     /// the group to the successor.
     fn finish_group(&self, shared: &Arc<GroupShared>) {
+        if self.queue().end_side_lookup(self.runner) {
+            return shared.resume_close();
+        }
         while let Some(mut items) = self.queue().give_back(self.runner, shared) {
             let now = self.host.clock.now();
             self.host.stalls.progressed(ReplicaKey::of(shared), now);

@@ -91,6 +91,11 @@ pub enum LogHold {
     },
     /// Automatic compaction is disabled: the log is compacted only on request.
     NotAutomatic,
+    /// A follower of a range is absent or behind, and the entries that it lacks are smaller than the range.
+    Follower {
+        /// The last entry that it is known to have.
+        index: Index,
+    },
 }
 
 /// The extent and retention of a group's log.

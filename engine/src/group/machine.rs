@@ -63,6 +63,11 @@ impl MachineHandle {
         self.kind
     }
 
+    /// Whether lookups need no lock.
+    pub(crate) fn has_concurrent_lookups(&self) -> bool {
+        self.lookups.is_some()
+    }
+
     /// Whether the user's state machine has type `S`.
     pub fn is<S: 'static>(&self) -> bool {
         self.machine_type == TypeId::of::<S>()
@@ -131,15 +136,25 @@ impl GroupShared {
         });
     }
 
-    /// Answers reads with the locked `machine` until `slice` ends. Returns the batch if any are left.
+    /// Answers reads until `slice` ends, with the locked `machine` or else concurrently. Returns the batch if any are left.
     pub(crate) fn lookup_slice(
         &self,
-        machine: &dyn DynMachine,
+        machine: Option<&dyn DynMachine>,
         needed: Index,
         reads: Box<dyn AnyReads>,
         slice: TimeSlice<'_>,
     ) -> Option<Box<dyn AnyReads>> {
-        self.guarded(needed, reads, |reads| machine.lookup_slice(reads, slice))?
+        self.guarded(needed, reads, |reads| {
+            if let Some(machine) = machine {
+                return machine.lookup_slice(reads, slice);
+            }
+            let in_use = MachineUse::for_lookup(self);
+            let Some(lookups) = in_use.as_ref().and_then(|_| self.machine.lookups.as_ref()?.upgrade()) else {
+                reads.fail(&self.refusal().unwrap_or(RequestError::Stopped));
+                return None;
+            };
+            lookups.lookup_slice(reads, slice)
+        })?
     }
 
     /// Calls `lookup` if the reads need the state machine and it has its state through `needed`. A lookup changes no

@@ -34,6 +34,8 @@ pub struct Published {
     pub(crate) origin_disputed: AtomicBool,
     /// The replica is removed, and runs only until its proposals have their results.
     pub(crate) awaits_last_results: AtomicBool,
+    /// A follower's catching up from the log is cheaper than from a snapshot. The state machine's owner sets this.
+    pub(crate) prefers_log: AtomicBool,
     /// The read chunks dequeued by the step worker, as of the last ready handling.
     pub(crate) reads_taken: AtomicU64,
     /// The read chunks answered by the apply worker.
@@ -48,6 +50,11 @@ impl Published {
     /// The current term.
     pub fn term(&self) -> Term {
         Term(self.term.load(Ordering::Acquire))
+    }
+
+    /// Sets whether a leader keeps its log for the followers that still need it, while its disk has room.
+    pub fn set_prefers_log(&self, prefers_log: bool) {
+        self.prefers_log.store(prefers_log, Ordering::Relaxed);
     }
 
     /// Whether the replica is removed, and will stop by itself once its proposals have their results.

@@ -7,6 +7,7 @@
 //! - One runner owns the queue. It checks ownership and takes a task under one lock, so a replaced runner takes none.
 //! - A group has one holder. Replacing a runner atomically marks its group as busy; the group's new tasks wait for the
 //!   replaced runner, which takes them when its call returns.
+//! - A runner that is replaced in a concurrent lookup does not hold its group. It only finishes that *side lookup*.
 //! - A group's order is preserved: items that a runner puts back to wait for a pool job precede those queued meanwhile.
 //! - A preempted group leaves the task queue with all of its items. Such groups take turns, one per round, so the other
 //!   groups wait for one time slice however long the backlogs are.
@@ -21,6 +22,9 @@ use longboat_raft::{GroupId, ReplicaId, plant};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+
+/// The most side lookups of one worker. A further long lookup holds its group, and so all the group's later lookups.
+const SIDE_LOOKUPS_MAX: usize = 16;
 
 /// Identifies one incarnation of a replica, by its IDs and address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -72,8 +76,12 @@ struct State {
     replaced: (u64, u64),
     /// The replica of the running task.
     current: Option<ReplicaKey>,
-    /// Whether that task has a lookup.
+    /// Whether that task has a lookup that locks the state machine.
     has_lookup: bool,
+    /// Set while the owner is in a concurrent lookup, to the rest of its task if there is any.
+    behind_lookup: Option<Option<ApplyTask>>,
+    /// The side lookups, each with its runner.
+    side_lookups: Vec<(u64, Call)>,
     tasks: VecDeque<ApplyTask>,
     busy: Vec<Busy>,
     /// The preempted groups, in the order of their turns.
@@ -100,6 +108,8 @@ pub(crate) struct Call {
     pub(crate) begun: u64,
     pub(crate) who: ReplicaKey,
     pub(crate) has_lookup: bool,
+    /// It is in a concurrent lookup, which would become a side lookup.
+    pub(crate) can_step_aside: bool,
 }
 
 /// A sample of a worker that has waiting tasks.
@@ -230,7 +240,7 @@ impl ApplyQueue {
                 queue.busy[at].waiting.extend(task.items);
                 continue;
             }
-            let has_lookup = task.items.iter().any(ApplyItem::is_lookup);
+            let has_lookup = task.has_exclusive_lookup();
             queue.begun += 1;
             (queue.current, queue.has_lookup) = (Some(who), has_lookup);
             ApplyTask::prefetch(&queue.tasks);
@@ -280,7 +290,7 @@ impl ApplyQueue {
         queue.resume(at);
         queue.begun += 1;
         let task = queue.tasks.pop_front().expect("the group was just resumed");
-        queue.has_lookup = task.items.iter().any(ApplyItem::is_lookup);
+        queue.has_lookup = task.has_exclusive_lookup();
         Next::Task(task)
     }
 
@@ -306,7 +316,39 @@ impl ApplyQueue {
     /// The call that the owner is in.
     pub(crate) fn call(&self) -> Option<Call> {
         let queue = self.0.lock();
-        queue.current.map(|who| Call { begun: queue.begun, who, has_lookup: queue.has_lookup })
+        let is_concurrent = queue.behind_lookup.is_some();
+        let can_step_aside = is_concurrent && queue.side_lookups.len() < SIDE_LOOKUPS_MAX;
+        let has_lookup = queue.has_lookup || is_concurrent;
+        queue.current.map(|who| Call { begun: queue.begun, who, has_lookup, can_step_aside })
+    }
+
+    /// Takes the `items` that follow a concurrent lookup, unless `runner` was replaced.
+    pub(crate) fn begin_lookup(&self, runner: u64, shared: &Arc<GroupShared>, items: &mut ApplyItems) {
+        let mut queue = self.0.lock();
+        if queue.owner == runner {
+            let rest =
+                (!items.is_empty()).then(|| ApplyTask { shared: Arc::clone(shared), items: std::mem::take(items) });
+            queue.behind_lookup = Some(rest);
+        }
+    }
+
+    /// Returns those items, unless `runner` was replaced.
+    pub(crate) fn end_lookup(&self, runner: u64, items: &mut ApplyItems) {
+        let mut queue = self.0.lock();
+        if queue.owner == runner
+            && let Some(Some(rest)) = queue.behind_lookup.take()
+        {
+            *items = rest.items;
+        }
+    }
+
+    /// Forgets the side lookup of a replaced runner. Returns whether it had one.
+    pub(crate) fn end_side_lookup(&self, runner: u64) -> bool {
+        self.0.lock().side_lookups.extract_if(.., |(of, _)| *of == runner).count() > 0
+    }
+
+    pub(crate) fn has_side_lookup(&self, call: Call) -> bool {
+        self.0.lock().side_lookups.iter().any(|(_, running)| *running == call)
     }
 
     /// Replaces the runner if it is still in `call`, and returns the successor's number. A call ends when its group is
@@ -318,14 +360,22 @@ impl ApplyQueue {
         if queue.busy_at(call.who).is_some() && !plant::is("waiting-group-held-twice") {
             return None;
         }
-        if queue.begun != call.begun || queue.current.take_if(|who| *who == call.who).is_none() {
+        let has_returned = queue.begun != call.begun || (call.can_step_aside && queue.behind_lookup.is_none());
+        if has_returned || queue.current.take_if(|who| *who == call.who).is_none() {
             return None;
         }
-        if !plant::is("hanging-group-not-busy") {
-            let holder = Holder::Runner { of: queue.owner, job_ended: false };
-            queue.busy.push(Busy { who: call.who, holder, waiting: VecDeque::new() });
+        let (runner, rest) = (queue.owner, queue.behind_lookup.take().flatten());
+        if call.can_step_aside {
+            queue.side_lookups.push((runner, call));
+            rest.into_iter().for_each(|task| queue.tasks.push_front(task));
+        } else {
+            if !plant::is("hanging-group-not-busy") {
+                let holder = Holder::Runner { of: runner, job_ended: false };
+                let waiting = rest.into_iter().flat_map(|task| task.items).collect();
+                queue.busy.push(Busy { who: call.who, holder, waiting });
+            }
+            queue.replaced = (queue.progress, queue.stalled_calls() + 1);
         }
-        queue.replaced = (queue.progress, queue.stalled_calls() + 1);
         queue.owner += 1;
         Some(queue.owner)
     }
@@ -410,7 +460,7 @@ impl ApplyQueue {
     /// The replicas whose state machines are held by a call, a replaced runner or a job.
     pub(crate) fn in_use(&self) -> Vec<(GroupId, ReplicaId)> {
         let queue = self.0.lock();
-        let calls = queue.current.iter().copied();
+        let calls = queue.current.iter().copied().chain(queue.side_lookups.iter().map(|(_, call)| call.who));
         let held = queue
             .busy
             .iter()
@@ -424,7 +474,8 @@ impl ApplyQueue {
     pub(crate) fn clear(&self) {
         let mut queue = self.0.lock();
         // Replaced runners stay replaced.
-        let empty = State { owner: queue.owner, begun: queue.begun, ..State::default() };
+        let side_lookups = std::mem::take(&mut queue.side_lookups);
+        let empty = State { owner: queue.owner, begun: queue.begun, side_lookups, ..State::default() };
         let gone = std::mem::replace(&mut *queue, empty);
         drop(queue);
         drop(gone);

@@ -196,6 +196,11 @@ pub struct ApplyTask {
 }
 
 impl ApplyTask {
+    /// Whether it has a lookup that locks the state machine.
+    pub(crate) fn has_exclusive_lookup(&self) -> bool {
+        self.items.iter().any(|item| item.is_lookup() && !item.is_concurrent_on(&self.shared))
+    }
+
     /// Prefetches for the tasks that follow the first one: the group of a later one, and the state machine of the next.
     #[inline]
     pub(crate) fn prefetch(upcoming: &VecDeque<Self>) {
@@ -254,6 +259,11 @@ impl ApplyItem {
             Self::Run(run, _) => run.is_check(),
             other => matches!(other, Self::Reads(..)),
         }
+    }
+
+    /// Whether it runs without the lock of the replica's state machine.
+    pub(crate) fn is_concurrent_on(&self, shared: &GroupShared) -> bool {
+        matches!(self, Self::Reads(..)) && shared.machine.has_concurrent_lookups()
     }
 
     /// Whether it completes requests of this replica's clients.

@@ -25,6 +25,8 @@ struct Holds {
     last_number: u64,
     /// The target of a compaction that a hold has postponed.
     postponed: Option<Index>,
+    /// That hold was for a follower that is behind.
+    awaits_follower: bool,
 }
 
 #[derive(Debug)]
@@ -46,9 +48,14 @@ impl LogRetention {
         is_new
     }
 
-    pub(super) fn postpone(&mut self, wanted: Index) {
+    pub(super) fn postpone(&mut self, wanted: Index, awaits_follower: bool) {
         let holds = self.holds.get_or_insert_default();
-        holds.postponed = holds.postponed.max(Some(wanted));
+        (holds.postponed, holds.awaits_follower) = (holds.postponed.max(Some(wanted)), awaits_follower);
+    }
+
+    /// The target of a compaction that waits for a follower.
+    pub(super) fn postponed_for_follower(&self) -> Option<Index> {
+        self.holds.as_ref().filter(|holds| holds.awaits_follower)?.postponed
     }
 
     pub(super) fn has_postponed(&self) -> bool {

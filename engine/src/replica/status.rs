@@ -390,6 +390,10 @@ impl Replica {
                 format!("a follower is catching up from the snapshot at index {index}"),
                 "wait for the follower, and check its link and the snapshot rate limits",
             ),
+            LogHold::Follower { index } => (
+                format!("a follower needs the entries after index {index}"),
+                "start the follower's host, or wait until it has caught up",
+            ),
             _ if !self.config.auto_compaction => (
                 "disable_auto_compaction is set".into(),
                 "run `longboat compact GROUP`, or clear disable_auto_compaction",

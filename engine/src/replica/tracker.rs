@@ -414,14 +414,18 @@ impl Tracker {
         }
     }
 
-    /// Records the applied index and the number of answered read chunks.
+    /// Records the applied index and the number of answered read chunks. Later requests may overtake a long lookup.
     pub fn applied(&mut self, applied: Index, reads_done: u64) {
-        let over = |h: &Handed| match h.reads {
+        let is_over = |h: &Handed| match h.reads {
             None => h.through <= applied,
-            Some(number) => number <= reads_done,
+            Some(_) => h.results.is_resolved(h.slots.clone()),
         };
-        while self.handed.front().is_some_and(over) {
+        let is_due = |h: &Handed| h.reads.is_none_or(|number| number <= reads_done);
+        while self.handed.front().is_some_and(|h| is_due(h) && is_over(h)) {
             self.handed.drop_front();
+        }
+        if self.handed.front().is_some_and(|h| h.reads.is_some() && (is_due(h) || h.through < applied)) {
+            self.handed.retain_mut(|h| !is_over(h));
         }
         if self.is_emptied() {
             self.deadline = None;
@@ -459,7 +463,7 @@ impl Tracker {
         }
     }
 
-    /// Extends the deadline of the read whose lookup is running, and returns whether there is one. The reads behind it can
+    /// Extends the deadlines of the reads whose lookups are running, and returns whether there are any. Those that wait can
     /// be answered elsewhere.
     pub(crate) fn extend_running_read(&mut self, now: Time) -> bool {
         let mut is_running = false;

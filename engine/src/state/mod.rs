@@ -11,6 +11,7 @@ pub mod snapshots;
 pub mod stalls;
 mod status;
 pub mod storage_reads;
+pub mod store_writes;
 mod upgrade;
 mod vitals;
 

@@ -6,7 +6,8 @@
 //! fails instead of waiting.
 //!
 //! A lookup cannot be preempted either, and a scan may take seconds. So a *long lookup* loses its worker in the same way,
-//! but after milliseconds and without a report, unless it goes on to stall.
+//! but after milliseconds and without a report, unless it goes on to stall. A side lookup delays nothing, so it is reported
+//! only much later.
 //!
 //! This module only decides; the driver of the workers manages the threads.
 
@@ -27,6 +28,9 @@ use std::thread::Thread;
 pub(crate) const LONG_LOOKUP_NANOS: u64 = 6_000_000;
 /// The most long lookups that have a thread to themselves.
 const LONG_LOOKUPS_MAX: usize = 16;
+
+/// A side lookup has stalled after this many times `apply_stall`.
+const SIDE_LOOKUP_PATIENCE: u64 = 60;
 
 /// A stalled state machine call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -159,7 +163,9 @@ impl Stalls {
 
     /// Records that the call returned before its worker was replaced, or that no thread could be spawned.
     pub(crate) fn not_replaced(&self, host: &HostShared, stalled: &Stalled) {
-        self.returned(host, stalled.call.who);
+        if !stalled.call.can_step_aside {
+            self.returned(host, stalled.call.who);
+        }
     }
 
     /// Whether the call's worker waits for it, for lack of a spare.
@@ -193,12 +199,21 @@ pub struct StallWatch {
     host: Arc<HostShared>,
     /// Each apply worker's last observed call, and when it was first seen.
     seen: Vec<Option<(Stalled, Time)>>,
+    side_lookups: Vec<SideLookup>,
+}
+
+#[derive(Debug)]
+struct SideLookup {
+    worker: usize,
+    call: Call,
+    since: Time,
+    is_reported: bool,
 }
 
 impl StallWatch {
     /// A watch over all apply workers of the host.
     pub fn new(host: &Arc<HostShared>) -> Self {
-        Self { host: Arc::clone(host), seen: vec![None; host.mailboxes.all_apply().len()] }
+        Self { host: Arc::clone(host), seen: vec![None; host.mailboxes.all_apply().len()], side_lookups: Vec::new() }
     }
 
     /// Whether a lookup has begun since the last call or may become long, so that the next check is due soon.
@@ -211,6 +226,7 @@ impl StallWatch {
     pub fn look(&mut self, now: Time) -> Vec<(usize, Stalled)> {
         let host = Arc::clone(&self.host);
         host.stalls.review_lookups(&host, now);
+        self.review_side_lookups(now);
         let mut stalled = Vec::new();
         for (at, (inbox, seen)) in host.mailboxes.all_apply().iter().zip(&mut self.seen).enumerate() {
             let call = inbox.call();
@@ -224,6 +240,11 @@ impl StallWatch {
             let Some(call) = call else { continue };
             let (_, since) = *seen.get_or_insert((call, now));
             let is_replaced = match now.nanos_since(since) {
+                nanos if call.call.can_step_aside => {
+                    let lookup = SideLookup { worker: at, call: call.call, since, is_reported: false };
+                    self.side_lookups.extend((nanos >= LONG_LOOKUP_NANOS).then_some(lookup));
+                    nanos >= LONG_LOOKUP_NANOS
+                }
                 nanos if nanos >= host.config.apply_stall_nanos => host.stalls.takes_spare(&host, &call, since),
                 nanos => {
                     nanos >= LONG_LOOKUP_NANOS && call.call.has_lookup && host.stalls.takes_thread(call.call.who, since)
@@ -234,6 +255,20 @@ impl StallWatch {
             }
         }
         stalled
+    }
+
+    fn review_side_lookups(&mut self, now: Time) {
+        let host = &self.host;
+        self.side_lookups.retain_mut(|lookup| {
+            let is_running = host.mailboxes.apply(lookup.worker).queue.has_side_lookup(lookup.call);
+            if is_running && now.nanos_since(lookup.since) >= SIDE_LOOKUP_PATIENCE * host.config.apply_stall_nanos {
+                host.stalls.report(host, lookup.call.who, lookup.since, true);
+                lookup.is_reported = true;
+            } else if lookup.is_reported {
+                host.stalls.returned(host, lookup.call.who);
+            }
+            is_running
+        });
     }
 }
 

@@ -6,6 +6,7 @@ use crate::state::HostShared;
 use crate::state::flow::disk_space::DiskLevel;
 use crate::state::snapshots::disk_calls::DiskCalls;
 use crate::state::storage_reads::StorageReads;
+use crate::state::store_writes::StoreWrites;
 use crate::status::health::{HealthCause, HostHealth};
 use longboat_io::SharedDisk;
 use longboat_raft::{GroupId, Time};
@@ -19,6 +20,9 @@ const SYNCS_KEPT: usize = 5;
 /// The part of a sync's duration that its size explains, in nanoseconds per byte: 100 MB/s.
 const NANOS_PER_BYTE: u64 = 10;
 
+/// The feature level from which hosts know [`HealthCause::StoreStalled`].
+const STORE_STALL_LEVEL: u32 = 4;
+
 /// Shorter delays of the poller are normal on a busy machine, whatever the election timeout.
 const POLLER_STALL_NANOS_MIN: u64 = 300_000_000;
 
@@ -28,6 +32,7 @@ pub(crate) struct Vitals {
     pub(crate) snapshot_calls: DiskCalls,
     judged: AtomicU8,
     pub(crate) storage_reads: OnceLock<Arc<StorageReads>>,
+    pub(crate) store_writes: Arc<StoreWrites>,
     delays_proposals: AtomicBool,
     wants_disk_probe: AtomicBool,
     /// When the poller's next round is due, or zero before its first.
@@ -128,6 +133,11 @@ impl HostShared {
         Arc::clone(self.vitals.storage_reads.get_or_init(Arc::default))
     }
 
+    /// Where a shared store reports its writes.
+    pub fn store_writes(&self) -> Arc<StoreWrites> {
+        Arc::clone(&self.vitals.store_writes)
+    }
+
     /// Whether the poller is so late that it counts as stalled. It cannot report that itself.
     pub fn has_stalled_poller(&self, now: Time) -> bool {
         let (due, timeout) = (self.vitals.poll_at.load(Relaxed), self.peers.shortest_timeout().unwrap_or(u64::MAX));
@@ -153,6 +163,9 @@ impl HostShared {
             DiskLevel::Full => HostHealth::Unfit(HealthCause::LowDiskSpace),
             _ if self.leadership.is_draining() => HostHealth::Degraded(HealthCause::Draining),
             DiskLevel::Low => HostHealth::Degraded(HealthCause::LowDiskSpace),
+            _ if judged.cause() == Some(HealthCause::StoreStalled) && self.finalized_level() < STORE_STALL_LEVEL => {
+                HostHealth::Degraded(HealthCause::SlowDisk)
+            }
             DiskLevel::Enough => judged,
         }
     }

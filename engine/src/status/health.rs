@@ -43,6 +43,8 @@ named_enum! {
         Failed = "failed",
         /// A call in its snapshot directory does not return, or did not a moment ago. Its log may still work.
         SnapshotsStalled = "snapshots_stalled",
+        /// The RocksDB of its range store stops or throttles writes, or did a moment ago. Its log may still work.
+        StoreStalled = "store_stalled",
     }
 }
 
@@ -102,6 +104,7 @@ impl HealthCause {
             Self::SlowDisk | Self::DiskStalled | Self::SnapshotsStalled => {
                 "check its disk; if that does not recover, run `longboat decommission HOST`"
             }
+            Self::StoreStalled => "its compactions cannot keep up; lower the write rate, add hosts, or check its disk",
             Self::WorkerStalled => "run `longboat status` there to look for stalled state machines, or restart it",
             Self::Unreachable => "check its process and the network",
             Self::Lagging => "check its network link and its disk",

@@ -29,12 +29,6 @@ pub enum ApplyItem {
     Alone(u32),
 }
 
-impl ApplyItem {
-    pub fn is_lookup(&self) -> bool {
-        false
-    }
-}
-
 /// The state machine operations that a runner performs.
 pub trait Machines {
     /// Runs an item.
@@ -56,6 +50,10 @@ pub struct ApplyTask {
 
 impl ApplyTask {
     pub fn prefetch(_upcoming: &VecDeque<Self>) {}
+
+    pub fn has_exclusive_lookup(&self) -> bool {
+        false
+    }
 }
 
 pub type ApplyItems = Vec<ApplyItem>;

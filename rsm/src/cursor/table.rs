@@ -209,12 +209,19 @@ impl Table {
                 }
                 self.create(name, lag_bytes_max, here, here)?;
             }
-            Update::AckGeneration { generation, .. } | Update::DeleteGeneration(generation)
+            Update::AckGeneration { generation, .. }
+            | Update::DeleteGeneration(generation)
+            | Update::Expire(generation)
                 if self.cursors.get(name).is_some_and(|cursor| cursor.generation > generation) =>
             {
                 return Err(Refusal::Stale);
             }
             Update::Ack(through) | Update::AckGeneration { through, .. } => self.ack(name, through, here)?,
+            Update::Expire(_) => {
+                // Its consumer may have caught up meanwhile.
+                let is_behind = self.info(name)?.lag_bytes > 0;
+                self.cursors.entry(name.to_owned()).and_modify(|cursor| cursor.expired |= is_behind);
+            }
             Update::Delete | Update::DeleteGeneration(_) => {
                 let before = self.info(name)?;
                 self.cursors.remove(name);

@@ -293,12 +293,13 @@ fn the_fixture_with_a_generation_and_a_fence_is_read_and_written_unchanged() {
 }
 
 #[test]
-fn the_entries_of_feature_level_2_are_read_and_written_unchanged() {
+fn the_entries_of_feature_levels_2_and_4_are_read_and_written_unchanged() {
     let create = Update::CreateOnce { lag_bytes_max: 9, fence: at(2), is_retry: true };
     let ack = Update::AckGeneration { generation: at(2), through: at(4) };
-    let fixtures: [(_, &[u8]); 3] = [
+    let fixtures: [(_, &[u8]); 4] = [
         (create, b"\x08\x06\x12\x01a\x20\x09\x28\x01\x42\x04\x08\x01\x10\x02\x48\x01"),
         (ack, b"\x08\x02\x12\x01a\x1a\x04\x08\x01\x10\x04\x28\x01\x42\x04\x08\x01\x10\x02"),
+        (Update::Expire(at(2)), b"\x08\x08\x12\x01a\x28\x01\x42\x04\x08\x01\x10\x02"),
         (Update::DeleteGeneration(at(2)), b"\x08\x07\x12\x01a\x28\x01\x42\x04\x08\x01\x10\x02"),
     ];
     for (update, bytes) in fixtures {

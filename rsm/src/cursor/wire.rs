@@ -90,6 +90,7 @@ fn update_message(name: &str, update: Update) -> pb::Request {
         Update::DeleteGeneration(generation) => {
             pb::Request { operation: 7, condition: Some(generation.into()), ..named }
         }
+        Update::Expire(generation) => pb::Request { operation: 8, condition: Some(generation.into()), ..named },
     }
 }
 
@@ -114,6 +115,7 @@ fn parse_request(message: pb::Request) -> Option<Request> {
             Request::Update(name, Update::CreateOnce { lag_bytes_max: limit, fence: condition?, is_retry: flag })
         }
         7 => Request::Update(name, Update::DeleteGeneration(condition?)),
+        8 => Request::Update(name, Update::Expire(condition?)),
         _ => return None,
     })
 }

@@ -212,12 +212,6 @@ impl<M: ConcurrentMachine> Applies for Concurrent<M> {
 struct ViewCell<M: ConcurrentMachine>(RwLock<Arc<M::View>>);
 
 impl<M: ConcurrentMachine> Lookups for ViewCell<M> {
-    fn lookup(&self, reads: Box<dyn AnyReads>) {
-        self.lookup_slice(reads, TimeSlice::UNLIMITED);
-    }
-}
-
-impl<M: ConcurrentMachine> ViewCell<M> {
     fn lookup_slice(&self, reads: Box<dyn AnyReads>, slice: TimeSlice<'_>) -> Option<Box<dyn AnyReads>> {
         let view = Arc::clone(&self.0.read());
         Reads::<Concurrent<M>>::answer(reads, slice, |query| {

@@ -335,12 +335,6 @@ impl<M: DiskMachine> Applies for OnDisk<M> {
 struct ReaderCell<M: DiskMachine>(RwLock<Option<Arc<M::Reader>>>);
 
 impl<M: DiskMachine> Lookups for ReaderCell<M> {
-    fn lookup(&self, reads: Box<dyn AnyReads>) {
-        self.lookup_slice(reads, TimeSlice::UNLIMITED);
-    }
-}
-
-impl<M: DiskMachine> ReaderCell<M> {
     fn lookup_slice(&self, reads: Box<dyn AnyReads>, slice: TimeSlice<'_>) -> Option<Box<dyn AnyReads>> {
         let reader = self.0.read().clone();
         Reads::<OnDisk<M>>::answer(reads, slice, |query| {

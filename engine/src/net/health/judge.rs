@@ -23,6 +23,8 @@ const WORKER_STALL_NANOS_MIN: u64 = 300 * MILLI;
 const DISK_STALL_NANOS_MIN: u64 = 500 * MILLI;
 /// The time for which a call in the snapshot directory must hang. It is long, since one may sync or delete a large file.
 const SNAPSHOT_STALL_NANOS: u64 = 10_000 * MILLI;
+/// The time for which a shared store must stop or throttle its writes. A flush alone may stop them for a second.
+const STORE_STALL_NANOS: u64 = 2000 * MILLI;
 /// A write has not stalled before it has taken this many times as long as those of the peers.
 const DISK_STALL_FACTOR: u64 = 2;
 /// The time, and the further syncs, for which a disk must look slow.
@@ -50,6 +52,7 @@ pub(super) struct Sample {
     /// The time after which an apply worker leaves a state machine call to a spare thread.
     pub(super) apply_stall_nanos: u64,
     pub(super) snapshots: Progress,
+    pub(super) store: Progress,
     pub(super) storage_reads: Vec<Progress>,
     /// The number of syncs so far, their recent latency, and that of the peers.
     pub(super) syncs: u64,
@@ -86,6 +89,7 @@ pub(super) struct Judge {
     steps: Vec<Waiting>,
     applies: Vec<Waiting>,
     snapshots: Waiting,
+    store: Waiting,
     storage_reads: Vec<Waiting>,
     /// Since when the disk has looked slow, and the number of syncs then.
     slow_since: Option<(Time, u64)>,
@@ -112,7 +116,7 @@ impl Judge {
             .iter()
             .chain(&self.applies)
             .chain(&self.storage_reads)
-            .chain([&self.disk, &self.snapshots])
+            .chain([&self.disk, &self.snapshots, &self.store])
             .any(|part| part.nanos > 0)
     }
 
@@ -138,9 +142,10 @@ impl Judge {
         let stall = self.find_stall(now, timeout, sample).map(HostHealth::Unfit);
         let slow = self.is_slow(now, sample).then_some(HealthCause::SlowDisk);
         let hung = (self.snapshots.nanos >= SNAPSHOT_STALL_NANOS).then_some(HealthCause::SnapshotsStalled);
+        let store = (self.store.nanos >= STORE_STALL_NANOS).then_some(HealthCause::StoreStalled);
         let calm_nanos = self.symptom_at.map_or(u64::MAX, |at| now.nanos_since(at));
         let recovery_nanos = (RECOVERY_TIMEOUTS * timeout).min(RECOVERY_NANOS_MAX) << self.relapses;
-        self.health = match stall.or(hung.or(slow).map(HostHealth::Degraded)) {
+        self.health = match stall.or(hung.or(slow).or(store).map(HostHealth::Degraded)) {
             Some(symptom) => {
                 if self.health.is_fit() {
                     let is_relapse = calm_nanos < recovery_nanos + RELAPSE_NANOS;
@@ -159,6 +164,7 @@ impl Judge {
         let elapsed = now.nanos_since(std::mem::replace(&mut self.sampled_at, now)).min(timeout / 2);
         self.disk.observe(sample.disk, elapsed);
         self.snapshots.observe(sample.snapshots, elapsed);
+        self.store.observe(sample.store, elapsed);
         let applies = sample.applies.iter().map(|backlog| backlog.map(|backlog| backlog.progress)).collect();
         for (parts, seen) in [
             (&mut self.steps, &sample.steps),
@@ -194,7 +200,10 @@ impl Judge {
 
     fn is_slow(&mut self, now: Time, sample: &Sample) -> bool {
         // After a stall too, so that a slow disk that stalls now and then never counts as recovering.
-        let was_slow = self.health.cause().is_some_and(|cause| cause != HealthCause::WorkerStalled);
+        let was_slow = self
+            .health
+            .cause()
+            .is_some_and(|cause| !matches!(cause, HealthCause::WorkerStalled | HealthCause::StoreStalled));
         let nanos = sample.sync_nanos << u32::from(was_slow);
         // A slow disk does not recover by losing sight of its peers.
         let is_slow = self.health.cause() == Some(HealthCause::SlowDisk);
@@ -261,6 +270,14 @@ mod tests {
         let (judge, stalled) = (&mut Judge::default(), HostHealth::Unfit(HealthCause::WorkerStalled));
         assert_eq!((run(judge, 1_900, &blocked(1)), run(judge, 200, &blocked(1))), (HostHealth::Fit, stalled));
         assert_eq!(run(&mut Judge::default(), 100, &blocked(2)), stalled);
+    }
+
+    #[test]
+    fn a_store_has_stalled_once_its_writes_make_no_progress_for_two_seconds() {
+        let (judge, stuck) = (&mut Judge::default(), Sample { store: Some(1), ..syncs(1, 1) });
+        assert_eq!(run(judge, 1_900, &stuck), HostHealth::Fit);
+        assert_eq!(run(judge, 300, &stuck), HostHealth::Degraded(HealthCause::StoreStalled));
+        assert_eq!(run(judge, 5_100, &syncs(1, 1)), HostHealth::Fit);
     }
 
     #[test]

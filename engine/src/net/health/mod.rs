@@ -70,6 +70,7 @@ impl HealthWatch {
             applies: host.mailboxes.all_apply().iter().map(|inbox| inbox.backlog()).collect(),
             apply_stall_nanos: host.config.apply_stall_nanos,
             snapshots: host.vitals.snapshot_calls.oldest(),
+            store: host.vitals.store_writes.progress(),
             storage_reads: host.vitals.storage_reads.get().map(|reads| reads.progress()).unwrap_or_default(),
             syncs: host.vitals.syncs(),
             sync_nanos: host.vitals.sync_nanos(),

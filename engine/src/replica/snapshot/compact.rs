@@ -1,7 +1,7 @@
 //! Step 4 of a snapshot: log compaction. Every compaction is decided in [`Replica::begin_compaction`].
 //!
 //! Invariant: the log is compacted only through a snapshot whose record is durable or in the same update, and never
-//! past an entry that a pin, a fallback snapshot or a follower's install needs.
+//! past an entry that a pin, a fallback snapshot or a follower's install needs. A range also keeps what a follower lacks.
 
 use crate::events::ReplicaEvent;
 use crate::group::admin::Reply;
@@ -14,7 +14,7 @@ use crate::replica::context::StepContext;
 use crate::snapshot::SnapshotIo;
 use crate::state::flow::disk_space::DiskLevel;
 use longboat_logdb::Update;
-use longboat_raft::{Index, LogPos, Progress};
+use longboat_raft::{Index, LogPos, Progress, Role};
 use longboat_rsm::{RequestError, SnapshotRefusal, Stage};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -35,7 +35,7 @@ impl Replica {
     fn begin_compaction(&mut self, wanted: Index) -> Option<LogPos> {
         let to = self.hold().map_or(wanted, |(bound, _)| wanted.min(bound));
         if to < wanted {
-            self.retention.postpone(wanted);
+            self.retention.postpone(wanted, self.follower_floor().is_some_and(|floor| floor < wanted));
         }
         let term = self.core.term_at(to).filter(|_| to > self.core.start().index)?;
         self.retention.advance(to).then_some(LogPos::new(term, to))
@@ -68,7 +68,10 @@ impl Replica {
 
     /// Whether a postponed compaction was held for a follower that has caught up since.
     pub(crate) fn can_resume_compaction(&self) -> bool {
-        self.retention.has_postponed() && self.sending.has_caught_up(|to| self.core.progress(to).map(Progress::matched))
+        let is_released = |wanted| self.follower_floor().is_none_or(|floor| floor >= wanted);
+        self.retention.has_postponed()
+            && (self.sending.has_caught_up(|to| self.core.progress(to).map(Progress::matched))
+                || self.retention.postponed_for_follower().is_some_and(is_released))
     }
 
     fn compact(&mut self, cx: &mut StepContext, wanted: Index, reply: Option<Reply<Compacted>>) {
@@ -125,7 +128,20 @@ impl Replica {
         let pinned = pinned.map(|index| (index.prev(), LogHold::Pinned { index }));
         let older = self.cold.older.first().map(|&index| (index, LogHold::OlderSnapshot { index }));
         let sent = self.sending.floor().map(|index| (index, LogHold::Install { index }));
-        pinned.into_iter().chain(older).chain(sent).min_by_key(|(bound, _)| *bound)
+        let behind = self.follower_floor().map(|index| (index, LogHold::Follower { index }));
+        pinned.into_iter().chain(older).chain(sent).chain(behind).min_by_key(|(bound, _)| *bound)
+    }
+
+    /// The lowest index from which a follower can still catch up, if this replica leads and keeps its log for that.
+    fn follower_floor(&self) -> Option<Index> {
+        let (shared, start) = (&self.shared, self.core.start().index);
+        let is_kept = self.core.role() == Role::Leader
+            && shared.published.prefers_log.load(Ordering::Relaxed)
+            && shared.host.budgets.disk().has_room_for_logs();
+        let others = self.core.membership().replicas().filter(|id| is_kept && *id != self.config.replica);
+        let matched = others.filter_map(|id| Some(self.core.progress(id)?.matched()));
+        // A new leader does not know what an absent follower has.
+        matched.filter(|index| index.is_zero() || *index >= start).map(|index| index.max(start)).min()
     }
 
     /// The configured compaction index for the newest recorded snapshot, ignoring holds.

@@ -21,6 +21,8 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 const RELIEF_PERCENT: u64 = 125;
 /// The time above a threshold after which its restriction is lifted anyway: a small volume may never have more space.
 const RELIEF_NANOS: u64 = 3_000_000_000;
+/// The free space that logs for absent followers leave, however small the reserve is.
+const LOG_ROOM_BYTES_MIN: u64 = 256 << 20;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum DiskLevel {
@@ -74,6 +76,17 @@ impl DiskSpace {
     /// Whether the log store should free space. This starts early enough that garbage alone causes no refusals.
     pub(crate) fn needs_reclaim(&self) -> bool {
         self.needs_reclaim.load(Ordering::Relaxed)
+    }
+
+    /// Whether logs may be kept for absent followers.
+    pub(crate) fn has_room_for_logs(&self) -> bool {
+        self.free_bytes.load(Ordering::Relaxed) >= (4 * self.reserve_bytes).max(LOG_ROOM_BYTES_MIN)
+    }
+
+    /// The free space that new replicas may use, once it is measured. Negative if the host should have fewer.
+    pub fn spare_bytes(&self) -> Option<i64> {
+        let free_bytes = i64::try_from(self.free_bytes()?).unwrap_or(i64::MAX);
+        Some(free_bytes.saturating_sub_unsigned(2 * self.reserve_bytes))
     }
 
     /// The free space below which snapshots are aborted.

@@ -179,7 +179,10 @@ impl HostHealth {
     /// hosts have stalled together, the first to be fit again would get them all.
     pub(crate) fn sheds_leaders(self) -> bool {
         self.willingness() == Willingness::Unwilling
-            || matches!(self, Self::Degraded(HealthCause::SlowDisk | HealthCause::SnapshotsStalled))
+            || matches!(
+                self,
+                Self::Degraded(HealthCause::SlowDisk | HealthCause::SnapshotsStalled | HealthCause::StoreStalled)
+            )
     }
 }
 

@@ -1,0 +1,28 @@
+//! The writes of a store that the host's state machines share, for the stores that report them.
+//!
+//! Such a store may buffer commands, so no single state machine shows that it has stalled. `net::health` samples the writes.
+
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// The counter has the writes that were finished at full speed in units of this, and those in progress in its lower bits.
+const FINISHED: u64 = 1 << 16;
+
+/// The writes of one host's store.
+#[derive(Debug, Default)]
+pub struct StoreWrites(AtomicU64);
+
+impl StoreWrites {
+    /// Runs `write`. One that the store throttles is no progress, so a store that is always busy with them has stalled too.
+    pub fn track<T>(&self, is_throttled: bool, write: impl FnOnce() -> T) -> T {
+        self.0.fetch_add(1, Relaxed);
+        let result = write();
+        self.0.fetch_add(if is_throttled { u64::MAX } else { FINISHED - 1 }, Relaxed);
+        result
+    }
+
+    /// While a write is in progress, a number that changes with the store's progress.
+    pub(crate) fn progress(&self) -> Option<u64> {
+        Some(self.0.load(Relaxed)).filter(|writes| writes % FINISHED > 0).map(|writes| writes / FINISHED)
+    }
+}
