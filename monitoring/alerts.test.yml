@@ -30,6 +30,14 @@ tests:
       - {series: 'longboat_disk_reserve_bytes{instance="sick"}', values: 1000x60}
       - {series: 'longboat_snapshot_failures_total{instance="sick",operation="save"}', values: 0+1x60}
       - {series: 'longboat_tls_certificate_expiry_timestamp_seconds{instance="sick"}', values: 86400x60}
+      - {series: 'longboat_tls_certificate_renewal_timestamp_seconds{instance="sick"}', values: 600x60}
+      - {series: 'longboat_cluster_findings{instance="sick",kind="no_quorum",severity="error"}', values: 1x60}
+      - {series: 'longboat_store_stall_seconds_total{instance="sick"}', values: 0+30x60}
+      - {series: 'longboat_store_compaction_debt_bytes{instance="sick"}', values: 50000000000x60}
+      - {series: 'longboat_store_table_bytes{instance="sick"}', values: 9000000000x60}
+      - {series: 'longboat_store_live_bytes{instance="sick"}', values: 1000000000x60}
+      - {series: 'longboat_cursor_lag_max_ratio{instance="sick"}', values: 0.6x60}
+      - {series: 'longboat_last_backup_timestamp_seconds{instance="sick",job="sick"}', values: -100000x60}
       - {series: 'up{instance="healthy",job="longboat"}', values: 1x60}
       - {series: 'longboat_host_failed{instance="healthy"}', values: 0x60}
       - {series: 'longboat_host_health{instance="healthy",state="degraded",cause="draining"}', values: 1x60}
@@ -56,7 +64,15 @@ tests:
       - {series: 'longboat_disk_free_bytes{instance="healthy"}', values: 9000-1x60}
       - {series: 'longboat_disk_reserve_bytes{instance="healthy"}', values: 1000x60}
       - {series: 'longboat_snapshot_failures_total{instance="healthy",operation="save"}', values: 1x60}
-      - {series: 'longboat_tls_certificate_expiry_timestamp_seconds{instance="healthy"}', values: 8640000x60}
+      - {series: 'longboat_tls_certificate_expiry_timestamp_seconds{instance="healthy"}', values: 86400x60}
+      - {series: 'longboat_tls_certificate_renewal_timestamp_seconds{instance="healthy"}', values: 64800x60}
+      - {series: 'longboat_cluster_findings{instance="healthy",kind="host_draining",severity="warning"}', values: 1x60}
+      - {series: 'longboat_store_stall_seconds_total{instance="healthy"}', values: 0+1x60}
+      - {series: 'longboat_store_compaction_debt_bytes{instance="healthy"}', values: 1000000000x60}
+      - {series: 'longboat_store_table_bytes{instance="healthy"}', values: 9000000000x60}
+      - {series: 'longboat_store_live_bytes{instance="healthy"}', values: 8000000000x60}
+      - {series: 'longboat_cursor_lag_max_ratio{instance="healthy"}', values: 0.1x60}
+      - {series: 'longboat_last_backup_timestamp_seconds{instance="healthy",job="healthy"}', values: 1x60}
     promql_expr_test:
       - expr: count by (instance, alertname) (ALERTS{alertstate="firing"})
         eval_time: 1h
@@ -81,3 +97,9 @@ tests:
           - {labels: '{instance="sick",alertname="LongboatLogNotCompacted"}', value: 1}
           - {labels: '{instance="sick",alertname="LongboatSnapshotsFailing"}', value: 1}
           - {labels: '{instance="sick",alertname="LongboatCertificateExpiring"}', value: 1}
+          - {labels: '{instance="sick",alertname="LongboatClusterUnhealthy"}', value: 1}
+          - {labels: '{instance="sick",alertname="LongboatStoreStalls"}', value: 1}
+          - {labels: '{instance="sick",alertname="LongboatCompactionDebt"}', value: 1}
+          - {labels: '{instance="sick",alertname="LongboatStoreBloated"}', value: 1}
+          - {labels: '{instance="sick",alertname="LongboatWatchLagging"}', value: 1}
+          - {labels: '{alertname="LongboatBackupOld"}', value: 1}

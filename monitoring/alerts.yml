@@ -19,11 +19,11 @@ groups:
           runbook: docs/operate/operations.md#longboathostfailed
 
       - alert: LongboatHostNotFit
-        expr: max without (state, cause) (longboat_host_health{cause=~"slow_disk|disk_stalled|worker_stalled|snapshots_stalled"}) == 1
+        expr: max without (state, cause) (longboat_host_health{cause=~"slow_disk|disk_stalled|worker_stalled|snapshots_stalled|store_stalled"}) == 1
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} takes no leaders, because its disk or a worker is slow or stalled"
+          summary: "{{ $labels.instance }} takes no leaders, because its disk, its store or a worker is slow or stalled"
           runbook: docs/operate/operations.md#longboathostnotfit
 
       - alert: LongboatPeerUnreachable
@@ -158,8 +158,57 @@ groups:
           runbook: docs/operate/operations.md#longboatsnapshotsfailing
 
       - alert: LongboatCertificateExpiring
-        expr: longboat_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        expr: >-
+          longboat_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+          unless longboat_tls_certificate_renewal_timestamp_seconds > time()
         labels: {severity: warning}
         annotations:
           summary: "The certificate or CA of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           runbook: docs/operate/operations.md#longboatcertificateexpiring
+
+      - alert: LongboatClusterUnhealthy
+        expr: longboat_cluster_findings{severity="error"} > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Cluster health reports {{ $labels.kind }}"
+          runbook: docs/operate/operations.md#longboatclusterunhealthy
+
+      - alert: LongboatStoreStalls
+        expr: rate(longboat_store_stall_seconds_total[10m]) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The range store of {{ $labels.instance }} throttles writes {{ $value | humanizePercentage }} of the time"
+          runbook: docs/operate/operations.md#longboatstorestalls
+
+      - alert: LongboatCompactionDebt
+        expr: longboat_store_compaction_debt_bytes > 32 * 1024^3
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The compactions of {{ $labels.instance }} are {{ $value | humanize1024 }}B behind"
+          runbook: docs/operate/operations.md#longboatcompactiondebt
+
+      - alert: LongboatStoreBloated
+        expr: longboat_store_table_bytes > 2 * longboat_store_live_bytes + 2 * 1024^3
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The range store of {{ $labels.instance }} takes over twice the size of its rows"
+          runbook: docs/operate/operations.md#longboatstorebloated
+
+      - alert: LongboatWatchLagging
+        expr: longboat_cluster_findings{kind="watch_lag"} > 0 or longboat_cursor_lag_max_ratio > 0.5
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A watch or cursor lags, or has expired"
+          runbook: docs/operate/operations.md#longboatwatchlagging
+
+      - alert: LongboatBackupOld
+        expr: time() - max by (job) (max_over_time(longboat_last_backup_timestamp_seconds[14d])) > 26 * 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "The last complete backup is {{ $value | humanizeDuration }} old"
+          runbook: docs/operate/operations.md#longboatbackupold

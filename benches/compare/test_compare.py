@@ -123,7 +123,8 @@ class RangeStore(unittest.TestCase):
     def test_the_peer_has_the_same_rocksdb_options(self) -> None:
         ours = rocksdb_options("../../ranges/src/store/tuning.rs", "../../ranges/src/store/file_sizes.rs")
         self.assertIn("options.set_manual_wal_flush(true)", ours)
-        self.assertEqual(rocksdb_options("raft-rs/src/rows.rs"), ours)
+        # Statistics would only slow the peer, which has no metrics.
+        self.assertEqual(rocksdb_options("raft-rs/src/rows.rs"), {line for line in ours if "statistics" not in line})
 
     def test_the_peer_has_the_same_rocksdb(self) -> None:
         locks = [(HERE / directory / "Cargo.lock").read_text() for directory in ["../..", "raft-rs"]]

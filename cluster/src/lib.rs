@@ -18,6 +18,7 @@
 //! - [`versions`]: finalizes the versions of the application's factories.
 //! - `survey`: asks all hosts and the catalog, and lists how the groups differ from the policy.
 //! - [`view`]: the health, hosts and groups of the whole cluster.
+//! - [`monitor`]: the sources of the metrics of stores, backups and health.
 //! - [`ownership`]: which group owns which keys.
 //! - `claims`: which recorded groups may own the keys of one that is restored or recovered.
 //! - [`recovery`]: brings back groups that have lost their quorum.
@@ -34,6 +35,7 @@ mod error;
 pub mod forks;
 mod handle;
 mod locate;
+pub mod monitor;
 mod node;
 pub mod ownership;
 mod pending;

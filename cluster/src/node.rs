@@ -1,6 +1,7 @@
 //! Assembles the cluster layer of one host, in the same way for real threads and for the simulator.
 
 use crate::client::Clients;
+use crate::monitor::Monitor;
 use crate::placement::Placement;
 use crate::restart::MissingReplicas;
 use crate::rpc::{self, Context, HostEntry, Method, Rpc};
@@ -36,6 +37,7 @@ pub struct Node {
     pub(crate) controller: crate::controller::Published,
     pub(crate) missing: MissingReplicas,
     pub(crate) unstarted_members: crate::restart::UnstartedMembers,
+    monitor: Monitor,
     file_checks: Mutex<Vec<FileCheck>>,
     extension_states: Mutex<Vec<Arc<dyn Any + Send + Sync>>>,
 }
@@ -66,6 +68,7 @@ impl Node {
             controller: Default::default(),
             missing: MissingReplicas::default(),
             unstarted_members: Default::default(),
+            monitor: Monitor::default(),
             file_checks: Mutex::default(),
             extension_states: Mutex::default(),
         });
@@ -118,6 +121,11 @@ impl Node {
         let state = Arc::<T>::default();
         states.push(Arc::clone(&state) as _);
         state
+    }
+
+    /// The sources of metrics.
+    pub fn monitor(&self) -> &Monitor {
+        &self.monitor
     }
 
     /// Calls to other hosts.

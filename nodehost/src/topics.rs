@@ -21,6 +21,7 @@ pub mod settings {
         AdminOptions, AdmissionOptions, HostOptions, JournalOptions, LeadershipOptions, MetricsOptions, RocksDbOptions,
         TlsOptions, TransportOptions,
     };
+    pub use crate::config::ranges::{RangeOptions, StreamOptions};
     pub use crate::config::{ConfigError, GroupConfig, NodeHostConfig, Threads};
 }
 

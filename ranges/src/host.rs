@@ -12,6 +12,7 @@ use crate::store::{Garbage, Storage, Store, damage};
 use longboat::driven::ExtensionParts;
 use longboat::{
     Cluster, ConfigError, Extension, Factory, GroupConfig, HostOptions, MachineError, NodeHostConfig, OnDisk,
+    RangeOptions,
 };
 use longboat_cluster::Node;
 use longboat_cluster::ownership::KeySpace;
@@ -42,6 +43,7 @@ type Slot = Arc<OnceLock<Arc<Space>>>;
 /// [`NodeHostBuilder::extension`](longboat::NodeHostBuilder::extension), once.
 ///
 /// Give every host that is to have replicas the same key spaces. The other settings may differ, and may change at a restart.
+/// [`RangeOptions`], the `[ranges]` table of a configuration file, replace the values that are set here.
 ///
 /// # Examples
 /// ```
@@ -131,8 +133,7 @@ impl RangeStore {
     }
 
     /// Sets how much of its log a range keeps, with the outputs of those commands: between half of this and all of it.
-    /// A replica that lags further needs a copy of
-    /// the range. Default: 8 MiB. At least 1 KiB.
+    /// A leader keeps more for a follower that needs it, up to the size of the range. Default: 8 MiB. At least 1 KiB.
     pub fn log_bytes(mut self, bytes: u64) -> Self {
         self.limits.log_bytes = bytes;
         self
@@ -229,7 +230,10 @@ impl RangeStore {
             }
             let (store, marker_path) = (dir.clone(), marker.path().to_owned());
             let files = Arc::<damage::Files>::default();
-            let rocks = Rocks::open(&dir, options, self.tuning.clone(), Arc::clone(&garbage), Arc::clone(&files))?;
+            let (tuning, measured) = (self.tuning.clone(), Arc::clone(&files));
+            let rocks =
+                Rocks::open(&dir, options, tuning, Arc::clone(&garbage), Arc::clone(&files), host.store_writes())?;
+            node.monitor().watch_store(move || measured.stats());
             let opened = OpenDirectory::new(dir.clone());
             node.add_file_check(Arc::new(move || {
                 damage::check(&files, &store, &marker_path).or_else(|| opened.check())
@@ -244,6 +248,27 @@ impl RangeStore {
 
 impl Extension for RangeStore {
     fn prepare(&self, config: &NodeHostConfig, options: &mut HostOptions) -> Result<ExtensionParts, ConfigError> {
+        options.validate()?;
+        self.clone().with_options(options.ranges.clone()).parts(config, options)
+    }
+}
+
+impl RangeStore {
+    /// Replaces the settings that the host's options have.
+    fn with_options(mut self, options: RangeOptions) -> Self {
+        let Self { limits, tuning, .. } = &mut self;
+        limits.split_bytes = options.split_bytes.unwrap_or(limits.split_bytes);
+        limits.merge_bytes = options.merge_bytes.unwrap_or(limits.merge_bytes);
+        limits.merge_delay = options.merge_delay_ms.map_or(limits.merge_delay, Duration::from_millis);
+        limits.log_bytes = options.log_bytes.unwrap_or(limits.log_bytes);
+        tuning.cache_bytes = options.cache_bytes.map_or(tuning.cache_bytes, |bytes| bytes as usize);
+        tuning.overrides = options.rocksdb_options.unwrap_or_else(|| tuning.overrides.clone());
+        self.balances_leaders = options.balance_leaders.unwrap_or(self.balances_leaders);
+        self.location = options.directory.map_or(self.location, Location::Directory);
+        self
+    }
+
+    fn parts(&self, config: &NodeHostConfig, options: &mut HostOptions) -> Result<ExtensionParts, ConfigError> {
         self.validate()?;
         let invalid =
             |limit| ConfigError { field: "rocksdb_options", value: format!("{:?}", self.tuning.overrides), limit };

@@ -115,7 +115,11 @@ impl BackupSource {
         check_running(&self.host)?;
         let mut waiter = Waiter::new(&self.host, Reporter::new(progress));
         let cluster = waiter.one(ClusterScope::open(node, self.new_id, options.barrier_timeout)).await??;
-        self.attempt(Some(cluster), path, options, waiter).await
+        let report = self.attempt(Some(cluster), path, options, waiter).await?;
+        if report.manifest.is_complete() {
+            node.monitor().note_backup((self.unix_s)());
+        }
+        Ok(report)
     }
 
     /// Runs one attempt.

@@ -6,18 +6,36 @@
 use super::Reason;
 use super::draft::Draft;
 use super::hosts::{HostIndex, Hosts};
+use super::weights::Footprint;
 use longboat_raft::Rng;
 use std::collections::BinaryHeap;
 
 /// First redirects the replicas that move anyway, which costs no step. Then moves others, if `may_add_steps`.
 pub(super) fn run(drafts: &mut [Draft<'_>], hosts: &mut Hosts, may_add_steps: bool) {
     while pass(drafts, hosts, false, usize::MAX) {}
+    if may_add_steps {
+        relieve(drafts, hosts);
+    }
     let (targets, load) = (hosts.targets().count(), hosts.targets().map(|at| hosts.load(at)).sum::<usize>());
     if may_add_steps && targets > 0 {
         // Hosts are filled to the mean first, so that none receives a replica and then has to give one away.
         pass(drafts, hosts, true, load / targets);
         pass(drafts, hosts, true, load.div_ceil(targets));
         while pass(drafts, hosts, true, usize::MAX) {}
+    }
+}
+
+/// Moves as many ranges off each host that is out of disk space as it must lose.
+fn relieve(drafts: &mut [Draft<'_>], hosts: &mut Hosts) {
+    for from in Vec::from_iter(hosts.targets().filter(|at| hosts.is_overfull(*at))) {
+        for draft in drafts.iter_mut() {
+            let Some((seat, _)) = draft.movable_on(from).filter(|_| hosts.is_overfull(from)) else { continue };
+            let replica = draft.footprint(Some(seat), hosts);
+            if let Some(to) = draft.alternative(seat, hosts).filter(|_| replica.bytes > 0) {
+                draft.relocate(seat, to, Reason::Balance);
+                hosts.shift(replica, Some(from), Some(to));
+            }
+        }
     }
 }
 
@@ -39,12 +57,12 @@ fn pass(drafts: &mut [Draft<'_>], hosts: &mut Hosts, may_add_steps: bool, load_m
         while let Some((_, _, group)) = offers[from].pop().filter(|_| load > floor) {
             let draft = &mut drafts[group];
             let Some((seat, _)) = draft.movable_on(from) else { continue };
-            let weight = draft.weight(seat, hosts);
+            let replica @ Footprint { weight, .. } = draft.footprint(Some(seat), hosts);
             let is_lighter =
                 |to: &HostIndex| hosts.load(*to) + weight <= load_max && hosts.load(*to) + weight.max(tolerance) < load;
             if let Some(to) = draft.alternative(seat, hosts).filter(is_lighter) {
                 draft.relocate(seat, to, Reason::Balance);
-                hosts.shift(weight, Some(from), Some(to));
+                hosts.shift(replica, Some(from), Some(to));
                 sources.push((load - weight, from));
                 has_moved = true;
                 break;

@@ -5,6 +5,7 @@
 //! Invariants: no two seats share a host, and no seat goes to a host that another member has yet to leave.
 
 use super::hosts::{HostIndex, Hosts};
+use super::weights::{Footprint, Size};
 use super::{
     Action, Goal, GroupLayout, MemberChange, MemberLayout, MemberState, PlanError, PlanOptions, Reason, SkipReason,
     Step,
@@ -24,7 +25,7 @@ pub(super) enum Outcome<'a> {
 pub(super) struct Draft<'a> {
     id: GroupId,
     machine_type: &'a str,
-    size: Option<u64>,
+    size: Size,
     strays: &'a [HostId],
     ailing: &'a [HostId],
     failed_on: &'a [HostId],
@@ -62,10 +63,10 @@ pub(super) fn place(
     options: &PlanOptions,
     hosts: &mut Hosts,
 ) -> Result<Vec<HostId>, PlanError> {
-    let mut draft = Draft::new(id, machine_type, None);
+    let mut draft = Draft::new(id, machine_type, Size::default());
     let zones = options.min_zones.unwrap_or(1).min(replicas);
     if draft.resize(replicas, hosts).is_err() || draft.zones(hosts) < zones {
-        draft = Draft { ignores_links: true, ..Draft::new(id, machine_type, None) };
+        draft = Draft { ignores_links: true, ..Draft::new(id, machine_type, Size::default()) };
     }
     if draft.resize(replicas, hosts).is_err() || draft.zones(hosts) < zones {
         hosts.check_room(replicas, zones, Some(machine_type))?;
@@ -75,7 +76,7 @@ pub(super) fn place(
 }
 
 impl<'a> Draft<'a> {
-    fn new(id: GroupId, machine_type: &'a str, size: Option<u64>) -> Self {
+    fn new(id: GroupId, machine_type: &'a str, size: Size) -> Self {
         Self {
             id,
             machine_type,
@@ -106,7 +107,7 @@ impl<'a> Draft<'a> {
             ailing: &group.ailing,
             failed_on: &group.failed_on,
             may_crowd: matches!(goal, Goal::Maintain | Goal::Catalog),
-            ..Self::new(id, machine_type.unwrap_or(""), group.size)
+            ..Self::new(id, machine_type.unwrap_or(""), Size::of(group))
         };
         let is_pending = draft.read(group, goal, options, hosts);
         let has_witness = draft.seats.iter().any(|seat| seat.kind == ReplicaKind::Witness);
@@ -146,7 +147,7 @@ impl<'a> Draft<'a> {
         if draft.priority().is_some() {
             let counted = group.members.iter().filter(|member| !group.is_outgoing(member));
             for member in counted {
-                hosts.shift(hosts.weights().weight(group.size, member.kind), Some(hosts.index(member.host)), None);
+                hosts.shift(hosts.weights().footprint(draft.size, member.kind), Some(hosts.index(member.host)), None);
             }
             draft.add_load(hosts);
         }
@@ -252,13 +253,18 @@ impl<'a> Draft<'a> {
 
     fn add_load(&self, hosts: &mut Hosts) {
         for (at, seat) in self.seats.iter().enumerate() {
-            hosts.shift(self.weight(at, hosts), None, Some(seat.host));
+            hosts.shift(self.footprint(Some(at), hosts), None, Some(seat.host));
         }
     }
 
-    /// The load that a seat puts on its host.
-    pub(super) fn weight(&self, at: usize, hosts: &Hosts) -> usize {
-        hosts.weights().weight(self.size, self.seats[at].kind)
+    /// What a seat, or a new voter, takes of its host.
+    pub(super) fn footprint(&self, seat: Option<usize>, hosts: &Hosts) -> Footprint {
+        hosts.weights().footprint(self.size, seat.map_or(ReplicaKind::Voter, |at| self.seats[at].kind))
+    }
+
+    /// Whether the host has disk space for a seat.
+    fn fits(&self, seat: Option<usize>, host: HostIndex, hosts: &Hosts) -> bool {
+        hosts.has_room(host, self.footprint(seat, hosts))
     }
 
     pub(super) fn is_short(&self) -> bool {
@@ -300,6 +306,11 @@ impl<'a> Draft<'a> {
             reliable.or_else(|| self.best_among(seat, hosts, is_fit))
         };
         let (best, has_failed) = (among(&|_| true)?, |at| self.failed_on.contains(&hosts.id(at)));
+        // A replica that must move takes a host without room rather than none, or than one in a more crowded zone.
+        let crowd = |at| self.voters_in(hosts.zone(at), seat, hosts);
+        let roomy =
+            (!self.fits(seat, best, hosts)).then(|| among(&|at| self.fits(seat, at, hosts) && !hosts.is_impaired(at)));
+        let best = roomy.flatten().filter(|at| crowd(*at) <= crowd(best)).unwrap_or(best);
         // `can_spare` would abort a move to a worse host in favour of `best`.
         let is_last_resort = |at| hosts.is_last_resort(at, self.machine_type);
         let is_worse = |at| hosts.is_impaired(at) || (is_last_resort(at) && !is_last_resort(best));
@@ -328,10 +339,13 @@ impl<'a> Draft<'a> {
         hosts.best(self.machine_type, voters, is_free)
     }
 
-    /// Like `best`, for a move that can wait until an impaired host has recovered.
+    /// Like `best`, for a move that can wait until an impaired host has recovered, or a full one has room.
     fn best_fit(&self, seat: usize, hosts: &Hosts) -> Option<HostIndex> {
         self.best_among(Some(seat), hosts, |to| {
-            !hosts.is_impaired(to) && !hosts.layout(to).record.is_crashing && !self.failed_on.contains(&hosts.id(to))
+            !hosts.is_impaired(to)
+                && self.fits(Some(seat), to, hosts)
+                && !hosts.layout(to).record.is_crashing
+                && !self.failed_on.contains(&hosts.id(to))
         })
     }
 

@@ -2,8 +2,9 @@
 //!
 //! Invariant: `zones` holds exactly the hosts that can take replicas, each under its current load.
 
-use super::weights::Weights;
+use super::weights::{Footprint, Weights};
 use super::{Goal, HostLayout, Layout, PlanError};
+use longboat_engine::HealthCause;
 use longboat_engine::config::CATALOG_FACTORY;
 use longboat_raft::HostId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,19 +24,27 @@ struct Host {
     layout: HostLayout,
     zone: usize,
     load: usize,
+    /// The bytes that it can still take, if known.
+    room: Option<i64>,
 }
 
 impl Hosts {
     /// The host that `goal` decommissions leaves, besides those that the layout marks.
     pub(super) fn new(layout: &Layout, goal: Goal) -> Self {
-        let mut zones = BTreeMap::new();
+        let (mut zones, weights) = (BTreeMap::new(), Weights::of(layout));
+        let rooms = weights.rooms(layout);
         let host = |(id, load)| {
             let mut layout = layout.hosts.get(&id).cloned().unwrap_or_default();
             layout.leaving |= goal == Goal::Decommission(id);
             let next = zones.len();
-            Host { id, zone: *zones.entry(layout.zone.clone()).or_insert(next), layout, load }
+            Host {
+                id,
+                zone: *zones.entry(layout.zone.clone()).or_insert(next),
+                layout,
+                load,
+                room: rooms.get(&id).copied(),
+            }
         };
-        let weights = Weights::of(layout);
         let hosts: Vec<_> = weights.loads(layout).into_iter().map(host).collect();
         let mut zones = vec![BTreeSet::new(); zones.len()];
         for (at, host) in hosts.iter().enumerate() {
@@ -76,6 +85,16 @@ impl Hosts {
 
     pub(super) fn load(&self, at: HostIndex) -> usize {
         self.hosts[at].load
+    }
+
+    pub(super) fn has_room(&self, at: HostIndex, replica: Footprint) -> bool {
+        replica.bytes == 0 || self.hosts[at].room.is_none_or(|room| room >= replica.bytes)
+    }
+
+    /// Whether it is below its disk reserve, and has more bytes than moves would give it.
+    pub(super) fn is_overfull(&self, at: HostIndex) -> bool {
+        let Host { layout, room, .. } = &self.hosts[at];
+        layout.health.cause() == Some(HealthCause::LowDiskSpace) && room.is_some_and(|room| room < 0)
     }
 
     /// The hosts that can take replicas.
@@ -123,13 +142,14 @@ impl Hosts {
         self.zones.iter().enumerate().filter_map(lightest).min().map(|(_, _, _, at)| at)
     }
 
-    /// Records that a replica of this weight leaves `from` and arrives at `to`.
-    pub(super) fn shift(&mut self, weight: usize, from: Option<HostIndex>, to: Option<HostIndex>) {
-        for (at, change) in [(to, weight as isize), (from, -(weight as isize))] {
+    /// Records that a replica leaves `from` and arrives at `to`.
+    pub(super) fn shift(&mut self, replica: Footprint, from: Option<HostIndex>, to: Option<HostIndex>) {
+        for (at, sign) in [(to, 1), (from, -1)] {
             let Some(at) = at else { continue };
             let host = &mut self.hosts[at];
             let is_target = self.zones[host.zone].remove(&(host.load, at));
-            host.load = host.load.saturating_add_signed(change);
+            host.load = host.load.saturating_add_signed(sign * replica.weight as isize);
+            host.room = host.room.map(|room| room - sign as i64 * replica.bytes);
             if is_target {
                 self.zones[host.zone].insert((host.load, at));
             }

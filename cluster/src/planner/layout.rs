@@ -1,6 +1,7 @@
 //! The planner's input: hosts, groups and members as plain data.
 
 use super::{Action, Step};
+use crate::ownership::KeySpace;
 use longboat_engine::config::CATALOG_FACTORY;
 use longboat_engine::{HealthCause, HostHealth};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, ReplicaId, ReplicaKind};
@@ -36,6 +37,18 @@ pub struct HostLayout {
     /// The hosts to which its link is broken.
     pub(crate) cut_off: BTreeSet<HostId>,
     pub(crate) record: TrackRecord,
+    pub(crate) capacity: Capacity,
+}
+
+/// The bytes of a host's ranges plus its spare disk space, if it has said. That changes all the time, so it does not make two
+/// layouts unequal.
+#[derive(Clone, Copy, Debug, Default, Eq)]
+pub(crate) struct Capacity(pub(crate) Option<i64>);
+
+impl PartialEq for Capacity {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
 }
 
 /// What earlier surveys and steps have shown of a host.
@@ -249,6 +262,11 @@ impl GroupLayout {
     pub fn new(machine_type: impl Into<String>, hosts: impl IntoIterator<Item = HostId>) -> Self {
         let members = (1..).zip(hosts).map(|(id, host)| MemberLayout::new(ReplicaId(id), host, ReplicaKind::Voter));
         Self { machine_type: Some(machine_type.into()), members: members.collect(), ..Self::default() }
+    }
+
+    /// Whether its size is in bytes.
+    pub(crate) fn is_range(&self) -> bool {
+        self.machine_type.as_ref().is_some_and(|name| name.starts_with(KeySpace::FACTORY_PREFIX))
     }
 
     /// Whether a repair is to replace the member.

@@ -7,8 +7,8 @@ mod layout;
 mod plan;
 mod weights;
 
+pub(crate) use layout::{Capacity, Hindrance, Joiner, Source, Wanted};
 pub use layout::{GroupLayout, HostLayout, Layout, MemberChange, MemberLayout, MemberState};
-pub(crate) use layout::{Hindrance, Joiner, Source, Wanted};
 pub use plan::Goal;
 pub use plan::{Action, Plan, PlanError, PlanOptions, Reason, SkipReason, Skipped, Step};
 

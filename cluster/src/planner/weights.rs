@@ -1,9 +1,9 @@
-//! Converts the sizes of groups into the load that their replicas put on a host.
+//! Converts the sizes of groups into the load that their replicas put on a host, and the disk space that they take.
 //!
 //! If no group has a size, every replica weighs 1. Otherwise weights are relative to the mean size, so that no sum
 //! overflows, whatever unit the application uses.
 
-use super::Layout;
+use super::{GroupLayout, Layout};
 use longboat_raft::{HostId, ReplicaKind};
 use std::collections::BTreeMap;
 
@@ -13,6 +13,34 @@ const MEAN: usize = 64;
 const LEAST: usize = 4;
 /// With sizes, hosts count as even within one part in this many, so that growing groups do not cause constant moves.
 const TOLERANCE_SHARE: usize = 10;
+
+/// The part of a host's capacity that moves may fill. The rest is for growth, garbage and the error of the sizes.
+const FILL_PERCENT: i64 = 80;
+
+/// Keeps the sums of sizes from overflowing.
+const BYTES_MAX: u64 = 1 << 42;
+
+/// A group's reported size.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Size {
+    reported: Option<u64>,
+    /// Only the range store is known to report bytes.
+    is_in_bytes: bool,
+}
+
+/// What one replica takes of its host.
+#[derive(Clone, Copy)]
+pub(super) struct Footprint {
+    pub(super) weight: usize,
+    /// Zero if that is unknown.
+    pub(super) bytes: i64,
+}
+
+impl Size {
+    pub(super) fn of(group: &GroupLayout) -> Self {
+        Self { reported: group.size, is_in_bytes: group.is_range() }
+    }
+}
 
 #[derive(Clone, Copy)]
 pub(super) struct Weights {
@@ -27,7 +55,14 @@ impl Weights {
         Self { total: sizes().map(u128::from).sum(), reported: sizes().count() as u128 }
     }
 
-    pub(super) fn weight(self, size: Option<u64>, kind: ReplicaKind) -> usize {
+    pub(super) fn footprint(self, size: Size, kind: ReplicaKind) -> Footprint {
+        let mean = || (self.total / self.reported.max(1)) as u64;
+        let bytes =
+            if size.is_in_bytes && kind != ReplicaKind::Witness { size.reported.unwrap_or_else(mean) } else { 0 };
+        Footprint { weight: self.weight(size.reported, kind), bytes: bytes.min(BYTES_MAX) as i64 }
+    }
+
+    fn weight(self, size: Option<u64>, kind: ReplicaKind) -> usize {
         match size {
             _ if self.total == 0 => 1,
             _ if kind == ReplicaKind::Witness => LEAST,
@@ -44,5 +79,17 @@ impl Weights {
     /// The load of each host, as it will be once the changes under way have finished.
     pub(super) fn loads(self, layout: &Layout) -> BTreeMap<HostId, usize> {
         layout.sum_by_host(|group, member| self.weight(group.size, member.kind))
+    }
+
+    /// The bytes that each host can still take once those changes have finished, if it has reported its free space.
+    pub(super) fn rooms(self, layout: &Layout) -> BTreeMap<HostId, i64> {
+        let limits = layout.hosts.iter().filter_map(|(id, host)| Some((*id, host.capacity.0? / 100 * FILL_PERCENT)));
+        let mut rooms = BTreeMap::from_iter(limits);
+        for group in layout.groups.values().filter(|group| group.is_range()) {
+            for member in group.members.iter().filter(|member| !group.is_outgoing(member)) {
+                rooms.entry(member.host).and_modify(|room| *room -= self.footprint(Size::of(group), member.kind).bytes);
+            }
+        }
+        rooms
     }
 }

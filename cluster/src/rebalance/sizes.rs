@@ -1,9 +1,10 @@
-//! The sizes of groups, which the application reports to its host and a survey collects.
+//! The sizes of groups, which the application reports to its host, and the hosts' free space. A survey collects both.
 
+use crate::planner::{Capacity, GroupLayout, Layout};
 use crate::rpc::{FanOut, Method, Rpc};
 use crate::survey::service::CALL_TIMEOUT;
 use crate::{Cluster, Node};
-use longboat_raft::{GroupId, HostId};
+use longboat_raft::GroupId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -47,7 +48,17 @@ impl Method for ListSizes {
     type Reply = (Vec<(GroupId, u64)>, Option<GroupId>);
 }
 
+/// Asks for the bytes that a host has free for further replicas. An older release has no such method.
+#[derive(Serialize, Deserialize)]
+struct AskSpare;
+
+impl Method for AskSpare {
+    const ID: u8 = 91;
+    type Reply = Option<i64>;
+}
+
 pub(super) fn serve(node: &Node) {
+    node.serve(|node, AskSpare, _| async move { node.host().budgets.disk().spare_bytes() });
     node.serve(|node, ListSizes { after }, _| async move {
         let mut sizes = node.sizes.0.lock();
         let following = sizes.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
@@ -60,9 +71,12 @@ pub(super) fn serve(node: &Node) {
     });
 }
 
-/// Returns the largest size that these hosts report for each group. A host that fails to answer reports none.
-pub(super) async fn collect(rpc: &Rpc, hosts: Vec<HostId>) -> BTreeMap<GroupId, u64> {
+/// Adds to `layout` the largest size that its hosts report for each group, and their free space if there are ranges. A host
+/// that fails to answer reports neither.
+pub(super) async fn collect(rpc: &Rpc, layout: &mut Layout) {
+    let has_ranges = layout.groups.values().any(GroupLayout::is_range);
     let of_host = |host| async move {
+        let spare = has_ranges.then(|| rpc.ask(host, &AskSpare, CALL_TIMEOUT));
         let (mut sizes, mut after) = (Vec::new(), None);
         while let Ok((page, next)) = rpc.ask(host, &ListSizes { after }, CALL_TIMEOUT).await {
             sizes.extend(page);
@@ -71,12 +85,17 @@ pub(super) async fn collect(rpc: &Rpc, hosts: Vec<HostId>) -> BTreeMap<GroupId, 
             }
             after = next;
         }
-        sizes
+        let Some(spare) = spare else { return (sizes, None) };
+        (sizes, spare.await.ok().flatten())
     };
-    let mut largest = BTreeMap::new();
-    for (group, size) in FanOut::new(hosts, of_host).all().await.into_values().flatten() {
-        let known = largest.entry(group).or_default();
-        *known = size.max(*known);
+    let up = Vec::from_iter(layout.hosts.iter().filter(|(_, host)| host.up).map(|(id, _)| *id));
+    for (host, (sizes, spare)) in FanOut::new(up, of_host).all().await {
+        let mut capacity = spare;
+        for (id, size) in sizes {
+            let Some(group) = layout.groups.get_mut(&id) else { continue };
+            group.size = group.size.max(Some(size));
+            capacity = capacity.map(|bytes| bytes.saturating_add_unsigned(if group.is_range() { size } else { 0 }));
+        }
+        layout.hosts.entry(host).and_modify(|host| host.capacity = Capacity(capacity));
     }
-    largest
 }

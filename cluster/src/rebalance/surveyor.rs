@@ -219,9 +219,8 @@ impl Surveyor {
             let HostLayout { zone, leaving, .. } = survey.host_layout(id);
             hosts.entry(id).or_insert(HostLayout { zone, leaving, ..HostLayout::default() });
         }
-        let up = hosts.iter().filter(|(_, host)| host.up).map(|(id, _)| *id).collect();
-        let (sizes, mut found) = (sizes::collect(self.node.rpc(), up).await, survey.arrange(hosts).await);
-        found.layout.groups.iter_mut().for_each(|(id, group)| group.size = sizes.get(id).copied());
+        let mut found = survey.arrange(hosts).await;
+        sizes::collect(self.node.rpc(), &mut found.layout).await;
         Ok(Surveyed { survey, found })
     }
 

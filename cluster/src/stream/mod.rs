@@ -1,11 +1,13 @@
 //! Change streams. Consumers pull them from a replica through host calls, on this host or another.
 
+mod backlogs;
 mod changes;
 mod cursor;
 mod error;
 mod route;
 mod service;
 
+pub use backlogs::{Backlogs, limit_backlogs};
 pub use changes::{Change, ChangeStream};
 pub use cursor::{ChangePage, Cursor, CursorOptions, cursors};
 pub use error::{Gap, StreamError};

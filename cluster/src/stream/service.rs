@@ -16,6 +16,8 @@ use std::time::Duration;
 
 /// The feature level of cursor generations.
 const GENERATIONS_LEVEL: u32 = 2;
+/// The feature level of [`Update::Expire`].
+const EXPIRY_LEVEL: u32 = 4;
 /// How long a stream waits for a page that is not lost. The page may spend half of this waiting for its turn on the link.
 pub(super) const PAGE_TRANSFER_MAX: Duration = Duration::from_secs(240);
 
@@ -94,9 +96,17 @@ async fn prepare(shared: &GroupShared, deadline: Time) -> Result<Response, Reque
     Ok(if has_generations { Response::Prepared(cursors, fence) } else { Response::Cursors(cursors) })
 }
 
-async fn update(shared: &GroupShared, name: &str, update: Update, deadline: Time) -> Result<Updated, RequestError> {
+pub(super) async fn update(
+    shared: &GroupShared,
+    name: &str,
+    update: Update,
+    deadline: Time,
+) -> Result<Updated, RequestError> {
     if matches!(update, Update::CreateOnce { .. } | Update::DeleteGeneration(_)) {
         shared.host.require_level(GENERATIONS_LEVEL)?;
+    }
+    if matches!(update, Update::Expire(_)) && shared.host.finalized_level() < EXPIRY_LEVEL {
+        return Err(RequestError::NotFinalized { waiting_for: None });
     }
     let entry = wire::encode_entry(shared.epoch(), name, update);
     shared.enqueue_control(ControlKind::Cursor, &entry, deadline)?.await

@@ -60,7 +60,7 @@ named_enum! {
         NoCatalog = "no_catalog",
         /// The TLS files of hosts do not load, so those could not start again.
         TlsFiles = "tls_files",
-        /// The TLS certificates of hosts expire within 14 days.
+        /// The TLS certificates of hosts expire within 14 days, and are in the last quarter of their lifetime.
         CertificateExpiry = "certificate_expiry",
         /// Keys of a key space have no owner, or two. See [`Cluster::ranges`](crate::Cluster::ranges). Or a group
         /// serves beside an ancestor that continues from before their split.
@@ -92,6 +92,8 @@ named_enum! {
         StoreCorrupt = "store_corrupt",
         /// Some hosts have a zone, and others have none.
         ZoneMissing = "zone_missing",
+        /// Watches or cursors have expired or are about to, or their changes take too much of a host's memory.
+        WatchLag = "watch_lag",
     }
 }
 

@@ -29,6 +29,19 @@ pub enum HostWarning {
     RangesCorrupt(String, String),
     /// The snapshot from which this group would restart gives this error.
     SnapshotCorrupt(GroupId, String),
+    /// The changes that it keeps for cursors exceed their share of its memory.
+    BacklogsLarge {
+        /// Their size.
+        bytes: u64,
+        /// The group of the cursor with the most lag.
+        group: GroupId,
+        /// Its name.
+        cursor: String,
+    },
+    /// This cursor has more than half of the lag at which it expires.
+    CursorExpiring(GroupId, String),
+    /// This cursor has expired.
+    CursorExpired(GroupId, String),
 }
 
 /// A check of the files that an extension keeps. It runs on a thread of its own, and may block.
@@ -75,12 +88,18 @@ impl HostWarning {
             Self::FilesMissing(_) => FindingKind::FilesMissing,
             Self::Unchecked => FindingKind::HostSlow,
             Self::RangesCorrupt(..) | Self::SnapshotCorrupt(..) => FindingKind::StoreCorrupt,
+            Self::BacklogsLarge { .. } | Self::CursorExpiring(..) | Self::CursorExpired(..) => FindingKind::WatchLag,
         }
     }
 
     /// Whether a restart may lose the host or its data.
     pub fn forbids_restart(&self) -> bool {
-        !matches!(self, Self::CertificateExpired(_) | Self::CertificateExpiring(_))
+        !matches!(self.kind(), FindingKind::CertificateExpiry | FindingKind::WatchLag)
+    }
+
+    /// The lowest feature level of a host that can decode it.
+    pub fn level(&self) -> u32 {
+        if self.kind() == FindingKind::WatchLag { 4 } else { 0 }
     }
 
     /// What to do on the host.
@@ -94,6 +113,13 @@ impl HostWarning {
                 "if the files were renamed within their volume, rename them back, since a copy does not help; otherwise \
                  back up the cluster before any host stops, then start one such host at a time on an empty directory, \
                  repair it, and wait until no group is under-replicated"
+            }
+            Self::BacklogsLarge { .. } | Self::CursorExpiring(..) => {
+                "start or speed up its consumer, or remove it with `unwatch` or `Cursor::delete`; \
+                 streams.backlog_bytes_max limits the memory of all of them"
+            }
+            Self::CursorExpired(..) => {
+                "remove it with `unwatch` or `Cursor::delete`; a consumer then creates it again, and reads the state anew"
             }
             Self::Unchecked => {
                 "run `longboat cluster health` with a longer --timeout; if this stays, check the host's volumes"
@@ -122,6 +148,20 @@ impl fmt::Display for HostWarning {
             Self::Unchecked => f.write_str("the check of its data and TLS files has not finished in time"),
             Self::SnapshotCorrupt(group, error) => write!(f, "its replica of group {group} could not restart: {error}"),
             Self::RangesCorrupt(dir, error) => write!(f, "the store of its ranges in {dir} is corrupt: {error}"),
+            Self::BacklogsLarge { bytes, group, cursor } => write!(
+                f,
+                "it keeps {} MiB of unacknowledged changes in memory, most for the watch or cursor {cursor} of group {group}",
+                bytes.div_ceil(1 << 20)
+            ),
+            Self::CursorExpiring(group, cursor) => {
+                write!(f, "the watch or cursor {cursor} of group {group} has over half of the lag at which it expires")
+            }
+            Self::CursorExpired(group, cursor) => {
+                write!(
+                    f,
+                    "the watch or cursor {cursor} of group {group} has expired, so its consumer has missed changes"
+                )
+            }
         }
     }
 }

@@ -10,6 +10,7 @@ use crate::config::options::{
     AdminOptions, AdmissionOptions, HostOptions, JournalOptions, MetricsOptions, RocksDbOptions, TlsOptions,
     TransportOptions,
 };
+use crate::config::ranges::{RangeOptions, StreamOptions};
 use crate::config::{ConfigError, GroupConfig, NodeHostConfig};
 use longboat_raft::{GroupId, HostId, ReplicaId};
 use longboat_transport::discovery::Address;
@@ -102,6 +103,8 @@ struct Tables {
     rocksdb: RocksDbOptions,
     tls: Option<TlsOptions>,
     metrics: MetricsOptions,
+    ranges: RangeOptions,
+    streams: StreamOptions,
 }
 
 /// The most mistakes that are reported for one file.
@@ -162,7 +165,8 @@ impl ConfigFile {
         let base = path.parent().unwrap_or(path);
         let tls = file.options.tls.iter_mut();
         let tls = tls.flat_map(|tls| [&mut tls.ca_file, &mut tls.certificate_file, &mut tls.key_file]);
-        for relative in tls.chain([&mut file.host.data_dir]).chain(&mut file.host.journal_dir) {
+        let optional = [&mut file.host.journal_dir, &mut file.options.ranges.directory].into_iter().flatten();
+        for relative in tls.chain([&mut file.host.data_dir]).chain(optional) {
             *relative = base.join(&relative);
         }
         Ok((file, mistakes.into_iter().map(invalid).collect()))
@@ -189,14 +193,27 @@ impl ConfigFile {
             rocksdb,
             tls,
             metrics,
+            ranges,
+            streams,
         } = tables;
         for (at, id, address) in fields.named_peers.drain(..) {
             if discovery.peers.insert(id, address).is_some() {
                 return Err((Some(at), format!("host.peers.{id}: this host is also in discovery.peers")));
             }
         }
-        let options =
-            HostOptions { admin, admission, discovery, transport, leadership, journal, rocksdb, tls, metrics };
+        let options = HostOptions {
+            admin,
+            admission,
+            discovery,
+            transport,
+            leadership,
+            journal,
+            rocksdb,
+            tls,
+            metrics,
+            ranges,
+            streams,
+        };
         host.validate().map_err(|error| fields.locate("host.", &error))?;
         let any_group = GroupConfig { group: GroupId(1), replica: ReplicaId(1), ..group.clone() };
         any_group.validate().map_err(|error| fields.locate("group.", &error))?;
@@ -295,6 +312,7 @@ impl Fields {
         };
         match self.spans.iter().find(|(field, _)| *field == name) {
             Some((_, span)) => (Some(span.start), format!("{prefix}{error}")),
+            None if error.field == super::memory_limit::VARIABLE => (None, error.to_string()),
             None => (None, format!("{name} is not set, and so is {}: {}", error.value, error.limit)),
         }
     }
@@ -314,15 +332,19 @@ fn quantity(field: &str, text: &str) -> Result<Option<u64>, String> {
         let whole = parse_duration(text).filter(|time| time.subsec_nanos() % 1_000_000 == 0);
         (whole.and_then(|time| time.as_millis().try_into().ok()), TIME)
     } else if has_unit(field, "bytes") {
-        let size = text.strip_suffix("/s").filter(|_| field.ends_with("_per_s")).unwrap_or(text);
-        // `M` could be decimal or binary, and `Mb` could be bits.
-        let size = size.parse::<bytesize::ByteSize>().ok().filter(|_| size.ends_with('B'));
-        // The parser saturates.
-        (size.map(|size| size.0).filter(|bytes| *bytes < u64::MAX), SIZE)
+        (parse_size(text.strip_suffix("/s").filter(|_| field.ends_with("_per_s")).unwrap_or(text)), SIZE)
     } else {
         return Ok(None);
     };
     number.or(text.parse().ok()).map(Some).ok_or_else(|| format!("{text:?} must be {expected}"))
+}
+
+/// Parses a size with a unit.
+pub(super) fn parse_size(text: &str) -> Option<u64> {
+    // `M` could be decimal or binary, and `Mb` could be bits.
+    let size = text.parse::<bytesize::ByteSize>().ok().filter(|_| text.ends_with('B'));
+    // The parser saturates.
+    size.map(|size| size.0).filter(|bytes| *bytes < u64::MAX)
 }
 
 /// Reads a whole file, unless it is larger than `bytes_max`.

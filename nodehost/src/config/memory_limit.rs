@@ -1,13 +1,35 @@
-//! Scales default memory budgets to the limit of the process's control group.
+//! Scales default memory budgets to the limit of the process: that of its control group, or a lower one from the environment.
 
+use super::ConfigError;
+use super::file::parse_size;
 use std::fs;
 use std::ops::RangeInclusive;
 use std::path::{Component, Path};
 use std::sync::LazyLock;
 
+/// The memory that the process should stay within.
+pub(super) const VARIABLE: &str = "LONGBOAT_MEMORY_LIMIT";
+const LIMIT_BYTES_MIN: u64 = 64 << 20;
+
+/// The limit that [`VARIABLE`] sets. An empty value sets none.
+static CHOSEN: LazyLock<Result<Option<u64>, ConfigError>> =
+    LazyLock::new(|| parse_limit(&std::env::var_os(VARIABLE).unwrap_or_default().to_string_lossy()));
+
+fn parse_limit(text: &str) -> Result<Option<u64>, ConfigError> {
+    let bytes = text.parse().ok().or_else(|| parse_size(text)).filter(|bytes| *bytes >= LIMIT_BYTES_MIN);
+    let limit = "must be a size of at least 64 MiB, such as 512MiB or 2GB";
+    super::check(text.is_empty() || bytes.is_some(), VARIABLE, format!("{text:?}"), limit).map(|()| bytes)
+}
+
+/// Checks the environment's limit.
+pub(super) fn validate() -> Result<(), ConfigError> {
+    CHOSEN.clone().map(drop)
+}
+
 /// Returns the memory limit divided by `divisor`, within `bytes`. Without a limit, that is the end of `bytes`.
 pub fn share(divisor: u64, bytes: RangeInclusive<u64>) -> u64 {
-    static LIMIT: LazyLock<Option<u64>> = LazyLock::new(|| read_limit(Path::new("/")));
+    static LIMIT: LazyLock<Option<u64>> =
+        LazyLock::new(|| read_limit(Path::new("/")).into_iter().chain(CHOSEN.clone().unwrap_or(None)).min());
     share_of(*LIMIT, divisor, bytes)
 }
 
@@ -83,6 +105,15 @@ mod tests {
         let nested = [("a/memory.limit_in_bytes", "2147483648\n"), ("a/b/memory.limit_in_bytes", "536870912\n")];
         assert_eq!(mebibytes(&format!("{V1}{V2}"), "5:cpu:/c\n4:memory:/a/b\n0::/\n", &nested), 64);
         assert_eq!(mebibytes(V2, "0::/\n", &[("memory.max", "4096\n")]), 16);
+    }
+
+    #[test]
+    fn the_environment_has_a_size_or_nothing() {
+        let parsed = ["", "512MiB", "1GB", "67108864"].map(|text| parse_limit(text).expect("valid"));
+        assert_eq!(parsed, [None, Some(512 << 20), Some(1_000_000_000), Some(64 << 20)]);
+        for text in ["512M", "512", "0", "max", "-1GiB"] {
+            assert!(parse_limit(text).is_err(), "{text}");
+        }
     }
 
     #[test]

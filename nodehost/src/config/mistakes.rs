@@ -29,6 +29,7 @@ fn paths(host: &NodeHostConfig, options: &HostOptions) -> Vec<Mistake> {
     let paths = [
         ("host.data_dir", Some(&host.data_dir)),
         ("host.journal_dir", host.journal_dir.as_ref()),
+        ("ranges.directory", options.ranges.directory.as_ref()),
         ("tls.ca_file", tls.map(|tls| &tls.ca_file)),
         ("tls.certificate_file", tls.map(|tls| &tls.certificate_file)),
         ("tls.key_file", tls.map(|tls| &tls.key_file)),

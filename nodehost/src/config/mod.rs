@@ -8,6 +8,7 @@ pub(crate) mod ids_serde;
 pub(crate) mod memory_limit;
 mod mistakes;
 pub(crate) mod options;
+pub(crate) mod ranges;
 
 use longboat_engine::{EngineConfig, ReplicaConfig, StartError};
 use longboat_raft::{GroupId, HostId, ReplicaId};

@@ -1,6 +1,7 @@
 //! The settings of a host beyond `NodeHostConfig`: defaults and validation.
 
 use crate::config::discovery::DiscoveryOptions;
+use crate::config::ranges::{RangeOptions, StreamOptions};
 use crate::config::{ConfigError, memory_limit, within};
 use longboat_engine::config::INBOX_BYTES_MAX;
 use longboat_logdb::RocksLimits;
@@ -36,6 +37,10 @@ pub struct HostOptions {
     pub tls: Option<TlsOptions>,
     /// The recording of metrics, and the HTTP listener for scrapes and probes.
     pub metrics: MetricsOptions,
+    /// The range store.
+    pub ranges: RangeOptions,
+    /// The memory of watches and change streams.
+    pub streams: StreamOptions,
 }
 
 impl HostOptions {
@@ -57,6 +62,9 @@ impl HostOptions {
             within(field, bytes as u64, 1 << 20, 64 << 30)?;
         }
         self.metrics.validate()?;
+        self.ranges.validate()?;
+        self.streams.validate()?;
+        memory_limit::validate()?;
         within("tls.reload_interval_ms", self.tls.as_ref().map_or(0, |tls| tls.reload_interval_ms), 0, 86_400_000)?;
         within("admin.connections_max", self.admin.connections_max as u64, 1, 1024)?;
         within("admin.io_timeout_ms", self.admin.io_timeout_ms, 10, 600_000)?;

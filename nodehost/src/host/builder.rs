@@ -169,6 +169,7 @@ impl NodeHostBuilder {
         let (file, zone) = (PeerFile::new(self.storage.disk(&self.config), &dir), self.options.discovery.zone.clone());
         let metrics = super::metrics::bind(&self.options.metrics)?;
         let settings = crate::ops::diagnostics::settings(&self.config, &self.options);
+        let backlog_bytes_max = self.options.streams.backlog_bytes_max;
         let host = NodeHost::assemble(
             self.config,
             self.options,
@@ -180,6 +181,9 @@ impl NodeHostBuilder {
         )?;
         if let Some(policy) = self.leases {
             host.inner.shared.leases.get_or_init(|| policy);
+        }
+        if backlog_bytes_max > 0 {
+            longboat_cluster::stream::limit_backlogs(&host.inner.node, backlog_bytes_max);
         }
         starts.into_iter().try_for_each(|start| start(&host.cluster())).map_err(OpenError::Extension)?;
         host.with_diagnostics(settings)

@@ -40,7 +40,7 @@ pub struct DrainReport {
     #[serde(serialize_with = "group_ids")]
     pub quorum_at_risk: Vec<GroupId>,
     /// What would keep the host from starting again, now or soon, with the remedies: files that are gone, TLS files that
-    /// do not load, or a certificate that expires within 14 days. The texts are for people.
+    /// do not load, or a certificate that expires soon, or a watch that lags. The texts are for people.
     pub warnings: Vec<String>,
     /// Whether a restart may lose the host or its data, because of one of the `warnings`.
     pub restart_at_risk: bool,

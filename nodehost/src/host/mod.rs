@@ -279,7 +279,7 @@ impl NodeHost {
         let disk = storage.disk(&config);
         let log_config = SharedLogConfig { rocks_limits: options.rocksdb.limits(), ..storage.log_config(&config) };
         let log = SharedLog::open(disk.clone(), log_config)?;
-        let checks = warnings::Checks::new(disk.clone(), &config.log());
+        let checks = warnings::Checks::new(disk.clone(), &config.log(), &options.streams);
         let marker = crate::ops::backup::find_restore_marker(&disk, &config.data_dir);
         if let Some(marker) = marker.map_err(longboat_logdb::OpenError::from)? {
             return Err(OpenError::RestoreInterrupted(marker));

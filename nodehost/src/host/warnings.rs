@@ -1,9 +1,10 @@
-//! Checks whether the host could start again with the files that are on disk now.
+//! Checks whether the host could start again with the files that are on disk now, and whether its cursors lag.
 //!
 //! Invariant: each check has a thread of its own, so a hung volume blocks no caller.
 
-use crate::NodeHost;
+use crate::{NodeHost, StreamOptions};
 use longboat_cluster::Node;
+use longboat_cluster::stream::Backlogs;
 use longboat_cluster::view::host_warnings::{HostWarning, ListWarnings, OpenDirectory};
 use longboat_engine::util::NEVER;
 use longboat_engine::{GroupShared, HostShared, Reply};
@@ -36,6 +37,8 @@ pub(super) struct Checks {
     /// Each running check of its kind holds a clone.
     files: Arc<StoreFiles>,
     tls: Arc<()>,
+    /// The memory that the changes of cursors may take without a warning.
+    backlog_share_bytes: u64,
 }
 
 /// The parts of a store that exist for as long as it does. A host that has them open does not notice their deletion.
@@ -49,7 +52,7 @@ struct StoreFiles {
 }
 
 impl Checks {
-    pub(super) fn new(disk: SharedDisk, log: &SharedLogConfig) -> Self {
+    pub(super) fn new(disk: SharedDisk, log: &SharedLogConfig, streams: &StreamOptions) -> Self {
         let journal = log.journal_dir.clone().unwrap_or_else(|| log.data_dir.join("journal"));
         let directories = [journal.clone(), log.data_dir.join("kv")].map(OpenDirectory::new);
         let files = StoreFiles {
@@ -59,7 +62,7 @@ impl Checks {
             journal,
             last_opened: Mutex::default(),
         };
-        Self { files: Arc::new(files), tls: Arc::default() }
+        Self { files: Arc::new(files), tls: Arc::default(), backlog_share_bytes: streams.share_bytes() }
     }
 }
 
@@ -131,7 +134,10 @@ impl NodeHost {
                 // The rest of the time is for the reply, so that a check which hangs does not hide the other.
                 let end = node.rpc().after(node.rpc().until(call.deadline) * 3 / 4);
                 let left = || node.rpc().until(end);
-                joined([within(&node, files, left()).await, within(&node, tls, left()).await])
+                let mut warnings = joined([within(&node, files, left()).await, within(&node, tls, left()).await]);
+                let level = node.host().peer_level(call.from).unwrap_or(0);
+                warnings.retain(|warning| call.from == node.rpc().id() || warning.level() <= level);
+                warnings
             }
         });
     }
@@ -139,7 +145,7 @@ impl NodeHost {
     fn start_checks(&self) -> [Check; 2] {
         let (checks, tls) = (&self.inner.checks, Arc::clone(&self.inner.tls));
         let tls = match self.tls_status() {
-            Some(status) => self.start_check(&checks.tls, move |_| tls.check(status.expires)),
+            Some(status) => self.start_check(&checks.tls, move |_| tls.check(&status)),
             None => {
                 let (warnings, mut reply) = Reply::new(NEVER);
                 reply.resolve(Ok(Vec::new()));
@@ -147,7 +153,7 @@ impl NodeHost {
             }
         };
         let (host, snapshots, starter) = (Arc::clone(&self.inner.shared), self.inner.snapshots.clone(), self.starter());
-        let added = self.inner.node.file_checks();
+        let (added, backlog_share_bytes) = (self.inner.node.file_checks(), checks.backlog_share_bytes);
         let files = self.start_check(&checks.files, move |files| {
             // Closing waits for the starter, so that is released before the snapshots are checked.
             let in_log = starter.and_then(|starter| starter.missing_log_file());
@@ -155,7 +161,8 @@ impl NodeHost {
             let missing = missing.map(|path| HostWarning::FilesMissing(path.display().to_string()));
             let missing = missing.or_else(|| files.directories.iter().find_map(OpenDirectory::check));
             let corrupt = files.corrupt_snapshot(&host, &snapshots);
-            missing.into_iter().chain(corrupt).chain(added.iter().filter_map(|check| check())).collect()
+            let lag = Backlogs::of(&host).warning(backlog_share_bytes);
+            missing.into_iter().chain(corrupt).chain(lag).chain(added.iter().filter_map(|check| check())).collect()
         });
         [files, tls]
     }

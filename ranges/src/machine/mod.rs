@@ -1,5 +1,6 @@
 //! The application's machine, and the on-disk state machine that runs it for one range.
 
+mod log_size;
 pub(crate) mod message;
 mod query;
 mod replica;

@@ -3,6 +3,7 @@
 //! Invariants: a request runs only if the range serves its whole span. One batch stores a command's writes, its index and its
 //! reply, so a retry gets the same reply after a restart. No reply and no row depends on a measured size.
 
+use super::log_size::LogSize;
 use super::message::{Entry, Operation, Query, Reply};
 use super::rows::Effects;
 use super::snapshot::{self, View};
@@ -24,8 +25,6 @@ use std::sync::Arc;
 
 /// The largest encoded output. Sessions keep outputs in memory.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
-/// What a log entry counts besides its command.
-const ENTRY_BYTES: u64 = 64;
 /// A replica reconsiders its size this many times while it writes `split_bytes`.
 const SIZE_STEPS: u64 = 1_024;
 /// Deleted bytes count this many times as written, so that a listed size is at most a third too large.
@@ -40,8 +39,7 @@ pub(crate) struct Replica<M> {
     progress: Progress,
     /// `progress.written` when the size was last reconsidered.
     noted: u64,
-    /// The index through which the log is compacted next, and the size of the entries and replies after it.
-    log_tail: (Index, u64),
+    log: LogSize,
     /// No reply through this index is stored.
     forgotten: Index,
     /// The index at which it last told [`crate::rest`] that it is active.
@@ -51,13 +49,13 @@ pub(crate) struct Replica<M> {
 
 impl<M: RangeMachine> Replica<M> {
     pub(crate) fn new(space: Arc<Space>, group: GroupId) -> Self {
-        let (range, published, progress, noted, log_tail, forgotten, active_at) = Default::default();
-        Self { space, group, range, published, progress, noted, log_tail, forgotten, active_at, machine: PhantomData }
+        let (range, published, progress, noted, log, forgotten, active_at) = Default::default();
+        Self { space, group, range, published, progress, noted, log, forgotten, active_at, machine: PhantomData }
     }
 
     /// Continues from a stored state.
     fn resume(&mut self, range: Option<StoredRange>, progress: Progress) {
-        (self.progress, self.log_tail, self.forgotten) = (progress, (progress.applied, 0), Index::ZERO);
+        (self.progress, self.log, self.forgotten) = (progress, LogSize::after(progress.applied), Index::ZERO);
         self.noted = progress.written;
         self.set_range(range);
         self.note_active();
@@ -121,7 +119,7 @@ impl<M: RangeMachine> Replica<M> {
         };
         self.progress.written = self.progress.written.wrapping_add(effects.bytes).wrapping_add(deleted);
         let stored = (reply != Reply::DEFAULT).then(|| encode(&reply));
-        self.log_tail.1 += stored.as_ref().map_or(0, Vec::len) as u64;
+        self.log.add_reply(stored.as_ref().map_or(0, Vec::len));
         space.storage.apply(self.group, effects.batch, self.progress, stored)?;
         if let Some((deletions, range)) = deletions.zip(self.range.as_ref()) {
             space.storage.garbage.add_deleted(
@@ -140,11 +138,14 @@ impl<M: RangeMachine> Replica<M> {
         Ok(reply)
     }
 
+    fn measured_size(&self) -> io::Result<Option<Size>> {
+        Ok(StoredRange::read(self.space.storage.latest(), self.group)?.and_then(|range| range.size))
+    }
+
     /// The last measurement plus the writes since, unless those include a span deletion.
     fn estimate_size(&self) -> io::Result<u64> {
         let split_bytes = self.space.limits.split_bytes;
-        let measured = StoredRange::read(self.space.storage.latest(), self.group)?.and_then(|range| range.size);
-        let Some(size) = measured else { return Ok(split_bytes) };
+        let Some(size) = self.measured_size()? else { return Ok(split_bytes) };
         let written = self.progress.written.wrapping_sub(size.written);
         Ok(if written < split_bytes { size.bytes + written } else { size.bytes })
     }
@@ -189,13 +190,19 @@ impl<M: RangeMachine> Replica<M> {
         Ok(Reply::DEFAULT)
     }
 
-    /// Keeps between half of `log_bytes` and all of it in the log.
-    fn retain_log(&mut self, entry_bytes: usize) {
-        let (through, bytes) = &mut self.log_tail;
-        *bytes += entry_bytes as u64 + ENTRY_BYTES;
-        if *bytes >= self.space.limits.log_bytes / 2 && self.space.snapshot(self.group, Some(*through)) {
-            self.log_tail = (self.progress.applied, 0);
+    /// Keeps between half of `log_bytes` and all of it in the log. A leader keeps more for a follower that needs it, as
+    /// long as the range is larger than that.
+    fn retain_log(&mut self, entry_bytes: usize) -> io::Result<()> {
+        self.log.add_entry(entry_bytes);
+        let Some(through) = self.log.due(self.space.limits.log_bytes / 2) else { return Ok(()) };
+        let Some(replica) = self.space.replica(self.group) else { return Ok(()) };
+        // Writes since the last measurement may have replaced rows, and so do not count.
+        let range_bytes = self.measured_size()?.map_or(self.space.limits.split_bytes / 2, |size| size.bytes);
+        replica.published.set_prefers_log(self.log.bytes_after(replica.published.start()) <= range_bytes);
+        if self.space.snapshot(self.group, Some(through)) {
+            self.log.close_segment(self.progress.applied);
         }
+        Ok(())
     }
 
     fn split(&mut self, split: &Split, keeps_child: bool) -> Result<(), MachineError> {
@@ -278,7 +285,7 @@ impl<M: RangeMachine> DiskMachine for Replica<M> {
     ) -> Result<(), MachineError> {
         for (index, Entry { operation, bytes }) in commands {
             outputs.push(Postcard(self.apply(index, operation)?));
-            self.retain_log(bytes.len());
+            self.retain_log(bytes.len())?;
         }
         // More often than a snapshot is worth it, so that few entries follow the last note.
         if self.progress.applied.0 >= self.active_at.0 + rest::ENTRIES_MIN / 4 {

@@ -6,8 +6,8 @@ use crate::notes::Notes;
 use crate::store::Storage;
 use longboat::{GroupId, HealthCause, HostId, Index, SnapshotOptions};
 use longboat_cluster::ownership::KeySpace;
-use longboat_engine::HostShared;
 use longboat_engine::state::storage_reads::StorageReads;
+use longboat_engine::{GroupShared, HostShared};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -156,9 +156,12 @@ impl Space {
         Duration::from_nanos(self.host.upgrade().map_or(0, |host| host.clock.now().0))
     }
 
+    pub(super) fn replica(&self, group: GroupId) -> Option<Arc<GroupShared>> {
+        self.host.upgrade()?.group(group)
+    }
+
     pub(crate) fn leads(&self, group: GroupId) -> bool {
-        let replica = self.host.upgrade().and_then(|host| host.group(group));
-        replica.is_some_and(|replica| replica.leader().is_some_and(|(_, leader)| leader == replica.replica))
+        self.replica(group).is_some_and(|replica| replica.leader().is_some_and(|(_, leader)| leader == replica.replica))
     }
 
     /// The group's replica, if its storage is open and has a range.
@@ -213,7 +216,7 @@ impl Space {
     /// Asks for a snapshot, which compacts the log at most through an index if one is given. Returns whether the request
     /// was accepted.
     pub(crate) fn snapshot(&self, group: GroupId, compact_through: Option<Index>) -> bool {
-        let Some(replica) = self.host.upgrade().and_then(|host| host.group(group)) else { return false };
+        let Some(replica) = self.replica(group) else { return false };
         let options = SnapshotOptions::default();
         let options = compact_through.map_or(options.clone(), |index| options.with_compaction_index(index));
         replica.enqueue_snapshot(options, replica.deadline_after(SNAPSHOT_TIMEOUT)).is_ok()

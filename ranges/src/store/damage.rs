@@ -4,6 +4,7 @@
 //! rebuilt replica does not help, because its corrupt file can hold the rows of others.
 
 use super::rocks::Db;
+use longboat_cluster::monitor::StoreStats;
 use longboat_cluster::view::host_warnings::HostWarning;
 use parking_lot::Mutex;
 use std::fs;
@@ -40,6 +41,11 @@ impl Files {
     /// Waits for a listing that is under way.
     pub(super) fn set_store(&self, db: Option<Arc<Db>>) {
         *self.0.lock() = db;
+    }
+
+    /// The figures of the store, while it is open.
+    pub(crate) fn stats(&self) -> Option<StoreStats> {
+        self.0.lock().as_deref().map(super::stats::read)
     }
 
     /// Those without which the store in `dir` would not open again, with their least lengths. The log is not among them.

@@ -22,6 +22,7 @@ pub(crate) mod rocks;
 mod rocks_scan;
 #[cfg(test)]
 mod rocks_tests;
+mod stats;
 mod tracked;
 pub(crate) mod tuning;
 mod wal;

@@ -9,8 +9,9 @@ use super::file_sizes::FileSizes;
 use super::rocks_scan::Scan;
 use super::tuning::Tuning;
 use super::wal::Wal;
-use super::{Batch, Garbage, Mutation, Order, ReadStore, Row, RowIter, Store, compaction, damage};
+use super::{Batch, Garbage, Mutation, Order, ReadStore, Row, RowIter, Store, compaction, damage, stats};
 use crate::span::Span;
+use longboat_engine::state::store_writes::StoreWrites;
 use parking_lot::Mutex;
 use rocksdb::{DBWithThreadMode, IngestExternalFileOptions, Options, ReadOptions, SingleThreaded};
 use rocksdb::{SnapshotWithThreadMode, SstFileWriter, WriteBatch};
@@ -40,6 +41,7 @@ pub(crate) struct Rocks {
     files: AtomicU64,
     file_sizes: Mutex<FileSizes>,
     garbage: Arc<Garbage>,
+    writes: Arc<StoreWrites>,
 }
 
 self_cell::self_cell!(
@@ -61,6 +63,7 @@ impl Rocks {
         tuning: Tuning,
         garbage: Arc<Garbage>,
         listing: Arc<damage::Files>,
+        writes: Arc<StoreWrites>,
     ) -> io::Result<Combined<Self>> {
         let wal = Mutex::new(Wal::check(dir, &options)?);
         let db = Arc::new(Db::open(&options, dir).map_err(|error| damage::noted(dir, error))?);
@@ -72,7 +75,7 @@ impl Rocks {
         // By default a thread counts every comparison of two keys.
         let stop_counting = || rocksdb::perf::set_perf_stats(rocksdb::PerfStatsLevel::Disable);
         Combined::new(
-            Self { db, wal, listing, options, incoming, files: AtomicU64::new(0), file_sizes, garbage },
+            Self { db, wal, listing, options, incoming, files: AtomicU64::new(0), file_sizes, garbage, writes },
             WRITE_DELAY,
             stop_counting,
         )
@@ -144,8 +147,11 @@ impl Store for Rocks {
                 Mutation::DeleteSpan(start, end) => batch.delete_range(start, end),
             }
         }
-        self.file_sizes.lock().adapt(&self.db);
-        self.wal.lock().append(&self.db, batch).map_err(|error| self.failed(error))
+        let written = self.writes.track(stats::is_throttled(&self.db), || {
+            self.file_sizes.lock().adapt(&self.db);
+            self.wal.lock().append(&self.db, batch)
+        });
+        written.map_err(|error| self.failed(error))
     }
 
     fn ingest(&self, rows: Vec<Row>) -> io::Result<()> {

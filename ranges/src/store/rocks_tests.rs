@@ -20,7 +20,8 @@ fn tuning(overrides: &str) -> Tuning {
 }
 
 fn open(dir: &Path, garbage: &Arc<Garbage>) -> Combined<Rocks> {
-    Rocks::open(dir, tuning("").options().unwrap(), tuning(""), Arc::clone(garbage), Arc::default()).unwrap()
+    Rocks::open(dir, tuning("").options().unwrap(), tuning(""), Arc::clone(garbage), Arc::default(), Arc::default())
+        .unwrap()
 }
 
 /// A bare RocksDB with these rows in its last level.

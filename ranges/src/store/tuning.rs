@@ -2,6 +2,7 @@
 
 use super::file_sizes::{COMPACTION_FILES, FILE_BYTES_MAX};
 use longboat::driven::memory_share;
+use rocksdb::statistics::StatsLevel;
 use rocksdb::{BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, Options};
 use std::ops::RangeInclusive;
 
@@ -99,6 +100,8 @@ impl Tuning {
         options.set_bytes_per_sync(1 << 20);
         // With this option a failed write to the WAL is final, so no batch follows a torn one.
         options.set_manual_wal_flush(true);
+        options.enable_statistics();
+        options.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
         let mut options = options.get_options_from_string(UNBOUND_DEFAULTS).unwrap_or(options);
         if self.overrides.is_empty() {
             return Ok(options);

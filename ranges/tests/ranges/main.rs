@@ -1,7 +1,9 @@
 //! The range store on real hosts, through its public API.
 #![allow(clippy::unwrap_used)]
 
+mod absences;
 mod applications;
+mod capacity;
 mod costs;
 mod deletion;
 mod disk_space;
@@ -17,6 +19,7 @@ mod merge_remedies;
 mod merged_ids;
 mod merges;
 mod missed_rebuild;
+mod monitoring;
 mod operations;
 mod outdated;
 mod ownership;
@@ -30,3 +33,4 @@ mod support;
 mod versions;
 mod wal;
 mod watch;
+mod watch_lag;

@@ -183,3 +183,10 @@ pub(crate) fn verify<M: RangeMachine>(hosts: &Hosts, ranges: &Ranges<M>) {
 pub(crate) fn variable(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap())
 }
+
+/// The value of a series, by its name and labels without the common prefix.
+pub(crate) fn metric(host: &NodeHost, series: &str) -> Option<f64> {
+    host.metrics()
+        .lines()
+        .find_map(|line| line.strip_prefix("longboat_")?.strip_prefix(series)?.strip_prefix(' ')?.parse().ok())
+}

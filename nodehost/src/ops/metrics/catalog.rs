@@ -1,20 +1,23 @@
-//! The name, help text and value of every metric. A test compares the names with `docs/reference/metrics.md`.
+//! The name, help text and value of each metric of the engine. A test compares the names with `docs/reference/metrics.md`.
 
 use super::Activity;
 use super::hottest::{NAMED_GROUPS, Rates};
 use super::text::Exposition;
 use crate::ops::admin;
 use crate::{Direction, GroupSummary, HostInfo, Problem, ReplicaRole, TlsStatus};
+use longboat_cluster::Node;
 use longboat_engine::{Counted, HealthCause, HostHealth, HostShared, Operation};
 use longboat_raft::Time;
 use longboat_rsm::measure::FailureCause;
 use longboat_transport::tcp::PeerStats;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::UNIX_EPOCH;
 
 /// The inputs of one scrape.
 pub(crate) struct Sample<'a> {
     pub(crate) shared: &'a HostShared,
+    pub(crate) node: &'a Arc<Node>,
     pub(crate) info: HostInfo,
     pub(crate) groups: Vec<GroupSummary>,
     /// The hottest groups, by commits and by reads.
@@ -39,6 +42,7 @@ impl Sample<'_> {
         self.disk(&mut out);
         self.peers(&mut out);
         self.network(&mut out);
+        super::cluster::add(self.node, &mut out);
         out.encode()
     }
 
@@ -248,6 +252,8 @@ impl Sample<'_> {
                 "When the host's certificate or one of its CAs expires.",
             )
             .value(tls.expires.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
+            out.gauge("tls_certificate_renewal_timestamp_seconds", "When one of those should have been renewed.")
+                .value(tls.renewal_due.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
             out.gauge("tls_plaintext_connections", "Established connections without TLS.")
                 .value(tls.plaintext_connections as u64);
         }

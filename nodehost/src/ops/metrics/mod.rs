@@ -2,10 +2,11 @@
 //! `docs/reference/metrics.md` lists them.
 //!
 //! Invariants: the number of series depends on the number of peers, not on that of groups: at most thirty are named.
-//! A scrape wakes no group.
+//! A scrape wakes no group but the catalog's.
 
 mod activity;
 mod catalog;
+mod cluster;
 mod collector;
 mod hottest;
 mod http;

@@ -2,12 +2,15 @@
 
 use super::{get, listening};
 use longboat::*;
+use longboat_cluster::monitor::StoreStats;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::net::SocketAddr;
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tempfile::TempDir;
 use testkit::*;
@@ -43,7 +46,7 @@ fn names(text: &str) -> BTreeSet<&str> {
         .collect()
 }
 
-/// Three hosts with TLS and listeners, which share one group.
+/// Three hosts with TLS and listeners, which share one group. The first has a backup, and stands in for a range store.
 fn start() -> Groups {
     let certificates = crate::tls::pki::Authority::new().directory();
     let hosts = Hosts::start(3, move |host| {
@@ -52,6 +55,14 @@ fn start() -> Groups {
     });
     let cluster = Groups { template: GroupConfig::default(), ..Groups::new(hosts, Hosts::machine) }.with_groups(1);
     work(&cluster);
+    let (first, lookups) = (cluster[1].cluster(), AtomicU64::new(0));
+    first.init(InitOptions::default()).wait().unwrap();
+    first.node().monitor().watch_store(move || {
+        Some(StoreStats { cache_hits: lookups.fetch_add(1, Ordering::Relaxed), ..StoreStats::default() })
+    });
+    let dir = temp_dir();
+    let backup = first.backup(dir.path().join("backup"), BackupOptions::default(), |_| ControlFlow::Continue(()));
+    assert!(backup.wait().unwrap().manifest.is_complete());
     cluster
 }
 
@@ -126,6 +137,9 @@ fn the_text_passes_promtool_and_has_the_documented_metrics() {
     let (_, text) = get(hosts[1].metrics_address().unwrap(), "/metrics");
     fs::write(&file, &text).unwrap();
     assert_eq!(promtool(&["check", "metrics"], file.reopen().unwrap()).trim(), "");
+    // Only the catalog's leader reports the cluster's health.
+    let text = text
+        + &until("a health check", || hosts.iter().map(NodeHost::metrics).find(|it| it.contains("cluster_healthy")));
     assert_eq!(names(MANUAL), names(&text));
     assert_eq!(names(ALERTS).difference(&names(&text)).next(), None);
 }

@@ -27,6 +27,7 @@ pub(super) const VOTERS: u64 = 3;
 /// The load falls by half in this time.
 const SLOWDOWN_NANOS: u64 = 2_000 * MILLI;
 const SPACE: &str = "lists";
+const ABANDONED: &str = "abandoned";
 const CLIENTS: usize = 3;
 /// The lowest limit of a range's size and of its log.
 const LIMIT_BYTES: u64 = 1 << 10;
@@ -54,6 +55,8 @@ pub(super) struct Workload {
     /// When the last episode or disturbance has begun.
     pub(super) busy_since: Cell<u64>,
     pub(super) is_finished: Cell<bool>,
+    /// Instead of the consumer's watch there is one without a consumer, which the hosts' limit expires.
+    has_abandoned_watch: bool,
     handles: RefCell<BTreeMap<HostId, Host>>,
     counts: Rc<RefCell<Counts>>,
 }
@@ -79,6 +82,7 @@ impl Workload {
             undisturbed_since: Cell::new(Some(0)),
             busy_since: Cell::new(0),
             is_finished: Cell::new(false),
+            has_abandoned_watch: !has_watch && seed.is_multiple_of(3),
             handles: RefCell::default(),
             counts: Rc::clone(&counts),
         };
@@ -96,11 +100,20 @@ impl Workload {
         for _ in 0..2 {
             self.split().await;
         }
+        if self.has_abandoned_watch {
+            self.insist("the abandoned watch", async |host| host.lists.watch(ABANDONED, ..).await.map(drop)).await;
+        }
         self.sim.finish_set_up();
         self.busy_since.set(self.now());
         let load = async {
             let operators = both(self.run_operators(), self.run_backups());
             both(all((0..CLIENTS).map(|_| self.run_client())), operators).await;
+            if self.has_abandoned_watch {
+                let watches = self.insist("the list of watches", async |host| host.lists.watches().await).await;
+                self.count("expired watches", watches.iter().filter(|watch| watch.is_expired).count() as u64);
+                self.insist("the abandoned watch's removal", async |host| host.lists.unwatch(ABANDONED, ..).await)
+                    .await;
+            }
             self.check_convergence(has_watch).await;
             self.is_finished.set(true);
         };
@@ -137,6 +150,9 @@ impl Workload {
         let id = running.shared.config.host;
         if handles.get(&id).is_none_or(|known| !Arc::ptr_eq(&known.running.node, &running.node)) {
             let lists = Ranges::on(&running.node, SPACE).unwrap().with_timeout(TIMEOUT);
+            if self.has_abandoned_watch {
+                longboat_cluster::stream::limit_backlogs(&running.node, LIMIT_BYTES);
+            }
             handles.insert(id, Host { running, lists });
         }
         handles.get(&id).cloned()

@@ -1,0 +1,106 @@
+//! The changes that a host keeps in memory for the cursors of all its replicas, and the optional limit on their sum.
+//!
+//! Invariant: a host only proposes an expiry, so all replicas of the group expire the cursor at the same index.
+
+use super::service;
+use crate::view::host_warnings::HostWarning;
+use crate::{ClusterError, Node};
+use longboat_engine::HostShared;
+use longboat_raft::GroupId;
+use longboat_rsm::cursor::{CursorInfo, Update};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How often a host with a limit adds up its backlogs.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const EXPIRY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The cursors of a host's replicas at one moment.
+#[derive(Debug, Default)]
+pub struct Backlogs {
+    /// The size of the changes in memory. The cursors of one group share theirs.
+    pub bytes: u64,
+    /// Those with the most lag first.
+    cursors: Vec<(GroupId, CursorInfo)>,
+}
+
+impl Backlogs {
+    /// Reads every running replica.
+    pub fn of(host: &HostShared) -> Self {
+        let mut all = Self::default();
+        for replica in host.registry.running() {
+            let Some(cursors) = replica.cursors().map(|cursors| cursors.list()) else { continue };
+            all.bytes += cursors.iter().map(|cursor| cursor.lag_bytes).max().unwrap_or(0);
+            all.cursors.extend(cursors.into_iter().map(|cursor| (replica.group, cursor)));
+        }
+        all.cursors.sort_by_key(|(group, cursor)| (std::cmp::Reverse(cursor.lag_bytes), *group));
+        all
+    }
+
+    /// The numbers of live and of expired cursors.
+    pub fn counts(&self) -> (u64, u64) {
+        let expired = self.cursors.iter().filter(|(_, cursor)| cursor.expired).count();
+        ((self.cursors.len() - expired) as u64, expired as u64)
+    }
+
+    /// The highest lag of a cursor, relative to the lag at which it expires.
+    pub fn lag_ratio_max(&self) -> f64 {
+        let ratio = |(_, cursor): &(_, CursorInfo)| cursor.lag_bytes as f64 / cursor.lag_bytes_max.max(1) as f64;
+        self.cursors.iter().map(ratio).fold(0.0, f64::max)
+    }
+
+    /// The most urgent warning, for a host whose backlogs should stay below `share_bytes`.
+    pub fn warning(&self, share_bytes: u64) -> Option<HostWarning> {
+        let first = |is_it: fn(&CursorInfo) -> bool| {
+            self.cursors.iter().find(|(_, cursor)| is_it(cursor)).map(|(group, cursor)| (*group, cursor.name.clone()))
+        };
+        let excess = first(|_| true).filter(|_| self.bytes > share_bytes);
+        let excess = excess.map(|(group, cursor)| HostWarning::BacklogsLarge { bytes: self.bytes, group, cursor });
+        let expiring = first(|cursor| cursor.lag_bytes > cursor.lag_bytes_max / 2);
+        let expired = first(|cursor| cursor.expired);
+        excess
+            .or(expiring.map(|(group, cursor)| HostWarning::CursorExpiring(group, cursor)))
+            .or(expired.map(|(group, cursor)| HostWarning::CursorExpired(group, cursor)))
+    }
+
+    /// The cursors whose expiry brings the backlogs down to `bytes_max`, in the order of their lags.
+    fn excess(&self, bytes_max: u64) -> Vec<&(GroupId, CursorInfo)> {
+        let mut bytes = self.bytes;
+        let needed = self.cursors.iter().enumerate().take_while(|(at, (group, cursor))| {
+            let is_needed = bytes > bytes_max;
+            // The group keeps what its next cursor needs.
+            let next = self.cursors[at + 1..].iter().find(|(other, _)| other == group);
+            bytes -= cursor.lag_bytes - next.map_or(0, |(_, next)| next.lag_bytes);
+            is_needed
+        });
+        needed.map(|(_, cursor)| cursor).collect()
+    }
+}
+
+/// Expires the cursors with the most lag whenever the host's backlogs exceed `bytes_max`. Runs until the host closes.
+pub fn limit_backlogs(node: &Arc<Node>, bytes_max: u64) {
+    let own = Arc::clone(node);
+    node.spawn(async move {
+        while own.sleep(CHECK_INTERVAL).await.is_ok() {
+            let backlogs = Backlogs::of(own.host());
+            let start = |cursor: &(GroupId, CursorInfo)| own.run(expire(Arc::clone(&own), cursor.clone()));
+            for expiry in Vec::from_iter(backlogs.excess(bytes_max).into_iter().map(start)) {
+                drop(expiry.await);
+            }
+        }
+    });
+}
+
+async fn expire(node: Arc<Node>, (group, cursor): (GroupId, CursorInfo)) -> Result<(), ClusterError> {
+    let Some(replica) = node.host().group(group) else { return Ok(()) };
+    let deadline = replica.deadline_after(EXPIRY_TIMEOUT);
+    match service::update(&replica, &cursor.name, Update::Expire(cursor.generation), deadline).await {
+        Ok(Ok(updated)) if updated.expired => {
+            let CursorInfo { name, lag_bytes, .. } = cursor;
+            tracing::warn!(%group, name, lag_bytes, "expired a cursor, because the host has reached streams.backlog_bytes_max");
+        }
+        Ok(_) => {}
+        Err(error) => tracing::debug!(%group, %error, "cannot expire a cursor; retrying"),
+    }
+    Ok(())
+}

@@ -1,0 +1,48 @@
+//! Counts the bytes of a range's log, with its stored replies, to decide when it is compacted.
+
+use longboat::Index;
+use std::collections::VecDeque;
+
+/// What a log entry counts besides its command.
+const ENTRY_BYTES: u64 = 64;
+
+/// The log since the replica started, in segments of half of `log_bytes`.
+#[derive(Default)]
+pub(super) struct LogSize {
+    /// The last index and the size of each full segment that may not be compacted yet.
+    segments: VecDeque<(Index, u64)>,
+    /// The index after which the open segment begins, and its size.
+    open_after: Index,
+    open_bytes: u64,
+}
+
+impl LogSize {
+    pub(super) fn after(index: Index) -> Self {
+        Self { open_after: index, ..Self::default() }
+    }
+
+    pub(super) fn add_entry(&mut self, command_bytes: usize) {
+        self.open_bytes += command_bytes as u64 + ENTRY_BYTES;
+    }
+
+    pub(super) fn add_reply(&mut self, bytes: usize) {
+        self.open_bytes += bytes as u64;
+    }
+
+    /// The index through which the log may be compacted, once the open segment has `segment_bytes`.
+    pub(super) fn due(&self, segment_bytes: u64) -> Option<Index> {
+        (self.open_bytes >= segment_bytes).then_some(self.open_after)
+    }
+
+    /// Ends the open segment at `last`.
+    pub(super) fn close_segment(&mut self, last: Index) {
+        self.segments.push_back((last, std::mem::take(&mut self.open_bytes)));
+        self.open_after = last;
+    }
+
+    /// The size of a log that is compacted through `start`, at most a segment too large.
+    pub(super) fn bytes_after(&mut self, start: Index) -> u64 {
+        self.segments.retain(|(last, _)| *last > start);
+        self.open_bytes + self.segments.iter().map(|(_, bytes)| bytes).sum::<u64>()
+    }
+}

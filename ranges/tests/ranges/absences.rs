@@ -1,0 +1,60 @@
+//! A replica that was away catches up from the log, as long as that is smaller than its range.
+
+use crate::support::*;
+use longboat::{GroupId, Index, ReplicaId};
+use longboat_ranges::{Kv, Ranges};
+use testkit::{Hosts, TIMEOUT, until, wait_for};
+
+const LOG_BYTES: u64 = 128 << 10;
+const ROWS: usize = 400;
+const ROW_BYTES: usize = 10_000;
+
+/// A range of 4 MB on three hosts, of which the third has just crashed.
+fn start_without_third(absent_leads: bool) -> (Hosts, Ranges<Kv>, GroupId) {
+    let mut hosts = start(3, |_| store().log_bytes(LOG_BYTES).split_bytes(16 << 20));
+    let kv = create::<Kv>(&hosts, "kv", 3);
+    fill(&kv, 0..ROWS, ROW_BYTES);
+    let group = range_of(&kv, "").group;
+    wait_for("a measurement", || range_of(&kv, "").bytes > Some((ROWS * ROW_BYTES / 2) as u64));
+    let leader = if absent_leads { 3 } else { 1 };
+    wait_for("the transfer", || {
+        let replica = hosts[hosts.leader(group)].replica(group).unwrap();
+        drop(replica.transfer_leader(ReplicaId(leader), TIMEOUT).map(|transfer| transfer.wait()));
+        hosts.leader(group) == leader
+    });
+    verify(&hosts, &kv);
+    hosts.abort(3);
+    (hosts, kv, group)
+}
+
+/// The first entry in the leader's log.
+fn first_entry(hosts: &Hosts, group: GroupId) -> Index {
+    until("the log", || hosts[hosts.leader(group)].replica(group).ok()?.log_info(TIMEOUT).ok()?.wait().ok()).first
+}
+
+/// Returns the snapshots that host 3 installs until it has caught up.
+fn installs_after_return(hosts: &mut Hosts, kv: &Ranges<Kv>) -> f64 {
+    hosts.open(3);
+    verify(hosts, kv);
+    metric(&hosts[3], r#"snapshots_total{operation="install"}"#).unwrap()
+}
+
+#[test]
+fn a_short_absence_needs_no_snapshot_and_the_log_shrinks_afterwards() {
+    for absent_leads in [false, true] {
+        let (mut hosts, kv, group) = start_without_third(absent_leads);
+        fill(&kv, 0..ROWS / 5, ROW_BYTES);
+        let first = first_entry(&hosts, group);
+        assert_eq!(installs_after_return(&mut hosts, &kv), 0.0);
+        wait_for("the compaction", || first_entry(&hosts, group) > first);
+    }
+}
+
+#[test]
+fn the_log_is_not_kept_once_it_is_larger_than_the_range() {
+    let (mut hosts, kv, group) = start_without_third(false);
+    let last = hosts[1].replica(group).unwrap().log_info(TIMEOUT).unwrap().wait().unwrap().last;
+    (0..3).for_each(|_| drop(fill(&kv, 0..ROWS, ROW_BYTES)));
+    wait_for("the compaction", || first_entry(&hosts, group).0 > last.0 + ROWS as u64 / 2);
+    assert!(installs_after_return(&mut hosts, &kv) >= 1.0);
+}

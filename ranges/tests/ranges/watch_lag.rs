@@ -1,0 +1,65 @@
+//! Health reports a watch whose consumer is away, and a setting bounds the memory for it.
+
+use crate::support::*;
+use longboat_ranges::{ErrorKind, Kv};
+use testkit::{Hosts, TIMEOUT, wait_for};
+
+const MIB: usize = 1 << 20;
+
+/// The cause of the finding about watches.
+fn finding(hosts: &Hosts) -> Option<String> {
+    let health = hosts[1].cluster().health(TIMEOUT).wait().unwrap();
+    health.findings.into_iter().find(|finding| finding.kind.name() == "watch_lag").map(|finding| finding.cause)
+}
+
+#[test]
+fn health_warns_before_a_watch_expires_and_until_it_is_removed() {
+    let (hosts, _stores) = start_in_memory(2, store());
+    let kv = create::<Kv>(&hosts, "kv", 2);
+    drop(kv.watch("index", ..).wait().unwrap());
+    fill(&kv, 0..30, MIB / 2);
+    assert_eq!(finding(&hosts), None);
+
+    fill(&kv, 0..4, MIB / 2);
+    wait_for("both hosts", || finding(&hosts).is_some_and(|cause| cause.contains("also on hosts 2")));
+    assert!(finding(&hosts).is_some_and(|cause| cause.contains("cursor index.") && cause.contains("over half")));
+    assert!(!kv.watches().wait().unwrap()[0].is_expired);
+    assert!(!hosts[2].drain(TIMEOUT).unwrap().restart_at_risk);
+
+    fill(&kv, 0..32, MIB / 2);
+    wait_for("the expiry", || finding(&hosts).is_some_and(|cause| cause.contains("has expired")));
+    assert!(kv.unwatch("index", ..).wait().unwrap());
+    wait_for("the removal", || finding(&hosts).is_none());
+}
+
+#[test]
+fn a_limit_on_one_host_expires_the_watch_with_the_most_lag_on_all() {
+    const RANGES: usize = 4;
+    let hosts = Hosts::start(3, |setup| {
+        install(setup, manual_store(NEVER));
+        setup.options.streams.backlog_bytes_max = if setup.id == 3 { 4 * MIB as u64 } else { 0 };
+    });
+    let kv = create::<Kv>(&hosts, "kv", 3);
+    hosts.finalized();
+    (1..RANGES).for_each(|range| kv.split_at(key(10 * range)).wait().unwrap());
+    let mut away = kv.watch("away", ..).wait().unwrap();
+    let mut present = kv.watch("present", ..).wait().unwrap();
+    for number in 0..10 * RANGES {
+        kv.put(key(number), vec![0; MIB / 4]).wait().unwrap();
+        present.next().unwrap().unwrap();
+        present.ack().wait().unwrap();
+        if number == 11 {
+            wait_for("the warning", || finding(&hosts).is_some_and(|cause| cause.contains("host 3: it keeps 4 MiB")));
+        }
+    }
+
+    let is_bounded = |host| metric(host, "cursor_backlog_bytes").is_some_and(|bytes| bytes <= 4.0 * MIB as f64);
+    wait_for("the bound", || hosts.iter().all(is_bounded));
+    let watches = kv.watches().wait().unwrap();
+    assert_eq!(
+        Vec::from_iter(watches.iter().map(|it| (&*it.name, it.is_expired))),
+        [("away", true), ("present", false)]
+    );
+    assert_eq!(away.find_map(Result::err).map(|error| error.kind), Some(ErrorKind::Gap));
+    verify(&hosts, &kv);
+}
