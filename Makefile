@@ -1,6 +1,6 @@
 # `make` lists the targets. Every target installs what it needs.
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-repair demo-scale check test verify plants portable models compat chaos fuzz package minimal lint fmt bench bench-report setup bench-compare bench-instructions
+.PHONY: help demo demo-repair demo-scale check test verify plants portable models compat chaos soak fuzz package minimal lint fmt bench bench-report setup bench-compare bench-instructions
 .NOTPARALLEL:
 export PATH := $(PATH):$(HOME)/.cargo/bin
 # Many tests mostly wait for timers and syncs.
@@ -52,6 +52,11 @@ chaos: setup ## kill, pause and partition processes and fill disks for MINUTES (
 	@scripts/setup.sh strace
 	@scripts/cargo.sh build --bin chaos --bin range_kv --bin range_redis --bin sharded_kv --bin longboat
 	@$(BIN)/chaos --minutes $(MINUTES) $(ARGS)
+
+soak: MINUTES = 30
+soak: setup ## run the range store for MINUTES (default 30) on more data than memory, while hosts restart, join and leave; needs 25 GiB of disk
+	@scripts/cargo.sh build --bin longboat-bench
+	@$(BIN)/longboat-bench soak --minutes $(MINUTES) --plot $(BIN)/../soak.svg $(ARGS)
 
 fuzz: setup ## run each fuzz target for SECONDS (default 60)
 	@scripts/fuzz.sh all $(SECONDS)

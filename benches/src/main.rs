@@ -22,6 +22,7 @@ use longboat_bench::scenarios::range_store::{self, RangeStoreReport};
 use longboat_bench::scenarios::ranges::{self, RangesReport};
 use longboat_bench::scenarios::restart::{CreateReport, RestartReport};
 use longboat_bench::scenarios::snapshot::SnapshotReport;
+use longboat_bench::scenarios::soak::{self, SoakReport};
 use longboat_bench::scenarios::split::{self, SplitReport};
 use longboat_bench::scenarios::{all, contrast, idle, interference, journal, links, restart, snapshot, throughput};
 use longboat_io::RealDisk;
@@ -106,6 +107,12 @@ enum Command {
     Ranges(Run<ranges::Options>),
     /// Measure longboat-ranges: puts to many ranges, reads through new handles, or the move and split of a large range.
     RangeStore(Run<range_store::Options>),
+    /// Run the range store on more data than memory, while hosts restart, join and leave (three or four host processes).
+    ///
+    /// Clients send skewed reads and writes of mixed sizes, scans, a queue with a watch, and span deletions. The run fails if
+    /// any data is wrong, a request fails, a host exceeds its memory limit, or memory or disk keep growing in a run of at
+    /// least 15 minutes. The defaults need 25 GiB of disk.
+    Soak(Run<soak::Options>),
     /// Split groups under load and measure the pause of their writes.
     Split(Run<split::Options>),
     /// Put half of the load on one group and measure the latency of the others.
@@ -364,6 +371,11 @@ fn run(command: Command) -> Result<(), BoxError> {
         Command::BusyNeighbour(run) => run.report("busy-neighbour", busy_neighbour::run, BusyNeighbourReport::table),
         Command::Ranges(run) => run.report("ranges", ranges::run, RangesReport::table),
         Command::RangeStore(run) => run.report("range-store", range_store::run, RangeStoreReport::table),
+        Command::Soak(run) => run.in_dir(|options, dir| {
+            let Some(report) = soak::run(options, dir)? else { return Ok(()) };
+            run.print("soak", &report, SoakReport::table)?;
+            if report.problems.is_empty() { Ok(()) } else { Err(report.problems.join("; ").into()) }
+        }),
         Command::Split(run) => run.report("split", split::run, SplitReport::table),
         Command::Skewed(run) => contrast(Scenario::Skewed, &run),
         Command::SlowFollower(run) => contrast(Scenario::SlowFollower, &run),

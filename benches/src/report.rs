@@ -2,6 +2,7 @@
 
 pub mod figures;
 pub mod plot;
+pub mod timeline;
 
 use hdrhistogram::Histogram;
 use serde::Serialize;

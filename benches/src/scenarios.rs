@@ -17,5 +17,6 @@ pub mod range_store;
 pub mod ranges;
 pub mod restart;
 pub mod snapshot;
+pub mod soak;
 pub mod split;
 pub mod throughput;

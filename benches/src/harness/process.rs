@@ -28,7 +28,12 @@ pub struct Memory {
 
 /// Reads the memory figures from the kernel; zeros where it does not tell.
 pub fn memory() -> Memory {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    memory_of(std::process::id())
+}
+
+/// Like [`memory`], for any process.
+pub fn memory_of(process: u32) -> Memory {
+    let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
     Memory { resident_kb: status_kb(&status, "VmRSS:"), peak_kb: status_kb(&status, "VmHWM:") }
 }
 
