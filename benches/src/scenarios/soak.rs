@@ -161,10 +161,9 @@ pub fn run(options: &Options, dir: &Path) -> Result<Option<SoakReport>, BoxError
     })?;
     eprintln!("checking all rows");
     load.check_all()?;
-    hosts.verify()?;
+    let mut problems = Vec::from_iter(hosts.verify().err().map(|error| error.to_string()));
 
     let (peak_memory_mib, requests_failed) = (hosts.stop()?, load.failures());
-    let mut problems = Vec::new();
     if requests_failed > 0 {
         problems.push(format!("{requests_failed} requests have failed"));
     }
@@ -204,7 +203,10 @@ fn operate(
                 return Ok(operations);
             }
             let (seconds, text) = (start.elapsed().as_secs_f64(), format!("{name} host {host}"));
-            eprintln!("{seconds:6.0} s: {text}");
+            let usage = hosts.usage();
+            let peak = |mib: fn(&Usage) -> u64| usage.iter().map(mib).max().unwrap_or(0);
+            let (memory, disk) = (peak(|host| host.memory_mib), peak(|host| host.disk_mib));
+            eprintln!("{seconds:6.0} s: up to {memory} MiB of memory and {disk} MiB of disk; next: {text}");
             step(hosts, host).map_err(|error| format!("cannot {text}: {error}"))?;
             operations.push((seconds, text));
         }

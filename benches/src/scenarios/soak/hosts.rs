@@ -2,7 +2,7 @@
 
 use crate::BoxError;
 use crate::harness::process::{disk_bytes, memory_of};
-use longboat::{HostId, HostOptions, NodeHost, NodeHostConfig, RebalanceOptions, VerifyOptions};
+use longboat::{HostId, HostOptions, NodeHost, NodeHostConfig, RebalanceOptions, VerifyOptions, VerifyOutcome};
 use longboat_ranges::{Kv, RangeStore, Ranges};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -167,8 +167,17 @@ impl Hosts {
 
     /// Checks that the replicas of each range are equal.
     pub(super) fn verify(&self) -> Result<(), BoxError> {
-        let report = self.client.cluster().verify(VerifyOptions::default()).wait()?;
-        if report.verified { Ok(()) } else { Err(format!("not all replicas are equal: {:?}", report.groups).into()) }
+        let mut options = VerifyOptions::default();
+        let unverified = retry(|| {
+            let report = self.client.cluster().verify(options.clone()).wait()?;
+            if report.verified || report.groups.iter().any(|it| it.outcome != VerifyOutcome::Incomplete) {
+                return Ok(report.groups);
+            }
+            // A move makes the comparison of its range incomplete.
+            options = options.clone().groups(report.groups.iter().map(|it| it.group));
+            Err(format!("not all replicas were compared: {:?}", report.groups).into())
+        })?;
+        if unverified.is_empty() { Ok(()) } else { Err(format!("replicas differ: {unverified:?}").into()) }
     }
 
     /// Closes and deletes all hosts, and returns the most memory that any has had, in MiB.
