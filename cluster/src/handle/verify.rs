@@ -16,6 +16,8 @@ use std::time::Duration;
 
 /// The checks in flight. Each hashes a whole state on every replica.
 const CHECKS_MAX: usize = 16;
+/// Their number doubles after each quick check. It is one after a check of this length, which has delayed its group's writes.
+const SLOW_CHECK: Duration = Duration::from_millis(250);
 /// The time limit of a check that a member cannot answer, and which therefore lasts until its limit.
 const DEGRADED_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time for each host's list of groups, and for a check's reply after its time limit.
@@ -174,17 +176,29 @@ async fn run(
     let mut report = VerifyReport { verified: false, coverage, equal: 0, single: 0, groups: Vec::new() };
     let mut at = VerifyProgress { done: 0, total: groups.len() as u64 };
     let (mut waiting, mut running) = (groups.into_iter(), VecDeque::new());
-    let start = |view| cluster.node.run(check(Arc::clone(&cluster.node), view, timeout));
-    running.extend(waiting.by_ref().take(CHECKS_MAX).map(start));
+    let start = |view| {
+        let node = Arc::clone(&cluster.node);
+        cluster.node.run(async move {
+            let slow_at = node.rpc().after(SLOW_CHECK);
+            let checked = check(Arc::clone(&node), view, timeout).await?;
+            Ok((checked, node.rpc().now() >= slow_at))
+        })
+    };
+    let mut window = 1;
+    running.extend(waiting.next().map(start));
     while let Some(checked) = running.pop_front() {
-        match checked.await? {
+        let (checked, is_slow) = checked.await?;
+        // An incomplete check has mostly waited for a member.
+        let is_large = is_slow && !matches!(checked, Checked::Unverified(_));
+        window = if is_large { 1 } else { CHECKS_MAX.min(2 * window) };
+        match checked {
             Checked::Equal => report.equal += 1,
             Checked::Single => report.single += 1,
             Checked::Unverified(group) => report.groups.push(group),
         }
         at.done += 1;
         if progress(at).is_continue() {
-            running.extend(waiting.next().map(start));
+            running.extend(waiting.by_ref().take(window.saturating_sub(running.len())).map(start));
         } else {
             report.groups.extend(waiting.by_ref().map(|view| unchecked(view.group, "cancelled".to_owned())));
         }
