@@ -199,7 +199,7 @@ groups:
           runbook: docs/operate/operations.md#longboatstorebloated
 
       - alert: LongboatWatchLagging
-        expr: longboat_cluster_findings{kind="watch_lag"} > 0 or longboat_cursor_lag_max_ratio > 0.5
+        expr: longboat_cluster_findings{kind=~"watch_lag|watch_expired"} > 0 or longboat_cursor_lag_max_ratio > 0.5
         for: 1m
         labels: {severity: warning}
         annotations:

@@ -34,7 +34,9 @@ pub(crate) fn run(Config::Check { file: path, json }: Config) -> Outcome<()> {
         note("warning: host.listen_address has no fixed port, so the peers' files cannot name this host");
     }
     if group.snapshot_entries == 0 {
-        note("warning: group.snapshot_entries is 0, so logs grow until the application requests snapshots");
+        note(
+            "warning: group.snapshot_entries is 0, so logs grow until the application requests snapshots (ranges take their own)",
+        );
     }
     let tls = expires.map_or_else(|| "off".into(), |at| format!("until {}", humantime::format_rfc3339_seconds(at)));
     Out::with(|out| match json {

@@ -1,4 +1,4 @@
-//! Memory hints to the operating system: huge pages and heap trimming.
+//! Memory hints to the operating system: huge pages and heap trimming. Also the process's use of its memory limit.
 //!
 //! Callers decide when to use them; this module must not know who uses the memory.
 
@@ -6,6 +6,21 @@ pub use crate::platform::{prefer_huge_pages, trim_heap as trim};
 
 /// The size and alignment of a huge page on supported machines.
 pub const HUGE_PAGE_BYTES: usize = 2 << 20;
+
+static LIMIT_BYTES: std::sync::OnceLock<u64> = std::sync::OnceLock::new();
+
+/// Records the memory limit of the process. Only the first call counts.
+pub fn set_limit(bytes: u64) {
+    LIMIT_BYTES.get_or_init(|| bytes);
+}
+
+/// The resident memory of the process and its limit, in bytes, if it has a limit and the system tells.
+pub fn usage() -> Option<(u64, u64)> {
+    let limit = *LIMIT_BYTES.get()?;
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"))?;
+    Some((resident.trim().parse::<u64>().ok()? << 10, limit))
+}
 
 #[cfg(all(test, target_os = "linux", target_env = "gnu", not(feature = "portable")))]
 mod tests {

@@ -119,6 +119,7 @@ pub use bytes;
 #[doc(hidden)]
 pub mod driven {
     pub use crate::config::memory_limit::share as memory_share;
+    pub use crate::config::rocksdb_options::check as check_rocksdb_options;
     pub use crate::host::backup_on;
     pub use crate::host::extension::ExtensionParts;
     pub use crate::host::factory::checked as checked_factories;

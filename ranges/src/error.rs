@@ -58,6 +58,7 @@ impl Error {
 
     /// The same error of a call whose earlier steps may have had an effect.
     pub(crate) fn after_effects(self, has_effects: bool) -> Self {
+        let has_effects = has_effects && self.kind != ErrorKind::UnknownKeySpace;
         Self { may_have_applied: self.may_have_applied || has_effects, ..self }
     }
 

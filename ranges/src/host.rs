@@ -133,7 +133,7 @@ impl RangeStore {
     }
 
     /// Sets how much of its log a range keeps, with the outputs of those commands: between half of this and all of it.
-    /// A leader keeps more for a follower that needs it, up to the size of the range. Default: 8 MiB. At least 1 KiB.
+    /// It keeps more for a replica that is absent or behind, up to the size of the range. Default: 8 MiB. At least 1 KiB.
     pub fn log_bytes(mut self, bytes: u64) -> Self {
         self.limits.log_bytes = bytes;
         self

@@ -36,6 +36,7 @@ async fn reclaim(node: Arc<Node>, storage: Arc<Storage>) -> Option<()> {
                 has_failed = true;
             }
         }
+        storage.garbage.finish();
         if has_failed {
             node.sleep(FAILURE_PAUSE).await.ok()?;
         }

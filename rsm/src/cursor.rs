@@ -159,7 +159,7 @@ pub enum Update {
     },
     /// Like [`Update::Delete`], unless the cursor has a later generation than this. Needs feature level 2.
     DeleteGeneration(StreamPosition),
-    /// Discards the changes of a cursor that still has this generation, as if it had exceeded its bound. Needs feature level 4.
+    /// Discards the changes of a cursor that is still at this position, as if it had exceeded its bound. Needs feature level 4.
     Expire(StreamPosition),
 }
 

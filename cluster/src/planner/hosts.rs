@@ -24,15 +24,14 @@ struct Host {
     layout: HostLayout,
     zone: usize,
     load: usize,
-    /// The bytes that it can still take, if known.
-    room: Option<i64>,
+    range_bytes: i64,
 }
 
 impl Hosts {
     /// The host that `goal` decommissions leaves, besides those that the layout marks.
     pub(super) fn new(layout: &Layout, goal: Goal) -> Self {
         let (mut zones, weights) = (BTreeMap::new(), Weights::of(layout));
-        let rooms = weights.rooms(layout);
+        let range_bytes = weights.range_bytes(layout);
         let host = |(id, load)| {
             let mut layout = layout.hosts.get(&id).cloned().unwrap_or_default();
             layout.leaving |= goal == Goal::Decommission(id);
@@ -42,7 +41,7 @@ impl Hosts {
                 zone: *zones.entry(layout.zone.clone()).or_insert(next),
                 layout,
                 load,
-                room: rooms.get(&id).copied(),
+                range_bytes: range_bytes.get(&id).copied().unwrap_or(0),
             }
         };
         let hosts: Vec<_> = weights.loads(layout).into_iter().map(host).collect();
@@ -88,13 +87,15 @@ impl Hosts {
     }
 
     pub(super) fn has_room(&self, at: HostIndex, replica: Footprint) -> bool {
-        replica.bytes == 0 || self.hosts[at].room.is_none_or(|room| room >= replica.bytes)
+        let Host { layout, range_bytes, .. } = &self.hosts[at];
+        replica.bytes == 0 || layout.disk.is_none_or(|disk| range_bytes + replica.bytes <= disk.fill_bytes)
     }
 
-    /// Whether it is below its disk reserve, and has more bytes than moves would give it.
+    /// Whether it is below its disk reserve, and has yet to give up enough ranges.
     pub(super) fn is_overfull(&self, at: HostIndex) -> bool {
-        let Host { layout, room, .. } = &self.hosts[at];
-        layout.health.cause() == Some(HealthCause::LowDiskSpace) && room.is_some_and(|room| room < 0)
+        let Host { layout, range_bytes, .. } = &self.hosts[at];
+        layout.health.cause() == Some(HealthCause::LowDiskSpace)
+            && layout.disk.is_some_and(|disk| *range_bytes > disk.kept_bytes)
     }
 
     /// The hosts that can take replicas.
@@ -149,7 +150,7 @@ impl Hosts {
             let host = &mut self.hosts[at];
             let is_target = self.zones[host.zone].remove(&(host.load, at));
             host.load = host.load.saturating_add_signed(sign * replica.weight as isize);
-            host.room = host.room.map(|room| room - sign as i64 * replica.bytes);
+            host.range_bytes += sign as i64 * replica.bytes;
             if is_target {
                 self.zones[host.zone].insert((host.load, at));
             }

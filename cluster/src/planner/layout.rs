@@ -1,6 +1,6 @@
 //! The planner's input: hosts, groups and members as plain data.
 
-use super::{Action, Step};
+use super::{Action, Disk, Step};
 use crate::ownership::KeySpace;
 use longboat_engine::config::CATALOG_FACTORY;
 use longboat_engine::{HealthCause, HostHealth};
@@ -37,18 +37,8 @@ pub struct HostLayout {
     /// The hosts to which its link is broken.
     pub(crate) cut_off: BTreeSet<HostId>,
     pub(crate) record: TrackRecord,
-    pub(crate) capacity: Capacity,
-}
-
-/// The bytes of a host's ranges plus its spare disk space, if it has said. That changes all the time, so it does not make two
-/// layouts unequal.
-#[derive(Clone, Copy, Debug, Default, Eq)]
-pub(crate) struct Capacity(pub(crate) Option<i64>);
-
-impl PartialEq for Capacity {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
+    /// `None` unless there are ranges, and it has reported its free space.
+    pub(crate) disk: Option<Disk>,
 }
 
 /// What earlier surveys and steps have shown of a host.

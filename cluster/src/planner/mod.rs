@@ -1,14 +1,16 @@
 //! Decides where replicas belong. The planner is a pure function of a [`Layout`]: it has no I/O, clock or randomness.
 
 mod balance;
+mod disk;
 mod draft;
 mod hosts;
 mod layout;
 mod plan;
 mod weights;
 
-pub(crate) use layout::{Capacity, Hindrance, Joiner, Source, Wanted};
+pub(crate) use disk::Disk;
 pub use layout::{GroupLayout, HostLayout, Layout, MemberChange, MemberLayout, MemberState};
+pub(crate) use layout::{Hindrance, Joiner, Source, Wanted};
 pub use plan::Goal;
 pub use plan::{Action, Plan, PlanError, PlanOptions, Reason, SkipReason, Skipped, Step};
 

@@ -14,9 +14,6 @@ const LEAST: usize = 4;
 /// With sizes, hosts count as even within one part in this many, so that growing groups do not cause constant moves.
 const TOLERANCE_SHARE: usize = 10;
 
-/// The part of a host's capacity that moves may fill. The rest is for growth, garbage and the error of the sizes.
-const FILL_PERCENT: i64 = 80;
-
 /// Keeps the sums of sizes from overflowing.
 const BYTES_MAX: u64 = 1 << 42;
 
@@ -81,15 +78,14 @@ impl Weights {
         layout.sum_by_host(|group, member| self.weight(group.size, member.kind))
     }
 
-    /// The bytes that each host can still take once those changes have finished, if it has reported its free space.
-    pub(super) fn rooms(self, layout: &Layout) -> BTreeMap<HostId, i64> {
-        let limits = layout.hosts.iter().filter_map(|(id, host)| Some((*id, host.capacity.0? / 100 * FILL_PERCENT)));
-        let mut rooms = BTreeMap::from_iter(limits);
+    /// The bytes of each host's ranges, once those changes have finished.
+    pub(super) fn range_bytes(self, layout: &Layout) -> BTreeMap<HostId, i64> {
+        let mut sums = BTreeMap::new();
         for group in layout.groups.values().filter(|group| group.is_range()) {
             for member in group.members.iter().filter(|member| !group.is_outgoing(member)) {
-                rooms.entry(member.host).and_modify(|room| *room -= self.footprint(Size::of(group), member.kind).bytes);
+                *sums.entry(member.host).or_default() += self.footprint(Size::of(group), member.kind).bytes;
             }
         }
-        rooms
+        sums
     }
 }

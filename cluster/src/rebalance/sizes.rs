@@ -1,6 +1,6 @@
 //! The sizes of groups, which the application reports to its host, and the hosts' free space. A survey collects both.
 
-use crate::planner::{Capacity, GroupLayout, Layout};
+use crate::planner::{Disk, GroupLayout, Layout};
 use crate::rpc::{FanOut, Method, Rpc};
 use crate::survey::service::CALL_TIMEOUT;
 use crate::{Cluster, Node};
@@ -48,17 +48,19 @@ impl Method for ListSizes {
     type Reply = (Vec<(GroupId, u64)>, Option<GroupId>);
 }
 
-/// Asks for the bytes that a host has free for further replicas. An older release has no such method.
+/// Asks for a host's free disk space and its reserve, in bytes. An older release has no such method.
 #[derive(Serialize, Deserialize)]
-struct AskSpare;
+struct AskDisk;
 
-impl Method for AskSpare {
+impl Method for AskDisk {
     const ID: u8 = 91;
-    type Reply = Option<i64>;
+    type Reply = Option<(u64, u64)>;
 }
 
 pub(super) fn serve(node: &Node) {
-    node.serve(|node, AskSpare, _| async move { node.host().budgets.disk().spare_bytes() });
+    node.serve(|node, AskDisk, _| async move {
+        Some((node.host().budgets.disk_free_bytes()?, node.host().config.disk_reserve_bytes))
+    });
     node.serve(|node, ListSizes { after }, _| async move {
         let mut sizes = node.sizes.0.lock();
         let following = sizes.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
@@ -76,7 +78,7 @@ pub(super) fn serve(node: &Node) {
 pub(super) async fn collect(rpc: &Rpc, layout: &mut Layout) {
     let has_ranges = layout.groups.values().any(GroupLayout::is_range);
     let of_host = |host| async move {
-        let spare = has_ranges.then(|| rpc.ask(host, &AskSpare, CALL_TIMEOUT));
+        let space = has_ranges.then(|| rpc.ask(host, &AskDisk, CALL_TIMEOUT));
         let (mut sizes, mut after) = (Vec::new(), None);
         while let Ok((page, next)) = rpc.ask(host, &ListSizes { after }, CALL_TIMEOUT).await {
             sizes.extend(page);
@@ -85,17 +87,18 @@ pub(super) async fn collect(rpc: &Rpc, layout: &mut Layout) {
             }
             after = next;
         }
-        let Some(spare) = spare else { return (sizes, None) };
-        (sizes, spare.await.ok().flatten())
+        let Some(space) = space else { return (sizes, None) };
+        (sizes, space.await.ok().flatten())
     };
     let up = Vec::from_iter(layout.hosts.iter().filter(|(_, host)| host.up).map(|(id, _)| *id));
-    for (host, (sizes, spare)) in FanOut::new(up, of_host).all().await {
-        let mut capacity = spare;
+    for (host, (sizes, space)) in FanOut::new(up, of_host).all().await {
+        let mut range_bytes = 0_u64;
         for (id, size) in sizes {
             let Some(group) = layout.groups.get_mut(&id) else { continue };
             group.size = group.size.max(Some(size));
-            capacity = capacity.map(|bytes| bytes.saturating_add_unsigned(if group.is_range() { size } else { 0 }));
+            range_bytes = range_bytes.saturating_add(if group.is_range() { size } else { 0 });
         }
-        layout.hosts.entry(host).and_modify(|host| host.capacity = Capacity(capacity));
+        let disk = space.map(|(free_bytes, reserve_bytes)| Disk::new(range_bytes, free_bytes, reserve_bytes));
+        layout.hosts.entry(host).and_modify(|host| host.disk = disk);
     }
 }

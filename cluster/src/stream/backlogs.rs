@@ -1,11 +1,12 @@
 //! The changes that a host keeps in memory for the cursors of all its replicas, and the optional limit on their sum.
 //!
-//! Invariant: a host only proposes an expiry, so all replicas of the group expire the cursor at the same index.
+//! Invariants: a host only proposes an expiry, so all replicas of the group expire the cursor at the same index. It counts
+//! only replicas that have passed a read barrier: one that is behind has changes that were acknowledged long ago.
 
 use super::service;
 use crate::view::host_warnings::HostWarning;
 use crate::{ClusterError, Node};
-use longboat_engine::HostShared;
+use longboat_engine::{GroupShared, HostShared};
 use longboat_raft::GroupId;
 use longboat_rsm::cursor::{CursorInfo, Update};
 use std::sync::Arc;
@@ -13,7 +14,8 @@ use std::time::Duration;
 
 /// How often a host with a limit adds up its backlogs.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-const EXPIRY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout of a read barrier, and of an expiry.
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The cursors of a host's replicas at one moment.
 #[derive(Debug, Default)]
@@ -27,8 +29,25 @@ pub struct Backlogs {
 impl Backlogs {
     /// Reads every running replica.
     pub fn of(host: &HostShared) -> Self {
+        Self::of_replicas(host.registry.running())
+    }
+
+    /// Reads the replicas with cursors that are up to date.
+    async fn current(host: &HostShared) -> Self {
+        let barrier = |replica: Arc<GroupShared>| {
+            replica.cursors()?;
+            Some((replica.enqueue_read_index(replica.deadline_after(TIMEOUT)).ok()?, replica))
+        };
+        let mut current = Vec::new();
+        for (barrier, replica) in Vec::from_iter(host.registry.running().into_iter().filter_map(barrier)) {
+            current.extend(barrier.await.ok().map(|_| replica));
+        }
+        Self::of_replicas(current)
+    }
+
+    fn of_replicas(replicas: impl IntoIterator<Item = Arc<GroupShared>>) -> Self {
         let mut all = Self::default();
-        for replica in host.registry.running() {
+        for replica in replicas {
             let Some(cursors) = replica.cursors().map(|cursors| cursors.list()) else { continue };
             all.bytes += cursors.iter().map(|cursor| cursor.lag_bytes).max().unwrap_or(0);
             all.cursors.extend(cursors.into_iter().map(|cursor| (replica.group, cursor)));
@@ -49,18 +68,17 @@ impl Backlogs {
         self.cursors.iter().map(ratio).fold(0.0, f64::max)
     }
 
-    /// The most urgent warning, for a host whose backlogs should stay below `share_bytes`.
-    pub fn warning(&self, share_bytes: u64) -> Option<HostWarning> {
+    /// The warnings of a host whose backlogs should stay below `share_bytes`.
+    pub fn warnings(&self, share_bytes: u64) -> impl Iterator<Item = HostWarning> + use<> {
         let first = |is_it: fn(&CursorInfo) -> bool| {
             self.cursors.iter().find(|(_, cursor)| is_it(cursor)).map(|(group, cursor)| (*group, cursor.name.clone()))
         };
         let excess = first(|_| true).filter(|_| self.bytes > share_bytes);
         let excess = excess.map(|(group, cursor)| HostWarning::BacklogsLarge { bytes: self.bytes, group, cursor });
         let expiring = first(|cursor| cursor.lag_bytes > cursor.lag_bytes_max / 2);
-        let expired = first(|cursor| cursor.expired);
-        excess
-            .or(expiring.map(|(group, cursor)| HostWarning::CursorExpiring(group, cursor)))
-            .or(expired.map(|(group, cursor)| HostWarning::CursorExpired(group, cursor)))
+        let lag = excess.or(expiring.map(|(group, cursor)| HostWarning::CursorExpiring(group, cursor)));
+        let expired = first(|cursor| cursor.expired).map(|(group, cursor)| HostWarning::CursorExpired(group, cursor));
+        expired.into_iter().chain(lag)
     }
 
     /// The cursors whose expiry brings the backlogs down to `bytes_max`, in the order of their lags.
@@ -82,7 +100,10 @@ pub fn limit_backlogs(node: &Arc<Node>, bytes_max: u64) {
     let own = Arc::clone(node);
     node.spawn(async move {
         while own.sleep(CHECK_INTERVAL).await.is_ok() {
-            let backlogs = Backlogs::of(own.host());
+            if Backlogs::of(own.host()).bytes <= bytes_max {
+                continue;
+            }
+            let backlogs = Backlogs::current(own.host()).await;
             let start = |cursor: &(GroupId, CursorInfo)| own.run(expire(Arc::clone(&own), cursor.clone()));
             for expiry in Vec::from_iter(backlogs.excess(bytes_max).into_iter().map(start)) {
                 drop(expiry.await);
@@ -93,8 +114,8 @@ pub fn limit_backlogs(node: &Arc<Node>, bytes_max: u64) {
 
 async fn expire(node: Arc<Node>, (group, cursor): (GroupId, CursorInfo)) -> Result<(), ClusterError> {
     let Some(replica) = node.host().group(group) else { return Ok(()) };
-    let deadline = replica.deadline_after(EXPIRY_TIMEOUT);
-    match service::update(&replica, &cursor.name, Update::Expire(cursor.generation), deadline).await {
+    let deadline = replica.deadline_after(TIMEOUT);
+    match service::update(&replica, &cursor.name, Update::Expire(cursor.position), deadline).await {
         Ok(Ok(updated)) if updated.expired => {
             let CursorInfo { name, lag_bytes, .. } = cursor;
             tracing::warn!(%group, name, lag_bytes, "expired a cursor, because the host has reached streams.backlog_bytes_max");

@@ -92,7 +92,9 @@ named_enum! {
         StoreCorrupt = "store_corrupt",
         /// Some hosts have a zone, and others have none.
         ZoneMissing = "zone_missing",
-        /// Watches or cursors have expired or are about to, or their changes take too much of a host's memory.
+        /// Watches or cursors have expired.
+        WatchExpired = "watch_expired",
+        /// Watches or cursors are about to expire, or their changes take too much of a host's memory.
         WatchLag = "watch_lag",
     }
 }

@@ -88,18 +88,19 @@ impl HostWarning {
             Self::FilesMissing(_) => FindingKind::FilesMissing,
             Self::Unchecked => FindingKind::HostSlow,
             Self::RangesCorrupt(..) | Self::SnapshotCorrupt(..) => FindingKind::StoreCorrupt,
-            Self::BacklogsLarge { .. } | Self::CursorExpiring(..) | Self::CursorExpired(..) => FindingKind::WatchLag,
+            Self::BacklogsLarge { .. } | Self::CursorExpiring(..) => FindingKind::WatchLag,
+            Self::CursorExpired(..) => FindingKind::WatchExpired,
         }
     }
 
     /// Whether a restart may lose the host or its data.
     pub fn forbids_restart(&self) -> bool {
-        !matches!(self.kind(), FindingKind::CertificateExpiry | FindingKind::WatchLag)
+        !matches!(self.kind(), FindingKind::CertificateExpiry | FindingKind::WatchExpired | FindingKind::WatchLag)
     }
 
     /// The lowest feature level of a host that can decode it.
     pub fn level(&self) -> u32 {
-        if self.kind() == FindingKind::WatchLag { 4 } else { 0 }
+        if matches!(self.kind(), FindingKind::WatchExpired | FindingKind::WatchLag) { 4 } else { 0 }
     }
 
     /// What to do on the host.
@@ -115,11 +116,12 @@ impl HostWarning {
                  repair it, and wait until no group is under-replicated"
             }
             Self::BacklogsLarge { .. } | Self::CursorExpiring(..) => {
-                "start or speed up its consumer, or remove it with `unwatch` or `Cursor::delete`; \
+                "start or speed up its consumer, or remove it with `unwatch` (`watches` lists its span) or `Cursor::delete`; \
                  streams.backlog_bytes_max limits the memory of all of them"
             }
             Self::CursorExpired(..) => {
-                "remove it with `unwatch` or `Cursor::delete`; a consumer then creates it again, and reads the state anew"
+                "remove it with `unwatch` (`watches` lists its span) or `Cursor::delete`; its consumer then creates it again, \
+                 and reads the state anew"
             }
             Self::Unchecked => {
                 "run `longboat cluster health` with a longer --timeout; if this stays, check the host's volumes"

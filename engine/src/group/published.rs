@@ -52,7 +52,7 @@ impl Published {
         Term(self.term.load(Ordering::Acquire))
     }
 
-    /// Sets whether a leader keeps its log for the followers that still need it, while its disk has room.
+    /// Sets whether the replica keeps its log for the followers that still need it, while its disk has room.
     pub fn set_prefers_log(&self, prefers_log: bool) {
         self.prefers_log.store(prefers_log, Ordering::Relaxed);
     }

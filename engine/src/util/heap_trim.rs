@@ -4,7 +4,10 @@
 //! heaps would retain that while the groups stay quiesced, possibly for days. So the workers first shrink their
 //! buffers, and the allocator is trimmed a little later.
 //!
-//! Invariant: this runs once each time that many replicas have quiesced and most of the host's are, or many have been
+//! Under a memory limit, the allocator is also trimmed whenever the process has grown near it. Each thread's heap keeps the
+//! most that it has ever held, so together they can take several times what is in use.
+//!
+//! Invariant: the first kind runs once each time that many replicas have quiesced and most of the host's are, or many have been
 //! removed. The slow part runs on the pool.
 
 use longboat_io::{Job, JobState, Spawner, heap};
@@ -41,6 +44,8 @@ pub(crate) struct HeapTrim {
     /// The same two counts for removals.
     removals_seen: u64,
     removals_done: u64,
+    /// The least resident memory since the last trim for the memory limit.
+    resident_floor: u64,
 }
 
 impl HeapTrim {
@@ -56,7 +61,8 @@ impl HeapTrim {
             return;
         }
         self.next_look = now.plus_nanos(LOOK_NANOS);
-        if std::mem::take(&mut self.called) {
+        let has_grown = heap::usage().is_some_and(|(resident, limit)| self.has_grown(resident, limit));
+        if std::mem::take(&mut self.called) || has_grown {
             // The workers have shrunk by now: they run a round per host heartbeat, which is more often than this check.
             spawner.spawn(Box::new(HeapTrimJob));
         }
@@ -66,6 +72,13 @@ impl HeapTrim {
             call.0.fetch_add(1, Ordering::Relaxed);
             self.called = true;
         }
+    }
+
+    /// Whether the process has over half of its limit, and a sixteenth of it more than after the last trim.
+    fn has_grown(&mut self, resident: u64, limit: u64) -> bool {
+        let has_grown = resident > (limit / 2).max(self.resident_floor + limit / 16);
+        self.resident_floor = if has_grown { resident } else { resident.min(self.resident_floor) };
+        has_grown
     }
 
     fn is_due_after(&mut self, removals: u64) -> bool {
@@ -112,6 +125,13 @@ mod tests {
         assert!(!give_back.is_due(2_500, 3_000) && !give_back.is_due(3_000, 3_000) && !give_back.is_due(3_000, 3_000));
         assert!(!give_back.is_due(100, 3_000) && !give_back.is_due(3_000, 3_000), "they woke");
         assert!(give_back.is_due(3_000, 3_000), "due again after they quiesce again");
+    }
+
+    #[test]
+    fn near_its_limit_the_heap_is_trimmed_only_after_it_has_grown() {
+        let mut trim = HeapTrim::default();
+        let due = [700, 900, 600, 750, 850, 850, 940, 960].map(|resident| trim.has_grown(resident, 1600));
+        assert_eq!(due, [false, true, false, false, true, false, false, true]);
     }
 
     #[test]

@@ -15,6 +15,15 @@ const LIMIT_BYTES_MIN: u64 = 64 << 20;
 static CHOSEN: LazyLock<Result<Option<u64>, ConfigError>> =
     LazyLock::new(|| parse_limit(&std::env::var_os(VARIABLE).unwrap_or_default().to_string_lossy()));
 
+static LIMIT: LazyLock<Option<u64>> =
+    LazyLock::new(|| read_limit(Path::new("/")).into_iter().chain(CHOSEN.clone().unwrap_or(None)).min());
+
+/// Has the hosts of this process trim the allocator near the limit.
+pub(crate) fn watch_heap() {
+    // Version 1 of cgroups has a number near 2^63 for no limit.
+    LIMIT.filter(|limit| *limit < 1 << 60).into_iter().for_each(longboat_io::heap::set_limit);
+}
+
 fn parse_limit(text: &str) -> Result<Option<u64>, ConfigError> {
     let bytes = text.parse().ok().or_else(|| parse_size(text)).filter(|bytes| *bytes >= LIMIT_BYTES_MIN);
     let limit = "must be a size of at least 64 MiB, such as 512MiB or 2GB";
@@ -28,8 +37,6 @@ pub(super) fn validate() -> Result<(), ConfigError> {
 
 /// Returns the memory limit divided by `divisor`, within `bytes`. Without a limit, that is the end of `bytes`.
 pub fn share(divisor: u64, bytes: RangeInclusive<u64>) -> u64 {
-    static LIMIT: LazyLock<Option<u64>> =
-        LazyLock::new(|| read_limit(Path::new("/")).into_iter().chain(CHOSEN.clone().unwrap_or(None)).min());
     share_of(*LIMIT, divisor, bytes)
 }
 

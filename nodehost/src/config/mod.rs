@@ -9,6 +9,7 @@ pub(crate) mod memory_limit;
 mod mistakes;
 pub(crate) mod options;
 pub(crate) mod ranges;
+pub(crate) mod rocksdb_options;
 
 use longboat_engine::{EngineConfig, ReplicaConfig, StartError};
 use longboat_raft::{GroupId, HostId, ReplicaId};

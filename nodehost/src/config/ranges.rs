@@ -20,7 +20,7 @@ pub struct RangeOptions {
     pub log_bytes: Option<u64>,
     /// The size of RocksDB's block cache. From 1 MiB to 1 TiB.
     pub cache_bytes: Option<u64>,
-    /// An option string for RocksDB, which is checked when the host opens.
+    /// An option string for RocksDB.
     pub rocksdb_options: Option<String>,
     /// Where RocksDB is.
     pub directory: Option<PathBuf>,
@@ -38,6 +38,10 @@ impl RangeOptions {
             ("ranges.cache_bytes", self.cache_bytes, 1 << 20, 1 << 40),
         ] {
             value.map_or(Ok(()), |value| within(field, value, low, high))?;
+        }
+        if let Some(options) = &self.rocksdb_options {
+            let invalid = |limit| ConfigError { field: "ranges.rocksdb_options", value: "invalid".to_owned(), limit };
+            super::rocksdb_options::check(options).map_err(invalid)?;
         }
         let has_path = self.directory.as_ref().is_none_or(|dir| !dir.as_os_str().is_empty());
         super::check(has_path, "ranges.directory", "empty", "must name a directory")

@@ -169,6 +169,7 @@ impl NodeHostBuilder {
         let (file, zone) = (PeerFile::new(self.storage.disk(&self.config), &dir), self.options.discovery.zone.clone());
         let metrics = super::metrics::bind(&self.options.metrics)?;
         let settings = crate::ops::diagnostics::settings(&self.config, &self.options);
+        crate::config::memory_limit::watch_heap();
         let backlog_bytes_max = self.options.streams.backlog_bytes_max;
         let host = NodeHost::assemble(
             self.config,

@@ -190,7 +190,7 @@ impl<M: RangeMachine> Replica<M> {
         Ok(Reply::DEFAULT)
     }
 
-    /// Keeps between half of `log_bytes` and all of it in the log. A leader keeps more for a follower that needs it, as
+    /// Keeps between half of `log_bytes` and all of it in the log. The engine keeps more for a follower that needs it, as
     /// long as the range is larger than that.
     fn retain_log(&mut self, entry_bytes: usize) -> io::Result<()> {
         self.log.add_entry(entry_bytes);

@@ -3,13 +3,15 @@
 //! RocksDB drops a deleted row only when later writes happen to compact it. Its collector for tombstones does not help here,
 //! since it ignores span deletions, and would count the tombstones of replies and batch numbers in every file.
 //!
-//! Invariant: this is only a hint. A restart forgets it, and no row depends on it.
+//! Invariant: this is only a hint. A crash forgets it, and no row depends on it.
 
 use super::Prefix;
+use crate::codec::{decode, encode};
 use crate::notes::Notes;
 use crate::span::Span;
 use longboat::GroupId;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 
 /// A range with less garbage is not compacted, unless the disk is nearly full.
@@ -36,8 +38,11 @@ struct State {
     deleted: BTreeMap<GroupId, Deleted>,
     /// The spans whose compaction has failed.
     failed: VecDeque<Span>,
+    /// Those that were taken, until their compactions have ended.
+    taken: Vec<Span>,
 }
 
+#[derive(Serialize, Deserialize)]
 struct Deleted {
     prefix: Prefix,
     /// From the first deleted key to the last, with the prefix.
@@ -48,6 +53,22 @@ struct Deleted {
 }
 
 impl Garbage {
+    /// What the next opening should know, if there is anything.
+    pub(super) fn save(&self) -> Option<Vec<u8>> {
+        let state = self.state.lock();
+        let due = Vec::from_iter(state.due.iter().chain(&state.taken).chain(&state.failed));
+        let deleted = Vec::from_iter(state.deleted.iter().map(|(group, deleted)| (group.0, deleted)));
+        (!due.is_empty() || !deleted.is_empty()).then(|| encode(&(due, deleted)))
+    }
+
+    /// Continues from [`Garbage::save`], unless that is damaged.
+    pub(super) fn load(&self, saved: &[u8]) {
+        let Ok((due, deleted)) = decode::<(Vec<Span>, Vec<(u64, Deleted)>)>(saved) else { return };
+        let mut state = self.state.lock();
+        state.due.extend(due);
+        state.deleted.extend(deleted.into_iter().map(|(group, deleted)| (GroupId(group), deleted)));
+    }
+
     /// Asks for the compaction of a span that no replica claims any more.
     pub(super) fn add_unclaimed(&self, span: Span) {
         self.state.lock().due.push(span);
@@ -133,10 +154,15 @@ impl Garbage {
         let mut state = self.state.lock();
         let mut spans = std::mem::take(&mut state.due);
         spans.append(&mut state.scanned);
-        state.skipped_rows = 0;
+        (state.skipped_rows, state.taken) = (0, spans.clone());
         drop(state);
         spans.sort_by(|one, other| one.start().cmp(other.start()));
         spans.into()
+    }
+
+    /// Records that the spans which were taken are compacted, or have failed.
+    pub(crate) fn finish(&self) {
+        self.state.lock().taken.clear();
     }
 }
 

@@ -28,6 +28,8 @@ type Snapshot<'a> = SnapshotWithThreadMode<'a, Db>;
 
 /// How long small batches wait to be combined.
 const WRITE_DELAY: Duration = Duration::from_millis(250);
+/// The file in which a store that closes leaves its [`Garbage`].
+const GARBAGE_NAME: &str = "GARBAGE";
 /// Fewer bytes are not worth a file of their own.
 const INGEST_BYTES_MIN: usize = 1 << 20;
 
@@ -70,6 +72,10 @@ impl Rocks {
         let incoming = dir.join("incoming");
         fs::create_dir_all(&incoming)?;
         fs::read_dir(&incoming)?.try_for_each(|leftover| fs::remove_file(leftover?.path()))?;
+        if let Ok(saved) = fs::read(dir.join(GARBAGE_NAME)) {
+            garbage.load(&saved);
+            fs::remove_file(dir.join(GARBAGE_NAME))?;
+        }
         let file_sizes = Mutex::new(FileSizes::new(tuning));
         listing.set_store(Some(Arc::clone(&db)));
         // By default a thread counts every comparison of two keys.
@@ -105,6 +111,9 @@ impl Rocks {
 impl Drop for Rocks {
     fn drop(&mut self) {
         self.listing.set_store(None);
+        if let Some(Err(error)) = self.garbage.save().map(|saved| fs::write(self.db.path().join(GARBAGE_NAME), saved)) {
+            tracing::warn!(%error, "cannot record which deleted rows have yet to be compacted");
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! RocksDB's options, and those that an application may change.
 
 use super::file_sizes::{COMPACTION_FILES, FILE_BYTES_MAX};
-use longboat::driven::memory_share;
+use longboat::driven::{check_rocksdb_options, memory_share};
 use rocksdb::statistics::StatsLevel;
 use rocksdb::{BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, Options};
 use std::ops::RangeInclusive;
@@ -23,49 +23,6 @@ const UNBOUND_DEFAULTS: &str = concat!(
     // A large row begins a new block, so that a read of the small rows before it does not load it.
     "block_based_table_factory={block_size_deviation=99}",
 );
-
-/// These change only speed and space. Others can hide rows from scans, as `prefix_extractor` does, or delete them, as
-/// `compaction_style` does. A star stands for any ending.
-const ACCEPTED: &[&str] = &[
-    "allow_concurrent_memtable_write",
-    "allow_fallocate",
-    "blob_*",
-    "block_based_table_factory*",
-    "bottommost_compression*",
-    "bytes_per_sync",
-    "compaction_pri",
-    "compaction_readahead_size",
-    "compression*",
-    "db_write_buffer_size",
-    "delayed_write_rate",
-    "disable_auto_compactions",
-    "enable_blob_*",
-    "hard_pending_compaction_bytes_limit",
-    "keep_log_file_num",
-    "level0_*",
-    "level_compaction_dynamic_level_bytes",
-    "max_background_*",
-    "max_bytes_for_level_*",
-    "max_compaction_bytes",
-    "max_log_file_size",
-    "max_manifest_file_size",
-    "max_open_files",
-    "max_subcompactions",
-    "max_total_wal_size",
-    "max_write_buffer_number",
-    "min_blob_size",
-    "min_write_buffer_number_to_merge",
-    "num_levels",
-    "optimize_filters_for_hits",
-    "periodic_compaction_seconds",
-    "soft_pending_compaction_bytes_limit",
-    "stats_dump_period_sec",
-    "target_file_size_*",
-    "use_direct_*",
-    "use_fsync",
-    "wal_bytes_per_sync",
-    "write_buffer_size",
-];
 
 /// The application's settings of RocksDB.
 #[derive(Clone)]
@@ -106,7 +63,7 @@ impl Tuning {
         if self.overrides.is_empty() {
             return Ok(options);
         }
-        check_names(&self.overrides)?;
+        check_rocksdb_options(&self.overrides)?;
         options.get_options_from_string(&self.overrides).map_err(|error| error.to_string())
     }
 
@@ -132,23 +89,6 @@ impl Tuning {
     pub(super) fn overrides(&self, name: &str) -> bool {
         self.overrides.split([';', '{', '=']).any(|word| word.trim().rsplit('.').next() == Some(name))
     }
-}
-
-/// Checks all names but those in a value that begins with a brace.
-fn check_names(overrides: &str) -> Result<(), String> {
-    let mut depth = 0;
-    for option in overrides.split(';') {
-        let (name, value) =
-            option.split_once('=').map_or((option.trim(), ""), |(name, value)| (name.trim(), value.trim()));
-        let matches = |pattern: &&str| pattern.strip_suffix('*').map_or(*pattern == name, |it| name.starts_with(it));
-        if depth == 0 && !name.is_empty() && !ACCEPTED.iter().any(matches) {
-            return Err(format!("has the option {name:?}, but may only have {}", ACCEPTED.join(", ")));
-        }
-        if depth > 0 || value.starts_with('{') {
-            depth = (depth + option.matches('{').count()).saturating_sub(option.matches('}').count());
-        }
-    }
-    Ok(())
 }
 
 /// From `rocksdb` 0.25 on, the method of `Options` shadows this one.

@@ -1,7 +1,7 @@
 //! A replica that was away catches up from the log, as long as that is smaller than its range.
 
 use crate::support::*;
-use longboat::{GroupId, Index, ReplicaId};
+use longboat::{GroupId, HostId, Index, ReplicaId};
 use longboat_ranges::{Kv, Ranges};
 use testkit::{Hosts, TIMEOUT, until, wait_for};
 
@@ -16,15 +16,18 @@ fn start_without_third(absent_leads: bool) -> (Hosts, Ranges<Kv>, GroupId) {
     fill(&kv, 0..ROWS, ROW_BYTES);
     let group = range_of(&kv, "").group;
     wait_for("a measurement", || range_of(&kv, "").bytes > Some((ROWS * ROW_BYTES / 2) as u64));
-    let leader = if absent_leads { 3 } else { 1 };
-    wait_for("the transfer", || {
-        let replica = hosts[hosts.leader(group)].replica(group).unwrap();
-        drop(replica.transfer_leader(ReplicaId(leader), TIMEOUT).map(|transfer| transfer.wait()));
-        hosts.leader(group) == leader
-    });
+    transfer(&hosts, group, if absent_leads { 3 } else { 1 });
     verify(&hosts, &kv);
     hosts.abort(3);
     (hosts, kv, group)
+}
+
+fn transfer(hosts: &Hosts, group: GroupId, to: u64) {
+    wait_for("the transfer", || {
+        let replica = hosts[hosts.leader(group)].replica(group).unwrap();
+        drop(replica.transfer_leader(ReplicaId(to), TIMEOUT).map(|transfer| transfer.wait()));
+        hosts.leader(group) == to
+    });
 }
 
 /// The first entry in the leader's log.
@@ -40,10 +43,12 @@ fn installs_after_return(hosts: &mut Hosts, kv: &Ranges<Kv>) -> f64 {
 }
 
 #[test]
-fn a_short_absence_needs_no_snapshot_and_the_log_shrinks_afterwards() {
+fn a_short_absence_needs_no_snapshot_from_any_leader_and_the_log_shrinks_afterwards() {
     for absent_leads in [false, true] {
         let (mut hosts, kv, group) = start_without_third(absent_leads);
+        wait_for("the suspicion", || hosts.iter().all(|host| host.health_of(HostId(3)).is_unfit()));
         fill(&kv, 0..ROWS / 5, ROW_BYTES);
+        transfer(&hosts, group, 3 - hosts.leader(group));
         let first = first_entry(&hosts, group);
         assert_eq!(installs_after_return(&mut hosts, &kv), 0.0);
         wait_for("the compaction", || first_entry(&hosts, group) > first);

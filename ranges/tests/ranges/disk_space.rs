@@ -61,6 +61,18 @@ fn the_space_of_single_rows_returns() {
 }
 
 #[test]
+fn the_space_of_a_deletion_just_before_a_restart_returns() {
+    let mut hosts = start(1, |_| store());
+    fill(&create::<Kv>(&hosts, "kv", 1), 0..3_000, 10_000);
+    hosts.restart(1);
+    wait_for("a measurement", || range_of(&kv(&hosts[1]), "").bytes > Some(18_000_000));
+    kv(&hosts[1]).delete_span(..key(2_700)).wait().unwrap();
+    wait_for("the listed size", || range_of(&kv(&hosts[1]), "").bytes < Some(4_000_000));
+    hosts.restart(1);
+    wait_for("the space", || stored_bytes(hosts.dir(1)) < 6_000_000);
+}
+
+#[test]
 fn deletions_of_small_spans_cause_no_flush() {
     const ROWS: usize = 20_000;
     let mut hosts = start(1, |_| store());

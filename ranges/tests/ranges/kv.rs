@@ -126,6 +126,8 @@ fn a_mistyped_key_space_is_unknown_but_one_that_does_not_answer_is_not() {
     let unknown = testkit::until("the catalog", || Some(read("vk")).filter(|error| error.kind != ErrorKind::Timeout));
     assert_eq!((unknown.kind, unknown.may_have_applied), (ErrorKind::UnknownKeySpace, false));
     assert_has(&unknown.to_string(), "no key space \"vk\"");
+    let watch = || handle::<Kv>(&hosts[1], "vk").with_timeout(Duration::from_millis(600)).watch("all", ..).wait().err();
+    assert!(!testkit::until("the catalog", || watch().filter(|error| error.kind == unknown.kind)).may_have_applied);
     stop(&hosts, group);
     assert_eq!([read("kv").kind, read("kv").kind], [ErrorKind::Timeout; 2]);
 }

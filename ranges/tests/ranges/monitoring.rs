@@ -46,8 +46,11 @@ fn the_file_replaces_the_settings_of_the_program() {
     let open = |file: ConfigFile| NodeHost::builder(file.host).options(file.options).extension(store()).open();
     assert!(load("merge_bytes = '3MiB'").unwrap_err().contains("host.toml:5: ranges.merge_bytes is 3145728"));
     assert!(load("split_byte = 5").unwrap_err().contains("did you mean `split_bytes`"));
-    let refused = open(load("rocksdb_options = 'compaction_style=kCompactionStyleFIFO'").unwrap());
-    assert!(refused.is_err_and(|error| error.to_string().contains("compaction_style")));
+    assert!(
+        load("rocksdb_options = 'write_buffer_size=1.5G'").unwrap_err().contains("host.toml:5: ranges.rocksdb_options")
+    );
+    let refused = open(load("rocksdb_options = 'compression=best'").unwrap());
+    assert!(refused.is_err_and(|error| error.to_string().contains("compression")));
 
     let host = open(load("split_bytes = '64KiB'\nmerge_delay_ms = '1h'\ndirectory = 'rows'").unwrap()).unwrap();
     let kv = kv(&host);

@@ -6,10 +6,10 @@ use testkit::{Hosts, TIMEOUT, wait_for};
 
 const MIB: usize = 1 << 20;
 
-/// The cause of the finding about watches.
+/// The cause of the first finding about watches.
 fn finding(hosts: &Hosts) -> Option<String> {
     let health = hosts[1].cluster().health(TIMEOUT).wait().unwrap();
-    health.findings.into_iter().find(|finding| finding.kind.name() == "watch_lag").map(|finding| finding.cause)
+    health.findings.into_iter().find(|finding| finding.kind.name().starts_with("watch_")).map(|finding| finding.cause)
 }
 
 #[test]
@@ -55,6 +55,9 @@ fn a_limit_on_one_host_expires_the_watch_with_the_most_lag_on_all() {
 
     let is_bounded = |host| metric(host, "cursor_backlog_bytes").is_some_and(|bytes| bytes <= 4.0 * MIB as f64);
     wait_for("the bound", || hosts.iter().all(is_bounded));
+    wait_for("the finding", || {
+        finding(&hosts).is_some_and(|cause| cause.contains("away.") && cause.contains("has expired"))
+    });
     let watches = kv.watches().wait().unwrap();
     assert_eq!(
         Vec::from_iter(watches.iter().map(|it| (&*it.name, it.is_expired))),
@@ -62,4 +65,33 @@ fn a_limit_on_one_host_expires_the_watch_with_the_most_lag_on_all() {
     );
     assert_eq!(away.find_map(Result::err).map(|error| error.kind), Some(ErrorKind::Gap));
     verify(&hosts, &kv);
+}
+
+#[test]
+fn a_host_that_replays_acknowledged_changes_expires_no_watch() {
+    const RANGES: usize = 8;
+    let mut hosts = Hosts::start(3, |setup| {
+        install(setup, manual_store(NEVER));
+        setup.options.streams.backlog_bytes_max = if setup.id == 3 { MIB as u64 } else { 0 };
+    });
+    let kv = create::<Kv>(&hosts, "kv", 3);
+    hosts.finalized();
+    (1..RANGES).for_each(|range| kv.split_at(key(range)).wait().unwrap());
+    let mut watch = kv.watch("present", ..).wait().unwrap();
+    let mut write = |value_bytes, rounds| {
+        for _ in 0..rounds {
+            fill(&kv, 0..RANGES, value_bytes);
+            watch.by_ref().take(RANGES).for_each(|change| drop(change.unwrap()));
+        }
+        watch.ack().wait().unwrap();
+    };
+    hosts.close(3);
+    (0..2).for_each(|_| write(MIB / 2, 3));
+    hosts.open(3);
+    wait_for("the replay", || {
+        write(10, 5);
+        hosts[3].is_caught_up()
+    });
+    write(10, 50);
+    assert!(!kv.watches().wait().unwrap()[0].is_expired);
 }

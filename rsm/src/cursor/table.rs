@@ -209,17 +209,14 @@ impl Table {
                 }
                 self.create(name, lag_bytes_max, here, here)?;
             }
-            Update::AckGeneration { generation, .. }
-            | Update::DeleteGeneration(generation)
-            | Update::Expire(generation)
+            Update::AckGeneration { generation, .. } | Update::DeleteGeneration(generation)
                 if self.cursors.get(name).is_some_and(|cursor| cursor.generation > generation) =>
             {
                 return Err(Refusal::Stale);
             }
             Update::Ack(through) | Update::AckGeneration { through, .. } => self.ack(name, through, here)?,
-            Update::Expire(_) => {
-                // Its consumer may have caught up meanwhile.
-                let is_behind = self.info(name)?.lag_bytes > 0;
+            Update::Expire(position) => {
+                let is_behind = self.info(name).map(|cursor| cursor.position == position && cursor.lag_bytes > 0)?;
                 self.cursors.entry(name.to_owned()).and_modify(|cursor| cursor.expired |= is_behind);
             }
             Update::Delete | Update::DeleteGeneration(_) => {

@@ -293,6 +293,16 @@ fn the_fixture_with_a_generation_and_a_fence_is_read_and_written_unchanged() {
 }
 
 #[test]
+fn an_expiry_is_void_once_the_cursor_has_moved() {
+    let mut table = Table::new(EPOCH);
+    table.update(Index(1), "feed", Update::Create { lag_bytes_max: 1 << 20 }).expect("created");
+    [2, 3].into_iter().for_each(|index| table.push_command(Index(index), Bytes::new()));
+    table.update(Index(4), "feed", Update::Ack(at(2))).expect("acknowledged");
+    let mut expire = |position| table.update(Index(5), "feed", Update::Expire(at(position))).expect("exists").expired;
+    assert_eq!([expire(1), expire(2)], [false, true]);
+}
+
+#[test]
 fn the_entries_of_feature_levels_2_and_4_are_read_and_written_unchanged() {
     let create = Update::CreateOnce { lag_bytes_max: 9, fence: at(2), is_retry: true };
     let ack = Update::AckGeneration { generation: at(2), through: at(4) };

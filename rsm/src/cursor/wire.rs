@@ -90,7 +90,7 @@ fn update_message(name: &str, update: Update) -> pb::Request {
         Update::DeleteGeneration(generation) => {
             pb::Request { operation: 7, condition: Some(generation.into()), ..named }
         }
-        Update::Expire(generation) => pb::Request { operation: 8, condition: Some(generation.into()), ..named },
+        Update::Expire(position) => pb::Request { operation: 8, condition: Some(position.into()), ..named },
     }
 }
 

@@ -132,13 +132,19 @@ impl Replica {
         pinned.into_iter().chain(older).chain(sent).chain(behind).min_by_key(|(bound, _)| *bound)
     }
 
-    /// The lowest index from which a follower can still catch up, if this replica leads and keeps its log for that.
+    /// The lowest index from which a follower can still catch up, if this replica keeps its log for that.
     fn follower_floor(&self) -> Option<Index> {
-        let (shared, start) = (&self.shared, self.core.start().index);
-        let is_kept = self.core.role() == Role::Leader
-            && shared.published.prefers_log.load(Ordering::Relaxed)
-            && shared.host.budgets.disk().has_room_for_logs();
-        let others = self.core.membership().replicas().filter(|id| is_kept && *id != self.config.replica);
+        let (host, start, members) = (&self.shared.host, self.core.start().index, self.core.membership());
+        if !self.shared.published.prefers_log.load(Ordering::Relaxed) || !host.budgets.disk().has_room_for_logs() {
+            return None;
+        }
+        let mut others = members.replicas().filter(|id| *id != self.config.replica);
+        if self.core.role() != Role::Leader {
+            // It may lead by the time that the member returns.
+            return others
+                .any(|id| members.host_of(id).is_some_and(|on| host.health_of(on).is_unfit()))
+                .then_some(start);
+        }
         let matched = others.filter_map(|id| Some(self.core.progress(id)?.matched()));
         // A new leader does not know what an absent follower has.
         matched.filter(|index| index.is_zero() || *index >= start).map(|index| index.max(start)).min()

@@ -83,12 +83,6 @@ impl DiskSpace {
         self.free_bytes.load(Ordering::Relaxed) >= (4 * self.reserve_bytes).max(LOG_ROOM_BYTES_MIN)
     }
 
-    /// The free space that new replicas may use, once it is measured. Negative if the host should have fewer.
-    pub fn spare_bytes(&self) -> Option<i64> {
-        let free_bytes = i64::try_from(self.free_bytes()?).unwrap_or(i64::MAX);
-        Some(free_bytes.saturating_sub_unsigned(2 * self.reserve_bytes))
-    }
-
     /// The free space below which snapshots are aborted.
     pub(crate) fn kept_bytes(&self) -> u64 {
         self.reserve_bytes / 4
