@@ -67,6 +67,7 @@ mod planner;
 mod queues;
 mod rebalance;
 mod reclaim;
+mod recoveries;
 mod refusals;
 mod replication;
 mod reports;

@@ -1,5 +1,6 @@
 //! Retries of commands that an on-disk state machine has refused, after a restart has lost their outputs.
 
+use crate::recoveries::run_recovery;
 use longboat::*;
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -141,7 +142,7 @@ fn a_recovery_at_level_2_stores_no_refusal() {
     let series = session.begin().unwrap();
     until("the command", || group.propose_in(&session, series, 3, TIMEOUT).ok()?.wait().ok());
     hosts.abort(2);
-    hosts[1].cluster().recover(RecoverOptions::new([HostId(2)]).timeout(TIMEOUT)).wait().unwrap();
+    run_recovery(&hosts[1], RecoverOptions::new([HostId(2)]).timeout(TIMEOUT)).unwrap();
     assert_eq!(hosts[1].finalized_level(), 2);
     hosts.close(1);
     let snapshots = files_under(&hosts.dir(1).join("snapshots")).concat();

@@ -45,7 +45,7 @@ pub(crate) fn recover(hosts: &Hosts) {
 #[track_caller]
 pub(crate) fn recover_with_gaps(hosts: &Hosts, starts: &[&str]) {
     hosts.connected();
-    assert_gaps(&hosts[1].cluster().recover(RecoverOptions::new([2, 3].map(HostId))).wait().unwrap(), starts);
+    assert_gaps(&run_recovery(&hosts[1], RecoverOptions::new([2, 3].map(HostId))).unwrap(), starts);
 }
 
 #[test]

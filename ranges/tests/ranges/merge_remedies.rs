@@ -116,7 +116,7 @@ fn a_retired_range_without_a_quorum_stops_neither_a_write_nor_a_backup_nor_a_res
     wait_for("a complete backup", || back_up(&hosts, temp_dir().path(), BRIEF).is_complete());
 
     hosts.abort(4);
-    hosts[1].cluster().recover(RecoverOptions::new([HostId(4)])).wait().unwrap();
+    run_recovery(&hosts[1], RecoverOptions::new([HostId(4)])).unwrap();
     delete_range(&hosts, &first, "x");
     hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
     assert_eq!(collect(first.scan(..)), rows([("m", "new"), ("x", "1")]));
@@ -206,7 +206,7 @@ fn a_recovery_names_no_owner_for_the_keys_of_a_gone_range() {
     wait_for("the removal", || !hosts[1].has_replica(gone));
     [kept, hosts[1].cluster().record().unwrap().group].into_iter().for_each(|group| catch_up(&hosts, group));
     lose_hosts_2_and_3(&mut hosts);
-    let report = hosts[1].cluster().recover(RecoverOptions::new([2, 3].map(HostId))).wait().unwrap();
+    let report = run_recovery(&hosts[1], RecoverOptions::new([2, 3].map(HostId))).unwrap();
     let mut reasons = report.groups.iter().flat_map(|it| &it.reason);
     assert!(reasons.all(|reason| !reason.contains("owns its keys again")), "{report:?}");
 }

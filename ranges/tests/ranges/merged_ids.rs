@@ -164,7 +164,7 @@ fn a_recovery_does_not_bring_back_a_range_that_only_the_catalog_knows_as_merged(
     hosts.connected();
     let options = RecoverOptions::new([2, 3, 5].map(HostId));
     let [preview, recovered] =
-        [true, false].map(|dry_run| hosts[1].cluster().recover(options.clone().dry_run(dry_run)).wait().unwrap());
+        [true, false].map(|dry_run| run_recovery(&hosts[1], options.clone().dry_run(dry_run)).unwrap());
     let listed = [&preview, &recovered].map(|report| Vec::from_iter(report.groups.iter().map(|it| it.group)));
     assert_eq!(listed[0], listed[1]);
     let restored = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();

@@ -1,9 +1,7 @@
 //! Backup, restore and recovery of a cluster of ranges.
 
 use crate::support::*;
-use longboat::{
-    ClusterError, HostId, RecoverOptions, RestoreOptions, RestorePlacement, SnapshotOptions, restore_backup,
-};
+use longboat::{HostId, RecoverOptions, RestoreOptions, RestorePlacement, SnapshotOptions, restore_backup};
 use longboat_ranges::{Kv, KvCommand};
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -92,7 +90,7 @@ fn one_survivor_recovers_every_range() {
     verify(&hosts, &survivor);
     [2, 3].into_iter().for_each(|id| hosts.abort(id));
 
-    let report = hosts[1].cluster().recover(RecoverOptions::new([2, 3].map(HostId))).wait().unwrap();
+    let report = run_recovery(&hosts[1], RecoverOptions::new([2, 3].map(HostId))).unwrap();
     assert!(report.is_complete(), "{report:?}");
     rows.extend(fill(&survivor, 30..40, 100));
     survivor.split_at(key(30)).wait().unwrap();
@@ -136,10 +134,7 @@ fn a_recovery_after_a_restore_does_not_take_a_merged_range_for_gone() {
 
     for dry_run in [true, false] {
         let options = RecoverOptions::new(lost.map(HostId)).dry_run(dry_run);
-        let recover = || hosts[survivor].cluster().recover(options.clone()).wait();
-        // A host that has just responded is refused for some seconds.
-        let is_final = |outcome: &Result<_, _>| !matches!(outcome, Err(ClusterError::LostHostAnswers(_)));
-        let report = until("the recovery", || Some(recover()).filter(is_final)).unwrap();
+        let report = run_recovery(&hosts[survivor], options).unwrap();
         assert_gaps(&report, &[&key(20)]);
     }
     assert!(restored.get(key(5)).wait().unwrap().is_some());

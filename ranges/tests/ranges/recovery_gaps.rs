@@ -95,7 +95,7 @@ fn a_rebuilt_catalog_knows_the_lost_key_space_before_it_is_used() {
 fn a_whole_catalog_shows_that_a_key_space_was_never_created() {
     let hosts = start(1, |_| manual_store(NEVER).space::<Kv>("unused"));
     create::<Kv>(&hosts, "kv", 1);
-    assert_gaps(&hosts[1].cluster().recover(RecoverOptions::new([])).wait().unwrap(), &[]);
+    assert_gaps(&run_recovery(&hosts[1], RecoverOptions::new([])).unwrap(), &[]);
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn a_key_space_whose_creation_the_recovered_catalog_has_missed_is_gone() {
     [2, 3].into_iter().for_each(|id| hosts.abort(id));
     hosts.open(1);
     hosts.connected();
-    let report = hosts[1].cluster().recover(RecoverOptions::new([2, 3].map(HostId))).wait().unwrap();
+    let report = run_recovery(&hosts[1], RecoverOptions::new([2, 3].map(HostId))).unwrap();
     assert_eq!(gone(&report), [first]);
     assert!(hosts[1].cluster().group_record(first, TIMEOUT).wait().unwrap().is_some());
 }

@@ -1,6 +1,8 @@
 //! Clusters and machines for the tests.
 
-use longboat::{BackupOptions, GroupId, HostId, NodeHost, RangeState, ReplicaId};
+use longboat::{
+    BackupOptions, ClusterError, GroupId, HostId, NodeHost, RangeState, RecoverOptions, RecoveryReport, ReplicaId,
+};
 use longboat_ranges::testing::{ManualMerge, MergeStep};
 use longboat_ranges::{Abort, Kv, MemoryStore, RangeInfo, RangeMachine, RangeStore, Ranges, Row, Rows, Scan, Span};
 use std::ops::ControlFlow;
@@ -91,7 +93,7 @@ pub(crate) fn create<M: RangeMachine>(hosts: &Hosts, name: &str, replicas: u64) 
 
 /// Checks that every group of a recovery serves, and that its gaps begin at `starts`.
 #[track_caller]
-pub(crate) fn assert_gaps(report: &longboat::RecoveryReport, starts: &[&str]) {
+pub(crate) fn assert_gaps(report: &RecoveryReport, starts: &[&str]) {
     assert!(report.groups.iter().all(|group| group.reason.is_none()), "{report:?}");
     assert_eq!(Vec::from_iter(report.gaps.iter().map(|gap| String::from_utf8_lossy(&gap.start))), starts);
     assert_eq!(report.is_complete(), starts.is_empty());
@@ -189,4 +191,13 @@ pub(crate) fn metric(host: &NodeHost, series: &str) -> Option<f64> {
     host.metrics()
         .lines()
         .find_map(|line| line.strip_prefix("longboat_")?.strip_prefix(series)?.strip_prefix(' ')?.parse().ok())
+}
+
+/// Runs a recovery. A host that has just responded is refused for some seconds, so this repeats it until then.
+#[track_caller]
+pub(crate) fn run_recovery(host: &NodeHost, options: RecoverOptions) -> Result<RecoveryReport, ClusterError> {
+    until("the lost hosts to fall silent", || match host.cluster().recover(options.clone()).wait() {
+        Err(ClusterError::LostHostAnswers(_)) => None,
+        outcome => Some(outcome),
+    })
 }

@@ -1,5 +1,6 @@
 //! Backups and restores of a whole cluster.
 
+use crate::recoveries::run_recovery;
 use longboat::*;
 use longboat_io::sim::StoppingDisk;
 use longboat_io::{RealDisk, SharedDisk};
@@ -413,7 +414,7 @@ fn a_restore_onto_other_hosts_keeps_each_group_in_all_zones() {
 
 fn recover(hosts: &mut Hosts, lost: &[u64]) {
     lost.iter().for_each(|id| hosts.abort(*id));
-    hosts[1].cluster().recover(RecoverOptions::new(lost.iter().copied().map(HostId))).wait().unwrap();
+    run_recovery(&hosts[1], RecoverOptions::new(lost.iter().copied().map(HostId))).unwrap();
 }
 
 #[test]

@@ -9,6 +9,7 @@ mod recoveries;
 mod rollback_checks;
 mod same_ids;
 
+use crate::recoveries::run_recovery;
 use longboat::OnlineRestoreError as Refusal;
 use longboat::RecoveryOutcome::{MayHaveLostWrites, NotRecovered};
 use longboat::view::{Finding, FindingKind};
@@ -187,10 +188,7 @@ pub(super) fn reconcile(hosts: &Hosts) {
 
 fn try_recover(hosts: &Hosts, at: u64, lost: &[u64]) -> Result<RecoveryReport, ClusterError> {
     let options = RecoverOptions::new(lost.iter().copied().map(HostId)).timeout(TIMEOUT);
-    until("the lost hosts to fall silent", || match hosts[at].cluster().recover(options.clone()).wait() {
-        Err(ClusterError::LostHostAnswers(_)) => None,
-        outcome => Some(outcome),
-    })
+    run_recovery(&hosts[at], options)
 }
 
 #[track_caller]

@@ -1,6 +1,7 @@
 //! What is recorded of one life of a group says nothing about another, in backups, restores and recoveries.
 
 use super::second_faults::finding;
+use crate::recoveries::run_recovery;
 use longboat::RecoveryOutcome::{Gone, MayHaveLostWrites, NotRecovered};
 use longboat::view::FindingKind;
 use longboat::*;
@@ -82,7 +83,7 @@ fn bring_back(hosts: &mut Hosts, dir: &TempDir, group: GroupId, on: &[u64]) {
 
 #[track_caller]
 fn recover(hosts: &Hosts, at: u64, lost: &[u64]) -> RecoveryReport {
-    hosts[at].cluster().recover(RecoverOptions::new(lost.iter().copied().map(HostId)).timeout(TIMEOUT)).wait().unwrap()
+    run_recovery(&hosts[at], RecoverOptions::new(lost.iter().copied().map(HostId)).timeout(TIMEOUT)).unwrap()
 }
 
 /// The outcomes of the application's groups.

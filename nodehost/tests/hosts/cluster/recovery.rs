@@ -1,5 +1,6 @@
 //! Recovery from a lost quorum.
 
+use crate::recoveries::run_recovery;
 use longboat::RecoveryOutcome::{Gone, MayHaveLostWrites, NotRecovered, Whole};
 use longboat::*;
 use std::path::Path;
@@ -25,7 +26,7 @@ fn options(lost: &[u64]) -> RecoverOptions {
 
 #[track_caller]
 fn recover(hosts: &Hosts, at: u64, lost: &[u64]) -> RecoveryReport {
-    hosts[at].cluster().recover(options(lost)).wait().unwrap()
+    run_recovery(&hosts[at], options(lost)).unwrap()
 }
 
 fn outcomes(report: &RecoveryReport) -> Vec<(GroupId, RecoveryOutcome)> {
@@ -81,7 +82,7 @@ where
     hosts[survivor].set_peer_address(HostId(lost[0] + 10), hosts[survivor].local_address());
     let lost = [lost[0], lost[1], lost[0] + 10];
 
-    let plan = hosts[survivor].cluster().recover(options(&lost).dry_run(true)).wait().unwrap();
+    let plan = run_recovery(&hosts[survivor], options(&lost).dry_run(true)).unwrap();
     assert!(group.is_leader() && !hosts.dir(survivor).join("recovery").exists(), "a dry run changes nothing");
     let report = recover(&hosts, survivor, &lost);
     assert_eq!((outcomes(&report), &plan.groups), (vec![(G, MayHaveLostWrites)], &report.groups));
@@ -247,7 +248,7 @@ fn without_a_catalog_a_possible_ancestor_of_a_surviving_group_is_refused_unless_
     let report = recover(&hosts, 3, &[1, 2]);
     assert_eq!(outcomes(&report), [(G, NotRecovered), (grandchild, MayHaveLostWrites)]);
     assert_has(report.groups[0].reason.as_ref().unwrap(), "group 3 descends from group 2");
-    let report = hosts[3].cluster().recover(options(&[1, 2]).accept_overlap(true)).wait().unwrap();
+    let report = run_recovery(&hosts[3], options(&[1, 2]).accept_overlap(true)).unwrap();
     assert_eq!(outcomes(&report), [(G, MayHaveLostWrites), (grandchild, MayHaveLostWrites)]);
 }
 
@@ -317,7 +318,7 @@ fn survivor_whose_storage_is_lost_gives_way_to_another() {
         snapshot(&hosts.group::<M>(id, G));
     }
     [3, 4].into_iter().for_each(|id| hosts.abort(id));
-    let plan = hosts[1].cluster().recover(options(&[3, 4]).dry_run(true)).wait().unwrap();
+    let plan = run_recovery(&hosts[1], options(&[3, 4]).dry_run(true)).unwrap();
     let first = plan.groups[0].host.unwrap().0;
     hosts[first].stop_replica(G).unwrap();
     wait_for("the stop", || hosts[first].replica(G).is_err());
@@ -442,7 +443,7 @@ fn catalog_is_recovered_and_names_the_groups_that_are_gone() {
     wait_for("the catalog's follower", || applied(1) >= written);
     [2, 3].into_iter().for_each(|id| hosts.abort(id));
 
-    let plan = hosts[1].cluster().recover(options(&[2, 3]).dry_run(true)).wait().unwrap();
+    let plan = run_recovery(&hosts[1], options(&[2, 3]).dry_run(true)).unwrap();
     let (sender, progress) = std::sync::mpsc::channel();
     let recovery = hosts[1].cluster().recover_with_progress(options(&[2, 3]), move |at| _ = sender.send(at));
     let report = recovery.wait().unwrap();
@@ -611,7 +612,7 @@ fn recovery_file_of_version_1_is_read_and_corruption_is_detected() {
     hosts.abort(1);
     std::fs::write(hosts.dir(1).join("recovery"), &bytes).unwrap();
     hosts.open(1);
-    let report = hosts[1].cluster().recover(options(&[])).wait().unwrap();
+    let report = run_recovery(&hosts[1], options(&[])).unwrap();
     assert_eq!(outcomes(&report), [(GroupId(7), Gone)]);
     hosts.abort(1);
     bytes[14] ^= 1;

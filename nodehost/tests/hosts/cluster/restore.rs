@@ -2,6 +2,7 @@
 
 mod offline;
 
+use crate::recoveries::run_recovery;
 use longboat::OnlineRestoreError as Refusal;
 use longboat::RecoveryOutcome::{Gone, MayHaveLostWrites, Whole};
 use longboat::RestoreOutcome::{Restored, Resumed};
@@ -109,7 +110,7 @@ fn span(hosts: &Hosts, id: u64, group: GroupId) -> (u64, u64) {
 
 fn recover(hosts: &Hosts, at: u64, lost: &[u64]) -> Vec<GroupRecovery> {
     let options = RecoverOptions::new(lost.iter().copied().map(HostId)).timeout(TIMEOUT);
-    let report = hosts[at].cluster().recover(options).wait().unwrap();
+    let report = run_recovery(&hosts[at], options).unwrap();
     report.groups.into_iter().filter(|group| Some(group.group) != report.catalog).collect()
 }
 

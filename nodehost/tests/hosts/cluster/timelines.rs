@@ -1,5 +1,6 @@
 //! The restore of a whole cluster starts a timeline, which no host with another history enters.
 
+use crate::recoveries::run_recovery;
 use longboat::TimelineState::{Replaced, Serving, Waiting};
 use longboat::view::{Finding, FindingKind};
 use longboat::*;
@@ -289,7 +290,7 @@ fn a_host_that_misses_a_second_restore_onto_fewer_hosts_stops() {
 fn a_rollback_in_place_brings_back_the_hosts_that_a_recovery_has_declared_lost() {
     let (mut hosts, dir) = start(3, &[1, 2, 3]);
     [2, 3].into_iter().for_each(|id| hosts.abort(id));
-    hosts[1].cluster().recover(RecoverOptions::new([2, 3].map(HostId)).timeout(TIMEOUT)).wait().unwrap();
+    run_recovery(&hosts[1], RecoverOptions::new([2, 3].map(HostId)).timeout(TIMEOUT)).unwrap();
     hosts.close(1);
     restore(&hosts, &[1, 2, 3], &dir, &in_epoch(5));
     open(&mut hosts, &[1, 2, 3]);
@@ -431,7 +432,7 @@ fn a_host_that_is_restored_alone_serves_nothing_and_stops_no_other() {
     assert_serves_nothing(&hosts, 3, G);
     finding(&hosts, 1, 3, "host 3 is restored");
     assert_eq!(agreed(&hosts, &[1, 2]), TimelineId::ZERO);
-    let recovered = hosts[3].cluster().recover(RecoverOptions::new([HostId(1), HostId(2)])).wait();
+    let recovered = run_recovery(&hosts[3], RecoverOptions::new([HostId(1), HostId(2)]));
     assert_has(&recovered.unwrap_err().to_string(), "host 3 is restored");
 
     hosts.close(1);

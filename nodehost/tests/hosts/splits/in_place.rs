@@ -1,6 +1,7 @@
 //! Groups that share a store: replicas without state, unfinished splits in place, and recoveries.
 
 use super::shared_store::{Fault, Keys, Store, own};
+use crate::recoveries::run_recovery;
 use longboat::RecoveryOutcome::{MayHaveLostWrites, Whole};
 use longboat::*;
 use std::ops::ControlFlow;
@@ -62,7 +63,7 @@ fn recover(hosts: &Hosts, at: u64, lost: u64) -> Vec<(GroupId, RecoveryOutcome)>
 
 fn recover_from_all(hosts: &Hosts, at: u64, lost: &[u64]) -> Vec<(GroupId, RecoveryOutcome)> {
     let options = RecoverOptions::new(lost.iter().copied().map(HostId)).timeout(TIMEOUT);
-    let report = hosts[at].cluster().recover(options).wait().unwrap();
+    let report = run_recovery(&hosts[at], options).unwrap();
     report.groups.iter().map(|group| (group.group, group.outcome)).collect()
 }
 

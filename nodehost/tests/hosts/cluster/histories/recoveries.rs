@@ -1,6 +1,7 @@
 //! Recoveries beside restores, rollbacks and earlier recoveries.
 
 use super::*;
+use crate::recoveries::run_recovery;
 
 #[test]
 fn a_restore_and_a_recovery_do_not_overlook_a_restored_host_that_has_yet_to_start() {
@@ -312,7 +313,7 @@ fn a_backup_is_incomplete_without_a_gone_child_that_the_recovered_catalog_had_mi
 fn a_lone_restored_member_is_recovered_once_the_other_hosts_are_declared_lost() {
     let hosts = start_a_lone_restored_member(false, false);
     let options = RecoverOptions::new([1, 2].map(HostId)).dry_run(true);
-    let preview = || outcome(&hosts[3].cluster().recover(options.clone()).wait().unwrap(), G);
+    let preview = || outcome(&run_recovery(&hosts[3], options.clone()).unwrap(), G);
     assert_eq!(until("the check", preview), MayHaveLostWrites);
     // A busy host may need longer for its check than a recovery waits.
     let decided = || Some(outcome(&recover(&hosts, 3, &[1, 2]), G)).filter(|it| *it != Some(NotRecovered));
