@@ -28,26 +28,14 @@ fn throttle(from: &NodeHost, to: &NodeHost, bytes_per_second: u32) -> Arc<Atomic
     crossed
 }
 
-/// `scenario` returns the bytes that have crossed, and the number of its commands. A host that gets no CPU for a second counts
-/// as paused, and its calls are rightly repeated. So one run in several must be free of repeats.
 #[track_caller]
-fn assert_crosses_once(scenario: impl Fn() -> (usize, usize)) {
-    let mut runs = Vec::new();
-    let is_clean = (0..5).any(|_| {
-        let (crossed, commands) = scenario();
-        let payload = commands * COMMAND_BYTES;
-        runs.push((crossed, payload));
-        (payload..payload + payload / 20).contains(&crossed)
-    });
-    assert!(is_clean, "the bytes that crossed, and their payload: {runs:?}");
+fn assert_crossed_once(crossed: &AtomicUsize, commands: usize) {
+    let (crossed, payload) = (crossed.load(SeqCst), commands * COMMAND_BYTES);
+    assert!((payload..payload + payload / 20).contains(&crossed), "{crossed} bytes crossed for {payload}");
 }
 
 #[test]
 fn a_returning_consumer_gets_each_page_once() {
-    assert_crosses_once(consume_backlog);
-}
-
-fn consume_backlog() -> (usize, usize) {
     const GROUPS: u64 = 80;
     const COMMANDS: usize = 4;
     let hosts = Hosts::start(2, |setup| setup.is_introduced = false);
@@ -70,7 +58,7 @@ fn consume_backlog() -> (usize, usize) {
         received += streams.iter_mut().filter_map(|stream| stream.next_timeout(Duration::ZERO)?.ok()).count();
         received == GROUPS as usize * COMMANDS
     });
-    (crossed.load(SeqCst), received)
+    assert_crossed_once(&crossed, received);
 }
 
 /// Like [`Sink`], with sessions, so that a client may repeat its commands.
@@ -104,7 +92,7 @@ impl StateMachine for SessionSink {
 }
 
 /// Writes at host 1 to a group on `members`, which the first of them leads. The link to host 2 needs four seconds for that.
-fn write_burst(members: &[u64]) -> (usize, usize) {
+fn write_burst(members: &[u64]) {
     const COMMANDS: usize = 32;
     let hosts = Hosts::start(2, |setup| setup.is_introduced = false);
     let crossed = throttle(&hosts[1], &hosts[2], 2 << 20);
@@ -118,15 +106,15 @@ fn write_burst(members: &[u64]) -> (usize, usize) {
 
     let calls = [(); COMMANDS].map(|()| clients[0].propose(GroupId(1), &vec![7; COMMAND_BYTES], TIMEOUT));
     calls.into_iter().for_each(|call| call.wait().unwrap());
-    (crossed.load(SeqCst), COMMANDS)
+    assert_crossed_once(&crossed, COMMANDS);
 }
 
 #[test]
 fn commands_that_are_slow_to_reach_their_host_are_sent_once() {
-    assert_crosses_once(|| write_burst(&[2]));
+    write_burst(&[2]);
 }
 
 #[test]
 fn commands_that_are_slow_to_replicate_are_proposed_once() {
-    assert_crosses_once(|| write_burst(&[1, 2]));
+    write_burst(&[1, 2]);
 }
