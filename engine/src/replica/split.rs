@@ -68,8 +68,19 @@ impl OpenSplit {
     }
 
     fn deadline(&self) -> Time {
-        let poll = if self.holds() && self.outcome.is_some() { self.poll_at } else { NEVER };
+        let poll = if self.outcome.is_some() { self.poll_at } else { NEVER };
         self.reply.as_ref().filter(|reply| reply.is_open()).map_or(poll, |reply| poll.min(reply.deadline))
+    }
+
+    fn schedule_poll(&mut self, now: Time, heartbeat_nanos: u64) {
+        self.poll_at = now.plus_nanos(self.poll_nanos);
+        self.poll_nanos = (self.poll_nanos / 4 * 5).min(heartbeat_nanos.max(FIRST_POLL_NANOS));
+    }
+
+    /// Whether the split is accepted, but the published lineage may still lack the child. The apply worker adds it after
+    /// the job that reports the outcome, and both the requester and the check of the next split must see it.
+    fn is_unpublished(&self, parent: &GroupShared) -> bool {
+        matches!(self.outcome, Some(SplitOutcome::Accepted)) && parent.published.applied() < self.pos.index
     }
 
     /// Whether the child no longer depends on replicas of the parent that have yet to apply the split.
@@ -278,6 +289,10 @@ impl Replica {
             if let Some(request) = split.save.take() {
                 cx.defer(self.at, Deferred::Request(request));
             }
+            if split.is_unpublished(&self.shared) {
+                split.schedule_poll(now, self.heartbeat_nanos());
+                return true;
+            }
             let Some(outcome) = split.outcome.take() else { return true };
             split.finish(&self.shared, outcome, accepted);
             false
@@ -288,8 +303,7 @@ impl Replica {
 
     /// Looks at the child of an applied split, and proposes `End` if that is due. Returns whether it did.
     fn poll_split(&mut self, now: Time, split: &mut OpenSplit) -> bool {
-        split.poll_at = now.plus_nanos(split.poll_nanos);
-        split.poll_nanos = (split.poll_nanos / 4 * 5).min(self.heartbeat_nanos().max(FIRST_POLL_NANOS));
+        split.schedule_poll(now, self.heartbeat_nanos());
         // An outcome that is unknown settles only through the child, which proves that the split was accepted.
         let accepted = !matches!(split.outcome, Some(SplitOutcome::Refused(_) | SplitOutcome::Stored(Some(false))));
         let leads = self.core.role() == Role::Leader;
