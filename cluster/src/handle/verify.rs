@@ -179,17 +179,16 @@ async fn run(
     let start = |view| {
         let node = Arc::clone(&cluster.node);
         cluster.node.run(async move {
-            let slow_at = node.rpc().after(SLOW_CHECK);
+            // The check of a degraded group is slow because it waits for a member.
+            let (slow_at, is_degraded) = (node.rpc().after(SLOW_CHECK), is_degraded(&view));
             let checked = check(Arc::clone(&node), view, timeout).await?;
-            Ok((checked, node.rpc().now() >= slow_at))
+            Ok((checked, !is_degraded && node.rpc().now() >= slow_at))
         })
     };
     let mut window = 1;
     running.extend(waiting.next().map(start));
     while let Some(checked) = running.pop_front() {
-        let (checked, is_slow) = checked.await?;
-        // An incomplete check has mostly waited for a member.
-        let is_large = is_slow && !matches!(checked, Checked::Unverified(_));
+        let (checked, is_large) = checked.await?;
         window = if is_large { 1 } else { CHECKS_MAX.min(2 * window) };
         match checked {
             Checked::Equal => report.equal += 1,
@@ -214,14 +213,21 @@ enum Checked {
     Unverified(UnverifiedGroup),
 }
 
+fn members_with_state(view: &GroupView) -> impl Iterator<Item = &MemberView> {
+    view.members.iter().filter(|member| member.kind != ReplicaKind::Witness)
+}
+
+fn is_degraded(view: &GroupView) -> bool {
+    members_with_state(view).any(|member| member.condition != MemberCondition::Running)
+}
+
 /// Asks the leader's host, and then the others: it may run an older release, or have lost its replica.
 async fn check(node: Arc<Node>, view: GroupView, timeout: Duration) -> Result<Checked, ClusterError> {
     let (group, mut failure) = (view.group, view.causes.join("; "));
-    let with_state = view.members.iter().filter(|member| member.kind != ReplicaKind::Witness);
-    let running = with_state.clone().filter(|member| member.condition == MemberCondition::Running);
+    let running = members_with_state(&view).filter(|member| member.condition == MemberCondition::Running);
     let mut hosts: Vec<_> = running.map(|member| member.host).collect();
     hosts.sort_by_key(|host| Some(*host) != view.leader);
-    let timeout = if hosts.len() < with_state.count() { timeout.min(DEGRADED_TIMEOUT) } else { timeout };
+    let timeout = if is_degraded(&view) { timeout.min(DEGRADED_TIMEOUT) } else { timeout };
     if matches!(view.condition, Condition::Missing | Condition::NoQuorum) {
         return Ok(Checked::Unverified(unchecked(group, format!("the group does not serve: {failure}"))));
     }

@@ -1,7 +1,10 @@
 //! Comparing the replicas of all groups.
 
 use longboat::*;
+use std::collections::BTreeSet;
+use std::io::{Read, Write};
 use std::ops::ControlFlow;
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 use testkit::*;
 
@@ -61,4 +64,64 @@ fn a_voter_that_differs_is_not_repairable_if_the_quorum_needs_it() {
         (differs && report.groups[0].differing == [HostId(2)]).then_some(report)
     });
     assert!(report.groups.iter().all(|group| !group.repairable), "{report:?}");
+}
+
+/// Hashes as slowly as a large state would, and differently on each host.
+struct Large {
+    group: u64,
+    host: u64,
+    hashed_groups: Arc<Mutex<BTreeSet<u64>>>,
+}
+
+impl StateMachine for Large {
+    type Command = u64;
+    type Output = ();
+    type Query = ();
+    type Answer = ();
+
+    fn apply(&mut self, _: Index, _: u64) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn lookup(&self, (): ()) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn save(&self, _: &mut dyn Write) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn recover(&mut self, _: &mut dyn Read) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        self.hashed_groups.lock().unwrap().insert(self.group);
+        std::thread::sleep(Duration::from_millis(300));
+        Some(self.host)
+    }
+}
+
+#[test]
+fn large_groups_are_compared_one_at_a_time_even_if_they_differ() {
+    let (hosts, hashed_groups) = (Hosts::in_memory(2, |_| {}), Arc::<Mutex<BTreeSet<u64>>>::default());
+    for host in 1..=2 {
+        let machine = |group| Large { group, host, hashed_groups: Arc::clone(&hashed_groups) };
+        let spec = |group| (ReplicaStart::bootstrap(members(2)), group_config(group, host), machine(group));
+        hosts[host].start_replicas((1..=4).map(spec)).unwrap();
+    }
+    let differs = |group: &&UnverifiedGroup| group.outcome == VerifyOutcome::Differs;
+    wait_for("all differences", || {
+        verify(&hosts[1], VerifyOptions::default()).groups.iter().filter(differs).count() == 4
+    });
+
+    hashed_groups.lock().unwrap().clear();
+    let (sender, counts) = mpsc::channel();
+    let count = move |progress: VerifyProgress| {
+        sender.send((progress.done, hashed_groups.lock().unwrap().len() as u64)).unwrap();
+        ControlFlow::Continue(())
+    };
+    hosts[1].cluster().verify_with_progress(VerifyOptions::default(), count).wait().unwrap();
+    let counts = Vec::from_iter(counts.try_iter());
+    assert!(counts.len() == 4 && counts.iter().all(|(done, hashed)| hashed <= done), "{counts:?}");
 }
