@@ -4,7 +4,7 @@ use crate::planner::{Disk, GroupLayout, Layout};
 use crate::rpc::{FanOut, Method, Rpc};
 use crate::survey::service::CALL_TIMEOUT;
 use crate::{Cluster, Node};
-use longboat_raft::GroupId;
+use longboat_raft::{GroupId, HostId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -73,20 +73,26 @@ pub(super) fn serve(node: &Node) {
     });
 }
 
+/// All sizes that `host` reports, or `None` if a page is missing.
+async fn list_sizes(rpc: &Rpc, host: HostId) -> Option<Vec<(GroupId, u64)>> {
+    let (mut sizes, mut after) = (Vec::new(), None);
+    loop {
+        let (page, next) = rpc.ask(host, &ListSizes { after }, CALL_TIMEOUT).await.ok()?;
+        sizes.extend(page);
+        if next <= after {
+            return Some(sizes);
+        }
+        after = next;
+    }
+}
+
 /// Adds to `layout` the largest size that its hosts report for each group, and their free space if there are ranges. A host
 /// that fails to answer reports neither.
 pub(super) async fn collect(rpc: &Rpc, layout: &mut Layout) {
     let has_ranges = layout.groups.values().any(GroupLayout::is_range);
     let of_host = |host| async move {
         let space = has_ranges.then(|| rpc.ask(host, &AskDisk, CALL_TIMEOUT));
-        let (mut sizes, mut after) = (Vec::new(), None);
-        while let Ok((page, next)) = rpc.ask(host, &ListSizes { after }, CALL_TIMEOUT).await {
-            sizes.extend(page);
-            if next <= after {
-                break;
-            }
-            after = next;
-        }
+        let Some(sizes) = list_sizes(rpc, host).await else { return (Vec::new(), None) };
         let Some(space) = space else { return (sizes, None) };
         (sizes, space.await.ok().flatten())
     };
