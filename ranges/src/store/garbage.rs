@@ -20,6 +20,8 @@ const GARBAGE_BYTES_MIN: u64 = 1 << 20;
 const SKIPPED_ROWS_MAX: u64 = 4 << 20;
 /// The most spans that are kept for scans, and after failed compactions.
 const SPANS_MAX: usize = 256;
+/// The first byte of what [`Garbage::save`] returns.
+const VERSION: u8 = 1;
 
 #[derive(Default)]
 pub(crate) struct Garbage {
@@ -58,12 +60,12 @@ impl Garbage {
         let state = self.state.lock();
         let due = Vec::from_iter(state.due.iter().chain(&state.taken).chain(&state.failed));
         let deleted = Vec::from_iter(state.deleted.iter().map(|(group, deleted)| (group.0, deleted)));
-        (!due.is_empty() || !deleted.is_empty()).then(|| encode(&(due, deleted)))
+        (!due.is_empty() || !deleted.is_empty()).then(|| encode(&(VERSION, due, deleted)))
     }
 
-    /// Continues from [`Garbage::save`], unless that is damaged.
+    /// Continues from [`Garbage::save`], unless that is damaged or of another version.
     pub(super) fn load(&self, saved: &[u8]) {
-        let Ok((due, deleted)) = decode::<(Vec<Span>, Vec<(u64, Deleted)>)>(saved) else { return };
+        let Ok((VERSION, due, deleted)) = decode::<(u8, Vec<Span>, Vec<(u64, Deleted)>)>(saved) else { return };
         let mut state = self.state.lock();
         state.due.extend(due);
         state.deleted.extend(deleted.into_iter().map(|(group, deleted)| (GroupId(group), deleted)));
@@ -192,6 +194,18 @@ mod tests {
         assert_eq!(garbage.take_due(), [Span::from("b".."y")]);
         garbage.weigh(GROUP, 0);
         assert_eq!(garbage.due_count(), 0);
+    }
+
+    #[test]
+    fn version_1_of_the_saved_form_is_read_and_written() {
+        let fixture = b"\x01\x01\x01a\x01\x01b\x01\x07\x02\x01m\x01\x01n\x05\x09";
+        let garbage = Garbage::default();
+        garbage.load(&[&[VERSION + 1], &fixture[1..]].concat());
+        assert_eq!(garbage.save(), None);
+        garbage.load(fixture);
+        assert_eq!(garbage.save().unwrap(), fixture);
+        garbage.make_all_due();
+        assert_eq!(garbage.take_due(), [Span::from("a".."b"), Span::from("m".."n")]);
     }
 
     #[test]
