@@ -4,43 +4,46 @@
 //! and calls, so the simulator can drive them. The exceptions are backups, rebalances, decommissions and repairs, which
 //! block and therefore run on threads of their own.
 //!
-//! - [`rpc`]: the known hosts, and typed calls to them.
-//! - [`catalog`]: the record of the cluster's groups, hosts and policy.
-//! - [`upkeep`]: creates the catalog, and keeps it and the hosts in agreement.
-//! - [`client`]: proposals and reads for groups on any host.
-//! - [`placement`]: creates, moves and deletes replicas.
-//! - [`split`]: requests a split. Its rules for the log are in the engine.
-//! - [`stream`]: change streams.
-//! - [`backup`]: backups of a host or of the cluster.
-//! - [`controller`]: repairs and balances without an operator.
-//! - [`planner`], [`rebalance`]: decide where replicas belong, and move them there.
-//! - [`restart`]: whether a host can stop, and whether it has all its replicas again.
-//! - [`versions`]: finalizes the versions of the application's factories.
-//! - `survey`: asks all hosts and the catalog, and lists how the groups differ from the policy.
-//! - [`view`]: the health, hosts and groups of the whole cluster.
-//! - [`monitor`]: the sources of the metrics of stores, backups and health.
-//! - [`ownership`]: which group owns which keys.
-//! - `claims`: which recorded groups may own the keys of one that is restored or recovered.
-//! - [`recovery`]: brings back groups that have lost their quorum.
-//! - [`restore`]: brings back groups from a backup, and checks those that were restored offline.
+//! The modules form layers, and each imports only from those before it. `tests/layers.rs` lists the exceptions.
+//!
+//! 1. [`rpc`]: the known hosts, and typed calls to them. [`planner`]: decides where replicas belong.
+//!    [`versions`]: finalizes the versions of the application's factories.
+//! 2. [`identity`]: the cluster record, and the hosts that have left.
+//! 3. [`client`]: proposals and reads for groups on any host. [`stream`]: change streams.
+//! 4. [`catalog`]: the record of the cluster's groups, hosts and policy.
+//! 5. `survey`: asks all hosts and the catalog, and lists how the groups differ from the policy.
+//! 6. [`split`]: requests a split. [`placement`]: creates, moves and deletes replicas.
+//! 7. [`ownership`]: which group owns which keys.
+//! 8. [`epochs`]: what a group needs in order to begin a new epoch.
+//! 9. [`backup`], [`restore`], and [`recovery`], which brings back groups that have lost their quorum.
+//! 10. [`fenced`]: tells a host that its peers ignore its replicas. [`rebalance`]: carries out the planner's steps.
+//!     [`controller`]: does so without an operator. [`restart`]: whether a host can stop. [`upkeep`]: creates the catalog,
+//!     and keeps it and the hosts in agreement. [`view`]: the cluster's health. [`monitor`]: the sources of metrics.
+//! 11. [`legacy`]: checks offline restores, and translates the reports of older releases.
+//! 12. [`Node`] and [`Cluster`] assemble these.
 #![forbid(unsafe_code)]
 
 pub mod backup;
 pub mod blocking;
 pub mod catalog;
-mod claims;
 pub mod client;
 pub mod controller;
+pub mod envelope;
+pub mod epochs;
 mod error;
-pub mod forks;
+pub mod fenced;
 mod handle;
+pub mod identity;
+pub mod legacy;
 mod locate;
 pub mod monitor;
 mod node;
+mod nonce;
 pub mod ownership;
 mod pending;
 pub mod placement;
 pub mod planner;
+mod read_barrier;
 pub mod rebalance;
 pub mod recovery;
 pub mod restart;
@@ -57,5 +60,7 @@ pub mod view;
 
 pub use error::ClusterError;
 pub use handle::verify::{UnverifiedGroup, VerifyOptions, VerifyOutcome, VerifyProgress, VerifyReport};
-pub use handle::{Cluster, PendingCluster, PendingRebalance};
+pub use handle::{Cluster, PendingRebalance};
 pub use node::Node;
+pub use pending::PendingCluster;
+pub use survey::StrayReason;

@@ -29,12 +29,13 @@ pub struct Node {
     pub(crate) catalog: OnceLock<crate::catalog::Local>,
     pub(crate) strays: Mutex<crate::upkeep::Strays>,
     pub(crate) registration: crate::upkeep::Registration,
-    pub(crate) refusals: crate::restore::Refusals,
+    pub(crate) refusals: crate::legacy::Refusals,
     /// The managed replicas that could not be restarted.
     pub(crate) unstarted: Mutex<BTreeSet<(GroupId, ReplicaId)>>,
     pub(crate) sizes: crate::rebalance::Sizes,
     pub(crate) decommissions: crate::rebalance::Decommissions,
     pub(crate) controller: crate::controller::Published,
+    pub(crate) fence_reports: Mutex<crate::fenced::FenceReports>,
     pub(crate) missing: MissingReplicas,
     pub(crate) unstarted_members: crate::restart::UnstartedMembers,
     monitor: Monitor,
@@ -66,6 +67,7 @@ impl Node {
             sizes: Default::default(),
             decommissions: Default::default(),
             controller: Default::default(),
+            fence_reports: Mutex::default(),
             missing: MissingReplicas::default(),
             unstarted_members: Default::default(),
             monitor: Monitor::default(),
@@ -85,6 +87,7 @@ impl Node {
         });
         crate::handle::verify::serve(&node);
         crate::survey::serve(&node);
+        crate::legacy::released::serve(&node);
         crate::locate::serve(&node);
         crate::ownership::serve(&node);
         crate::recovery::serve(&node);
@@ -163,7 +166,10 @@ impl Node {
 
     /// The client service, which the first call starts.
     pub fn clients(&self) -> &Clients {
-        self.clients.get_or_init(|| Clients::of_node(&self.rpc, Arc::downgrade(&self.placement)))
+        self.clients.get_or_init(|| {
+            let placement = Arc::downgrade(&self.placement);
+            Clients::with_record(&self.rpc, Arc::new(move || placement.upgrade()?.node()?.catalog_record()))
+        })
     }
 
     /// Sets the handler of a method. Its future runs on the poller, and must not block.

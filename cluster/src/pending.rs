@@ -1,5 +1,7 @@
 //! The results of tasks that run on a host's poller.
 
+use crate::ClusterError;
+
 /// Defines the result type of a family of tasks. `$error::Closed` is the result of a task that the host has dropped.
 macro_rules! pending_task {
     ($(#[$doc:meta])* $name:ident, $error:ident) => {
@@ -51,3 +53,8 @@ macro_rules! pending_task {
 }
 
 pub(crate) use pending_task;
+
+pending_task! {
+    /// The result of an operation on a [`Cluster`](crate::Cluster). `.await` it on any executor, or [`wait`](Self::wait).
+    PendingCluster, ClusterError
+}

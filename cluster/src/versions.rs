@@ -5,9 +5,8 @@
 //!
 //! Invariant: both numbers only rise, and are durable on a host before it acts on them.
 
-use crate::backup::envelope;
 use crate::rpc::Method;
-use crate::{Cluster, ClusterError, Node, PendingCluster};
+use crate::{Cluster, ClusterError, Node, PendingCluster, envelope};
 use longboat_engine::PeerFile;
 use longboat_engine::calls::CallError;
 use longboat_engine::state::registry::factories::FIRST_VERSION;

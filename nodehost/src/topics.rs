@@ -69,10 +69,12 @@ pub mod sessions {
 /// Operations on the whole cluster, and its catalog.
 pub mod clusters {
     pub use longboat_cluster::catalog::{
-        CatalogLock, ClusterId, ClusterRecord, Contents as CatalogContents, GroupRecord, GroupState, HostRecord,
-        HostState as HostStanding, LockInfo, LockKind, Policy, PolicyChange, Summary as CatalogSummary,
+        CatalogLock, Contents as CatalogContents, GroupRecord, GroupState, HostRecord, HostState as HostStanding,
+        LockInfo, LockKind, Policy, PolicyChange, Summary as CatalogSummary,
     };
-    pub use longboat_cluster::controller::{ControllerStatus, ControllerWait, Fenced};
+    pub use longboat_cluster::controller::{ControllerStatus, ControllerWait};
+    pub use longboat_cluster::fenced::Fenced;
+    pub use longboat_cluster::identity::{ClusterId, ClusterRecord};
     pub use longboat_cluster::ownership::{OwnershipFault, RangeMap, RangeVersion, RangeView};
     pub use longboat_cluster::recovery::{
         GroupRecovery, RecoverOptions, RecoveryOutcome, RecoveryPhase, RecoveryProgress, RecoveryReport,
@@ -81,10 +83,10 @@ pub mod clusters {
         OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport,
         PendingRestore, ReplacedGroup, RestoreOutcome, RestoredGroup,
     };
-    pub use longboat_cluster::upkeep::{InitOptions, InitReport, StrayReason, StrayReplica, StrayReport};
+    pub use longboat_cluster::upkeep::{InitOptions, InitReport, StrayReplica, StrayReport};
     pub use longboat_cluster::{
-        Cluster, ClusterError, PendingCluster, UnverifiedGroup, VerifyOptions, VerifyOutcome, VerifyProgress,
-        VerifyReport, view,
+        Cluster, ClusterError, PendingCluster, StrayReason, UnverifiedGroup, VerifyOptions, VerifyOutcome,
+        VerifyProgress, VerifyReport, view,
     };
 }
 

@@ -1,7 +1,8 @@
-//! Read barriers: each completes when the local replica has applied every write acknowledged before it began.
+//! Runs the [read barriers](crate::read_barrier) of a backup, and says why a group is skipped if one fails.
 
-use super::wait::{RETRY_DELAY, Waiter};
+use super::wait::Waiter;
 use super::{BackupError, BackupPhase, SkipCause, SkippedGroup};
+use crate::read_barrier;
 use longboat_engine::{GroupShared, HostShared};
 use longboat_raft::{GroupEpoch, GroupId, Index};
 use longboat_rsm::{RequestError, Stage};
@@ -29,7 +30,7 @@ pub(super) async fn run<F: Future>(barriers: Vec<F>, waiter: &mut Waiter<'_>) ->
 }
 
 /// The host's running replica of the group, if it has state and is in `epoch` or a later one.
-pub(crate) fn full_replica(
+pub(super) fn full_replica(
     host: &HostShared,
     group: GroupId,
     epoch: GroupEpoch,
@@ -43,17 +44,8 @@ pub(crate) fn full_replica(
 }
 
 /// Returns the read index, once the replica has applied it.
-pub(crate) async fn pass(replica: &Arc<GroupShared>, timeout: Duration) -> Result<Index, SkippedGroup> {
-    use RequestError::{Busy, Dropped, NoLeader, OutcomeUnknown};
-    let (host, deadline) = (&replica.host, replica.deadline_after(timeout));
-    loop {
-        match async { replica.enqueue_read_index(deadline)?.await }.await {
-            Err(Busy | Dropped | NoLeader | OutcomeUnknown) if host.clock.now() < deadline => {
-                drop(host.calls.sleep(RETRY_DELAY).await);
-            }
-            outcome => break outcome.map_err(|error| failed(replica.group, &error)),
-        }
-    }
+pub(super) async fn pass(replica: &Arc<GroupShared>, timeout: Duration) -> Result<Index, SkippedGroup> {
+    read_barrier::pass(replica, timeout).await.map_err(|error| failed(replica.group, &error))
 }
 
 fn failed(group: GroupId, error: &RequestError) -> SkippedGroup {

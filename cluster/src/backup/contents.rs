@@ -6,7 +6,7 @@
 
 use super::directory::{BackupDir, ExportName};
 use super::{BackupGroup, BackupManifest};
-use crate::claims::Branches;
+use crate::ownership::claims::Branches;
 use crate::ownership::{OwnershipFault, ownership_faults};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_raft::{GroupId, Membership};
@@ -104,7 +104,8 @@ impl Contents {
         let undone =
             undone.map(|(group, ancestor)| format!("group {ancestor} holds the keys of its descendant {group}"));
         let plain = self.exports().filter(|export| export.descriptor.is_none());
-        let forks = crate::forks::among(plain.map(|export| (export.entry.group, &export.lineage))).into_iter();
+        let forks =
+            crate::ownership::forks::among(plain.map(|export| (export.entry.group, &export.lineage))).into_iter();
         undone.chain(forks.map(|(ancestor, [one, other])| {
             format!("groups {one} and {other} descend from two histories of group {ancestor}")
         }))

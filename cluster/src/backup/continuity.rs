@@ -3,10 +3,11 @@
 //! A quorum of hosts on wrong directories can begin a group anew, with the same origin, terms and indexes. So an export
 //! does not show which of the two it is from, and the backup records the stores on which the hosts ran.
 
+use super::BackupError;
 use super::contents::Export;
 use super::directory::BackupDir;
 use super::inventory::Inventory;
-use super::{BackupError, envelope};
+use crate::envelope;
 use crate::survey::{have_other_stores, may_precede, recorded_store};
 use longboat_engine::HostShared;
 use longboat_raft::quorum::is_blocked;

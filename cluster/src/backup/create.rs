@@ -21,9 +21,9 @@ use super::{
     BackupError, BackupGroup, BackupManifest, BackupPhase, BackupProgress, LINEAGE_LEVEL, SkipCause, SkippedGroup,
     barrier,
 };
-use crate::catalog::{ClusterId, GroupRecord};
+use crate::catalog::GroupRecord;
+use crate::identity::ClusterId;
 use crate::placement::Placement;
-use crate::restore::is_waiting;
 use crate::survey::loaded;
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
@@ -511,7 +511,8 @@ impl Attempt<'_, '_> {
         let (mut tasks, mut current) = (Vec::new(), 0);
         for (mut task, barrier) in barrier::run(barriers.collect(), &mut self.waiter).await? {
             let (group, earlier) = (task.spec.group, self.contents.entry(task.spec.group));
-            let is_unchecked = survey.is_unchecked(group) || (cluster.is_none() && is_waiting(&source.host, group));
+            let is_unchecked =
+                survey.is_unchecked(group) || (cluster.is_none() && source.host.registry.unchecked.contains(group));
             let excluded = survey.excluded(group).remove(&source.host.config.host);
             let is_excluded = || source.host.group(group).is_some_and(|own| Some(own.replica) == excluded);
             match survey.dispute(group).map_or(barrier, Err) {
@@ -670,7 +671,7 @@ impl Attempt<'_, '_> {
         faults.retain(|fault| skipped.is_empty() || !fault.owners.is_empty());
         let unsettled = self.contents.unsettled().into_iter().filter(|_| self.cluster.is_some());
         let unsettled = unsettled.map(|group| format!("group {group} was merging, or checking its keys"));
-        let faults = faults.iter().map(|fault| super::envelope::printable(&fault.to_string()));
+        let faults = faults.iter().map(|fault| crate::envelope::printable(&fault.to_string()));
         let faults = faults.chain(unsettled).chain(self.contents.lineage_faults(self.cluster.is_some()));
         // A closing host may have listed only some of its groups.
         check_running(&self.source.host)?;

@@ -3,8 +3,8 @@
 //! Invariant: an export gets its final name only when it is whole, and its parent says whether it had a barrier. So the
 //! directory listing is the progress record of an interrupted backup.
 
-use super::envelope::check_size;
 use super::{BackupError, BackupGroup, BackupManifest};
+use crate::envelope::check_size;
 use longboat_io::{DiskFile, DiskLock, NamedDisk, SharedDisk, check_local_path};
 use longboat_raft::{GroupId, Index, Membership};
 use longboat_rsm::lineage::Lineage;

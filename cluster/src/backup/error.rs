@@ -2,7 +2,7 @@
 
 use super::{ImportError, SkippedGroup};
 use crate::ClusterError;
-use crate::catalog::ClusterId;
+use crate::identity::ClusterId;
 use longboat_raft::{GroupId, HostId};
 use longboat_rsm::snapshot::SnapshotError;
 use std::path::PathBuf;

@@ -2,7 +2,7 @@
 //!
 //! The fuzz target includes this file, so it depends on no other module of the crate but `envelope`.
 
-use super::envelope::{self, printable};
+use crate::envelope::{self, printable};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, StoreId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

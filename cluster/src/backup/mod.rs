@@ -7,18 +7,16 @@
 //! - A backup never holds a split's child beside its parent from before the split.
 //! - The number of open files does not depend on the number of groups.
 
-pub(crate) mod barrier;
+mod barrier;
 mod contents;
 mod continuity;
 mod create;
 mod directory;
-pub mod envelope;
 mod error;
 mod exports;
 mod handle;
 mod import_error;
 mod inventory;
-pub(crate) mod left_out;
 mod manifest;
 mod progress;
 mod remote;

@@ -8,7 +8,7 @@ use super::service::{Barrier, CHUNK_BYTES, Chunk, FILES, Passed, Read, Release, 
 use super::wait::TICK;
 use super::{SkipCause, SkippedGroup};
 use crate::Node;
-use crate::placement::Inspect;
+use crate::survey::Inspect;
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, Index, Relation, stable_hash};
 use std::cell::Cell;
 use std::collections::VecDeque;

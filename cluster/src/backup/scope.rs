@@ -5,8 +5,10 @@
 use super::contents::Export;
 use super::manifest::{ClusterGroup, ClusterManifest, DeletedGroup};
 use super::remote::Remote;
-use super::{BackupError, BackupManifest, left_out};
-use crate::catalog::{self, Catalog, CatalogLock, ClusterId, ClusterRecord, GroupRecord, GroupState, LockKind, Policy};
+use super::{BackupError, BackupManifest};
+use crate::catalog::{self, Catalog, CatalogLock, GroupRecord, GroupState, LockKind, Policy};
+use crate::identity::{ClusterId, ClusterRecord};
+use crate::ownership::left_out;
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, Relation};

@@ -6,6 +6,7 @@
 use super::exports::{ExportSpec, export_here};
 use super::{SkipCause, SkippedGroup, barrier};
 use crate::Node;
+use crate::ownership::left_out::Unrestored;
 use crate::rpc::Method;
 use longboat_io::SharedDisk;
 use longboat_raft::{GroupEpoch, GroupId, Index, Time};
@@ -92,15 +93,6 @@ pub(super) struct Release(pub(super) Token);
 impl Method for Release {
     const ID: u8 = 63;
     type Reply = ();
-}
-
-/// Asks for the groups of a restored backup that got no replica on the host, unless it knows them to be deleted.
-#[derive(Serialize, Deserialize)]
-pub(super) struct Unrestored;
-
-impl Method for Unrestored {
-    const ID: u8 = 64;
-    type Reply = Vec<GroupId>;
 }
 
 struct Spool {

@@ -2,10 +2,9 @@
 
 use super::machine::{CatalogMachine, versioned};
 use super::state::{Command, Intent, Query, Unfinished};
-use super::{
-    ClusterRecord, Contents, GroupPage, GroupRecord, HostState, Policy, PolicyChange, RETRY_PAUSE, Result, Summary,
-};
+use super::{Contents, GroupPage, GroupRecord, HostState, Policy, PolicyChange, RETRY_PAUSE, Result, Summary};
 use crate::client::{ClientError, ClientErrorKind};
+use crate::identity::ClusterRecord;
 use crate::planner::PlanOptions;
 use crate::{ClusterError, Node};
 use longboat_raft::{GroupId, HostId, Term};

@@ -1,6 +1,7 @@
 //! The catalog's methods of [`Cluster`].
 
-use super::{Catalog, CatalogLock, ClusterRecord, Contents, GroupRecord, LockKind, Policy, PolicyChange, Result};
+use super::{Catalog, CatalogLock, Contents, GroupRecord, LockKind, Policy, PolicyChange, Result};
+use crate::identity::ClusterRecord;
 use crate::{Cluster, PendingCluster};
 use longboat_raft::GroupId;
 use std::sync::Arc;

@@ -3,7 +3,8 @@
 //! Entries, queries and snapshots are a version byte and then postcard.
 
 use super::state::{Command, Query, State};
-use super::{ClusterRecord, FACTORY, GroupRecord, Policy};
+use super::{FACTORY, GroupRecord, Policy};
+use crate::identity::ClusterRecord;
 use crate::rpc::encode;
 use bytes::Bytes;
 use longboat_engine::config::CATALOG_GROUPS;

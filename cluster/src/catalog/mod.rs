@@ -1,7 +1,7 @@
 //! The catalog: one replicated group that records the cluster's groups, hosts and policy. See `docs/internals/catalog.md`.
 //!
 //! - `types`, `state`, `machine`: its contents, the rules for changing them, and the state machine.
-//! - `record`: how a host knows which group is the catalog. `access` and `lock` send requests to it.
+//! - `exchange`: how a host knows which group is the catalog. `access` and `lock` send requests to it.
 //!
 //! Whatever also needs placement is in [`upkeep`](crate::upkeep).
 //!
@@ -11,9 +11,9 @@
 
 mod access;
 mod api;
+pub(crate) mod exchange;
 pub(crate) mod lock;
 mod machine;
-pub(crate) mod record;
 pub(crate) mod state;
 mod types;
 
@@ -21,7 +21,6 @@ pub use access::Catalog;
 pub use lock::CatalogLock;
 pub use longboat_engine::config::CATALOG_FACTORY as FACTORY;
 pub use machine::{factory, restored_state};
-pub use record::{ClusterId, ClusterRecord, read_record, write_record};
 pub(crate) use state::{Command, Intent, RECOVERED_VOTERS};
 pub use types::{
     Contents, GroupPage, GroupRecord, GroupState, HostRecord, HostState, LockInfo, LockKind, Policy, PolicyChange,
@@ -29,6 +28,7 @@ pub use types::{
 };
 
 use crate::client::Client;
+use crate::identity::ClusterRecord;
 use crate::{ClusterError, Node};
 use longboat_engine::PeerFile;
 use longboat_raft::{HostId, stable_hash};
@@ -48,7 +48,7 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// What one host keeps for the catalog.
 pub(crate) struct Local {
-    records: record::Records,
+    records: exchange::Records,
     pub(crate) zone: Option<String>,
     client: Client<machine::CatalogMachine>,
     tokens: AtomicU64,
@@ -64,13 +64,13 @@ impl Node {
         zone: Option<String>,
         on_record: fn(&Arc<Self>),
     ) -> io::Result<()> {
-        let records = record::Records::open(file)?;
+        let records = exchange::Records::open(file)?;
         records.stored().note_catalogs(self.host());
         self.host().stores.timeline.exclusion.begin_rejoin()?;
         let client = self.clients().client::<_, machine::CatalogMachine>(FACTORY).map_err(io::Error::other)?;
         let local = Local { records, zone, client, tokens: AtomicU64::new(0), on_record };
         assert!(self.catalog.set(local).is_ok(), "the catalog is started once");
-        record::serve(self);
+        exchange::serve(self);
         if self.catalog_record().is_some() {
             start_tasks(self);
         }
@@ -109,7 +109,7 @@ impl Node {
 
 /// Called once, when the host first has a record.
 fn start_tasks(node: &Arc<Node>) {
-    record::spread(node);
+    exchange::spread(node);
     let listener = Arc::downgrade(node);
     node.host().calls.on_connect(move |host| listener.upgrade().into_iter().for_each(|node| greet(node, host)));
     (node.local().on_record)(node);

@@ -5,9 +5,9 @@
 
 use super::types::leaving;
 use super::{
-    ClusterRecord, GroupPage, GroupRecord, GroupState, HostRecord, HostState, LockInfo, LockKind, Policy, PolicyChange,
-    Summary,
+    GroupPage, GroupRecord, GroupState, HostRecord, HostState, LockInfo, LockKind, Policy, PolicyChange, Summary,
 };
+use crate::identity::ClusterRecord;
 use crate::rpc::encode;
 use bytes::Bytes;
 use longboat_engine::config::FIRST_EPOCH;

@@ -1,6 +1,7 @@
 //! What the catalog records. These types are stored as postcard, so their fields and variants keep their order.
 
-use super::ClusterRecord;
+use crate::identity::ClusterRecord;
+use crate::identity::Departures;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, History, HostId, Index, StoreId};
 use serde::{Deserialize, Serialize};
@@ -283,4 +284,14 @@ pub struct Contents {
     pub summary: Summary,
     /// All groups, including deleted ones.
     pub groups: BTreeMap<GroupId, GroupRecord>,
+}
+
+impl Departures {
+    /// Adds what the catalog records.
+    pub(crate) fn add_recorded(&mut self, hosts: &BTreeMap<HostId, HostRecord>) {
+        let in_state = |state| hosts.iter().filter(move |(_, host)| host.state == state).map(|(id, _)| *id);
+        self.add_retired(in_state(HostState::Retired));
+        self.add_leaving(in_state(HostState::Leaving));
+        self.add_stores(|host| hosts.get(&host).map(|record| record.store));
+    }
 }

@@ -22,7 +22,7 @@ pub(crate) use epochs::announce_checked;
 pub use error::{ClientError, ClientErrorKind};
 pub use pending::{PendingRequest, PendingRequests};
 
-use crate::placement::Placement;
+use crate::identity::ClusterRecord;
 use crate::rpc::Rpc;
 use bytes::{Bytes, BytesMut};
 use longboat_engine::calls::nanos;
@@ -38,7 +38,7 @@ use smallvec::SmallVec;
 use std::any::TypeId;
 use std::fmt;
 use std::marker::PhantomData;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// A state machine whose outputs, queries and answers can travel between hosts.
@@ -252,25 +252,27 @@ fn encode<'a, T: Codec>(values: impl IntoIterator<Item = &'a T>) -> Items {
     ranges.into_iter().map(|range| out.slice(range)).collect()
 }
 
+/// Returns the current record of the cluster, if there is one.
+type RecordSource = Arc<dyn Fn() -> Option<ClusterRecord> + Send + Sync>;
+
 /// The client service of one host, and its clients.
 pub struct Clients {
     server: Arc<Server>,
     rpc: Rpc,
-    /// The way to the node, which owns this.
-    placement: Weak<Placement>,
+    record: RecordSource,
     routers: Mutex<Vec<(TypeId, Arc<Router>)>>,
 }
 
 impl Clients {
     /// Starts the service.
     pub fn start(rpc: &Rpc) -> Self {
-        Self::of_node(rpc, Weak::new())
+        Self::with_record(rpc, Arc::new(|| None))
     }
 
-    /// The same, with clients that notice a rebuild of the node's catalog.
-    pub(crate) fn of_node(rpc: &Rpc, placement: Weak<Placement>) -> Self {
+    /// The same, with clients that notice a rebuild of the catalog.
+    pub(crate) fn with_record(rpc: &Rpc, record: RecordSource) -> Self {
         epochs::announce_imports(rpc.host(), rpc.hosts().into_iter().collect());
-        Self { server: Server::start(rpc.host()), rpc: rpc.clone(), placement, routers: Mutex::default() }
+        Self { server: Server::start(rpc.host()), rpc: rpc.clone(), record, routers: Mutex::default() }
     }
 
     /// The version that an encoded command of `factory` needs, if a client has [declared](Client::declare_version) it.
@@ -307,8 +309,8 @@ impl Clients {
             Some((_, router)) => Arc::clone(router),
             None => {
                 self.server.add(name, MachineType::of::<S, Started>());
-                let (server, placement) = (Arc::clone(&self.server), Weak::clone(&self.placement));
-                let router = Arc::new(Router::new(name, id, server, self.rpc.clone(), placement));
+                let (server, record) = (Arc::clone(&self.server), Arc::clone(&self.record));
+                let router = Arc::new(Router::new(name, id, server, self.rpc.clone(), record));
                 routers.push((id, Arc::clone(&router)));
                 router
             }

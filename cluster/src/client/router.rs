@@ -1,12 +1,12 @@
 //! Chooses the host for each attempt, and searches for groups and registers sessions on behalf of all requests.
 
+use super::RecordSource;
 use super::message::{Action, Cause, EXTENSION_LEVEL, Failure, Reply, Request};
 use super::route::{HeldLease, Losses, Route, SharedRoute};
 use super::route_cache::RouteCache;
 use super::server::{Server, decode, leader_host};
 use super::versions::{CommandVersions, Needs};
 use crate::locate::{IsDeleted, Located, OUTSIDE_CLUSTER, locate};
-use crate::placement::Placement;
 use crate::rpc::Rpc;
 use longboat_engine::HealthCause;
 use longboat_engine::calls::Service;
@@ -18,7 +18,7 @@ use parking_lot::MutexGuard;
 use std::any::TypeId;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ pub(super) struct Router {
     pub(super) name: String,
     server: Arc<Server>,
     rpc: Rpc,
-    placement: Weak<Placement>,
+    record: RecordSource,
     routes: RouteCache,
     /// See [`Client::limit_unapplied_retries`](super::Client::limit_unapplied_retries).
     pub(super) patience: OnceLock<Duration>,
@@ -47,19 +47,13 @@ pub(super) struct Path {
 }
 
 impl Router {
-    pub(super) fn new(
-        name: &str,
-        machine_type: TypeId,
-        server: Arc<Server>,
-        rpc: Rpc,
-        placement: Weak<Placement>,
-    ) -> Self {
+    pub(super) fn new(name: &str, machine_type: TypeId, server: Arc<Server>, rpc: Rpc, record: RecordSource) -> Self {
         Self {
             name: name.to_owned(),
             routes: RouteCache::new(server.host.mailboxes.all_step().len()),
             server,
             rpc,
-            placement,
+            record,
             patience: OnceLock::new(),
             versions: CommandVersions::of_type(machine_type),
         }
@@ -89,8 +83,7 @@ impl Router {
     }
 
     fn losses(&self) -> Losses {
-        let catalog = self.placement.upgrade().and_then(|placement| placement.node()?.catalog_record());
-        let catalogs = catalog.map_or(0, |record| record.generation.saturating_sub(1));
+        let catalogs = (self.record)().map_or(0, |record| record.generation.saturating_sub(1));
         Losses { stores: self.host().stores.recoveries.bans().len(), catalogs }
     }
 

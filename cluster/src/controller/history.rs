@@ -4,9 +4,9 @@
 //! Its clock runs only while the controller can act. So hosts that go down with an outage get the whole delay after it,
 //! and outages that recur put off no repair for ever.
 
+use crate::identity::Departures;
 use crate::planner::{Hindrance, Layout};
 use crate::rebalance::Joiners;
-use crate::survey::Departures;
 use longboat_raft::{GroupId, HostId, StoreId};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

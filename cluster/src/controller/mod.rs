@@ -12,7 +12,6 @@
 
 mod decide;
 mod failed;
-mod fenced;
 mod history;
 mod interrupted;
 mod pace;
@@ -21,8 +20,6 @@ mod replace;
 mod status;
 mod term;
 
-pub(crate) use fenced::ListReports;
-pub use fenced::{FenceReports, Fenced};
 pub use replace::{UndoAddress, serve_replacements};
 pub(crate) use status::Trouble;
 pub use status::{ControllerStatus, ControllerWait};
@@ -36,7 +33,6 @@ use std::sync::{Arc, OnceLock};
 #[derive(Default)]
 pub(crate) struct Published {
     admitter: OnceLock<Arc<replace::Admitter>>,
-    fence_reports: Mutex<FenceReports>,
     status: Mutex<ControllerStatus>,
     /// That of this host's last term.
     history: Mutex<history::History>,
@@ -44,13 +40,13 @@ pub(crate) struct Published {
 
 pub(crate) fn serve(node: &Arc<Node>) {
     failed::serve(node);
-    fenced::serve(node);
+    crate::fenced::serve(node);
     status::serve(node);
 }
 
 /// Starts this host's tasks, which end when it closes. Call it once. The controller plans on `pool`.
 pub fn start(node: &Arc<Node>, pool: Arc<dyn Spawner>) {
-    node.spawn(fenced::watch(Arc::clone(node), node.host().registry.groups().is_empty()));
+    node.spawn(crate::fenced::watch(Arc::clone(node), node.host().registry.groups().is_empty()));
     node.spawn(run_while_leader(Arc::clone(node), pool));
 }
 

@@ -15,9 +15,9 @@ impl Cluster {
     /// All hosts are checked before any replica starts. The call is idempotent: it starts the members that an earlier
     /// call left out, and succeeds if the group exists with this state machine on exactly these hosts.
     ///
-    /// Resolves to [`GroupExists`](crate::placement::PlacementError::GroupExists) if a reachable host has the group with other
-    /// members, as it does after a move, and to [`GroupDeleted`](crate::placement::PlacementError::GroupDeleted) for a used ID.
-    /// Resolves to [`Unreachable`](crate::placement::PlacementError::Unreachable) if the hosts that do not answer are enough to
+    /// Resolves to [`GroupExists`](crate::error::PlacementError::GroupExists) if a reachable host has the group with other
+    /// members, as it does after a move, and to [`GroupDeleted`](crate::error::PlacementError::GroupDeleted) for a used ID.
+    /// Resolves to [`Unreachable`](crate::error::PlacementError::Unreachable) if the hosts that do not answer are enough to
     /// hide a group with this ID: see [`NewGroup::unreachable_hosts_max`].
     ///
     /// If the cluster has a [catalog](Self::init), that decides the ID and finishes an interrupted creation.
@@ -88,7 +88,7 @@ impl Cluster {
     /// Deletes all replicas of a group, with their state machines' storage. **The data and the group ID are lost for good.**
     ///
     /// It needs no quorum but the catalog's, and is refused if a reachable host has an unmanaged replica. Resolves to
-    /// [`Incomplete`](crate::placement::PlacementError::Incomplete) if an unreachable host may have a member. Such hosts can serve
+    /// [`Incomplete`](crate::error::PlacementError::Incomplete) if an unreachable host may have a member. Such hosts can serve
     /// requests until they are reachable again, and then delete their replicas. Repeating the call is harmless.
     ///
     /// A range is deleted with any keys that it has taken over since you saw it, so prefer [`delete_range`](Self::delete_range).

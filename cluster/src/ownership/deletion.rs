@@ -5,9 +5,9 @@
 //! reserved, and no deletion of either range is recorded. So one of the two sees the other, however slow either is.
 
 use super::{KeySpace, MERGED_LEVEL, RangeView, Ranges, view};
-use crate::backup::barrier;
 use crate::catalog::state::{Query, Unfinished};
 use crate::catalog::{BRIEF_TIMEOUT, Catalog, Command, GroupRecord, Intent, LockKind, REQUEST_TIMEOUT};
+use crate::read_barrier;
 use crate::rpc::Method;
 use crate::survey::{Consult, Detail, Scope, Selection, Survey};
 use crate::{Cluster, ClusterError, Node, PendingCluster};
@@ -86,8 +86,9 @@ impl Method for ReadRange {
 
 pub(crate) fn serve(node: &Node) {
     node.serve(|node, ReadRange { group, epoch }, call| async move {
-        let replica = barrier::full_replica(node.host(), group, epoch).ok()?;
-        barrier::pass(&replica, node.rpc().until(call.deadline)).await.ok()?;
+        let replica =
+            node.host().group(group).filter(|own| !own.is_closed() && !own.witness && own.epoch() >= epoch)?;
+        read_barrier::pass(&replica, node.rpc().until(call.deadline)).await.ok()?;
         let is_managed = node.host().factories.machine_of(group, replica.replica).is_some();
         let keys = replica.descriptor().filter(|_| is_managed).map(|keys| (keys.generation, keys.state));
         Some(Reading { history: replica.history().0, keys })

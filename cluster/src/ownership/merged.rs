@@ -3,8 +3,7 @@
 use crate::Node;
 use crate::catalog::state::Query;
 use crate::catalog::{Catalog, Command, GroupRecord, GroupState, Intent};
-use crate::error::ClusterError;
-use crate::placement::PlacementError;
+use crate::error::{ClusterError, PlacementError};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::state::registry::merged::MergedGroups;
 use longboat_raft::{GroupId, GroupIdentity};

@@ -1,12 +1,17 @@
 //! Who owns which keys: the descriptors that state machines report, and the check that each key has exactly one owner.
 //!
+//! `claims` and `forks` decide by lineage instead, for groups without descriptors.
+//!
 //! Hosts answer at different moments, and replicas lag, so a split or a merge can look like a gap or an overlap.
 //!
 //! Invariant: a fault is reported only if two surveys have it, and neither a silent host nor a replica that lags or is
 //! stopped can explain it.
 
+pub(crate) mod claims;
 mod deletion;
 mod faults;
+pub mod forks;
+pub(crate) mod left_out;
 mod merged;
 mod spaces;
 
@@ -113,7 +118,7 @@ fn stopped(survey: &Survey) -> Vec<GroupId> {
 pub(crate) async fn faults(node: &Arc<Node>, first: &Survey, timeout: Duration) -> Result<Problems, ClusterError> {
     let paused = lasting(node, Ranges::of(first).paused(), timeout).await?;
     let paused = paused.into_iter().map(|(group, descriptor)| (group, descriptor.state)).collect();
-    let left_out = crate::backup::left_out::find(node, first, timeout / 2).await;
+    let left_out = left_out::find(node, first, timeout / 2).await;
     // A gap at a retired range is among the pauses.
     Ok(Problems { faults: confirmed_faults(node, first, &BTreeSet::new(), timeout).await?, paused, left_out })
 }

@@ -5,7 +5,8 @@
 //! if they have begun the group anew, so a replica that suggests this is deleted only if an operator accepts the loss.
 
 use super::operation::Operation;
-use super::{LOCAL_POLL, Placement, PlacementError, Result};
+use super::{LOCAL_POLL, Placement, Result};
+use crate::error::PlacementError;
 use crate::survey::{is_displaced, may_be_only_copy, may_precede};
 use longboat_engine::error::StartError;
 use longboat_engine::host::start::{Start, StartSpec};

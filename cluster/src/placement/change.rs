@@ -2,10 +2,11 @@
 
 use super::abandon::{Abandoned, Holders, IfDisplaced};
 use super::operation::{Operation, PendingPlacement, Search};
-use super::protocol::{Ask, Inspection, Invitation, View};
+use super::protocol::{Ask, Invitation, View};
 use super::steps::{self, Step, Wanted};
-use super::{Placement, PlacementError, Result};
-use crate::survey::recorded_store;
+use super::{Placement, Result};
+use crate::error::PlacementError;
+use crate::survey::{Inspection, recorded_store};
 use longboat_engine::group::admin::{Changed, Replacement, Reply};
 use longboat_engine::replica::admin::replace::is_done;
 use longboat_engine::state::registry::hosted::HostedReplica;

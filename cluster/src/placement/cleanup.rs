@@ -16,8 +16,9 @@
 use super::abandon::may_be_needed;
 use super::operation::{PendingPlacement, Search};
 use super::protocol::{Notice, Receipt, SenderCatalog, View};
-use super::{LOCAL_POLL, Placement, PlacementError, Result};
-use crate::catalog::{ClusterId, ClusterRecord};
+use super::{LOCAL_POLL, Placement, Result};
+use crate::error::PlacementError;
+use crate::identity::{ClusterId, ClusterRecord};
 use crate::survey::{Survey, may_be_only_copy, recorded_store};
 use longboat_engine::STORE_NOT_KNOWN;
 use longboat_engine::calls::nanos;

@@ -7,8 +7,9 @@
 use super::invitation::first_history;
 use super::operation::{GroupLocation, Operation, PendingPlacement};
 use super::protocol::{Ask, Invitation};
-use super::{Placement, PlacementError, Result};
+use super::{Placement, Result};
 use crate::catalog::{self, Catalog, Command, GroupRecord, GroupState, Intent};
+use crate::error::PlacementError;
 use crate::survey::Survey;
 use longboat_engine::host::start::first_candidate;
 use longboat_raft::{GroupId, History, HostId, Member, Membership, ReplicaId, ReplicaKind, StoreId};

@@ -14,8 +14,9 @@
 use super::cleanup::{are_of_twins, replicas_with_stores};
 use super::operation::{Operation, PendingPlacement, Search};
 use super::protocol::{Ask, Notice, Receipt, SenderCatalog};
-use super::{Placement, PlacementError, Result};
+use super::{Placement, Result};
 use crate::catalog::{Catalog, Command, GroupRecord, GroupState, Intent};
+use crate::error::PlacementError;
 use crate::survey::Survey;
 use crate::timing::CALL_TIMEOUT;
 use longboat_engine::config::FIRST_EPOCH;

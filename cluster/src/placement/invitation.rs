@@ -9,9 +9,10 @@
 
 use super::delete::send;
 use super::inheritance::is_unnamed;
-use super::protocol::{Ask, Inspection, Invitation, Notice, Receipt};
-use super::{Placement, PlacementError, Result};
-use crate::survey::recorded_store;
+use super::protocol::{Ask, Invitation, Notice, Receipt};
+use super::{Placement, Result};
+use crate::error::PlacementError;
+use crate::survey::{Inspection, recorded_store};
 use crate::timing::CALL_TIMEOUT;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::error::StartError;

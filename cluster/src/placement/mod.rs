@@ -16,7 +16,6 @@ mod change;
 mod cleanup;
 mod create;
 mod delete;
-mod error;
 mod inheritance;
 mod invitation;
 mod operation;
@@ -24,15 +23,15 @@ mod protocol;
 mod service;
 mod steps;
 
+pub use crate::error::PlacementError;
 pub(crate) use abandon::Abandoned;
 pub use change::{Basis, ReplicaChange};
 pub use create::NewGroup;
-pub use error::PlacementError;
 pub use operation::{GroupLocation, PendingPlacement};
-pub(crate) use protocol::{Inspect, Inspection};
 
 use crate::Node;
-use crate::catalog::{Catalog, ClusterRecord, REQUEST_TIMEOUT};
+use crate::catalog::{Catalog, REQUEST_TIMEOUT};
+use crate::identity::ClusterRecord;
 use crate::rpc::Rpc;
 use crate::survey::Survey;
 use longboat_engine::calls::Service;

@@ -1,12 +1,13 @@
 //! What all operations share: their deadline, retries, and the search for a group's leader.
 
-use super::protocol::{Ask, Encoded, Inspect, Role, View, decode, encode};
-use super::{Placement, PlacementError, Result};
-use crate::catalog::ClusterRecord;
+use super::protocol::{Ask, Encoded, Role, View, decode, encode};
+use super::{Placement, Result};
+use crate::error::PlacementError;
+use crate::identity::ClusterRecord;
 use crate::locate::{Located, backoff, locate};
 use crate::pending::pending_task;
 use crate::rpc::FanOut;
-use crate::survey::Survey;
+use crate::survey::{Inspect, Survey};
 use crate::timing::CALL_TIMEOUT;
 use longboat_engine::HostedReplica;
 use longboat_engine::calls::nanos;

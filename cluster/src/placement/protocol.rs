@@ -3,26 +3,26 @@
 //! The encoding depends on the order of variants and fields. Every request is idempotent.
 
 use super::abandon::IfDisplaced;
-use super::{Abandoned, PlacementError, Result};
-use crate::catalog::ClusterRecord;
+use super::{Abandoned, Result};
+use crate::error::PlacementError;
+use crate::identity::ClusterRecord;
+use crate::survey::PLACEMENT_VERSION;
 use bytes::Bytes;
 use longboat_engine::calls::Service;
 use longboat_engine::mailbox::deletion::LastState;
 use longboat_engine::state::registry::hosted::HostedReplica;
 use longboat_engine::state::registry::placement_file::{DeletedGroup, Remains};
-use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, Membership, ReplicaId, StoreId};
+use longboat_raft::{GroupEpoch, GroupId, HostId, Membership, ReplicaId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-
-const VERSION: u8 = 1;
 
 /// A request. Its reply is a `Result` of the type named here.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Ask {
     /// A `ReplicaPage`.
     List { after: Option<GroupId> },
-    /// An [`Inspection`], for a new replica of this type of state machine.
+    /// An [`Inspection`](crate::survey::Inspection), for a new replica of this type of state machine.
     Inspect { group: GroupId, machine: Option<String> },
     /// A [`Role`].
     Lead { group: GroupId },
@@ -113,53 +113,6 @@ impl Invitation {
     }
 }
 
-/// [`Ask::Inspect`], as a survey sends it.
-pub(crate) struct Inspect {
-    pub(crate) group: GroupId,
-    pub(crate) machine: Option<String>,
-}
-
-impl Inspect {
-    /// Asks only what the host has.
-    pub(crate) fn of(group: GroupId) -> Self {
-        Self { group, machine: None }
-    }
-}
-
-impl crate::rpc::Call for Inspect {
-    const SERVICE: Service = Service::Placement;
-    type Reply = Result<Inspection>;
-
-    fn encode(&self) -> Bytes {
-        encode(&Ask::Inspect { group: self.group, machine: self.machine.clone() })
-    }
-
-    fn decode_reply(bytes: Bytes) -> Option<Self::Reply> {
-        decode(&bytes).ok()
-    }
-}
-
-/// What a host has of one group.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Inspection {
-    pub(crate) store: StoreId,
-    pub(crate) replica: Option<HostedReplica>,
-    /// Its removed replicas. Zero is among them if another group descends from this one, which also uses up the ID.
-    pub(super) tombstones: BTreeSet<ReplicaId>,
-    pub(super) deleted: Option<DeletedGroup>,
-    /// A split is about to create a group with this ID.
-    pub(super) is_reserved: bool,
-    /// Why it would refuse a new replica, even if it had none.
-    pub(super) refusal: Option<PlacementError>,
-}
-
-impl Inspection {
-    /// The life of the inspected `group` whose deletion the host has recorded.
-    pub(crate) fn deleted_life(&self, group: GroupId) -> Option<GroupIdentity> {
-        self.deleted.as_ref().map(|deleted| GroupIdentity::new(group, deleted.history()))
-    }
-}
-
 /// A host's part in a group.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Role {
@@ -196,17 +149,24 @@ impl crate::rpc::Call for Encoded {
 }
 
 pub(super) fn encode(message: &impl Serialize) -> Bytes {
-    crate::rpc::encode(vec![VERSION], message)
+    crate::rpc::encode(vec![PLACEMENT_VERSION], message)
 }
 
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
-    let message = bytes.strip_prefix(&[VERSION]).and_then(|body| postcard::from_bytes(body).ok());
+    let message = bytes.strip_prefix(&[PLACEMENT_VERSION]).and_then(|body| postcard::from_bytes(body).ok());
     message.ok_or_else(|| PlacementError::Invalid("malformed placement message, or one of a newer build".to_owned()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_request_of_a_survey_is_that_of_this_service() {
+        let (group, machine) = (GroupId(300), Some("sum".to_owned()));
+        let request = crate::survey::Inspect { group, machine: machine.clone() };
+        assert_eq!(crate::rpc::Call::encode(&request), encode(&Ask::Inspect { group, machine }));
+    }
 
     #[test]
     fn only_the_first_catalog_trusts_a_sender_without_a_record() {

@@ -1,9 +1,10 @@
 //! Answers the placement requests of other hosts, and of this one.
 
 use super::operation::SETTLE_WAIT;
-use super::protocol::{Ask, Inspection, Notice, Receipt, Role, View, decode, encode};
-use super::{LOCAL_POLL, Placement, PlacementError, Result};
-use crate::survey::{Links, loaded};
+use super::protocol::{Ask, Notice, Receipt, Role, View, decode, encode};
+use super::{LOCAL_POLL, Placement, Result};
+use crate::error::PlacementError;
+use crate::survey::{Inspection, Links, loaded};
 use bytes::Bytes;
 use longboat_engine::calls::Request;
 use longboat_engine::group::admin::AdminRequest;

@@ -10,9 +10,9 @@
 //! | fenced voter, still stored on the target | Delete it once the others hold everything, and go on as for a voter. |
 //! | any other that is fenced and stored there | Swap it for the new one, and delete it once its removal is confirmed. |
 
-use super::protocol::Inspection;
-use super::{PlacementError, Result};
-use crate::survey::recorded_store;
+use super::Result;
+use crate::error::PlacementError;
+use crate::survey::{Inspection, recorded_store};
 use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
 use longboat_raft::{ChangeError, ConfigChange, HostId, Member, Membership, Promotion, ReplicaId, ReplicaKind};
 

@@ -1,8 +1,8 @@
 //! The planner's input: hosts, groups and members as plain data.
 
 use super::{Action, Disk, Step};
-use crate::ownership::KeySpace;
 use longboat_engine::config::CATALOG_FACTORY;
+use longboat_engine::config::RANGE_FACTORY_PREFIX;
 use longboat_engine::{HealthCause, HostHealth};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, ReplicaId, ReplicaKind};
 use std::collections::{BTreeMap, BTreeSet};
@@ -256,7 +256,7 @@ impl GroupLayout {
 
     /// Whether its size is in bytes.
     pub(crate) fn is_range(&self) -> bool {
-        self.machine_type.as_ref().is_some_and(|name| name.starts_with(KeySpace::FACTORY_PREFIX))
+        self.machine_type.as_ref().is_some_and(|name| name.starts_with(RANGE_FACTORY_PREFIX))
     }
 
     /// Whether a repair is to replace the member.

@@ -6,7 +6,8 @@
 use super::handovers::Handovers;
 use super::targets::Targets;
 use super::{RebalanceOptions, RebalanceProgress};
-use crate::placement::{Basis, PendingPlacement, Placement, PlacementError, ReplicaChange};
+use crate::error::PlacementError;
+use crate::placement::{Basis, PendingPlacement, Placement, ReplicaChange};
 use crate::planner::{Action, Goal, GroupLayout, Layout, MemberChange, MemberState, Plan, Reason, Step};
 use longboat_raft::{GroupId, HostId, ReplicaKind};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

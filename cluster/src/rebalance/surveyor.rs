@@ -5,12 +5,13 @@
 use super::{RebalanceError, now, sizes};
 use crate::Node;
 use crate::catalog::{Catalog, HostState};
-use crate::controller::ListReports;
+use crate::fenced::ListReports;
+use crate::identity::Departures;
 use crate::placement::Basis;
 use crate::planner::{Goal, HostLayout, Layout, MemberLayout, MemberState, PlanError, SkipReason, Skipped};
 use crate::rpc::{FanOut, HostEntry};
 use crate::survey::service::{Answer, CALL_TIMEOUT, Call, call};
-use crate::survey::{Arrangement, Consult, Copies, Departures, Marks, Scope, Sighting, Survey};
+use crate::survey::{Arrangement, Consult, Copies, Marks, Scope, Sighting, Survey};
 use crate::timing::CONNECT_GRACE;
 use longboat_engine::calls::CallError;
 use longboat_engine::{HealthCause, HostHealth};

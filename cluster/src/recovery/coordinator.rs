@@ -8,13 +8,14 @@ use super::service::{
     Accept, Ban, Check, Checked, Date, Discard, Execute, Inspect, Inspected, LastStarts, Minorities, PAGE_GROUPS, Peek,
     PeekMerged,
 };
-use crate::catalog::record::Exchange;
+use crate::catalog::exchange::Exchange;
 use crate::catalog::{Catalog, Command, GroupRecord, GroupState};
 use crate::ownership::KeySpace;
 use crate::rpc::{FanOut, Method};
 use crate::survey::{Consult, Detail, Scope, Survey};
 use crate::{ClusterError, Node, ownership};
 use longboat_engine::EpochOrder;
+use longboat_engine::HostShared;
 use longboat_engine::calls::CallError;
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, Time};
 use std::collections::{BTreeMap, BTreeSet};
@@ -364,7 +365,7 @@ impl Coordinator {
                 || host.is_banned(named)
                 || !host.last_store_of(named).is_zero()
                 || directory.iter().any(|entry| entry.host == named)
-                || crate::restore::has_waiting_member(host, named)
+                || has_waiting_member(host, named)
                 || is_listed(named)
         };
         match self.options.lost.iter().find(|named| !is_known(**named)) {
@@ -857,4 +858,10 @@ fn recovered(order: &EpochOrder) -> impl Iterator<Item = (GroupId, GroupRecovery
         let outcome = if is_whole { RecoveryOutcome::Whole } else { RecoveryOutcome::MayHaveLostWrites };
         (group, GroupRecovery { group, outcome, host: Some(order.host), epoch: Some(epoch), reason: None })
     })
+}
+
+/// Whether an unchecked replica has a member on that host.
+fn has_waiting_member(host: &HostShared, on: HostId) -> bool {
+    let mut memberships = host.registry.unchecked.groups().into_iter().filter_map(|it| host.registry.membership(it));
+    memberships.any(|(_, members)| members.hosts.values().any(|member| member.host == on))
 }

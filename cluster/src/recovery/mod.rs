@@ -33,7 +33,7 @@ mod stores;
 
 pub(crate) use coordinator::{declare_lost, record_absent_relatives};
 pub use report::{GroupRecovery, RecoveryOutcome, RecoveryPhase, RecoveryProgress, RecoveryReport};
-pub(crate) use service::{accept_orders, serve};
+pub(crate) use service::serve;
 
 use crate::{Cluster, PendingCluster};
 use longboat_raft::HostId;

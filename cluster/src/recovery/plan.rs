@@ -3,8 +3,8 @@
 use super::decide::Survivors;
 use super::service::Inspected;
 use crate::catalog::{FACTORY, GroupRecord, GroupState};
-use crate::claims::{Branches, Claims};
 use crate::ownership::KeySpace;
+use crate::ownership::claims::{Branches, Claims};
 use crate::survey::Trace;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::{EPOCH_MAX, EpochOrder, HostedReplica, HostedState, ReplicaLog, STORE_NOT_KNOWN};

@@ -5,13 +5,13 @@
 
 use crate::catalog::GroupPage;
 use crate::catalog::state::Query;
-use crate::placement::PlacementError;
+use crate::epochs::orders::{self, POLL, on_pool, pause, stop_earlier};
 use crate::rpc::{Context, FanOut, Method};
 use crate::{ClusterError, Node};
 use longboat_engine::calls::CallError;
 use longboat_engine::state::registry::merged::MergedGroups;
 use longboat_engine::{AdminRequest, EpochOrder, LogRequest, ReplicaLog, StartError, Starter};
-use longboat_raft::{GroupEpoch, GroupId, HostId, ReplicaId, StoreId, Time};
+use longboat_raft::{GroupEpoch, GroupId, HostId, ReplicaId, StoreId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,8 +23,6 @@ type Result<T> = std::result::Result<T, ClusterError>;
 pub(super) const PAGE_GROUPS: usize = 1024;
 /// How long a lost host has to show that it is not.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
-/// The polling interval of a wait for a local replica.
-const POLL: Duration = Duration::from_millis(10);
 /// The first pause before a host is told of the bans, and the attempts per connection. Each pause doubles.
 const NOTICE_PAUSE: Duration = Duration::from_millis(20);
 const NOTICES_MAX: u32 = 12;
@@ -248,7 +246,7 @@ async fn inspect(node: Arc<Node>, Inspect { groups }: Inspect, call: Context) ->
     stop_earlier(&node, stops.collect(), call.deadline).await?;
     let mut states = Vec::new();
     for (group, stopped) in groups {
-        let is_waiting = crate::restore::is_waiting(&host, group);
+        let is_waiting = host.registry.unchecked.contains(group);
         let state = loop {
             let (running, stored) = host.registry.find(group);
             let Some(running) = running else { break stored };
@@ -285,22 +283,7 @@ async fn inspect(node: Arc<Node>, Inspect { groups }: Inspect, call: Context) ->
 }
 
 async fn accept(node: Arc<Node>, Accept { orders }: Accept, call: Context) -> Result<Vec<EpochOrder>> {
-    accept_orders(&node, orders, call.deadline).await
-}
-
-/// Records orders, and waits until the replicas that they supersede have stopped. Returns the orders in force.
-pub(crate) async fn accept_orders(
-    node: &Arc<Node>,
-    orders: Vec<EpochOrder>,
-    deadline: Time,
-) -> Result<Vec<EpochOrder>> {
-    let host = Arc::clone(node.host());
-    let orders = on_pool(node, move |_| host.stores.recoveries.accept(orders)).await?;
-    // A restart may have started one again since it was inspected.
-    let has_members = |group| node.host().hosted_replica(group).is_some_and(|own| !own.membership.hosts.is_empty());
-    let superseded = orders.iter().filter(|order| has_members(order.group)).map(|order| (order.group, order.epoch));
-    stop_earlier(node, superseded.collect(), deadline).await?;
-    Ok(orders)
+    orders::accept(&node, orders, call.deadline).await
 }
 
 async fn execute(node: Arc<Node>, Execute { orders }: Execute, call: Context) -> Result<Vec<(GroupId, String)>> {
@@ -368,41 +351,4 @@ async fn peek_merged(node: Arc<Node>, PeekMerged { groups }: PeekMerged, _: Cont
 
 async fn minorities(node: Arc<Node>, _: Minorities, _: Context) -> Result<Vec<GroupId>> {
     Ok(node.refusals.in_minority(node.host()))
-}
-
-/// Stops the replicas that are in an earlier epoch than the given one, and waits until their logs are durable.
-async fn stop_earlier(node: &Arc<Node>, groups: Vec<(GroupId, GroupEpoch)>, deadline: Time) -> Result<()> {
-    let earlier = |(group, epoch): (GroupId, GroupEpoch)| node.host().group(group).filter(|r| r.epoch() < epoch);
-    let replicas: Vec<_> = groups.into_iter().filter_map(earlier).collect();
-    if replicas.is_empty() {
-        return Ok(());
-    }
-    let stopping = replicas.clone();
-    let stop = move |starter: &Starter| {
-        stopping.into_iter().for_each(|replica| starter.stop_incarnation(replica));
-        Ok(())
-    };
-    on_pool(node, stop).await?;
-    for replica in replicas {
-        while node.host().group(replica.group).is_some_and(|now| Arc::ptr_eq(&now, &replica)) {
-            pause(node, deadline, replica.group).await?;
-        }
-    }
-    Ok(())
-}
-
-async fn pause(node: &Node, deadline: Time, group: GroupId) -> Result<()> {
-    if node.rpc().now() >= deadline {
-        return Err(ClusterError::Timeout(format!("host {} waits for its replica of group {group}", node.rpc().id())));
-    }
-    node.sleep(POLL).await
-}
-
-/// Runs blocking work on the snapshot pool.
-pub(super) async fn on_pool<T: Send + 'static>(
-    node: &Node,
-    work: impl FnOnce(&Starter) -> std::io::Result<T> + Send + 'static,
-) -> Result<T> {
-    let done: std::result::Result<_, PlacementError> = node.placement().on_pool(|_, starter| Ok(work(starter))).await;
-    done?.map_err(|error| ClusterError::Failed { host: node.rpc().id(), reason: error.to_string() })
 }

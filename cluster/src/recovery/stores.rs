@@ -1,6 +1,6 @@
 //! Finds the stores of lost hosts in a survivor's records. Hosts connect only when they have to, so it may have met none.
 
-use super::service::on_pool;
+use crate::epochs::orders::on_pool;
 use crate::{ClusterError, Node};
 use longboat_engine::STORE_NOT_KNOWN;
 use longboat_raft::{HostId, StoreId};

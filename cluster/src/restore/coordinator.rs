@@ -1,7 +1,5 @@
 //! The calling host's side of an online restore.
 
-use super::ancestors::KeepAncestors;
-use super::census::Census;
 use super::gaps::Owners;
 use super::grow::grow;
 use super::plan::{Header, Planned, Planner, Selected};
@@ -13,6 +11,8 @@ use super::{
 };
 use crate::backup::{BackupDir, BackupGroup, BackupManifest, check_cluster};
 use crate::catalog::{Catalog, CatalogLock, Command, GroupRecord, GroupState};
+use crate::epochs::ancestors::KeepAncestors;
+use crate::epochs::census::Census;
 use crate::ownership::OwnershipFault;
 use crate::rpc::{FanOut, Method};
 use crate::survey::Links;

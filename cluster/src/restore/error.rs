@@ -2,8 +2,8 @@
 
 use crate::ClusterError;
 use crate::backup::BackupError;
+use crate::error::PlacementError;
 use crate::ownership::OwnershipFault;
-use crate::placement::PlacementError;
 use longboat_raft::{GroupId, HostId};
 
 /// The error of [`Cluster::restore`](crate::Cluster::restore). Only [`Interrupted`](Self::Interrupted) and

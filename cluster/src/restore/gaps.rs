@@ -3,9 +3,9 @@
 //! A range's span may have grown or shrunk since the backup, so having every group does not mean having every key. A
 //! retired range owns nothing here, although it may yet take its keys back.
 
-use super::census::Census;
 use super::spans::meets;
 use super::{OnlineRestoreError, ReplacedGroup};
+use crate::epochs::census::Census;
 use crate::ownership::{FAULTS_MAX, OwnershipFault, gaps};
 use longboat_raft::GroupId;
 use longboat_rsm::{RangeDescriptor, RangeState};

@@ -3,7 +3,8 @@
 
 use super::RETRY_PAUSE;
 use super::plan::Planned;
-use crate::placement::{Basis, GroupLocation, PlacementError};
+use crate::error::PlacementError;
+use crate::placement::{Basis, GroupLocation};
 use crate::{ClusterError, Node};
 use longboat_engine::HostedState;
 use longboat_raft::{HostId, ReplicaKind, Time};

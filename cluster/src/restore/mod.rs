@@ -1,8 +1,7 @@
-//! Brings single groups back into a running cluster: from a cluster backup, or after an offline restore.
+//! Brings single groups back into a running cluster: from a cluster backup.
 //!
-//! Only the running cluster knows which epochs and keys are in use. `census` asks it, and `ownership` and `spans` decide
-//! whether a key would have two owners. `plan` and `coordinator` restore online, and `admission` checks what was
-//! restored offline. `kept` checks what a partial rollback has left as it was.
+//! Only the running cluster knows which epochs and keys are in use. A census asks it, and `lineage` and `spans` decide
+//! whether a key would have two owners. `plan` and `coordinator` then restore the groups.
 //!
 //! The calling host of an online restore stores nothing of its own, so repeating the call resumes it. For each batch it
 //!
@@ -16,24 +15,18 @@
 //! - An epoch has one import: its origin names the importing host, and an attempt that finds no replica takes a new epoch.
 //! - No replica is deleted that may have a write which the cluster still wants.
 
-mod admission;
-pub(crate) mod ancestors;
-mod census;
 mod coordinator;
 mod error;
 mod gaps;
 mod grow;
-mod kept;
-mod ownership;
+pub(crate) mod lineage;
 mod plan;
 mod report;
-mod service;
+pub(crate) mod service;
+pub mod source;
 mod spans;
-mod turn;
-pub mod unchecked;
+pub(crate) mod turn;
 
-pub use admission::{Introduction, start};
-pub(crate) use admission::{Refusals, has_waiting_member, is_waiting};
 pub use error::OnlineRestoreError;
 pub use report::{
     OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport, ReplacedGroup, RestoreOutcome, RestoredGroup,
@@ -41,6 +34,7 @@ pub use report::{
 pub(crate) use service::serve;
 
 use crate::Cluster;
+use crate::epochs::REQUEST_TIMEOUT;
 use crate::pending::pending_task;
 use longboat_raft::GroupId;
 use std::collections::BTreeSet;
@@ -48,8 +42,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The longest wait for one answer of the catalog or of a host.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause before something is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 

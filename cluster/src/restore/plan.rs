@@ -1,12 +1,12 @@
 //! Decides which groups an online restore brings back, in which epochs and on which hosts. Makes no calls.
 
-use super::census::Census;
-use super::ownership::Family;
+use super::lineage::Family;
+use super::source::SourceBackup;
 use super::spans::claims_any;
-use super::unchecked::SourceBackup;
 use super::{OnlineRestoreError, ReplacedGroup, RestoreOutcome, RestoredGroup};
 use crate::backup::{BackupError, BackupGroup, BackupManifest, ClusterGroup};
 use crate::catalog::{Contents, GroupRecord, GroupState, HostState};
+use crate::epochs::census::Census;
 use crate::survey::Links;
 use longboat_engine::{EPOCH_MAX, HostedReplica, HostedState};
 use longboat_raft::quorum::is_blocked;
@@ -290,7 +290,7 @@ impl Planner<'_> {
 
     /// Fails if a group is being created with the ID of an ancestor.
     fn kept_ids(&self, group: GroupId, links: &Links) -> Result<Vec<GroupId>> {
-        let absent = super::ancestors::absent(self.census, group, links);
+        let absent = crate::epochs::ancestors::absent(self.census, group, links);
         match absent.iter().find(|ancestor| self.census.is_being_created(**ancestor)) {
             Some(&relative) => Err(OnlineRestoreError::RelativeUnavailable { group, relative }),
             None => Ok(absent.into_iter().chain(links.keys.is_none().then_some(group)).collect()),

@@ -11,7 +11,7 @@ type Result<T> = std::result::Result<T, ClusterError>;
 
 /// Deletes what is left of earlier lives: these replicas, if they are still in these epochs.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Clear(pub(super) Vec<(GroupId, ReplicaId, GroupEpoch)>);
+pub(crate) struct Clear(pub(crate) Vec<(GroupId, ReplicaId, GroupEpoch)>);
 
 impl Method for Clear {
     const ID: u8 = 141;
@@ -20,7 +20,7 @@ impl Method for Clear {
 
 /// Forgets the deletions of lives before these epochs, since the groups are back.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Revive(pub(super) Vec<(GroupId, GroupEpoch)>);
+pub(crate) struct Revive(pub(crate) Vec<(GroupId, GroupEpoch)>);
 
 impl Method for Revive {
     const ID: u8 = 142;
@@ -29,7 +29,7 @@ impl Method for Revive {
 
 /// Stops the replicas that are in an earlier epoch than the given one, for good. They keep their data.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct End(pub(super) Vec<(GroupId, GroupEpoch)>);
+pub(crate) struct End(pub(crate) Vec<(GroupId, GroupEpoch)>);
 
 impl Method for End {
     const ID: u8 = 143;
@@ -46,7 +46,7 @@ async fn end(node: Arc<Node>, End(lives): End, call: Context) -> Result<()> {
     let earlier = |&(group, by): &(_, _)| Some((node.host().group(group).filter(|own| own.epoch() < by)?, by));
     let running = Vec::from_iter(lives.iter().filter_map(earlier).filter(|(own, _)| !own.is_stopping()));
     let orders = lives.into_iter().map(|(group, epoch)| EpochOrder::ending(group, epoch)).collect();
-    crate::recovery::accept_orders(&node, orders, call.deadline).await?;
+    crate::epochs::orders::accept(&node, orders, call.deadline).await?;
     running.into_iter().for_each(|(replica, by)| replica.emit(|| ReplicaEvent::Superseded { by }));
     Ok(())
 }

@@ -3,9 +3,9 @@
 //! A merge moves keys where no split has put them, so lineage says nothing about groups that describe their keys.
 
 use super::OnlineRestoreError;
-use super::census::Census;
 use crate::backup::{BackupGroup, BackupManifest};
 use crate::catalog::GroupRecord;
+use crate::epochs::census::Census;
 use crate::ownership::{OwnershipFault, gaps, ownership_faults};
 use crate::survey::Links;
 use longboat_engine::config::FIRST_EPOCH;

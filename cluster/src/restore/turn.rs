@@ -11,7 +11,7 @@ use crate::catalog::{Catalog, CatalogLock, LockInfo, LockKind};
 const HOLDER_PREFIX: &str = "longboat restore ";
 
 /// Takes the lock, unless another restore is running.
-pub(super) async fn take(node: &Node, catalog: &Catalog) -> Result<CatalogLock, OnlineRestoreError> {
+pub(crate) async fn take(node: &Node, catalog: &Catalog) -> Result<CatalogLock, OnlineRestoreError> {
     let holder = format!("{HOLDER_PREFIX}{:016x}", node.token());
     let lock = catalog.lock(LockKind::Operation, &holder, REQUEST_TIMEOUT).await?;
     yield_to_others(node, catalog, Some(&holder)).await?;
@@ -19,7 +19,7 @@ pub(super) async fn take(node: &Node, catalog: &Catalog) -> Result<CatalogLock, 
 }
 
 /// Fails once a restore that precedes `own` renews its lock. Waits for one that has died, until its lock expires.
-pub(super) async fn yield_to_others(
+pub(crate) async fn yield_to_others(
     node: &Node,
     catalog: &Catalog,
     own: Option<&str>,

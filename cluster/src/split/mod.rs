@@ -9,7 +9,6 @@
 //! From there the engine takes over: `replica::split` has the rules for the log, and `host::split` creates the child.
 
 mod forward;
-pub(crate) mod nonce;
 mod propose;
 mod protocol;
 mod recorded;

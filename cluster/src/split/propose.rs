@@ -92,7 +92,7 @@ async fn attempt_split(
     check_hosts(parent, request, &members, deadline, reserved).await?;
     let SplitRequest { child, machine_type, argument, .. } = request;
     let (machine_type, argument) = (machine_type.clone(), Bytes::clone(argument));
-    let nonce = super::nonce::draw(parent);
+    let nonce = crate::nonce::draw(parent);
     // Built after the check, which makes the stores of all reachable hosts known.
     let begin = SplitBegin { child: *child, machine_type, argument, members: child_members(parent, &members)?, nonce };
     let proposed = parent.enqueue_control(ControlKind::Split, &SplitEntry::Begin(Box::new(begin)).encode(), deadline);

@@ -8,7 +8,7 @@ use super::propose::{UnknownOnDrop, split};
 use super::protocol::SplitRequest;
 use super::service::splittable;
 use crate::catalog::{Catalog, Command, GroupRecord, GroupState, Intent};
-use crate::placement::Inspect;
+use crate::survey::Inspect;
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::{GroupShared, Reply};

@@ -4,7 +4,6 @@
 //! only replicas that have passed a read barrier: one that is behind has changes that were acknowledged long ago.
 
 use super::service;
-use crate::view::host_warnings::HostWarning;
 use crate::{ClusterError, Node};
 use longboat_engine::{GroupShared, HostShared};
 use longboat_raft::GroupId;
@@ -68,17 +67,9 @@ impl Backlogs {
         self.cursors.iter().map(ratio).fold(0.0, f64::max)
     }
 
-    /// The warnings of a host whose backlogs should stay below `share_bytes`.
-    pub fn warnings(&self, share_bytes: u64) -> impl Iterator<Item = HostWarning> + use<> {
-        let first = |is_it: fn(&CursorInfo) -> bool| {
-            self.cursors.iter().find(|(_, cursor)| is_it(cursor)).map(|(group, cursor)| (*group, cursor.name.clone()))
-        };
-        let excess = first(|_| true).filter(|_| self.bytes > share_bytes);
-        let excess = excess.map(|(group, cursor)| HostWarning::BacklogsLarge { bytes: self.bytes, group, cursor });
-        let expiring = first(|cursor| cursor.lag_bytes > cursor.lag_bytes_max / 2);
-        let lag = excess.or(expiring.map(|(group, cursor)| HostWarning::CursorExpiring(group, cursor)));
-        let expired = first(|cursor| cursor.expired).map(|(group, cursor)| HostWarning::CursorExpired(group, cursor));
-        expired.into_iter().chain(lag)
+    /// The cursor with the most lag among those that match.
+    pub(crate) fn first(&self, matches: impl Fn(&CursorInfo) -> bool) -> Option<(GroupId, String)> {
+        self.cursors.iter().find(|(_, cursor)| matches(cursor)).map(|(group, cursor)| (*group, cursor.name.clone()))
     }
 
     /// The cursors whose expiry brings the backlogs down to `bytes_max`, in the order of their lags.

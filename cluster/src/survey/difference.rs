@@ -1,7 +1,6 @@
 //! The ways in which a group differs from the policy. Health prints them, and the controller works them off.
 
-use super::{BrokenLink, Fault, Survey};
-use crate::upkeep::StrayReason;
+use super::{BrokenLink, Fault, StrayReason, Survey};
 use longboat_engine::Problem;
 use longboat_raft::HostId;
 use longboat_transport::LinkFault;

@@ -1,8 +1,9 @@
 //! Gets the whole report of one host, directly or through another.
 
+use super::Scope;
 use super::report::{Describe, Report};
-use super::{Scope, released};
 use crate::Node;
+use crate::legacy::released;
 use crate::rpc::{FanOut, Method};
 use longboat_engine::calls::CallError;
 use longboat_raft::HostId;

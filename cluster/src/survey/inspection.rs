@@ -4,13 +4,69 @@
 
 use super::report::Row;
 use super::{Judged, Report, Survey};
-use crate::placement::{Inspect, Inspection, PlacementError};
+use crate::error::PlacementError;
 use crate::rpc::Rpc;
+use bytes::Bytes;
 use longboat_engine::HostedReplica;
-use longboat_engine::calls::CallError;
-use longboat_raft::{HostId, Relation, ReplicaId};
+use longboat_engine::calls::{CallError, Service};
+use longboat_engine::state::registry::placement_file::DeletedGroup;
+use longboat_raft::{GroupId, GroupIdentity, HostId, Relation, ReplicaId, StoreId};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;
+
+/// The first byte of the placement service's messages.
+pub(crate) const PLACEMENT_VERSION: u8 = 1;
+/// The position of [`Inspect`] among that service's requests.
+const INSPECT_VARIANT: u8 = 1;
+
+/// Asks the placement service what a host has of a group, for a new replica of this type of state machine.
+#[derive(Serialize)]
+pub(crate) struct Inspect {
+    pub(crate) group: GroupId,
+    pub(crate) machine: Option<String>,
+}
+
+impl Inspect {
+    /// Asks only what the host has.
+    pub(crate) fn of(group: GroupId) -> Self {
+        Self { group, machine: None }
+    }
+}
+
+impl crate::rpc::Call for Inspect {
+    const SERVICE: Service = Service::Placement;
+    type Reply = Result<Inspection, PlacementError>;
+
+    fn encode(&self) -> Bytes {
+        crate::rpc::encode(vec![PLACEMENT_VERSION, INSPECT_VARIANT], self)
+    }
+
+    fn decode_reply(bytes: Bytes) -> Option<Self::Reply> {
+        postcard::from_bytes(bytes.strip_prefix(&[PLACEMENT_VERSION])?).ok()
+    }
+}
+
+/// What a host has of one group.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Inspection {
+    pub(crate) store: StoreId,
+    pub(crate) replica: Option<HostedReplica>,
+    /// Its removed replicas. Zero is among them if another group descends from this one, which also uses up the ID.
+    pub(crate) tombstones: BTreeSet<ReplicaId>,
+    pub(crate) deleted: Option<DeletedGroup>,
+    /// A split is about to create a group with this ID.
+    pub(crate) is_reserved: bool,
+    /// Why it would refuse a new replica, even if it had none.
+    pub(crate) refusal: Option<PlacementError>,
+}
+
+impl Inspection {
+    /// The life of the inspected `group` whose deletion the host has recorded.
+    pub(crate) fn deleted_life(&self, group: GroupId) -> Option<GroupIdentity> {
+        self.deleted.as_ref().map(|deleted| GroupIdentity::new(group, deleted.history()))
+    }
+}
 
 impl Survey {
     /// Asks each of `hosts` once.

@@ -1,10 +1,11 @@
 //! Derives the planner's input from a survey.
 
-use super::{Condition, Difference, Judged, MemberCondition, MemberView, Report, Sighting, Survey, recorded_store};
+use super::{
+    Condition, Difference, Judged, MemberCondition, MemberView, Report, Sighting, StrayReason, Survey, recorded_store,
+};
 use crate::planner::{
     GroupLayout, Hindrance, HostLayout, Joiner, Layout, MemberChange, MemberLayout, MemberState, Source, Wanted,
 };
-use crate::upkeep::StrayReason;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::{Problem, ReplicaRole, STORE_NOT_KNOWN};
 use longboat_raft::{GroupId, HostId, Membership, ReplicaId, ReplicaKind};

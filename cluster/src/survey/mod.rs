@@ -3,10 +3,10 @@
 //! Health, the controller, rebalancing, placement, backups, restores, recoveries and restarts all read it. It needs neither
 //! a catalog nor any quorum. It is not from one instant, so an election or a change of members can appear in it.
 //!
-//! - `report` and `trace` are what a host says, `fetch` asks for it, and `released` translates to and from older releases.
+//! - `report`, `replica` and `trace` are what a host says, and `fetch` asks for it.
 //! - `inspection` asks about one group, for placement.
 //! - `links` finds the broken links between the hosts that answer.
-//! - `listing` is what the catalog says. `departures` knows which hosts have left, and `marks` and `service` store that.
+//! - `listing` is what the catalog says. `marks` and `service` store which hosts are leaving.
 //! - `group` and `wanted` list a group's [differences](Difference) from the policy. They make no calls.
 //! - `coverage` says what the silent hosts may hide, and `layout` derives the planner's input.
 //!
@@ -15,7 +15,6 @@
 //! - A survey sends no Raft message and wakes no quiesced group, except the catalog's.
 
 mod coverage;
-mod departures;
 mod difference;
 mod fetch;
 mod group;
@@ -24,29 +23,31 @@ mod layout;
 mod links;
 mod listing;
 mod marks;
-mod released;
-mod report;
+mod replica;
+pub(crate) mod report;
 pub(crate) mod service;
-mod trace;
+pub(crate) mod trace;
 mod wanted;
 
 pub(crate) use coverage::Copies;
 pub use coverage::{CatalogAccess, Coverage};
-pub(crate) use departures::Departures;
 pub(crate) use difference::Difference;
 pub(crate) use fetch::report_of;
 pub use group::{Condition, GroupView, MemberCondition, MemberView};
 pub(crate) use group::{
     Judged, Sighting, have_other_stores, is_displaced, may_be_only_copy, may_precede, recorded_store,
 };
+pub(crate) use inspection::{Inspect, Inspection, PLACEMENT_VERSION};
 pub(crate) use layout::Arrangement;
 pub(crate) use links::{BrokenLink, Mesh};
 pub(crate) use marks::Marks;
+pub use replica::StrayReason;
+pub(crate) use replica::{describe, seems_reduced};
 pub(crate) use report::{Detail, Fault, Range, Report, Selection, fault_here};
 pub(crate) use trace::{Links, Trace, loaded};
 
+use crate::identity::Departures;
 use crate::rpc::{FanOut, HostEntry, Rpc};
-use crate::upkeep::StrayReason;
 use crate::{ClusterError, Node};
 use listing::Listing;
 use longboat_engine::calls::CallError;
@@ -145,7 +146,6 @@ pub(crate) struct Survey {
 
 pub(crate) fn serve(node: &Arc<Node>) {
     report::serve(node);
-    released::serve(node);
     fetch::serve(node);
     links::serve(node);
 }

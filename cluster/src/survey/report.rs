@@ -2,10 +2,8 @@
 //!
 //! A replica takes about 30 bytes, because each distinct set of members is sent once per page.
 
-use super::{SLICE_GROUPS, Sighting, Trace, trace, yield_now};
+use super::{Inspection, SLICE_GROUPS, Sighting, StrayReason, Trace, seems_reduced, trace, yield_now};
 use crate::catalog::FACTORY;
-use crate::placement::Inspection;
-use crate::upkeep::{StrayReason, seems_reduced};
 use crate::{Node, rpc};
 use ahash::AHashMap;
 use longboat_engine::{
@@ -31,12 +29,12 @@ const LOCAL_EXAMINATION: Duration = Duration::from_secs(1);
 
 /// Asks a host for the page of its replicas that follows `after`.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Describe {
-    pub(super) after: Option<GroupId>,
+pub(crate) struct Describe {
+    pub(crate) after: Option<GroupId>,
     /// How long the host may wait for its step workers, if it is to ask them.
-    pub(super) examination: Option<Duration>,
-    pub(super) only: Selection,
-    pub(super) detail: Detail,
+    pub(crate) examination: Option<Duration>,
+    pub(crate) only: Selection,
+    pub(crate) detail: Detail,
 }
 
 impl rpc::Method for Describe {
@@ -71,7 +69,7 @@ pub(crate) enum Detail {
 
 /// Asks a host which of these groups it has a replica of.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Holds(pub(super) Vec<GroupId>);
+pub(crate) struct Holds(pub(crate) Vec<GroupId>);
 
 impl rpc::Method for Holds {
     const ID: u8 = 41;
@@ -83,17 +81,17 @@ impl rpc::Method for Holds {
 pub(crate) struct Report {
     pub(crate) facts: Facts,
     pub(crate) setup: Setup,
-    pub(super) shapes: Vec<Shape>,
+    pub(crate) shapes: Vec<Shape>,
     /// Sorted by group.
     pub(crate) rows: Vec<Row>,
     /// The replicas that the catalog has disowned. They have no rows.
     pub(crate) strays: Vec<(GroupId, StrayReason)>,
     /// Sorted by group. A report has either these or rows.
     pub(crate) traces: Vec<(GroupId, Trace)>,
-    pub(super) next: Option<GroupId>,
+    pub(crate) next: Option<GroupId>,
     /// The whole answer, in the survey of one group.
     #[serde(skip)]
-    pub(super) inspection: Option<Box<Inspection>>,
+    pub(crate) inspection: Option<Box<Inspection>>,
     /// The position of each shape, while rows are added.
     #[serde(skip)]
     positions: AHashMap<Shape, usize>,
@@ -127,10 +125,10 @@ pub(crate) struct Setup {
     /// The peers that are on another timeline.
     pub(crate) refused: Vec<TimelineProblem>,
     /// The peers whose withdrawal it passes on to the catalog.
-    pub(super) withdrawn: Vec<HostId>,
+    pub(crate) withdrawn: Vec<HostId>,
     /// The snapshots that it sends or receives, each with the other host and the bytes so far. An older release does
     /// not say.
-    pub(super) transfers: Option<Vec<(GroupId, HostId, u64)>>,
+    pub(crate) transfers: Option<Vec<(GroupId, HostId, u64)>>,
 }
 
 /// What many replicas have in common.
@@ -143,7 +141,7 @@ pub(crate) struct Shape {
     pub(crate) fenced: Vec<ReplicaId>,
     /// An older release does not report the former members of the catalog, or of any group while it starts.
     #[serde(skip)]
-    pub(super) omits_removed: bool,
+    pub(crate) omits_removed: bool,
 }
 
 /// A replica.
@@ -151,9 +149,9 @@ pub(crate) struct Shape {
 pub(crate) struct Row {
     pub(crate) group: GroupId,
     pub(crate) replica: ReplicaId,
-    pub(super) history: u64,
+    pub(crate) history: u64,
     /// Its position in the report's shapes.
-    pub(super) shape: usize,
+    pub(crate) shape: usize,
     pub(crate) change_id: Index,
     pub(crate) role: ReplicaRole,
     pub(crate) applied: Index,
@@ -162,20 +160,20 @@ pub(crate) struct Row {
     /// It descends from a split by a restored or recovered group. Needs [`Detail::Ranges`].
     pub(crate) may_be_forked: bool,
     /// See [`seems_reduced`].
-    pub(super) seems_reduced: bool,
+    pub(crate) seems_reduced: bool,
     /// It has state, so it is no range unless it has a `range`. Both need [`Detail::Ranges`].
     pub(crate) is_loaded: bool,
     pub(crate) range: Option<Box<Range>>,
     /// The remaining fields need an examination.
-    pub(super) term: Term,
-    pub(super) lag: u64,
+    pub(crate) term: Term,
+    pub(crate) lag: u64,
     /// As in the summary, or it votes and its state machine has yet to reach its snapshot.
-    pub(super) under_replicated: bool,
+    pub(crate) under_replicated: bool,
     /// Set while it leads, and has yet to save a snapshot that names a member which awaits its promotion. The number of
     /// saves that have failed on its host.
-    pub(super) failed_saves: Option<u64>,
-    pub(super) problem: Option<Problem>,
-    pub(super) fault: Option<Fault>,
+    pub(crate) failed_saves: Option<u64>,
+    pub(crate) problem: Option<Problem>,
+    pub(crate) fault: Option<Fault>,
 }
 
 /// The keys of a replica. They are at least as new as its applied index.
@@ -205,12 +203,12 @@ pub(crate) enum Fault {
 
 impl Describe {
     /// Whether the group belongs on this page or a later one.
-    pub(super) fn selects(&self, group: GroupId) -> bool {
+    pub(crate) fn selects(&self, group: GroupId) -> bool {
         Some(group) > self.after && self.only.includes(group)
     }
 
     /// The groups that may have a replica to describe, in any order.
-    pub(super) fn groups(&self, host: &HostShared) -> Vec<GroupId> {
+    pub(crate) fn groups(&self, host: &HostShared) -> Vec<GroupId> {
         match &self.only {
             Selection::Catalog(group) => vec![*group],
             Selection::Groups(groups) => groups.iter().copied().collect(),
@@ -220,7 +218,7 @@ impl Describe {
 }
 
 impl Selection {
-    pub(super) fn includes(&self, group: GroupId) -> bool {
+    pub(crate) fn includes(&self, group: GroupId) -> bool {
         match self {
             Self::Catalog(catalog) => *catalog == group,
             Self::Groups(groups) => groups.contains(&group),
@@ -245,7 +243,7 @@ impl Row {
     }
 
     /// Describes a replica without an examination.
-    pub(super) fn of(hosted: HostedReplica) -> (Self, Shape) {
+    pub(crate) fn of(hosted: HostedReplica) -> (Self, Shape) {
         let history = hosted.history().0;
         let HostedReplica { group, replica, state, machine, mut membership, leader, applied, fenced, .. } = hosted;
         let role = match state {
@@ -259,7 +257,7 @@ impl Row {
     }
 
     /// A replica of which nothing else is known.
-    pub(super) fn new(group: GroupId, replica: ReplicaId, role: ReplicaRole) -> Self {
+    pub(crate) fn new(group: GroupId, replica: ReplicaId, role: ReplicaRole) -> Self {
         Self {
             group,
             replica,
@@ -337,7 +335,7 @@ impl Row {
 
 impl Report {
     /// A report without groups.
-    pub(super) fn of_host(node: &Node) -> Self {
+    pub(crate) fn of_host(node: &Node) -> Self {
         let (host, directory) = (node.host(), node.rpc().directory());
         let facts = Facts {
             store: host.incarnations.store(),
@@ -368,13 +366,13 @@ impl Report {
     }
 
     /// Its replica of one group.
-    pub(super) fn sighting(&self, host: HostId, group: GroupId) -> Option<Sighting<'_>> {
+    pub(crate) fn sighting(&self, host: HostId, group: GroupId) -> Option<Sighting<'_>> {
         let row = &self.rows[self.rows.binary_search_by_key(&group, |row| row.group).ok()?];
         Some(Sighting { host, row, shape: self.shapes.get(row.shape)? })
     }
 
     /// Adds the next replica. Returns the bytes that its range and a new shape count.
-    pub(super) fn push(&mut self, row: Row, shape: Shape) -> usize {
+    pub(crate) fn push(&mut self, row: Row, shape: Shape) -> usize {
         let size = |keys: &RangeDescriptor| keys.space.len() + keys.start.len() + keys.end.as_ref().map_or(0, Vec::len);
         let mut bytes = row.range.as_ref().map_or(0, |range| RANGE_BYTES + size(&range.descriptor));
         let position = *self.positions.entry(shape).or_insert_with_key(|shape| {
@@ -387,7 +385,7 @@ impl Report {
     }
 
     /// Appends the next page.
-    pub(super) fn extend(&mut self, page: Self) {
+    pub(crate) fn extend(&mut self, page: Self) {
         let first = self.shapes.len();
         self.shapes.extend(page.shapes);
         self.rows.extend(page.rows.into_iter().map(|row| Row { shape: row.shape.saturating_add(first), ..row }));
@@ -397,7 +395,7 @@ impl Report {
     }
 }
 
-pub(super) fn serve(node: &Arc<Node>) {
+pub(crate) fn serve(node: &Arc<Node>) {
     node.serve(|node: Arc<Node>, request: Describe, _| async move {
         match request.detail {
             Detail::Rows | Detail::Ranges => Some(describe(&node, request).await),
@@ -417,7 +415,7 @@ pub(crate) async fn fault_here(node: &Node, group: GroupId, epoch: GroupEpoch, r
     report.rows.first().filter(|row| (row.epoch(), row.replica) == (epoch, replica))?.fault
 }
 
-pub(super) async fn describe(node: &Node, request: Describe) -> Report {
+pub(crate) async fn describe(node: &Node, request: Describe) -> Report {
     let (host, mut report) = (node.host(), Report::of_host(node));
     let mut groups: Vec<(GroupId, Option<GroupSummary>)> = match request.examination {
         Some(budget) => {
@@ -447,10 +445,10 @@ pub(super) async fn describe(node: &Node, request: Describe) -> Report {
             let (is_reduced, (mut row, shape)) = (seems_reduced(host, &hosted), Row::of(hosted));
             row.seems_reduced = is_reduced;
             if request.detail == Detail::Ranges {
-                row.may_be_forked = host.group(*group).is_some_and(|own| crate::forks::may_be_forked(&own.lineage()));
+                row.may_be_forked = host.group(*group).is_some_and(|own| crate::nonce::may_be_forked(&own.lineage()));
                 row.add_range(node);
             }
-            row.is_unchecked = crate::restore::is_waiting(host, *group);
+            row.is_unchecked = host.registry.unchecked.contains(*group);
             summary.iter().for_each(|summary| row.examine(node, summary, &shape));
             bytes += report.push(row, shape);
         }

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// A page ends at this many groups. Release 0.1.2 takes a shorter list of survivors for the last.
-pub(super) const PAGE_GROUPS: usize = 1024;
+pub(crate) const PAGE_GROUPS: usize = 1024;
 /// Any other page also ends once its groups have this many children and prior splits.
 const PAGE_CHILDREN: usize = 65_536;
 
@@ -128,7 +128,7 @@ impl Trace {
 
     fn of_lives(node: &Node, starter: &Starter, group: GroupId) -> Self {
         let (host, is_refused) = (node.host(), node.refusals.is_refused(node.host(), group));
-        let (is_unchecked, replica) = (crate::restore::is_waiting(host, group), host.hosted_replica(group));
+        let (is_unchecked, replica) = (host.registry.unchecked.contains(group), host.hosted_replica(group));
         // Before the lineage, which names a child once it is seeded.
         let (seeding, loaded) = (host.splits.seeded_by(group), loaded(host, group));
         let last = match host.registry.find(group) {
@@ -150,7 +150,7 @@ impl Trace {
     /// A restored replica that the cluster has yet to admit is no survivor.
     fn of_survivor(node: &Node, starter: &Starter, group: GroupId, is_deferred: bool) -> Self {
         let host = node.host();
-        let replica = host.hosted_replica(group).filter(|_| !crate::restore::is_waiting(host, group));
+        let replica = host.hosted_replica(group).filter(|_| !host.registry.unchecked.contains(group));
         let links = replica.as_ref().map(|_| Links::new(&starter.known_lineage(group), None));
         // A recovery needs none, and its pages cannot end early.
         let links = links.map(|links| Links { prior_splits: BTreeSet::new(), ..links });
@@ -176,7 +176,7 @@ pub(crate) fn loaded(host: &HostShared, group: GroupId) -> Option<Arc<GroupShare
 }
 
 /// A page of traces, unless the host has stopped serving.
-pub(super) async fn describe(node: Arc<Node>, request: Describe) -> Option<Report> {
+pub(crate) async fn describe(node: Arc<Node>, request: Describe) -> Option<Report> {
     let placement = Arc::clone(node.placement());
     placement.on_pool(move |_, starter| Ok(page(&node, starter, &request))).await.ok()
 }
@@ -185,7 +185,7 @@ fn page(node: &Node, starter: &Starter, request: &Describe) -> Report {
     let (host, mut report) = (node.host(), Report::of_host(node));
     let (mut groups, is_recovery) = (request.groups(host), request.detail == Detail::Survivors);
     if is_recovery {
-        groups.retain(|group| !crate::restore::is_waiting(host, *group));
+        groups.retain(|group| !host.registry.unchecked.contains(*group));
     } else {
         groups.extend(host.factories.deletions().into_iter().map(|(group, _)| group));
     }

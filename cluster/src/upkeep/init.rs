@@ -7,12 +7,12 @@
 //!
 //! Invariant: a store that has accepted the proposal of a rebuilt catalog has reported its groups before that is established.
 
-use crate::catalog::record::{Description, Exchange, LEVEL, Proposal, Stored};
+use crate::catalog::exchange::{Description, Exchange};
 use crate::catalog::state::Command;
-use crate::catalog::{Catalog, ClusterId, ClusterRecord, FACTORY, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
-use crate::placement::PlacementError;
+use crate::catalog::{Catalog, FACTORY, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
+use crate::error::PlacementError;
+use crate::identity::{ClusterId, ClusterRecord, Departures, LEVEL, Proposal, Stored};
 use crate::rpc::{FanOut, Method};
-use crate::survey::Departures;
 use crate::{ClusterError, Node};
 use longboat_engine::config::CATALOG_GROUPS;
 use longboat_raft::{GroupId, HostId, StoreId, Time};

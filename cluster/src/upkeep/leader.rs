@@ -6,7 +6,7 @@
 use crate::Node;
 use crate::catalog::state::{Command, Intent, Unfinished};
 use crate::catalog::{Catalog, HostState, REQUEST_TIMEOUT, Result};
-use crate::placement::PlacementError;
+use crate::error::PlacementError;
 use longboat_raft::{GroupId, HostId, Index, Term, Time};
 use std::collections::BTreeMap;
 use std::sync::Arc;

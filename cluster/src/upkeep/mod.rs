@@ -13,13 +13,14 @@ mod registration;
 mod voters;
 
 pub use init::{InitOptions, InitReport};
-pub use reconcile::{StrayReason, StrayReplica, StrayReport};
-pub(crate) use reconcile::{Strays, describe, seems_reduced};
+pub(crate) use reconcile::Strays;
+pub use reconcile::{StrayReplica, StrayReport};
 pub use registration::AnnouncedStart;
 pub(crate) use registration::Registration;
 
 use crate::catalog::{Catalog, REQUEST_TIMEOUT, Result};
-use crate::placement::{GroupLocation, PlacementError};
+use crate::error::PlacementError;
+use crate::placement::GroupLocation;
 use crate::{Cluster, ClusterError, Node, PendingCluster};
 use longboat_engine::PeerFile;
 use longboat_raft::GroupId;
@@ -34,7 +35,7 @@ impl Node {
     /// # Errors
     /// If the record is unreadable or corrupt.
     pub fn start_catalog(self: &Arc<Self>, file: PeerFile, zone: Option<String>) -> io::Result<()> {
-        crate::restore::ancestors::start(self, file.clone())?;
+        crate::epochs::ancestors::start(self, file.clone())?;
         self.open_catalog(file, zone, start_tasks)?;
         init::serve(self);
         reconcile::serve(self);

@@ -6,19 +6,19 @@
 //! recorded deletion or its group's leader confirms its removal. The exception is a catalog that has been replaced.
 
 use super::merged::{self, Pruner};
-use crate::catalog::state::{Command, Comparison, Query, RECOVERED_VOTERS};
-use crate::catalog::{Catalog, ClusterRecord, GroupRecord, GroupState, REQUEST_TIMEOUT, Result};
+use crate::catalog::state::{Command, Comparison, Query};
+use crate::catalog::{Catalog, GroupRecord, GroupState, REQUEST_TIMEOUT, Result};
+use crate::identity::ClusterRecord;
 use crate::placement::GroupLocation;
 use crate::rpc::Method;
 use crate::survey::may_be_only_copy;
+use crate::survey::{StrayReason, describe};
 use crate::{ClusterError, Node};
 use longboat_engine::calls::CallError;
-use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::{EpochOrder, HostShared, HostedReplica, HostedState};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, ReplicaId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,38 +37,6 @@ const REFUSED_LEVEL: u32 = 3;
 const ENDING_LEVEL: u32 = 3;
 /// The feature level from which all hosts can apply [`Command::MirrorLines`].
 const LINES_LEVEL: u32 = 3;
-
-/// Why a replica does not belong to the cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum StrayReason {
-    /// An import, a restore or a recovery has started a later epoch of its group.
-    Superseded,
-    /// Its group was deleted, and no factory manages it.
-    Deleted,
-    /// It was removed from its group, and no factory manages it.
-    Removed,
-    /// Its group has the ID of another, which the catalog recorded first. It keeps running, and is never removed.
-    Clash,
-    /// It was restored offline, and does not serve because another group owns its keys, or its epoch was used before.
-    RestoreRefused,
-    /// It was restored offline, and replaces its live group once the hosts of all its members run with that restore.
-    RestoreWaiting,
-}
-
-impl fmt::Display for StrayReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Superseded => "superseded by a later epoch",
-            Self::Deleted => "its group was deleted",
-            Self::Removed => "removed from its group",
-            Self::Clash => "another group has the same ID",
-            Self::RestoreRefused => "its restore is refused; see the host's log",
-            Self::RestoreWaiting => "its restore replaces the live group once all its hosts run; see the host's log",
-        })
-    }
-}
 
 /// A replica that keeps its data although it does not belong to the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -151,7 +119,7 @@ async fn remove_data(catalog: &Catalog, stray: StrayReplica) -> Result<bool> {
         StrayReason::Deleted => true,
         StrayReason::Clash => false,
         StrayReason::RestoreRefused | StrayReason::RestoreWaiting => {
-            crate::restore::is_waiting(catalog.node.host(), stray.group)
+            catalog.node.host().registry.unchecked.contains(stray.group)
         }
     };
     if may_remove {
@@ -302,35 +270,6 @@ fn version(hosted: &HostedReplica) -> Version {
     (hosted.history().0, hosted.membership.change_id)
 }
 
-/// Whether a recovery or a restore seems to have cost the group voters. This guess counts only while no catalog knows it.
-pub(crate) fn seems_reduced(host: &HostShared, hosted: &HostedReplica) -> bool {
-    let (members, voters) = (&hosted.membership, hosted.membership.voters.len());
-    if voters == 0 || voters >= usize::from(RECOVERED_VOTERS) {
-        return false;
-    }
-    // A recovery removes all members but one.
-    let is_survivor = hosted.epoch > FIRST_EPOCH && voters <= members.removed.len();
-    // The catalog may have no intent of the split, and the parent may have regained its voters since.
-    let has_regrown = |parent: HostedReplica| parent.epoch > FIRST_EPOCH && parent.membership.voters.len() > voters;
-    let split = host.group(hosted.group).and_then(|shared| shared.lineage().parent());
-    let unchanged = split.filter(|split| members.change_id <= split.index);
-    is_survivor || unchanged.is_some_and(|split| host.hosted_replica(split.parent).is_some_and(has_regrown))
-}
-
-/// The record that a replica reports.
-pub(crate) fn describe(host: &HostShared, hosted: &HostedReplica) -> GroupRecord {
-    let members = &hosted.membership;
-    let split = host.group(hosted.group).and_then(|shared| shared.lineage().parent());
-    GroupRecord {
-        parent: split.map(|split| split.parent),
-        hosts: members.hosts.values().map(|member| member.host).collect(),
-        change_id: members.change_id,
-        voters: u8::try_from(members.voters.len()).unwrap_or(u8::MAX),
-        is_regrowing: seems_reduced(host, hosted),
-        ..GroupRecord::new(GroupState::Live, hosted.machine.clone(), hosted.history())
-    }
-}
-
 impl Reconciler {
     async fn round(&mut self, catalog: &Catalog) -> Result<()> {
         let (node, scan) = (&catalog.node, self.report_all(catalog).await?);
@@ -456,7 +395,7 @@ async fn report(catalog: &Catalog, reports: Vec<(GroupId, GroupRecord)>) -> Resu
     let comparisons: Vec<Comparison> = catalog.read(&query, 2 * REQUEST_TIMEOUT).await?;
     let new = reports.into_iter().zip(&comparisons).filter(|(_, comparison)| **comparison == Comparison::New);
     let mut new = Vec::from_iter(new.map(|(report, _)| report));
-    new.retain(|(group, _)| !crate::restore::is_waiting(catalog.node.host(), *group));
+    new.retain(|(group, _)| !catalog.node.host().registry.unchecked.contains(*group));
     if new.is_empty() {
         return Ok(comparisons);
     }

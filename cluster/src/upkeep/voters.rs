@@ -4,10 +4,9 @@
 
 use crate::ClusterError;
 use crate::catalog::{Catalog, HostState, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
-use crate::placement::PlacementError;
+use crate::error::PlacementError;
 use crate::planner::{Action, Layout, Reason, SkipReason, Wanted};
-use crate::rebalance::{Joiners, Targets, now, patience_within};
-use crate::rebalance::{basis_of, begin_step, is_conflict, unstarted_step};
+use crate::rebalance::{Joiners, Targets, basis_of, begin_step, is_conflict, now, patience_within, unstarted_step};
 use crate::survey::{Condition, Consult, Scope, Selection, Survey};
 use longboat_raft::HostId;
 use std::collections::BTreeSet;

@@ -2,6 +2,7 @@
 
 use super::finding::{Finding, FindingKind};
 use crate::rpc;
+use crate::stream::Backlogs;
 use crate::survey::Survey;
 use longboat_engine::calls::CallError;
 use longboat_raft::{GroupId, HostId};
@@ -80,6 +81,17 @@ impl rpc::Method for ListWarnings {
 }
 
 impl HostWarning {
+    /// The warnings of a host whose backlogs should stay below `share_bytes`.
+    pub fn of_backlogs(backlogs: &Backlogs, share_bytes: u64) -> impl Iterator<Item = Self> + use<> {
+        let bytes = backlogs.bytes;
+        let excess = backlogs.first(|_| bytes > share_bytes);
+        let excess = excess.map(|(group, cursor)| Self::BacklogsLarge { bytes, group, cursor });
+        let expiring = backlogs.first(|cursor| cursor.lag_bytes > cursor.lag_bytes_max / 2);
+        let lag = excess.or(expiring.map(|(group, cursor)| Self::CursorExpiring(group, cursor)));
+        let expired = backlogs.first(|cursor| cursor.expired).map(|(group, cursor)| Self::CursorExpired(group, cursor));
+        expired.into_iter().chain(lag)
+    }
+
     /// The kind of its finding.
     pub fn kind(&self) -> FindingKind {
         match self {

@@ -2,8 +2,8 @@
 
 use super::finding::{Finding, FindingKind};
 use super::health::Health;
-use crate::forks::Forks;
 use crate::ownership::FAULTS_MAX;
+use crate::ownership::forks::Forks;
 use crate::survey::{Consult, Detail, Scope, Selection, Survey, Trace};
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;

@@ -10,7 +10,7 @@ mod manifest;
 #[path = "../../../nodehost/src/ops/backup/unrestored_format.rs"]
 mod unrestored;
 
-use longboat_cluster::backup::envelope;
+use longboat_cluster::envelope;
 use manifest::BackupManifest;
 
 /// Bytes of memory, for any input of a few kilobytes.

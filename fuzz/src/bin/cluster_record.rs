@@ -3,7 +3,7 @@
 //! An input that does not start with `L` is a body, and gets a header with the right checksum.
 #![no_main]
 
-use longboat_cluster::catalog::{read_record, write_record};
+use longboat_cluster::identity::{read_record, write_record};
 use longboat_fuzz::{FILE_BYTES_MAX, bounded, with_file};
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| bounded(FILE_BYTES_MAX, || {

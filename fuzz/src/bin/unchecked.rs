@@ -3,7 +3,7 @@
 //! An input that starts with `[` is a body, and gets a first line with the right checksum.
 #![no_main]
 
-use longboat_cluster::restore::unchecked;
+use longboat_cluster::legacy::unchecked;
 use longboat_fuzz::{FILE_BYTES_MAX, bounded, with_bytes};
 use longboat_raft::GroupId;
 

@@ -3,7 +3,7 @@
 use super::{NodeHost, OpenError};
 use crate::ops::metrics::{Bound, Sample, Source};
 use crate::{Activity, MetricsOptions};
-use longboat_cluster::controller::FenceReports;
+use longboat_cluster::fenced::FenceReports;
 use std::net::SocketAddr;
 use std::sync::Arc;
 

@@ -40,7 +40,7 @@ use crate::group::Group;
 use crate::group::members::ReplicaStart;
 use crate::group::replica::Replica;
 use crate::host::events::Listeners;
-use longboat_cluster::restore::Introduction;
+use longboat_cluster::legacy::Introduction;
 use longboat_cluster::timing::Timing;
 use longboat_cluster::{Cluster, Node};
 use longboat_engine::events::TransferInfo;
@@ -342,7 +342,7 @@ impl NodeHost {
             (true, false) => Introduction::Seeds,
             (true, true) => Introduction::Dialled,
         };
-        longboat_cluster::restore::start(&node, file.clone(), introduction).map_err(longboat_logdb::OpenError::from)?;
+        longboat_cluster::legacy::start(&node, file.clone(), introduction).map_err(longboat_logdb::OpenError::from)?;
         shared.metrics.set_recording(options.metrics.record_requests);
         if options.metrics.slow_request_ms > 0 {
             shared.metrics.set_slow_threshold(Duration::from_millis(options.metrics.slow_request_ms));

@@ -161,7 +161,7 @@ impl NodeHost {
             let missing = missing.map(|path| HostWarning::FilesMissing(path.display().to_string()));
             let missing = missing.or_else(|| files.directories.iter().find_map(OpenDirectory::check));
             let corrupt = files.corrupt_snapshot(&host, &snapshots);
-            let lag = Backlogs::of(&host).warnings(backlog_share_bytes);
+            let lag = HostWarning::of_backlogs(&Backlogs::of(&host), backlog_share_bytes);
             missing.into_iter().chain(corrupt).chain(lag).chain(added.iter().filter_map(|check| check())).collect()
         });
         [files, tls]

@@ -2,7 +2,7 @@
 
 use super::cluster::describe_range;
 use crate::{Direction, GroupSummary, HostInfo, NodeHost, RangeState, ReplicaRole, StalledMachine, TransferInfo};
-use longboat_cluster::controller::FenceReports;
+use longboat_cluster::fenced::FenceReports;
 use longboat_transport::LinkFault;
 use serde_json::{Value, json};
 

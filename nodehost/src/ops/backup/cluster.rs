@@ -7,7 +7,8 @@ use super::{BackupError, BackupManifest, ClusterManifest, RestoreOptions, Restor
 use crate::ops::import::Planned;
 use crate::{Import, ImportError, Imported, InitialMembers, NodeHostConfig};
 use longboat_cluster::backup::{SPOOL_DIR, restored_catalog};
-use longboat_cluster::catalog::{self, ClusterRecord};
+use longboat_cluster::catalog;
+use longboat_cluster::identity::{self, ClusterRecord};
 use longboat_engine::{PeerFile, PlacementFile, RestorePlan, mark_replaced};
 use longboat_io::JobState;
 use longboat_logdb::GroupState;
@@ -155,7 +156,7 @@ impl WholeCluster {
         if let Some(earlier) = read_intact_record(file)? {
             record.generation = record.generation.max(earlier.generation.saturating_add(is_new.into()));
         }
-        catalog::write_record(file, &record)
+        identity::write_record(file, &record)
     }
 }
 
@@ -176,7 +177,7 @@ pub(super) fn take_led(
 
 /// The directory's cluster record. A corrupt one is a reason to restore, and counts as none.
 pub(super) fn read_intact_record(file: &PeerFile) -> io::Result<Option<ClusterRecord>> {
-    let record = catalog::read_record(file);
+    let record = identity::read_record(file);
     record.or_else(|error| if error.kind() == io::ErrorKind::InvalidData { Ok(None) } else { Err(error) })
 }
 

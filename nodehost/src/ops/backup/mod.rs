@@ -26,7 +26,8 @@ pub use unrestored::abandon_groups;
 pub(crate) use unrestored::read as read_unrestored;
 
 use crate::{ImportError, NodeHostConfig};
-use longboat_cluster::backup::{BackupDir, Reporter, envelope};
+use longboat_cluster::backup::{BackupDir, Reporter};
+use longboat_cluster::envelope;
 use longboat_rsm::lineage::LINEAGE_LEVEL;
 
 fn import_failed(config: &NodeHostConfig, error: impl Into<ImportError>) -> BackupError {

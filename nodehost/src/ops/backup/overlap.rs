@@ -9,11 +9,11 @@ use super::BackupDir;
 use super::cluster::read_intact_record;
 use super::{BackupError, BackupGroup, BackupManifest, LINEAGE_LEVEL, RestoreOptions, RestorePlacement};
 use crate::ops::import::{Planned, may_have_grown, outlives_deletion};
-use longboat_cluster::catalog::ClusterId;
+use longboat_cluster::epochs::ANCESTORS;
+use longboat_cluster::identity::ClusterId;
+use longboat_cluster::legacy::unchecked::{ID_LISTS, REFUSED, SOURCE_BACKUPS, SOURCES, TOGETHER, UNCHECKED};
 use longboat_cluster::ownership::{KeySpace, OwnershipFault, ownership_faults};
-use longboat_cluster::restore::unchecked::{
-    ANCESTORS, List, REFUSED, SOURCE_BACKUPS, SOURCES, SourceBackup, TOGETHER, UNCHECKED, disowned,
-};
+use longboat_cluster::restore::source::{SourceBackup, disowned};
 use longboat_engine::state::registry::ancestors::Ancestors;
 use longboat_engine::{PeerFile, PeerStores, PlacementFile, Recoveries, stored_lineage};
 use longboat_io::SharedDisk;
@@ -69,7 +69,8 @@ impl Overlap<'_> {
 
     /// Refuses groups that descend from two histories of an ancestor.
     fn check_forks(&self, lineages: &BTreeMap<GroupId, Lineage>) -> Result<(), BackupError> {
-        let mut forks = longboat_cluster::forks::among(lineages.iter().map(|(group, own)| (*group, own))).into_iter();
+        let mut forks =
+            longboat_cluster::ownership::forks::among(lineages.iter().map(|(group, own)| (*group, own))).into_iter();
         // Two kept replicas are compared once the hosts run.
         let is_restored = |groups: &[GroupId; 2]| groups.iter().any(|group| self.exports.contains_key(group));
         if let Some((ancestor, groups)) = forks.find(|(_, groups)| is_restored(groups) && !self.are_ranges(*groups)) {
@@ -405,7 +406,7 @@ pub(super) fn record_unchecked(
     if is_whole {
         SOURCES.write(file, &BTreeSet::new())?;
         SOURCE_BACKUPS.write(file, &BTreeSet::new())?;
-        return List::ALL.into_iter().try_for_each(|list| list.write(file, &BTreeSet::new()));
+        return ID_LISTS.into_iter().try_for_each(|list| list.write(file, &BTreeSet::new()));
     }
     let all = BTreeSet::from_iter(planned.iter().map(|plan| plan.done().group));
     let new = planned.iter().map(Planned::done).filter(|imported| !imported.was_done);

@@ -15,7 +15,7 @@ use crate::host::discovery::read_table;
 use crate::ops::import::{self, Planned, UsedEpochs};
 use crate::{Import, ImportError, Imported, NodeHostConfig};
 use longboat_cluster::backup::check_cluster;
-use longboat_cluster::restore::unchecked::{KEPT, List};
+use longboat_cluster::legacy::unchecked::{ID_LISTS, KEPT};
 use longboat_engine::{PeerFile, PeerStores, PlacementFile, STORE_NOT_KNOWN, TIMELINE_LEVEL};
 use longboat_io::{Clock, MonotonicClock, NamedDisk, RealDisk, SharedDisk};
 use longboat_logdb::{GroupState, LogDb, LogReader, Opened, ReadOnlyLog, SharedLog, SharedLogConfig};
@@ -451,7 +451,7 @@ impl Restore<'_> {
             overlap.check_removals(leftovers.iter().filter(|state| removed.binary_search(&state.group).is_ok()))?;
         } else {
             unrestored = unrestored::read(&file)?;
-            List::ALL.into_iter().try_for_each(|list| list.read(&file).map(drop))?;
+            ID_LISTS.into_iter().try_for_each(|list| list.read(&file).map(drop))?;
             if !is_resumed {
                 check_lost(&peers, host, rejoining)?;
                 overlap.check(self.options.allow_unknown_groups)?;

@@ -4,7 +4,7 @@ use super::second_faults::finding;
 use super::view::readiness;
 use longboat::view::FindingKind;
 use longboat::*;
-use longboat_cluster::controller::FenceReports;
+use longboat_cluster::fenced::FenceReports;
 use longboat_engine::calls::{CallError, Service};
 use std::ops::ControlFlow;
 use std::sync::Arc;

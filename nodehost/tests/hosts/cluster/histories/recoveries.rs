@@ -243,7 +243,7 @@ fn a_recovery_refuses_survivors_of_two_clusters() {
     let file = longboat_engine::PeerFile::new(Arc::new(longboat_io::RealDisk), hosts.config(2).data_dir);
     let mut record = hosts[1].cluster().record().unwrap();
     record.cluster.0 ^= 1;
-    longboat_cluster::catalog::write_record(&file, &record).unwrap();
+    longboat_cluster::identity::write_record(&file, &record).unwrap();
     hosts.open(2);
     hosts.connected();
     let refused = try_recover(&hosts, 1, &[]).unwrap_err();

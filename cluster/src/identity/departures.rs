@@ -1,10 +1,9 @@
 //! The hosts that have left the cluster or are leaving it, by all the records that say so.
 
-use crate::catalog::{HostRecord, HostState};
 use crate::rpc::Rpc;
 use longboat_engine::STORE_NOT_KNOWN;
 use longboat_raft::{HostId, StoreId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// Joins gossip's retirements, the bans of recoveries, the catalog's host states and the caller's decommissions.
 #[derive(Default)]
@@ -25,22 +24,22 @@ impl Departures {
         Self { retired, lost: host.banned_hosts(), unmet, leaving: BTreeSet::new() }
     }
 
-    /// Adds what the catalog records.
-    pub(crate) fn add_recorded(&mut self, hosts: &BTreeMap<HostId, HostRecord>) {
-        let in_state = |state| hosts.iter().filter(move |(_, host)| host.state == state).map(|(id, _)| *id);
-        self.retired.extend(in_state(HostState::Retired));
-        self.leaving.extend(in_state(HostState::Leaving));
-        // Such a host may be back with a new store.
+    /// Adds the stores that the catalog records. A lost host that this one has never met may be back with a new store.
+    pub(crate) fn add_stores(&mut self, store_of: impl Fn(HostId) -> Option<StoreId>) {
         for (host, _) in &self.unmet {
             let is_new =
                 |store| ![StoreId::ZERO, STORE_NOT_KNOWN].contains(&store) && !self.unmet.contains(&(*host, store));
-            if hosts.get(host).is_some_and(|record| is_new(record.store)) {
+            if store_of(*host).is_some_and(is_new) {
                 self.lost.remove(host);
             }
         }
     }
 
-    pub(super) fn add_leaving(&mut self, hosts: impl IntoIterator<Item = HostId>) {
+    pub(crate) fn add_retired(&mut self, hosts: impl IntoIterator<Item = HostId>) {
+        self.retired.extend(hosts);
+    }
+
+    pub(crate) fn add_leaving(&mut self, hosts: impl IntoIterator<Item = HostId>) {
         self.leaving.extend(hosts);
     }
 

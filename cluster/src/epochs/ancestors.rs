@@ -1,8 +1,8 @@
 //! Keeps the IDs of restored groups' ancestors in use on every host, since the cluster may have no other record of them.
 //! An online restore adds the groups themselves, so that none is bootstrapped before its import.
 
+use super::List;
 use super::census::Census;
-use super::unchecked::ANCESTORS;
 use crate::rpc::Method;
 use crate::survey::Links;
 use crate::{ClusterError, Node};
@@ -14,9 +14,12 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
+/// The groups from which restored ones descend. Their IDs stay used.
+pub const ANCESTORS: List = List::new("ancestors");
+
 /// Has a host durably refuse new groups with these IDs.
 #[derive(Serialize, Deserialize)]
-pub(super) struct KeepAncestors(pub(super) BTreeSet<GroupId>);
+pub(crate) struct KeepAncestors(pub(crate) BTreeSet<GroupId>);
 
 impl Method for KeepAncestors {
     const ID: u8 = 144;
@@ -24,7 +27,7 @@ impl Method for KeepAncestors {
 }
 
 /// The ancestors of a restored group that do not exist. A range needs none of their IDs.
-pub(super) fn absent(census: &Census, group: GroupId, links: &Links) -> Vec<GroupId> {
+pub(crate) fn absent(census: &Census, group: GroupId, links: &Links) -> Vec<GroupId> {
     let ancestors = links.line(group).map(|(_, (parent, _), _)| parent);
     ancestors.filter(|ancestor| !links.prior_splits.is_empty() && !census.exists(*ancestor)).collect()
 }

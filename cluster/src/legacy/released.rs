@@ -3,11 +3,10 @@
 //! Release 0.1.1 lists its replicas through the placement service, without the catalog's. Release 0.1.2 also examines
 //! them, in a reply that lacks their factories, fences and former members. Its recoveries and restarts have their own calls.
 
-use super::report::{self, Describe, Facts, Fault, Report, Row, Shape};
-use super::{Detail, Links, Scope, Selection, Sighting, Trace, recorded_store, trace};
 use crate::catalog::FACTORY;
-use crate::placement::PlacementError;
-use crate::upkeep::StrayReason;
+use crate::error::PlacementError;
+use crate::survey::report::{self, Describe, Facts, Fault, Report, Row, Shape};
+use crate::survey::{Detail, Links, Scope, Selection, Sighting, StrayReason, Trace, recorded_store, trace};
 use crate::{ClusterError, Node, rpc};
 use longboat_engine::calls::CallError;
 use longboat_engine::{EpochOrder, HostedReplica, Problem, ReplicaRole};
@@ -111,7 +110,7 @@ struct Counterpart {
 /// The most counterparts in a reply.
 const PAGE_COUNTERPARTS: usize = 16_384;
 
-pub(super) fn serve(node: &Arc<Node>) {
+pub(crate) fn serve(node: &Arc<Node>) {
     node.serve(|node, ListSurvivors { after }, _| async move {
         let request = Describe { after, detail: Detail::Survivors, ..Describe::default() };
         let survivor = |(group, trace): (GroupId, Trace)| {
@@ -153,7 +152,7 @@ pub(super) fn serve(node: &Arc<Node>) {
 }
 
 /// The report of a host that does not know [`Describe`].
-pub(super) async fn report_of(node: &Node, host: HostId, scope: &Scope) -> Result<Report, CallError> {
+pub(crate) async fn report_of(node: &Node, host: HostId, scope: &Scope) -> Result<Report, CallError> {
     let (mut report, mut listed) = (Report::default(), BTreeMap::new());
     match (scope.detail, &scope.only) {
         (Detail::Lives, _) => return Err(CallError::NoService),

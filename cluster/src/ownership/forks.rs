@@ -5,7 +5,7 @@
 //! ancestor's history between the two. Splits are compared by nonce, so this needs no record of the ancestor, and a reused
 //! ID cannot mislead it.
 
-use crate::split::nonce::is_of_later_life;
+use crate::nonce::is_of_later_life;
 use crate::survey::Links;
 use longboat_raft::{GroupId, Index};
 use longboat_rsm::lineage::{Lineage, PRIOR_SPLITS_MAX};
@@ -82,11 +82,6 @@ pub fn among<'a>(lineages: impl Iterator<Item = (GroupId, &'a Lineage)>) -> Vec<
     let mut forks = Forks::default();
     all.iter().for_each(|(group, links)| forks.add(*group, links));
     forks.list().collect()
-}
-
-/// Whether the group descends from a split by a restored or recovered one.
-pub(crate) fn may_be_forked(lineage: &Lineage) -> bool {
-    lineage.ancestors().any(|split| is_of_later_life(split.nonce))
 }
 
 /// The splits with nonces that led to a group. A range has none here, since its descriptor decides.

@@ -77,7 +77,7 @@ pub struct FenceReports {
 impl FenceReports {
     /// The latest reports. Does not block.
     pub fn of(node: &Node) -> Self {
-        node.controller.fence_reports.lock().clone()
+        node.fence_reports.lock().clone()
     }
 
     /// Whether a peer has fenced the host.
@@ -115,7 +115,7 @@ impl Method for ListReports {
     type Reply = Vec<(HostId, Fence)>;
 }
 
-pub(super) fn serve(node: &Arc<Node>) {
+pub(crate) fn serve(node: &Arc<Node>) {
     check::serve(node);
     node.serve(|node, ListReports { except }, _| async move {
         let (reporters, mut listed) = (FenceReports::of(&node).reporters, BTreeSet::new());
@@ -124,7 +124,7 @@ pub(super) fn serve(node: &Arc<Node>) {
 }
 
 /// Runs until the host closes. `was_empty` says that the host has opened without replicas.
-pub(super) async fn watch(node: Arc<Node>, was_empty: bool) {
+pub(crate) async fn watch(node: Arc<Node>, was_empty: bool) {
     let rpc = node.rpc();
     let (grace, patience) = (rpc.after(CONNECT_GRACE), rpc.after(START_PATIENCE));
     let (mut peers, mut recheck_at) = (Peers::default(), rpc.after(node.timing().survey_interval));
@@ -147,7 +147,7 @@ pub(super) async fn watch(node: Arc<Node>, was_empty: bool) {
         if let (None, Some(fenced)) = (before, &reports.fenced) {
             tracing::error!("{fenced}");
         }
-        *node.controller.fence_reports.lock() = reports;
+        *node.fence_reports.lock() = reports;
     }
 }
 

@@ -4,8 +4,8 @@
 //! proves nothing. A fence ends with the member's recorded removal, a later epoch, or the group's deletion.
 
 use crate::Node;
-use crate::placement::Inspect;
 use crate::rpc::{Method, Rpc};
+use crate::survey::Inspect;
 use crate::timing::CALL_TIMEOUT;
 use longboat_engine::calls::CallError;
 use longboat_engine::{HostShared, HostedReplica, HostedState};

@@ -2,8 +2,9 @@
 
 use super::REQUEST_TIMEOUT;
 use crate::catalog::{Catalog, Contents, GroupRecord, GroupState};
+use crate::identity::Departures;
 use crate::ownership::RangeVersion;
-use crate::survey::{Consult, Departures, Detail, Links, Report, Scope, Selection, Survey, Trace};
+use crate::survey::{Consult, Detail, Links, Report, Scope, Selection, Survey, Trace};
 use crate::{ClusterError, Node};
 use longboat_engine::calls::CallError;
 use longboat_engine::config::FIRST_EPOCH;
@@ -14,15 +15,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 #[derive(Default)]
-pub(super) struct Census {
-    pub(super) catalog: Option<Contents>,
+pub(crate) struct Census {
+    pub(crate) catalog: Option<Contents>,
     /// The hosts that have answered.
-    pub(super) offers: BTreeMap<HostId, Report>,
+    pub(crate) offers: BTreeMap<HostId, Report>,
     /// The hosts that have not, and those whose build lacks the request.
-    pub(super) unreachable: BTreeSet<HostId>,
-    pub(super) older: BTreeSet<HostId>,
-    pub(super) departures: Departures,
-    pub(super) timeline: TimelineId,
+    pub(crate) unreachable: BTreeSet<HostId>,
+    pub(crate) older: BTreeSet<HostId>,
+    pub(crate) departures: Departures,
+    pub(crate) timeline: TimelineId,
     traces: BTreeMap<GroupId, BTreeMap<HostId, Trace>>,
     /// The last epoch that a recovery has chosen for each group, also as the child of another.
     ordered: BTreeMap<GroupId, GroupEpoch>,
@@ -32,15 +33,15 @@ pub(super) struct Census {
 
 /// A replica with the state of a life that nothing has ended.
 #[derive(Clone, Copy)]
-pub(super) struct Holder<'a> {
-    pub(super) host: HostId,
-    pub(super) replica: &'a HostedReplica,
-    pub(super) trace: &'a Trace,
+pub(crate) struct Holder<'a> {
+    pub(crate) host: HostId,
+    pub(crate) replica: &'a HostedReplica,
+    pub(crate) trace: &'a Trace,
 }
 
 impl Holder<'_> {
     /// Whether the replica has stopped for good, because its host knows of a later life.
-    pub(super) fn has_ended(self) -> bool {
+    pub(crate) fn has_ended(self) -> bool {
         let ends = |order: &EpochOrder| !order.has_replica() && order.epoch > self.replica.epoch;
         self.replica.state != HostedState::Running && self.trace.order.as_ref().is_some_and(ends)
     }
@@ -48,7 +49,7 @@ impl Holder<'_> {
 
 impl Census {
     /// Asks the catalog, and every host that is neither retired nor lost.
-    pub(super) async fn take(node: &Arc<Node>, catalog: Option<&Catalog>) -> Result<Self, ClusterError> {
+    pub(crate) async fn take(node: &Arc<Node>, catalog: Option<&Catalog>) -> Result<Self, ClusterError> {
         let mut contents = match catalog {
             Some(catalog) => Some(catalog.contents(REQUEST_TIMEOUT).await?),
             None => None,
@@ -74,7 +75,7 @@ impl Census {
     }
 
     /// Asks these hosts, about all groups or `only` some.
-    pub(super) async fn of_hosts(
+    pub(crate) async fn of_hosts(
         node: &Arc<Node>,
         hosts: BTreeSet<HostId>,
         only: Option<&BTreeSet<GroupId>>,
@@ -112,7 +113,7 @@ impl Census {
     }
 
     /// Fails unless every host has answered.
-    pub(super) fn complete(self) -> Result<Self, ClusterError> {
+    pub(crate) fn complete(self) -> Result<Self, ClusterError> {
         if let Some(host) = self.older.first() {
             Err(ClusterError::OlderBuild(*host))
         } else if self.unreachable.is_empty() {
@@ -123,7 +124,7 @@ impl Census {
     }
 
     /// Becomes what it would be after the deletion of a group.
-    pub(super) fn assume_deleted(&mut self, group: GroupId) {
+    pub(crate) fn assume_deleted(&mut self, group: GroupId) {
         self.traces.get_mut(&group).into_iter().flatten().for_each(|(_, trace)| trace.assume_deleted());
         if let Some(record) = self.catalog.as_mut().and_then(|catalog| catalog.groups.get_mut(&group)) {
             record.state = GroupState::Deleted;
@@ -131,59 +132,59 @@ impl Census {
     }
 
     /// The lineages of the group's replicas.
-    pub(super) fn lineages(&self, group: GroupId) -> impl Iterator<Item = &Links> {
+    pub(crate) fn lineages(&self, group: GroupId) -> impl Iterator<Item = &Links> {
         self.holders(group).into_iter().filter_map(|holder| holder.trace.links.as_ref())
     }
 
     /// How many of the group's recorded hosts have not answered, and how many voters it has.
-    pub(super) fn silent_voters(&self, group: GroupId) -> Option<(usize, usize)> {
+    pub(crate) fn silent_voters(&self, group: GroupId) -> Option<(usize, usize)> {
         let record = self.record(group)?;
         let silent = record.hosts.iter().filter(|host| self.unreachable.contains(host)).count();
         Some((silent, record.former_voters().map_or(record.hosts.len(), usize::from).min(record.hosts.len())))
     }
 
     /// Whether a host that has answered knows of a catalog.
-    pub(super) fn has_catalog(&self) -> bool {
+    pub(crate) fn has_catalog(&self) -> bool {
         self.offers.values().any(|offer| offer.setup.has_catalog)
     }
 
     /// The groups that a host or the catalog knows.
-    pub(super) fn groups(&self) -> BTreeSet<GroupId> {
+    pub(crate) fn groups(&self) -> BTreeSet<GroupId> {
         self.traces.keys().chain(self.catalog.iter().flat_map(|catalog| catalog.groups.keys())).copied().collect()
     }
 
-    pub(super) fn record(&self, group: GroupId) -> Option<&GroupRecord> {
+    pub(crate) fn record(&self, group: GroupId) -> Option<&GroupRecord> {
         self.catalog.as_ref()?.groups.get(&group)
     }
 
     /// The group's record, if it is that of this life.
-    pub(super) fn record_of(&self, life: GroupIdentity) -> Option<&GroupRecord> {
+    pub(crate) fn record_of(&self, life: GroupIdentity) -> Option<&GroupRecord> {
         let record = self.record(life.group).filter(|record| !record.is_displaced());
         record.filter(|record| life.relation_to(record.identity(life.group)) == Relation::Same)
     }
 
-    pub(super) fn traces(&self, group: GroupId) -> impl Iterator<Item = (HostId, &Trace)> {
+    pub(crate) fn traces(&self, group: GroupId) -> impl Iterator<Item = (HostId, &Trace)> {
         self.traces.get(&group).into_iter().flatten().map(|(host, trace)| (*host, trace))
     }
 
-    pub(super) fn replicas(&self, group: GroupId) -> impl Iterator<Item = Holder<'_>> {
+    pub(crate) fn replicas(&self, group: GroupId) -> impl Iterator<Item = Holder<'_>> {
         self.traces(group).filter_map(|(host, trace)| Some(Holder { host, replica: trace.replica.as_ref()?, trace }))
     }
 
     /// The hosts that have state of any life of the group.
-    pub(super) fn hosts_with_state(&self, group: GroupId) -> BTreeSet<HostId> {
+    pub(crate) fn hosts_with_state(&self, group: GroupId) -> BTreeSet<HostId> {
         self.replicas(group).filter(|holder| has_state(holder.replica)).map(|holder| holder.host).collect()
     }
 
     /// The latest epoch that a recovery or a restore has begun for the group, or in which it has ended the earlier ones.
-    pub(super) fn begun_epoch(&self, group: GroupId) -> GroupEpoch {
+    pub(crate) fn begun_epoch(&self, group: GroupId) -> GroupEpoch {
         let ordered = self.traces(group).filter_map(|(_, trace)| Some(trace.order.as_ref()?.epoch));
         let checked = self.replicas(group).filter(|holder| has_state(holder.replica) && !holder.trace.is_unchecked);
         ordered.chain(checked.map(|holder| holder.replica.epoch)).fold(FIRST_EPOCH, GroupEpoch::max)
     }
 
     /// The group's replicas with state, in its latest epoch that has any. An admitted life goes before any other.
-    pub(super) fn holders(&self, group: GroupId) -> Vec<Holder<'_>> {
+    pub(crate) fn holders(&self, group: GroupId) -> Vec<Holder<'_>> {
         let all = self.replicas(group);
         let mut holders = Vec::from_iter(all.filter(|holder| has_state(holder.replica) && self.counts(*holder)));
         let best = holders.iter().map(|holder| (self.is_admitted(*holder), holder.replica.epoch)).max();
@@ -193,29 +194,29 @@ impl Census {
 
     /// Whether the replica's life has passed the checks of a restore, or needed none. Without a catalog, other lives have
     /// holders too: they can stand in a group's way, but prove nothing for it.
-    pub(super) fn is_admitted(&self, Holder { replica, trace, .. }: Holder<'_>) -> bool {
+    pub(crate) fn is_admitted(&self, Holder { replica, trace, .. }: Holder<'_>) -> bool {
         !trace.is_unchecked || self.record_of(replica.identity()).is_some()
     }
 
     /// Whether the group exists, but no replica of its present life runs with its state.
-    pub(super) fn is_silent(&self, group: GroupId) -> bool {
+    pub(crate) fn is_silent(&self, group: GroupId) -> bool {
         self.exists(group) && !self.current_holders(group).iter().any(|holder| holder.trace.is_loaded)
     }
 
     /// The latest descriptor that a holder has.
-    pub(super) fn descriptor(&self, group: GroupId) -> Option<&RangeDescriptor> {
+    pub(crate) fn descriptor(&self, group: GroupId) -> Option<&RangeDescriptor> {
         let described = self.holders(group).into_iter().filter_map(|holder| holder.trace.links.as_ref()?.keys.as_ref());
         described.max_by_key(|keys| keys.generation)
     }
 
     /// The version of that descriptor.
-    pub(super) fn version(&self, group: GroupId) -> Option<RangeVersion> {
+    pub(crate) fn version(&self, group: GroupId) -> Option<RangeVersion> {
         let epoch = self.holders(group).first()?.replica.epoch;
         Some(RangeVersion { epoch, generation: self.descriptor(group)?.generation })
     }
 
     /// The holders that can speak for the group: none if the catalog records a life that has replaced theirs.
-    pub(super) fn current_holders(&self, group: GroupId) -> Vec<Holder<'_>> {
+    pub(crate) fn current_holders(&self, group: GroupId) -> Vec<Holder<'_>> {
         let (mut holders, recorded) = (self.holders(group), self.record(group).map(|record| record.identity(group)));
         let relation = |holder: &Holder<'_>| recorded.map(|recorded| holder.replica.identity().relation_to(recorded));
         holders.retain(|holder| matches!(relation(holder), None | Some(Relation::Same | Relation::Supersedes)));
@@ -223,13 +224,13 @@ impl Census {
     }
 
     /// The replicas of this life that know their members.
-    pub(super) fn fellows(&self, life: GroupIdentity) -> impl Iterator<Item = Holder<'_>> {
+    pub(crate) fn fellows(&self, life: GroupIdentity) -> impl Iterator<Item = Holder<'_>> {
         let members = self.replicas(life.group).filter(|holder| !holder.replica.is_blank());
         members.filter(move |holder| holder.replica.identity().relation_to(life) == Relation::Same)
     }
 
     /// The replicas of the group's other lives, if the hosts that have answered leave such a life a quorum.
-    pub(super) fn rivals(&self, life: GroupIdentity) -> Vec<Holder<'_>> {
+    pub(crate) fn rivals(&self, life: GroupIdentity) -> Vec<Holder<'_>> {
         let all = self.replicas(life.group).filter(|holder| !holder.has_ended());
         let is_of = |holder: &Holder<'_>, life| holder.replica.identity().relation_to(life) == Relation::Same;
         let others = Vec::from_iter(all.filter(|holder| !is_of(holder, life) && self.counts(*holder)));
@@ -245,14 +246,14 @@ impl Census {
     }
 
     /// The hosts with the state of an earlier life that nothing has ended, whether or not that has a quorum.
-    pub(super) fn predecessors(&self, life: GroupIdentity) -> impl Iterator<Item = HostId> + '_ {
+    pub(crate) fn predecessors(&self, life: GroupIdentity) -> impl Iterator<Item = HostId> + '_ {
         let earlier = self.replicas(life.group).filter(move |holder| holder.replica.epoch < life.epoch());
         let kept = earlier.filter(|holder| has_state(holder.replica) && !holder.has_ended() && self.counts(*holder));
         kept.filter(|holder| !holder.trace.is_unchecked).map(|holder| holder.host)
     }
 
     /// The hosts that have not answered, and on which the catalog places another life of the group.
-    pub(super) fn silent_rivals(&self, life: GroupIdentity) -> impl Iterator<Item = HostId> + '_ {
+    pub(crate) fn silent_rivals(&self, life: GroupIdentity) -> impl Iterator<Item = HostId> + '_ {
         let record = self.record(life.group).filter(|record| !record.is_deleted());
         let other = record.filter(|record| life.relation_to(record.identity(life.group)) != Relation::Same);
         other.into_iter().flat_map(|record| record.hosts.iter().copied()).filter(|host| self.unreachable.contains(host))
@@ -273,7 +274,7 @@ impl Census {
 
     /// Whether the group has a holder, is being split off, or may be on a host that has not answered. A recorded child
     /// that no host has reported may be on any.
-    pub(super) fn exists(&self, group: GroupId) -> bool {
+    pub(crate) fn exists(&self, group: GroupId) -> bool {
         let record = self.record(group).filter(|record| !record.is_deleted() && !record.is_displaced());
         let is_unreported = |record: &GroupRecord| record.parent.is_some() && record.hosts.is_empty();
         !self.holders(group).is_empty()
@@ -282,13 +283,13 @@ impl Census {
             || record.is_some_and(|record| record.hosts.iter().any(|host| self.unreachable.contains(host)))
     }
 
-    pub(super) fn is_being_created(&self, group: GroupId) -> bool {
+    pub(crate) fn is_being_created(&self, group: GroupId) -> bool {
         self.record(group).is_some_and(|record| record.state == GroupState::Creating)
     }
 
     /// The children that the group's replicas have begun to split off, and that have been neither seen nor deleted. A
     /// restart can finish such a split.
-    pub(super) fn unborn_children(&self, group: GroupId, is_range: bool) -> impl Iterator<Item = GroupId> {
+    pub(crate) fn unborn_children(&self, group: GroupId, is_range: bool) -> impl Iterator<Item = GroupId> {
         let is_unborn = move |child: &GroupId| {
             let is_seen = |trace: &Trace| {
                 trace.deleted.is_some() || trace.replica.as_ref().is_some_and(|replica| !replica.is_blank())
@@ -302,23 +303,23 @@ impl Census {
     }
 
     /// The last epoch that a recovery has chosen for the group, even if it was interrupted before that began.
-    pub(super) fn ordered_epoch(&self, group: GroupId) -> Option<GroupEpoch> {
+    pub(crate) fn ordered_epoch(&self, group: GroupId) -> Option<GroupEpoch> {
         self.ordered.get(&group).copied()
     }
 
     /// The factory of the group's replicas, or else of its record.
-    pub(super) fn factory(&self, group: GroupId) -> Option<&str> {
+    pub(crate) fn factory(&self, group: GroupId) -> Option<&str> {
         let own = self.traces(group).find_map(|(_, trace)| trace.replica.as_ref()?.machine.as_deref());
         own.or_else(|| self.record(group)?.factory.as_deref())
     }
 
     /// Whether the group is a range that merges, and so checks its keys in each new epoch.
-    pub(super) fn merges(&self, group: GroupId) -> bool {
+    pub(crate) fn merges(&self, group: GroupId) -> bool {
         self.factory(group).is_some_and(|factory| self.merging.iter().any(|name| name == factory))
     }
 
     /// The last epoch that the group may have used.
-    pub(super) fn last_epoch(&self, group: GroupId) -> GroupEpoch {
+    pub(crate) fn last_epoch(&self, group: GroupId) -> GroupEpoch {
         let used = self.traces(group).flat_map(|(_, trace)| {
             let deleted = trace.deleted.as_ref().map(|deleted| History(deleted.history).epoch());
             let ordered = trace.order.as_ref().map(EpochOrder::used_epoch);

@@ -14,16 +14,18 @@
 //!   record after its intent: one of the two sees the other.
 //! - A life begins once. A replica that comes after that may be a copy on an emptied disk, so it waits for a leader.
 
-use super::ancestors::{self, KeepAncestors};
-use super::census::{Census, Holder};
-use super::ownership::Family;
-use super::service::{End, Revive};
-use super::unchecked::{REFUSED, SOURCE_BACKUPS, SOURCES, SourceBackup, TOGETHER, UNCHECKED};
-use super::{OnlineRestoreError, REQUEST_TIMEOUT, turn};
-use crate::catalog::{Catalog, ClusterId, Command, GroupRecord};
-use crate::survey::{Condition, Consult, Scope, Selection, Survey, loaded};
+use super::unchecked::{REFUSED, SOURCE_BACKUPS, SOURCES, TOGETHER, UNCHECKED};
+use crate::catalog::{Catalog, Command, GroupRecord};
+use crate::epochs::REQUEST_TIMEOUT;
+use crate::epochs::ancestors::{self, KeepAncestors};
+use crate::epochs::census::{Census, Holder};
+use crate::identity::ClusterId;
+use crate::restore::lineage::Family;
+use crate::restore::service::{End, Revive};
+use crate::restore::source::SourceBackup;
+use crate::restore::{OnlineRestoreError, turn};
+use crate::survey::{Condition, Consult, Scope, Selection, StrayReason, Survey, loaded};
 use crate::timing::CONNECT_GRACE;
-use crate::upkeep::StrayReason;
 use crate::{ClusterError, Node};
 use longboat_engine::{AdminRequest, HostShared, HostedReplica, PeerFile};
 use longboat_raft::quorum::is_blocked;
@@ -62,7 +64,7 @@ impl Refusals {
     /// Whether the group's replica was refused, and still waits.
     pub(crate) fn is_refused(&self, host: &HostShared, group: GroupId) -> bool {
         let is_listed = self.refused.lock().contains(&group);
-        is_listed && is_waiting(host, group)
+        is_listed && host.registry.unchecked.contains(group)
     }
 
     /// The groups that wait because too few of their members have the restore, or may: no check runs while the catalog
@@ -79,7 +81,7 @@ impl Refusals {
         let mut groups =
             BTreeMap::from_iter(self.held.lock().iter().map(|group| (*group, StrayReason::RestoreWaiting)));
         groups.extend(self.refused.lock().iter().map(|group| (*group, StrayReason::RestoreRefused)));
-        groups.retain(|group, _| is_waiting(host, *group));
+        groups.retain(|group, _| host.registry.unchecked.contains(*group));
         groups.into_iter().filter_map(|(group, reason)| Some((host.hosted_replica(group)?, reason))).collect()
     }
 }
@@ -238,17 +240,6 @@ pub fn start(node: &Arc<Node>, file: PeerFile, introduction: Introduction) -> io
     let admission = Admission { node: Arc::clone(node), file, listed, provenance, grace, grace_alone, has_seeds, told };
     node.spawn(admission.run());
     Ok(())
-}
-
-/// Whether the group's replica is unchecked, and has not heard from a leader, who would have passed the checks.
-pub(crate) fn is_waiting(host: &HostShared, group: GroupId) -> bool {
-    host.registry.unchecked.contains(group)
-}
-
-/// Whether an unchecked replica has a member on that host.
-pub(crate) fn has_waiting_member(host: &HostShared, on: HostId) -> bool {
-    let mut memberships = host.registry.unchecked.groups().into_iter().filter_map(|it| host.registry.membership(it));
-    memberships.any(|(_, members)| members.hosts.values().any(|member| member.host == on))
 }
 
 impl Admission {
@@ -607,7 +598,7 @@ fn judge(node: &Node, census: &Census, provenance: &Provenance) -> Findings {
             }
             None => {}
         }
-        let mut record = crate::upkeep::describe(host, replica);
+        let mut record = crate::survey::describe(host, replica);
         let is_witness = replica.membership.is_witness(replica.replica);
         if !(is_witness && together.contains(&group)) {
             // A witness knows no keys, so it waits for a leader.

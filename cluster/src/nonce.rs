@@ -4,12 +4,12 @@
 
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::group::GroupShared;
-use longboat_rsm::lineage::NONCE_LEVEL;
+use longboat_rsm::lineage::{Lineage, NONCE_LEVEL};
 
 const LATER_LIFE: u32 = 1 << 31;
 
 /// Zero, if the feature level has no nonces.
-pub(super) fn draw(parent: &GroupShared) -> u32 {
+pub(crate) fn draw(parent: &GroupShared) -> u32 {
     if parent.host.finalized_level() < NONCE_LEVEL {
         return 0;
     }
@@ -19,4 +19,9 @@ pub(super) fn draw(parent: &GroupShared) -> u32 {
 
 pub(crate) fn is_of_later_life(nonce: u32) -> bool {
     nonce & LATER_LIFE != 0
+}
+
+/// Whether the group descends from a split by a restored or recovered one.
+pub(crate) fn may_be_forked(lineage: &Lineage) -> bool {
+    lineage.ancestors().any(|split| is_of_later_life(split.nonce))
 }

@@ -1,51 +1,28 @@
-//! The lists of a data directory about the groups that were restored there offline. Older builds ignore them.
+//! What the checks of a restore need to know of its backup.
 
-use crate::backup::envelope::{self, FILE_BYTES_MAX};
 use crate::backup::{BackupGroup, BackupManifest, ClusterManifest};
-use crate::catalog::ClusterId;
-use longboat_engine::{PeerFile, TimelineId};
+use longboat_engine::TimelineId;
 use longboat_raft::{GroupEpoch, GroupId};
 use longboat_rsm::lineage::{Lineage, SplitParent};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
-use std::marker::PhantomData;
-
-const MAGIC: &str = "longboat-unchecked";
-const VERSION: u32 = 1;
-
-/// The groups that have yet to be checked. The next two lists and the sources count only for these.
-pub const UNCHECKED: List = List("unchecked", PhantomData);
-/// Those that a check has refused.
-pub const REFUSED: List = List("refused", PhantomData);
-/// Those that came with all their relatives, so that they need not wait for those to start.
-pub const TOGETHER: List = List("together", PhantomData);
-/// The groups that the restore of a whole cluster has skipped, until all hosts have said which of their lives are over.
-pub const KEPT: List = List("kept", PhantomData);
-/// The groups from which restored ones descend. Their IDs stay used.
-pub const ANCESTORS: List = List("ancestors", PhantomData);
-/// The cluster whose backup each came from, if the data directory had none to compare it with.
-pub const SOURCES: List<(GroupId, ClusterId)> = List("sources", PhantomData);
-/// The backups that they came from.
-pub const SOURCE_BACKUPS: List<SourceBackup> = List("source-backups", PhantomData);
 
 /// What the check of restored groups needs to know of their backup, which may be out of reach by then.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SourceBackup {
     /// The groups that were restored from it.
-    pub(super) groups: BTreeSet<GroupId>,
+    pub(crate) groups: BTreeSet<GroupId>,
     timeline: TimelineMark,
     /// The epochs of the exports that it proves to have existed side by side.
-    pub(super) epochs: BTreeMap<GroupId, GroupEpoch>,
+    pub(crate) epochs: BTreeMap<GroupId, GroupEpoch>,
     /// The nonces of the splits that created those groups and their ancestors, as far as they were read.
-    pub(super) nonces: BTreeMap<GroupId, u32>,
+    pub(crate) nonces: BTreeMap<GroupId, u32>,
     /// The groups that a host's backup has left to those of other hosts.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub(super) elsewhere: BTreeSet<GroupId>,
+    pub(crate) elsewhere: BTreeSet<GroupId>,
     /// The restore has named neither groups nor new members, so it must replace no life that other hosts have.
     #[serde(default)]
-    pub(super) yields: bool,
+    pub(crate) yields: bool,
 }
 
 /// The number in a manifest that counts from the ID of its timeline.
@@ -100,7 +77,7 @@ impl SourceBackup {
     }
 
     /// Whether it was taken on this timeline.
-    pub(super) fn is_of(&self, timeline: TimelineId) -> bool {
+    pub(crate) fn is_of(&self, timeline: TimelineId) -> bool {
         match self.timeline {
             TimelineMark::BackupId(_) if timeline == TimelineId::ZERO => true,
             TimelineMark::BackupId(mark) | TimelineMark::Operations(mark) => ClusterManifest::counts_on(mark, timeline),
@@ -119,51 +96,19 @@ pub fn disowned(manifest: &BackupManifest, lineages: &BTreeMap<GroupId, Lineage>
     lineages.iter().filter_map(|(&group, own)| Some((group, own.descent(group).find(is_undone)?.0.parent))).collect()
 }
 
-/// A file that lists groups.
-#[derive(Clone, Copy, Debug)]
-pub struct List<T = GroupId>(&'static str, PhantomData<T>);
-
-impl List {
-    /// Every list of mere IDs.
-    pub const ALL: [Self; 5] = [ANCESTORS, KEPT, REFUSED, TOGETHER, UNCHECKED];
-}
-
-impl<T: Ord + Serialize + DeserializeOwned> List<T> {
-    /// Reads the list, which is empty if there is no file.
-    ///
-    /// # Errors
-    /// If the file is unreadable or corrupt.
-    pub fn read(&self, file: &PeerFile) -> io::Result<BTreeSet<T>> {
-        let Some(bytes) = file.read_bytes(self.0, FILE_BYTES_MAX)? else { return Ok(BTreeSet::new()) };
-        envelope::decode(MAGIC, VERSION, &bytes).map(|(_, groups)| groups).map_err(|why| self.invalid(file, &why))
-    }
-
-    /// Replaces the list durably. A directory that never had one gets no file for an empty list.
-    ///
-    /// # Errors
-    /// If the file cannot be written.
-    pub fn write(&self, file: &PeerFile, groups: &BTreeSet<T>) -> io::Result<()> {
-        if self.read(file).is_ok_and(|earlier| earlier == *groups) {
-            return Ok(());
-        }
-        file.write(self.0, &envelope::encode(MAGIC, VERSION, groups).map_err(|why| self.invalid(file, &why))?)
-    }
-
-    fn invalid(&self, file: &PeerFile, why: &str) -> io::Error {
-        io::Error::new(io::ErrorKind::InvalidData, format!("{}: {why}", file.path(self.0).display()))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::epochs::List;
+    use longboat_engine::PeerFile;
     use std::path::Path;
     use std::sync::Arc;
 
     #[test]
     fn a_stored_list_of_source_backups_is_read() {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
-        let items = SOURCE_BACKUPS.read(&PeerFile::new(Arc::new(longboat_io::RealDisk), &dir)).expect("is intact");
+        let list = List::<SourceBackup>::new("source-backups");
+        let items = list.read(&PeerFile::new(Arc::new(longboat_io::RealDisk), &dir)).expect("is intact");
         let source = |group, timeline| SourceBackup {
             groups: [GroupId(group)].into(),
             timeline,

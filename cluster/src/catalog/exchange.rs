@@ -1,10 +1,7 @@
-//! The `cluster` file, which names the catalog, and how hosts pass its record on.
-//!
-//! A record is *proposed* while an initialization builds its catalog, and *established* once that is complete. Only an
-//! established one is used.
+//! How hosts pass the [cluster record](crate::identity) on.
 //!
 //! Invariants:
-//! - Both only move to higher generations, and are durable before they take effect.
+//! - Proposed and established records only move to higher generations, and are durable before they take effect.
 //! - A host that has a record stays on its timeline.
 //! - A host with ranges takes the record of a rebuilt catalog only if it has taken part in the rebuild, or may rejoin.
 //! - A host that joins a missed rebuild unasked forgets its deletions of later epochs, which may have been used again.
@@ -15,189 +12,22 @@
 //!   own, and another one may name a group that was created alike on other directories.
 
 use super::{BRIEF_TIMEOUT, Catalog, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
+use crate::identity::{ClusterRecord, LEVEL, Stored};
 use crate::rpc::Method;
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
-use longboat_engine::state::peers::timeline::CatalogId;
 use longboat_engine::state::registry::placement_file::PlacementFile;
 use longboat_engine::{HostShared, PeerFile, TimelineId};
-use longboat_raft::{GroupEpoch, GroupId, HostId, StoreId, crc::crc32c};
+use longboat_raft::{GroupId, HostId, StoreId};
 use parking_lot::{Mutex, RwLock};
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, io};
 
-const FILE: &str = "cluster";
-const MAGIC: &[u8; 8] = b"LBCLUST1";
-const FILE_BYTES_MAX: u64 = 4096;
-/// The feature level of the file, and of the catalog.
-pub(crate) const LEVEL: u32 = 2;
-/// The epochs that an online restore leaves to each earlier generation.
-const EPOCHS_PER_GENERATION: u64 = 1000;
-/// The limit for all of them together. The result fits in a signed 16-bit number.
-const EARLIER_EPOCHS_MAX: u64 = 30_000;
 /// How long a host that is not suspected has to connect.
 const CONNECT_GRACE: Duration = Duration::from_secs(2);
-
-/// The random ID that a cluster gets when it is initialized. Restores and rebuilds keep it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ClusterId(pub u128);
-
-impl fmt::Display for ClusterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
-    }
-}
-
-impl Serialize for ClusterId {
-    fn serialize<S: Serializer>(&self, serializer: S) -> std::result::Result<S::Ok, S::Error> {
-        serializer.serialize_str(&self.to_string())
-    }
-}
-
-impl<'de> Deserialize<'de> for ClusterId {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Self, D::Error> {
-        u128::from_str_radix(&String::deserialize(deserializer)?, 16).map(Self).map_err(serde::de::Error::custom)
-    }
-}
-
-/// Identifies a cluster and its catalog.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct ClusterRecord {
-    /// The cluster.
-    pub cluster: ClusterId,
-    /// Orders the cluster's catalogs. A rebuild or a restore raises it.
-    pub generation: u64,
-    /// The catalog's group.
-    pub group: GroupId,
-}
-
-impl ClusterRecord {
-    /// The record of a cluster that is restored from a backup with this one.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn restored(self) -> Self {
-        Self { generation: self.generation.saturating_add(1), ..self }
-    }
-
-    pub(crate) fn id(self) -> CatalogId {
-        CatalogId { cluster: self.cluster.0, generation: self.generation, group: self.group }
-    }
-
-    /// The last epoch that a group is assumed to have used under earlier catalogs, on hosts that this one may not know.
-    pub(crate) fn last_earlier_epoch(self) -> GroupEpoch {
-        GroupEpoch(self.generation.saturating_sub(1).saturating_mul(EPOCHS_PER_GENERATION).min(EARLIER_EPOCHS_MAX))
-    }
-
-    /// Fails, and stops the host, if that has ranges and this catalog of `peer` was built without it.
-    pub(crate) fn check_includes(self, host: &HostShared, peer: HostId) -> Result<()> {
-        if host.hear_of_catalog(peer, self.id()) { Err(ClusterError::Unreachable(host.config.host)) } else { Ok(()) }
-    }
-
-    /// Whether the two are different catalogs of one cluster.
-    pub(crate) fn is_rival_of(self, other: Self) -> bool {
-        self.cluster == other.cluster && self.group != other.group
-    }
-
-    /// A rebuild raises the generation too, but gives the catalog another group.
-    fn is_restored_from(self, earlier: Self) -> bool {
-        self.generation > earlier.generation && self.group == earlier.group
-    }
-}
-
-/// A catalog that is being built, and the store of its first voter.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Proposal {
-    pub(crate) record: ClusterRecord,
-    pub(crate) first: (HostId, StoreId),
-}
-
-/// The file's body.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Stored {
-    pub(crate) established: Option<ClusterRecord>,
-    pub(crate) proposed: Option<Proposal>,
-}
-
-impl Stored {
-    fn records(self) -> impl Iterator<Item = ClusterRecord> {
-        self.established.into_iter().chain(self.proposed.map(|proposal| proposal.record))
-    }
-
-    fn names(self, catalog: GroupId) -> bool {
-        self.records().any(|record| record.group == catalog)
-    }
-
-    pub(crate) fn generation(&self) -> u64 {
-        self.records().map(|record| record.generation).max().unwrap_or(0)
-    }
-
-    /// Keeps the host on its timeline. Returns false if it is leaving the one that these records are from.
-    fn bind(self, host: &HostShared) -> bool {
-        self.records().all(|record| host.stores.timeline.bind(record.cluster.0))
-    }
-
-    /// Has the host keep these groups from the application, and stay with their cluster.
-    pub(crate) fn note_catalogs(&self, host: &HostShared) {
-        self.bind(host);
-        let proposed = self.proposed.map(|proposal| proposal.record.id());
-        host.stores.timeline.exclusion.note_catalogs(self.established.map(ClusterRecord::id), proposed);
-        self.records().for_each(|record| host.factories.note_catalog(record.group));
-    }
-
-    fn merged(mut self, offered: Self) -> Self {
-        let own = self.established;
-        let is_later =
-            |new: &ClusterRecord| own.is_none_or(|own| own.cluster == new.cluster && own.generation < new.generation);
-        self.established = offered.established.filter(is_later).or(own);
-        let proposed =
-            offered.proposed.filter(|new| is_later(&new.record) && new.record.generation > self.generation());
-        let is_open = |open: &Proposal| self.established.is_none_or(|done| done.generation < open.record.generation);
-        Self { proposed: proposed.or(self.proposed).filter(is_open), ..self }
-    }
-
-    fn read(file: &PeerFile) -> io::Result<Self> {
-        let decode = |bytes: Vec<u8>| {
-            let (sum, body) = bytes.strip_prefix(MAGIC)?.split_first_chunk()?;
-            postcard::from_bytes(body).ok().filter(|_| crc32c(0, body) == u32::from_le_bytes(*sum))
-        };
-        let path = file.path(FILE);
-        let stored = match file.read_bytes(FILE, FILE_BYTES_MAX) {
-            Ok(bytes) => bytes.map_or(Some(Self::default()), decode),
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
-            Err(error) => return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display()))),
-        };
-        let remedy = "is corrupt or has an unknown version; if the directory has ranges, and the catalog was rebuilt since \
-            it last served, see \"A host has missed a rebuild\" in docs/operate/lost-quorum.md; otherwise delete it, and the \
-            host copies it from another";
-        stored.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, format!("{} {remedy}", path.display())))
-    }
-
-    fn write(&self, file: &PeerFile) -> io::Result<()> {
-        let body = crate::rpc::encode(Vec::new(), self);
-        let written = file.write(FILE, &[&MAGIC[..], &crc32c(0, &body).to_le_bytes(), &body].concat());
-        written.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", file.path(FILE).display())))
-    }
-}
-
-/// Reads the record in a data directory.
-///
-/// # Errors
-/// If the file is unreadable or corrupt.
-pub fn read_record(file: &PeerFile) -> io::Result<Option<ClusterRecord>> {
-    Ok(Stored::read(file)?.established)
-}
-
-/// Replaces the record in the data directory of a closed host.
-///
-/// # Errors
-/// If the file cannot be written.
-pub fn write_record(file: &PeerFile, record: &ClusterRecord) -> io::Result<()> {
-    Stored { established: Some(*record), proposed: None }.write(file)
-}
 
 /// The records of a running host.
 pub(crate) struct Records {

@@ -5,11 +5,11 @@
 //!
 //! Invariant: a kept replica does not campaign until every host has answered, is retired or was declared lost.
 
-use super::REQUEST_TIMEOUT;
-use super::census::{Census, Holder};
-use super::service::End;
 use super::unchecked::KEPT;
 use crate::catalog::{Command, GroupRecord};
+use crate::epochs::REQUEST_TIMEOUT;
+use crate::epochs::census::{Census, Holder};
+use crate::restore::service::End;
 use crate::timing::CONNECT_GRACE;
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;

@@ -6,8 +6,7 @@ pub(crate) mod verify;
 
 pub use rebalance::PendingRebalance;
 
-use crate::pending::pending_task;
-use crate::{ClusterError, Node};
+use crate::Node;
 use std::sync::Arc;
 
 /// Operates on the whole cluster, from any host. `NodeHost::cluster` returns it.
@@ -28,9 +27,4 @@ impl Cluster {
     pub fn node(&self) -> &Arc<Node> {
         &self.node
     }
-}
-
-pending_task! {
-    /// The result of an operation on a [`Cluster`]. `.await` it on any executor, or [`wait`](Self::wait).
-    PendingCluster, ClusterError
 }

@@ -1,14 +1,24 @@
 //! The groups that a partial restore has left out. The catalog has no record of them, so that they can be abandoned and
 //! created again.
 
-use super::service::Unrestored;
 use crate::catalog::{Catalog, Contents, GroupState};
+use crate::rpc::Method;
 use crate::survey::{CatalogAccess, Survey};
 use crate::{ClusterError, Node};
 use longboat_raft::{GroupId, HostId};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+
+/// Asks for the groups of a restored backup that got no replica on the host, unless it knows them to be deleted.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Unrestored;
+
+impl Method for Unrestored {
+    const ID: u8 = 64;
+    type Reply = Vec<GroupId>;
+}
 
 /// Those that no host of the survey has. It names none unless the catalog answers or, without one, every host does.
 pub(crate) async fn find(node: &Arc<Node>, survey: &Survey, timeout: Duration) -> BTreeSet<GroupId> {
@@ -30,12 +40,12 @@ pub(crate) async fn find(node: &Arc<Node>, survey: &Survey, timeout: Duration) -
 
 /// The groups that got no replica on one of these hosts. Every host of a restore lists those that it has left out, so
 /// one that answers is enough.
-pub(super) async fn listed(node: &Node, hosts: Vec<HostId>, timeout: Duration) -> BTreeSet<GroupId> {
+pub(crate) async fn listed(node: &Node, hosts: Vec<HostId>, timeout: Duration) -> BTreeSet<GroupId> {
     node.rpc().call_all(hosts, &Unrestored, timeout).all().await.into_values().flatten().flatten().collect()
 }
 
 /// Those of the `groups` that the catalog does not know to exist, or to have existed.
-pub(super) async fn unrecorded(
+pub(crate) async fn unrecorded(
     catalog: &Catalog,
     contents: &Contents,
     mut groups: BTreeSet<GroupId>,

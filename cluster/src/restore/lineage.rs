@@ -3,21 +3,21 @@
 //! An *owner* is a group that exists, or is about to be restored. Two owners have no key in common if
 //! - one descends from the other, and the ancestor's state has the split towards it; or
 //! - they descend from different children of one group, and one life of that group has made both splits. Their own states
-//!   [decide that](crate::forks). Records and backups do only where a state is gone, or lacks the prior splits.
+//!   [decide that](crate::ownership::forks). Records and backups do only where a state is gone, or lacks the prior splits.
 //!
 //! The existing groups satisfy this among themselves, so a restored one is compared only with its nearest relatives.
-//! A gone group is no owner, but it keeps its [claim](crate::claims). A restore ends that of a descendant whose keys it
+//! A gone group is no owner, but it keeps its [claim](crate::ownership::claims). A restore ends that of a descendant whose keys it
 //! takes, and is refused by any other.
 
 use super::OnlineRestoreError;
-use super::census::{Census, Holder};
+use super::source::SourceBackup;
 use super::spans::Spans;
-use super::unchecked::SourceBackup;
 use crate::backup::BackupManifest;
 use crate::catalog::GroupRecord;
-use crate::claims::{Branches, Claims};
-use crate::forks::Forks;
-use crate::split::nonce::is_of_later_life;
+use crate::epochs::census::{Census, Holder};
+use crate::nonce::is_of_later_life;
+use crate::ownership::claims::{Branches, Claims};
+use crate::ownership::forks::Forks;
 use crate::survey::Links;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::{EPOCH_MAX, TimelineId};
@@ -35,7 +35,7 @@ struct Source<'a> {
 }
 
 /// The splits among all groups that the cluster, the backup or a restored group knows.
-pub(super) struct Family<'a> {
+pub(crate) struct Family<'a> {
     census: &'a Census,
     /// That of an online restore.
     manifest: Option<&'a BackupManifest>,
@@ -66,7 +66,7 @@ pub(super) struct Family<'a> {
 }
 
 impl<'a> Family<'a> {
-    pub(super) fn new(
+    pub(crate) fn new(
         census: &'a Census,
         manifest: Option<&'a BackupManifest>,
         backups: &'a [SourceBackup],
@@ -206,7 +206,7 @@ impl<'a> Family<'a> {
     }
 
     /// Checks one of the restored groups. Returns the existing ancestor on whose state the answer rests, if there is one.
-    pub(super) fn check(&self, group: GroupId, factory: Option<&str>) -> Result<Option<GroupId>, OnlineRestoreError> {
+    pub(crate) fn check(&self, group: GroupId, factory: Option<&str>) -> Result<Option<GroupId>, OnlineRestoreError> {
         let own = &self.restored[&group];
         // First, since a caller may choose not to wait for a range's relatives.
         if own.keys.is_some() {
@@ -281,7 +281,7 @@ impl<'a> Family<'a> {
 
     /// For each restored group, the records that end the gone descendants whose keys it takes back. Ranges that merge
     /// need none: they do not serve while the catalog lists a gone one.
-    pub(super) fn displaced(&self) -> BTreeMap<GroupId, Vec<(GroupId, GroupRecord)>> {
+    pub(crate) fn displaced(&self) -> BTreeMap<GroupId, Vec<(GroupId, GroupRecord)>> {
         let (census, mut displaced) = (self.census, BTreeMap::<_, Vec<_>>::new());
         let is_owner = |group: GroupId| self.restored.contains_key(&group) || census.exists(group);
         let parent = |group: &GroupId| self.parents.get(group).map(|(parent, _)| *parent);

@@ -1,6 +1,9 @@
 //! The reasons why an operation on the whole cluster fails.
 
-use crate::placement::PlacementError;
+mod placement;
+
+pub use placement::PlacementError;
+
 use longboat_engine::calls::CallError;
 use longboat_raft::{GroupId, HostId};
 use serde::{Deserialize, Serialize};
