@@ -1,5 +1,6 @@
 //! Takes a snapshot of each replica that has come to rest. A restart replays the log after the last snapshot to rebuild the
-//! sessions, and an idle range would otherwise never get another.
+//! sessions, and an idle range would otherwise never get another. A snapshot also holds the backlog of the range's watches,
+//! whose space only the next one frees.
 
 use crate::machine::Space;
 use longboat::{GroupId, Index};
@@ -12,10 +13,12 @@ use std::time::Duration;
 const REST: Duration = Duration::from_secs(5);
 /// Fewer entries are cheaper to replay than a snapshot is to take.
 pub(crate) const ENTRIES_MIN: u64 = 256;
+/// A smaller backlog is not worth a snapshot.
+const BACKLOG_BYTES_MIN: u64 = 512 << 10;
 /// The most snapshots that are requested after one pause, so that those of clients and followers do not queue behind them.
 const SNAPSHOTS_MAX: usize = 256;
 
-/// Runs until the host closes. It has no timer while all replicas are at rest.
+/// Runs until the host closes. It has no timer while all replicas are at rest and have no large backlog.
 pub(crate) fn start(node: &Arc<Node>, space: Arc<Space>) {
     let own = Arc::clone(node);
     node.spawn(async move {
@@ -36,10 +39,15 @@ pub(crate) fn start(node: &Arc<Node>, space: Arc<Space>) {
                 if std::mem::replace(earlier, applied) != applied || snapshots == SNAPSHOTS_MAX {
                     return true;
                 }
-                let needs_snapshot = applied.0.saturating_sub(replica.published.snapshot().0) >= ENTRIES_MIN;
+                let entries = applied.0.saturating_sub(replica.published.snapshot().0);
+                let cursors = replica.cursors().map(|cursors| cursors.list()).unwrap_or_default();
+                let backlog_bytes = cursors.iter().map(|cursor| cursor.lag_bytes).max().unwrap_or(0);
+                let is_released = replica.published.snapshot_bytes() / 2 > backlog_bytes + BACKLOG_BYTES_MIN;
+                let needs_snapshot = entries >= ENTRIES_MIN || (entries > 0 && is_released);
                 snapshots += usize::from(needs_snapshot);
-                // A replica without a leader may have yet to replay its log.
-                (needs_snapshot && !space.snapshot(*group, None)) || applied < replica.published.last()
+                let is_refused = needs_snapshot && !space.snapshot(*group, None);
+                // A replica without a leader may have yet to replay its log. The release of a backlog notifies nobody.
+                is_refused || applied < replica.published.last() || backlog_bytes >= BACKLOG_BYTES_MIN
             });
             if own.sleep(REST).await.is_err() {
                 return;

@@ -109,7 +109,14 @@ pub(super) async fn update(
         return Err(RequestError::NotFinalized { waiting_for: None });
     }
     let entry = wire::encode_entry(shared.epoch(), name, update);
-    shared.enqueue_control(ControlKind::Cursor, &entry, deadline)?.await
+    match update {
+        Update::Create { .. } | Update::CreateOnce { .. } => {
+            shared.enqueue_control(ControlKind::Cursor, &entry, deadline)
+        }
+        // All others release changes, which take space in snapshots.
+        _ => shared.enqueue_control_deletion(ControlKind::Cursor, &entry, deadline),
+    }?
+    .await
 }
 
 async fn read(

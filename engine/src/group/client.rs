@@ -128,10 +128,7 @@ impl GroupShared {
         times: impl Into<RequestTimes>,
     ) -> Result<Parts<S::Output>, RequestError> {
         self.check_open()?;
-        if self.host.is_out_of_memory() {
-            return Err(RequestError::Busy);
-        }
-        self.host.budgets.disk().refuses_deletions().map_or(Ok(()), Err)?;
+        self.check_takes_deletions()?;
         self.enqueue_admitted::<S>(commands, ProposeOptions::default(), times.into(), true, |_| ())
     }
 
@@ -202,6 +199,14 @@ impl GroupShared {
         self.host.budgets.disk().refuses_commands().map_or(Ok(()), Err)
     }
 
+    /// The same, for entries that may use the upper half of the disk reserve.
+    pub(crate) fn check_takes_deletions(&self) -> Result<(), RequestError> {
+        if self.host.is_out_of_memory() {
+            return Err(RequestError::Busy);
+        }
+        self.host.budgets.disk().refuses_deletions().map_or(Ok(()), Err)
+    }
+
     /// Refuses commands and reads while the replica is overloaded. Administrative requests are exempt.
     #[inline]
     pub(crate) fn admit(&self, requests: usize) -> Result<(), RequestError> {
@@ -212,6 +217,7 @@ impl GroupShared {
     pub(crate) fn enqueue_alone<T: Send + 'static>(
         &self,
         deadline: Time,
+        deletes: bool,
         push: impl FnOnce(&mut RunBuilder, u64),
     ) -> Result<Pending<T>, RequestError> {
         let (pending, completion) = Pending::single();
@@ -233,7 +239,7 @@ impl GroupShared {
                 deadlines,
                 options: ProposeOptions::default(),
                 closed: true,
-                deletes: false,
+                deletes,
                 notifies: false,
                 is_repeat: false,
                 charge: QueueCharge::NONE,

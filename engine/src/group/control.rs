@@ -19,6 +19,29 @@ impl GroupShared {
         body: &[u8],
         deadline: Time,
     ) -> Result<Pending<T>, RequestError> {
+        self.enqueue_control_entry(kind, body, deadline, false)
+    }
+
+    /// Like [`GroupShared::enqueue_control`], for an entry that frees space, and so may use the upper half of the disk reserve.
+    ///
+    /// # Errors
+    /// As [`GroupShared::enqueue_control`].
+    pub fn enqueue_control_deletion<T: Send + 'static>(
+        &self,
+        kind: ControlKind,
+        body: &[u8],
+        deadline: Time,
+    ) -> Result<Pending<T>, RequestError> {
+        self.enqueue_control_entry(kind, body, deadline, true)
+    }
+
+    fn enqueue_control_entry<T: Send + 'static>(
+        &self,
+        kind: ControlKind,
+        body: &[u8],
+        deadline: Time,
+        deletes: bool,
+    ) -> Result<Pending<T>, RequestError> {
         self.check_open()?;
         if self.witness {
             return Err(RequestError::LookupFailed("a witness has no state".to_owned()));
@@ -27,8 +50,8 @@ impl GroupShared {
         if body.len() >= limit {
             return Err(RequestError::PayloadTooLarge { bytes: body.len() + 1, limit });
         }
-        self.check_takes_commands()?;
+        if deletes { self.check_takes_deletions() } else { self.check_takes_commands() }?;
         self.host.require_finalized()?;
-        self.enqueue_alone(deadline, |builder, sequence| builder.push_control(kind, sequence, body))
+        self.enqueue_alone(deadline, deletes, |builder, sequence| builder.push_control(kind, sequence, body))
     }
 }

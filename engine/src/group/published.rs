@@ -1,7 +1,7 @@
 //! The status that a replica's workers publish to other threads.
 
 use longboat_raft::{Index, ReplicaId, Term, Time};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 /// A replica's status, which clients read without involving its worker.
 #[derive(Debug, Default)]
@@ -26,6 +26,8 @@ pub struct Published {
     pub(crate) snapshot: AtomicU64,
     /// The index of the snapshot whose file a restart would read; 0 if there is none, or it is being replaced.
     pub(crate) snapshot_file: AtomicU64,
+    /// The size of the newest snapshot, in KiB.
+    snapshot_kib: AtomicU32,
     /// Dequeued but unresolved requests, as of the last ready handling.
     pub(crate) under_way: AtomicU64,
     /// The replica cannot continue without a leader's snapshot.
@@ -116,6 +118,15 @@ impl Published {
     /// The index of the newest snapshot.
     pub fn snapshot(&self) -> Index {
         Index(self.snapshot.load(Ordering::Acquire))
+    }
+
+    /// About the size of the newest snapshot.
+    pub fn snapshot_bytes(&self) -> u64 {
+        u64::from(self.snapshot_kib.load(Ordering::Relaxed)) << 10
+    }
+
+    pub(crate) fn set_snapshot_bytes(&self, bytes: u64) {
+        self.snapshot_kib.store(u32::try_from(bytes >> 10).unwrap_or(u32::MAX), Ordering::Relaxed);
     }
 
     /// The snapshot whose file a restart would read.

@@ -120,7 +120,7 @@ impl GroupShared {
         deadline: Time,
     ) -> Result<Pending<SessionAnswer>, RequestError> {
         self.check_sessions::<S>()?;
-        self.enqueue_alone(deadline, |builder, sequence| {
+        self.enqueue_alone(deadline, false, |builder, sequence| {
             builder.push_session_with(call, sequence, 0, |_| ()).expect("a session call has no payload");
         })
     }

@@ -65,7 +65,7 @@ impl GroupShared {
         self.check_takes_commands()?;
         // `NEVER` marks a deadline that has already expired.
         let deadline = deadline.min(Time(NEVER.0 - 1));
-        self.enqueue_alone(deadline, |builder, sequence| builder.push(EntryKind::Check, sequence, b""))
+        self.enqueue_alone(deadline, false, |builder, sequence| builder.push(EntryKind::Check, sequence, b""))
     }
 
     /// Records the state hash after the check at `index` was applied.

@@ -100,7 +100,7 @@ impl HealthCause {
     pub const fn remedy(self) -> &'static str {
         match self {
             Self::Draining => "restart it, or run `longboat drain --undo` there",
-            Self::LowDiskSpace => "add disk space, or run `longboat status` there to find what uses it",
+            Self::LowDiskSpace => "add disk space, or delete rows, unused watches or other files there",
             Self::SlowDisk | Self::DiskStalled | Self::SnapshotsStalled => {
                 "check its disk; if that does not recover, run `longboat decommission HOST`"
             }

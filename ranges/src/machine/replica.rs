@@ -201,6 +201,7 @@ impl<M: RangeMachine> Replica<M> {
         replica.published.set_prefers_log(self.log.bytes_after(replica.published.start()) <= range_bytes);
         if self.space.snapshot(self.group, Some(through)) {
             self.log.close_segment(self.progress.applied);
+            self.note_active();
         }
         Ok(())
     }

@@ -203,7 +203,7 @@ mod tests {
         garbage.load(&[&[VERSION + 1], &fixture[1..]].concat());
         assert_eq!(garbage.save(), None);
         garbage.load(fixture);
-        assert_eq!(garbage.save().unwrap(), fixture);
+        assert_eq!(garbage.save().as_deref(), Some(&fixture[..]));
         garbage.make_all_due();
         assert_eq!(garbage.take_due(), [Span::from("a".."b"), Span::from("m".."n")]);
     }

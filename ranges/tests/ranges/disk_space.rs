@@ -146,6 +146,44 @@ fn a_volume_that_scattered_keys_have_filled_takes_writes_again_once_half_are_del
     kept.into_iter().for_each(|key| assert!(kv.get(key).wait().unwrap() == Some(vec![key[7]; 16 << 10])));
 }
 
+/// The size of all files in a directory and below it.
+fn tree_bytes(path: &Path) -> u64 {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| tree_bytes(&entry.path())).sum(),
+        Err(_) => path.metadata().map_or(0, |file| file.len()),
+    }
+}
+
+#[test]
+fn a_watch_can_release_its_backlog_below_the_disk_reserve_and_that_frees_space() {
+    const MIB: u64 = 1 << 20;
+    let Some(volume) = Volume::mount(320 * MIB) else { return eprintln!("skipped: mounting a tmpfs needs root") };
+    let dir = volume.0.path().join("data");
+    let data_dir = dir.clone();
+    let hosts = Hosts::start(1, move |setup| {
+        (setup.config.data_dir, setup.config.disk_reserve_bytes) = (data_dir.clone(), 128 * MIB);
+        (setup.config.journal_segment_bytes, setup.config.journal_bytes_max) = (4 * MIB, 32 * MIB);
+        setup.config.payload_bytes_max = 1 << 20;
+        install(setup, manual_store(NEVER).log_bytes(MIB));
+    });
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    kv.split_at(key(16)).wait().unwrap();
+    let mut returning = kv.watch("returning", ..key(16)).wait().unwrap();
+    drop(kv.watch("abandoned", key(16)..).wait().unwrap());
+    fill(&kv, 0..32, MIB as usize / 4);
+    let snapshot_bytes = || tree_bytes(&dir.join("snapshots"));
+    wait_for("the backlogs in snapshots", || snapshot_bytes() > 2 * MIB);
+
+    let other_file = vec![0; (320 * MIB - tree_bytes(&dir) - 90 * MIB) as usize];
+    fs::write(volume.0.path().join("other"), other_file).unwrap();
+    wait_for("the reserve", || hosts[1].health_of(HostId(1)).cause() == Some(HealthCause::LowDiskSpace));
+    returning.by_ref().take(16).for_each(|change| drop(change.unwrap()));
+    returning.ack().wait().unwrap();
+    assert!(kv.unwatch("abandoned", key(16)..).wait().unwrap());
+    wait_for("the space", || snapshot_bytes() < 2 * MIB);
+    assert_eq!(hosts[1].health_of(HostId(1)).cause(), Some(HealthCause::LowDiskSpace));
+}
+
 /// Each command returns 16 KB.
 struct Verbose;
 

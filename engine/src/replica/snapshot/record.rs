@@ -173,6 +173,7 @@ impl Replica {
     pub(super) fn remove_obsolete_snapshots(&mut self, io: &SnapshotIo) {
         // Published first, so that no file which is deleted here counts as missing.
         self.shared.published.snapshot_file.store(self.snapshots.recorded_file().0, Ordering::Release);
+        self.shared.published.set_snapshot_bytes(self.snapshots.newest().map_or(0, |newest| newest.bytes));
         let keep = self.snapshots.oldest_needed();
         let keep = self.cold.older.first().map_or(keep, |&oldest| keep.min(oldest));
         if !keep.is_zero() && self.snapshots.release_files(keep) {
