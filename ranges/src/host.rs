@@ -140,7 +140,7 @@ impl RangeStore {
     }
 
     /// Sets the size of RocksDB's block cache, which also holds its indexes and filters. Default: 256 MiB, or a sixth of the
-    /// memory limit of the process's cgroup if that is less.
+    /// memory limit if that is less. `LONGBOAT_MEMORY_LIMIT` or the process's cgroup sets that limit.
     pub fn cache_bytes(mut self, bytes: usize) -> Self {
         self.tuning.cache_bytes = bytes;
         self

@@ -25,11 +25,16 @@ pub(crate) fn start(node: &Arc<Node>, storage: Arc<Storage>) {
 async fn reclaim(node: Arc<Node>, storage: Arc<Storage>) -> Option<()> {
     loop {
         collect(&node, &storage.garbage).await?;
+        let weighing = Arc::clone(&storage);
+        if storage.garbage.due_count() == 0 || !node.on_pool(move || weighing.is_worth_reclaiming()).await.ok()? {
+            continue;
+        }
         let mut spans = storage.garbage.take_due();
         let mut has_failed = false;
         while !spans.is_empty() {
-            let compacting = Arc::clone(&storage);
+            let (compacting, running) = (Arc::clone(&storage), RunningCompaction(Some(&storage)));
             let (result, rest) = node.on_pool(move || (compacting.reclaim(&mut spans), spans)).await.ok()?;
+            running.finish();
             spans = rest;
             if let Err(span) = result {
                 storage.garbage.add_failed(span);
@@ -43,7 +48,24 @@ async fn reclaim(node: Arc<Node>, storage: Arc<Storage>) -> Option<()> {
     }
 }
 
-/// Waits until the due garbage should be compacted. Returns `None` once the host closes.
+/// Interrupts a compaction if its task is dropped. That happens when the host closes, which must not wait for it.
+struct RunningCompaction<'a>(Option<&'a Storage>);
+
+impl RunningCompaction<'_> {
+    fn finish(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for RunningCompaction<'_> {
+    fn drop(&mut self) {
+        if let Some(storage) = self.0 {
+            storage.stop_compactions();
+        }
+    }
+}
+
+/// Waits until the due garbage may be compacted. Returns `None` once the host closes.
 async fn collect(node: &Node, garbage: &Garbage) -> Option<()> {
     garbage.wait().await;
     let mut waited = Duration::ZERO;

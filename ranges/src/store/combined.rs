@@ -190,6 +190,14 @@ impl<S: Store> Store for Combined<S> {
         }
         self.shared.store.reclaim(spans)
     }
+
+    fn stop_compactions(&self) {
+        self.shared.store.stop_compactions();
+    }
+
+    fn table_bytes(&self) -> u64 {
+        self.shared.store.table_bytes()
+    }
 }
 
 impl<S: Store> Drop for Combined<S> {

@@ -16,6 +16,10 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// A range with less garbage is not compacted, unless the disk is nearly full.
 const GARBAGE_BYTES_MIN: u64 = 1 << 20;
+/// However small its span, a compaction can rewrite RocksDB's first level, which is all of a store of up to this size.
+const REWRITTEN_BYTES_MAX: u64 = 256 << 20;
+/// A compaction waits until it frees this part of what it may rewrite.
+const REWRITTEN_PER_FREED_BYTE: u64 = 8;
 /// The deleted rows that scans step over in about a second. Waiting any longer would cost more than a compaction.
 const SKIPPED_ROWS_MAX: u64 = 4 << 20;
 /// The most spans that are kept for scans, and after failed compactions.
@@ -33,6 +37,8 @@ pub(crate) struct Garbage {
 struct State {
     /// The spans to compact next.
     due: Vec<Span>,
+    /// What that would free, or `u64::MAX` if they must not wait for more.
+    due_bytes: u64,
     /// Those that have slowed scans down, and the rows that the scans have stepped over.
     scanned: Vec<Span>,
     skipped_rows: u64,
@@ -67,13 +73,13 @@ impl Garbage {
     pub(super) fn load(&self, saved: &[u8]) {
         let Ok((VERSION, due, deleted)) = decode::<(u8, Vec<Span>, Vec<(u64, Deleted)>)>(saved) else { return };
         let mut state = self.state.lock();
-        state.due.extend(due);
+        due.into_iter().for_each(|span| state.add_due(span, u64::MAX));
         state.deleted.extend(deleted.into_iter().map(|(group, deleted)| (GroupId(group), deleted)));
     }
 
     /// Asks for the compaction of a span that no replica claims any more.
     pub(super) fn add_unclaimed(&self, span: Span) {
-        self.state.lock().due.push(span);
+        self.state.lock().add_due(span, u64::MAX);
         self.added.add(());
     }
 
@@ -103,15 +109,15 @@ impl Garbage {
         self.added.add(());
     }
 
-    /// Makes a replica's deleted rows due if they are half as large as its `live_bytes`. A compaction then rewrites at
-    /// most twice what it frees.
+    /// Makes a replica's deleted rows due if they are half as large as its `live_bytes`.
     pub(super) fn weigh(&self, group: GroupId, live_bytes: u64) {
         let mut state = self.state.lock();
         let Some(deleted) = state.deleted.get(&group) else { return };
-        if deleted.bytes + deleted.size_before.saturating_sub(live_bytes) >= GARBAGE_BYTES_MIN.max(live_bytes / 2) {
+        let bytes = deleted.bytes + deleted.size_before.saturating_sub(live_bytes);
+        if bytes >= GARBAGE_BYTES_MIN.max(live_bytes / 2) {
             let span = deleted.span.clone();
             state.deleted.remove(&group);
-            state.due.push(span);
+            state.add_due(span, bytes);
         }
     }
 
@@ -144,11 +150,19 @@ impl Garbage {
         self.state.lock().skipped_rows >= SKIPPED_ROWS_MAX
     }
 
+    /// Whether the due spans free enough space, or speed scans up enough, for a compaction in a store of this size.
+    pub(super) fn is_worth_compacting(&self, table_bytes: u64) -> bool {
+        let (state, rewritten_bytes) = (self.state.lock(), table_bytes.min(REWRITTEN_BYTES_MAX));
+        state.due_bytes >= rewritten_bytes / REWRITTEN_PER_FREED_BYTE
+            || state.skipped_rows >= SKIPPED_ROWS_MAX * rewritten_bytes / REWRITTEN_BYTES_MAX
+    }
+
     /// Makes all garbage due, however little a compaction would free.
     pub(crate) fn make_all_due(&self) {
-        let State { due, deleted, failed, .. } = &mut *self.state.lock();
+        let State { due, due_bytes, deleted, failed, .. } = &mut *self.state.lock();
         due.extend(std::mem::take(deleted).into_values().map(|deleted| deleted.span));
         due.extend(failed.drain(..));
+        *due_bytes = u64::MAX;
     }
 
     /// Takes the spans that are due, ordered by their start.
@@ -156,7 +170,7 @@ impl Garbage {
         let mut state = self.state.lock();
         let mut spans = std::mem::take(&mut state.due);
         spans.append(&mut state.scanned);
-        (state.skipped_rows, state.taken) = (0, spans.clone());
+        (state.due_bytes, state.skipped_rows, state.taken) = (0, 0, spans.clone());
         drop(state);
         spans.sort_by(|one, other| one.start().cmp(other.start()));
         spans.into()
@@ -169,6 +183,11 @@ impl Garbage {
 }
 
 impl State {
+    fn add_due(&mut self, span: Span, bytes: u64) {
+        self.due.push(span);
+        self.due_bytes = self.due_bytes.saturating_add(bytes);
+    }
+
     fn is_empty(&self) -> bool {
         self.due.is_empty() && self.scanned.is_empty() && self.deleted.is_empty() && self.failed.is_empty()
     }
@@ -194,6 +213,35 @@ mod tests {
         assert_eq!(garbage.take_due(), [Span::from("b".."y")]);
         garbage.weigh(GROUP, 0);
         assert_eq!(garbage.due_count(), 0);
+    }
+
+    #[test]
+    fn a_small_queue_does_not_rewrite_a_large_store_for_each_mebibyte() {
+        for (table_mib, compactions) in [(4, 100), (200, 4), (10_000, 3)] {
+            let garbage = Garbage::default();
+            let compacts = |_: &u32| {
+                garbage.add_deleted(GROUP, Prefix(1), Span::key("queue"), MIB, 0);
+                garbage.add_skipped(Span::key("queue"), 10_000);
+                garbage.weigh(GROUP, 0);
+                garbage.is_worth_compacting(table_mib * MIB) && !garbage.take_due().is_empty()
+            };
+            assert_eq!((0..100).filter(compacts).count(), compactions, "{table_mib} MiB");
+        }
+    }
+
+    #[test]
+    fn slow_scans_ended_claims_and_a_full_disk_are_worth_a_compaction_of_any_store() {
+        let causes: [fn(&Garbage); 3] = [
+            |garbage| garbage.add_skipped(Span::ALL, SKIPPED_ROWS_MAX),
+            |garbage| garbage.add_unclaimed(Span::ALL),
+            Garbage::make_all_due,
+        ];
+        for cause in causes {
+            let garbage = Garbage::default();
+            assert!(!garbage.is_worth_compacting(u64::MAX));
+            cause(&garbage);
+            assert!(garbage.is_worth_compacting(u64::MAX));
+        }
     }
 
     #[test]

@@ -2,10 +2,11 @@
 
 use super::{Batch, Mutation, Order, ReadStore, Row, RowIter, Store};
 use crate::span::Span;
-use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use parking_lot::{Mutex, MutexGuard};
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -21,6 +22,8 @@ struct Contents {
     durable: Map,
     unsynced: Vec<Batch>,
     is_full: bool,
+    stalls_compactions: bool,
+    is_compacting: bool,
 }
 
 /// A write copies the map while a view shares it.
@@ -40,6 +43,14 @@ impl MemoryStore {
     /// Sets whether writes fail, as on a full disk.
     pub fn set_full(&self, is_full: bool) {
         self.0.lock().is_full = is_full;
+    }
+
+    /// Makes the next compaction last until the host closes. Returns whether it has begun.
+    #[doc(hidden)]
+    pub fn stall_compaction(&self) -> bool {
+        let mut contents = self.0.lock();
+        contents.stalls_compactions = true;
+        contents.is_compacting
     }
 
     /// The size of all keys and values, including the crate's own rows.
@@ -124,6 +135,21 @@ impl Store for MemoryStore {
         contents.change(&batch)?;
         apply(&mut contents.durable, &batch);
         Ok(())
+    }
+
+    fn reclaim(&self, spans: &mut VecDeque<Span>) -> Result<(), Span> {
+        spans.clear();
+        let mut contents = self.0.lock();
+        contents.is_compacting = contents.stalls_compactions;
+        while contents.stalls_compactions {
+            MutexGuard::unlocked(&mut contents, || std::thread::sleep(Duration::from_millis(10)));
+        }
+        contents.is_compacting = false;
+        Ok(())
+    }
+
+    fn stop_compactions(&self) {
+        self.0.lock().stalls_compactions = false;
     }
 
     fn sync(&self) -> io::Result<()> {

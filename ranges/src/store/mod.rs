@@ -86,4 +86,12 @@ pub(crate) trait Store: ReadStore + Sync {
         spans.clear();
         Ok(())
     }
+
+    /// Interrupts [`Store::reclaim`], and all later compactions, because the store is about to close. Does not block.
+    fn stop_compactions(&self) {}
+
+    /// The size of the files that compactions rewrite.
+    fn table_bytes(&self) -> u64 {
+        0
+    }
 }

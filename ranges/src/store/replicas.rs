@@ -196,6 +196,16 @@ impl Storage {
         self.store.reclaim(spans)
     }
 
+    /// See [`Store::stop_compactions`].
+    pub(crate) fn stop_compactions(&self) {
+        self.store.stop_compactions();
+    }
+
+    /// Whether the garbage that is due repays a compaction. May block.
+    pub(crate) fn is_worth_reclaiming(&self) -> bool {
+        self.garbage.is_worth_compacting(self.store.table_bytes())
+    }
+
     /// Writes the effects of the command at `progress.applied`, and its reply if that must be kept.
     pub(crate) fn apply(
         &self,

@@ -181,4 +181,12 @@ impl Store for Rocks {
     fn reclaim(&self, spans: &mut VecDeque<Span>) -> Result<(), Span> {
         compaction::reclaim(&self.db, spans)
     }
+
+    fn stop_compactions(&self) {
+        self.db.cancel_all_background_work(false);
+    }
+
+    fn table_bytes(&self) -> u64 {
+        stats::table_bytes(&self.db)
+    }
 }

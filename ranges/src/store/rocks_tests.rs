@@ -83,6 +83,23 @@ fn a_cancelled_compaction_is_no_success() {
 }
 
 #[test]
+fn a_store_whose_compactions_are_stopped_keeps_its_last_writes_and_its_garbage() {
+    let (dir, garbage) = (temp_dir(), Arc::<Garbage>::default());
+    let rocks = open(dir.path(), &garbage);
+    rocks.write(Batch::of_rows([(key(1), [1])])).unwrap();
+    rocks.reclaim(&mut [Span::ALL].into()).unwrap();
+    garbage.add_unclaimed(Span::ALL);
+    rocks.stop_compactions();
+    assert_eq!(rocks.reclaim(&mut garbage.take_due()), Err(Span::ALL));
+    rocks.write(Batch::of_rows([(key(2), [2])])).and_then(|()| rocks.sync()).unwrap();
+    drop(rocks);
+
+    let garbage = Arc::<Garbage>::default();
+    assert_eq!(open(dir.path(), &garbage).get(&key(2)).unwrap(), Some(vec![2]));
+    assert_eq!(garbage.take_due(), [Span::ALL]);
+}
+
+#[test]
 fn a_small_row_between_large_ones_costs_about_a_block() {
     const SMALL_ROWS: u64 = 20;
     let dir = temp_dir();

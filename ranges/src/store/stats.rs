@@ -12,6 +12,10 @@ pub(super) fn is_throttled(db: &Db) -> bool {
     property(db, "rocksdb.is-write-stopped") > 0 || property(db, "rocksdb.actual-delayed-write-rate") > 0
 }
 
+pub(super) fn table_bytes(db: &Db) -> u64 {
+    property(db, "rocksdb.total-sst-files-size")
+}
+
 pub(super) fn read(db: &Db) -> StoreStats {
     let statistics = db.property_value("rocksdb.options-statistics").ok().flatten().unwrap_or_default();
     let ticker = |name: &str| {
@@ -19,7 +23,7 @@ pub(super) fn read(db: &Db) -> StoreStats {
         count.and_then(|count| count.parse().ok()).unwrap_or(0)
     };
     StoreStats {
-        table_bytes: property(db, "rocksdb.total-sst-files-size"),
+        table_bytes: table_bytes(db),
         compaction_debt_bytes: property(db, "rocksdb.estimate-pending-compaction-bytes"),
         cache_bytes: property(db, "rocksdb.block-cache-usage"),
         memtable_bytes: property(db, "rocksdb.size-all-mem-tables"),

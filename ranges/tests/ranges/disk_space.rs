@@ -73,6 +73,18 @@ fn the_space_of_a_deletion_just_before_a_restart_returns() {
 }
 
 #[test]
+fn closing_interrupts_a_compaction() {
+    let (mut hosts, stores) = start_in_memory(1, store());
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    stores[1].stall_compaction();
+    fill(&kv, 0..300, 10_000);
+    wait_for("a measurement", || range_of(&kv, "").bytes > Some(1_800_000));
+    kv.delete_span(..).wait().unwrap();
+    wait_for("the compaction", || stores[1].stall_compaction());
+    hosts.close(1);
+}
+
+#[test]
 fn deletions_of_small_spans_cause_no_flush() {
     const ROWS: usize = 20_000;
     let mut hosts = start(1, |_| store());
