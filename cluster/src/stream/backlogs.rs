@@ -8,6 +8,8 @@ use crate::{ClusterError, Node};
 use longboat_engine::{GroupShared, HostShared};
 use longboat_raft::GroupId;
 use longboat_rsm::cursor::{CursorInfo, Update};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -51,7 +53,7 @@ impl Backlogs {
             all.bytes += cursors.iter().map(|cursor| cursor.lag_bytes).max().unwrap_or(0);
             all.cursors.extend(cursors.into_iter().map(|cursor| (replica.group, cursor)));
         }
-        all.cursors.sort_by_key(|(group, cursor)| (std::cmp::Reverse(cursor.lag_bytes), *group));
+        all.cursors.sort_by_key(|(group, cursor)| (Reverse(cursor.lag_bytes), *group));
         all
     }
 
@@ -72,17 +74,30 @@ impl Backlogs {
         self.cursors.iter().find(|(_, cursor)| matches(cursor)).map(|(group, cursor)| (*group, cursor.name.clone()))
     }
 
-    /// The cursors whose expiry brings the backlogs down to `bytes_max`, in the order of their lags.
+    /// The cursors whose expiry brings the backlogs down to `bytes_max`.
+    ///
+    /// A watch has a cursor of one name in each of its ranges, and fails if any expires. So the name with the most lag in
+    /// all groups goes first.
     fn excess(&self, bytes_max: u64) -> Vec<&(GroupId, CursorInfo)> {
+        let (mut totals, mut lags) = (BTreeMap::<&str, u64>::new(), BTreeMap::<GroupId, Vec<u64>>::new());
+        let mut ranked = Vec::from_iter(self.cursors.iter().filter(|(_, cursor)| cursor.lag_bytes > 0));
+        for (group, cursor) in &ranked {
+            *totals.entry(&cursor.name).or_default() += cursor.lag_bytes;
+            lags.entry(*group).or_default().push(cursor.lag_bytes);
+        }
+        ranked.sort_by_key(|(_, cursor)| (Reverse(totals[&*cursor.name]), &cursor.name));
         let mut bytes = self.bytes;
-        let needed = self.cursors.iter().enumerate().take_while(|(at, (group, cursor))| {
+        let needed = ranked.into_iter().take_while(|(group, cursor)| {
             let is_needed = bytes > bytes_max;
-            // The group keeps what its next cursor needs.
-            let next = self.cursors[at + 1..].iter().find(|(other, _)| other == group);
-            bytes -= cursor.lag_bytes - next.map_or(0, |(_, next)| next.lag_bytes);
+            let others = lags.entry(*group).or_default();
+            if let Some(own) = others.iter().position(|lag| *lag == cursor.lag_bytes) {
+                others.remove(own);
+            }
+            // The group keeps what its other cursors need.
+            bytes -= cursor.lag_bytes.saturating_sub(others.first().copied().unwrap_or(0));
             is_needed
         });
-        needed.map(|(_, cursor)| cursor).collect()
+        needed.collect()
     }
 }
 

@@ -68,6 +68,30 @@ fn a_limit_on_one_host_expires_the_watch_with_the_most_lag_on_all() {
 }
 
 #[test]
+fn a_watch_that_lags_a_little_in_many_ranges_expires_before_one_that_lags_less_in_all() {
+    const RANGES: usize = 8;
+    let hosts = Hosts::start(1, |setup| {
+        install(setup, manual_store(NEVER));
+        setup.options.streams.backlog_bytes_max = 4 * MIB as u64;
+    });
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    hosts.finalized();
+    (1..=RANGES).for_each(|range| kv.split_at(key(range)).wait().unwrap());
+    drop(kv.watch("away", ..key(RANGES)).wait().unwrap());
+    let mut present = kv.watch("present", key(RANGES)..).wait().unwrap();
+    fill(&kv, 0..RANGES, MIB * 2 / 5);
+    fill(&kv, RANGES..RANGES + 4, MIB / 4);
+
+    wait_for("the bound", || metric(&hosts[1], "cursor_backlog_bytes").is_some_and(|bytes| bytes <= 4.0 * MIB as f64));
+    let watches = kv.watches().wait().unwrap();
+    assert_eq!(
+        Vec::from_iter(watches.iter().map(|it| (&*it.name, it.is_expired))),
+        [("away", true), ("present", false)]
+    );
+    assert_eq!(present.by_ref().take(4).flatten().count(), 4);
+}
+
+#[test]
 fn a_host_that_replays_acknowledged_changes_expires_no_watch() {
     const RANGES: usize = 8;
     let mut hosts = Hosts::start(3, |setup| {
