@@ -44,7 +44,17 @@ const ACCEPTED: &[&str] = &[
 ];
 
 /// The endings of the options that are sizes. RocksDB reads their digits and one letter, and ignores the rest.
-const SIZES: [&str; 6] = ["_size", "_size_base", "_level_base", "_bytes", "_bytes_limit", "bytes_per_sync"];
+const SIZES: &[&str] = &[
+    "_size",
+    "_size_base",
+    "_level_base",
+    "_bytes",
+    "_bytes_limit",
+    "bytes_per_sync",
+    "_rate",
+    "block_cache",
+    "capacity",
+];
 
 /// Checks all options but those in a value that begins with a brace.
 ///
@@ -67,7 +77,8 @@ pub fn check(options: &str) -> Result<(), String> {
 }
 
 fn check_value((name, value): (&str, &str)) -> Result<(), String> {
-    if name.contains(',') {
+    let has_earlier_value = name.split_once('=').is_some_and(|(_, rest)| rest.trim().contains(char::is_whitespace));
+    if name.contains(',') || has_earlier_value {
         return Err("must have semicolons between its options".to_owned());
     }
     let unit = value.trim().trim_start_matches(|c: char| c.is_ascii_digit()).to_ascii_uppercase();
@@ -96,6 +107,10 @@ mod tests {
         for (bad, advice) in [
             ("max_backgroud_jobs=4", "may only have"),
             ("max_background_jobs=4,write_buffer_size=128M", "semicolons"),
+            ("write_buffer_size=128M\nmax_background_jobs=4", "semicolons"),
+            ("write_buffer_size=128M max_background_jobs=4", "semicolons"),
+            ("delayed_write_rate=1.5M", "whole number"),
+            ("block_based_table_factory={block_cache=1.5G}", "whole number"),
             ("write_buffer_size=1.5G", "whole number"),
             ("block_based_table_factory={block_size=16 KiB}", "whole number"),
         ] {

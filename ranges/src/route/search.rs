@@ -47,8 +47,9 @@ impl Router {
                 }
             }
             let key = Shown(target.key().unwrap_or_default());
-            let detail =
-                format!("no host reports a range of the key space {space:?} at {key}; see `longboat cluster health`");
+            let detail = format!(
+                "no host has reported the range of the key space {space:?} at {key} in time; the hosts may be overloaded or down, so see `longboat cluster health`"
+            );
             deadline.extend_attempts();
             deadline.retry(Error::new(ErrorKind::Timeout, detail)).await?;
             refuted.clear();
