@@ -9,7 +9,7 @@ use longboat_engine::{GroupShared, HostShared};
 use longboat_raft::GroupId;
 use longboat_rsm::cursor::{CursorInfo, Update};
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -76,8 +76,8 @@ impl Backlogs {
 
     /// The cursors whose expiry brings the backlogs down to `bytes_max`.
     ///
-    /// A watch has a cursor of one name in each of its ranges, and fails if any expires. So the name with the most lag in
-    /// all groups goes first.
+    /// A watch has a cursor of one name in each of its ranges, and fails if any expires. So the names that have
+    /// failed already go first, and then the name with the most lag in all groups.
     fn excess(&self, bytes_max: u64) -> Vec<&(GroupId, CursorInfo)> {
         let (mut totals, mut lags) = (BTreeMap::<&str, u64>::new(), BTreeMap::<GroupId, Vec<u64>>::new());
         let mut ranked = Vec::from_iter(self.cursors.iter().filter(|(_, cursor)| cursor.lag_bytes > 0));
@@ -85,7 +85,8 @@ impl Backlogs {
             *totals.entry(&cursor.name).or_default() += cursor.lag_bytes;
             lags.entry(*group).or_default().push(cursor.lag_bytes);
         }
-        ranked.sort_by_key(|(_, cursor)| (Reverse(totals[&*cursor.name]), &cursor.name));
+        let failed = BTreeSet::from_iter(self.cursors.iter().filter(|(_, it)| it.expired).map(|(_, it)| &it.name));
+        ranked.sort_by_key(|(_, it)| (!failed.contains(&it.name), Reverse(totals[&*it.name]), &it.name));
         let mut bytes = self.bytes;
         let needed = ranked.into_iter().take_while(|(group, cursor)| {
             let is_needed = bytes > bytes_max;

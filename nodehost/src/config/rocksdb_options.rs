@@ -43,18 +43,10 @@ const ACCEPTED: &[&str] = &[
     "write_buffer_size",
 ];
 
-/// The endings of the options that are sizes. RocksDB reads their digits and one letter, and ignores the rest.
-const SIZES: &[&str] = &[
-    "_size",
-    "_size_base",
-    "_level_base",
-    "_bytes",
-    "_bytes_limit",
-    "bytes_per_sync",
-    "_rate",
-    "block_cache",
-    "capacity",
-];
+/// The endings of the options that are fractions or lists. Of any other number, RocksDB reads the digits and one letter,
+/// and ignores the rest.
+const NOT_INTEGERS: &[&str] = &["_multiplier", "_ratio", "_cutoff", "_threshold", "_additional", "_opts"];
+const SEPARATORS: &str = "must have semicolons between its options";
 
 /// Checks all options but those in a value that begins with a brace.
 ///
@@ -73,19 +65,32 @@ pub fn check(options: &str) -> Result<(), String> {
             depth = (depth + option.matches('{').count()).saturating_sub(option.matches('}').count());
         }
     }
+    if options.split('}').skip(1).any(|rest| rest.trim_start().starts_with(|first| first != ';')) {
+        return Err(SEPARATORS.to_owned());
+    }
     options.split([';', '{', '}']).filter_map(|option| option.rsplit_once('=')).try_for_each(check_value)
 }
 
-fn check_value((name, value): (&str, &str)) -> Result<(), String> {
-    let has_earlier_value = name.split_once('=').is_some_and(|(_, rest)| rest.trim().contains(char::is_whitespace));
-    if name.contains(',') || has_earlier_value {
-        return Err("must have semicolons between its options".to_owned());
+/// `path` is the option's name, after the names of the options that contain it.
+fn check_value((path, value): (&str, &str)) -> Result<(), String> {
+    let is_name = |name: &str| {
+        name.starts_with(char::is_alphabetic) && name.chars().all(|c| c.is_alphanumeric() || "_.".contains(c))
+    };
+    if !path.split('=').map(str::trim).all(is_name) {
+        return Err(SEPARATORS.to_owned());
     }
-    let unit = value.trim().trim_start_matches(|c: char| c.is_ascii_digit()).to_ascii_uppercase();
-    let is_size = SIZES.iter().any(|ending| name.trim().ends_with(ending)) && value.trim().len() > unit.len();
-    let is_whole = ["", "K", "M", "G", "T"].contains(&unit.trim_end_matches('B').trim_end_matches('I'));
-    if is_size && !is_whole {
-        return Err(format!("must give {} as a whole number, directly followed by K, M, G or nothing", name.trim()));
+    let name = path.trim();
+    let value = value.trim();
+    if !value.starts_with(|c: char| c.is_ascii_digit() || c == '.') || NOT_INTEGERS.iter().any(|it| name.ends_with(it))
+    {
+        return Ok(());
+    }
+    let unit = value.trim_start_matches(|c: char| c.is_ascii_digit()).to_ascii_uppercase();
+    if !unit.is_empty() && (name.ends_with("_seconds") || name.ends_with("_sec")) {
+        return Err(format!("must give {name} as a whole number of seconds, without a unit"));
+    }
+    if !["", "K", "M", "G", "T"].contains(&unit.trim_end_matches('B').trim_end_matches('I')) {
+        return Err(format!("must give {name} as a whole number, directly followed by K, M, G or nothing"));
     }
     Ok(())
 }
@@ -101,6 +106,8 @@ mod tests {
             "write_buffer_size=128M; max_background_jobs = 4;",
             "write_buffer_size=128MiB;max_bytes_for_level_multiplier=7.5",
             "level_compaction_dynamic_level_bytes=true;block_based_table_factory={block_size=16k}",
+            "max_open_files=-1;compression_opts=-14:3:0;blob_garbage_collection_age_cutoff=.5",
+            "block_based_table_factory={filter_policy=bloomfilter:10:false;block_cache={capacity=1G} } ;use_fsync=true",
         ] {
             assert_eq!(check(good), Ok(()), "{good}");
         }
@@ -109,6 +116,12 @@ mod tests {
             ("max_background_jobs=4,write_buffer_size=128M", "semicolons"),
             ("write_buffer_size=128M\nmax_background_jobs=4", "semicolons"),
             ("write_buffer_size=128M max_background_jobs=4", "semicolons"),
+            ("max_background_jobs=4:write_buffer_size=128M", "semicolons"),
+            ("use_fsync=true&write_buffer_size=128M", "semicolons"),
+            ("block_based_table_factory={block_size=16k}\nmax_background_jobs=4", "semicolons"),
+            ("max_open_files=10,000", "whole number"),
+            ("periodic_compaction_seconds=30m", "seconds"),
+            ("blob_cache=.5G", "whole number"),
             ("delayed_write_rate=1.5M", "whole number"),
             ("block_based_table_factory={block_cache=1.5G}", "whole number"),
             ("write_buffer_size=1.5G", "whole number"),
