@@ -22,7 +22,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const PAUSES_PER_RUN: u32 = 20;
 /// A host's data as a multiple of its memory limit, with three hosts. With four, each has four times its limit.
 const DATA_PER_MEMORY: f64 = 4.0 * 4.0 / 3.0;
-/// Memory and disk have levelled off if their peak in the last third of the run is at most this times their peak before.
+/// Memory and disk have levelled off if their 90th percentile in the last third of the run is at most this times that before.
 const GROWTH_MAX: f64 = 1.15;
 /// A shorter run ends before the journal and the caches are full.
 const LEVELLING_MINUTES_MIN: u64 = 15;
@@ -230,10 +230,14 @@ fn sample(hosts: &Hosts, load: &Load, start: Instant, is_over: &AtomicBool) -> V
 
 /// Describes the growth of a resource on host 1, unless it has levelled off.
 fn growth(samples: &[Sample], resource: &str, mib: fn(&Usage) -> u64) -> Option<String> {
-    let peak =
-        |part: &[Sample]| part.iter().flat_map(|sample| &sample.hosts).filter(|host| host.id == 1).map(mib).max();
+    // Not the peak, which one snapshot transfer can set.
+    let level = |part: &[Sample]| {
+        let mut sizes = Vec::from_iter(part.iter().flat_map(|it| &it.hosts).filter(|host| host.id == 1).map(mib));
+        sizes.sort_unstable();
+        sizes.get(sizes.len().saturating_sub(1) * 9 / 10).copied()
+    };
     let (earlier, last) = samples.split_at(samples.len() / 3 * 2);
-    let (earlier, last) = (peak(earlier)?, peak(last)?);
+    let (earlier, last) = (level(earlier)?, level(last)?);
     (last as f64 > earlier as f64 * GROWTH_MAX)
         .then(|| format!("the {resource} of host 1 has grown from {earlier} to {last} MiB"))
 }
@@ -250,6 +254,7 @@ mod tests {
             growth(&Vec::from_iter((0..30).map(sample)), "memory", |host| host.memory_mib)
         };
         assert_eq!(run(|at| 100 + 10 * at.min(15) + at % 4), None);
-        assert_eq!(run(|at| 100 + 10 * at).as_deref(), Some("the memory of host 1 has grown from 290 to 390 MiB"));
+        assert_eq!(run(|at| if at == 25 { 200 } else { 100 }), None);
+        assert_eq!(run(|at| 100 + 10 * at).as_deref(), Some("the memory of host 1 has grown from 270 to 380 MiB"));
     }
 }
