@@ -14,23 +14,26 @@ mod tests;
 pub use envelope::fuzz;
 pub use inbox::{DeliverError, TransportInbox};
 
+use crate::affiliation::{Admission, Foreign, Screen};
 use crate::counters::bump;
 use crate::tcp::upgrade::{Finalizer, Upgrade};
 use crate::wire::FRAME_BYTES_LIMIT;
-use crate::{FEATURE_LEVEL, FrameSink, Lane, Registry, Sent, Transport, TransportStats, UpgradeError};
+use crate::{FEATURE_LEVEL, FrameSink, Lane, LinkFault, Registry, Sent, Transport, TransportStats, UpgradeError};
 use bytes::Bytes;
-use envelope::Envelope;
+use envelope::{CLUSTER_LEVEL, Envelope};
 use longboat_raft::{HostId, StoreId};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 /// The most replaced stores remembered per host. Frames are not delayed across more losses of a directory than this.
 const FORMER_STORES_MAX: usize = 8;
 /// An envelope without a body on this lane asks the receiver to introduce itself.
 const PROBE_LANE: Lane = Lane::Bulk;
+/// How long a refused frame explains its sender's silence. A running host sends one about every second.
+const REFUSAL_LIFETIME: Duration = Duration::from_secs(5);
 
 /// Carries frames between hosts, in place of the built-in TCP transport.
 ///
@@ -104,6 +107,9 @@ pub struct Adapter {
     upgrade: Upgrade,
     /// The known hosts that have sent a frame.
     peers: Mutex<BTreeMap<HostId, Peer>>,
+    screen: Screen,
+    /// The known hosts whose last frame was that of another cluster.
+    foreign: Mutex<BTreeMap<HostId, (Foreign, StoreId, Instant)>>,
 }
 
 struct Peer {
@@ -135,7 +141,8 @@ impl Adapter {
     ) -> io::Result<Self> {
         let inbox = TransportInbox::new(local, queue_bytes_max);
         custom.start(inbox.clone())?;
-        Ok(Self { custom, local, registry, inbox, upgrade: Upgrade::default(), peers: Mutex::default() })
+        let (upgrade, peers, screen, foreign) = Default::default();
+        Ok(Self { custom, local, registry, inbox, upgrade, peers, screen, foreign })
     }
 
     /// See [`crate::TcpTransport::attach_store`].
@@ -169,9 +176,16 @@ impl Adapter {
 
     /// Passes a frame to the sink. Returns whether it was accepted and had a body.
     fn receive(&self, envelope: Envelope, body: Bytes, sink: &mut dyn FrameSink) -> bool {
-        let Envelope { from, lane, finalized, level, .. } = envelope;
+        let Envelope { from, lane, finalized, level, cluster, .. } = envelope;
         if !self.custom.knows(from.host) || level < self.upgrade.level() {
             bump(&self.inbox.counters().closed_bad);
+            return false;
+        }
+        if let Err(why) = self.screen.check_cluster(self.local.host, from.host, cluster) {
+            bump(&self.inbox.counters().closed_bad);
+            if self.foreign.lock().insert(from.host, (why, from.store, Instant::now())).is_none() {
+                tracing::warn!(host = from.host.0, %why, "dropping the frames of a peer");
+            }
             return false;
         }
         if let Err(error) = self.upgrade.finalize(finalized, Finalizer::Poller) {
@@ -183,6 +197,7 @@ impl Adapter {
             Sender::Connected => {}
             Sender::Superseded => return false,
             Sender::New => {
+                self.foreign.lock().remove(&from.host);
                 bump(&self.inbox.counters().connected);
                 sink.connected(from.host, from.store, from.incarnation);
                 // The peer must learn this host's store even if no replica here answers it.
@@ -206,7 +221,9 @@ impl Transport for Adapter {
             Lane::Bulk => TrafficClass::Bulk,
             Lane::Snapshot => TrafficClass::Snapshot,
         };
-        let envelope = Envelope { from: self.local, to, lane, finalized: self.upgrade.level(), level: FEATURE_LEVEL };
+        let finalized = self.upgrade.level();
+        let cluster = self.screen.own().filter(|_| finalized >= CLUSTER_LEVEL).map(|own| own.cluster);
+        let envelope = Envelope { from: self.local, to, lane, finalized, level: FEATURE_LEVEL, cluster };
         let sent = match len {
             _ if to == self.local.host || self.inbox.is_closed() => Err(SendError::Unreachable),
             ..=FRAME_BYTES_LIMIT => self.custom.send(to, class, envelope.seal(parts)),
@@ -234,6 +251,15 @@ impl Transport for Adapter {
 
     fn peer_level(&self, host: HostId) -> Option<u32> {
         self.peers.lock().get(&host).filter(|peer| peer.is_connected).map(|peer| peer.level)
+    }
+
+    fn link_fault(&self, host: HostId) -> Option<LinkFault> {
+        let (why, store, at) = *self.foreign.lock().get(&host)?;
+        (at.elapsed() < REFUSAL_LIFETIME).then(|| LinkFault::Refused(why.to_string(), store))
+    }
+
+    fn set_admission(&self, admission: Box<dyn Admission>) {
+        self.screen.set(admission);
     }
 
     /// Sends an envelope without a body, which only introduces this host.

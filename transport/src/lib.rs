@@ -12,6 +12,7 @@ use bytes::Bytes;
 use longboat_raft::{HostId, StoreId};
 use std::time::Duration;
 
+mod affiliation;
 mod counters;
 pub mod custom;
 pub mod discovery;
@@ -22,6 +23,7 @@ mod sync;
 pub mod tcp;
 pub mod wire;
 
+pub use affiliation::{Admission, Affiliation};
 pub use in_process::{InProcessHub, InProcessTransport};
 pub use plants::PLANTS;
 pub use registry::{Registry, StaticRegistry};
@@ -91,6 +93,10 @@ pub trait Transport: Send + Sync + 'static {
         None
     }
 
+    /// Has the transport refuse the hosts of other clusters. Call this once, before the first poll. The default is for a
+    /// transport that cannot reach another cluster.
+    fn set_admission(&self, _admission: Box<dyn Admission>) {}
+
     /// Connects to a host in advance, so that the first frame is not dropped. Optional.
     fn connect(&self, host: HostId) {
         let _ = host;
@@ -147,7 +153,7 @@ pub trait FrameSink {
         let _ = (host, store, incarnation);
     }
 
-    /// Whether the host is known to have this host's history. If not, gossip takes only addresses from it.
+    /// Whether the host is known to have this host's history. If not, a host that serves takes no gossip from it.
     fn shares_history(&self, _host: HostId) -> bool {
         true
     }

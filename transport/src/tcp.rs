@@ -41,6 +41,7 @@ pub use faults::LinkFault;
 pub use peer_stats::PeerStats;
 pub use upgrade::{Finalizer, UpgradeError};
 
+use crate::affiliation::{Admission, Screen};
 use crate::counters::{Counters, bump};
 use crate::registry::Registry;
 use crate::wire::FRAME_BYTES_LIMIT;
@@ -177,6 +178,7 @@ struct Shared {
     sockets: Arc<dyn Sockets>,
     counters: Counters,
     upgrade: upgrade::Upgrade,
+    screen: Screen,
     tls: tls::Tls,
     gossip: OnceLock<gossip::Gossip>,
     /// The name of a thread from [`TcpTransport::spawn_vital`] that has panicked.
@@ -214,6 +216,12 @@ impl Shared {
     fn call_poller(&self) {
         self.attention.store(true, SeqCst);
         self.sockets.wake();
+    }
+
+    /// Refuses the sender of a handshake if it is of another cluster, or a stranger on another timeline.
+    fn check_affiliation(&self, hello: &hello::Hello) -> Result<(), hello::HelloError> {
+        let host = hello.host();
+        Ok(self.screen.check(self.config.host_id, host, hello.affiliation(), self.registry.knows(host))?)
     }
 
     fn peer(&self, host: HostId) -> Option<Arc<Peer>> {
@@ -295,6 +303,7 @@ impl TcpTransport {
             sockets,
             counters: Counters::default(),
             upgrade: upgrade::Upgrade::default(),
+            screen: Screen::default(),
             tls: tls::Tls::default(),
             gossip: OnceLock::new(),
             panicked: OnceLock::new(),
@@ -389,6 +398,10 @@ impl Transport for TcpTransport {
 
     fn link_fault(&self, host: HostId) -> Option<LinkFault> {
         self.fault_of(host)
+    }
+
+    fn set_admission(&self, admission: Box<dyn Admission>) {
+        self.shared.screen.set(admission);
     }
 
     fn connect(&self, host: HostId) {

@@ -1,7 +1,7 @@
 //! The bounded queues between a custom transport's threads and the polling thread.
 
 use super::Identity;
-use super::envelope::{ENVELOPE_BYTES, Envelope};
+use super::envelope::{ENVELOPE_BYTES, ENVELOPE_BYTES_MAX, Envelope};
 use crate::Lane;
 use crate::counters::{Counters, bump};
 use crate::wire::FRAME_BYTES_LIMIT;
@@ -71,7 +71,7 @@ struct Queue {
 
 impl TransportInbox {
     /// The size limit of a frame: 28 MiB and a small header.
-    pub const FRAME_BYTES_MAX: usize = ENVELOPE_BYTES + FRAME_BYTES_LIMIT;
+    pub const FRAME_BYTES_MAX: usize = ENVELOPE_BYTES_MAX + FRAME_BYTES_LIMIT;
 
     /// Hands over a frame that `from` has sent.
     ///
@@ -81,8 +81,9 @@ impl TransportInbox {
     /// # Errors
     /// Returns why the frame was dropped.
     pub fn deliver(&self, from: HostId, frame: Bytes) -> Result<(), DeliverError> {
-        let (shared, len) = (&*self.0, frame.len());
+        let shared = &*self.0;
         let (envelope, body) = self.open(from, frame).inspect_err(|_| bump(&shared.counters.closed_bad))?;
+        let len = ENVELOPE_BYTES + body.len();
         let mut state = shared.state.lock();
         let queue = &mut state.lanes[envelope.lane as usize];
         if self.is_closed() {

@@ -42,7 +42,14 @@ fn start() -> (Adapter, Arc<Recorder>) {
 
 /// Delivers a frame of host 2, and returns whether it was accepted.
 fn deliver(adapter: &Adapter, incarnation: u64, level: u32, finalized: u32) -> bool {
-    let envelope = Envelope { from: identity(2, incarnation), to: HostId(1), lane: Lane::Control, finalized, level };
+    let envelope = Envelope {
+        from: identity(2, incarnation),
+        to: HostId(1),
+        lane: Lane::Control,
+        finalized,
+        level,
+        cluster: None,
+    };
     adapter.receive(envelope, Bytes::from("body"), &mut Discard)
 }
 
@@ -68,7 +75,7 @@ fn a_host_probes_a_peer_of_unknown_level_and_answers_a_probe() {
     adapter.finalize_level(2, Finalizer::Caller, &[HostId(2)]).expect_err("the peer is not connected");
     assert_eq!(take_lanes(), [PROBE_LANE]);
     for (lane, replies) in [(Lane::Control, 1), (Lane::Control, 0), (PROBE_LANE, 1)] {
-        let envelope = Envelope { from: identity(2, 1), to: HostId(1), lane, finalized: 0, level: 2 };
+        let envelope = Envelope { from: identity(2, 1), to: HostId(1), lane, finalized: 0, level: 2, cluster: None };
         adapter.receive(envelope, Bytes::new(), &mut Discard);
         assert_eq!(take_lanes(), vec![Lane::Control; replies]);
     }

@@ -8,6 +8,7 @@ use super::hello::HelloError;
 use super::outbound::Peer;
 use super::tls::Refusal;
 use crate::Lane;
+use crate::affiliation::Foreign;
 use longboat_raft::{HostId, StoreId};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -30,9 +31,18 @@ pub enum LinkFault {
 }
 
 impl LinkFault {
+    /// Whether the peer belongs to another cluster, or to a restored copy of this one.
+    pub fn is_foreign(&self) -> bool {
+        matches!(self, Self::Refused(why, _) if Foreign::is_described_by(why))
+    }
+
     /// What an operator can do about it.
-    pub const fn remedy(&self) -> &'static str {
+    pub fn remedy(&self) -> &'static str {
         match self {
+            _ if self.is_foreign() => {
+                "check `data_dir`, the peers and the seeds on both sides, and keep all directories; restart a host that \
+                 has the wrong directory on its right one, and stop one that belongs elsewhere"
+            }
             Self::Tls(_) => {
                 "give both hosts the same CA file, valid certificates and the same TLS mode, and run `longboat cert \
                  reload` where the files changed"

@@ -144,6 +144,7 @@ pub fn frames(data: &[u8]) -> Vec<Incoming> {
         version: WIRE_VERSION,
         level: 0,
         gossips: false,
+        cluster: None,
     };
     static SYSTEM: LazyLock<System> = LazyLock::new(|| System::new().expect("descriptors"));
     let mut connection = Inbound::new(Box::new(SYSTEM.adopt(near)), None, Instant::now());

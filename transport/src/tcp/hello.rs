@@ -4,6 +4,7 @@
 //! rejects the connection. The envelope never changes, so any two versions can report an incompatibility.
 
 use crate::Lane;
+use crate::affiliation::{Affiliation, Foreign};
 use crate::discovery::Record;
 use crate::discovery::table::Rejection;
 use crate::tcp::TcpConfig;
@@ -59,9 +60,16 @@ pub(super) struct Hello {
     /// See [`FrameSink::notice_for`](crate::FrameSink::notice_for).
     #[prost(bytes, tag = "13")]
     notice: Notice,
+    /// Empty unless the sender belongs to a cluster.
+    #[prost(bytes, tag = "14")]
+    affiliation: EncodedAffiliation,
+    /// The refusal is a [`HelloError::Foreign`].
+    #[prost(bool, tag = "15")]
+    is_foreign: bool,
 }
 
 pub(super) type Notice = Vec<u8>;
+type EncodedAffiliation = Vec<u8>;
 
 /// The peer's identity, from a validated handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,6 +84,8 @@ pub(super) struct Greeting {
     pub(super) level: u32,
     /// Whether the connection carries gossip. Set once both sides have offered it.
     pub(super) gossips: bool,
+    /// The peer's cluster, if it had one at the handshake.
+    pub(super) cluster: Option<u128>,
 }
 
 /// One start of a host: its store and incarnation.
@@ -124,6 +134,8 @@ pub(super) enum HelloError {
     Rejected { host: HostId, why: Rejection },
     #[error("host {0} does not gossip; it needs this build, discovery.gossip, and TLS or discovery.insecure")]
     NoGossip(HostId),
+    #[error(transparent)]
+    Foreign(#[from] Foreign),
     #[error("rejected by peer: {0}")]
     Refused(String),
 }
@@ -131,7 +143,13 @@ pub(super) enum HelloError {
 impl HelloError {
     /// Whether the sender is a host of this deployment, and is refused for its ID or its store.
     pub(super) fn is_about_identity(&self) -> bool {
-        matches!(self, Self::UnknownHost(_) | Self::Duplicate { .. } | Self::Rejected { .. })
+        matches!(
+            self,
+            Self::UnknownHost(_)
+                | Self::Duplicate { .. }
+                | Self::Rejected { .. }
+                | Self::Foreign(Foreign::Timeline(..))
+        )
     }
 }
 
@@ -152,7 +170,18 @@ impl Hello {
             feature_level: FEATURE_LEVEL,
             advertised_address: String::new(),
             notice: Notice::new(),
+            affiliation: EncodedAffiliation::new(),
+            is_foreign: false,
         }
+    }
+
+    /// States the sender's cluster, if it has one.
+    pub(super) fn affiliated(self, own: Option<Affiliation>) -> Self {
+        Self { affiliation: own.map(Affiliation::encode).unwrap_or_default(), ..self }
+    }
+
+    pub(super) fn affiliation(&self) -> Option<Affiliation> {
+        Affiliation::decode(&self.affiliation)
     }
 
     /// Offers gossip, if the connection allows it.
@@ -188,7 +217,7 @@ impl Hello {
 
     /// Validates a seed's reply. As the reply to a probe, it always has a refusal.
     pub(super) fn check_seed(&self, config: &TcpConfig) -> Result<Record, HelloError> {
-        if self.host().is_zero() {
+        if self.host().is_zero() || self.is_foreign {
             return Err(HelloError::Refused(self.refusal.clone()));
         }
         Self { lane: Lane::Control as u32, ..self.clone() }.check(config)?;
@@ -224,6 +253,7 @@ impl Hello {
         let mut answer = Self::new(config, Lane::Control, HostId(asked.host_id));
         answer.lane = asked.lane;
         answer.refusal = refusal.map(ToString::to_string).unwrap_or_default();
+        answer.is_foreign = matches!(refusal, Some(HelloError::Foreign(_)));
         answer
     }
 
@@ -291,6 +321,7 @@ impl Hello {
             version: version as u8,
             level: self.feature_level,
             gossips: false,
+            cluster: self.affiliation().map(|theirs| theirs.cluster),
         })
     }
 
@@ -376,6 +407,7 @@ mod tests {
             version: WIRE_VERSION,
             level: FEATURE_LEVEL,
             gossips: false,
+            cluster: None,
         };
         assert_eq!(asker, expected);
         let answer = Hello::answer(&two, &asked, None);

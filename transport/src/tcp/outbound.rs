@@ -417,7 +417,7 @@ impl Outbound {
         let config = &shared.config;
         let hello =
             if self.is_probe() { Hello::probe(config, self.host) } else { Hello::new(config, self.lane, self.host) };
-        let hello = hello.offering(shared.gossip_over(&*socket)).encode_enveloped();
+        let hello = hello.affiliated(shared.screen.own()).offering(shared.gossip_over(&*socket)).encode_enveloped();
         if write(&*socket, [&hello[..]]) != Ok(hello.len()) {
             return self.attempt_failed(shared, now, "the handshake could not be sent");
         }
@@ -462,6 +462,7 @@ impl Outbound {
                     shared.notices.lock().push((self.host, answer.process().0, notice));
                 }
                 let greeting = answer.check_answer(&shared.config, self.host, self.lane);
+                let greeting = greeting.and_then(|greeting| shared.check_affiliation(&answer).map(|()| greeting));
                 if let Some(gossip) = gossip.filter(|_| greeting.is_ok()) {
                     gossip.learn_of_acceptance();
                 }

@@ -107,6 +107,21 @@ impl Poller {
         for peer in shared.peers.read().all.iter().filter(|peer| peer.check(shared, now)) {
             self.changed(Change::Lost, peer.host);
         }
+        self.drop_foreign(shared, now);
+    }
+
+    /// Ends the connections that this host has made with another cluster while it had none.
+    fn drop_foreign(&mut self, shared: &Shared, now: Instant) {
+        let foreign = self.inbound.iter().filter_map(|(slot, connection)| {
+            let Phase::Open(Greeting { host, cluster, .. }) = connection.phase else { return None };
+            Some((slot, host, shared.screen.check_cluster(shared.config.host_id, host, cluster).err()?))
+        });
+        for (slot, host, why) in Vec::from_iter(foreign) {
+            self.close(shared, slot, &HelloError::Foreign(why).into());
+            for lane in shared.peer(host).iter().flat_map(|peer| peer.lanes()) {
+                self.changed(lane.lock().redial(now), host);
+            }
+        }
     }
 
     /// Handles what has happened. Returns the number of frames handed over.
@@ -304,8 +319,10 @@ impl Poller {
         let offer = shared.gossip_over(socket);
         let gossip = offer.filter(|_| hello.offers_gossip());
         let known = |host| gossip.is_some() || shared.registry.knows(host);
-        let judged = hello
-            .check_request(&shared.config, known)
+        // First, so that the query of a seed is refused too.
+        let judged = shared
+            .check_affiliation(hello)
+            .and_then(|()| hello.check_request(&shared.config, known))
             .and_then(|greeting| shared.upgrade.admit(greeting))
             .and_then(|greeting| admit(shared, greeting, now))
             .and_then(|greeting| {
@@ -315,7 +332,8 @@ impl Poller {
         let refusal = judged.as_ref().err();
         let notice =
             refusal.filter(|why| why.is_about_identity()).map(|_| sink.notice_for(hello.host(), hello.process().0));
-        answer(Hello::answer(&shared.config, hello, refusal).offering(offer).with_notice(notice.unwrap_or_default()));
+        let reply = Hello::answer(&shared.config, hello, refusal).affiliated(shared.screen.own());
+        answer(reply.offering(offer).with_notice(notice.unwrap_or_default()));
         let greeting = judged.map_err(|error| if hello.is_probe() { CloseReason::Probe } else { error.into() })?;
         // Dial back for verification and replies, on the control lane and on the peer's lane.
         shared.want(greeting.host, &[Lane::Control, greeting.lane]);

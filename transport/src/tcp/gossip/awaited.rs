@@ -1,6 +1,7 @@
 //! Tells the seeds that may lead to other hosts from those that name only this one.
 
 use super::GossipConfig;
+use crate::affiliation::Foreign;
 use crate::discovery::Address;
 use std::collections::BTreeSet;
 use std::fmt;
@@ -19,6 +20,11 @@ impl AwaitedSeeds {
     pub(super) fn new(config: &GossipConfig) -> Self {
         let others = config.seeds.iter().filter(|seed| **seed != config.address).map(Address::to_string).collect();
         Self { may_be_first: config.seeds.contains(&config.address), others, failure: None }
+    }
+
+    /// Why the last seed that failed has refused this host, if that was for its cluster or timeline.
+    pub fn refusal(&self) -> Option<&str> {
+        self.failure.as_deref().filter(|why| Foreign::is_described_by(why))
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -147,6 +147,10 @@ impl Rounds<'_> {
     }
 
     fn merge(&self, theirs: &Table, shares_history: bool) {
+        // A host that is empty, or waits for a timeline, may find its own cluster through any other host.
+        if !shares_history && self.shared.screen.own().is_some_and(|own| own.timeline.is_some()) {
+            return;
+        }
         // A restore may have brought a retired host back.
         for &host in theirs.retired().iter().filter(|_| shares_history) {
             self.gossip.retire(&mut self.gossip.state.lock(), host);

@@ -51,6 +51,7 @@ impl Query {
         let Some(answer) = Hello::take(received)? else { return Ok(Progress::Waiting(self)) };
         let claim = answer.check_seed(&shared.config)?;
         shared.tls.policy().check(&*self.socket, Direction::Outbound, claim.host)?;
+        shared.check_affiliation(&answer)?;
         Ok(Progress::Answered(claim))
     }
 
@@ -62,7 +63,7 @@ impl Query {
         if shared.gossip_over(&*self.socket).is_none() {
             return Err("this host dials in plaintext; dial with TLS, or set discovery.insecure".into());
         }
-        let probe = Hello::probe(&shared.config, HostId::ZERO).encode_enveloped();
+        let probe = Hello::probe(&shared.config, HostId::ZERO).affiliated(shared.screen.own()).encode_enveloped();
         if self.socket.write(&[IoSlice::new(&probe)])? < probe.len() {
             return Err("the handshake could not be sent".into());
         }
