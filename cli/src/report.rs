@@ -186,6 +186,8 @@ pub(crate) fn state(status: &Value) -> String {
         format!("waiting: {}; {}", cell(&problem["cause"]), cell(&problem["remedy"]))
     } else if !status["fenced"].is_null() {
         format!("fenced: {}", cell(&status["fenced"]["message"]))
+    } else if status["excluded"] == "no cluster" && status["disconnected"].is_null() {
+        format!("no cluster: {}", longboat::ClusterError::NotFounded)
     } else if !status["excluded"].is_null() {
         let why = status["disconnected"].as_str().filter(|_| status["excluded"] != "retired");
         cell(&status["excluded"]) + &why.map(|why| format!(": {}", printable(why))).unwrap_or_default()

@@ -14,7 +14,7 @@ use longboat_raft::{GroupId, HostId, Time};
 use longboat_rsm::RequestError;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -276,6 +276,18 @@ async fn finalize(node: Arc<Node>, only: Option<String>, timeout: Duration) -> R
         RequestError::NotFinalized { waiting_for: Some(host) } => ClusterError::Unreachable(host),
         _ => ClusterError::NotFinalized,
     })?;
+    raise_all(&node, &hosts, &targets, deadline).await?;
+    Ok(Finalized { versions: targets, unasked: None })
+}
+
+/// Has all `hosts` require these versions, and then finalize them.
+pub(crate) async fn raise_all(
+    node: &Node,
+    hosts: &BTreeSet<HostId>,
+    targets: &BTreeMap<String, u32>,
+    deadline: Time,
+) -> Result<(), ClusterError> {
+    let rpc = node.rpc();
     for is_final in [false, true] {
         let recorded = |required| Recorded { required, finalized: if is_final { required } else { 0 } };
         let request = RaiseVersions(targets.iter().map(|(name, version)| (name.clone(), recorded(*version))).collect());
@@ -283,7 +295,7 @@ async fn finalize(node: Arc<Node>, only: Option<String>, timeout: Duration) -> R
             answer.map_err(|error| ClusterError::of_call(host, error))??;
         }
     }
-    Ok(Finalized { versions: targets, unasked: None })
+    Ok(())
 }
 
 /// Fails if `host` has a replica of a group of one of the factories that it is `lacking`. An older build may start that by hand,

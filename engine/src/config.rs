@@ -77,6 +77,8 @@ pub struct EngineConfig {
     pub apply_stall_nanos: u64,
     /// How long a save, recovery or stream may make no progress before the snapshot pool uses a spare thread.
     pub snapshot_stall_nanos: u64,
+    /// Whether the host begins groups only through the catalog of a cluster that was founded on request.
+    pub is_strict: bool,
 }
 
 /// Settings of one replica.

@@ -18,8 +18,8 @@ pub mod settings {
     pub use crate::config::duration::parse_duration;
     pub use crate::config::file::{ConfigFile, ConfigFileError};
     pub use crate::config::options::{
-        AdminOptions, AdmissionOptions, HostOptions, JournalOptions, LeadershipOptions, MetricsOptions, RocksDbOptions,
-        TlsOptions, TransportOptions,
+        AdminOptions, AdmissionOptions, ClusterOptions, HostOptions, JournalOptions, LeadershipOptions, MetricsOptions,
+        RocksDbOptions, TlsOptions, TransportOptions,
     };
     pub use crate::config::ranges::{RangeOptions, StreamOptions};
     pub use crate::config::{ConfigError, GroupConfig, NodeHostConfig, Threads};
@@ -83,7 +83,7 @@ pub mod clusters {
         OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport,
         PendingRestore, ReplacedGroup, RestoreOutcome, RestoredGroup,
     };
-    pub use longboat_cluster::upkeep::{InitOptions, InitReport, StrayReplica, StrayReport};
+    pub use longboat_cluster::upkeep::{InitFromBackupReport, InitOptions, InitReport, StrayReplica, StrayReport};
     pub use longboat_cluster::{
         Cluster, ClusterError, PendingCluster, StrayReason, UnverifiedGroup, VerifyOptions, VerifyOutcome,
         VerifyProgress, VerifyReport, view,

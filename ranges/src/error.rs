@@ -83,6 +83,8 @@ impl Error {
             | ClusterError::Unreachable(_)
             | ClusterError::HostsUnreachable { .. }
             | ClusterError::Locked { .. }
+            | ClusterError::NotFounded
+            | ClusterError::Refused { .. }
             | ClusterError::CatalogUnavailable { .. } => ErrorKind::Timeout,
             _ => ErrorKind::Failed,
         };

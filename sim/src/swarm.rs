@@ -512,6 +512,7 @@ impl Swarm {
             suspect_after_nanos: 0,
             apply_stall_nanos: 1_000_000_000,
             snapshot_stall_nanos: 5_000_000_000,
+            is_strict: self.splits.as_ref().is_some_and(|plan| plan.features.is_strict()),
         }
     }
 

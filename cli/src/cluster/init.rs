@@ -1,41 +1,77 @@
 //! `longboat cluster init`.
 
-use super::Session;
+use super::{Session, restore};
 use crate::Outcome;
-use crate::text::{cell, items};
+use crate::text::{Out, cell, items};
+use longboat::OnlineRestoreReport;
 use serde_json::{Value, json};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Init {
+    /// Found a new cluster on this host and all that it knows. They must be empty. Strict hosts wait for this.
+    #[arg(long, conflicts_with = "rebuild")]
+    new: bool,
+    /// Fill the new cluster from this cluster backup, which the host's process reads. Repeat the command to resume.
+    #[arg(long, value_name = "DIR", requires = "new")]
+    from: Option<PathBuf>,
     /// Replace a catalog that has no quorum by a new one, built from what the hosts have. This resets the policy.
     #[arg(long)]
     rebuild: bool,
-    /// The hosts that are off, and need not answer. Those that have ranges stop serving if they return.
+    /// The hosts that are off, and need not answer. Those that are strict or have ranges stop serving if they return.
     #[arg(long, value_name = "HOSTS", value_delimiter = ',', requires = "rebuild")]
     lost: Vec<u64>,
-    /// The time limit.
-    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = crate::time_within(1, 3_600_000))]
-    timeout: Duration,
+    /// The time limit: at most 1h, or 7 days with --from. [default: 1m, or 24h with --from]
+    #[arg(long, value_name = "TIME", value_parser = crate::time_within(1, 604_800_000))]
+    timeout: Option<Duration>,
 }
 
 impl Init {
     pub(super) fn run(self, host: &Session) -> Outcome<bool> {
-        let args = json!({ "rebuild": self.rebuild, "lost": self.lost, "timeout_ms": self.timeout.as_millis() as u64 });
+        if let Some(from) = &self.from {
+            return init_from(host, from, self.timeout.unwrap_or(RESTORE_TIMEOUT));
+        }
+        let timeout_ms = self.timeout.unwrap_or(TIMEOUT).as_millis() as u64;
+        let mut args = json!({ "rebuild": self.rebuild, "lost": self.lost, "timeout_ms": timeout_ms });
+        // An older host refuses the field.
+        if self.new {
+            args["new"] = true.into();
+        }
         let report = host.request("init", args)?;
-        let list = |hosts: &Value| items(hosts).iter().map(cell).collect::<Vec<_>>().join(", ");
         host.print(&report, |out| {
-            out.line(if report["created"] == true {
-                "created the catalog"
-            } else {
-                "the cluster has a catalog already"
+            out.line(match (self.new, report["created"] == true) {
+                (true, _) => "founded a new cluster",
+                (false, true) => "created the catalog",
+                (false, false) => "the cluster has a catalog already",
             })?;
-            out.field("cluster", cell(&report["record"]["cluster"]))?;
-            out.field("generation", cell(&report["record"]["generation"]))?;
-            out.field("hosts", list(&report["hosts"]))?;
-            out.field("catalog on", list(&report["voters"]))?;
-            out.field("groups", cell(&report["groups"]))
+            print(out, &report)
         })?;
         Ok(true)
     }
+}
+
+fn init_from(host: &Session, from: &Path, timeout: Duration) -> Outcome<bool> {
+    let args = json!({ "dir": restore::absolute(from)?, "timeout_ms": timeout.as_millis() as u64 });
+    let (groups, mut fields) = host.request_rows("init_from", args)?;
+    fields["restore"]["groups"] = groups.into();
+    let report: OnlineRestoreReport = serde_json::from_value(fields["restore"].clone())?;
+    host.print(&fields, |out| {
+        out.line("founded a new cluster from the backup")?;
+        print(out, &fields["init"])?;
+        restore::print(out, &report, false)
+    })?;
+    Ok(report.is_complete())
+}
+
+fn print(out: &mut Out, report: &Value) -> Outcome<()> {
+    let list = |hosts: &Value| items(hosts).iter().map(cell).collect::<Vec<_>>().join(", ");
+    out.field("cluster", cell(&report["record"]["cluster"]))?;
+    out.field("generation", cell(&report["record"]["generation"]))?;
+    out.field("hosts", list(&report["hosts"]))?;
+    out.field("catalog on", list(&report["voters"]))?;
+    out.field("groups", cell(&report["groups"]))
 }

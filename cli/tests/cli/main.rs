@@ -18,6 +18,7 @@ mod restore;
 mod socket;
 mod splits;
 mod store;
+mod strict;
 mod terminal;
 mod top;
 mod view;

@@ -133,7 +133,9 @@ impl BackupSource {
         progress: &mut dyn FnMut(BackupProgress) -> ControlFlow<()>,
     ) -> Result<BackupReport, BackupError> {
         check_running(&self.host)?;
-        if self.host.factories.names().iter().any(|name| self.host.factories.merges(name)) {
+        if self.host.awaits_cluster() {
+            return Err(ClusterError::NotFounded.into());
+        } else if self.host.factories.names().iter().any(|name| self.host.factories.merges(name)) {
             return Err(BackupError::RangeStoreNeedsCluster);
         }
         self.attempt(None, path, options, Waiter::new(&self.host, Reporter::new(progress))).await

@@ -97,6 +97,12 @@ pub enum ImportError {
     /// empty. Repeat the same call before opening the host.
     #[error("import interrupted: {0}; repeat the same import before opening the host")]
     CutShort(#[source] Box<ImportError>),
+    /// The data directory is that of a strict host.
+    #[error(
+        "the directory is that of a strict host; restore groups with `longboat cluster restore`, or a whole cluster with \
+         `longboat cluster init --new --from` on empty directories"
+    )]
+    Strict,
 }
 
 fn also(others: &[GroupId]) -> String {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 const MAGIC: &str = "longboat-backup";
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 /// The end of the year 9999, the last time that RFC 3339 can express.
 const UNIX_S_MAX: u64 = 253_402_300_799;
 
@@ -80,6 +80,9 @@ pub struct ClusterManifest {
     pub repair_after_ms: Option<u64>,
     /// Whether the policy balances replicas.
     pub balance: bool,
+    /// The finalized versions above 1, by the names of their factories. Recorded from feature level 4 on.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub versions: BTreeMap<String, u32>,
     /// One entry for each of the backup's groups, in the same order.
     pub groups: Vec<ClusterGroup>,
     pub(crate) deleted: Vec<DeletedGroup>,
@@ -246,7 +249,11 @@ impl BackupManifest {
     fn version(&self) -> u32 {
         let is_new = |cause| matches!(cause, SkipCause::Elsewhere | SkipCause::Missing | SkipCause::Added);
         let needs_2 = self.lineage || !self.unreachable.is_empty() || self.skipped.iter().any(|g| is_new(g.cause));
-        if needs_2 || self.cluster.is_some() { 2 } else { 1 }
+        match &self.cluster {
+            Some(cluster) if !cluster.versions.is_empty() => 3,
+            None if !needs_2 => 1,
+            _ => 2,
+        }
     }
 
     pub(crate) fn encode(&self) -> Result<Vec<u8>, String> {

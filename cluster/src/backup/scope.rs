@@ -11,6 +11,7 @@ use crate::identity::{ClusterId, ClusterRecord};
 use crate::ownership::left_out;
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
+use longboat_engine::state::registry::factories::FIRST_VERSION;
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, Relation};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,6 +23,8 @@ const TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// The origin that is recorded for a merged range, whose own is forgotten. Unlike zero it matches no replica, so the
 /// record deletes none.
 const MERGED_ORIGIN: u64 = 1;
+/// The feature level from which a manifest has the versions of the factories.
+const VERSIONS_LEVEL: u32 = 4;
 
 /// The cluster, during one attempt at its backup.
 pub(super) struct ClusterScope {
@@ -125,6 +128,12 @@ impl ClusterScope {
         self.contents.summary.operations.wrapping_add(timeline.bits())
     }
 
+    fn versions(&self) -> BTreeMap<String, u32> {
+        let host = self.node.host();
+        let finalized = host.factories.versions().into_iter().map(|(name, (_, finalized))| (name, finalized));
+        finalized.filter(|(_, version)| *version > FIRST_VERSION && host.finalized_level() >= VERSIONS_LEVEL).collect()
+    }
+
     /// Describes the cluster of which `groups` were exported. They are sorted. The `merged` ranges count as deleted,
     /// since a restored catalog could not otherwise tell them from lost ones.
     pub(super) fn manifest(&self, groups: Vec<ClusterGroup>, merged: BTreeSet<GroupId>) -> ClusterManifest {
@@ -149,6 +158,7 @@ impl ClusterScope {
             replicas: policy.replicas,
             repair_after_ms: policy.repair_after.map(|delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)),
             balance: policy.balance,
+            versions: self.versions(),
             deleted: deleted.chain(merged).collect(),
             groups,
         }
@@ -182,8 +192,6 @@ pub fn restored_catalog(
 ) -> (ClusterRecord, Vec<u8>) {
     let record =
         ClusterRecord { cluster: ClusterId(manifest.id), generation: manifest.generation, group: manifest.catalog };
-    let repair_after = manifest.repair_after_ms.map(Duration::from_millis);
-    let policy = Policy { replicas: manifest.replicas, repair_after, balance: manifest.balance };
     let live = manifest.groups.iter().filter_map(|group| {
         let (epoch, hosts) = restored.get(&group.group)?.clone();
         let mut record = GroupRecord::live(group.factory.clone(), epoch, group.parent, hosts);
@@ -192,7 +200,18 @@ pub fn restored_catalog(
         }
         Some((group.group, record))
     });
-    let deleted = manifest.deleted.iter().map(|group| (group.group, GroupRecord::deleted(group.epoch, group.origin)));
     let record = record.restored();
-    (record, catalog::restored_state(record, policy, manifest.next_id, live.chain(deleted)))
+    (record, catalog::restored_state(record, manifest.policy(), manifest.next_id, live.chain(manifest.deletions())))
+}
+
+impl ClusterManifest {
+    pub(crate) fn policy(&self) -> Policy {
+        let repair_after = self.repair_after_ms.map(Duration::from_millis);
+        Policy { replicas: self.replicas, repair_after, balance: self.balance }
+    }
+
+    /// The catalog's records of the deleted groups.
+    pub(crate) fn deletions(&self) -> impl Iterator<Item = (GroupId, GroupRecord)> {
+        self.deleted.iter().map(|group| (group.group, GroupRecord::deleted(group.epoch, group.origin)))
+    }
 }

@@ -291,7 +291,9 @@ impl Node {
             }
             match silent {
                 Some(host) if rpc.now() < grace && !rpc.is_unreachable(host) => self.sleep(RETRY_PAUSE).await?,
-                Some(host) if !has_answer => return Err(ClusterError::Unreachable(host)),
+                Some(host) if !has_answer && !self.host().config.is_strict => {
+                    return Err(ClusterError::Unreachable(host));
+                }
                 _ => break,
             }
         }

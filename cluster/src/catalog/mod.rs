@@ -49,6 +49,8 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// What one host keeps for the catalog.
 pub(crate) struct Local {
     records: exchange::Records,
+    /// The host's data directory.
+    pub(crate) dir: PeerFile,
     pub(crate) zone: Option<String>,
     client: Client<machine::CatalogMachine>,
     tokens: AtomicU64,
@@ -64,11 +66,11 @@ impl Node {
         zone: Option<String>,
         on_record: fn(&Arc<Self>),
     ) -> io::Result<()> {
-        let records = exchange::Records::open(file)?;
+        let records = exchange::Records::open(file.clone())?;
         records.stored().note_catalogs(self.host());
         self.host().stores.timeline.exclusion.begin_rejoin()?;
         let client = self.clients().client::<_, machine::CatalogMachine>(FACTORY).map_err(io::Error::other)?;
-        let local = Local { records, zone, client, tokens: AtomicU64::new(0), on_record };
+        let local = Local { records, dir: file, zone, client, tokens: AtomicU64::new(0), on_record };
         assert!(self.catalog.set(local).is_ok(), "the catalog is started once");
         exchange::serve(self);
         if self.catalog_record().is_some() {
@@ -85,9 +87,10 @@ impl Node {
     /// The catalog that this host knows of.
     ///
     /// # Errors
-    /// [`ClusterError::NoCatalog`] if it knows of none.
+    /// [`ClusterError::NoCatalog`] if it knows of none, or [`ClusterError::NotFounded`] on a strict host.
     pub fn catalog(self: &Arc<Self>) -> Result<Catalog> {
-        Ok(Catalog::new(self, self.catalog_record().ok_or(ClusterError::NoCatalog)?))
+        let absent = if self.host().config.is_strict { ClusterError::NotFounded } else { ClusterError::NoCatalog };
+        Ok(Catalog::new(self, self.catalog_record().ok_or(absent)?))
     }
 
     pub(crate) fn local(&self) -> &Local {

@@ -111,6 +111,8 @@ pub(crate) enum Command {
         history: u64,
         token: u64,
     },
+    /// Allocates no ID below this one. Needs feature level 4.
+    SkipIds(GroupId),
 }
 
 /// A read. Its answer is the type named here.
@@ -247,6 +249,7 @@ impl State {
             }
             Command::MirrorMerged(merged) => self.mirror_merged(&merged),
             Command::MirrorLines(reports) => self.mirror_lines(&reports),
+            Command::SkipIds(next) => self.last_id = self.last_id.max(next.0.saturating_sub(1)),
             Command::DeleteLocked { group, history, token } => {
                 let record = GroupRecord::new(GroupState::Deleting, None, History(history));
                 let epoch = record.epoch;
@@ -704,6 +707,15 @@ mod tests {
         state.apply(Index(1), postcard::from_bytes(ENTRY).expect("decodes"));
         assert_eq!(state.groups[&GroupId(7)], record);
         assert_eq!(&output(Command::MirrorLines(vec![(GroupId(7), record)]))[..], ENTRY);
+    }
+
+    #[test]
+    fn the_entry_that_skips_ids_is_read_and_never_lowers_the_counter() {
+        let mut state = State::default();
+        for entry in [[18, 9], [18, 5]] {
+            state.apply(Index(1), postcard::from_bytes(&entry).expect("decodes"));
+        }
+        assert_eq!(state.allocate(), GroupId(9));
     }
 
     #[test]

@@ -90,6 +90,32 @@ pub enum ClusterError {
          `longboat cluster ranges`, or repeat the check that named the version"
     )]
     RangeChanged(GroupId),
+    /// A strict host has neither founded nor joined a cluster.
+    #[error(
+        "this host belongs to no cluster yet; check that the volumes with the data directories are mounted, and that the \
+         other hosts run; only if the cluster is new, run `longboat cluster init --new`"
+    )]
+    NotFounded,
+    /// A new cluster was requested, but this host belongs to one.
+    #[error(
+        "host {0} belongs to a cluster already, so no new one was founded; for a separate cluster, start its hosts on \
+         empty directories, with only each other as peers and seeds"
+    )]
+    AlreadyFounded(HostId),
+    /// A new cluster was requested, but this host has replicas.
+    #[error(
+        "host {0} has replicas, so no new cluster was founded; check its `data_dir`, or keep them by running \
+         `longboat cluster init` without --new while no host is strict"
+    )]
+    NotEmpty(HostId),
+    /// A host responds, but one of the two refuses the other.
+    #[error("this host and host {host} refuse to connect: {reason}; correct that, and give up no host because of it")]
+    Refused {
+        /// The other host.
+        host: HostId,
+        /// The refusal.
+        reason: String,
+    },
 }
 
 impl ClusterError {

@@ -6,7 +6,7 @@
 use crate::ClusterError;
 use longboat_engine::state::peers::timeline::CatalogId;
 use longboat_engine::{HostShared, PeerFile};
-use longboat_raft::{GroupEpoch, GroupId, HostId, StoreId, crc::crc32c};
+use longboat_raft::{GroupEpoch, GroupId, HostId, StoreId, crc::crc32c, stable_hash};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::{fmt, io};
 
@@ -20,9 +20,21 @@ const EPOCHS_PER_GENERATION: u64 = 1000;
 /// The limit for all of them together. The result fits in a signed 16-bit number.
 const EARLIER_EPOCHS_MAX: u64 = 30_000;
 
-/// The random ID that a cluster gets when it is initialized. Restores and rebuilds keep it.
+/// The random ID that a cluster gets when it is initialized. Offline restores and rebuilds keep it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u128);
+
+impl ClusterId {
+    /// The ID of a cluster that is founded on request, from the backup with this ID or else empty. Its low half is a hash
+    /// of the high half and the backup, so the cluster knows that backup even after its catalog is rebuilt.
+    pub(crate) fn founded(random: u64, backup: Option<u64>) -> Self {
+        Self(u128::from(random) << u64::BITS | u128::from(stable_hash([random].into_iter().chain(backup))))
+    }
+
+    pub(crate) fn is_founded_from(self, backup: Option<u64>) -> bool {
+        self == Self::founded((self.0 >> u64::BITS) as u64, backup)
+    }
+}
 
 impl fmt::Display for ClusterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -122,6 +134,7 @@ impl Stored {
     /// Has the host keep these groups from the application, and stay with their cluster.
     pub(crate) fn note_catalogs(&self, host: &HostShared) {
         self.bind(host);
+        self.established.inspect(|record| host.stores.timeline.establish(record.cluster.0));
         let proposed = self.proposed.map(|proposal| proposal.record.id());
         host.stores.timeline.exclusion.note_catalogs(self.established.map(ClusterRecord::id), proposed);
         self.records().for_each(|record| host.factories.note_catalog(record.group));

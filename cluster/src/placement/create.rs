@@ -8,6 +8,7 @@ use super::invitation::first_history;
 use super::operation::{GroupLocation, Operation, PendingPlacement};
 use super::protocol::{Ask, Invitation};
 use super::{Placement, Result};
+use crate::ClusterError;
 use crate::catalog::{self, Catalog, Command, GroupRecord, GroupState, Intent};
 use crate::error::PlacementError;
 use crate::survey::Survey;
@@ -247,6 +248,8 @@ impl NewGroup {
         {
             let has_replica = found.replicas().next().is_some();
             self.decide(op, &catalog, &membership, has_replica, decision).await?;
+        } else if op.placement.host.awaits_cluster() {
+            return Err(PlacementError::Invalid(ClusterError::NotFounded.to_string()));
         }
         op.has_begun = true;
         // The lowest host goes first, so that it decides between concurrent requests.

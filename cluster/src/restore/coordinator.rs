@@ -6,7 +6,7 @@ use super::plan::{Header, Planned, Planner, Selected};
 use super::service::{Clear, Revive};
 use super::spans::Spans;
 use super::{
-    OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport,
+    Founding, OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport,
     REQUEST_TIMEOUT, RETRY_PAUSE, ReplacedGroup, RestoredGroup, turn,
 };
 use crate::backup::{BackupDir, BackupGroup, BackupManifest, check_cluster};
@@ -29,6 +29,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
+use std::time::Duration;
 
 type Result<T> = std::result::Result<T, OnlineRestoreError>;
 
@@ -38,7 +39,7 @@ const BATCH_BYTES: u64 = 256 << 20;
 /// The most IDs that one entry of the catalog reserves.
 const BATCH_RECORDS: usize = 1024;
 
-type Reporter = Box<dyn Fn(OnlineRestoreProgress) + Send + Sync>;
+pub(crate) type Reporter = Box<dyn Fn(OnlineRestoreProgress) + Send + Sync>;
 
 struct Coordinator {
     node: Arc<Node>,
@@ -71,7 +72,7 @@ struct Work {
     returning: Vec<GroupId>,
 }
 
-pub(super) async fn restore(
+pub(crate) async fn restore(
     node: Arc<Node>,
     dir: PathBuf,
     options: OnlineRestoreOptions,
@@ -79,19 +80,24 @@ pub(super) async fn restore(
 ) -> Result<OnlineRestoreReport> {
     let deadline = node.rpc().after(options.timeout);
     let coordinator = Coordinator { node, dir, options, progress, deadline, has_begun: AtomicBool::new(false) };
-    // Any step can outlast the deadline, since the backup's volume may hang.
-    let (mut work, mut expiry) = (pin!(coordinator.run()), pin!(coordinator.node.sleep(coordinator.options.timeout)));
-    let outcome = std::future::poll_fn(|cx| match work.as_mut().poll(cx) {
-        Poll::Pending => expiry.as_mut().poll(cx).map(|slept| {
-            Err(slept.err().unwrap_or_else(|| ClusterError::Timeout("the restore needs more time".to_owned())).into())
-        }),
-        done => done,
-    });
+    let outcome = within(&coordinator.node, coordinator.options.timeout, coordinator.run());
     outcome.await.map_err(|error| match error {
         OnlineRestoreError::Closed => error,
         _ if coordinator.has_begun.load(Ordering::Relaxed) => OnlineRestoreError::Interrupted(Box::new(error)),
         _ => error,
     })
+}
+
+/// Ends `work` after `timeout`. Any step can outlast its deadline, since the backup's volume may hang.
+pub(crate) async fn within<T>(node: &Node, timeout: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
+    let (mut work, mut expiry) = (pin!(work), pin!(node.sleep(timeout)));
+    std::future::poll_fn(|cx| match work.as_mut().poll(cx) {
+        Poll::Pending => expiry.as_mut().poll(cx).map(|slept| {
+            Err(slept.err().unwrap_or_else(|| ClusterError::Timeout("the restore needs more time".to_owned())).into())
+        }),
+        done => done,
+    })
+    .await
 }
 
 impl Coordinator {
@@ -104,7 +110,10 @@ impl Coordinator {
         let cluster = manifest.cluster.as_ref().ok_or(OnlineRestoreError::NotClusterBackup)?;
         self.report(OnlineRestorePhase::Check, 0, manifest.groups.len());
         let catalog = node.find_catalog(REQUEST_TIMEOUT).await?;
-        check_cluster(&manifest, catalog.record().cluster)?;
+        let is_origin = catalog.record().cluster.is_founded_from(Some(manifest.id));
+        if !is_origin {
+            check_cluster(&manifest, catalog.record().cluster)?;
+        }
         let lock = match dry_run {
             true => turn::yield_to_others(node, &catalog, None).await.map(|()| None)?,
             false => Some(turn::take(node, &catalog).await?),
@@ -115,10 +124,14 @@ impl Coordinator {
                 .await?;
         }
         let census = self.census(&catalog).await?;
-        let other_timeline = !cluster.is_of(census.timeline);
+        let other_timeline = !is_origin && !cluster.is_of(census.timeline);
         let hosts = census.offers.keys().copied().collect();
         let stores = census.offers.iter().map(|(host, offer)| (*host, offer.facts.store)).collect();
-        let work = self.plan(Arc::clone(&manifest), self.options.groups.clone(), census).await;
+        let named = match self.options.founding {
+            Some(_) => Some(unfinished(&manifest, &census)?),
+            None => self.options.groups.clone(),
+        };
+        let work = self.plan(Arc::clone(&manifest), named, census).await;
         if let Err(OnlineRestoreError::KeysOwned { group, .. }) = work
             && !self.options.checks_rollback
         {
@@ -126,7 +139,7 @@ impl Coordinator {
             self.verify(manifest.groups.iter().copied().filter(|export| export.group == group).collect()).await?;
         }
         let Work { plans, to_delete, unknown, unavailable, gaps, returning } = work?;
-        if !self.options.checks_rollback {
+        if !self.options.checks_rollback && self.options.founding != Some(Founding::Verified) {
             self.verify(plans.iter().filter(|plan| plan.record.is_some()).map(|plan| plan.export).collect()).await?;
         }
         // Last, since its remedy deletes the range.
@@ -386,6 +399,16 @@ impl Coordinator {
     fn report(&self, phase: OnlineRestorePhase, done: usize, total: usize) {
         (self.progress)(OnlineRestoreProgress { phase, done, total });
     }
+}
+
+/// The groups of the backup that the cluster which was founded from it still awaits. Not those that it has deleted since.
+fn unfinished(manifest: &BackupManifest, census: &Census) -> Result<BTreeSet<GroupId>> {
+    let is_awaited = |group: &GroupId| {
+        let live = census.record(*group).filter(|record| record.state == GroupState::Live);
+        live.is_some_and(|record| record.is_regrowing || census.holders(*group).is_empty())
+    };
+    let groups = BTreeSet::from_iter(manifest.groups.iter().map(|export| export.group).filter(is_awaited));
+    if groups.is_empty() { Err(OnlineRestoreError::AlreadyRestored) } else { Ok(groups) }
 }
 
 fn read_header(disk: &SharedDisk, dir: &BackupDir, export: &BackupGroup) -> Result<Header> {

@@ -148,6 +148,12 @@ pub enum OnlineRestoreError {
     /// The restore began, and did not finish. Some groups may serve already.
     #[error("the restore was interrupted: {0}; repeat it at any host to continue")]
     Interrupted(#[source] Box<OnlineRestoreError>),
+    /// The cluster was founded from this backup, and has all its groups.
+    #[error(
+        "this cluster was founded from that backup, and its restore is complete; it keeps the writes since then, so to go \
+         back to the backup, found another cluster on empty directories"
+    )]
+    AlreadyRestored,
 }
 
 impl From<BackupError> for OnlineRestoreError {

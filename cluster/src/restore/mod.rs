@@ -15,7 +15,7 @@
 //! - An epoch has one import: its origin names the importing host, and an attempt that finds no replica takes a new epoch.
 //! - No replica is deleted that may have a write which the cluster still wants.
 
-mod coordinator;
+pub(crate) mod coordinator;
 mod error;
 mod gaps;
 mod grow;
@@ -53,11 +53,26 @@ pub struct OnlineRestoreOptions {
     dry_run: bool,
     checks_rollback: bool,
     timeout: Duration,
+    founding: Option<Founding>,
+}
+
+/// Marks the restore that fills a cluster which was founded from the backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Founding {
+    /// The caller has just verified every export.
+    Verified,
+    Resumed,
 }
 
 impl Default for OnlineRestoreOptions {
     fn default() -> Self {
-        Self { groups: None, dry_run: false, checks_rollback: false, timeout: Duration::from_secs(3600) }
+        Self {
+            groups: None,
+            dry_run: false,
+            checks_rollback: false,
+            timeout: Duration::from_secs(3600),
+            founding: None,
+        }
     }
 }
 
@@ -81,6 +96,11 @@ impl OnlineRestoreOptions {
     /// Limits the whole call. The default is one hour.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
+    }
+
+    /// Restores only the groups that the catalog lists, and that are missing or lack voters.
+    pub(crate) fn founding(self, founding: Founding) -> Self {
+        Self { founding: Some(founding), ..self }
     }
 }
 

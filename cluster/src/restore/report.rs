@@ -5,7 +5,7 @@ use longboat_raft::{GroupEpoch, GroupId, HostId, Index};
 use serde::{Deserialize, Serialize};
 
 /// What [`Cluster::restore`](crate::Cluster::restore) did, or would do.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct OnlineRestoreReport {
     /// Whether nothing was changed.

@@ -114,6 +114,8 @@ pub(crate) struct Survey {
     pub(crate) local: HostId,
     /// The finalized feature level.
     level: u32,
+    /// The local host is strict, and belongs to no cluster.
+    pub(crate) awaits_cluster: bool,
     /// The catalog's own group.
     catalog: Option<GroupId>,
     pub(crate) directory: Vec<HostEntry>,
@@ -156,6 +158,7 @@ impl Survey {
         Self {
             local: rpc.id(),
             level: rpc.host().finalized_level(),
+            awaits_cluster: rpc.host().awaits_cluster(),
             catalog: None,
             // First, so that the directory has the hosts that a seed has named.
             awaited_seeds: rpc.awaited_seeds(),

@@ -7,6 +7,7 @@
 //!
 //! Invariant: a store that has accepted the proposal of a rebuilt catalog has reported its groups before that is established.
 
+use super::founding::{Origin, STRICT_LEVEL};
 use crate::catalog::exchange::{Description, Exchange};
 use crate::catalog::state::Command;
 use crate::catalog::{Catalog, FACTORY, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
@@ -17,6 +18,7 @@ use crate::{ClusterError, Node};
 use longboat_engine::config::CATALOG_GROUPS;
 use longboat_raft::{GroupId, HostId, StoreId, Time};
 use longboat_rsm::RequestError;
+use longboat_transport::LinkFault;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,11 +34,12 @@ pub struct InitOptions {
     timeout: Duration,
     rebuild: bool,
     lost: BTreeSet<HostId>,
+    origin: Origin,
 }
 
 impl Default for InitOptions {
     fn default() -> Self {
-        Self { timeout: Duration::from_secs(60), rebuild: false, lost: BTreeSet::new() }
+        Self { timeout: Duration::from_secs(60), rebuild: false, lost: BTreeSet::new(), origin: Origin::Existing }
     }
 }
 
@@ -52,6 +55,18 @@ impl InitOptions {
     /// directory that has ranges and misses the rebuild stops serving when it returns, and keeps its data.
     pub fn rebuild(self, lost: impl IntoIterator<Item = HostId>) -> Self {
         Self { rebuild: true, lost: lost.into_iter().collect(), ..self }
+    }
+
+    /// Founds a new, empty cluster on this host and all that it knows. Strict hosts begin a cluster only this way.
+    ///
+    /// **Call it once, when you set up the cluster:** hosts whose volumes are not mounted look new too. It fails with
+    /// [`AlreadyFounded`](ClusterError::AlreadyFounded) or [`NotEmpty`](ClusterError::NotEmpty) if a host has data.
+    pub fn new_cluster(self) -> Self {
+        self.origin(Origin::Empty)
+    }
+
+    pub(super) fn origin(self, origin: Origin) -> Self {
+        Self { origin, ..self }
     }
 }
 
@@ -108,6 +123,11 @@ pub(super) async fn run(node: Arc<Node>, options: InitOptions) -> Result<InitRep
         return Err(PlacementError::UnknownHost(*host).into());
     }
     let deadline = rpc.after(options.timeout);
+    if options.origin.is_new() && options.rebuild {
+        return Err(ClusterError::Invalid("a new cluster has no catalog to rebuild".to_owned()));
+    } else if node.host().awaits_cluster() && !options.origin.is_new() {
+        node.find_catalog(options.timeout).await?;
+    }
     await_seeds(&node, rpc.after(GRACE.min(options.timeout / 2))).await?;
     let grace = rpc.after(GRACE.min(rpc.until(deadline) / 2));
     let mut init =
@@ -119,6 +139,13 @@ pub(super) async fn run(node: Arc<Node>, options: InitOptions) -> Result<InitRep
         };
         let until = match error {
             ClusterError::HostsUnreachable { .. } | ClusterError::Unreachable(_) if !init.has_begun => grace,
+            ClusterError::Refused { .. } => {
+                if init.has_begun {
+                    deadline
+                } else {
+                    grace
+                }
+            }
             ClusterError::CatalogUnavailable { .. } if !init.has_begun => return Err(error),
             ClusterError::HostsUnreachable { .. }
             | ClusterError::Unreachable(_)
@@ -139,7 +166,7 @@ async fn await_seeds(node: &Node, until: Time) -> Result<()> {
     while let Some(seeds) = node.rpc().awaited_seeds().filter(|_| node.catalog_record().is_none()) {
         if node.rpc().now() >= until {
             let reason = format!("it has reached none of its seeds, {seeds}, so it would found a second cluster");
-            return if seeds.may_be_first {
+            return if seeds.may_be_first && seeds.refusal().is_none() {
                 Ok(())
             } else {
                 Err(ClusterError::Failed { host: node.rpc().id(), reason })
@@ -157,12 +184,14 @@ impl Init {
 
     async fn attempt(&mut self) -> Result<InitReport> {
         let hosts = self.describe().await?;
-        match self.node.placement().on_pool(|placement, _| Ok(placement.host().require_level(LEVEL))).await? {
+        let established = latest_established(&hosts)?;
+        self.check_origin(&hosts).await?;
+        let level = if self.options.origin.is_new() { STRICT_LEVEL } else { LEVEL };
+        match self.node.placement().on_pool(move |placement, _| Ok(placement.host().require_level(level))).await? {
             Ok(()) => {}
             Err(RequestError::NotFinalized { waiting_for: Some(host) }) => return Err(ClusterError::Unreachable(host)),
             Err(_) => return Err(ClusterError::NotFinalized),
         }
-        let established = latest_established(&hosts)?;
         let (record, created) = match self.usable(established).await? {
             Some(record) => (record, false),
             None => (self.propose(&hosts, established).await?, true),
@@ -189,6 +218,24 @@ impl Init {
         Ok(InitReport { record, created, hosts: hosts.into_keys().collect(), voters: Vec::from_iter(voters), groups })
     }
 
+    /// Fails unless the call may begin a cluster, or continue the one that the hosts have.
+    async fn check_origin(&self, hosts: &BTreeMap<HostId, Description>) -> Result<()> {
+        let origin = &self.options.origin;
+        let is_other = |record: ClusterRecord| origin.is_new() && !record.cluster.is_founded_from(origin.backup());
+        if let Some((host, record)) = hosts.iter().find_map(|(id, host)| Some((*id, host.stored.established?))) {
+            let is_repeat = *origin == Origin::Empty && !self.has_begun;
+            return if is_other(record) || is_repeat { Err(ClusterError::AlreadyFounded(host)) } else { Ok(()) };
+        }
+        origin.check(&self.node, hosts.keys().copied()).await?;
+        match hosts.iter().find(|(_, host)| host.stored.records().any(is_other)) {
+            Some((host, _)) => Err(ClusterError::Invalid(format!(
+                "host {host} has begun an initialization with another backup or other options; repeat that one, or start \
+                 the hosts on empty directories"
+            ))),
+            None => Ok(()),
+        }
+    }
+
     /// Asks every host that any host knows. All must answer, unless the cluster has a catalog to keep.
     async fn describe(&self) -> Result<BTreeMap<HostId, Description>> {
         let (rpc, lost) = (self.node.rpc(), &self.options.lost);
@@ -209,10 +256,13 @@ impl Init {
         silent.retain(|host| !lost.contains(host) && !departures.has_left(*host));
         let is_initialized = !self.options.rebuild && hosts.values().any(|host| host.stored.established.is_some());
         if silent.is_empty() || is_initialized {
-            Ok(hosts)
-        } else {
-            Err(ClusterError::HostsUnreachable { hosts: Vec::from_iter(silent) })
+            return Ok(hosts);
         }
+        let refusal = |host: &HostId| match self.node.host().link_fault(*host)? {
+            LinkFault::Refused(reason, _) => Some(ClusterError::Refused { host: *host, reason }),
+            _ => None,
+        };
+        Err(silent.iter().find_map(refusal).unwrap_or(ClusterError::HostsUnreachable { hosts: Vec::from_iter(silent) }))
     }
 
     /// The established record, unless there is none or its catalog is to be rebuilt.
@@ -241,7 +291,9 @@ impl Init {
         let Proposal { record, first } = proposal;
         self.node.placement().bootstrap_alone(record.group, FACTORY, first, self.remaining()).await?;
         let timeout = self.remaining().min(2 * REQUEST_TIMEOUT);
-        Catalog::new(&self.node, record).propose::<()>(&Command::Init(record), timeout).await?;
+        let catalog = Catalog::new(&self.node, record);
+        catalog.propose::<()>(&Command::Init(record), timeout).await?;
+        self.options.origin.fill(&catalog).await?;
         Ok(record)
     }
 
@@ -268,7 +320,10 @@ impl Init {
             return Ok(proposal);
         }
         let (node, earlier) = (&self.node, established.or(latest.last().map(|proposal| proposal.record)));
-        let random = || ClusterId(u128::from(node.token()) << u64::BITS | u128::from(node.token()));
+        let random = || match &self.options.origin {
+            Origin::Existing => ClusterId(u128::from(node.token()) << u64::BITS | u128::from(node.token())),
+            origin => ClusterId::founded(node.token(), origin.backup()),
+        };
         let group = self.unused_id(hosts, earlier.map(|earlier| earlier.group)).await?;
         let cluster = earlier.map_or_else(random, |earlier| earlier.cluster);
         let first = hosts.iter().min_by_key(|(id, host)| (host.refuses_new_replicas, **id != node.rpc().id()));

@@ -1,9 +1,11 @@
 //! Creates the catalog, and keeps it and the hosts in agreement. The catalog itself knows nothing of placement.
 //!
-//! - `init` creates it, `voters` places its replicas, and `ids` allocates from it.
+//! - `init` creates it, `founding` and `from_backup` do so for a new cluster, `voters` places its replicas, and `ids` allocates from it.
 //! - `reconcile` compares a host's replicas with it, and `registration` tells it whether it has them all.
 //! - `leader` finishes what dead callers have left, and `merged` drops a host's records of merged groups.
 
+pub(crate) mod founding;
+mod from_backup;
 mod ids;
 mod init;
 mod leader;
@@ -12,11 +14,13 @@ mod reconcile;
 mod registration;
 mod voters;
 
+pub use founding::STRICT_LEVEL;
+pub use from_backup::InitFromBackupReport;
 pub use init::{InitOptions, InitReport};
 pub(crate) use reconcile::Strays;
 pub use reconcile::{StrayReplica, StrayReport};
-pub use registration::AnnouncedStart;
 pub(crate) use registration::Registration;
+pub use registration::{AnnouncedStart, REBUILT_FILE};
 
 use crate::catalog::{Catalog, REQUEST_TIMEOUT, Result};
 use crate::error::PlacementError;
@@ -38,6 +42,7 @@ impl Node {
         crate::epochs::ancestors::start(self, file.clone())?;
         self.open_catalog(file, zone, start_tasks)?;
         init::serve(self);
+        founding::serve(self);
         reconcile::serve(self);
         registration::serve(self);
         Ok(())
@@ -54,7 +59,9 @@ fn start_tasks(node: &Arc<Node>) {
 impl Cluster {
     /// Creates the catalog, and records the existing groups in it. Any number of hosts may call this, any number of times.
     ///
-    /// The first call needs a finalized upgrade and an answer from every known host, and otherwise changes nothing.
+    /// The first call needs a finalized upgrade and an answer from every known host, and otherwise changes nothing. On
+    /// strict hosts it resolves to [`NotFounded`](ClusterError::NotFounded), unless it asks for a
+    /// [new cluster](InitOptions::new_cluster).
     pub fn init(&self, options: InitOptions) -> PendingCluster<InitReport> {
         self.node.run(init::run(Arc::clone(&self.node), options))
     }

@@ -11,7 +11,7 @@ use crate::catalog::{Catalog, HostState, REQUEST_TIMEOUT, RETRY_PAUSE, Result, S
 use crate::rpc::Method;
 use crate::{ClusterError, Node};
 use longboat_engine::{STORE_NOT_KNOWN, is_worker_thread};
-use longboat_raft::HostId;
+use longboat_raft::{HostId, StoreId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -22,6 +22,9 @@ use std::time::Duration;
 const CATALOG_WAIT: Duration = Duration::from_secs(1);
 /// How long it waits in all, if the poller or all other hosts are busy. A host that is down fails much sooner.
 const WITHDRAWAL_WAIT: Duration = Duration::from_secs(5);
+
+/// The empty file with which a host remembers that it has taken the place of another store. An operator deletes it.
+pub const REBUILT_FILE: &str = "rebuilt";
 
 /// Has a host withdraw the caller's registration, once the catalog answers.
 #[derive(Serialize, Deserialize)]
@@ -152,6 +155,14 @@ impl Catalog {
         };
         if known.is_some_and(|known| (known.store, &known.zone) == (store, &self.node.local().zone)) {
             return Ok(());
+        }
+        let former = known.filter(|known| known.state != HostState::Retired).map(|known| known.store);
+        if former.is_some_and(|former| ![StoreId::ZERO, STORE_NOT_KNOWN, store].contains(&former)) {
+            // First, because the catalog forgets the former store.
+            let file = self.node.local().dir.clone();
+            if let Err(error) = self.node.on_pool(move || file.write(REBUILT_FILE, &[])).await? {
+                tracing::warn!(%error, "cannot record that this host has come back on another data directory");
+            }
         }
         self.propose(&Command::Register(self.node.rpc().id(), store, self.node.local().zone.clone()), REQUEST_TIMEOUT)
             .await

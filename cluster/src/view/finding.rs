@@ -96,6 +96,12 @@ named_enum! {
         WatchExpired = "watch_expired",
         /// Watches or cursors are about to expire, or their changes take too much of a host's memory.
         WatchLag = "watch_lag",
+        /// This host is strict, and has neither founded nor joined a cluster.
+        NoCluster = "no_cluster",
+        /// Some hosts are strict, and others are not.
+        StrictMismatch = "strict_mismatch",
+        /// Hosts have come back on an empty or another data directory, and no operator has confirmed that.
+        HostRebuilt = "host_rebuilt",
     }
 }
 
@@ -112,6 +118,7 @@ impl FindingKind {
                     | Self::RangePaused
                     | Self::FilesMissing
                     | Self::StoreCorrupt
+                    | Self::NoCluster
             )
         {
             Severity::Error

@@ -245,7 +245,9 @@ impl Health {
         findings.sort_by_key(|finding| (finding.severity, finding.kind, std::cmp::Reverse(finding.group_count)));
         let retirement = Finding::of_retirement(survey).map(|finding| (finding, "ask another host"));
         let clash = Finding::of_foreign(foreign).map(|finding| (finding, "first resolve the clash of two clusters"));
-        if let Some((first, remedy)) = retirement.or(clash) {
+        let refusal = Finding::of_refusal(survey).map(|finding| (finding, "first resolve the refusal of this host"));
+        let no_cluster = Finding::of_no_cluster(survey).map(|finding| (finding, "first check the volumes"));
+        if let Some((first, remedy)) = retirement.or(refusal).or(clash).or(no_cluster) {
             // The others are not about one cluster as it is now, so their remedies could destroy the wanted replicas.
             findings.iter_mut().for_each(|finding| finding.remedy = remedy.to_owned());
             findings.insert(0, first);

@@ -4,9 +4,9 @@ use super::finding::{Finding, FindingKind};
 use super::host::{HostCondition, HostView};
 use crate::survey::{BrokenLink, CatalogAccess, Difference, Survey};
 use longboat_engine::{HealthCause, Problem};
-use longboat_raft::HostId;
+use longboat_raft::{HostId, StoreId};
 use longboat_transport::LinkFault;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The most broken links that are reported.
 const LINKS_MAX: usize = 100;
@@ -36,7 +36,7 @@ pub(super) fn list(survey: &Survey, hosts: &[HostView]) -> Vec<Finding> {
         let cause = format!("this host has reached none of its seeds, {seeds}, so it does not see its cluster");
         let remedy = "start the seeds, or check their addresses, and this host's `data_dir` and TLS files";
         findings.push(Finding::new(FindingKind::HostDown, [], cause, remedy.to_owned()));
-    } else if survey.listing.access == CatalogAccess::Absent {
+    } else if survey.listing.access == CatalogAccess::Absent && !survey.awaits_cluster {
         let (cause, remedy) = match survey.coverage().unanswered.is_empty() {
             true if survey.answers().count() == 1 && survey.sightings().next().is_none() => (
                 "there is no catalog, so nothing is repaired, and this host has no replica and knows no other host",
@@ -57,6 +57,14 @@ pub(super) fn list(survey: &Survey, hosts: &[HostView]) -> Vec<Finding> {
     findings
 }
 
+fn kind_of_fault(fault: &LinkFault) -> FindingKind {
+    if fault.is_foreign() { FindingKind::Clash } else { FindingKind::HostDown }
+}
+
+fn names(hosts: impl IntoIterator<Item: std::fmt::Display>) -> String {
+    Vec::from_iter(hosts.into_iter().map(|host| format!("host {host}"))).join(" and ")
+}
+
 impl Finding {
     fn of_host(survey: &Survey, view: &HostView) -> Option<Self> {
         let (host, error) = (view.host, view.error.as_deref().unwrap_or_default());
@@ -66,7 +74,7 @@ impl Finding {
             if is_leaving && view.condition == HostCondition::Up { HostCondition::Leaving } else { view.condition };
         let (kind, mut cause, remedy) = match condition {
             HostCondition::Down => match survey.link_faults.get(&host) {
-                Some(fault) => (FindingKind::HostDown, fault.to_string(), fault.remedy().to_owned()),
+                Some(fault) => (kind_of_fault(fault), fault.to_string(), fault.remedy().to_owned()),
                 None => {
                     (FindingKind::HostDown, format!("does not answer: {error}"), Difference::Unanswered(host).remedy())
                 }
@@ -114,7 +122,7 @@ impl Finding {
     }
 
     pub(super) fn of_foreign(hosts: BTreeSet<HostId>) -> Option<Self> {
-        let names = Vec::from_iter(hosts.iter().map(|host| format!("host {host}"))).join(" and ");
+        let names = names(&hosts);
         let cause =
             format!("another cluster than this host's has {names}, so no replica is moved, repaired or deleted");
         let remedy = "check `data_dir` on all hosts, and keep the directories of both sides; stop the hosts of the cluster \
@@ -136,8 +144,41 @@ impl Finding {
         })
     }
 
+    /// The finding of a host about itself, if no more hosts answer it than refuse it.
+    pub(super) fn of_refusal(survey: &Survey) -> Option<Self> {
+        let refusals = survey.link_faults.iter().filter(|(_, fault)| matches!(fault, LinkFault::Refused(..)));
+        let (peers, faults): (Vec<HostId>, Vec<_>) = refusals.unzip();
+        let by_seed = survey.awaited_seeds.as_ref().and_then(|seeds| seeds.refusal());
+        let by_seed = by_seed.map(|why| LinkFault::Refused(why.to_owned(), StoreId::ZERO));
+        let fault = faults.first().copied().filter(|_| survey.answers().count() <= peers.len()).or(by_seed.as_ref())?;
+        let LinkFault::Refused(why, _) = fault else { return None };
+        let (host, peers) = (survey.local, if peers.is_empty() { "its seeds".to_owned() } else { names(peers) });
+        let cause = format!("host {host} is refused by {peers}, so it does not see their cluster: {why}");
+        let remedy =
+            format!("{}; ask another host about the cluster, and give up no host because of this", fault.remedy());
+        Some(Self::new(kind_of_fault(fault), [host], cause, remedy))
+    }
+
+    /// The finding of a strict host that belongs to no cluster.
+    pub(super) fn of_no_cluster(survey: &Survey) -> Option<Self> {
+        let cause = format!("host {} is empty and has met no cluster, so it serves nothing", survey.local);
+        let remedy = "check that the volumes with the data directories are mounted, and start the other hosts; only if the \
+                      cluster is new, run `longboat cluster init --new`";
+        survey.awaits_cluster.then(|| Self::new(FindingKind::NoCluster, [survey.local], cause, remedy.to_owned()))
+    }
+
+    /// `is_strict` has the hosts that have answered.
+    pub(super) fn of_strictness(is_strict: &BTreeMap<HostId, bool>) -> Option<Self> {
+        let others = Vec::from_iter(is_strict.iter().filter(|(_, is_strict)| !**is_strict).map(|(host, _)| *host));
+        let cause = format!("other hosts are strict, but not {}, which could begin groups anew", names(&others));
+        let remedy = "set `strict = true` under `[cluster]` there, and restart one host at a time".to_owned();
+        (1..is_strict.len())
+            .contains(&others.len())
+            .then(|| Self::new(FindingKind::StrictMismatch, others, cause, remedy))
+    }
+
     fn of_missing_zones(hosts: Vec<HostId>) -> Option<Self> {
-        let names = Vec::from_iter(hosts.iter().map(|host| format!("host {host}"))).join(" and ");
+        let names = names(&hosts);
         let cause =
             format!("no zone is set on {names}, so a group that seems spread may have its majority in one zone");
         let remedy = "set `discovery.zone` there, restart one host at a time, and run `longboat rebalance`";

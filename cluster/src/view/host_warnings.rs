@@ -43,6 +43,8 @@ pub enum HostWarning {
     CursorExpiring(GroupId, String),
     /// This cursor has expired.
     CursorExpired(GroupId, String),
+    /// It has taken the place of another store, as this file records.
+    Rebuilt(String),
 }
 
 /// A check of the files that an extension keeps. It runs on a thread of its own, and may block.
@@ -102,17 +104,23 @@ impl HostWarning {
             Self::RangesCorrupt(..) | Self::SnapshotCorrupt(..) => FindingKind::StoreCorrupt,
             Self::BacklogsLarge { .. } | Self::CursorExpiring(..) => FindingKind::WatchLag,
             Self::CursorExpired(..) => FindingKind::WatchExpired,
+            Self::Rebuilt(_) => FindingKind::HostRebuilt,
         }
     }
 
     /// Whether a restart may lose the host or its data.
     pub fn forbids_restart(&self) -> bool {
-        !matches!(self.kind(), FindingKind::CertificateExpiry | FindingKind::WatchExpired | FindingKind::WatchLag)
+        use FindingKind::{CertificateExpiry, HostRebuilt, WatchExpired, WatchLag};
+        !matches!(self.kind(), CertificateExpiry | WatchExpired | WatchLag | HostRebuilt)
     }
 
     /// The lowest feature level of a host that can decode it.
     pub fn level(&self) -> u32 {
-        if matches!(self.kind(), FindingKind::WatchExpired | FindingKind::WatchLag) { 4 } else { 0 }
+        if matches!(self.kind(), FindingKind::WatchExpired | FindingKind::WatchLag | FindingKind::HostRebuilt) {
+            4
+        } else {
+            0
+        }
     }
 
     /// What to do on the host.
@@ -134,6 +142,11 @@ impl HostWarning {
             Self::CursorExpired(..) => {
                 "remove it with `unwatch` (`watches` lists its span) or `Cursor::delete`; its consumer then creates it again, \
                  and reads the state anew"
+            }
+            Self::Rebuilt(_) => {
+                "before any other host restarts, check that its volume is mounted; if it is not, follow \"A host came back \
+                 empty\" in docs/operate/operations.md, since the volume now has outdated replicas; once the host is on the \
+                 directory that it will keep, delete that file"
             }
             Self::Unchecked => {
                 "run `longboat cluster health` with a longer --timeout; if this stays, check the host's volumes"
@@ -159,6 +172,10 @@ impl fmt::Display for HostWarning {
             Self::FilesMissing(path) => {
                 write!(f, "{path} is gone, truncated or replaced, so it loses its data when it stops")
             }
+            Self::Rebuilt(file) => write!(
+                f,
+                "it came back on an empty or another data directory, so its replicas are rebuilt there, as {file} records"
+            ),
             Self::Unchecked => f.write_str("the check of its data and TLS files has not finished in time"),
             Self::SnapshotCorrupt(group, error) => write!(f, "its replica of group {group} could not restart: {error}"),
             Self::RangesCorrupt(dir, error) => write!(f, "the store of its ranges in {dir} is corrupt: {error}"),

@@ -23,6 +23,7 @@ pub use health::Health;
 pub use host::{HostCondition, HostView};
 
 use crate::survey::{Consult, Detail, Scope, Survey};
+use crate::upkeep::founding::AskFounder;
 use crate::{Cluster, ClusterError, Node, PendingCluster};
 use longboat_raft::{GroupId, HostId};
 use serde::Serialize;
@@ -96,6 +97,8 @@ impl Cluster {
         let controller = node.catalog_record().map(|_| self.controller_status(timeout.min(TIMEOUT_MAX)));
         let warnings = node.rpc().call_all(node.hosts(), &host_warnings::ListWarnings, timeout.min(TIMEOUT_MAX));
         let warnings = node.run(async move { Ok(warnings.all().await) });
+        let founders = node.rpc().call_all(node.hosts(), &AskFounder, timeout.min(TIMEOUT_MAX));
+        let founders = node.run(async move { Ok(founders.all().await) });
         let asker = Arc::clone(&node);
         let foreign = node.run(async move { asker.foreign_hosts(timeout.min(TIMEOUT_MAX)).await });
         self.node.run(async move {
@@ -114,6 +117,8 @@ impl Cluster {
                 health.healthy &= !is_error;
                 health.findings.insert(if is_error { 0 } else { health.findings.len() }, finding);
             }
+            let is_strict = founders.await?.into_iter().filter_map(|(host, reply)| Some((host, reply.ok()?.is_strict)));
+            health.findings.extend(Finding::of_strictness(&is_strict.collect()));
             Ok(health)
         })
     }

@@ -17,7 +17,7 @@ use manifest::BackupManifest;
 const BYTES_MAX: usize = 1 << 20;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| longboat_fuzz::bounded(BYTES_MAX, || {
-    for kind in ["longboat-backup 1", "longboat-backup 2", "longboat-unrestored 1"] {
+    for kind in ["longboat-backup 1", "longboat-backup 2", "longboat-backup 3", "longboat-unrestored 1"] {
         let line = format!("{kind} {:08x}\n", longboat_raft::crc::crc32c(0, data));
         let file = if matches!(data, [b'{' | b'[', ..]) { [line.as_bytes(), data].concat() } else { data.to_vec() };
         match BackupManifest::decode(&file) {

@@ -7,8 +7,8 @@ use crate::config::duration::parse_duration;
 use crate::config::hints::{self, SIZE, TIME, has_unit};
 use crate::config::mistakes::{self, Mistake};
 use crate::config::options::{
-    AdminOptions, AdmissionOptions, HostOptions, JournalOptions, MetricsOptions, RocksDbOptions, TlsOptions,
-    TransportOptions,
+    AdminOptions, AdmissionOptions, ClusterOptions, HostOptions, JournalOptions, MetricsOptions, RocksDbOptions,
+    TlsOptions, TransportOptions,
 };
 use crate::config::ranges::{RangeOptions, StreamOptions};
 use crate::config::{ConfigError, GroupConfig, NodeHostConfig};
@@ -96,6 +96,7 @@ struct Tables {
     group: GroupConfig,
     admin: AdminOptions,
     admission: AdmissionOptions,
+    cluster: ClusterOptions,
     discovery: DiscoveryOptions,
     transport: TransportOptions,
     leadership: crate::config::options::LeadershipOptions,
@@ -186,6 +187,7 @@ impl ConfigFile {
             group,
             admin,
             admission,
+            cluster,
             mut discovery,
             transport,
             leadership,
@@ -204,6 +206,7 @@ impl ConfigFile {
         let options = HostOptions {
             admin,
             admission,
+            cluster,
             discovery,
             transport,
             leadership,

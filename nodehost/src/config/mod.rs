@@ -280,6 +280,7 @@ impl NodeHostConfig {
             suspect_after_nanos: self.suspect_after_ms * 1_000_000,
             apply_stall_nanos: self.apply_stall_ms * 1_000_000,
             snapshot_stall_nanos: self.snapshot_stall_ms * 1_000_000,
+            is_strict: options.cluster.strict,
         }
     }
 }

@@ -23,6 +23,8 @@ pub struct HostOptions {
     pub admin: AdminOptions,
     /// Admission control under overload.
     pub admission: AdmissionOptions,
+    /// How the host comes to belong to a cluster.
+    pub cluster: ClusterOptions,
     /// DNS names, seeds and gossip.
     pub discovery: DiscoveryOptions,
     /// Queues and timeouts of the connections between hosts.
@@ -94,6 +96,20 @@ impl Default for AdminOptions {
     fn default() -> Self {
         Self { enabled: false, connections_max: 16, io_timeout_ms: 10_000 }
     }
+}
+
+/// How a host comes to belong to a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ClusterOptions {
+    /// Whether an empty host waits for its cluster, instead of beginning groups anew. Recommended on all hosts. Default: `false`.
+    ///
+    /// Only [`InitOptions::new_cluster`](crate::InitOptions::new_cluster) and
+    /// [`Cluster::init_from_backup`](crate::Cluster::init_from_backup) then found a cluster, and only its catalog begins
+    /// groups. So the host refuses to bootstrap a group, [`Replica::split`](crate::Replica::split), imports and offline
+    /// restores. An existing cluster needs a catalog and a finalized upgrade first.
+    pub strict: bool,
 }
 
 /// Admission control: a replica that stays overloaded refuses proposals and reads with

@@ -62,7 +62,7 @@ impl NodeHost {
     ///
     /// This does not block, and is cheap enough for a readiness probe. It is `false` while replicas are being started,
     /// until the first is started on a host that has stored ones, while one has failed, is quarantined or could not be
-    /// restarted by its factory, and once the host has failed or is closing. A replica that has caught up counts as such even
+    /// restarted by its factory, and once the host has failed or is closing. So it is on a strict host without a cluster. A replica that has caught up counts as such even
     /// if it later lags or loses its leader.
     ///
     /// After a restart it also waits for the [managed](crate::Factory) replicas that the host gained while it was down,
@@ -75,7 +75,10 @@ impl NodeHost {
         if catch_up.starts_begun.load(Ordering::SeqCst) != starts || self.inner.check_serving().is_err() {
             return false;
         }
-        if self.inner.node.missing_replicas().is_searching() || !UnstartedMembers::groups(&self.inner.node).is_empty() {
+        if self.inner.shared.awaits_cluster()
+            || self.inner.node.missing_replicas().is_searching()
+            || !UnstartedMembers::groups(&self.inner.node).is_empty()
+        {
             return false;
         }
         if starts == 0 {

@@ -51,6 +51,8 @@ impl NodeHost {
             Some("retired")
         } else if reports.is_fenced() {
             Some("fenced")
+        } else if shared.awaits_cluster() {
+            Some("no cluster")
         } else if tcp.and_then(|tcp| tcp.awaited_seeds()).is_some_and(|seeds| !seeds.may_be_first) {
             Some("seed not reached")
         } else if shared.registry.running_count() == 0 && self.awaits_admission() {

@@ -23,6 +23,7 @@ mod status;
 mod stopping;
 mod storage;
 mod stream;
+pub(crate) mod strict;
 mod tls;
 mod upgrade;
 mod warnings;
@@ -114,6 +115,9 @@ pub enum OpenError {
     /// An [extension](NodeHostBuilder::extension) could not start.
     #[error(transparent)]
     Extension(Box<dyn std::error::Error + Send + Sync>),
+    /// The data directory cannot become [strict](crate::ClusterOptions::strict) yet. The text has the remedy.
+    #[error("the data directory cannot become strict: {0}")]
+    Strict(String),
 }
 
 /// A replica for [`NodeHost::start_replicas`]: its start mode, configuration and empty state machine.
@@ -284,6 +288,7 @@ impl NodeHost {
         if let Some(marker) = marker.map_err(longboat_logdb::OpenError::from)? {
             return Err(OpenError::RestoreInterrupted(marker));
         }
+        strict::record(&disk, &config, &log, options.cluster.strict)?;
         let store = log.store;
         let file = PeerFile::new(disk.clone(), &config.data_dir);
         let incarnations = Incarnations::begin(file.clone(), store, since_epoch.as_nanos() as u64, log.place)?;
@@ -474,6 +479,11 @@ impl NodeHost {
         let (group, replica) = (config.group, config.replica);
         if self.is_catalog(group) {
             return Err(StartError::Config(format!("group {group} is the cluster's catalog; use another ID")));
+        }
+        let begins = !matches!(start, ReplicaStart::Join | ReplicaStart::Restart);
+        if begins && self.inner.shared.config.is_strict && !self.has_replica(group) {
+            let remedy = "check that its volume is mounted, and create groups with `Cluster::create_group`";
+            return Err(StartError::Config(format!("a strict host does not begin group {group} by hand; {remedy}")));
         }
         Ok(match start {
             // Interned, because thousands of groups often have the same members.

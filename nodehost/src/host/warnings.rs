@@ -5,6 +5,7 @@
 use crate::{NodeHost, StreamOptions};
 use longboat_cluster::Node;
 use longboat_cluster::stream::Backlogs;
+use longboat_cluster::upkeep::REBUILT_FILE;
 use longboat_cluster::view::host_warnings::{HostWarning, ListWarnings, OpenDirectory};
 use longboat_engine::util::NEVER;
 use longboat_engine::{GroupShared, HostShared, Reply};
@@ -82,6 +83,11 @@ impl StoreFiles {
             .or_else(|| {
                 SMALL_FILES.map(|name| self.identity.with_file_name(name)).into_iter().find(|it| self.is_empty(it))
             })
+    }
+
+    fn rebuilt(&self) -> Option<HostWarning> {
+        let file = self.identity.with_file_name(REBUILT_FILE);
+        self.disk.exists(&file).ok()?.then(|| HostWarning::Rebuilt(file.display().to_string()))
     }
 
     fn is_empty(&self, path: &Path) -> bool {
@@ -162,7 +168,13 @@ impl NodeHost {
             let missing = missing.or_else(|| files.directories.iter().find_map(OpenDirectory::check));
             let corrupt = files.corrupt_snapshot(&host, &snapshots);
             let lag = HostWarning::of_backlogs(&Backlogs::of(&host), backlog_share_bytes);
-            missing.into_iter().chain(corrupt).chain(lag).chain(added.iter().filter_map(|check| check())).collect()
+            missing
+                .into_iter()
+                .chain(corrupt)
+                .chain(lag)
+                .chain(files.rebuilt())
+                .chain(added.iter().filter_map(|check| check()))
+                .collect()
         });
         [files, tls]
     }

@@ -4,6 +4,7 @@ mod backup;
 mod catalog;
 mod controller;
 mod fences;
+mod foreign;
 mod histories;
 mod identity;
 mod links;

@@ -25,20 +25,20 @@ const DISCOVERY_PAUSE: Duration = Duration::from_millis(50);
 impl<M: RangeMachine> Ranges<M> {
     /// Creates the key space as one range, with a replica on each of `hosts`. Its later ranges have as many replicas.
     ///
-    /// It succeeds without a change if the key space exists, so several hosts may call it, and repeat it. It also creates the
-    /// cluster's catalog, and turns on balancing if the cluster has no group yet. The first time, `hosts` and all other known
-    /// hosts must answer.
+    /// It succeeds without a change if the key space exists, so several hosts may call it, and repeat it. It turns on balancing
+    /// if the cluster has no group yet. The first time, `hosts` and all other known hosts must answer.
     /// It fails if all ranges of the key space were deleted or lost, or it has another machine.
     ///
-    /// Call it when you set up the cluster, and not at each start. If all of `hosts` have lost their data directories and know
-    /// no other host yet, it founds a second, empty cluster.
+    /// On [strict](longboat::ClusterOptions::strict) hosts it is safe at every start, and times out until the cluster is founded.
+    /// On other hosts it founds the cluster itself, so call it only when you set that up: if all of `hosts` start on empty
+    /// directories and know no other host yet, it founds a second, empty one.
     pub fn create(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
         let (hosts, this) = (Vec::from_iter(hosts), self.clone());
         self.call(Access::Write, async move {
             let deadline = &mut this.deadline();
             while let Err(error) = this.try_create(&hosts, deadline).await {
                 // Invalid hosts may leave a catalog, but never a key space.
-                let has_effects = error.kind != ErrorKind::Invalid;
+                let has_effects = error.kind != ErrorKind::Invalid && !this.router.node.host().awaits_cluster();
                 deadline.retry(error.after_effects(has_effects)).await?;
             }
             Ok(())
@@ -53,7 +53,9 @@ impl<M: RangeMachine> Ranges<M> {
             let status = self.query::<Descriptor>(route.group, Query::Status, deadline.attempt_timeout()).await;
             return status.err().filter(|error| error.kind == ErrorKind::Invalid).map_or(Ok(()), Err);
         }
-        self.await_discovery(hosts, deadline).await?;
+        if !router.node.host().config.is_strict {
+            self.await_discovery(hosts, deadline).await?;
+        }
         let report =
             cluster.init(InitOptions::default().timeout(deadline.remaining())).await.map_err(Error::of_cluster)?;
         // A range that is stopped or still loading gives no hint.
@@ -86,6 +88,10 @@ impl<M: RangeMachine> Ranges<M> {
             Err(PlacementError::NoFactory { host, .. }) => {
                 let (space, remedy) = (&router.space, "check its name and machine in `RangeStore::space`");
                 Err(Error::new(ErrorKind::Failed, format_args!("host {host} lacks the key space {space:?}; {remedy}")))
+            }
+            // Hosts may join after the cluster is founded.
+            Err(error @ PlacementError::UnknownHost(_)) if router.node.host().config.is_strict => {
+                Err(Error::new(ErrorKind::Timeout, error))
             }
             Err(error) => Err(Error::of_placement(error)),
         }

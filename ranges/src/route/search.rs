@@ -7,7 +7,7 @@ use crate::handle::first_group;
 use crate::machine::is_of_space;
 use crate::machine::message::Target;
 use crate::span::Shown;
-use longboat::{Cluster, GroupId};
+use longboat::{Cluster, ClusterError, GroupId};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,9 +47,12 @@ impl Router {
                 }
             }
             let key = Shown(target.key().unwrap_or_default());
-            let detail = format!(
-                "no host has reported the range of the key space {space:?} at {key} in time; the hosts may be overloaded or down, so see `longboat cluster health`"
-            );
+            let detail = match self.node.host().awaits_cluster() {
+                true => ClusterError::NotFounded.to_string(),
+                false => format!(
+                    "no host has reported the range of the key space {space:?} at {key} in time; the hosts may be overloaded or down, so see `longboat cluster health`"
+                ),
+            };
             deadline.extend_attempts();
             deadline.retry(Error::new(ErrorKind::Timeout, detail)).await?;
             refuted.clear();

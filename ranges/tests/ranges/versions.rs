@@ -240,3 +240,24 @@ fn names_that_are_too_long_together_are_refused_with_that_limit() {
     assert_has(&refusal.unwrap_err().to_string(), message);
     hosts.open_with(1, |setup| install(setup, store().space::<Versioned<1>>(&name[1..])));
 }
+
+#[test]
+fn a_cluster_that_is_founded_from_a_backup_needs_and_keeps_its_versions() {
+    let strict = |store: fn() -> RangeStore| {
+        Hosts::start(1, move |setup| {
+            setup.options.cluster.strict = true;
+            install(setup, store());
+        })
+    };
+    let (old, dir) = (start(1, |_| build::<2>()), testkit::temp_dir());
+    create::<Versioned<2>>(&old, "app", 1).write(2).wait().unwrap();
+    back_up_whole(&old, dir.path());
+
+    let refusal = crate::from_backup::restore(&strict(build::<1>)[1], dir.path()).unwrap_err();
+    assert_has(&refusal.to_string(), "the backup needs 2");
+    let new = strict(build::<3>);
+    crate::from_backup::restore(&new[1], dir.path()).unwrap();
+    let app = handle::<Versioned<3>>(&new[1], "app");
+    app.write(2).wait().unwrap();
+    assert_has(&app.write(3).wait().unwrap_err().detail, "finalize");
+}

@@ -160,6 +160,8 @@ pub struct SimHost {
     pub(crate) is_refused: bool,
     /// Its operator lets it rejoin whenever it has been excluded.
     pub(crate) may_rejoin: bool,
+    /// Its own disk and seed, while it runs on an empty one.
+    volume: Option<(SimDisk, u64)>,
     /// It was wiped, and runs with its former replica IDs.
     as_before: bool,
     /// Its process, while it runs.
@@ -209,6 +211,7 @@ impl SimHost {
             unreadable: BTreeSet::new(),
             is_refused: false,
             may_rejoin: false,
+            volume: None,
             as_before: false,
             incarnation: None,
             lived: Vec::new(),
@@ -294,6 +297,10 @@ impl SimHost {
             transport: Arc::clone(&transport),
         };
         let host = Host::new(parts, &notifiers);
+        if around.oracle.timelines.is_foreign(self.id) {
+            // The first cluster that is established counts in handshakes.
+            host.shared.stores.timeline.establish(u128::MAX);
+        }
         if placement_file.is_none() {
             // A real host always resumes its managed replicas, which includes this.
             host.starter.delete_replaced();
@@ -447,6 +454,24 @@ impl SimHost {
         if self.restart_at.is_none() {
             self.restart_at = Some(self.around.clock.now());
         }
+    }
+
+    pub(crate) fn is_mounted(&self) -> bool {
+        self.volume.is_none()
+    }
+
+    /// Gives a stopped host an empty disk in place of its own, or its own back.
+    pub(crate) fn toggle_mount(&mut self) {
+        self.clear_faults();
+        self.lift_disk_limits();
+        let (disk, seed) = self.volume.take().unwrap_or_else(|| {
+            self.volume = Some((self.disk.clone(), self.seed));
+            let seed = longboat_raft::stable_hash([self.seed, self.starts]);
+            (SimDisk::new(seed, self.around.swarm.disk()), seed)
+        });
+        self.replace_disk(disk);
+        self.disk.set_now(self.around.clock.now());
+        self.seed = seed;
     }
 
     /// Schedules another start after an injected fault made this one fail.

@@ -97,6 +97,12 @@ pub struct Totals {
     pub outsiders: u64,
     /// Groups that were restored into the running cluster.
     pub online_restores: u64,
+    /// Starts of a majority without their volumes.
+    pub empty_starts: u64,
+    /// Hosts that ran as those of another cluster, and were kept out.
+    pub foreign_hosts: u64,
+    /// New clusters that were founded from a backup.
+    pub foundings: u64,
     /// Seeds with a violation.
     pub violations: u64,
     /// The seeds that failed.
@@ -129,6 +135,9 @@ impl Totals {
             self.outages += o.outages;
             self.outsiders += o.outsiders;
             self.online_restores += o.online_restores;
+            self.empty_starts += o.empty_starts;
+            self.foreign_hosts += o.foreign_hosts;
+            self.foundings += o.foundings;
             o.attempts + o.writes + o.reads + o.index_reads + o.stale_reads + o.snapshots + o.changes + o.transfers
         };
         self.faults += counts.faults;
@@ -166,6 +175,9 @@ impl Totals {
             outages,
             outsiders,
             online_restores,
+            empty_starts,
+            foreign_hosts,
+            foundings,
             violations,
             failing,
             commits,
@@ -192,6 +204,9 @@ impl Totals {
         self.outages += outages;
         self.outsiders += outsiders;
         self.online_restores += online_restores;
+        self.empty_starts += empty_starts;
+        self.foreign_hosts += foreign_hosts;
+        self.foundings += foundings;
         self.violations += violations;
         self.failing.extend(failing);
         self.commits.extend(commits.iter().cloned());
@@ -228,6 +243,9 @@ impl Totals {
             "outages": self.outages,
             "outsiders": self.outsiders,
             "online_restores": self.online_restores,
+            "empty_starts": self.empty_starts,
+            "foreign_hosts": self.foreign_hosts,
+            "foundings": self.foundings,
             "operations_per_simulated_minute": operations,
             "faults_per_simulated_minute": faults,
             "points": longboat_raft::sometimes::ALL.len(),

@@ -133,6 +133,12 @@ pub struct Outcomes {
     pub outsiders: u64,
     /// Groups that were restored into the running cluster.
     pub online_restores: u64,
+    /// Starts of a majority without their volumes.
+    pub empty_starts: u64,
+    /// Hosts that ran as those of another cluster, and were kept out.
+    pub foreign_hosts: u64,
+    /// New clusters that were founded from a backup.
+    pub foundings: u64,
     /// Logs compacted on request.
     pub compactions: u64,
     /// Reads of pinned entries.

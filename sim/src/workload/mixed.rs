@@ -58,11 +58,15 @@ pub enum Feature {
     OnlineRestores,
     /// Each restore and recovery happens twice.
     Repeats,
+    /// The hosts of a cluster with a catalog are strict. A majority start without their volumes once.
+    Strict,
+    /// A host runs as one of another cluster for a while, if there is a catalog and the run has connections.
+    ForeignHosts,
 }
 
 impl Feature {
     /// Every feature, with its name and the number of seeds in 1,000 that draw it.
-    const ALL: [(Self, &str, u32); 19] = [
+    const ALL: [(Self, &str, u32); 21] = [
         (Self::Reads, "reads", 600),
         (Self::InlineReads, "inline-reads", 600),
         (Self::BoundedReads, "bounded-reads", 500),
@@ -82,7 +86,11 @@ impl Feature {
         (Self::OtherPlans, "other-plans", 500),
         (Self::OnlineRestores, "online-restores", 400),
         (Self::Repeats, "repeats", 350),
+        (Self::Strict, "strict", 500),
+        (Self::ForeignHosts, "foreign-hosts", 500),
     ];
+    /// The later features are drawn from a copy of the generator, so that old seeds keep their configurations.
+    const FIRST_COUNT: usize = 19;
 }
 
 /// A set of features.
@@ -100,13 +108,22 @@ impl Features {
         self.has(Feature::OnlineRestores) && self.has(Feature::Catalog)
     }
 
+    /// Whether the hosts are strict.
+    pub(crate) fn is_strict(self) -> bool {
+        self.has(Feature::Strict) && self.has(Feature::Catalog)
+    }
+
     /// The names of its features.
     pub fn names(self) -> impl Iterator<Item = &'static str> {
         Feature::ALL.into_iter().filter(move |(feature, ..)| self.has(*feature)).map(|(_, name, _)| name)
     }
 
     fn draw(rng: &mut Rng) -> Self {
-        Feature::ALL.into_iter().filter(|(.., permille)| rng.chance(*permille)).map(|(feature, ..)| feature).collect()
+        let draw = |features: &[(Feature, &str, u32)], rng: &mut Rng| -> Self {
+            features.iter().filter(|(.., permille)| rng.chance(*permille)).map(|(feature, ..)| *feature).collect()
+        };
+        let (first, later) = Feature::ALL.split_at(Feature::FIRST_COUNT);
+        Self(draw(first, rng).0 | draw(later, &mut rng.clone().fork()).0)
     }
 }
 

@@ -21,6 +21,7 @@ mod outsiders;
 mod reads;
 mod remote;
 mod restore;
+mod strict;
 
 pub use backup::Backup;
 use catalog::Mishap;
@@ -321,6 +322,12 @@ impl World {
         for host in wipe.map(|(host, _)| host).into_iter().chain(context.facts.to_wipe.take()) {
             self.plan.strike();
             self.wipe_shards(host);
+        }
+        for (at, id) in context.all_hosts().enumerate() {
+            if self.hosts[at].is_mounted() == context.facts.unmounted.borrow().contains(&id) {
+                self.stop(id, false, 0);
+                self.hosts[at].toggle_mount();
+            }
         }
         for host in &mut self.hosts {
             host.may_rejoin = context.facts.rejoining.borrow().contains(&host.id);

@@ -157,6 +157,7 @@ fn a_cluster_is_backed_up_beside_the_races_of_its_catalog() {
 fn mixed_runs_restore_recover_and_serve_through_outages_deterministically() {
     let mut missing: Vec<fn(&Outcomes) -> u64> =
         vec![|o| o.restores, |o| o.recoveries, |o| o.outages, |o| o.outsiders, |o| o.online_restores];
+    missing.extend([|o| o.empty_starts, |o| o.foreign_hosts, |o| o.foundings] as [fn(&Outcomes) -> u64; 3]);
     for seed in mixed::FIRST_SEED..mixed::FIRST_SEED + 100 {
         let report = expect_pass(run(seed, Trace::default()), "");
         missing.retain(|count| count(&report.counts.outcomes) == 0);

@@ -8,6 +8,7 @@
 //! - The engine hears of a process before its first frame. A restored host hears only of processes on its timeline.
 //! - A record is durable before it is stated or acted on.
 
+mod admission;
 mod agreement;
 mod dismissal;
 mod gate;
@@ -121,6 +122,7 @@ impl Gatekeeper {
         };
         keeper.open_routes();
         keeper.publish();
+        keeper.gate.link.set_admission(Box::new(admission::HostAdmission(Arc::downgrade(&keeper.host))));
         keeper
     }
 

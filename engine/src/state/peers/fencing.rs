@@ -128,7 +128,8 @@ impl PeerFile {
         Ok(self.read()?.values().map(|known| known.standing.store).collect())
     }
 
-    pub(crate) fn exists(&self, name: &str) -> io::Result<bool> {
+    /// Whether a file exists.
+    pub fn exists(&self, name: &str) -> io::Result<bool> {
         self.disk.exists(&self.path(name))
     }
 
@@ -171,7 +172,7 @@ impl PeerFile {
     }
 
     /// Deletes a file durably, if it exists.
-    pub(crate) fn remove(&self, name: &str) -> io::Result<()> {
+    pub fn remove(&self, name: &str) -> io::Result<()> {
         if self.exists(name)? {
             self.disk.remove_file(&self.path(name))?;
             self.disk.sync_dir(&self.dir)?;

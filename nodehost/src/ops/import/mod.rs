@@ -183,6 +183,7 @@ pub(crate) fn import_into_host(
     let store = SnapshotStore::new(Arc::clone(disk), config.data_dir.join("snapshots"));
     let level = storable_level(disk, config, opened.store)?;
     let file = PeerFile::new(Arc::clone(disk), &config.data_dir);
+    refuse_strict(&file)?;
     let placement = PlacementFile::open(file.clone()).map_err(longboat_logdb::OpenError::Io)?;
     let peers = PeerStores::open(file).map_err(longboat_logdb::OpenError::Io)?;
     for import in &imports {
@@ -195,6 +196,12 @@ pub(crate) fn import_into_host(
     }
     UsedEpochs { host: config.host_id, placement: &placement, peers: &peers }.assign(disk, &mut imports)?;
     import_into(opened, &store, disk, config.host_id, imports.into_iter().map(|import| import.at_level(level)))
+}
+
+/// Fails if the directory is that of a strict host, whose groups begin only through its catalog.
+pub(crate) fn refuse_strict(file: &PeerFile) -> Result<(), ImportError> {
+    let is_strict = crate::host::strict::is_recorded(file).map_err(longboat_logdb::OpenError::Io)?;
+    if is_strict { Err(ImportError::Strict) } else { Ok(()) }
 }
 
 /// Whether the export in `dir` is of a range of the range store. No lineage shows whether that has merged with another since.

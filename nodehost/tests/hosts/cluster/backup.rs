@@ -337,6 +337,14 @@ fn the_version_2_manifest_of_a_cluster_is_read() {
 }
 
 #[test]
+fn the_version_3_manifest_has_the_versions_of_factories() {
+    let dir = temp_dir();
+    let fixture = include_bytes!("../../../../fuzz/corpus/backup_manifest/version-3");
+    std::fs::write(dir.path().join("manifest"), fixture).unwrap();
+    assert_eq!(Vec::from_iter(inspect_backup(&dir).unwrap().cluster.unwrap().versions), [("kv".to_owned(), 2)]);
+}
+
+#[test]
 fn a_backup_whose_lock_an_operation_has_taken_fails_and_begins_again() {
     let (hosts, dir) = (Hosts::in_memory(3, setup), temp_dir());
     hosts[1].cluster().init(InitOptions::default()).wait().unwrap();

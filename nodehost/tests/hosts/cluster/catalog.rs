@@ -528,14 +528,10 @@ fn hosts_of_two_clusters_are_refused_an_init_and_keep_their_records() {
         Some(init(&hosts, id).record)
     });
     connect(hosts.iter());
-    hosts.connected();
-    for options in [InitOptions::default(), InitOptions::default().rebuild([])] {
-        // A host that has a catalog does not wait for a peer, which may still be connecting its other lanes.
-        let refused = until("an answer of host 2", || {
-            let result = hosts[1].cluster().init(options.clone()).wait();
-            (!result.as_ref().is_ok_and(|report| report.hosts == [HostId(1)])).then_some(result)
-        });
-        assert!(matches!(refused, Err(ClusterError::ClusterMismatch { .. })), "{refused:?}");
-    }
+    wait_for("the refusal", || {
+        let rebuilt = hosts[1].cluster().init(InitOptions::default().rebuild([])).wait();
+        matches!(rebuilt.unwrap_err(), ClusterError::Refused { host: HostId(2), .. })
+    });
+    assert_eq!(init(&hosts, 1).hosts, [HostId(1)]);
     assert_eq!([1, 2].map(|id| hosts[id].cluster().record()), records);
 }

@@ -164,21 +164,16 @@ fn a_host_that_meets_another_cluster_keeps_its_data_and_health_fails() {
     begin_cluster(&hosts);
     hosts.close(4);
     hosts.open(4);
-    for (asked, named) in [(4, "host 5 and host 6"), (5, "host 4")] {
-        finding(&hosts[asked], FindingKind::Clash, &format!("another cluster than this host's has {named}"));
-    }
-    wait_for("the refusal", || {
-        let repair = hosts[5].cluster().repair(HostId(4), &RebalanceOptions::default(), |_| ControlFlow::Continue(()));
-        repair.wait().unwrap_err().to_string().contains("another cluster")
-    });
-    assert_has(&hosts[5].cluster().delete_group(GROUP, TIMEOUT).wait().unwrap_err().to_string(), "another cluster");
+    finding(&hosts[4], FindingKind::Clash, "host 4 is refused by host 5 and host 6");
+    finding(&hosts[5], FindingKind::Clash, "different clusters");
+    hosts[5].cluster().delete_group(GROUP, Duration::from_secs(2)).wait().unwrap_err();
     assert!(hosts[4].has_replica(GROUP));
 
     [5, 6].into_iter().for_each(|id| hosts.close(id));
     [5, 6].into_iter().for_each(|id| hosts.open(id));
     wait_for("one cluster", || {
         let findings = hosts[4].cluster().health(Duration::from_secs(2)).wait().unwrap().findings;
-        findings.iter().all(|found| !found.cause.contains("another cluster"))
+        findings.iter().all(|found| found.kind != FindingKind::Clash)
     });
     assert!(hosts.read::<List>(5, GROUP).contains(&42));
 }
@@ -211,18 +206,14 @@ fn no_backup_or_listing_of_strays_takes_in_the_deletions_of_another_cluster() {
     let (wrong, backup, mut hosts) = (temp_dir(), temp_dir(), start(3, plain));
     delete_on_wrong_directories(&mut hosts, wrong.path(), true);
     [1, 2].into_iter().for_each(|id| hosts.open(id));
-    assert_has(&finding(&hosts[1], FindingKind::Clash, "another cluster").remedy, "decommission");
+    finding(&hosts[1], FindingKind::Clash, "different clusters");
     let findings = hosts[1].cluster().health(Duration::from_secs(2)).wait().unwrap().findings;
     assert!(findings.iter().all(|found| !found.remedy.contains("remove-data")), "{findings:?}");
-    wait_for("the listing's refusal", || {
-        let listed = hosts[1].cluster().stray_replicas(TIMEOUT).wait();
-        matches!(listed, Err(ClusterError::ClusterMismatch { other: HostId(3), .. }))
-    });
-    wait_for("the backup's refusal", || {
-        let options = BackupOptions::default();
-        let outcome = hosts[1].cluster().backup(backup.path(), options, |_| ControlFlow::Continue(())).wait();
-        outcome.is_err_and(|error| error.to_string().contains("different clusters"))
-    });
+    let listed = until("a listing", || hosts[1].cluster().stray_replicas(TIMEOUT).wait().ok());
+    assert_eq!((listed.remaining.len(), listed.unreachable), (0, vec![HostId(3)]));
+    let outcome =
+        hosts[1].cluster().backup(backup.path(), BackupOptions::default(), |_| ControlFlow::Continue(())).wait();
+    assert_eq!(Vec::from_iter(outcome.unwrap().manifest.groups.iter().map(|export| export.group)), [GROUP]);
     hosts.restart(3);
     wait_for("a listing", || hosts[1].cluster().stray_replicas(TIMEOUT).wait().is_ok());
     assert_eq!(hosts.holders(GROUP), [1, 2, 3]);

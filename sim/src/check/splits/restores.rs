@@ -90,6 +90,13 @@ impl SplitOracle {
         (state.is_restoring, state.era) = (true, state.era + 1);
     }
 
+    /// Continues the reference history from a backup, whose groups a new cluster restores one after the other.
+    pub(crate) fn begin_founding(&self, backup: &Checkpoint) {
+        self.roll_back(backup, &BTreeMap::new());
+        backup.exported.keys().for_each(|group| self.oracle.exempt(*group));
+        self.state.lock().is_restoring = true;
+    }
+
     /// Records that the group's restore has succeeded.
     pub(crate) fn end_restore(&self) {
         let mut state = self.state.lock();

@@ -123,6 +123,8 @@ pub struct ShippedTransport {
     host: HostId,
     at: HostId,
     pending: Arc<AtomicBool>,
+    /// Its host claims the ID of another cluster.
+    is_foreign: bool,
 }
 
 impl ShippedTransport {
@@ -149,7 +151,14 @@ impl ShippedTransport {
         let listener = Box::new(SimListener { network: Arc::clone(&network), host: at });
         let tcp = TcpTransport::over(config, Arc::new(registry), Arc::new(sockets), listener, address(at));
         let tcp = tcp.expect("the configuration is valid, and watching a listener never fails");
-        Arc::new(Self { tcp, network, host, at, pending })
+        let is_foreign = network.oracle.timelines.is_foreign(host);
+        Arc::new(Self { tcp, network, host, at, pending, is_foreign })
+    }
+
+    fn check_contact(&self) {
+        if self.is_foreign {
+            self.network.oracle.violate(format!("host {} exchanges frames with another cluster", self.host));
+        }
     }
 
     /// Whether the poller was woken.
@@ -211,11 +220,18 @@ impl Transport for ShippedTransport {
         self.network.check_sent(self.host, to, lane, parts.concat().into());
         let sent = self.tcp.send_after(to, lane, before, parts);
         self.network.count(sent);
+        if sent == Sent::Queued {
+            self.check_contact();
+        }
         sent
     }
 
     fn knows(&self, host: HostId) -> bool {
         self.tcp.knows(host)
+    }
+
+    fn set_admission(&self, admission: Box<dyn longboat_transport::Admission>) {
+        self.tcp.set_admission(admission);
     }
 
     fn connect(&self, host: HostId) {
@@ -225,6 +241,9 @@ impl Transport for ShippedTransport {
     fn poll(&self, sink: &mut dyn FrameSink) -> usize {
         let frames = self.tcp.poll(&mut CapturingSink { sink, network: &self.network, to: self.host });
         self.network.net.lock().look_again(self.at);
+        if frames > 0 {
+            self.check_contact();
+        }
         frames
     }
 

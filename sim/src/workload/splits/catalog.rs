@@ -103,6 +103,8 @@ pub(crate) struct Facts {
     pub(super) held: RefCell<BTreeSet<HostId>>,
     /// The hosts that must be wiped.
     pub(super) to_wipe: RefCell<BTreeSet<HostId>>,
+    /// The hosts that must run on empty disks, and keep their own for later.
+    pub(super) unmounted: RefCell<BTreeSet<HostId>>,
     /// The hosts that have refused to start on their directories.
     pub(super) refused: RefCell<BTreeSet<HostId>>,
     /// The hosts that have missed a rebuild of the catalog, and may rejoin.
@@ -120,7 +122,7 @@ pub(crate) struct Facts {
     /// The keys of the groups that the last restore of the cluster has put in too few zones.
     pub(super) crowded: RefCell<BTreeSet<u8>>,
     /// The IDs that any life of the catalog has allocated.
-    allocated: RefCell<BTreeSet<GroupId>>,
+    pub(super) allocated: RefCell<BTreeSet<GroupId>>,
     /// The voters that [`SUBJECT`] must end with, if it must exist. It then has a write.
     subject_voters: Cell<Option<usize>>,
     record: Cell<Option<ClusterRecord>>,
@@ -188,7 +190,9 @@ impl Context {
         loop {
             self.pause(RETRY_NANOS / 4).await;
             let Some(host) = self.any_host() else { continue };
-            let outcome = self.on(&host.shared, host.cluster().init(InitOptions::default())).await;
+            let is_new = host.shared.awaits_cluster();
+            let options = if is_new { InitOptions::default().new_cluster() } else { InitOptions::default() };
+            let outcome = self.on(&host.shared, host.cluster().init(options)).await;
             self.say(format!("host {}: the initialization gave {outcome:?}", host.shared.config.host));
             if let (Some(Ok(_)), Some(record)) = (outcome, host.cluster().record()) {
                 if let Some(earlier) = self.facts.record.replace(Some(record)).filter(|earlier| *earlier != record) {

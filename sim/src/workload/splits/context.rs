@@ -224,6 +224,9 @@ impl Context {
         total.outages += own.outages;
         total.outsiders += own.outsiders;
         total.online_restores += own.online_restores;
+        total.empty_starts += own.empty_starts;
+        total.foreign_hosts += own.foreign_hosts;
+        total.foundings += own.foundings;
     }
 
     /// Adds a line to the timeline.

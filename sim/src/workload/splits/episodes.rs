@@ -73,9 +73,15 @@ impl Context {
             episodes.extend(self.features.restores_online().then_some(Episode::OnlineRestore));
         }
         episodes.extend((self.is_extension && self.has(Feature::Recovery)).then_some(Episode::Rebuild));
-        while !episodes.is_empty() {
+        let mut mistakes = self.draw_mistakes();
+        while !episodes.is_empty() || !mistakes.is_empty() {
             self.pause(PAUSE_NANOS).await;
-            let at = self.rng().below(episodes.len() as u64);
+            let at = self.rng().below((episodes.len() + mistakes.len()) as u64);
+            if let Some(at) = (at as usize).checked_sub(episodes.len()) {
+                self.make_mistake(mistakes.remove(at)).await;
+                self.regain_voters(&BTreeSet::new()).await;
+                continue;
+            }
             match episodes.remove(at as usize) {
                 Episode::Lag => {
                     // Random faults would often keep it from reaching its end.

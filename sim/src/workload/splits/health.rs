@@ -99,7 +99,7 @@ impl Context {
 
     /// Whether health says that it lacks the catalog, and that none of the group's hosts is up.
     fn is_hidden(&self, health: &Health, group: GroupId) -> bool {
-        let kinds = [FindingKind::NoCatalog, FindingKind::CatalogUnavailable];
+        let kinds = [FindingKind::NoCatalog, FindingKind::NoCluster, FindingKind::CatalogUnavailable];
         let is_up = |id| health.hosts.iter().any(|host| host.host == id && host.condition == HostCondition::Up);
         health.findings.iter().any(|finding| kinds.contains(&finding.kind))
             && !self.replicas(group).iter().any(|replica| is_up(replica.host.config.host))

@@ -143,6 +143,7 @@ impl Context {
             // Empty directories do not know which timeline they replace, unless it is the first.
             Outsider::Absent => !is_in_place && status.id != Some(TimelineId::ZERO),
             Outsider::OtherPlan => status.state == TimelineState::Waiting && status.problem.is_some(),
+            Outsider::Unmounted => false,
         };
         let is_serving = self.hosts().iter().any(|host| host.shared.timeline_status().state == TimelineState::Serving);
         may_keep_running && is_serving && !status.refused.is_empty()

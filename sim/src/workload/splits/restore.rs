@@ -82,13 +82,17 @@ impl Context {
         }
         roll_back(&stores);
         self.oracle.timelines().begin(outsiders.clone());
-        // A restore takes no simulated time, but no frame outlasts a real one.
-        self.all_hosts().for_each(|one| (1..one.0).for_each(|other| self.network.reset(one, HostId(other))));
+        self.drop_frames();
         self.facts.held.replace(absent);
         self.await_restored_catalog().await;
         self.outcomes.borrow_mut().restores += 1;
         self.resume_requests();
         self.keep_out_and_replace(&outsiders, backup, &options).await
+    }
+
+    /// Work on a stopped host takes no simulated time, but no frame outlasts the real work.
+    pub(super) fn drop_frames(&self) {
+        self.all_hosts().for_each(|one| (1..one.0).for_each(|other| self.network.reset(one, HostId(other))));
     }
 
     fn draw_options(&self, backup: &Backup, is_earlier: bool) -> RestoreOptions {

@@ -1,5 +1,5 @@
 //! Excludes a store that has ranges, and has missed a rebuild of the catalog. The new catalog may know nothing of those
-//! ranges, so the cluster may have given their keys to others.
+//! ranges, so the cluster may have given their keys to others. A strict host is excluded whatever groups it has.
 //!
 //! Invariants:
 //! - Such a store neither takes the new catalog's record nor reports to it. From the moment that it hears of that catalog,
@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 /// The file with which an operator lets an excluded store rejoin.
 const REJOIN: &str = "rejoin";
-const REASON: &str = "the catalog was rebuilt without this data directory, so other ranges may have the keys of its own; stop \
+const REASON: &str = "the catalog was rebuilt without this data directory, so other groups may have the keys of its own; stop \
     the host, keep the directory, and see \"A host has missed a rebuild\" in docs/operate/lost-quorum.md";
 
 /// One of the catalogs that a cluster has had.
@@ -156,7 +156,8 @@ impl HostShared {
     pub fn hear_of_catalog(&self, peer: HostId, theirs: CatalogId) -> bool {
         let exclusion = &self.stores.timeline.exclusion;
         let mut own = exclusion.catalogs.lock();
-        if own.have_missed(theirs) && !own.may_rejoin(theirs) && self.factories.has_ranges() {
+        if own.have_missed(theirs) && !own.may_rejoin(theirs) && (self.config.is_strict || self.factories.has_ranges())
+        {
             own.standing = Standing::Excluded(theirs);
             drop(own);
             self.halt(&format!("host {peer} reports that {REASON}"));

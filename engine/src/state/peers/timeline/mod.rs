@@ -14,10 +14,12 @@ use crate::state::HostShared;
 use crate::state::peers::fencing::PeerFile;
 use crate::status::timeline::{TimelineId, TimelineProblem, TimelineStatus};
 use longboat_raft::{HostId, StoreId, stable_hash};
+use longboat_transport::Affiliation;
 use parking_lot::{Mutex, RwLock};
 use record::{DECIDED, REPLACED, Record, Stage, Statement, TIMELINE, Vote};
 use std::collections::BTreeSet;
 use std::io;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
 /// The most earlier timelines that a record lists. The hosts of others are recognized by a majority.
@@ -35,6 +37,8 @@ pub struct Timeline {
     /// Held while that is written.
     deciding: Mutex<()>,
     belonging: Mutex<Belonging>,
+    /// The cluster of the store's established record.
+    established: OnceLock<u128>,
     routes: RwLock<Routes>,
     /// Spares frames the lock: the host is on timeline zero, and knows of no peer that is not.
     is_plain: AtomicBool,
@@ -77,6 +81,7 @@ impl Timeline {
             record,
             successor,
             belonging: Mutex::new(belonging),
+            established: OnceLock::new(),
             routes: RwLock::new(Routes::None),
             is_plain: AtomicBool::new(false),
             wanted: Mutex::default(),
@@ -102,6 +107,20 @@ impl Timeline {
             *belonging = Belonging::Cluster(cluster);
         }
         *belonging != Belonging::Adopting
+    }
+
+    /// Notes that the store has a durable, established record of this cluster.
+    pub fn establish(&self, cluster: u128) {
+        self.established.get_or_init(|| cluster);
+    }
+
+    /// What the host states in its handshakes. A cluster that is only proposed does not count.
+    pub(crate) fn affiliation(&self) -> Option<Affiliation> {
+        let timeline = self.status.lock().id;
+        let restored = || self.cluster().filter(|_| timeline != Some(TimelineId::ZERO));
+        let cluster = self.established.get().copied().or_else(restored)?;
+        let plan = self.record.as_ref().map_or(0, |record| record.plan.digest);
+        Some(Affiliation { cluster, plan, timeline: timeline.map(TimelineId::bits) })
     }
 
     /// Whether a stopped host's last restore had this plan, and it has missed no restore or rebuild since.
@@ -231,6 +250,11 @@ impl std::fmt::Debug for Timeline {
 }
 
 impl HostShared {
+    /// Whether the host is strict, and has neither founded nor joined a cluster.
+    pub fn awaits_cluster(&self) -> bool {
+        self.config.is_strict && self.stores.timeline.established.get().is_none()
+    }
+
     /// The host's timeline, and the peers that are on another.
     pub fn timeline_status(&self) -> TimelineStatus {
         self.stores.timeline.status()

@@ -13,6 +13,8 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(120);
 #[serde(deny_unknown_fields)]
 pub(super) struct Init {
     #[serde(default)]
+    new: bool,
+    #[serde(default)]
     rebuild: bool,
     #[serde(default)]
     lost: Vec<HostId>,
@@ -23,6 +25,10 @@ pub(super) fn init(host: &NodeHost, args: Init, reply: &mut Reply) -> Result<Ini
     let mut options = InitOptions::default();
     if let Some(timeout_ms) = args.timeout_ms {
         options = options.timeout(Duration::from_millis(timeout_ms.count() as u64));
+    }
+    if args.new {
+        tracing::info!("admin request: found a new cluster");
+        options = options.new_cluster();
     }
     if args.rebuild {
         options = options.rebuild(args.lost);

@@ -36,6 +36,7 @@ pub(super) fn execute(host: &NodeHost, name: &str, line: &[u8], reply: &mut Repl
         "health" => call.run(view::health),
         "hosts" => call.run(view::hosts),
         "init" => call.run(catalog::init),
+        "init_from" => call.run(restore::init_from),
         "ranges" => call.run(ranges::ranges),
         "replace" => call.run(repair::replace),
         "restore" => call.run(restore::restore),

@@ -1,15 +1,15 @@
-//! The `restore` request. The restore goes on if its client disconnects.
+//! The requests `restore` and `init_from`. A restore goes on if its client disconnects.
 
 use super::super::request::ExportTimeout;
 use super::{Failure, Progress, Reply};
 use crate::{
-    BackupError, GroupId, NodeHost, OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase,
+    BackupError, GroupId, InitFromBackupReport, NodeHost, OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase,
     OnlineRestoreProgress, OnlineRestoreReport,
 };
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 #[derive(Deserialize)]
@@ -25,9 +25,7 @@ pub(super) struct Restore {
 
 /// Sends the groups as rows, and returns the rest of the report.
 pub(super) fn restore(host: &NodeHost, args: Restore, reply: &mut Reply) -> Result<OnlineRestoreReport, Failure> {
-    if !args.dir.is_absolute() {
-        return Err(Failure::invalid(format_args!("the backup directory {:?} must be an absolute path", args.dir)));
-    }
+    check_absolute(&args.dir)?;
     tracing::info!(dir = ?args.dir, dry_run = args.dry_run, "admin request: restore groups");
     let options = OnlineRestoreOptions::default().dry_run(args.dry_run).timeout(args.timeout_ms.millis());
     let options =
@@ -38,6 +36,36 @@ pub(super) fn restore(host: &NodeHost, args: Restore, reply: &mut Reply) -> Resu
     let mut report = reply.wait_with(restore, || shown.lock().map(describe))?;
     reply.rows(&std::mem::take(&mut report.groups))?;
     Ok(report)
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct InitFrom {
+    dir: PathBuf,
+    timeout_ms: ExportTimeout,
+}
+
+/// Sends the groups as rows, and returns the rest of the report.
+pub(super) fn init_from(host: &NodeHost, args: InitFrom, reply: &mut Reply) -> Result<InitFromBackupReport, Failure> {
+    check_absolute(&args.dir)?;
+    tracing::info!(dir = ?args.dir, "admin request: found a new cluster from a backup");
+    let latest = Arc::new(Mutex::new(None));
+    let shown = Arc::clone(&latest);
+    let init = host.cluster().init_from_backup(args.dir, args.timeout_ms.millis(), move |at| *latest.lock() = Some(at));
+    let mut report = reply.wait_with(init, || shown.lock().map(describe)).map_err(|mut failure| {
+        if failure.kind == "partial" {
+            "the backup lacks some groups; use a complete one, or restore it offline with --allow-partial"
+                .clone_into(&mut failure.message);
+        }
+        failure
+    })?;
+    reply.rows(&std::mem::take(&mut report.restore.groups))?;
+    Ok(report)
+}
+
+fn check_absolute(dir: &Path) -> Result<(), Failure> {
+    let relative = || Failure::invalid(format_args!("the backup directory {dir:?} must be an absolute path"));
+    if dir.is_absolute() { Ok(()) } else { Err(relative()) }
 }
 
 fn describe(at: OnlineRestoreProgress) -> Progress {
@@ -84,6 +112,7 @@ impl From<OnlineRestoreError> for Failure {
             E::HostRefuses { group, .. } => ("host_refuses", json!({ "group": group })),
             E::NoEpochLeft(group) => ("no_epoch_left", json!({ "group": group })),
             E::InProgress(host) => ("in_progress", json!({ "host": host })),
+            E::AlreadyRestored => ("already_restored", Value::Null),
             E::Interrupted(_) => ("interrupted", Value::Null),
             _ => ("failed", Value::Null),
         };

@@ -245,9 +245,7 @@ fn a_recovery_refuses_survivors_of_two_clusters() {
     record.cluster.0 ^= 1;
     longboat_cluster::identity::write_record(&file, &record).unwrap();
     hosts.open(2);
-    hosts.connected();
-    let refused = try_recover(&hosts, 1, &[]).unwrap_err();
-    assert!(refused.to_string().contains("different clusters"), "{refused}");
+    wait_for("the refusal", || try_recover(&hosts, 1, &[]).unwrap_err().to_string().contains("different clusters"));
 }
 
 #[test]

@@ -1,0 +1,55 @@
+//! The empty file `strict`, with which a data directory records that setting for the offline tools.
+//!
+//! A directory is checked only when it becomes strict. From then on the host and the tools refuse what would fail the check.
+
+use super::OpenError;
+use crate::NodeHostConfig;
+use crate::ops::import::storable_level;
+use longboat_cluster::identity::read_record;
+use longboat_cluster::legacy::unchecked::UNCHECKED;
+use longboat_cluster::upkeep::STRICT_LEVEL;
+use longboat_engine::{PeerFile, PeerStores};
+use longboat_io::SharedDisk;
+use longboat_logdb::{Opened, SharedLog};
+use std::io;
+use std::sync::Arc;
+
+const FILE: &str = "strict";
+
+/// Whether the host of this directory was strict when it last opened.
+pub(crate) fn is_recorded(file: &PeerFile) -> io::Result<bool> {
+    file.exists(FILE)
+}
+
+/// Records the setting of a host that is opening, unless its directory may not become strict.
+pub(super) fn record(
+    disk: &SharedDisk,
+    config: &NodeHostConfig,
+    log: &Opened<SharedLog>,
+    is_strict: bool,
+) -> Result<(), OpenError> {
+    let file = PeerFile::new(Arc::clone(disk), &config.data_dir);
+    let failed = |error| OpenError::Log(longboat_logdb::OpenError::from(error));
+    if !is_strict {
+        return file.remove(FILE).map_err(failed);
+    } else if is_recorded(&file).map_err(failed)? {
+        return Ok(());
+    }
+    match obstacle(&file, log, storable_level(disk, config, log.store)?).map_err(failed)? {
+        Some(obstacle) => Err(OpenError::Strict(obstacle.to_owned())),
+        None => file.write(FILE, &[]).map_err(failed),
+    }
+}
+
+fn obstacle(file: &PeerFile, log: &Opened<SharedLog>, level: u32) -> io::Result<Option<&'static str>> {
+    let has_cluster = read_record(file)?.is_some();
+    Ok(if PeerStores::open(file.clone())?.timeline.is_waiting() || !UNCHECKED.read(file)?.is_empty() {
+        Some("it was restored offline, and has not served since; start it without `strict` until it does")
+    } else if !has_cluster && log.groups.iter().any(|group| !group.removed) {
+        Some("it has replicas, but belongs to no cluster; start it without `strict`, and run `longboat cluster init`")
+    } else if has_cluster && level < STRICT_LEVEL {
+        Some("its cluster's upgrade is not finalized; start it without `strict`, and run `longboat upgrade finalize`")
+    } else {
+        None
+    })
+}

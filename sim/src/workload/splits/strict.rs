@@ -1,0 +1,147 @@
+//! The mistakes that strict hosts and the handshake refuse, and the founding of a new cluster from a backup.
+//!
+//! Checked: hosts without their volumes begin nothing; a host of another cluster exchanges no frame; and a cluster that is
+//! founded from a backup continues exactly from it, although callers and hosts fail meanwhile.
+
+use super::catalog::{LEDGER, LONG_TIMEOUT, RETRY_NANOS, SUBJECT};
+use super::context::{RunningHost, all, both, next_poll};
+use super::restore::UNDONE_NANOS;
+use super::{Backup, Context, SECOND};
+use crate::check::timelines::Outsider;
+use crate::workload::mixed::Feature;
+use longboat::{InitOptions, NewGroup, OnlineRestoreError};
+use longboat_raft::HostId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Poll;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Mistake {
+    UnmountedVolumes,
+    ForeignHost,
+    /// All directories are deleted, so that only a backup is left.
+    DeletedCluster,
+}
+
+impl Context {
+    pub(super) fn draw_mistakes(&self) -> Vec<Mistake> {
+        let (is_strict, has_catalog) = (self.features.is_strict(), self.has(Feature::Catalog));
+        // An extension keeps backups of the first cluster.
+        let restores = self.has(Feature::Restore) && self.features.restores_online() && !self.is_extension;
+        let drawn = [
+            (Mistake::UnmountedVolumes, is_strict),
+            (Mistake::ForeignHost, self.has(Feature::ForeignHosts) && has_catalog && self.swarm.streams.is_some()),
+            (Mistake::DeletedCluster, is_strict && restores),
+        ];
+        drawn.into_iter().filter(|(_, is_drawn)| *is_drawn).map(|(mistake, _)| mistake).collect()
+    }
+
+    pub(super) async fn make_mistake(&self, mistake: Mistake) {
+        self.await_catalog_voters().await;
+        self.awaits(format!("the mistake {mistake:?} does not end"));
+        match mistake {
+            Mistake::UnmountedVolumes => self.start_without_volumes().await,
+            Mistake::ForeignHost => self.run_foreign_host().await,
+            Mistake::DeletedCluster => _ = self.found_from_backup().await,
+        }
+    }
+
+    /// The other hosts stay down, so that nothing tells the empty ones of their cluster.
+    async fn start_without_volumes(&self) {
+        let count = self.rng().between(self.host_count / 2 + 1, self.host_count);
+        let empty = self.draw_hosts(count);
+        self.hold(self.all_hosts()).await;
+        self.pause_requests().await;
+        self.set_unmounted(empty.clone()).await;
+        self.facts.held.borrow_mut().retain(|host| !empty.contains(host));
+        self.pause(RETRY_NANOS).await;
+        all(empty.iter().map(|host| self.try_to_begin(*host, &empty))).await;
+        self.outcomes.borrow_mut().empty_starts += 1;
+
+        self.hold(self.all_hosts()).await;
+        self.set_unmounted(BTreeSet::new()).await;
+        self.facts.held.take();
+        self.resume_requests();
+    }
+
+    async fn set_unmounted(&self, hosts: BTreeSet<HostId>) {
+        self.facts.unmounted.replace(hosts.clone());
+        next_poll().await;
+        self.drop_frames();
+        self.oracle.timelines().begin(BTreeMap::from_iter(hosts.into_iter().map(|host| (host, Outsider::Unmounted))));
+    }
+
+    /// Does what a program or an operator may do at each start, or on a finding's advice.
+    async fn try_to_begin(&self, id: HostId, members: &BTreeSet<HostId>) -> Option<()> {
+        let (host, timeout) = (self.outsider(id)?, self.timeout());
+        let lost = self.all_hosts().filter(|host| !members.contains(host));
+        let options = InitOptions::default().timeout(timeout);
+        let inits = [options.clone(), options.rebuild(lost)].map(|options| host.cluster().init(options));
+        let group = NewGroup::new(SUBJECT, LEDGER, members.iter().copied()).unreachable_hosts_max(usize::MAX);
+        while_running(&host, both(all(inits), host.node.placement().create_group(group, timeout))).await;
+        if host.cluster().record().is_some() || !host.shared.registry.groups().is_empty() {
+            self.oracle.violate(format!("host {id} has begun a cluster or a group without its volume"));
+        }
+        Some(())
+    }
+
+    /// The host keeps its directory, and only claims another ID. So the checkers see a partition.
+    async fn run_foreign_host(&self) {
+        // An empty host would rightly talk to it.
+        let has_cluster = |id| self.host(id).is_some_and(|host| host.cluster().record().is_some());
+        self.wait_until(|| self.all_hosts().all(has_cluster)).await;
+        let id = HostId(self.rng().between(1, self.host_count));
+        self.hold([id]).await;
+        self.oracle.timelines().set_foreign(Some(id));
+        self.facts.held.take();
+        self.pause(SECOND).await;
+        self.outcomes.borrow_mut().foreign_hosts += 1;
+        self.hold([id]).await;
+        self.oracle.timelines().set_foreign(None);
+        self.facts.held.take();
+    }
+
+    async fn found_from_backup(&self) -> Option<()> {
+        let saved = self.take_complete_backup().await?;
+        self.pause(UNDONE_NANOS).await;
+        self.hold(self.all_hosts()).await;
+        self.pause_requests().await;
+        self.wipe(self.all_hosts().collect()).await;
+        self.oracle.begin_founding(&saved.history);
+        // They are those of the old cluster.
+        self.facts.backups.take();
+        self.facts.allocated.take();
+        self.drop_frames();
+        self.facts.held.take();
+        both(self.insist_on_founding(&saved.backup), self.insist_on_founding(&saved.backup)).await;
+        self.oracle.end_restore();
+        self.await_restored_catalog().await;
+        self.outcomes.borrow_mut().foundings += 1;
+        self.resume_requests();
+        Some(())
+    }
+
+    async fn insist_on_founding(&self, backup: &Backup) {
+        loop {
+            self.pause(RETRY_NANOS).await;
+            let Some(host) = self.any_host() else { continue };
+            let id = host.shared.config.host;
+            if backup.write_to(&self.disk(id).0).is_err() {
+                continue;
+            }
+            let outcome =
+                self.on(&host.shared, host.cluster().init_from_backup(&backup.dir, LONG_TIMEOUT, |_| {})).await;
+            self.awaits(format!("host {id}: the founding from a backup gave {outcome:?}"));
+            if matches!(outcome, Some(Ok(_) | Err(OnlineRestoreError::AlreadyRestored))) {
+                return;
+            }
+        }
+    }
+}
+
+/// Like [`Context::on`], for a host that is an outsider.
+async fn while_running(host: &RunningHost, request: impl Future<Output = ()>) {
+    let mut request = pin!(request);
+    poll_fn(|cx| if host.life.strong_count() == 0 { Poll::Ready(()) } else { request.as_mut().poll(cx) }).await;
+}
