@@ -19,7 +19,7 @@ lint_code() {
     "$venv/bin/ruff" format --check "${python[@]}"
 
     step "scripts"
-    shellcheck --external-sources --source-path=scripts .ci/run scripts/*.sh
+    shellcheck --external-sources --source-path=scripts .ci/run scripts/*.sh deploy/kubernetes/start.sh
     "$venv/bin/ruff" check "${python[@]}"
     "$venv/bin/mypy" --strict --cache-dir "$cache/mypy" "${python[@]}"
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # tutorial.sh PROGRAM: runs the program of docs/guide/tutorial.md as three hosts, types its commands and checks the
-# replies. The program listens on the loopback ports 7101 to 7103.
+# replies. The program listens on the loopback ports 7101 to 7103. `longboat` must be in its directory.
 program=$(readlink -m "${1:-}")
 source "$(dirname "$0")/common.sh"
 
@@ -32,6 +32,30 @@ start() {
     [ "$line" = "host $1 is open" ] || die "host $1 printed \"$line\" as it started"
 }
 
+# ready HOST...: waits until they have the inventory.
+ready() {
+    for host; do
+        read_line "$host"
+        [ "$line" = ready ] || die "host $host printed \"$line\" instead of \"ready\""
+    done
+}
+
+# cluster ARGUMENT...: runs a command at host 1.
+cluster() {
+    "$(dirname "$program")/longboat" cluster "$@" --data-dir data-1
+}
+
+# found ARGUMENT...: starts the hosts on empty directories, and founds a cluster once they have met.
+found() {
+    for host in 1 2 3; do start "$host"; done
+    until [ "$(cluster hosts | grep -c '127.0.0.1:710[123]')" -eq 3 ]; do
+        [ "$SECONDS" -lt "$deadline_s" ] || die "the hosts have not met"
+        sleep 1
+    done
+    cluster init --new "$@"
+    ready 1 2 3
+}
+
 # stop HOST: ends its input, like Ctrl-D.
 stop() {
     local input=${inputs[$1]} status=0
@@ -59,19 +83,20 @@ expect() {
     [ "$reply" = "$3" ] || die "expected \"$3\""
 }
 
-for host in 1 2 3; do start "$host"; done
-# It is refused until gossip has introduced the hosts.
-until ask 1 create && [ "$reply" = ok ]; do
-    [ "$SECONDS" -lt "$deadline_s" ] || die "cannot create the inventory"
-    sleep 1
-done
+found
 expect 1 'add boat 2' '2, ok'
 expect 1 'add sail 5' '5, ok'
 expect 2 'take boat 3' 'error: aborted: not enough in stock'
 stop 1
 expect 2 'take boat 1' '1, ok'
 start 1
+ready 1
 expect 1 'get boat' '1, ok'
 expect 3 'split m' ok
 expect 2 list 'boat: 1, sail: 5, ok'
+cluster backup --to backup
+for host in 1 2 3; do stop "$host"; done
+rm -r data-*
+found --from backup
+expect 2 'get sail' '5, ok'
 for host in 1 2 3; do stop "$host"; done

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use std::thread;
 
 /// The directory of the backup.
-const DIR: &str = "backup";
+pub(crate) const DIR: &str = "backup";
 /// Few, so that the splits outlast the backup.
 const CONCURRENT_SPLITS: usize = 2;
 
@@ -38,11 +38,11 @@ pub(crate) fn back_up_during_splits(cluster: &mut Cluster, commands: Vec<String>
     Ok((format!("{before} groups split to {after} meanwhile; {intact}"), unsent))
 }
 
-/// Restores the backup on the founders of a cluster that has never run, and starts them.
-pub(crate) fn restore(cluster: &mut Cluster, hosts: &[u64]) -> Result {
+/// Restores the backup on the founders of a cluster that has never run.
+pub(crate) fn restore_offline(cluster: &Cluster, hosts: &[u64]) -> Result {
     let onto = crate::list(hosts);
     for id in hosts {
         cluster.run_offline(&format!("restore --from {DIR} --data-dir data-{id} --host-id {id} --onto {onto}"))?;
     }
-    cluster.start(hosts)
+    Ok(())
 }

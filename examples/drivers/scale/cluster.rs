@@ -2,7 +2,7 @@
 
 use crate::connection::{Connection, integer};
 use crate::server::Server;
-use crate::{Options, ranges};
+use crate::{Options, backup, ranges};
 use longboat::AdminClient;
 use longboat_examples::drivers::programs::{longboat, sibling};
 use longboat_examples::drivers::{DEADLINE, Result, retry};
@@ -61,8 +61,32 @@ impl Cluster {
         self.server
     }
 
+    /// Starts the founders for the first time, and waits until each serves every group.
+    pub(crate) fn found(&mut self) -> Result {
+        let founders = self.founders.clone();
+        if let (Server::ShardedKv, Origin::Backup) = (self.server, self.origin) {
+            backup::restore_offline(self, &founders)?;
+        }
+        self.spawn(&founders)?;
+        if self.server == Server::RangeRedis {
+            for &id in &founders {
+                self.wait(&format!("host {id} to open"), |cluster| cluster.replicas(id))?;
+            }
+            self.run(&match self.origin {
+                Origin::Empty => "cluster init --new".to_owned(),
+                Origin::Backup => format!("cluster init --new --from {}", backup::DIR),
+            })?;
+        }
+        self.await_service(&founders)
+    }
+
     /// Starts or restarts hosts, and waits until each serves every group.
     pub(crate) fn start(&mut self, ids: &[u64]) -> Result {
+        self.spawn(ids)?;
+        self.await_service(ids)
+    }
+
+    fn spawn(&mut self, ids: &[u64]) -> Result {
         for &id in ids {
             let (program, flags) = match self.server {
                 Server::ShardedKv => ("sharded_kv", self.sharded_kv_flags(id)),
@@ -76,6 +100,10 @@ impl Cluster {
             command.env("RUST_LOG", std::env::var_os("RUST_LOG").unwrap_or_else(|| "info".into()));
             self.servers.start(id, &mut command, Some(&self.log(id)))?;
         }
+        Ok(())
+    }
+
+    fn await_service(&mut self, ids: &[u64]) -> Result {
         ids.iter().try_for_each(|&id| {
             let mut connection = Connection::new(&[self.address(id)]);
             self.wait(&format!("host {id} to serve every group"), |_| integer(&connection.ask("DBSIZE")?).map(drop))
@@ -101,16 +129,13 @@ impl Cluster {
             // The boundaries stay, so that the check of the recovery knows the keys of each group that it reports.
             Origin::Backup => format!("--merge-delay-ms {NO_MERGES_MS}"),
         };
-        if !self.founders.contains(&id) {
-            return format!("{common} {limits}");
-        }
         format!("{common} {limits} --create {}", crate::list(&self.founders))
     }
 
     fn config_file(&self, id: u64) -> String {
         let (raft, seed) = (self.hosts[&id].raft, self.hosts[&self.founders[0]].raft);
         let mut lines = vec![
-            "[admin]\nenabled = true".to_owned(),
+            "[admin]\nenabled = true\n[cluster]\nstrict = true".to_owned(),
             format!("[discovery]\ngossip = true\ninsecure = true\nseeds = ['{seed}']"),
             format!("[host]\nhost_id = {id}\ndata_dir = 'data-{id}'\nlisten_address = '{raft}'"),
         ];

@@ -41,7 +41,7 @@ struct Life<'a> {
 
 /// Runs all stages on a cluster that has never run. Returns what the clients recorded, and the rows in the backup.
 pub(crate) fn run(options: &Options, cluster: &mut Cluster, say: &dyn Fn(&str)) -> Result<(Record, Rows)> {
-    cluster.start(&FOUNDERS)?;
+    cluster.found()?;
     let workload = Workload::start(options.server, &cluster.addresses(), options.clients)?;
     let mut life = Life { options, cluster, workload, rows: Rows::default(), say };
     let stages: &[fn(&mut _) -> Result] = match options.server {

@@ -94,9 +94,9 @@ fn run(options: &Options, dir: &Path, start: Instant) -> Result {
     let cluster = Cluster::new(dir, options, Origin::Empty, &life::FOUNDERS, &life::NEWCOMERS)?;
     let (mut record, rows) = on(cluster, |cluster| life::run(options, cluster, &say))?;
     on(Cluster::new(dir, options, Origin::Backup, &RESTORED, &SPARES)?, |cluster| {
-        backup::restore(cluster, &RESTORED)?;
+        cluster.found()?;
         cluster.await_health()?;
-        say(&format!("longboat restore on hosts {}; reading everything back\n", list(&RESTORED)));
+        say(&format!("restored the backup on hosts {}; reading everything back\n", list(&RESTORED)));
         record.check_restored(&cluster.running_addresses())?;
         let check_ranges = |cluster: &Cluster| -> Result {
             if options.server == Server::RangeRedis {
@@ -106,6 +106,10 @@ fn run(options: &Options, dir: &Path, start: Instant) -> Result {
         };
         check_ranges(cluster)?;
         println!();
+        if options.server == Server::RangeRedis {
+            // The first host has restored every range.
+            balance::await_even(cluster)?;
+        }
         recovery::lose_and_recover(cluster, (&LOST, &SPARES), (options.clients, options.requests()), &say)?;
         check_ranges(cluster)
     })

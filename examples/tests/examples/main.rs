@@ -5,6 +5,7 @@ mod catalog;
 mod chaos;
 mod clients;
 mod cluster;
+mod deploy;
 mod disk_kv;
 mod layout;
 mod output;

@@ -1,4 +1,4 @@
-//! Upgrades three `range_redis` processes under load, and rolls one back on the way.
+//! Upgrades three `range_redis` processes under load, rolls one back on the way, and then makes them strict one at a time.
 //!
 //! In each step a host is killed, misses more of one range than its log keeps, and restarts with the other binary. It then
 //! drives a split and a merge. Every acknowledged write is read through every host, and the replicas are compared.
@@ -29,7 +29,7 @@ pub(super) fn run(old: &str, new: &str, old_level: u32) -> Result {
     load.run_during(resp, || {
         let mut processes = Servers::default();
         for (host, address) in resp.iter().enumerate() {
-            processes.start(host, &mut server(old, dir, host, raft, *address)?, None)?;
+            processes.start(host, &mut server(old, dir, host, raft, *address, false)?, None)?;
         }
         load.wait_for_writes(None)?;
         // The clients' keys begin with digits. Their ranges stay small enough to merge.
@@ -43,7 +43,7 @@ pub(super) fn run(old: &str, new: &str, old_level: u32) -> Result {
                 })?;
             }
             load.wait_for_writes(Some(host))?;
-            processes.start(host, &mut server(binary, dir, host, raft, resp[host])?, None)?;
+            processes.start(host, &mut server(binary, dir, host, raft, resp[host], false)?, None)?;
             let boundary = (step + 2).to_string();
             for command in [["SPLIT", &boundary], ["SPLIT", "9"], ["MERGE", "9"]] {
                 retry(command[0], || ask(resp[host], &command))?;
@@ -56,17 +56,38 @@ pub(super) fn run(old: &str, new: &str, old_level: u32) -> Result {
         let writes = verify(longboat::FEATURE_LEVEL)?;
         retry("a healthy cluster", || longboat(new, dir, "cluster health"))?;
         println!("the upgrade is finalized: all {writes} acknowledged writes are on every host");
+        for (host, address) in resp.iter().enumerate() {
+            processes.kill([host]);
+            processes.start(host, &mut server(new, dir, host, raft, *address, true)?, None)?;
+            load.wait_for_writes(None)?;
+            let writes = verify(longboat::FEATURE_LEVEL)?;
+            let health = retry("a healthy cluster", || longboat(new, dir, "cluster health"))?;
+            if health.contains("are strict") != (host + 1 < HOSTS) {
+                return Err(format!("with {} strict hosts, health says: {health}", host + 1).into());
+            }
+            println!("host {} is strict: all {writes} acknowledged writes are on every host", host + 1);
+        }
         Ok(())
     })
 }
 
 /// Writes a host's configuration, and returns the command that runs it.
-fn server(binary: &str, dir: &Path, host: usize, raft: &[SocketAddr], resp: SocketAddr) -> Result<Command> {
+fn server(
+    binary: &str,
+    dir: &Path,
+    host: usize,
+    raft: &[SocketAddr],
+    resp: SocketAddr,
+    is_strict: bool,
+) -> Result<Command> {
     let id = host + 1;
     let mut config = format!("[host]\nhost_id = {id}\ndata_dir = '{id}'\nlisten_address = '{}'\n", raft[host]);
     config += "[admin]\nenabled = true\n[host.peers]\n";
     for (address, peer) in raft.iter().zip(1..).filter(|(_, peer)| *peer != id) {
         config += &format!("{peer} = '{address}'\n");
+    }
+    if is_strict {
+        config += "[cluster]\nstrict = true\n";
     }
     let file = format!("{id}.toml");
     std::fs::write(dir.join(&file), config)?;

@@ -1,0 +1,65 @@
+# Apply with `kubectl apply -k` on this directory. See docs/operate/production.md.
+apiVersion: v1
+kind: Service
+metadata: { name: longboat }
+spec:
+  clusterIP: None
+  # A pod is ready only once it has caught up, and for that its peers must resolve its name.
+  publishNotReadyAddresses: true
+  selector: { app: longboat }
+  ports: [{ name: raft, port: 7000 }]
+---
+apiVersion: v1
+kind: Service
+metadata: { name: longboat-clients }
+spec:
+  selector: { app: longboat }
+  ports: [{ name: redis, port: 6379 }]
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: { name: longboat }
+spec:
+  maxUnavailable: 1
+  selector: { matchLabels: { app: longboat } }
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: { name: longboat }
+spec:
+  serviceName: longboat
+  replicas: 3
+  ordinals: { start: 1 }
+  # No pod is ready without a quorum.
+  podManagementPolicy: Parallel
+  selector: { matchLabels: { app: longboat } }
+  template:
+    metadata: { labels: { app: longboat } }
+    spec:
+      terminationGracePeriodSeconds: 120
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - { topologyKey: kubernetes.io/hostname, labelSelector: { matchLabels: { app: longboat } } }
+      containers:
+        - name: host
+          image: YOUR_IMAGE
+          env:
+            - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            - { name: LONGBOAT_DATA_DIR, value: /data/current }
+          command: [sh, /etc/longboat/start.sh]
+          startupProbe: { httpGet: { path: /healthz, port: 9100 }, periodSeconds: 2, failureThreshold: 300 }
+          livenessProbe: { httpGet: { path: /healthz, port: 9100 } }
+          readinessProbe: { httpGet: { path: /readyz, port: 9100 }, periodSeconds: 1 }
+          lifecycle: { preStop: { exec: { command: [longboat, drain] } } }
+          resources: { requests: { cpu: 2, memory: 4Gi }, limits: { memory: 4Gi } }
+          volumeMounts:
+            - { name: data, mountPath: /data }
+            - { name: scripts, mountPath: /etc/longboat, readOnly: true }
+            - { name: tls, mountPath: /tls, readOnly: true }
+      volumes:
+        - { name: scripts, configMap: { name: longboat } }
+        - { name: tls, secret: { secretName: longboat-tls } }
+  volumeClaimTemplates:
+    - metadata: { name: data }
+      spec: { accessModes: [ReadWriteOnce], resources: { requests: { storage: 50Gi } } }

@@ -1,0 +1,23 @@
+#!/bin/sh
+# Starts the host of the pod named $POD. The arguments go to the server. See docs/operate/production.md.
+set -eu
+: "${DATA:=/data}" "${TLS:=/tls}" "${SEED:=longboat:7000}" "${ADVERTISED:=$POD.longboat:7000}"
+: "${RAFT:=0.0.0.0:7000}" "${METRICS:=0.0.0.0:9100}" "${CLIENTS:=0.0.0.0:6379}"
+
+id=${POD##*-}
+while read -r pod listed || [ -n "$pod" ]; do
+    [ "$pod" != "$POD" ] || id=$listed
+done <"$(dirname "$0")/host-ids"
+
+# Each ID has its own directory, since the volume may still have that of a retired host.
+mkdir -p "$DATA"
+ln -sfn "host-$id" "$DATA/current"
+cat >"$DATA/host.toml" <<END
+host = { host_id = $id, deployment_id = 7, data_dir = "$DATA/host-$id", listen_address = "$RAFT" }
+cluster = { strict = true }
+discovery = { gossip = true, seeds = ["$SEED"], advertised_address = "$ADVERTISED" }
+tls = { ca_file = "$TLS/ca.pem", certificate_file = "$TLS/host-$id.pem", key_file = "$TLS/host-$id.key" }
+admin = { enabled = true }
+metrics = { listen_address = "$METRICS" }
+END
+exec range_redis --config "$DATA/host.toml" --listen "$CLIENTS" --create 1,2,3 "$@"
