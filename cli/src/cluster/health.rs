@@ -66,7 +66,7 @@ pub(crate) fn summary(health: &Value) -> Vec<(&'static str, String)> {
         Some("absent") if !items(&health["coverage"]["unanswered"]).is_empty() => {
             "none that this host knows".to_owned()
         }
-        Some("absent") => "none; `longboat cluster init` creates one".to_owned(),
+        Some("absent") => "none".to_owned(),
         Some("unavailable") => "unavailable; groups whose hosts are all down are not seen".to_owned(),
         _ => cell(&health["coverage"]["catalog"]),
     };

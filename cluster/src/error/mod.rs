@@ -4,8 +4,10 @@ mod placement;
 
 pub use placement::PlacementError;
 
+use longboat_engine::HostShared;
 use longboat_engine::calls::CallError;
 use longboat_raft::{GroupId, HostId};
+use longboat_transport::LinkFault;
 use serde::{Deserialize, Serialize};
 
 /// The error of an operation on a [`Cluster`](crate::Cluster).
@@ -119,6 +121,14 @@ pub enum ClusterError {
 }
 
 impl ClusterError {
+    /// The refusal of `host`, if it belongs to another cluster than `local` does.
+    pub(crate) fn of_foreign(local: &HostShared, host: HostId) -> Option<Self> {
+        match local.link_fault(host).filter(LinkFault::is_foreign)? {
+            LinkFault::Refused(reason, _) => Some(Self::Refused { host, reason }),
+            _ => None,
+        }
+    }
+
     /// The error of a call to `host` that got no reply.
     #[doc(hidden)]
     pub fn of_call(host: HostId, error: CallError) -> Self {

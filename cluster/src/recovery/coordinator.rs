@@ -279,7 +279,9 @@ impl Coordinator {
     fn failure(&self, host: HostId, error: CallError) -> ClusterError {
         match self.node.rpc().now() >= self.deadline {
             true => ClusterError::Timeout(format!("waiting for host {host}; repeat the recovery to continue it")),
-            false => ClusterError::of_call(host, error),
+            false => {
+                ClusterError::of_foreign(self.node.host(), host).unwrap_or_else(|| ClusterError::of_call(host, error))
+            }
         }
     }
 

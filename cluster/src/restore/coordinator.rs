@@ -162,6 +162,10 @@ impl Coordinator {
                 Err(ClusterError::HostsUnreachable { .. }) if rpc.now() < grace => {
                     self.node.sleep(4 * RETRY_PAUSE).await?
                 }
+                Err(ClusterError::HostsUnreachable { hosts }) => {
+                    let refusal = hosts.iter().find_map(|host| ClusterError::of_foreign(self.node.host(), *host));
+                    return Err(refusal.unwrap_or(ClusterError::HostsUnreachable { hosts }).into());
+                }
                 census => return Ok(census?),
             }
         }

@@ -102,7 +102,10 @@ impl Origin {
         for batch in records.chunks(BATCH_RECORDS) {
             catalog.propose::<()>(&Command::Mirror(batch.to_vec()), REQUEST_TIMEOUT).await?;
         }
-        catalog.propose::<()>(&Command::SkipIds(seed.manifest.next_id), REQUEST_TIMEOUT).await?;
+        // Past the IDs that the old cluster has allocated since, and those that follow its marks.
+        let next = seed.manifest.next_id;
+        let next = super::ids::next_start(next, catalog.node.token()).unwrap_or(next);
+        catalog.propose::<()>(&Command::SkipIds(next), REQUEST_TIMEOUT).await?;
         let policy = seed.manifest.policy();
         let change = PolicyChange::default().replicas(policy.replicas).repair_after(policy.repair_after);
         catalog.set_policy(change.balance(policy.balance), REQUEST_TIMEOUT).await.map(drop)

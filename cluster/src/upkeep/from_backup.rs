@@ -81,9 +81,11 @@ impl Source {
         let versions = seed.manifest.versions.clone();
         let options = InitOptions::default().origin(Origin::Backup(Arc::new(seed)));
         let init = init::run(Arc::clone(node), options.timeout(self.remaining().min(INIT_TIMEOUT))).await?;
-        let raised =
-            crate::versions::raise_all(node, &node.hosts(), &versions, node.rpc().after(REQUEST_TIMEOUT)).await;
-        raised.map_err(|error| OnlineRestoreError::Interrupted(Box::new(error.into())))?;
+        if !versions.is_empty() {
+            let raised =
+                crate::versions::raise_all(node, &node.hosts(), &versions, node.rpc().after(REQUEST_TIMEOUT)).await;
+            raised.map_err(|error| OnlineRestoreError::Interrupted(Box::new(error.into())))?;
+        }
         let options = OnlineRestoreOptions::default().founding(founding).timeout(self.remaining());
         match coordinator::restore(Arc::clone(node), self.dir, options, progress).await {
             Ok(restore) => Ok(InitFromBackupReport { init, restore }),

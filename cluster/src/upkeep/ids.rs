@@ -51,7 +51,7 @@ impl Catalog {
 }
 
 /// The place of a new mark, unless the sequential IDs have run out. It takes at most half of those that are left.
-fn next_start(last: GroupId, random: u64) -> Option<GroupId> {
+pub(super) fn next_start(last: GroupId, random: u64) -> Option<GroupId> {
     let longest = (SEQUENTIAL_IDS_MAX.saturating_sub(last.0) / 2).min(JUMP_IDS.end);
     let shortest = JUMP_IDS.start.min(longest / 2);
     (shortest > WINDOW_IDS).then(|| GroupId(last.0 + shortest + random % (longest - shortest)))

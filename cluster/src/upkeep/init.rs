@@ -128,7 +128,7 @@ pub(super) async fn run(node: Arc<Node>, options: InitOptions) -> Result<InitRep
     } else if node.host().awaits_cluster() && !options.origin.is_new() {
         node.find_catalog(options.timeout).await?;
     }
-    await_seeds(&node, rpc.after(GRACE.min(options.timeout / 2))).await?;
+    await_seeds(&node, &options.origin, rpc.after(GRACE.min(options.timeout / 2))).await?;
     let grace = rpc.after(GRACE.min(rpc.until(deadline) / 2));
     let mut init =
         Init { node: Arc::clone(&node), options, grace, deadline, has_begun: false, stores: Vec::new(), outdated: 0 };
@@ -162,11 +162,11 @@ pub(super) async fn run(node: Arc<Node>, options: InitOptions) -> Result<InitRep
 }
 
 /// Waits for a seed, whose cluster may have a catalog. Only a host that is one of its own seeds goes on without.
-async fn await_seeds(node: &Node, until: Time) -> Result<()> {
+async fn await_seeds(node: &Node, origin: &Origin, until: Time) -> Result<()> {
     while let Some(seeds) = node.rpc().awaited_seeds().filter(|_| node.catalog_record().is_none()) {
         if node.rpc().now() >= until {
             let reason = format!("it has reached none of its seeds, {seeds}, so it would found a second cluster");
-            return if seeds.may_be_first && seeds.refusal().is_none() {
+            return if seeds.may_be_first && !(origin.is_new() && seeds.refusal().is_some()) {
                 Ok(())
             } else {
                 Err(ClusterError::Failed { host: node.rpc().id(), reason })

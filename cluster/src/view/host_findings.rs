@@ -149,7 +149,9 @@ impl Finding {
         let refusals = survey.link_faults.iter().filter(|(_, fault)| matches!(fault, LinkFault::Refused(..)));
         let (peers, faults): (Vec<HostId>, Vec<_>) = refusals.unzip();
         let by_seed = survey.awaited_seeds.as_ref().and_then(|seeds| seeds.refusal());
-        let by_seed = by_seed.map(|why| LinkFault::Refused(why.to_owned(), StoreId::ZERO));
+        let by_seed = by_seed
+            .filter(|_| survey.answers().count() == 1)
+            .map(|why| LinkFault::Refused(why.to_owned(), StoreId::ZERO));
         let fault = faults.first().copied().filter(|_| survey.answers().count() <= peers.len()).or(by_seed.as_ref())?;
         let LinkFault::Refused(why, _) = fault else { return None };
         let (host, peers) = (survey.local, if peers.is_empty() { "its seeds".to_owned() } else { names(peers) });

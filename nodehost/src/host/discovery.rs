@@ -241,7 +241,11 @@ impl NodeHost {
             return None;
         }
         let faults = peers.iter().filter_map(|peer| Some((peer.host, tcp.link_fault(peer.host)?)));
-        let (peer, fault) = faults.min_by_key(|(_, fault)| *fault != LinkFault::NoDialBack)?;
+        let Some((peer, fault)) = faults.min_by_key(|(_, fault)| *fault != LinkFault::NoDialBack) else {
+            let seeds =
+                tcp.awaited_seeds().filter(|seeds| !seeds.may_be_first || self.inner.shared.awaits_cluster())?;
+            return Some(format!("this host is refused by its seed {}", seeds.refusal()?));
+        };
         let mut cause = format!("host {peer} {fault}");
         if let Some(address) =
             own.first().and_then(|own| own.address.as_ref()).filter(|_| fault == LinkFault::NoDialBack)

@@ -35,10 +35,10 @@ fn assert_untouched(hosts: &Hosts) {
     assert!(hosts.iter().all(|host| host.cluster().record().is_none() && host.replicas().is_empty()));
 }
 
-fn largest_file(dir: &Path) -> PathBuf {
+fn largest_file(dir: &Path) -> Option<PathBuf> {
     let entries = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    let files = entries.map(|path| if path.is_dir() { largest_file(&path) } else { path });
-    files.filter(|file| !file.ends_with("manifest")).max_by_key(|file| file.metadata().unwrap().len()).unwrap()
+    let files = entries.filter_map(|path| if path.is_dir() { largest_file(&path) } else { Some(path) });
+    files.filter(|file| !file.ends_with("manifest")).max_by_key(|file| file.metadata().unwrap().len())
 }
 
 #[test]
@@ -54,6 +54,8 @@ fn the_new_cluster_has_the_rows_and_the_policy_and_is_a_cluster_of_its_own() {
     assert_eq!(starts(&kv(&new[1])), starts(&kv(&old[1])));
     let policy = new[1].cluster().catalog(TIMEOUT).wait().unwrap().summary.policy;
     assert_eq!((policy.repair_after, policy.balance), (REPAIR_AFTER, true));
+    let [old_id, new_id] = [&old, &new].map(|hosts| hosts[1].cluster().allocate_group_ids(1, TIMEOUT).wait().unwrap()[0]);
+    assert!(new_id.0 > old_id.0 + (1 << 31), "{old_id} {new_id}");
     await_no_findings(&new[1]);
 
     rows.extend(fill(&kv(&new[3]), 300..310, 10));
@@ -84,9 +86,10 @@ fn a_corrupt_or_partial_backup_and_unfit_hosts_found_nothing() {
     let (damaged, partial) = (temp_dir(), temp_dir());
     restore(&new[1], damaged.path()).unwrap_err();
     copy_dir(dir.path(), damaged.path());
-    flip_a_bit(&largest_file(damaged.path()));
+    let export = largest_file(damaged.path()).unwrap();
+    flip_a_bit(&export);
     restore(&new[1], damaged.path()).unwrap_err();
-    std::fs::remove_file(largest_file(damaged.path())).unwrap();
+    std::fs::remove_file(export).unwrap();
     restore(&new[1], damaged.path()).unwrap_err();
 
     let group = range_of(&kv(&old[1]), "").group;

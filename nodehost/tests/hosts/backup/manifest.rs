@@ -41,7 +41,7 @@ fn a_changed_or_truncated_manifest_is_rejected() {
 fn an_invalid_manifest_with_a_valid_checksum_is_rejected() {
     let (_, body) = str::from_utf8(FIXTURE).expect("UTF-8").split_once('\n').expect("two lines");
     for (version, from, to, expected) in [
-        (3, "", "", "unsupported version 3"),
+        (4, "", "", "unsupported version 4"),
         (1, "\"witness\"", "\"elsewhere\"", "the contents of version 2"),
         (1, "\"group\":3", "\"group\":2", "group 2 is listed twice"),
         (1, "\"group\":1", "\"group\":9", "not sorted"),

@@ -5,6 +5,8 @@ use longboat::view::FindingKind;
 use longboat::*;
 use std::ops::ControlFlow;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use testkit::*;
 
@@ -42,23 +44,41 @@ fn assert_untouched(hosts: &Hosts, value: u64) {
     assert_eq!(hosts.read::<List>(2, GROUP), [value]);
 }
 
-/// Waits until each host has closed a connection because of its handshake.
-fn await_refusals(hosts: &Hosts) {
-    let has_refused = |host: &NodeHost| {
-        let metrics = host.metrics();
-        metrics.lines().any(|line| line.starts_with("longboat_connection_errors_total") && !line.ends_with(" 0"))
-    };
-    wait_for("the refusals", || hosts.iter().all(has_refused));
+/// Seeds that lead to the hosts of a cluster, and count the queries that these have answered.
+struct Seeds {
+    addresses: Vec<Address>,
+    answers: Arc<AtomicUsize>,
+}
+
+impl Seeds {
+    fn of(hosts: &Hosts) -> Self {
+        let answers = Arc::new(AtomicUsize::new(0));
+        let seed = |host: &NodeHost| {
+            let (answers, target) = (Arc::clone(&answers), host.local_address());
+            relay(target, move |mut from, mut to| {
+                let is_answer = from.peer_addr().is_ok_and(|address| address == target);
+                if std::io::copy(&mut from, &mut to).is_ok_and(|bytes| bytes > 0) && is_answer {
+                    answers.fetch_add(1, Ordering::Relaxed);
+                }
+            })
+        };
+        Self { addresses: hosts.iter().map(seed).map(Address::from).collect(), answers }
+    }
+
+    fn await_repeated_queries(&self) {
+        wait_for("the queries", || self.answers.load(Ordering::Relaxed) >= 4 * self.addresses.len());
+    }
 }
 
 #[test]
 fn a_restore_drill_with_the_seeds_of_production_leaves_no_trace_there() {
     let (production, dir) = (cluster(42), temp_dir());
     back_up(&production, dir.path());
-    let seeds = Vec::from_iter(production.iter().map(|host| host.local_address().into()));
+    let seeds = Seeds::of(&production);
+    let addresses = seeds.addresses.clone();
     let mut drill = Hosts::start(0, move |setup| {
         gossiping(setup);
-        setup.options.discovery.seeds.clone_from(&seeds);
+        setup.options.discovery.seeds.clone_from(&addresses);
     });
     for id in [11, 12, 13] {
         drill.wipe(id);
@@ -68,7 +88,7 @@ fn a_restore_drill_with_the_seeds_of_production_leaves_no_trace_there() {
         drill.open(id);
     }
     drill.put::<List>(11, GROUP, 7);
-    await_refusals(&production);
+    seeds.await_repeated_queries();
     assert!(drill.iter().all(|host| known(host) == [11, 12, 13]));
     drop(drill);
     assert_untouched(&production, 42);
@@ -77,10 +97,10 @@ fn a_restore_drill_with_the_seeds_of_production_leaves_no_trace_there() {
 #[test]
 fn clusters_with_the_same_host_ids_and_each_other_as_seeds_stay_apart() {
     let (first, mut second) = (cluster(1), cluster(2));
-    let seeds = Vec::from_iter(first.iter().map(|host| host.local_address().into()));
+    let seeds = Seeds::of(&first);
     second.close(3);
-    second.open_with(3, |setup| setup.options.discovery.seeds = seeds);
-    await_refusals(&first);
+    second.open_with(3, |setup| setup.options.discovery.seeds.clone_from(&seeds.addresses));
+    seeds.await_repeated_queries();
     assert_untouched(&first, 1);
     assert_untouched(&second, 2);
 }

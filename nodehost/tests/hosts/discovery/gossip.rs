@@ -25,7 +25,11 @@ fn a_new_host_needs_one_seed_and_no_change_on_the_others(mut hosts: Deployment) 
     assert_eq!(hosts.expect(1, 4, |host| host.zone.as_deref() == Some("west")).metadata, metadata("6379"));
     let joined = hosts[4].start_replica(ReplicaStart::Join, group_config(1, 4), List::default).unwrap();
     let first = hosts[1].replica(GroupId(1)).unwrap();
-    first.add_voter(ReplicaId(4), HostId(4), TIMEOUT).unwrap().wait().unwrap();
+    let added = until("a leader that keeps the change", || {
+        let outcome = first.add_voter(ReplicaId(4), HostId(4), TIMEOUT).unwrap().wait();
+        (!matches!(outcome, Err(RequestError::Dropped))).then_some(outcome)
+    });
+    added.unwrap();
     assert!(read(&joined).contains(&3));
 
     let oversized = hosts[4].set_host_metadata(metadata(&"x".repeat(1_019)));

@@ -111,7 +111,6 @@ impl Context {
         self.oracle.begin_founding(&saved.history);
         // They are those of the old cluster.
         self.facts.backups.take();
-        self.facts.allocated.take();
         self.drop_frames();
         self.facts.held.take();
         both(self.insist_on_founding(&saved.backup), self.insist_on_founding(&saved.backup)).await;

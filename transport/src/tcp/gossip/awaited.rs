@@ -1,9 +1,8 @@
 //! Tells the seeds that may lead to other hosts from those that name only this one.
 
 use super::GossipConfig;
-use crate::affiliation::Foreign;
 use crate::discovery::Address;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 
@@ -14,17 +13,19 @@ pub struct AwaitedSeeds {
     pub may_be_first: bool,
     others: BTreeSet<String>,
     failure: Option<String>,
+    /// The seeds that responded to the last attempt, and whose handshake failed.
+    refusals: BTreeMap<SocketAddr, String>,
 }
 
 impl AwaitedSeeds {
     pub(super) fn new(config: &GossipConfig) -> Self {
         let others = config.seeds.iter().filter(|seed| **seed != config.address).map(Address::to_string).collect();
-        Self { may_be_first: config.seeds.contains(&config.address), others, failure: None }
+        Self { may_be_first: config.seeds.contains(&config.address), others, failure: None, refusals: BTreeMap::new() }
     }
 
-    /// Why the last seed that failed has refused this host, if that was for its cluster or timeline.
+    /// The address of a seed that responds, and why it refuses this host.
     pub fn refusal(&self) -> Option<&str> {
-        self.failure.as_deref().filter(|why| Foreign::is_described_by(why))
+        self.refusals.values().next().map(String::as_str)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -43,8 +44,11 @@ impl AwaitedSeeds {
         }
     }
 
-    pub(super) fn failed(&mut self, address: SocketAddr, why: &str) {
-        self.failure = Some(format!("{address}: {why}"));
+    pub(super) fn failed(&mut self, address: SocketAddr, why: &str, is_refusal: bool) {
+        let failure = format!("{address}: {why}");
+        self.refusals.remove(&address);
+        self.refusals.extend(is_refusal.then(|| (address, failure.clone())));
+        self.failure = Some(failure);
     }
 }
 

@@ -7,7 +7,7 @@ use super::seed::{Progress, Query};
 use crate::discovery::codec::Message;
 use crate::discovery::names::Endpoint;
 use crate::discovery::{Record, Table};
-use crate::tcp::sockets::Sockets;
+use crate::tcp::sockets::{Errno, Sockets};
 use crate::tcp::{Shared, TcpTransport};
 use crate::{Lane, Registry, Transport};
 use longboat_raft::{HostId, Rng};
@@ -105,7 +105,7 @@ impl Rounds<'_> {
         self.answered.retain(|_, at| now < *at + REQUERY_INTERVAL);
         let late: Vec<_> = self.queries.iter().filter(|(_, query)| query.deadline <= now).map(|(t, _)| *t).collect();
         for query in late.iter().filter_map(|token| self.queries.remove(token)).collect::<Vec<_>>() {
-            self.failed(query.address, "timed out");
+            self.failed(query.address, "timed out", false);
         }
         let gossips = |host: &HostId| self.shared.peer(*host).is_some_and(|peer| peer.gossips());
         let peers: Vec<_> = self.gossip.directory.hosts().into_iter().filter(gossips).collect();
@@ -190,7 +190,7 @@ impl Rounds<'_> {
         self.next_token += 1;
         match Query::start(self.shared, &*self.gossip.sockets, address, self.next_token) {
             Ok(query) => drop(self.queries.insert(self.next_token, query)),
-            Err(error) => self.failed(address, &error.to_string()),
+            Err(error) => self.failed(address, &error.to_string(), false),
         }
     }
 
@@ -200,7 +200,10 @@ impl Rounds<'_> {
         match query.advance(self.shared, token) {
             Ok(Progress::Waiting(query)) => drop(self.queries.insert(token, query)),
             Ok(Progress::Answered(claim)) => self.answered(address, claim),
-            Err(error) => self.failed(address, &error.to_string()),
+            Err(error) => {
+                let is_refusal = !error.is::<Errno>() && !error.is::<std::io::Error>();
+                self.failed(address, &error.to_string(), is_refusal);
+            }
         }
     }
 
@@ -209,24 +212,24 @@ impl Rounds<'_> {
         let (host, local) = (claim.host, &self.shared.config);
         if host != local.host_id {
             if let Err(why) = self.gossip.claim(self.shared, claim) {
-                self.failed(address, &format!("host {host} is refused: {why}"));
+                self.failed(address, &format!("host {host} is refused: {why}"), false);
             }
         } else if (claim.store, claim.incarnation) != (local.store_id, local.incarnation) {
-            self.failed(address, "another process has this host's ID");
+            self.failed(address, "another process has this host's ID", true);
         } else {
             self.own.insert(address);
             self.find_own_seeds();
         }
     }
 
-    fn failed(&mut self, address: SocketAddr, why: &str) {
+    fn failed(&mut self, address: SocketAddr, why: &str, is_refusal: bool) {
         if self.warned_at.elapsed() >= WARNING_INTERVAL {
             (self.warned, self.warned_at) = (BTreeSet::new(), Instant::now());
         }
         if !self.seeds.iter().any(|seed| seed.all().contains(&address)) {
             return;
         }
-        self.gossip.awaited.lock().failed(address, why);
+        self.gossip.awaited.lock().failed(address, why, is_refusal);
         if self.warned.insert(address) {
             tracing::warn!(%address, why, "cannot use seed; retrying");
         }

@@ -48,7 +48,10 @@ fn a_restore_is_refused_while_a_host_runs_on_the_directory_of_another_cluster() 
     delete_whole(&hosts, G);
     hosts.close(3);
     hosts.open_with(3, |s| s.config.data_dir = other.dir(3).into());
-    assert_has(&restore(&hosts, 1, &dir, &[G]).unwrap_err().to_string(), "host 3");
+    wait_for("the refusal", || {
+        let refusal = restore(&hosts, 1, &dir, &[G]).unwrap_err();
+        matches!(refusal, Refusal::Cluster(ClusterError::Refused { host: HostId(3), .. }))
+    });
     assert!(hosts.holders(G).is_empty());
 }
 
