@@ -167,7 +167,7 @@ groups:
           runbook: docs/operate/operations.md#longboatcertificateexpiring
 
       - alert: LongboatClusterUnhealthy
-        expr: longboat_cluster_findings{severity="error"} > 0
+        expr: longboat_cluster_findings{severity="error"} > 0 or longboat_cluster_findings{kind="host_rebuilt"} > 0
         for: 5m
         labels: {severity: critical}
         annotations:

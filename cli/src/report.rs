@@ -49,7 +49,8 @@ pub(crate) fn status(out: &mut Out, status: &Value) -> Outcome<()> {
             ),
         )?;
     }
-    if status["groups"] == 0 && (status["excluded"] == "not admitted" || !status["disconnected"].is_null()) {
+    let is_refused = status["excluded"] == "not admitted" || !status["disconnected"].is_null();
+    if status["groups"] == 0 && is_refused && status["excluded"] != "retired" {
         let host = &status["host"];
         out.field(
             "warning",

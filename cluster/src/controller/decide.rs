@@ -107,6 +107,9 @@ fn outage(layout: &Layout, Inputs { catalog, downtimes, unseen, .. }: &Inputs<'_
 /// Marks the members of the hosts that are given up as lost, one host or zone at a time, and plans.
 fn plan_groups(layout: &mut Layout, inputs: &Inputs<'_>, waiting: &mut Vec<ControllerWait>) -> Result<Plan, PlanError> {
     let (Inputs { policy, downtimes, .. }, holders) = (inputs, hosts_with(layout, None, |_| true));
+    // Such a group may need the host's former directory back, which would cost the quorums of groups that moved to it meanwhile.
+    let is_emptied = |member: &MemberLayout| member.state == MemberState::Lost && layout.hosts[&member.host].up;
+    let awaits_directory = layout.groups.values().any(|it| it.is_leaderless && it.members.iter().any(is_emptied));
     if policy.repair_after.is_none() {
         let wiped = hosts_with(layout, None, |member| member.state == MemberState::Lost);
         set_state(layout, &wiped, |state| if state == MemberState::Lost { MemberState::Unavailable } else { state });
@@ -116,7 +119,8 @@ fn plan_groups(layout: &mut Layout, inputs: &Inputs<'_>, waiting: &mut Vec<Contr
     let overdue = downtimes.iter().filter(|(host, downtime)| holders.contains(host) && is_overdue(policy, **downtime));
     let mut overdue: Vec<_> = overdue.map(|(host, _)| *host).collect();
     // A repair must not wait for a zone to return. Balancing while a host is down would fill the others twice.
-    let options = PlanOptions { replicas: None, min_zones: Some(1), balance: policy.balance && overdue.is_empty() };
+    let balance = policy.balance && overdue.is_empty() && !awaits_directory;
+    let options = PlanOptions { replicas: None, min_zones: Some(1), balance };
     overdue.sort_by_key(|host| std::cmp::Reverse(downtimes[host]));
     // The moves that have stalled on a host may fill its places for good.
     let stalled: BTreeSet<_> = layout.groups.values().filter_map(|group| group.stalled).collect();

@@ -100,8 +100,9 @@ pub enum ClusterError {
     NotFounded,
     /// A new cluster was requested, but this host belongs to one.
     #[error(
-        "host {0} belongs to a cluster already, so no new one was founded; for a separate cluster, start its hosts on \
-         empty directories, with only each other as peers and seeds"
+        "host {0} belongs to a cluster already, so nothing was changed; see `longboat cluster hosts`; if new hosts have \
+         joined an old cluster through their seeds or peers, they may hold its replicas, so do not stop or empty them \
+         before you have read \"New hosts have joined the old cluster\" in docs/operate/backup.md"
     )]
     AlreadyFounded(HostId),
     /// A new cluster was requested, but this host has replicas.

@@ -128,7 +128,7 @@ impl Coordinator {
         let hosts = census.offers.keys().copied().collect();
         let stores = census.offers.iter().map(|(host, offer)| (*host, offer.facts.store)).collect();
         let named = match self.options.founding {
-            Some(_) => Some(unfinished(&manifest, &census)?),
+            Some(_) => Some(unfinished(&Planner { manifest: &manifest, census: &census, own: node.rpc().id() })?),
             None => self.options.groups.clone(),
         };
         let work = self.plan(Arc::clone(&manifest), named, census).await;
@@ -405,13 +405,16 @@ impl Coordinator {
     }
 }
 
-/// The groups of the backup that the cluster which was founded from it still awaits. Not those that it has deleted since.
-fn unfinished(manifest: &BackupManifest, census: &Census) -> Result<BTreeSet<GroupId>> {
+/// The groups of the backup that the cluster which was founded from it still awaits. Not those that it has deleted or
+/// recovered since.
+fn unfinished(planner: &Planner<'_>) -> Result<BTreeSet<GroupId>> {
+    let Planner { manifest, census, .. } = planner;
     let is_awaited = |group: &GroupId| {
         let live = census.record(*group).filter(|record| record.state == GroupState::Live);
         live.is_some_and(|record| record.is_regrowing || census.holders(*group).is_empty())
     };
-    let groups = BTreeSet::from_iter(manifest.groups.iter().map(|export| export.group).filter(is_awaited));
+    let exports = manifest.groups.iter().filter(|export| is_awaited(&export.group) && !planner.is_continued(export));
+    let groups = BTreeSet::from_iter(exports.map(|export| export.group));
     if groups.is_empty() { Err(OnlineRestoreError::AlreadyRestored) } else { Ok(groups) }
 }
 

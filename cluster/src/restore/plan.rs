@@ -215,12 +215,21 @@ impl Planner<'_> {
         let life = newest.replica.identity();
         let mut importers = self.catalog().summary.hosts.keys().chain(self.census.offers.keys());
         let is_import = importers.any(|host| self.life(export, life.epoch(), *host).history == life.history);
-        let (members, lost) = (&newest.replica.membership, self.lost_voters(newest.replica));
-        let has_quorum = !is_blocked(members, |voter| members.host_of(voter).is_some_and(|host| lost.contains(&host)));
-        match is_import && has_quorum && record.is_none_or(|record| record.epoch <= life.epoch()) {
+        match is_import && self.has_quorum(newest.replica) && record.is_none_or(|record| record.epoch <= life.epoch()) {
             true => Ok(Some(newest.replica.clone())),
             false => Err(newest.host),
         }
+    }
+
+    /// Whether the group has a quorum in a life that no restore from this export has begun, as after a recovery.
+    pub(super) fn is_continued(&self, export: &BackupGroup) -> bool {
+        let holders = self.census.current_holders(export.group);
+        self.earlier_import(export).is_err() && holders.iter().any(|holder| self.has_quorum(holder.replica))
+    }
+
+    fn has_quorum(&self, replica: &HostedReplica) -> bool {
+        let (members, lost) = (&replica.membership, self.lost_voters(replica));
+        !is_blocked(members, |voter| members.host_of(voter).is_some_and(|host| lost.contains(&host)))
     }
 
     /// The hosts of the replica's voters that have no state of its life.

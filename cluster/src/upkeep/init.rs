@@ -161,12 +161,13 @@ pub(super) async fn run(node: Arc<Node>, options: InitOptions) -> Result<InitRep
     }
 }
 
-/// Waits for a seed, whose cluster may have a catalog. Only a host that is one of its own seeds goes on without.
+/// Waits for a seed, whose cluster may have a catalog. Only a host that is one of its own seeds goes on without, and not for
+/// a new cluster.
 async fn await_seeds(node: &Node, origin: &Origin, until: Time) -> Result<()> {
     while let Some(seeds) = node.rpc().awaited_seeds().filter(|_| node.catalog_record().is_none()) {
         if node.rpc().now() >= until {
             let reason = format!("it has reached none of its seeds, {seeds}, so it would found a second cluster");
-            return if seeds.may_be_first && !(origin.is_new() && seeds.refusal().is_some()) {
+            return if seeds.may_be_first && !origin.is_new() {
                 Ok(())
             } else {
                 Err(ClusterError::Failed { host: node.rpc().id(), reason })

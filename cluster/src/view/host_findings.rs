@@ -169,6 +169,14 @@ impl Finding {
         survey.awaits_cluster.then(|| Self::new(FindingKind::NoCluster, [survey.local], cause, remedy.to_owned()))
     }
 
+    /// A restore that has yet to reach some groups looks like their loss.
+    pub(super) fn suggest_resuming(&mut self) {
+        if self.kind == FindingKind::Missing || (self.kind == FindingKind::KeyOwnership && self.groups.is_empty()) {
+            self.remedy
+                .insert_str(0, "if `longboat cluster init --new --from` has not finished, repeat it; otherwise: ");
+        }
+    }
+
     /// `is_strict` has the hosts that have answered.
     pub(super) fn of_strictness(is_strict: &BTreeMap<HostId, bool>) -> Option<Self> {
         let others = Vec::from_iter(is_strict.iter().filter(|(_, is_strict)| !**is_strict).map(|(host, _)| *host));

@@ -111,6 +111,10 @@ impl Cluster {
             };
             let health = Health::of(&survey, controller, foreign.await?).await.with_ownership(faults);
             let mut health = health.with_overlaps(overlaps).with_timeline(node.host().timeline_status(), &survey);
+            let may_be_restoring = node.catalog_record().is_some_and(|record| !record.cluster.is_founded_from(None));
+            if node.host().config.is_strict && may_be_restoring {
+                health.findings.iter_mut().for_each(Finding::suggest_resuming);
+            }
             for finding in host_warnings::findings(&survey, warnings.await?) {
                 // The other remedies may restart a host, so an error of these comes first.
                 let is_error = finding.severity == Severity::Error;

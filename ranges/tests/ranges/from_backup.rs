@@ -1,7 +1,8 @@
 //! A new cluster is founded from a backup.
 
-use crate::strict::{await_no_findings, create_everywhere, found, founded, strict};
+use crate::strict::{await_no_findings, create_everywhere, finding, found, founded, strict};
 use crate::support::*;
+use longboat::view::FindingKind;
 use longboat::*;
 use longboat_ranges::Row;
 use std::ops::ControlFlow;
@@ -44,7 +45,10 @@ fn largest_file(dir: &Path) -> Option<PathBuf> {
 #[test]
 fn the_new_cluster_has_the_rows_and_the_policy_and_is_a_cluster_of_its_own() {
     let (old, mut rows, dir) = backed_up();
-    let new = Hosts::start(4, strict);
+    let new = Hosts::start(4, |setup| {
+        strict(setup);
+        setup.config.deployment_id += 1;
+    });
     let create = kv(&new[2]).create([1, 2, 3].map(HostId));
     let report = restore(&new[4], dir.path()).unwrap();
     create.wait().unwrap();
@@ -54,7 +58,8 @@ fn the_new_cluster_has_the_rows_and_the_policy_and_is_a_cluster_of_its_own() {
     assert_eq!(starts(&kv(&new[1])), starts(&kv(&old[1])));
     let policy = new[1].cluster().catalog(TIMEOUT).wait().unwrap().summary.policy;
     assert_eq!((policy.repair_after, policy.balance), (REPAIR_AFTER, true));
-    let [old_id, new_id] = [&old, &new].map(|hosts| hosts[1].cluster().allocate_group_ids(1, TIMEOUT).wait().unwrap()[0]);
+    let [old_id, new_id] =
+        [&old, &new].map(|hosts| hosts[1].cluster().allocate_group_ids(1, TIMEOUT).wait().unwrap()[0]);
     assert!(new_id.0 > old_id.0 + (1 << 31), "{old_id} {new_id}");
     await_no_findings(&new[1]);
 
@@ -77,6 +82,38 @@ fn a_cluster_with_data_refuses_and_keeps_its_later_writes() {
     let refusal = restore(&hosts[2], dir.path());
     assert!(matches!(refusal, Err(OnlineRestoreError::Cluster(ClusterError::AlreadyFounded(_)))), "{refusal:?}");
     assert_eq!(collect(kv(&hosts[3]).scan(..)), rows);
+}
+
+#[test]
+fn hosts_that_have_joined_the_old_cluster_are_refused_with_a_warning() {
+    let (mut hosts, _, dir) = backed_up();
+    let joined = hosts.add_host();
+    assert_has(&restore(&hosts[joined], dir.path()).unwrap_err().to_string(), "do not stop or empty them");
+}
+
+#[test]
+fn health_suggests_resuming_and_the_repeat_leaves_recovered_groups_alone() {
+    let (_, rows, dir) = backed_up();
+    let mut hosts = Hosts::start(3, strict);
+    assert!(restore(&hosts[1], dir.path()).unwrap().restore.is_complete());
+    // As if host 1 had died while it had the only replica of this range.
+    hosts[1].cluster().set_policy(PolicyChange::default().repair_after(None), TIMEOUT).wait().unwrap();
+    let lost = range_of(&kv(&hosts[1]), "").group;
+    verify(&hosts, &kv(&hosts[1]));
+    hosts.abort(1);
+    hosts.abort(2);
+    stop_and_remove(&hosts[3], lost);
+    run_recovery(&hosts[3], RecoverOptions::new([1, 2].map(HostId))).unwrap();
+    assert_has(&finding(&hosts[3], FindingKind::Missing).remedy, "init --new --from");
+
+    let report = restore(&hosts[3], dir.path()).unwrap();
+    assert_eq!(Vec::from_iter(report.restore.groups.iter().map(|it| it.group)), [lost]);
+    assert_eq!(collect(kv(&hosts[3]).scan(..)), rows);
+}
+
+fn stop_and_remove(host: &NodeHost, group: GroupId) {
+    host.stop_replica(group).unwrap();
+    wait_for("the removal", || host.remove_data(group).and_then(Pending::wait).is_ok());
 }
 
 #[test]

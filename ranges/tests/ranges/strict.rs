@@ -44,7 +44,7 @@ fn findings(host: &NodeHost) -> Vec<Finding> {
     host.cluster().health(2 * SHORT).wait().unwrap().findings
 }
 
-fn finding(host: &NodeHost, kind: FindingKind) -> Finding {
+pub(crate) fn finding(host: &NodeHost, kind: FindingKind) -> Finding {
     until(&format!("{kind:?}"), || findings(host).into_iter().find(|found| found.kind == kind))
 }
 
@@ -125,6 +125,37 @@ fn health_warns_of_a_host_that_came_back_empty_until_an_operator_confirms_it() {
     assert_has(&finding(&hosts[3], FindingKind::HostRebuilt).cause, file.to_str().unwrap());
     std::fs::remove_file(file).unwrap();
     await_no_findings(&hosts[3]);
+}
+
+#[test]
+fn nothing_is_balanced_onto_empty_hosts_while_a_range_needs_their_volumes() {
+    let ((mut hosts, rows), root) = (founded(), temp_dir());
+    let balance = |hosts: &Hosts, is_on| {
+        let change = PolicyChange::default().balance(is_on);
+        until("the policy", || hosts[1].cluster().set_policy(change, TIMEOUT).wait().ok());
+    };
+    balance(&hosts, false);
+    (1..8).for_each(|number| kv(&hosts[1]).split_at(key(30 * number)).wait().unwrap());
+    let group = range_of(&kv(&hosts[1]), "").group;
+    for from in [2, 3] {
+        let to = hosts.add_host();
+        move_replica(&hosts[1], group, from, to);
+    }
+    await_no_findings(&hosts[1]);
+    [4, 5].into_iter().for_each(|id| hosts.close(id));
+    [4, 5].into_iter().for_each(|id| open_unmounted(&mut hosts, id, root.path()));
+    wait_for("both fences", || {
+        let cause = finding(&hosts[1], FindingKind::NoQuorum).cause;
+        cause.matches("has lost its data directory").count() == 2
+    });
+    balance(&hosts, true);
+    // Long enough for the controller to begin moves.
+    std::thread::sleep(4 * SHORT);
+    assert!(hosts[4].replicas().is_empty() && hosts[5].replicas().is_empty());
+
+    [4, 5].into_iter().for_each(|id| hosts.close(id));
+    [4, 5].into_iter().for_each(|id| hosts.open(id));
+    assert_eq!(collect(kv(&hosts[2]).scan(..)), rows);
 }
 
 #[test]

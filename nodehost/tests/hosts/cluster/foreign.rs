@@ -141,6 +141,17 @@ fn a_new_host_that_is_refused_says_why_and_founds_nothing() {
     assert_untouched(&hosts, 1);
 }
 
+#[test]
+fn a_host_that_has_reached_none_of_its_other_seeds_founds_no_new_cluster() {
+    let [own, down] = process::free_addresses(2).unwrap().try_into().unwrap();
+    let hosts = Hosts::start(1, move |setup| {
+        gossiping(setup);
+        (setup.config.listen_address, setup.options.discovery.seeds) = (own, vec![own.into(), down.into()]);
+    });
+    let new = InitOptions::default().new_cluster().timeout(Duration::from_secs(1));
+    assert_has(&hosts[1].cluster().init(new).wait().unwrap_err().to_string(), "none of its seeds");
+}
+
 fn assert_no_drastic_advice(host: &NodeHost) {
     for found in host.cluster().health(Duration::from_secs(2)).wait().unwrap().findings {
         assert!(
