@@ -46,6 +46,7 @@ spec:
           image: YOUR_IMAGE
           env:
             - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            - { name: DEPLOYMENT_ID, value: "7" } # differs per cluster
             - { name: LONGBOAT_DATA_DIR, value: /data/current }
           command: [sh, /etc/longboat/start.sh]
           startupProbe: { httpGet: { path: /healthz, port: 9100 }, periodSeconds: 2, failureThreshold: 300 }

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Starts the host of the pod named $POD. The arguments go to the server. See docs/operate/production.md.
 set -eu
-: "${DATA:=/data}" "${TLS:=/tls}" "${SEED:=longboat:7000}" "${ADVERTISED:=$POD.longboat:7000}"
+: "${DEPLOYMENT_ID:=7}" "${DATA:=/data}" "${TLS:=/tls}" "${SEED:=longboat:7000}" "${ADVERTISED:=$POD.longboat:7000}"
 : "${RAFT:=0.0.0.0:7000}" "${METRICS:=0.0.0.0:9100}" "${CLIENTS:=0.0.0.0:6379}"
 
 id=${POD##*-}
@@ -13,7 +13,7 @@ done <"$(dirname "$0")/host-ids"
 mkdir -p "$DATA"
 ln -sfn "host-$id" "$DATA/current"
 cat >"$DATA/host.toml" <<END
-host = { host_id = $id, deployment_id = 7, data_dir = "$DATA/host-$id", listen_address = "$RAFT" }
+host = { host_id = $id, deployment_id = $DEPLOYMENT_ID, data_dir = "$DATA/host-$id", listen_address = "$RAFT" }
 cluster = { strict = true }
 discovery = { gossip = true, seeds = ["$SEED"], advertised_address = "$ADVERTISED" }
 tls = { ca_file = "$TLS/ca.pem", certificate_file = "$TLS/host-$id.pem", key_file = "$TLS/host-$id.key" }
