@@ -50,7 +50,8 @@ pub(crate) fn status(out: &mut Out, status: &Value) -> Outcome<()> {
         )?;
     }
     let is_refused = status["excluded"] == "not admitted" || !status["disconnected"].is_null();
-    if status["groups"] == 0 && is_refused && status["excluded"] != "retired" {
+    let is_by_seed = status["disconnected"].as_str().is_some_and(|why| why.contains("refused by its seed"));
+    if status["groups"] == 0 && is_refused && !is_by_seed && status["excluded"] != "retired" {
         let host = &status["host"];
         out.field(
             "warning",

@@ -85,6 +85,11 @@ impl GroupRecord {
             && self.hosts.is_empty()
     }
 
+    /// Whether the cluster was founded from a backup with this group, and has yet to import it.
+    pub(crate) fn is_unimported(&self) -> bool {
+        self.state == GroupState::Live && self.origin == 0 && self.change_id.is_zero() && !self.hosts.is_empty()
+    }
+
     /// Whether the group exists, or is being created and a member has reported it. It may have taken writes then.
     pub(crate) fn has_begun(&self) -> bool {
         self.state == GroupState::Live || (self.state == GroupState::Creating && self.voters > 0)

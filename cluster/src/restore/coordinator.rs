@@ -405,13 +405,13 @@ impl Coordinator {
     }
 }
 
-/// The groups of the backup that the cluster which was founded from it still awaits. Not those that it has deleted or
-/// recovered since.
+/// The groups of the backup that the cluster which was founded from it still awaits. Not those that it has deleted,
+/// recovered or lost since, which may have later writes.
 fn unfinished(planner: &Planner<'_>) -> Result<BTreeSet<GroupId>> {
     let Planner { manifest, census, .. } = planner;
     let is_awaited = |group: &GroupId| {
         let live = census.record(*group).filter(|record| record.state == GroupState::Live);
-        live.is_some_and(|record| record.is_regrowing || census.holders(*group).is_empty())
+        live.is_some_and(|record| record.is_regrowing || record.is_unimported())
     };
     let exports = manifest.groups.iter().filter(|export| is_awaited(&export.group) && !planner.is_continued(export));
     let groups = BTreeSet::from_iter(exports.map(|export| export.group));

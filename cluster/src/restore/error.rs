@@ -148,12 +148,18 @@ pub enum OnlineRestoreError {
     /// The restore began, and did not finish. Some groups may serve already.
     #[error("the restore was interrupted: {0}; repeat it at any host to continue")]
     Interrupted(#[source] Box<OnlineRestoreError>),
-    /// The cluster was founded from this backup, and has all its groups.
+    /// The cluster was founded from this backup, and has restored all its groups.
     #[error(
-        "this cluster was founded from that backup, and its restore is complete; it keeps the writes since then, so to go \
-         back to the backup, found another cluster on empty directories"
+        "this cluster was founded from that backup, and its restore is complete; for groups that are missing now, see \
+         `longboat cluster health`; to go back to the backup, found another cluster on empty directories"
     )]
     AlreadyRestored,
+    /// A cluster is founded only from a complete backup. The text has the first thing that this one lacks.
+    #[error(
+        "the backup is incomplete: {0}; use a complete one, or follow \"Restore on empty disks\" in docs/operate/backup.md \
+         with --allow-partial"
+    )]
+    IncompleteBackup(String),
 }
 
 impl From<BackupError> for OnlineRestoreError {

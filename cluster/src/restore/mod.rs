@@ -98,7 +98,7 @@ impl OnlineRestoreOptions {
         Self { timeout, ..self }
     }
 
-    /// Restores only the groups that the catalog lists, and that are missing or lack voters.
+    /// Restores only the groups that the catalog lists, and that were never imported or lack voters.
     pub(crate) fn founding(self, founding: Founding) -> Self {
         Self { founding: Some(founding), ..self }
     }

@@ -32,6 +32,7 @@ pub(super) struct Expected {
     age: (GroupEpoch, Index),
     former_voters: Option<u8>,
     is_regrowing: bool,
+    is_unimported: bool,
 }
 
 impl Expected {
@@ -46,6 +47,7 @@ impl Expected {
             age: (record.epoch, record.change_id),
             former_voters: record.former_voters(),
             is_regrowing: record.is_regrowing,
+            is_unimported: record.is_unimported(),
             hosts: record.hosts,
         }
     }
@@ -99,6 +101,11 @@ impl Listing {
                 return Ok(Self { access: CatalogAccess::Available, policy, hosts, groups });
             }
         }
+    }
+
+    /// Whether the cluster was founded from a backup, and has yet to import some of its groups.
+    pub(crate) fn awaits_import(&self) -> bool {
+        self.groups.iter().any(|(_, expected)| expected.is_unimported)
     }
 
     pub(super) fn expected(&self, group: GroupId) -> Option<&Expected> {

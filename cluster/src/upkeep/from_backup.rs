@@ -4,7 +4,7 @@
 
 use super::founding::{Origin, Seed};
 use super::init::{self, InitOptions, InitReport};
-use crate::backup::{BackupDir, BackupError, BackupManifest};
+use crate::backup::{BackupDir, BackupManifest};
 use crate::catalog::{GroupRecord, REQUEST_TIMEOUT};
 use crate::restore::coordinator::{self, Reporter};
 use crate::restore::{
@@ -134,11 +134,12 @@ impl Source {
     }
 }
 
-fn check_complete(manifest: &BackupManifest) -> std::result::Result<(), BackupError> {
-    match manifest.ownership_faults.first() {
-        _ if !manifest.skipped.is_empty() => Err(BackupError::Partial(manifest.skipped.clone())),
-        Some(fault) => Err(BackupError::KeyOwnership(fault.clone())),
-        None if !manifest.unreachable.is_empty() => Err(BackupError::Unreachable(manifest.unreachable.clone())),
-        None => Ok(()),
-    }
+fn check_complete(manifest: &BackupManifest) -> Result<()> {
+    let problem = match (manifest.skipped.first(), manifest.ownership_faults.first(), manifest.unreachable.first()) {
+        (Some(skipped), ..) => format!("it lacks group {}", skipped.group),
+        (_, Some(fault), _) => fault.clone(),
+        (.., Some(host)) => format!("it may lack groups of host {host}"),
+        _ => return Ok(()),
+    };
+    Err(OnlineRestoreError::IncompleteBackup(problem))
 }

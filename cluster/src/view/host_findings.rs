@@ -156,8 +156,10 @@ impl Finding {
         let LinkFault::Refused(why, _) = fault else { return None };
         let (host, peers) = (survey.local, if peers.is_empty() { "its seeds".to_owned() } else { names(peers) });
         let cause = format!("host {host} is refused by {peers}, so it does not see their cluster: {why}");
-        let remedy =
-            format!("{}; ask another host about the cluster, and give up no host because of this", fault.remedy());
+        let remedy = format!(
+            "check that its seeds and peers are of its own cluster; {}; give up no host because of this",
+            fault.remedy()
+        );
         Some(Self::new(kind_of_fault(fault), [host], cause, remedy))
     }
 
@@ -172,8 +174,8 @@ impl Finding {
     /// A restore that has yet to reach some groups looks like their loss.
     pub(super) fn suggest_resuming(&mut self) {
         if self.kind == FindingKind::Missing || (self.kind == FindingKind::KeyOwnership && self.groups.is_empty()) {
-            self.remedy
-                .insert_str(0, "if `longboat cluster init --new --from` has not finished, repeat it; otherwise: ");
+            "`longboat cluster init --new --from` has not finished; wait for it, or repeat it"
+                .clone_into(&mut self.remedy);
         }
     }
 

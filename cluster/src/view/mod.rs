@@ -111,8 +111,7 @@ impl Cluster {
             };
             let health = Health::of(&survey, controller, foreign.await?).await.with_ownership(faults);
             let mut health = health.with_overlaps(overlaps).with_timeline(node.host().timeline_status(), &survey);
-            let may_be_restoring = node.catalog_record().is_some_and(|record| !record.cluster.is_founded_from(None));
-            if node.host().config.is_strict && may_be_restoring {
+            if node.host().config.is_strict && survey.listing.awaits_import() {
                 health.findings.iter_mut().for_each(Finding::suggest_resuming);
             }
             for finding in host_warnings::findings(&survey, warnings.await?) {

@@ -92,23 +92,41 @@ fn hosts_that_have_joined_the_old_cluster_are_refused_with_a_warning() {
 }
 
 #[test]
-fn health_suggests_resuming_and_the_repeat_leaves_recovered_groups_alone() {
+fn health_says_that_a_restore_is_unfinished() {
     let (_, rows, dir) = backed_up();
+    let (hosts, export) = (Hosts::start(3, strict), largest_file(dir.path()).unwrap());
+    let (present, absent) = (export.clone(), export.with_extension("absent"));
+    let interrupted = hosts[1].cluster().init_from_backup(&dir, TIMEOUT, move |at| {
+        if at.phase == OnlineRestorePhase::Restore {
+            _ = std::fs::rename(&present, &absent);
+        }
+    });
+    assert!(matches!(interrupted.wait(), Err(OnlineRestoreError::Interrupted(_))));
+    assert_has(&finding(&hosts[2], FindingKind::Missing).remedy, "has not finished");
+    std::fs::rename(export.with_extension("absent"), export).unwrap();
+    finish(&hosts[2], dir.path());
+    assert_eq!(collect(kv(&hosts[3]).scan(..)), rows);
+}
+
+#[test]
+fn a_repeat_leaves_groups_alone_that_were_recovered_or_lost_after_the_restore() {
+    let (_, _, dir) = backed_up();
     let mut hosts = Hosts::start(3, strict);
     assert!(restore(&hosts[1], dir.path()).unwrap().restore.is_complete());
-    // As if host 1 had died while it had the only replica of this range.
     hosts[1].cluster().set_policy(PolicyChange::default().repair_after(None), TIMEOUT).wait().unwrap();
     let lost = range_of(&kv(&hosts[1]), "").group;
     verify(&hosts, &kv(&hosts[1]));
+    let record = || hosts[3].cluster().group_record(lost, TIMEOUT).wait().unwrap().unwrap();
+    wait_for("the record of all voters", || record().hosts.len() == 3);
+    await_no_findings(&hosts[1]);
     hosts.abort(1);
     hosts.abort(2);
     stop_and_remove(&hosts[3], lost);
     run_recovery(&hosts[3], RecoverOptions::new([1, 2].map(HostId))).unwrap();
-    assert_has(&finding(&hosts[3], FindingKind::Missing).remedy, "init --new --from");
 
-    let report = restore(&hosts[3], dir.path()).unwrap();
-    assert_eq!(Vec::from_iter(report.restore.groups.iter().map(|it| it.group)), [lost]);
-    assert_eq!(collect(kv(&hosts[3]).scan(..)), rows);
+    assert!(!finding(&hosts[3], FindingKind::Missing).remedy.contains("init --new"));
+    assert!(matches!(restore(&hosts[3], dir.path()), Err(OnlineRestoreError::AlreadyRestored)));
+    assert!(!hosts[3].has_replica(lost));
 }
 
 fn stop_and_remove(host: &NodeHost, group: GroupId) {
@@ -136,7 +154,7 @@ fn a_corrupt_or_partial_backup_and_unfit_hosts_found_nothing() {
     let backup = old[1].cluster().backup(partial.path(), options, |_| ControlFlow::Continue(()));
     assert!(!backup.wait().unwrap().manifest.is_complete());
     old.close_all();
-    restore(&new[1], partial.path()).unwrap_err();
+    assert!(matches!(restore(&new[1], partial.path()), Err(OnlineRestoreError::IncompleteBackup(_))));
 
     new.close(3);
     new.open_with(3, |setup| setup.options.cluster.strict = false);

@@ -52,13 +52,7 @@ pub(super) fn init_from(host: &NodeHost, args: InitFrom, reply: &mut Reply) -> R
     let latest = Arc::new(Mutex::new(None));
     let shown = Arc::clone(&latest);
     let init = host.cluster().init_from_backup(args.dir, args.timeout_ms.millis(), move |at| *latest.lock() = Some(at));
-    let mut report = reply.wait_with(init, || shown.lock().map(describe)).map_err(|mut failure| {
-        if failure.kind == "partial" {
-            "the backup lacks some groups; use a complete one, or restore it offline with --allow-partial"
-                .clone_into(&mut failure.message);
-        }
-        failure
-    })?;
+    let mut report = reply.wait_with(init, || shown.lock().map(describe))?;
     reply.rows(&std::mem::take(&mut report.restore.groups))?;
     Ok(report)
 }
@@ -112,6 +106,7 @@ impl From<OnlineRestoreError> for Failure {
             E::HostRefuses { group, .. } => ("host_refuses", json!({ "group": group })),
             E::NoEpochLeft(group) => ("no_epoch_left", json!({ "group": group })),
             E::InProgress(host) => ("in_progress", json!({ "host": host })),
+            E::IncompleteBackup(_) => ("partial", Value::Null),
             E::AlreadyRestored => ("already_restored", Value::Null),
             E::Interrupted(_) => ("interrupted", Value::Null),
             _ => ("failed", Value::Null),
