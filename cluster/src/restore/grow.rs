@@ -59,6 +59,10 @@ async fn step(node: &Node, plan: &Planned) -> Result<Option<Vec<HostId>>, Placem
     let after = Basis { epoch: Some(epoch), change_id: Some(membership.change_id) };
     match placement.add_replica(group, to, ReplicaKind::Voter, after, STEP_TIMEOUT).await {
         Err(PlacementError::Timeout(_)) if node.rpc().is_unreachable(to) => Err(PlacementError::Unreachable(to)),
+        // The controller is moving the first voter to that host, or has just moved it away from this one.
+        Err(PlacementError::HostOccupied { .. }) if joining.is_some() || to == node.rpc().id() => {
+            placement.sleep(RETRY_PAUSE).await.map(|()| None)
+        }
         Ok(_)
         | Err(
             PlacementError::Timeout(_)
