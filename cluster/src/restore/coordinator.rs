@@ -405,14 +405,19 @@ impl Coordinator {
     }
 }
 
-/// The groups of the backup that the cluster which was founded from it still awaits. Not those that it has deleted,
-/// recovered or lost since, which may have later writes.
+/// The groups of the backup that the cluster which was founded from it still awaits. Not those that it has deleted
+/// or recovered since. Fails if one was imported and is missing, since a volume may have its later writes.
 fn unfinished(planner: &Planner<'_>) -> Result<BTreeSet<GroupId>> {
     let Planner { manifest, census, .. } = planner;
     let is_awaited = |group: &GroupId| {
         let live = census.record(*group).filter(|record| record.state == GroupState::Live);
         live.is_some_and(|record| record.is_regrowing || record.is_unimported())
     };
+    let is_live = |group| census.record(group).is_some_and(|record| record.state == GroupState::Live);
+    let is_lost = |group: &GroupId| is_live(*group) && !is_awaited(group) && census.holders(*group).is_empty();
+    if let Some(group) = manifest.groups.iter().map(|export| export.group).find(is_lost) {
+        return Err(OnlineRestoreError::MissingSinceImport(group));
+    }
     let exports = manifest.groups.iter().filter(|export| is_awaited(&export.group) && !planner.is_continued(export));
     let groups = BTreeSet::from_iter(exports.map(|export| export.group));
     if groups.is_empty() { Err(OnlineRestoreError::AlreadyRestored) } else { Ok(groups) }

@@ -150,10 +150,16 @@ pub enum OnlineRestoreError {
     Interrupted(#[source] Box<OnlineRestoreError>),
     /// The cluster was founded from this backup, and has restored all its groups.
     #[error(
-        "this cluster was founded from that backup, and its restore is complete; for groups that are missing now, see \
-         `longboat cluster health`; to go back to the backup, found another cluster on empty directories"
+        "this cluster was founded from that backup, and its restore is complete; it keeps the writes since then, so \
+         to go back to the backup, found another cluster on empty directories"
     )]
     AlreadyRestored,
+    /// The cluster was founded from this backup. The catalog has recorded the import of this group, but no host has it.
+    #[error(
+        "no host has group {0}, although its import was recorded; check that all volumes are mounted; if they are, run \
+         `longboat cluster restore` with the newest backup, which restores all missing groups"
+    )]
+    MissingSinceImport(GroupId),
     /// A cluster is founded only from a complete backup. The text has the first thing that this one lacks.
     #[error(
         "the backup is incomplete: {0}; use a complete one, or follow \"Restore on empty disks\" in docs/operate/backup.md \

@@ -95,6 +95,7 @@ impl Source {
             }
             Err(
                 error @ (OnlineRestoreError::AlreadyRestored
+                | OnlineRestoreError::MissingSinceImport(_)
                 | OnlineRestoreError::InProgress(_)
                 | OnlineRestoreError::Interrupted(_)
                 | OnlineRestoreError::Closed),

@@ -174,7 +174,8 @@ impl Finding {
     /// A restore that has yet to reach some groups looks like their loss.
     pub(super) fn suggest_resuming(&mut self) {
         if self.kind == FindingKind::Missing || (self.kind == FindingKind::KeyOwnership && self.groups.is_empty()) {
-            "`longboat cluster init --new --from` has not finished; wait for it, or repeat it"
+            "`longboat cluster init --new --from` has not finished; check that all volumes are mounted, and wait for \
+ it or repeat it"
                 .clone_into(&mut self.remedy);
         }
     }

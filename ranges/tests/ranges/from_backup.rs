@@ -110,7 +110,7 @@ fn health_says_that_a_restore_is_unfinished() {
 
 #[test]
 fn a_repeat_leaves_groups_alone_that_were_recovered_or_lost_after_the_restore() {
-    let (_, _, dir) = backed_up();
+    let (_, rows, dir) = backed_up();
     let mut hosts = Hosts::start(3, strict);
     assert!(restore(&hosts[1], dir.path()).unwrap().restore.is_complete());
     hosts[1].cluster().set_policy(PolicyChange::default().repair_after(None), TIMEOUT).wait().unwrap();
@@ -125,8 +125,14 @@ fn a_repeat_leaves_groups_alone_that_were_recovered_or_lost_after_the_restore() 
     run_recovery(&hosts[3], RecoverOptions::new([1, 2].map(HostId))).unwrap();
 
     assert!(!finding(&hosts[3], FindingKind::Missing).remedy.contains("init --new"));
-    assert!(matches!(restore(&hosts[3], dir.path()), Err(OnlineRestoreError::AlreadyRestored)));
+    let refusal = restore(&hosts[3], dir.path());
+    assert!(matches!(refusal, Err(OnlineRestoreError::MissingSinceImport(group)) if group == lost), "{refusal:?}");
     assert!(!hosts[3].has_replica(lost));
+
+    hosts[3].cluster().restore(&dir, OnlineRestoreOptions::default()).wait().unwrap();
+    let repeat = restore(&hosts[3], dir.path());
+    assert!(matches!(repeat, Ok(_) | Err(OnlineRestoreError::AlreadyRestored)), "{repeat:?}");
+    assert_eq!(collect(kv(&hosts[3]).scan(..)), rows);
 }
 
 fn stop_and_remove(host: &NodeHost, group: GroupId) {

@@ -107,6 +107,7 @@ impl From<OnlineRestoreError> for Failure {
             E::NoEpochLeft(group) => ("no_epoch_left", json!({ "group": group })),
             E::InProgress(host) => ("in_progress", json!({ "host": host })),
             E::IncompleteBackup(_) => ("partial", Value::Null),
+            E::MissingSinceImport(group) => ("missing_since_import", json!({ "group": group })),
             E::AlreadyRestored => ("already_restored", Value::Null),
             E::Interrupted(_) => ("interrupted", Value::Null),
             _ => ("failed", Value::Null),
