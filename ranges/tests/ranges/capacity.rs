@@ -58,7 +58,8 @@ fn a_host_with_a_small_disk_gets_what_fits() {
     let (hosts, disk) = start_with_small_disk();
     for (spare_bytes, replicas) in [(0, 0), (RANGE_BYTES * 4, 3), (RANGE_BYTES * 100, RANGES * 3 / 4)] {
         set_free_bytes(&hosts, &disk, 2 * RESERVE_BYTES + spare_bytes);
-        assert_eq!(planned_replicas(&hosts), replicas, "with {spare_bytes} spare bytes");
+        // A host that is briefly degraded gets none.
+        wait_for(&format!("{replicas} replicas in the plan"), || planned_replicas(&hosts) == replicas);
     }
 }
 
