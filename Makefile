@@ -1,6 +1,6 @@
 # `make` lists the targets. Every target installs what it needs.
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-repair demo-scale check test verify plants portable models compat chaos soak fuzz package minimal lint fmt bench bench-report setup bench-compare bench-instructions
+.PHONY: help demo demo-repair demo-scale check test verify plants portable models compat chaos soak fuzz package minimal lint fmt bench bench-report setup bench-compare bench-ycsb bench-instructions
 .NOTPARALLEL:
 export PATH := $(PATH):$(HOME)/.cargo/bin
 # Many tests mostly wait for timers and syncs.
@@ -82,6 +82,9 @@ bench-report: setup ## the same, written to docs/bench with plots; each plotted 
 
 bench-compare: ## compare with raft-rs, openraft and dragonboat (needs Go 1.23): about an hour; ARGS=--help lists the options
 	@scripts/bench-compare.sh $(ARGS)
+
+bench-ycsb: ## run YCSB's workloads on the range store of this checkout and of release 0.1.3; ARGS go to `longboat-bench ycsb`
+	@scripts/bench-ycsb.sh $(ARGS)
 
 bench-instructions: ## count instructions and cache misses per request, by function; ARGS=--help lists the options
 	@scripts/bench-instructions.sh $(ARGS)

@@ -24,6 +24,7 @@ use longboat_bench::scenarios::restart::{CreateReport, RestartReport};
 use longboat_bench::scenarios::snapshot::SnapshotReport;
 use longboat_bench::scenarios::soak::{self, SoakReport};
 use longboat_bench::scenarios::split::{self, SplitReport};
+use longboat_bench::scenarios::ycsb::{self, YcsbReport};
 use longboat_bench::scenarios::{all, contrast, idle, interference, journal, links, restart, snapshot, throughput};
 use longboat_io::RealDisk;
 use longboat_logdb::{SharedLog, SharedLogConfig};
@@ -107,6 +108,9 @@ enum Command {
     Ranges(Run<ranges::Options>),
     /// Measure longboat-ranges: puts to many ranges, reads through new handles, or the move and split of a large range.
     RangeStore(Run<range_store::Options>),
+    /// Load rows into the range store or a bare RocksDB, and run YCSB's workloads on them.
+    #[command(after_long_help = YCSB_FIELDS)]
+    Ycsb(Run<ycsb::Options>),
     /// Run the range store on more data than memory, while hosts restart, join and leave (three or four host processes).
     ///
     /// Clients send skewed reads and writes of mixed sizes, scans, a queue with a watch, and span deletions. The run fails if
@@ -296,6 +300,19 @@ Fields of the JSON lines, one per case.
   copy_s, copy_ratio         the time for a plain TCP copy of needed_bytes, and its ratio to elapsed_s
   pause_ms                   the longest time for a small write of another group to be applied on all hosts";
 
+const YCSB_FIELDS: &str = "\
+Fields of the JSON line. PHASE is load, or the letter of a workload.
+  system, scenario             longboat, ycsb
+  PHASE_per_s                  completed requests per second
+  PHASE_cpu_us                 user and system time of the whole process, clients included, per request
+  PHASE_p50_us, PHASE_p99_us, PHASE_max_us
+                               latency of the requests
+  load_written_ratio           bytes written to the disk per byte and replica, until compactions had settled
+  load_tables_ratio            the same for the size of RocksDB's tables and blobs then; it omits rows in memtables
+  end_ranges                   ranges after the last workload
+  end_least_led_ratio          the smallest share of the rows that a host led then
+  end_peak_rss_mb              peak resident memory of the process";
+
 const JOURNAL_FIELDS: &str = "\
 Fields of the JSON line.
   system, scenario               longboat, journal
@@ -371,6 +388,7 @@ fn run(command: Command) -> Result<(), BoxError> {
         Command::BusyNeighbour(run) => run.report("busy-neighbour", busy_neighbour::run, BusyNeighbourReport::table),
         Command::Ranges(run) => run.report("ranges", ranges::run, RangesReport::table),
         Command::RangeStore(run) => run.report("range-store", range_store::run, RangeStoreReport::table),
+        Command::Ycsb(run) => run.report("ycsb", ycsb::run, YcsbReport::table),
         Command::Soak(run) => run.in_dir(|options, dir| {
             let Some(report) = soak::run(options, dir)? else { return Ok(()) };
             run.print("soak", &report, SoakReport::table)?;

@@ -20,3 +20,4 @@ pub mod snapshot;
 pub mod soak;
 pub mod split;
 pub mod throughput;
+pub mod ycsb;
