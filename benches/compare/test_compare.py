@@ -54,11 +54,12 @@ def rocksdb_options(*paths: str) -> set[str]:
     source = "".join((HERE / path).read_text() for path in paths)
     options = re.findall(r"(?m)^ +((?:options|blocks)\.\w+\(.*\));$", source) + re.findall(r'"\w+=.*?"', source)
     text = "\n".join(options)
-    # What the range store computes, as it is without a memory limit.
+    # What the range store computes, as it is in a new cluster without a memory limit.
     for computed, value in [
         ("self.table_options()", "blocks"),
         ("self.cache_bytes", "cache_bytes"),
         ("self.memtable_bytes() as usize", "64 << 20"),
+        ("DBCompressionType::None", "DBCompressionType::Lz4"),
     ]:
         text = text.replace(computed, value)
     for name, value in re.findall(r"const (\w+): \w+ = (.*);", source):

@@ -1,9 +1,11 @@
 //! `RangeStore`: the settings of a host's ranges, and what they add to its opening.
 
 use crate::handle::{Ranges, first_group};
+use crate::load::{self, Meters};
 use crate::machine::message::Entry;
 use crate::machine::{Limits, MERGE_BYTES_MAX, RangeMachine, Replica, Space, check_names, factory_name};
 use crate::split::Splitter;
+use crate::store::compression::COMPRESSION_LEVEL;
 use crate::store::memory::MemoryStore;
 use crate::store::pairing::{Marker, Pairing};
 use crate::store::rocks::Rocks;
@@ -35,7 +37,9 @@ const SNAPSHOT_ENTRIES: u64 = 10_000;
 /// Logs are compacted by bytes. This bounds one whose replica restarts before it has counted enough.
 const LOG_ENTRIES_MAX: u64 = 100_000;
 
-type StartResult = Result<(), Box<dyn Error + Send + Sync>>;
+type StartResult<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
+/// The splitter of a key space whose ranges may split by load.
+type Started = Option<Arc<Splitter>>;
 /// A key space, once the store is open.
 type Slot = Arc<OnceLock<Arc<Space>>>;
 
@@ -61,7 +65,7 @@ pub struct RangeStore {
     location: Location,
     tuning: Tuning,
     limits: Limits,
-    balances_leaders: bool,
+    load: load::Settings,
     group_config: GroupConfig,
 }
 
@@ -79,7 +83,7 @@ struct Registered {
     name: String,
     factory_name: String,
     factory: fn(&str, Slot) -> Factory,
-    start: fn(&Arc<Node>, Arc<Space>) -> StartResult,
+    start: fn(&Arc<Node>, Arc<Space>) -> StartResult<Started>,
 }
 
 impl RangeStore {
@@ -95,7 +99,7 @@ impl RangeStore {
                 merge_bytes: MERGE_BYTES_MAX,
                 merge_delay: Duration::from_secs(30),
             },
-            balances_leaders: true,
+            load: load::Settings { split_rate: load::SPLIT_RATE, tick: Duration::from_secs(1), balances_leaders: true },
             group_config: GroupConfig {
                 snapshot_entries: SNAPSHOT_ENTRIES,
                 compaction_overhead: LOG_ENTRIES_MAX,
@@ -114,6 +118,22 @@ impl RangeStore {
     /// Sets the size of keys and values above which a range splits. Default: 256 MiB. At least 1 KiB.
     pub fn split_bytes(mut self, bytes: u64) -> Self {
         self.limits.split_bytes = bytes;
+        self
+    }
+
+    /// Sets the rate of requests above which a range splits, if its machine [allows that](RangeMachine::SPLITS_BY_LOAD) and
+    /// its requests have divided at some key for ten seconds. Each item of a batch counts. Default: 2,500. Zero turns it off.
+    ///
+    /// A range with a tenth of this rate does not merge by itself, and its leader is chosen by the hosts' loads.
+    pub fn split_requests_per_second(mut self, rate: u64) -> Self {
+        self.load.split_rate = rate;
+        self
+    }
+
+    /// Replaces the second in which loads are measured, so that a test need not wait.
+    #[doc(hidden)]
+    pub fn load_tick(mut self, tick: Duration) -> Self {
+        self.load.tick = tick;
         self
     }
 
@@ -146,6 +166,13 @@ impl RangeStore {
         self
     }
 
+    /// Sets whether RocksDB compresses new tables with LZ4, once feature level 4 is finalized. Default: `true`. Existing tables
+    /// change when they are next compacted. A `compression` in [`rocksdb_options`](Self::rocksdb_options) takes precedence.
+    pub fn compression(mut self, compresses: bool) -> Self {
+        self.tuning.compresses = compresses;
+        self
+    }
+
     /// Changes RocksDB's options by an option string, such as `write_buffer_size=128M;max_background_jobs=8`. Only options for
     /// memory, files, compaction and compression are accepted, since others could lose or hide rows. It needs `rocksdb` 0.25 or later.
     pub fn rocksdb_options(mut self, options: &str) -> Self {
@@ -168,9 +195,11 @@ impl RangeStore {
         Self { location: Location::Custom(Arc::new(move || Ok(Arc::new(open()?)))), ..self }
     }
 
-    /// Sets whether the host's [`LeadershipOptions::balance`](longboat::LeadershipOptions::balance) is turned on. Default: `true`.
-    pub fn balance_leaders(self, balances_leaders: bool) -> Self {
-        Self { balances_leaders, ..self }
+    /// Sets whether the host's [`LeadershipOptions::balance`](longboat::LeadershipOptions::balance) is turned on, and
+    /// whether the leaders of busy ranges are spread by their load. Default: `true`.
+    pub fn balance_leaders(mut self, balances_leaders: bool) -> Self {
+        self.load.balances_leaders = balances_leaders;
+        self
     }
 
     /// Changes the Raft settings of the ranges, such as their election timeout.
@@ -231,8 +260,11 @@ impl RangeStore {
             let (store, marker_path) = (dir.clone(), marker.path().to_owned());
             let files = Arc::<damage::Files>::default();
             let (tuning, measured) = (self.tuning.clone(), Arc::clone(&files));
+            let (writes, weak) = (host.store_writes(), Arc::downgrade(host));
+            let is_finalized =
+                Box::new(move || weak.upgrade().is_some_and(|host| host.finalized_level() >= COMPRESSION_LEVEL));
             let rocks =
-                Rocks::open(&dir, options, tuning, Arc::clone(&garbage), Arc::clone(&files), host.store_writes())?;
+                Rocks::open(&dir, options, tuning, Arc::clone(&garbage), Arc::clone(&files), writes, is_finalized)?;
             node.monitor().watch_store(move || measured.stats());
             let opened = OpenDirectory::new(dir.clone());
             node.add_file_check(Arc::new(move || {
@@ -256,14 +288,16 @@ impl Extension for RangeStore {
 impl RangeStore {
     /// Replaces the settings that the host's options have.
     fn with_options(mut self, options: RangeOptions) -> Self {
-        let Self { limits, tuning, .. } = &mut self;
+        let Self { limits, tuning, load, .. } = &mut self;
+        load.split_rate = options.split_requests_per_second.unwrap_or(load.split_rate);
+        tuning.compresses = options.compression.unwrap_or(tuning.compresses);
         limits.split_bytes = options.split_bytes.unwrap_or(limits.split_bytes);
         limits.merge_bytes = options.merge_bytes.unwrap_or(limits.merge_bytes);
         limits.merge_delay = options.merge_delay_ms.map_or(limits.merge_delay, Duration::from_millis);
         limits.log_bytes = options.log_bytes.unwrap_or(limits.log_bytes);
         tuning.cache_bytes = options.cache_bytes.map_or(tuning.cache_bytes, |bytes| bytes as usize);
         tuning.overrides = options.rocksdb_options.unwrap_or_else(|| tuning.overrides.clone());
-        self.balances_leaders = options.balance_leaders.unwrap_or(self.balances_leaders);
+        load.balances_leaders = options.balance_leaders.unwrap_or(load.balances_leaders);
         self.location = options.directory.map_or(self.location, Location::Directory);
         self
     }
@@ -273,7 +307,10 @@ impl RangeStore {
         let invalid =
             |limit| ConfigError { field: "rocksdb_options", value: format!("{:?}", self.tuning.overrides), limit };
         let rocks_options = self.tuning.options().map_err(invalid)?;
-        options.leadership.balance |= self.balances_leaders;
+        options.leadership.balance |= self.load.balances_leaders;
+        // A preferred leader would take its range back.
+        let balances_leaders = self.load.balances_leaders && self.group_config.preferred_leader.is_zero();
+        let load = load::Settings { balances_leaders, ..self.load };
 
         let slots = Vec::from_iter(self.spaces.iter().map(|_| Slot::default()));
         let factories = self.spaces.iter().zip(&slots).map(|(space, slot)| {
@@ -286,7 +323,7 @@ impl RangeStore {
             let storage = Arc::new(this.open_storage(&node, &data_dir, rocks_options)?);
             crate::route::serve(&node, &storage);
             crate::split::serve(&node, &storage);
-            let mut spaces = Vec::new();
+            let (mut spaces, mut started, meters) = (Vec::new(), Vec::new(), Arc::<Meters>::default());
             for (Registered { name, factory_name, start, .. }, slot) in this.spaces.iter().zip(slots) {
                 let new = || {
                     Arc::new(Space::new(
@@ -294,12 +331,13 @@ impl RangeStore {
                         factory_name,
                         this.limits,
                         Arc::clone(&storage),
+                        Arc::clone(&meters),
                         Arc::downgrade(node.host()),
                     ))
                 };
                 let space = slot.get_or_init(new);
                 spaces.push(Arc::downgrade(space));
-                start(&node, Arc::clone(space))?;
+                started.push((Arc::clone(space), start(&node, Arc::clone(space))?));
             }
             let expected = this.spaces.iter().map(|Registered { name, factory_name, .. }| KeySpace {
                 name: name.clone(),
@@ -308,6 +346,7 @@ impl RangeStore {
             });
             KeySpace::announce(&node, expected.collect());
             crate::merge::serve(&node, spaces);
+            load::start(&node, load, meters, started);
             crate::reclaim::start(&node, storage);
             StartResult::Ok(())
         };
@@ -329,11 +368,11 @@ pub(crate) fn factory<M: RangeMachine>(name: &str, slot: Slot) -> Factory {
     })
 }
 
-fn start<M: RangeMachine>(node: &Arc<Node>, space: Arc<Space>) -> StartResult {
+fn start<M: RangeMachine>(node: &Arc<Node>, space: Arc<Space>) -> StartResult<Started> {
     crate::merge::start(Ranges::<M>::on(node, &space.name)?, &space);
     crate::rest::start(node, Arc::clone(&space));
-    Splitter::start(node, space, M::partition);
-    Ok(())
+    let splitter = Splitter::start(node, space, M::partition);
+    Ok(M::SPLITS_BY_LOAD.then_some(splitter))
 }
 
 impl Default for RangeStore {

@@ -1,7 +1,7 @@
 //! `Kv`: a ready-made machine for keys and values.
 
 use crate::codec::blob;
-use crate::{Abort, Call, RangeMachine, Ranges, Rows, Span};
+use crate::{Abort, Call, Outcomes, RangeMachine, Ranges, Rows, Span};
 use serde::{Deserialize, Serialize};
 
 /// A machine for plain keys and values. [`Ranges<Kv>`](Ranges#impl-Ranges<Kv>) has a method for each of its requests.
@@ -58,6 +58,7 @@ impl RangeMachine for Kv {
     /// Its value.
     type Answer = Option<Vec<u8>>;
     const NAME: &str = "";
+    const SPLITS_BY_LOAD: bool = true;
 
     fn frees_space(command: &KvCommand) -> bool {
         match command {
@@ -114,6 +115,26 @@ impl Ranges<Kv> {
     /// Deletes a key, and returns whether it existed.
     pub fn delete(&self, key: impl Into<Vec<u8>>) -> Call<bool> {
         self.write_then(KvCommand::Delete { key: key.into() }, |output| output == KvOutput::Done)
+    }
+
+    /// Returns the value of each key. See [`Ranges::read_many`].
+    pub fn get_many(&self, keys: impl IntoIterator<Item = impl Into<Vec<u8>>>) -> Call<Outcomes<Option<Vec<u8>>>> {
+        self.read_many(keys.into_iter().map(Into::into))
+    }
+
+    /// Sets the value of each key. It is not atomic: see [`Ranges::write_many`].
+    pub fn put_many(
+        &self,
+        rows: impl IntoIterator<Item = (impl Into<Vec<u8>>, impl Into<Vec<u8>>)>,
+    ) -> Call<Outcomes<()>> {
+        let puts = rows.into_iter().map(|(key, value)| KvCommand::Put { key: key.into(), value: value.into() });
+        self.write_many_then(puts, drop)
+    }
+
+    /// Deletes each key, and returns whether it existed. It is not atomic: see [`Ranges::write_many`].
+    pub fn delete_many(&self, keys: impl IntoIterator<Item = impl Into<Vec<u8>>>) -> Call<Outcomes<bool>> {
+        let deletions = keys.into_iter().map(|key| KvCommand::Delete { key: key.into() });
+        self.write_many_then(deletions, |output| output == KvOutput::Done)
     }
 
     /// Gives a key `value` if it has the `expected` one, and returns whether it had. `None` stands for a missing key.

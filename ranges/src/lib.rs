@@ -68,6 +68,7 @@ mod error;
 mod handle;
 mod host;
 mod kv;
+mod load;
 mod machine;
 mod merge;
 mod notes;
@@ -81,10 +82,13 @@ mod store;
 pub mod testing;
 mod watch;
 
+/// For the byte strings in your commands, queries and results. It has the encoding of `Vec<u8>`, which serde handles byte by
+/// byte, but is copied at once.
+pub use bytes::Bytes;
 pub use call::Call;
 pub use descriptor::RangeInfo;
 pub use error::{Error, ErrorKind};
-pub use handle::{Ranges, Scan};
+pub use handle::{BATCH_ITEMS_MAX, Outcomes, Ranges, Scan};
 pub use host::RangeStore;
 pub use kv::{Kv, KvCommand, KvOutput};
 pub use machine::{Abort, KEY_BYTES_MAX, MERGE_BYTES_MAX, RangeMachine, Rows, VALUE_BYTES_MAX};

@@ -205,6 +205,11 @@ impl Cursors {
         self.0.lock().list()
     }
 
+    /// Whether there is no cursor.
+    pub fn is_empty(&self) -> bool {
+        self.0.lock().has_no_cursors()
+    }
+
     /// The fence for [`Update::CreateOnce`].
     pub fn fence(&self) -> StreamPosition {
         self.0.lock().fence()

@@ -43,6 +43,9 @@ pub struct Options {
     /// Size of a value, in bytes.
     #[arg(long, default_value_t = 128, value_parser = value_parser!(u32).range(0..=1 << 20))]
     pub payload: u32,
+    /// Rows in each call of `put_many`, in place of single puts. They count as that many puts.
+    #[arg(long, value_parser = value_parser!(u32).range(1..=10_000))]
+    pub batch: Option<u32>,
     /// Send each put from the host that leads its range, instead of a random one.
     #[arg(long)]
     pub at_leader: bool,
@@ -165,6 +168,7 @@ fn millis(since: Instant) -> f64 {
 impl<'a> Bench<'a> {
     fn start(options: &'a Options, dir: &Path) -> Result<Self, BoxError> {
         let store = RangeStore::new().space::<Kv>(SPACE).rocksdb_options(&options.rocksdb_options);
+        let store = store.split_requests_per_second(0);
         let store = store.merge_delay(Duration::from_secs_f64(options.merge_delay));
         let store = match options.load {
             Load::Shrink => store.split_bytes(merges::SPLIT_BYTES),
@@ -337,7 +341,9 @@ impl<'a> Bench<'a> {
         let leaders = self.leaders()?.into_iter();
         let leaders = leaders.map(|leader| leader.filter(|_| self.options.at_leader).map(|host| host.0 as usize - 1));
         let (handles, value) = (self.handles.clone(), vec![7; self.options.payload as usize]);
-        let clients = Arc::new(Clients { handles, leaders: leaders.collect(), first, value, stop: false.into() });
+        let batch = self.options.batch;
+        let clients =
+            Arc::new(Clients { handles, leaders: leaders.collect(), first, value, batch, stop: false.into() });
         let (runtime, count) = (tokio::runtime::Builder::new_current_thread().build()?, self.options.clients);
         std::thread::scope(|scope| {
             let load = scope.spawn(|| runtime.block_on(Arc::clone(&clients).run_all(count)));
@@ -359,6 +365,7 @@ struct Clients {
     leaders: Vec<Option<usize>>,
     first: u32,
     value: Vec<u8>,
+    batch: Option<u32>,
     stop: AtomicBool,
 }
 
@@ -371,7 +378,7 @@ impl Clients {
                 loop {
                     let nanos = this.put().await?;
                     let (puts, latencies) = &mut *totals.lock();
-                    *puts += 1;
+                    *puts += u64::from(this.batch.unwrap_or(1));
                     latencies.record(nanos, 1);
                     if this.stop.load(Ordering::Relaxed) {
                         return Ok::<_, longboat_ranges::Error>(());
@@ -390,7 +397,14 @@ impl Clients {
         let (range, begun) = (fastrand::usize(self.first as usize..self.leaders.len()), Instant::now());
         let handle = self.leaders[range].and_then(|leader| self.handles.get(leader));
         let handle = handle.unwrap_or_else(|| &self.handles[fastrand::usize(..self.handles.len())]);
-        handle.put(key(range as u32, fastrand::u64(..)), self.value.clone()).await?;
+        let row = |range: usize| (key(range as u32, fastrand::u64(..)), self.value.clone());
+        if let Some(count) = self.batch {
+            let rows = (0..count).map(|_| row(fastrand::usize(self.first as usize..self.leaders.len())));
+            handle.put_many(rows).await?.all()?;
+        } else {
+            let (key, value) = row(range);
+            handle.put(key, value).await?;
+        }
         Ok(begun.elapsed().as_nanos() as u64)
     }
 }

@@ -7,6 +7,7 @@ fn each_load_reports_its_figures() {
     let sizes = "--ranges 5 --clients 2 --warmup 0.1 --duration 0.2 --mib 2 --merges 4 --merge-delay 0.1";
     for (load, figure) in [
         ("writes --at-leader", "puts_per_s"),
+        ("writes --batch 20", "puts_per_s"),
         ("lookup", "cold_p50_us"),
         ("move", "move_ms"),
         ("split", "split_pause_ms"),
@@ -18,6 +19,16 @@ fn each_load_reports_its_figures() {
     ] {
         let report = report(&format!("range-store {sizes} --load {load}"));
         assert!(report[figure].as_f64().is_some_and(|value| value > 0.0), "{report}");
+    }
+}
+
+#[test]
+fn ycsb_runs_each_workload_on_both_stores() {
+    for store in ["ranges", "rocksdb"] {
+        let report = report(&format!("ycsb --store {store} --rows 500 --clients 4 --rate 5000 --duration 0.5"));
+        for phase in ["load", "a", "b", "c", "d", "e", "f"] {
+            assert!(report[format!("{phase}_max_us")].as_f64().is_some_and(|value| value > 0.0), "{report}");
+        }
     }
 }
 

@@ -94,6 +94,7 @@ pub struct GroupShared {
     machine_users: MachineUsers,
     /// Set once the replica is asked to stop or is removed.
     stopping: AtomicBool,
+    is_placed_by_load: AtomicBool,
     /// The session limit that registrations from this replica carry.
     sessions_max: u32,
     cold: Mutex<Option<Box<ColdShared>>>,
@@ -215,6 +216,7 @@ impl GroupShared {
             machine: MachineHandle::new(parts.machine, parts.machine_type),
             machine_users: MachineUsers::default(),
             stopping: AtomicBool::new(false),
+            is_placed_by_load: AtomicBool::new(false),
             sessions_max: parts.sessions_max,
             cold: Mutex::new(cold),
             compression: parts.compression,
@@ -233,6 +235,15 @@ impl GroupShared {
         if let Some((worker, at)) = place {
             self.host.mailboxes.step(worker).ready(at);
         }
+    }
+
+    /// Sets whether a layer that knows the group's load chooses its leader. Balancing by count then moves other groups.
+    pub fn set_placed_by_load(&self, is_placed: bool) {
+        self.is_placed_by_load.store(is_placed, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_placed_by_load(&self) -> bool {
+        self.is_placed_by_load.load(Ordering::Relaxed)
     }
 
     /// The index of its step worker.

@@ -135,7 +135,9 @@ impl Handover {
             let give = |to| successors.iter().any(|&(id, host)| host == to && start(id));
             // The catalog is no load, and each new leader starts the controller's delays again.
             let host = &replica.shared.host;
-            let stays = preferred.is_some() || host.factories.is_catalog(replica.shared.group);
+            let stays = preferred.is_some()
+                || host.factories.is_catalog(replica.shared.group)
+                || replica.shared.is_placed_by_load();
             return !stays && host.leadership.spend_quota(give);
         }
         successors.sort_by_key(|(id, host)| (Some(*id) != preferred, self.offered.get(host).copied()));

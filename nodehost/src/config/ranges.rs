@@ -12,6 +12,8 @@ use std::path::PathBuf;
 pub struct RangeOptions {
     /// The size above which a range splits. At least 1 KiB.
     pub split_bytes: Option<u64>,
+    /// The requests per second above which a range splits, or 0 for no such limit. At most 1,000,000,000.
+    pub split_requests_per_second: Option<u64>,
     /// The size up to which two ranges merge by themselves. At most 2 MiB.
     pub merge_bytes: Option<u64>,
     /// How long a range must be nearly idle before it merges. From 10 ms to a day.
@@ -20,6 +22,8 @@ pub struct RangeOptions {
     pub log_bytes: Option<u64>,
     /// The size of RocksDB's block cache. From 1 MiB to 1 TiB.
     pub cache_bytes: Option<u64>,
+    /// Whether RocksDB compresses new tables with LZ4.
+    pub compression: Option<bool>,
     /// An option string for RocksDB.
     pub rocksdb_options: Option<String>,
     /// Where RocksDB is.
@@ -32,6 +36,7 @@ impl RangeOptions {
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         for (field, value, low, high) in [
             ("ranges.split_bytes", self.split_bytes, 1 << 10, 1 << 50),
+            ("ranges.split_requests_per_second", self.split_requests_per_second, 0, 1_000_000_000),
             ("ranges.merge_bytes", self.merge_bytes, 0, 2 << 20),
             ("ranges.merge_delay_ms", self.merge_delay_ms, 10, 86_400_000),
             ("ranges.log_bytes", self.log_bytes, 1 << 10, 1 << 50),

@@ -1,9 +1,11 @@
 //! `Ranges`: the handle to a key space, and its writes and reads.
 
+mod batch;
 mod boundaries;
 mod create;
 mod scan;
 
+pub use batch::{BATCH_ITEMS_MAX, Outcomes};
 pub(crate) use create::first_group;
 pub use scan::Scan;
 
@@ -174,11 +176,17 @@ impl<M: RangeMachine> Ranges<M> {
     }
 
     async fn apply(&self, target: &Target, proposal: Proposal<M>) -> Result<M::Output> {
-        let output = self.propose(target, proposal, &mut self.deadline()).await?;
+        let (_, output) = self.propose(target, proposal, &mut self.deadline()).await?;
         decode_output(&output).map_err(|error| error.after_effects(true))
     }
 
-    async fn propose(&self, target: &Target, proposal: Proposal<M>, deadline: &mut Deadline<'_>) -> Result<Vec<u8>> {
+    /// Returns the group that has applied it, and the encoded result.
+    async fn propose(
+        &self,
+        target: &Target,
+        proposal: Proposal<M>,
+        deadline: &mut Deadline<'_>,
+    ) -> Result<(GroupId, Vec<u8>)> {
         let frees_space = matches!(proposal, Proposal::FreesSpace(_));
         let attempt = move |group, deadline: &Deadline<'_>| {
             let timeout = deadline.remaining();
@@ -186,7 +194,7 @@ impl<M: RangeMachine> Ranges<M> {
                 Proposal::FreesSpace(entry) if self.router.may_lack_space(group) => {
                     self.client.propose_deletion(group, entry, timeout)
                 }
-                _ => self.client.propose_unless_retired(group, proposal.bytes(), timeout),
+                _ => self.client.propose_unless_retired(group, proposal.encoded().clone(), timeout),
             };
             async move {
                 let result = pending.await;
@@ -196,7 +204,7 @@ impl<M: RangeMachine> Ranges<M> {
                 result
             }
         };
-        Ok(self.router.send(target, Access::Write, deadline, attempt).await?.1)
+        self.router.send(target, Access::Write, deadline, attempt).await
     }
 
     /// Finds out, for later attempts, whether the group's host is below its disk reserve.
@@ -215,15 +223,26 @@ impl<M: RangeMachine> Ranges<M> {
     }
 
     /// Returns the group that has answered, and its answer.
-    async fn ask<T: DeserializeOwned>(
+    async fn ask<T: DeserializeOwned + 'static>(
         &self,
         target: &Target,
         query: Query,
         staleness_max: Option<Duration>,
         deadline: &mut Deadline<'_>,
     ) -> Result<(GroupId, T)> {
+        let (group, answer) = self.ask_encoded(target, query, staleness_max, deadline).await?;
+        Ok((group, decode_output(&answer)?))
+    }
+
+    fn ask_encoded(
+        &self,
+        target: &Target,
+        query: Query,
+        staleness_max: Option<Duration>,
+        deadline: &mut Deadline<'_>,
+    ) -> impl Future<Output = Result<(GroupId, Vec<u8>)>> {
         let query = Postcard(query);
-        let attempt = |group, deadline: &Deadline<'_>| {
+        let attempt = move |group, deadline: &Deadline<'_>| {
             self.client.read_unless_unserved(
                 group,
                 &query,
@@ -232,8 +251,7 @@ impl<M: RangeMachine> Ranges<M> {
                 deadline.remaining(),
             )
         };
-        let (group, answer) = self.router.send(target, Access::Read, deadline, attempt).await?;
-        Ok((group, decode_output(&answer)?))
+        self.router.send(target, Access::Read, deadline, attempt)
     }
 
     /// Makes one request for each range's part of `span`.

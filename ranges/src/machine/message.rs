@@ -2,7 +2,7 @@
 
 use super::RangeMachine;
 use super::step::Step;
-use crate::codec::{Blob, decode, try_encode};
+use crate::codec::{Blob, decode, encode, try_encode};
 use crate::descriptor::{Descriptor, Merge};
 use crate::error::{Error, ErrorKind, Result};
 use crate::span::{Key, Span};
@@ -22,6 +22,24 @@ pub(crate) enum Operation<C> {
     ReleaseStart(Vec<u8>),
     /// Its result is the descriptor after it.
     Step(Box<Step>),
+    /// Commands of the application, of which the range applies the first ones. Its result is their [`ItemResult`]s.
+    WriteMany(Vec<C>),
+}
+
+/// The feature level from which replicas know [`Operation::WriteMany`] and [`Query::LookupMany`].
+pub(crate) const BATCH_LEVEL: u32 = 4;
+
+/// The encoded output or answer of one item of a batch, or the reason for its refusal.
+pub(crate) type ItemResult = Result<Blob, (ErrorKind, String)>;
+
+impl<C> Operation<C> {
+    fn commands(&self) -> &[C] {
+        match self {
+            Self::Write(command) => std::slice::from_ref(command),
+            Self::WriteMany(commands) => commands,
+            _ => &[],
+        }
+    }
 }
 
 /// A log entry: an operation, and its encoding.
@@ -39,7 +57,7 @@ impl<M: RangeMachine> Entry<M> {
 
     /// The version of the machine that it needs.
     pub(crate) fn version(&self) -> u32 {
-        if let Operation::Write(command) = &self.operation { M::command_version(command) } else { 1 }
+        self.operation.commands().iter().map(M::command_version).max().unwrap_or(1)
     }
 }
 
@@ -65,10 +83,22 @@ impl<M: RangeMachine> Proposal<M> {
         }
     }
 
-    pub(crate) fn bytes(&self) -> Bytes {
+    /// Joins proposals of one command each into an [`Operation::WriteMany`].
+    pub(crate) fn of_many<'a>(writes: impl ExactSizeIterator<Item = &'a Self> + Clone) -> Result<Self> {
+        let mut bytes = encode(&Operation::WriteMany(vec![(); writes.len()]));
+        bytes.reserve(writes.clone().map(|write| write.encoded().len()).sum());
+        // The first byte is the variant.
+        writes.clone().for_each(|write| bytes.extend_from_slice(&write.encoded()[1..]));
+        if writes.into_iter().all(|write| matches!(write, Self::FreesSpace(_))) {
+            return Ok(Self::FreesSpace(Box::new(Entry { operation: decode(&bytes)?, bytes: bytes.into() })));
+        }
+        Ok(Self::Ordinary(bytes.into()))
+    }
+
+    pub(crate) fn encoded(&self) -> &Bytes {
         match self {
-            Self::Ordinary(bytes) => bytes.clone(),
-            Self::FreesSpace(entry) => entry.bytes.clone(),
+            Self::Ordinary(bytes) => bytes,
+            Self::FreesSpace(entry) => &entry.bytes,
         }
     }
 }
@@ -107,6 +137,8 @@ pub(crate) enum Query {
     Redundancy,
     /// Asks whether the replica's host is below its disk reserve.
     LacksSpace,
+    /// Encoded queries of the application, of which the range answers the first ones with [`ItemResult`]s.
+    LookupMany(Vec<Blob>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -1,5 +1,6 @@
 //! The application's machine, and the on-disk state machine that runs it for one range.
 
+mod command;
 mod log_size;
 pub(crate) mod message;
 mod query;
@@ -43,6 +44,11 @@ pub trait RangeMachine: 'static {
 
     /// Raise it in each build that adds commands, and name it for them in [`command_version`](Self::command_version).
     const VERSION: u32 = 1;
+
+    /// Whether a busy range splits although it is small. Set it if no request has keys of several
+    /// [partitions](Self::partition), except through [`write_across`](crate::Ranges::write_across) and
+    /// [`read_across`](crate::Ranges::read_across). Any other such request fails once a boundary divides its span.
+    const SPLITS_BY_LOAD: bool = false;
 
     /// The version that has introduced a command. The command is refused until every host has that version, and
     /// `longboat upgrade finalize` has run. See [`Factory::version`](longboat::Factory::version).

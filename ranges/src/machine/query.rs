@@ -1,20 +1,24 @@
 //! Answers the queries of a range, from one view of the store.
 
-use super::message::{Description, Page, Query, Redundancy, Reply, Target, Weight};
+use super::message::{Description, ItemResult, Page, Query, Redundancy, Reply, Target, Weight};
 use super::{MERGE_BYTES_MAX, RangeMachine, Rows, Space};
 use crate::codec::{Blob, decode, encode, encode_output};
 use crate::descriptor::State;
+use crate::error::Result;
+use crate::load::Meter;
 use crate::span::Span;
 use crate::store::{Order, ReadStore, Row, StoredRange, TrackedView, size_of_rows};
 use longboat::GroupId;
 use std::io;
 
-/// The size at which a page of a scan ends.
+/// The size at which a page of a scan or the answers to a batch end.
 const PAGE_BYTES: usize = 1 << 20;
 
-pub(super) fn answer<M: RangeMachine>(space: &Space, group: GroupId, query: Query) -> io::Result<Reply> {
-    let view = TrackedView::new(&space.storage, &space.storage_reads, group);
-    let (store, Some(range)) = (&view, StoredRange::read(&view, group)?) else { return Ok(Reply::NotOwner(None)) };
+pub(super) fn answer<M: RangeMachine>(space: &Space, group: GroupId, meter: &Meter, query: Query) -> io::Result<Reply> {
+    let Some((view, range)) = TrackedView::of_range(&space.storage, &space.storage_reads, group)? else {
+        return Ok(Reply::NotOwner(None));
+    };
+    let (store, not_owner) = (&view, || Ok(Reply::NotOwner(Some(Box::new(range.descriptor.clone())))));
     let descriptor = &range.descriptor;
     let answer = match (query, Reply::unless_serving(descriptor)) {
         (Query::Status, _) => encode_output(descriptor),
@@ -33,29 +37,65 @@ pub(super) fn answer<M: RangeMachine>(space: &Space, group: GroupId, query: Quer
             encode_output(&rows.map(blobs))
         }
         (_, Some(refusal)) => return Ok(refusal),
-        (Query::Lookup(Blob(query)), None) => {
-            match decode::<M::Query>(&query).map(|query| (M::query_span(&query), query)) {
-                Ok((span, query)) if descriptor.owns(&span) => {
-                    let rows = Rows::new(store, range.prefix, span);
-                    let answer = M::lookup(&rows, query);
-                    rows.finish(answer)?.and_then(|(answer, _)| encode_output(&answer))
-                }
-                Ok(_) => return Ok(Reply::NotOwner(Some(Box::new(range.descriptor)))),
-                Err(error) => Err(error),
-            }
-        }
+        (Query::Lookup(Blob(query)), None) => match lookup::<M>(store, &range, meter, &query)? {
+            Some(answer) => answer,
+            None => return not_owner(),
+        },
+        (Query::LookupMany(queries), None) => match lookup_many::<M>(store, &range, meter, &queries)? {
+            results if results.is_empty() => return not_owner(),
+            results => encode_output(&results),
+        },
         (Query::Describe(target), None) if target.is_in(&descriptor.span) => {
             let (bytes, is_calm) = (range.size.map(|size| size.bytes), space.time_to_calm(group).is_zero());
             encode_output(&Description { descriptor: descriptor.clone(), bytes, is_calm })
         }
         (Query::Scan { span, is_reverse, rows_max }, None) if Target::of(&span, is_reverse).is_in(&descriptor.span) => {
+            meter.count_read(span.start());
             encode_output(&page(store, &range, &span, is_reverse, rows_max as usize)?)
         }
-        (Query::Describe(_) | Query::Scan { .. }, None) => {
-            return Ok(Reply::NotOwner(Some(Box::new(range.descriptor))));
-        }
+        (Query::Describe(_) | Query::Scan { .. }, None) => return not_owner(),
     };
     Ok(answer.map_or_else(Reply::refused, |answer| Reply::Unchanged(Blob(answer))))
+}
+
+/// Returns the encoded answer, or `None` if the range does not own the query's span.
+fn lookup<M: RangeMachine>(
+    store: &dyn ReadStore,
+    range: &StoredRange,
+    meter: &Meter,
+    query: &[u8],
+) -> io::Result<Option<Result<Vec<u8>>>> {
+    let query = match decode::<M::Query>(query) {
+        Ok(query) => query,
+        Err(error) => return Ok(Some(Err(error))),
+    };
+    let span = M::query_span(&query);
+    if !range.descriptor.owns(&span) {
+        return Ok(None);
+    }
+    meter.count_read(span.start());
+    let rows = Rows::new(store, range.prefix, span);
+    let answer = M::lookup(&rows, query);
+    Ok(Some(rows.finish(answer)?.and_then(|(answer, _)| encode_output(&answer))))
+}
+
+/// Answers the queries in order, up to one that the range does not own or until the answers are large.
+fn lookup_many<M: RangeMachine>(
+    store: &dyn ReadStore,
+    range: &StoredRange,
+    meter: &Meter,
+    queries: &[Blob],
+) -> io::Result<Vec<ItemResult>> {
+    let (mut results, mut bytes) = (Vec::new(), 0);
+    for Blob(query) in queries {
+        let Some(answer) = lookup::<M>(store, range, meter, query)? else { break };
+        bytes += answer.as_ref().map_or_else(|error| error.detail.len(), Vec::len);
+        results.push(answer.map(Blob).map_err(|error| (error.kind, error.detail)));
+        if bytes >= PAGE_BYTES {
+            break;
+        }
+    }
+    Ok(results)
 }
 
 fn blobs(rows: Vec<Row>) -> Vec<(Blob, Blob)> {

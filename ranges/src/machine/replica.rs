@@ -8,13 +8,14 @@ use super::message::{Entry, Operation, Query, Reply};
 use super::rows::Effects;
 use super::snapshot::{self, View};
 use super::step::{Step, Verdict};
-use super::{KEY_BYTES_MAX, MERGE_BYTES_MAX, RangeMachine, Rows, Space, query};
-use crate::codec::{Blob, decode, encode, encode_output};
+use super::{KEY_BYTES_MAX, MERGE_BYTES_MAX, RangeMachine, Space, command, query};
+use crate::codec::{Blob, decode, encode};
 use crate::descriptor::Descriptor;
-use crate::error::{Error, ErrorKind};
+use crate::error::ErrorKind;
+use crate::load::Meter;
 use crate::rest;
 use crate::span::Shown;
-use crate::store::{Order, Progress, ReadStore, Row, Size, StoredRange, size_of_rows};
+use crate::store::{Order, Progress, Row, Size, StoredRange, size_of_rows};
 use longboat::{Commands, DiskMachine, GroupId, Index, MachineError, OutputCodec, Postcard, RangeDescriptor, SavePart};
 use longboat::{GroupEpoch, Split, SplitMethod, SplitRefusal, StopSignal};
 use siphasher::sip::SipHasher13;
@@ -23,8 +24,6 @@ use std::io;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-/// The largest encoded output. Sessions keep outputs in memory.
-const OUTPUT_BYTES_MAX: usize = 1 << 20;
 /// A replica reconsiders its size this many times while it writes `split_bytes`.
 const SIZE_STEPS: u64 = 1_024;
 /// Deleted bytes count this many times as written, so that a listed size is at most a third too large.
@@ -33,6 +32,7 @@ const DELETION_WEIGHT: u64 = 2;
 pub(crate) struct Replica<M> {
     space: Arc<Space>,
     group: GroupId,
+    meter: Arc<Meter>,
     /// `None` until the group's first command or snapshot. Its size is not kept current.
     range: Option<StoredRange>,
     published: Option<RangeDescriptor>,
@@ -50,7 +50,8 @@ pub(crate) struct Replica<M> {
 impl<M: RangeMachine> Replica<M> {
     pub(crate) fn new(space: Arc<Space>, group: GroupId) -> Self {
         let (range, published, progress, noted, log, forgotten, active_at) = Default::default();
-        Self { space, group, range, published, progress, noted, log, forgotten, active_at, machine: PhantomData }
+        let meter = space.meters.meter(group);
+        Self { space, group, meter, range, published, progress, noted, log, forgotten, active_at, machine: PhantomData }
     }
 
     /// Continues from a stored state.
@@ -75,7 +76,7 @@ impl<M: RangeMachine> Replica<M> {
         self.range = range;
     }
 
-    fn apply(&mut self, index: Index, operation: Operation<M::Command>) -> io::Result<Reply> {
+    fn apply(&mut self, index: Index, operation: Operation<M::Command>, is_watched: bool) -> io::Result<Reply> {
         self.progress.applied = index;
         let Some(range @ StoredRange { descriptor, .. }) = &self.range else {
             return match operation {
@@ -89,7 +90,16 @@ impl<M: RangeMachine> Replica<M> {
             (Operation::Step(step), _) => self.step(range.clone(), *step),
             (_, Some(refusal)) => self.refuse(refusal),
             (Operation::Write(command), None) => {
-                let (reply, effects) = write::<M>(self.space.storage.latest(), range, command)?;
+                let (reply, effects) = command::write::<M>(self.space.storage.latest(), range, &self.meter, command)?;
+                self.store(reply, effects)
+            }
+            // A watch's consumer tells changes apart by their log index.
+            (Operation::WriteMany(_), None) if is_watched => {
+                self.refuse(Reply::Refused(ErrorKind::Failed, "a range with a watch takes single commands".to_owned()))
+            }
+            (Operation::WriteMany(commands), None) => {
+                let (reply, effects) =
+                    command::write_many::<M>(self.space.storage.latest(), range, &self.meter, commands)?;
                 self.store(reply, effects)
             }
             (Operation::FixStart(key) | Operation::ReleaseStart(key), None) if descriptor.span.start() == key => {
@@ -220,28 +230,6 @@ impl<M: RangeMachine> Replica<M> {
     }
 }
 
-fn write<M: RangeMachine>(
-    store: &dyn ReadStore,
-    range: &StoredRange,
-    command: M::Command,
-) -> io::Result<(Reply, Effects)> {
-    let span = M::command_span(&command);
-    if !range.descriptor.owns(&span) {
-        return Ok((Reply::NotOwner(Some(Box::new(range.descriptor.clone()))), Effects::default()));
-    }
-    let mut rows = Rows::new(store, range.prefix, span);
-    let output = M::apply(&mut rows, command);
-    let outcome = rows.finish(output)?.and_then(|(output, effects)| match encode_output(&output)? {
-        output if output.len() > OUTPUT_BYTES_MAX => {
-            let detail = format!("the output has {} bytes, and the limit is {OUTPUT_BYTES_MAX}", output.len());
-            Err(Error::new(ErrorKind::TooLarge, detail))
-        }
-        output if effects.batch.is_empty() => Ok((Reply::Unchanged(Blob(output)), effects)),
-        output => Ok((Reply::Changed(Blob(output)), effects)),
-    });
-    Ok(outcome.unwrap_or_else(|error| (Reply::refused(error), Effects::default())))
-}
-
 /// Describes why no range may start at `key`, if so.
 pub(crate) fn check_boundary<M: RangeMachine>(key: &[u8]) -> Result<(), String> {
     // One more, for the end of the longest key's span.
@@ -259,7 +247,7 @@ impl<M: RangeMachine> DiskMachine for Replica<M> {
     type Output = Postcard<Reply>;
     type Query = Postcard<Query>;
     type Answer = Postcard<Reply>;
-    type Reader = (Arc<Space>, GroupId);
+    type Reader = (Arc<Space>, GroupId, Arc<Meter>);
     type View = View;
     const MERGES: bool = true;
 
@@ -271,11 +259,14 @@ impl<M: RangeMachine> DiskMachine for Replica<M> {
     }
 
     fn reader(&self) -> Self::Reader {
-        (Arc::clone(&self.space), self.group)
+        (Arc::clone(&self.space), self.group, Arc::clone(&self.meter))
     }
 
-    fn lookup((space, group): &Self::Reader, Postcard(query): Self::Query) -> Result<Self::Answer, MachineError> {
-        let answer = query::answer::<M>(space, *group, query);
+    fn lookup(
+        (space, group, meter): &Self::Reader,
+        Postcard(query): Self::Query,
+    ) -> Result<Self::Answer, MachineError> {
+        let answer = query::answer::<M>(space, *group, meter, query);
         Ok(Postcard(answer.inspect_err(|error| space.lookup_failed(*group, error))?))
     }
 
@@ -284,8 +275,9 @@ impl<M: RangeMachine> DiskMachine for Replica<M> {
         commands: &mut Commands<'_, Entry<M>>,
         outputs: &mut Vec<Self::Output>,
     ) -> Result<(), MachineError> {
+        let is_watched = commands.has_cursors();
         for (index, Entry { operation, bytes }) in commands {
-            outputs.push(Postcard(self.apply(index, operation)?));
+            outputs.push(Postcard(self.apply(index, operation, is_watched)?));
             self.retain_log(bytes.len())?;
         }
         // More often than a snapshot is worth it, so that few entries follow the last note.

@@ -227,8 +227,8 @@ impl<'a> Rows<'a> {
             (None, Err(abort)) => return Ok(Err(Error::new(ErrorKind::Aborted, abort))),
             (None, Ok(value)) => value,
         };
-        // With room for the progress row.
-        let mut batch = Batch::with_capacity(self.written + WRITE_BYTES);
+        // With room for the progress row. A query allocates nothing.
+        let mut batch = Batch::with_capacity(if self.written > 0 { self.written + WRITE_BYTES } else { 0 });
         self.deleted.iter().for_each(|span| batch.delete_span(&self.prefix.span(span)));
         self.writes.iter().for_each(|(key, value)| batch.set(&self.prefix.key(key), value.as_deref()));
         Ok(Ok((value, Effects { batch, bytes: self.written as u64 })))

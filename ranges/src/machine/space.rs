@@ -2,6 +2,7 @@
 
 use super::RangeMachine;
 use crate::descriptor::{Descriptor, State, Version};
+use crate::load::Meters;
 use crate::notes::Notes;
 use crate::store::Storage;
 use longboat::{GroupId, HealthCause, HostId, Index, SnapshotOptions};
@@ -43,6 +44,7 @@ pub(crate) struct Space {
     pub(crate) limits: Limits,
     pub(crate) storage: Arc<Storage>,
     pub(super) storage_reads: Arc<StorageReads>,
+    pub(super) meters: Arc<Meters>,
     host: Weak<HostShared>,
     /// The stored replicas of which the `placement` file had no record when the host opened, as after its loss.
     unrecorded: BTreeSet<GroupId>,
@@ -109,6 +111,7 @@ impl Space {
         factory: &str,
         limits: Limits,
         storage: Arc<Storage>,
+        meters: Arc<Meters>,
         host: Weak<HostShared>,
     ) -> Self {
         let (open, held_until, resized, shrunk, written, unsettled) = Default::default();
@@ -127,6 +130,7 @@ impl Space {
             factory: factory.to_owned(),
             limits,
             storage,
+            meters,
             storage_reads: host.upgrade().map(|host| host.storage_reads()).unwrap_or_default(),
             host,
             open,
@@ -186,9 +190,14 @@ impl Space {
 
     /// The replica has split, or has written much.
     pub(super) fn note_busy(&self, group: GroupId) {
+        self.postpone_merges(group);
+        self.resized.add(group);
+    }
+
+    /// Keeps the group's range from merging by itself for `merge_delay`, if it is of this key space.
+    pub(crate) fn postpone_merges(&self, group: GroupId) {
         let now = self.now();
         self.open.lock().entry(group).and_modify(|local| local.busy_at = now);
-        self.resized.add(group);
     }
 
     pub(crate) fn note_shrunk(&self, group: GroupId) {

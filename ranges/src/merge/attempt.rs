@@ -266,7 +266,7 @@ impl<M: RangeMachine> Ranges<M> {
     }
 
     /// Like [`Ranges::step`], for a linearizable read.
-    pub(crate) fn query<T: DeserializeOwned>(
+    pub(crate) fn query<T: DeserializeOwned + 'static>(
         &self,
         group: GroupId,
         query: Query,
@@ -281,7 +281,7 @@ fn answered<T>(result: Result<Option<T>>) -> Result<T, Obstacle> {
     result.map_err(Obstacle::Step)?.ok_or(Obstacle::Conflict)
 }
 
-async fn result_of<T: DeserializeOwned>(request: PendingRequest<Postcard<Reply>>) -> Result<Option<T>> {
+async fn result_of<T: DeserializeOwned + 'static>(request: PendingRequest<Postcard<Reply>>) -> Result<Option<T>> {
     match request.await {
         Ok(Postcard(Reply::Changed(Blob(result)) | Reply::Unchanged(Blob(result)))) => decode_output(&result).map(Some),
         Ok(Postcard(Reply::Refused(kind, detail))) => Err(Error::new(kind, detail)),

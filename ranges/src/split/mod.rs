@@ -73,9 +73,31 @@ struct Oversized {
 
 impl Splitter {
     /// Runs until the host closes.
-    pub(crate) fn start(node: &Arc<Node>, space: Arc<Space>, partition: Partition) {
+    pub(crate) fn start(node: &Arc<Node>, space: Arc<Space>, partition: Partition) -> Arc<Self> {
         let splitter = Arc::new(Self { node: Arc::clone(node), space, partition, state: Mutex::default() });
-        node.spawn(splitter.measure_written());
+        node.spawn(Arc::clone(&splitter).measure_written());
+        splitter
+    }
+
+    /// The start of the partition of `key`, unless the machine fails to name a valid one.
+    pub(crate) fn boundary(&self, key: &[u8]) -> Option<Vec<u8>> {
+        let start = || Some((self.partition)(key)).filter(|start| (self.partition)(start) == *start);
+        catch_unwind(AssertUnwindSafe(start)).ok()?.map(<[u8]>::to_vec)
+    }
+
+    /// Splits a range because of its load, unless it cannot split now.
+    pub(crate) fn split_hot(self: &Arc<Self>, group: GroupId, key: Vec<u8>) {
+        let mut state = self.state.lock();
+        if state.splitting.len() < SPLITS_MAX && self.may_split(group) && state.splitting.insert(group) {
+            drop(state);
+            tracing::info!(%group, "splitting a busy range");
+            self.node.spawn(Arc::clone(self).split(group, key));
+        }
+    }
+
+    fn may_split(&self, group: GroupId) -> bool {
+        let is_idle = || self.space.local(group).is_some_and(|local| local.state == RangeState::Serving);
+        self.space.leads(group) && is_idle() && !self.space.is_held()
     }
 
     async fn measure_written(self: Arc<Self>) {
@@ -174,10 +196,8 @@ impl Splitter {
             }
             is_current
         });
-        let is_idle = |group| self.space.local(group).is_some_and(|local| local.state == RangeState::Serving);
-        let may_split = |group| self.space.leads(group) && is_idle(group) && !self.space.is_held();
         let in_turn = oversized.iter().filter(|(group, _)| **group > *turn).chain(oversized.range(..=*turn));
-        let due = in_turn.filter(|(group, _)| !splitting.contains(group) && may_split(**group));
+        let due = in_turn.filter(|(group, _)| !splitting.contains(group) && self.may_split(**group));
         let due = due.filter_map(|(group, range)| Some((*group, range.middle.clone()?)));
         let due = Vec::from_iter(due.take(SPLITS_MAX - splitting.len()));
         splitting.extend(due.iter().map(|(group, _)| *group));
@@ -188,7 +208,7 @@ impl Splitter {
 
     async fn split(self: Arc<Self>, group: GroupId, key: Vec<u8>) {
         if let Err(error) = split(&self.node, &self.space.factory, group, &key, SPLIT_TIMEOUT).await {
-            tracing::info!(%group, %error, "cannot split a large range; retrying");
+            tracing::info!(%group, %error, "cannot split a range; retrying");
             drop(self.node.sleep(SPLIT_PAUSE).await);
         }
         self.state.lock().splitting.remove(&group);

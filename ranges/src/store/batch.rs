@@ -44,6 +44,14 @@ impl<'a> Mutation<'a> {
         key
     }
 
+    /// Its size in a batch.
+    pub(super) fn bytes(self) -> usize {
+        match self {
+            Self::Put(first, second) | Self::DeleteSpan(first, second) => HEAD_BYTES + first.len() + second.len(),
+            Self::Delete(key) => HEAD_BYTES + key.len(),
+        }
+    }
+
     /// The value of that key afterwards.
     pub(super) fn value(self) -> Option<&'a [u8]> {
         if let Self::Put(_, value) = self { Some(value) } else { None }
@@ -123,8 +131,11 @@ impl Batch {
         // A failed read only spoils the estimate.
         let size = |key: &[u8]| store.get(key).ok().flatten().map_or(0, |value| key.len() + value.len());
         let row_bytes = keys.chunks(step).map(|keys| (size(keys[keys.len() / 2]) * keys.len()) as u64).sum();
-        let has_spans = self.iter().any(|mutation| matches!(mutation, Mutation::DeleteSpan(..)));
-        Some(Deletions { span, row_bytes, has_spans })
+        Some(Deletions { span, row_bytes, has_spans: self.deletes_spans() })
+    }
+
+    pub(super) fn deletes_spans(&self) -> bool {
+        self.iter().any(|mutation| matches!(mutation, Mutation::DeleteSpan(..)))
     }
 
     /// The keys that it deletes.
@@ -135,6 +146,20 @@ impl Batch {
             Mutation::DeleteSpan(start, end) => Some(Span::from(start..end)),
         };
         self.iter().filter_map(deleted)
+    }
+}
+
+impl<'a> FromIterator<Mutation<'a>> for Batch {
+    fn from_iter<I: IntoIterator<Item = Mutation<'a>>>(mutations: I) -> Self {
+        let mut batch = Self::default();
+        for mutation in mutations {
+            match mutation {
+                Mutation::Put(key, value) => batch.put(key, value),
+                Mutation::Delete(key) => batch.delete(key),
+                Mutation::DeleteSpan(start, end) => batch.push(DELETE_SPAN, start, end),
+            }
+        }
+        batch
     }
 }
 

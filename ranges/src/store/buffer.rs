@@ -80,15 +80,18 @@ impl Buffer {
         index.indexed_bytes
     }
 
-    /// The last mutation of each key, in ascending order.
-    pub(super) fn sorted(&self) -> Batch {
+    /// Passes on the last mutation of each key, in ascending order.
+    pub(super) fn with_sorted<T>(&self, write: impl FnOnce(&[Mutation<'_>]) -> T) -> T {
         let log = self.log.read();
         let mut order = Vec::from_iter(log.iter_from(0).map(|(at, it)| (head(it.key()), it.key(), Reverse(at))));
         order.sort_unstable();
         order.dedup_by_key(|(head, key, _)| (*head, *key));
-        let mut sorted = Batch::with_capacity(log.bytes());
-        order.into_iter().for_each(|(_, key, Reverse(offset))| sorted.set(key, mutation_at(&log, offset).value()));
-        sorted
+        write(&Vec::from_iter(order.into_iter().map(|(_, _, Reverse(offset))| mutation_at(&log, offset))))
+    }
+
+    /// Its mutations, in the order of their arrival.
+    pub(super) fn to_batch(&self) -> Batch {
+        self.log.read().clone()
     }
 }
 

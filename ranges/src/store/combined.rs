@@ -6,7 +6,7 @@
 //! needs the held batches in the store writes them itself, and gets the error.
 
 use super::buffer::{Buffer, BufferView};
-use super::{Batch, Mutation, Order, ReadStore, Row, RowIter, Store, overlay};
+use super::{Batch, Order, ReadStore, Row, RowIter, Store, overlay};
 use crate::span::Span;
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
@@ -46,6 +46,8 @@ struct Held {
     open_bytes: usize,
     /// The one before it, until the store has that.
     sealed: Option<Arc<Buffer>>,
+    /// The store's own view, which all views share until the next write to the store has ended.
+    stored: Option<Arc<dyn ReadStore>>,
     /// The last write of a buffer has failed.
     has_failed: bool,
     is_closed: bool,
@@ -56,7 +58,7 @@ struct Held {
 struct HeldRows([Option<BufferView>; 2]);
 
 struct View {
-    store: Box<dyn ReadStore>,
+    store: Arc<dyn ReadStore>,
     held: HeldRows,
 }
 
@@ -96,10 +98,18 @@ impl<S: Store> Shared<S> {
 
     fn write_sealed(&self) -> io::Result<()> {
         let Some(sealed) = self.held.lock().sealed.clone() else { return Ok(()) };
-        let written = self.store.write(sealed.sorted());
+        let written = self.change(|store| sealed.with_sorted(|mutations| store.write_all(mutations)));
         let mut held = self.held.lock();
         held.has_failed = written.is_err();
         written.map(|()| held.sealed = None)
+    }
+
+    /// Writes to the store, and ends the sharing of its earlier view.
+    fn change(&self, write: impl FnOnce(&S) -> io::Result<()>) -> io::Result<()> {
+        let written = write(&self.store);
+        let outdated = self.held.lock().stored.take();
+        drop(outdated);
+        written
     }
 
     /// Waits until the open buffer is full, or has had rows for `delay`. Returns `false` once the store closes.
@@ -145,19 +155,19 @@ impl<S: Store> ReadStore for Combined<S> {
 impl<S: Store> Store for Combined<S> {
     fn view(self: Arc<Self>) -> Box<dyn ReadStore> {
         // The lock keeps later batches out of the store. It may have the sealed ones already.
-        let held = self.shared.held.lock();
-        Box::new(View { store: Arc::clone(&self.shared.store).view(), held: held.rows() })
+        let mut held = self.shared.held.lock();
+        let store = Arc::clone(held.stored.get_or_insert_with(|| Arc::clone(&self.shared.store).view().into()));
+        Box::new(View { store, held: held.rows() })
     }
 
     fn write(&self, batch: Batch) -> io::Result<()> {
         let shared = &self.shared;
-        if batch.bytes() > BATCH_BYTES_MAX || batch.iter().any(|mutation| matches!(mutation, Mutation::DeleteSpan(..)))
-        {
+        if batch.bytes() > BATCH_BYTES_MAX || batch.deletes_spans() {
             // Other writers then wait only for what has arrived meanwhile.
             shared.write_held()?;
             let _turn = self.turn.lock();
             shared.write_held()?;
-            return shared.store.write(batch);
+            return shared.change(|store| store.write(batch));
         }
         let (_turn, mut held) = (self.turn.lock(), shared.held.lock());
         if held.has_failed || held.open_bytes >= OVERFULL_BYTES {
@@ -174,7 +184,7 @@ impl<S: Store> Store for Combined<S> {
     }
 
     fn ingest(&self, rows: Vec<Row>) -> io::Result<()> {
-        self.shared.store.ingest(rows)
+        self.shared.change(|store| store.ingest(rows))
     }
 
     fn sync(&self) -> io::Result<()> {

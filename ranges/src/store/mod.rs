@@ -6,6 +6,7 @@ mod batch;
 mod buffer;
 mod combined;
 mod compaction;
+pub(crate) mod compression;
 pub(crate) mod damage;
 mod file_sizes;
 mod garbage;
@@ -22,6 +23,7 @@ pub(crate) mod rocks;
 mod rocks_scan;
 #[cfg(test)]
 mod rocks_tests;
+mod staged;
 mod stats;
 mod tracked;
 pub(crate) mod tuning;
@@ -32,6 +34,7 @@ pub(crate) use garbage::Garbage;
 pub(crate) use keys::Prefix;
 pub(crate) use overlay::{Overlay, Written, overlay};
 pub(crate) use replicas::{Progress, Size, Storage, StoredRange};
+pub(crate) use staged::Staged;
 pub(crate) use tracked::TrackedView;
 
 use crate::span::Span;
@@ -59,19 +62,24 @@ pub(crate) enum Order {
 }
 
 /// The latest state of a store, or a view of it.
-pub(crate) trait ReadStore: Send {
+pub(crate) trait ReadStore: Send + Sync {
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>>;
 
     fn scan(&self, span: &Span, order: Order) -> RowIter<'_>;
 }
 
 /// An ordered store. After a crash it has all synced batches, and a prefix of the others.
-pub(crate) trait Store: ReadStore + Sync {
+pub(crate) trait Store: ReadStore {
     /// The state at this moment.
     fn view(self: Arc<Self>) -> Box<dyn ReadStore>;
 
     /// Applies the mutations atomically, in order.
     fn write(&self, batch: Batch) -> io::Result<()>;
+
+    /// Like [`Store::write`], for mutations that lie in other memory.
+    fn write_all(&self, mutations: &[Mutation<'_>]) -> io::Result<()> {
+        self.write(mutations.iter().copied().collect())
+    }
 
     /// Adds many ascending rows whose keys were never used. A crash may keep them although it loses earlier batches.
     fn ingest(&self, rows: Vec<Row>) -> io::Result<()> {

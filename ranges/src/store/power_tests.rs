@@ -21,10 +21,10 @@ use testkit::{Hosts, TIMEOUT, temp_dir, until};
 /// Opens a store that flushes often, and usually has several WAL files.
 fn open(dir: &Path, power: &PowerFs) -> io::Result<Combined<Rocks>> {
     let overrides = "write_buffer_size=256K;max_write_buffer_number=5;min_write_buffer_number_to_merge=3";
-    let tuning = Tuning { cache_bytes: 1 << 20, overrides: overrides.to_owned() };
+    let tuning = Tuning { cache_bytes: 1 << 20, overrides: overrides.to_owned(), compresses: true };
     let mut options = tuning.options().unwrap();
     options.set_env(&power.env());
-    Rocks::open(dir, options, tuning, Arc::default(), Arc::default(), Arc::default())
+    Rocks::open(dir, options, tuning, Arc::default(), Arc::default(), Arc::default(), Box::new(|| true))
 }
 
 /// The number of power cuts, and a generator whose seed is printed.

@@ -8,6 +8,7 @@ use super::{Batch, Garbage, Order, Prefix, ReadStore, Row, Store, keys, size_of_
 use crate::codec::{decode, encode, encode_inline};
 use crate::descriptor::{Descriptor, FIRST_EPOCH};
 use crate::span::Span;
+use ahash::AHashMap;
 use longboat::{GroupId, Index, Split};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use serde::de::DeserializeOwned;
@@ -53,6 +54,8 @@ pub(crate) struct Storage {
     switching: Mutex<()>,
     /// Never locked during I/O, because the poller reads it.
     directory: RwLock<Directory>,
+    /// Copies of the replicas' rows, which spare each lookup a read. A row has none while it is being changed.
+    copies: RwLock<AHashMap<GroupId, Arc<StoredRange>>>,
     pairing: Mutex<Pairing>,
     pub(crate) garbage: Arc<Garbage>,
 }
@@ -131,8 +134,8 @@ impl Storage {
         is_replaced: impl Fn(GroupId) -> bool,
     ) -> io::Result<Self> {
         let next_prefix = AtomicU64::new(u64::from(pairing.count()) << 32);
-        let (switching, directory) = Default::default();
-        let storage = Self { store, next_prefix, switching, directory, pairing: Mutex::new(pairing), garbage };
+        let (switching, directory, copies) = Default::default();
+        let storage = Self { store, next_prefix, switching, directory, copies, pairing: Mutex::new(pairing), garbage };
         let (mut switch, mut claims) = (Switch::default(), Vec::new());
         for row in storage.store.scan(&keys::ranges(), Order::Bulk) {
             let (key, value) = row?;
@@ -181,6 +184,12 @@ impl Storage {
 
     pub(crate) fn view(&self) -> Box<dyn ReadStore> {
         Arc::clone(&self.store).view()
+    }
+
+    /// A view, and the replica's row in it unless that must be read.
+    pub(crate) fn view_of(&self, group: GroupId) -> (Box<dyn ReadStore>, Option<Arc<StoredRange>>) {
+        let copies = self.copies.read();
+        (self.view(), copies.get(&group).cloned())
     }
 
     pub(crate) fn directory(&self) -> RwLockReadGuard<'_, Directory> {
@@ -325,8 +334,11 @@ impl Storage {
         let current = StoredRange::read(&*self.store, group)?.filter(|current| current.claim() == measured.claim());
         let Some(current) = current else { return Ok(false) };
         self.garbage.weigh(group, size.bytes);
-        let row = encode(&StoredRange { size: Some(size), ..current });
-        self.store.write(Batch::of_rows([(keys::range(group), row)])).map(|()| true)
+        let range = StoredRange { size: Some(size), ..current };
+        self.copies.write().remove(&group);
+        self.store.write(Batch::of_rows([(keys::range(group), encode(&range))]))?;
+        self.copies.write().insert(group, Arc::new(range));
+        Ok(true)
     }
 
     fn existing(&self, group: GroupId) -> io::Result<StoredRange> {
@@ -341,7 +353,11 @@ impl Storage {
 
     fn commit(&self, switch: Switch) -> io::Result<()> {
         let unclaimed = Vec::from_iter(switch.batch.deleted_spans().filter(|span| keys::data().covers(span)));
+        for (group, _) in switch.removed.iter().chain(&switch.added) {
+            self.copies.write().remove(group);
+        }
         self.store.write(switch.batch)?;
+        self.copies.write().extend(switch.added.iter().map(|(group, range)| (*group, Arc::new(range.clone()))));
         unclaimed.into_iter().for_each(|span| self.garbage.add_unclaimed(span));
         if switch.added.iter().any(|(group, range)| self.begins_epoch(*group, range)) {
             self.pairing.lock().raise(&*self.store)?;
@@ -356,6 +372,6 @@ impl Storage {
     }
 }
 
-pub(super) fn parse<T: DeserializeOwned>(row: &[u8]) -> io::Result<T> {
+pub(super) fn parse<T: DeserializeOwned + 'static>(row: &[u8]) -> io::Result<T> {
     decode(row).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.detail))
 }

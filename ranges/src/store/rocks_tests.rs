@@ -16,12 +16,12 @@ use testkit::temp_dir;
 const CACHE_BYTES: usize = 1 << 20;
 
 fn tuning(overrides: &str) -> Tuning {
-    Tuning { cache_bytes: CACHE_BYTES, overrides: overrides.to_owned() }
+    Tuning { cache_bytes: CACHE_BYTES, overrides: overrides.to_owned(), compresses: true }
 }
 
 fn open(dir: &Path, garbage: &Arc<Garbage>) -> Combined<Rocks> {
-    Rocks::open(dir, tuning("").options().unwrap(), tuning(""), Arc::clone(garbage), Arc::default(), Arc::default())
-        .unwrap()
+    let (options, garbage) = (tuning("").options().unwrap(), Arc::clone(garbage));
+    Rocks::open(dir, options, tuning(""), garbage, Arc::default(), Arc::default(), Box::new(|| false)).unwrap()
 }
 
 /// A bare RocksDB with these rows in its last level.

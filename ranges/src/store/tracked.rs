@@ -1,10 +1,11 @@
 //! A view that reports each read to the host, so that clients leave a replica whose disk hangs.
 
-use super::{Order, ReadStore, RowIter, Storage};
+use super::{Order, ReadStore, RowIter, Storage, StoredRange};
 use crate::span::Span;
 use longboat::GroupId;
 use longboat_engine::state::storage_reads::StorageReads;
 use std::io;
+use std::sync::Arc;
 
 pub(crate) struct TrackedView<'a> {
     view: Box<dyn ReadStore>,
@@ -13,8 +14,16 @@ pub(crate) struct TrackedView<'a> {
 }
 
 impl<'a> TrackedView<'a> {
-    pub(crate) fn new(storage: &Storage, reads: &'a StorageReads, group: GroupId) -> Self {
-        Self { view: reads.track(group, || storage.view()), reads, group }
+    /// Returns `None` if the group has no range in it.
+    pub(crate) fn of_range(
+        storage: &Storage,
+        reads: &'a StorageReads,
+        group: GroupId,
+    ) -> io::Result<Option<(Self, Arc<StoredRange>)>> {
+        let (view, copy) = reads.track(group, || storage.view_of(group));
+        let view = Self { view, reads, group };
+        let range = if copy.is_some() { copy } else { StoredRange::read(&view, group)?.map(Arc::new) };
+        Ok(range.map(|range| (view, range)))
     }
 }
 
@@ -37,7 +46,6 @@ mod tests {
     use crate::{Kv, MemoryStore, RangeStore, Ranges};
     use longboat::HostId;
     use parking_lot::RwLock;
-    use std::sync::Arc;
     use std::sync::atomic::{AtomicBool, Ordering};
     use testkit::{Hosts, TIMEOUT};
 

@@ -28,13 +28,15 @@ const UNBOUND_DEFAULTS: &str = concat!(
 #[derive(Clone)]
 pub(crate) struct Tuning {
     pub(crate) cache_bytes: usize,
+    pub(crate) compresses: bool,
     /// An option string.
     pub(crate) overrides: String,
 }
 
 impl Default for Tuning {
     fn default() -> Self {
-        Self { cache_bytes: (memory_share(MEMORY_DIVISOR, MEMORY_BYTES) / 3 * 2) as usize, overrides: String::new() }
+        let cache_bytes = (memory_share(MEMORY_DIVISOR, MEMORY_BYTES) / 3 * 2) as usize;
+        Self { cache_bytes, compresses: true, overrides: String::new() }
     }
 }
 
@@ -45,13 +47,14 @@ impl Tuning {
         options.set_block_based_table_factory(&self.table_options());
         options.create_if_missing(true);
         options.set_max_open_files(OPEN_FILES_MAX);
+        options.set_max_background_jobs(background_jobs());
         options.set_write_buffer_size(self.memtable_bytes() as usize);
         options.set_max_compaction_bytes(FILE_BYTES_MAX * COMPACTION_FILES);
         // Both files grow with every flush and compaction, by default without a limit and to a gigabyte.
         options.set_keep_log_file_num(4);
         options.set_max_log_file_size(1 << 20);
         options.set_max_manifest_file_size(16 << 20);
-        // The default depends on the features of `rocksdb`, and a build with fewer could not read the files.
+        // The default depends on how RocksDB was built. `Compression` turns LZ4 on.
         options.set_compression_type(DBCompressionType::None);
         // Otherwise the journal's syncs wait behind that of a whole SST file.
         options.set_bytes_per_sync(1 << 20);
@@ -85,10 +88,20 @@ impl Tuning {
         memory_share(MEMORY_DIVISOR, MEMORY_BYTES) / 6
     }
 
+    /// Whether the application has neither opted out of compression nor chosen its own.
+    pub(super) fn wants_lz4(&self) -> bool {
+        self.compresses && !self.overrides("compression") && !self.overrides("compression_per_level")
+    }
+
     /// Whether the option string sets this option.
     pub(super) fn overrides(&self, name: &str) -> bool {
         self.overrides.split([';', '{', '=']).any(|word| word.trim().rsplit('.').next() == Some(name))
     }
+}
+
+/// The threads for flushes and compactions: half of the cores, and at least RocksDB's default.
+fn background_jobs() -> i32 {
+    std::thread::available_parallelism().map_or(0, |cores| cores.get() / 2).clamp(2, 16) as i32
 }
 
 /// From `rocksdb` 0.25 on, the method of `Options` shadows this one.

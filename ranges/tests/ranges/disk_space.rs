@@ -143,7 +143,7 @@ fn a_volume_that_scattered_keys_have_filled_takes_writes_again_once_half_are_del
     let mut is_refused = false;
     while !is_refused || hosts[1].health_of(HostId(1)).cause() != Some(HealthCause::LowDiskSpace) {
         let keys = Vec::from_iter((0..32).map(|_| rng.u64(..).to_be_bytes()));
-        let calls = Vec::from_iter(keys.into_iter().map(|key| (key, brief.put(key, vec![key[7]; 16 << 10]))));
+        let calls = Vec::from_iter(keys.into_iter().map(|key| (key, brief.put(key, noise(key[7].into(), 16 << 10)))));
         let written = Vec::from_iter(calls.into_iter().filter_map(|(key, call)| call.wait().ok().map(|()| key)));
         is_refused = written.is_empty();
         kept.extend(written.into_iter().filter(|key| key[0] >= 0x80));
@@ -155,7 +155,7 @@ fn a_volume_that_scattered_keys_have_filled_takes_writes_again_once_half_are_del
     println!("{} MiB shrank to {} MiB", full_bytes >> 20, stored_bytes(&dir) >> 20);
     until("a write", || kv.put([0], "").wait().ok());
     assert_eq!(collect(kv.scan(..[0x80])), [(vec![0], vec![])]);
-    kept.into_iter().for_each(|key| assert!(kv.get(key).wait().unwrap() == Some(vec![key[7]; 16 << 10])));
+    kept.into_iter().for_each(|key| assert!(kv.get(key).wait().unwrap() == Some(noise(key[7].into(), 16 << 10))));
 }
 
 /// The size of all files in a directory and below it.

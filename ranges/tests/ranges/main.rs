@@ -3,7 +3,9 @@
 
 mod absences;
 mod applications;
+mod batches;
 mod capacity;
+mod compression;
 mod costs;
 mod deletion;
 mod disk_space;
@@ -12,6 +14,7 @@ mod gaps;
 mod growth;
 mod history;
 mod kv;
+mod load;
 mod machines;
 mod merge_limits;
 mod merge_races;

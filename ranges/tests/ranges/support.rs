@@ -23,6 +23,7 @@ impl RangeMachine for Lists {
     type Query = String;
     type Answer = Vec<u64>;
     const NAME: &str = "lists";
+    const SPLITS_BY_LOAD: bool = true;
 
     fn command_span((key, _): &(String, u64)) -> Span {
         Span::key(key)
@@ -50,6 +51,7 @@ pub(crate) fn items(list: &[u8]) -> Vec<u64> {
 /// A store with the key space `kv`, and fast elections.
 pub(crate) fn store() -> RangeStore {
     let store = RangeStore::new().space::<Kv>("kv").cache_bytes(1 << 20).balance_leaders(false);
+    let store = store.split_requests_per_second(0);
     store.group_config(|config| (config.election_timeout_ms, config.heartbeat_interval_ms) = (500, 40))
 }
 
@@ -72,6 +74,18 @@ pub(crate) fn start_in_memory(count: u64, store: RangeStore) -> (Hosts, Arc<[Mem
     let stores: Arc<[_]> = (0..=count).map(|_| MemoryStore::default()).collect();
     let shared = Arc::clone(&stores);
     (start(count, move |id| store.clone().in_memory(&shared[id as usize])), stores)
+}
+
+/// Starts three hosts that have yet to finalize feature level 4.
+pub(crate) fn start_upgraded(store: RangeStore) -> Hosts {
+    let mut hosts = start(0, move |_| store.clone());
+    for _ in 0..3 {
+        let id = hosts.add_closed();
+        testkit::older_store(&hosts.config(id), 3);
+        hosts.open(id);
+    }
+    hosts.connected();
+    hosts
 }
 
 pub(crate) fn handle<M: RangeMachine>(host: &NodeHost, name: &str) -> Ranges<M> {
@@ -103,9 +117,16 @@ pub(crate) fn key(number: usize) -> String {
     format!("k{number:05}")
 }
 
+/// Bytes that do not compress.
+pub(crate) fn noise(seed: u64, bytes: usize) -> Vec<u8> {
+    let mut noise = vec![0; bytes];
+    fastrand::Rng::with_seed(seed).fill(&mut noise);
+    noise
+}
+
 /// Writes the keys with these numbers concurrently, and returns their rows.
 pub(crate) fn fill(kv: &Ranges<Kv>, numbers: std::ops::Range<usize>, value_bytes: usize) -> Vec<Row> {
-    let rows = Vec::from_iter(numbers.map(|number| (key(number).into_bytes(), vec![number as u8; value_bytes])));
+    let rows = Vec::from_iter(numbers.map(|number| (key(number).into_bytes(), noise(number as u64, value_bytes))));
     for rows in rows.chunks(32) {
         let calls = Vec::from_iter(rows.iter().map(|(key, value)| kv.put(key.clone(), value.clone())));
         calls.into_iter().for_each(|call| call.wait().unwrap());

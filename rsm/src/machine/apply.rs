@@ -38,12 +38,20 @@ pub struct Commands<'a, C> {
     slice: TimeSlice<'a>,
     given: usize,
     last: Index,
+    has_cursors: bool,
 }
 
 impl<'a, C: Codec> Commands<'a, C> {
     #[inline(always)]
     fn new(run: &'a Run, entries: Option<Entries<'a>>, slice: TimeSlice<'a>) -> Self {
-        Self { run, entries, ahead: None, session: None, error: None, slice, given: 0, last: run.first().prev() }
+        let last = run.first().prev();
+        Self { run, entries, ahead: None, session: None, error: None, slice, given: 0, last, has_cursors: false }
+    }
+
+    /// Whether the group has a cursor at these indexes, expired or not. Every replica gets the same answer.
+    #[doc(hidden)]
+    pub fn has_cursors(&self) -> bool {
+        self.has_cursors
     }
 
     /// Returns all commands of a run without sessions. Used by `longboat::testing::CommandBatch`.
@@ -414,6 +422,7 @@ impl<O: Send + 'static> Applier<O> {
         let Results { outputs, omitted, last_command, .. } = results;
         let (before, first) = (outputs.len(), commands.ahead.as_ref().map(|(index, _)| *index));
         if first.is_some() {
+            commands.has_cursors = self.cursors.as_ref().is_some_and(|cursors| !cursors.is_empty());
             machine.apply_batch(commands, outputs)?;
         }
         // Replicas would diverge if a state machine skipped or miscounted commands.

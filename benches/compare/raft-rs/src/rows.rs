@@ -52,6 +52,10 @@ impl Rows {
     }
 }
 
+fn background_jobs() -> i32 {
+    std::thread::available_parallelism().map_or(0, |cores| cores.get() / 2).clamp(2, 16) as i32
+}
+
 fn options(cache_bytes: usize) -> Options {
     let (mut options, mut blocks) = (Options::default(), BlockBasedOptions::default());
     blocks.set_format_version(TABLE_FORMAT);
@@ -63,12 +67,13 @@ fn options(cache_bytes: usize) -> Options {
     options.set_block_based_table_factory(&blocks);
     options.create_if_missing(true);
     options.set_max_open_files(OPEN_FILES_MAX);
+    options.set_max_background_jobs(background_jobs());
     options.set_write_buffer_size(MEMTABLE_BYTES);
     options.set_max_compaction_bytes(FILE_BYTES_MAX * COMPACTION_FILES);
     options.set_keep_log_file_num(4);
     options.set_max_log_file_size(1 << 20);
     options.set_max_manifest_file_size(16 << 20);
-    options.set_compression_type(DBCompressionType::None);
+    options.set_compression_type(DBCompressionType::Lz4);
     options.set_bytes_per_sync(1 << 20);
     options.set_manual_wal_flush(true);
     options.get_options_from_string(UNBOUND_DEFAULTS).unwrap()

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 /// The mean time between two requests of a client.
 const PAUSE_NANOS: u64 = 50 * MILLI;
+const BATCH_ITEMS: usize = 4;
 const STALENESS_NANOS: u64 = 200 * MILLI;
 /// The same on the global clock, since that of a host may run slow.
 const GLOBAL_STALENESS_NANOS: u64 = STALENESS_NANOS + STALENESS_NANOS / 8;
@@ -22,6 +23,8 @@ impl Workload {
                 0..5 if self.sim.has(Feature::Reads) => self.read(self.any_key(), false).await,
                 5..10 if self.sim.has(Feature::BoundedReads) => self.read(self.any_key(), true).await,
                 10 if self.sim.has(Feature::Reads) => self.scan().await.map(drop),
+                11 if self.sim.has(Feature::Reads) => self.read_many().await,
+                12..15 => self.write_many().await,
                 _ => self.write(self.any_key()).await,
             };
             self.rest(PAUSE_NANOS).await;
@@ -32,6 +35,42 @@ impl Workload {
     async fn write(&self, number: usize) -> Option<()> {
         let (host, item, began) = (self.any_host()?, self.sim.fresh_number(), self.now());
         let result = self.on(&host, host.lists.write((key(number), item))).await?;
+        self.record_write(&host, (number, item), began, result)
+    }
+
+    async fn write_many(&self) -> Option<()> {
+        let (host, began) = (self.any_host()?, self.now());
+        let items = [(); BATCH_ITEMS].map(|()| (self.any_key(), self.sim.fresh_number()));
+        let call = host.lists.write_many(items.map(|(number, item)| (key(number), item)));
+        let mut lengths = [0; KEYS];
+        for (item @ (number, _), result) in items.into_iter().zip(self.on(&host, call).await?.ok()?) {
+            // A restore or a recovery may shorten a list between two items.
+            if let Ok(length) = result
+                && self.undisturbed_since.get().is_some_and(|since| since <= began)
+            {
+                assert!(std::mem::replace(&mut lengths[number], length) < length, "{items:?} ran out of order");
+            }
+            self.count("batched writes", u64::from(self.record_write(&host, item, began, result).is_some()));
+        }
+        Some(())
+    }
+
+    async fn read_many(&self) -> Option<()> {
+        let (host, began, numbers) = (self.any_host()?, self.now(), [(); BATCH_ITEMS].map(|()| self.any_key()));
+        let lists = self.on(&host, host.lists.read_many(numbers.map(key))).await?.ok()?;
+        for (number, list) in numbers.into_iter().zip(lists).filter_map(|(number, list)| Some((number, list.ok()?))) {
+            self.checker.borrow_mut().record(number, (began, self.now()), Outcome::Read(list));
+        }
+        Some(())
+    }
+
+    fn record_write(
+        &self,
+        host: &Host,
+        (number, item): (usize, u64),
+        began: u64,
+        result: Result<usize, Error>,
+    ) -> Option<()> {
         self.sim
             .say(format!("host {}: writing {item} to key {number} gave {result:?}", host.running.shared.config.host));
         let outcome = match result {

@@ -191,6 +191,7 @@ fn draw_store(world: &World, rng: &mut fastrand::Rng) -> RangeStore {
     let store = RangeStore::new().space::<Lists>(SPACE).split_bytes(LIMIT_BYTES).cache_bytes(1 << 10);
     let store = store.merge_delay(if rng.bool() { TIMEOUT / 10 } else { TIMEOUT });
     let store = if world.counts().features.has(Feature::Snapshots) { store.log_bytes(LIMIT_BYTES) } else { store };
+    let store = if rng.bool() { store.split_requests_per_second(1).load_tick(TIMEOUT / 20) } else { store };
     store.group_config(|config| {
         config.election_timeout_ms = timing.election_timeout_nanos / MILLI;
         config.heartbeat_interval_ms = timing.heartbeat_interval_nanos / MILLI;

@@ -1,0 +1,143 @@
+//! Calls with many items. They divide the items among the ranges, and send each range's *share* in a task of its own.
+//!
+//! Invariants: items whose spans overlap are in the same share, in their order. An item is divided again only if it was
+//! not sent, or its range has reported that it did not run.
+
+mod outcomes;
+mod share;
+
+pub use outcomes::Outcomes;
+
+use super::Ranges;
+use crate::call::{Access, Call};
+use crate::codec::{decode_output, try_encode};
+use crate::error::{Error, ErrorKind, Result};
+use crate::machine::RangeMachine;
+use crate::machine::message::{Operation, Proposal, Target};
+use crate::span::Span;
+use longboat::GroupId;
+use serde::de::DeserializeOwned;
+use share::{Item, Request, Sent, Share};
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// The most items of one call of [`Ranges::write_many`] or [`Ranges::read_many`].
+pub const BATCH_ITEMS_MAX: usize = 10_000;
+/// The most ranges that a call uses at a time.
+const SHARES_MAX: usize = 64;
+
+impl<M: RangeMachine> Ranges<M> {
+    /// Applies up to [`BATCH_ITEMS_MAX`] commands, at a fraction of the cost of single calls. Ranges work in parallel.
+    ///
+    /// **The commands are not atomic together, so check the [`Outcomes`].** Each is applied like a [`Ranges::write`]:
+    /// exactly once if it succeeds, and otherwise at most once. Those that succeed and whose spans overlap take effect in
+    /// their order. After a timeout, the later commands for that range fail without being sent.
+    ///
+    /// A range with a [watch](Ranges::watch) takes the commands one by one, since each change needs a position of its own.
+    pub fn write_many(&self, commands: impl IntoIterator<Item = M::Command>) -> Call<Outcomes<M::Output>> {
+        self.write_many_then(commands, |output| output)
+    }
+
+    /// Answers up to [`BATCH_ITEMS_MAX`] queries. Each is answered like a [`Ranges::read`], at some moment during the call.
+    ///
+    /// Once the answers exceed 256 MiB, the remaining queries fail with [`ErrorKind::TooLarge`].
+    pub fn read_many(&self, queries: impl IntoIterator<Item = M::Query>) -> Call<Outcomes<M::Answer>> {
+        let requests = queries.into_iter().map(|query| Ok((M::query_span(&query), Request::Read(try_encode(&query)?))));
+        self.batch(Access::Read, requests, |answer| answer)
+    }
+
+    pub(crate) fn write_many_then<T: Send + 'static>(
+        &self,
+        commands: impl IntoIterator<Item = M::Command>,
+        finish: fn(M::Output) -> T,
+    ) -> Call<Outcomes<T>> {
+        let request =
+            |command| Ok((M::command_span(&command), Request::Write(Proposal::new(Operation::Write(command))?)));
+        self.batch(Access::Write, commands.into_iter().map(request), finish)
+    }
+
+    /// Encodes and sorts on the caller's thread.
+    fn batch<R: DeserializeOwned + 'static, T: Send + 'static>(
+        &self,
+        access: Access,
+        requests: impl Iterator<Item = Result<(Span, Request<M>)>>,
+        finish: fn(R) -> T,
+    ) -> Call<Outcomes<T>> {
+        let (mut items, mut results) = (Vec::new(), Vec::new());
+        for (place, request) in requests.take(BATCH_ITEMS_MAX + 1).enumerate() {
+            match request {
+                Ok((span, request)) => items.push(Item { place, span, request }),
+                Err(error) => results.push((place, Err(error))),
+            }
+        }
+        sort_by_key(&mut items);
+        let this = self.clone();
+        self.call(access, async move {
+            if items.len() + results.len() > BATCH_ITEMS_MAX {
+                let detail = format!("a batch may have {BATCH_ITEMS_MAX} items; divide it");
+                return Err(Error::new(ErrorKind::TooLarge, detail));
+            }
+            let decode = move |bytes: &[u8]| {
+                decode_output(bytes).map(finish).map_err(|error| error.after_effects(access == Access::Write))
+            };
+            let mut sent = Sent { results, rest: items };
+            this.send_all(access, &mut sent, decode).await?;
+            sent.results.sort_by_key(|(place, _)| *place);
+            Ok(Outcomes::new(sent.results.into_iter().map(|(_, result)| result).collect(), access))
+        })
+    }
+
+    /// Returns once every item has a result. Each pass gives at least one item of each share its result.
+    async fn send_all<T: Send + 'static>(
+        &self,
+        access: Access,
+        sent: &mut Sent<M, T>,
+        decode: impl Fn(&[u8]) -> Result<T> + Copy + Send + 'static,
+    ) -> Result<()> {
+        let answered_bytes = Arc::default();
+        while !sent.rest.is_empty() {
+            let (mut items, mut running) = (VecDeque::from(std::mem::take(&mut sent.rest)), VecDeque::new());
+            while !(items.is_empty() && running.is_empty()) {
+                if !items.is_empty() && running.len() < SHARES_MAX {
+                    match self.take_share(&mut items).await {
+                        Ok((group, items)) => {
+                            let share = Share::new(self.clone(), access, group, items, Arc::clone(&answered_bytes));
+                            let task = move || async move { Ok(share.send(decode).await) };
+                            running.push_back(Call::spawn(&self.router.node, Some(group), access, task));
+                        }
+                        Err(error) => {
+                            // The search for each further item would take as long.
+                            let failed = if error.kind == ErrorKind::TooLarge { 1 } else { items.len() };
+                            sent.results.extend(items.drain(..failed).map(|item| (item.place, Err(error.clone()))));
+                        }
+                    }
+                } else if let Some(share) = running.pop_front() {
+                    let Sent { results, rest } = share.await?;
+                    sent.results.extend(results);
+                    sent.rest.extend(rest);
+                }
+            }
+            sort_by_key(&mut sent.rest);
+        }
+        Ok(())
+    }
+
+    /// Takes the first of the sorted `items`, and the others that are in its range or overlap one that is.
+    async fn take_share(&self, items: &mut VecDeque<Item<M>>) -> Result<(GroupId, VecDeque<Item<M>>)> {
+        let route = self.router.locate(&Target::of(&items[0].span, false), &mut self.deadline()).await?;
+        let (mut span, mut share) = (route.span, Vec::new());
+        while items.front().is_some_and(|item| share.is_empty() || span.contains(item.span.start())) {
+            let item = items.pop_front().expect("it was just seen");
+            if !span.covers(&item.span) {
+                span = span.hull(&item.span);
+            }
+            share.push(item);
+        }
+        share.sort_unstable_by_key(|item| item.place);
+        Ok((route.group, share.into()))
+    }
+}
+
+fn sort_by_key<M: RangeMachine>(items: &mut [Item<M>]) {
+    items.sort_unstable_by(|one, other| one.span.start().cmp(other.span.start()));
+}

@@ -1,0 +1,157 @@
+//! The recent requests of one range, and the key at which they divide.
+
+use crate::span::Key;
+use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// The ticks for which a range must have been busy before it splits.
+const TICKS: usize = 10;
+/// The ticks among those that need not have been. The report of another host may arrive a tick late.
+const LULLS_MAX: usize = 2;
+/// The most keys that a replica samples in a tick, of its writes and of its reads each.
+pub(super) const SAMPLES_MAX: usize = 32;
+/// The least part of the requests that each half of a split must get.
+const FAIR_SHARE: f64 = 0.25;
+
+/// Requests, and the keys of some.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Usage {
+    requests: u64,
+    keys: Vec<Key>,
+}
+
+#[derive(Default)]
+pub(super) struct History {
+    generation: u64,
+    /// The last ticks of that generation, oldest first.
+    ticks: VecDeque<Tick>,
+    open: Tick,
+    /// The ticks since the leader last moved or was asked to, as far as this host knows.
+    settled_ticks: usize,
+}
+
+#[derive(Default)]
+struct Tick {
+    elapsed: Duration,
+    requests: u64,
+    /// Keys, each with the requests that it stands for. A tick that was not busy keeps none.
+    samples: Vec<(Key, f64)>,
+}
+
+impl Usage {
+    pub(super) fn new(requests: u64, keys: Vec<Key>) -> Self {
+        Self { requests, keys }
+    }
+
+    pub(super) fn requests(&self) -> u64 {
+        self.requests
+    }
+}
+
+impl History {
+    pub(super) fn add(&mut self, Usage { requests, keys }: Usage) {
+        let weight = requests as f64 / keys.len() as f64;
+        self.open.requests = self.open.requests.saturating_add(requests);
+        self.open.samples.extend(keys.into_iter().take(SAMPLES_MAX).map(|key| (key, weight)));
+    }
+
+    /// A range begins anew in each generation, because its keys may have changed.
+    pub(super) fn end_tick(&mut self, elapsed: Duration, generation: u64, busy_rate: u64) {
+        let mut tick = Tick { elapsed, ..std::mem::take(&mut self.open) };
+        if (tick.requests as f64) < busy_rate as f64 * elapsed.as_secs_f64() {
+            tick.samples = Vec::new();
+        }
+        if std::mem::replace(&mut self.generation, generation) != generation {
+            (self.settled_ticks, tick.samples) = (0, Vec::new());
+            self.ticks.clear();
+        }
+        if self.ticks.len() == TICKS {
+            self.ticks.pop_front();
+        }
+        self.ticks.push_back(tick);
+        self.settled_ticks += 1;
+    }
+
+    /// In requests per second.
+    pub(super) fn rate(&self) -> u64 {
+        let requests = self.ticks.iter().map(|tick| tick.requests as f64).sum::<f64>();
+        (requests / self.ticks.iter().map(|tick| tick.elapsed).sum::<Duration>().as_secs_f64()) as u64
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.ticks.iter().all(|tick| tick.requests == 0)
+    }
+
+    /// Whether its rate is known well enough, and its leader has stayed long enough, for a move.
+    pub(super) fn is_settled(&self) -> bool {
+        self.settled_ticks >= TICKS / 2
+    }
+
+    pub(super) fn unsettle(&mut self) {
+        self.settled_ticks = 0;
+    }
+
+    /// The boundary that divides the requests most evenly, if it gives both sides a fair share in the earlier ticks and in
+    /// the later ones. One hot key has none, and nor has a load that moves through the keys.
+    pub(super) fn divider(&self, boundary: impl Fn(&[u8]) -> Option<Vec<u8>>) -> Option<Vec<u8>> {
+        if self.ticks.len() < TICKS || self.ticks.iter().filter(|tick| tick.samples.is_empty()).count() > LULLS_MAX {
+            return None;
+        }
+        let [earlier, later] = [0..TICKS / 2, TICKS / 2..TICKS].map(|ticks| Distribution::of(self.ticks.range(ticks)));
+        let smaller_share = |key: &[u8]| earlier.smaller_share(key).min(later.smaller_share(key));
+        let candidates = later.0.iter().filter_map(|(key, _)| boundary(key)).map(|key| (smaller_share(&key), key));
+        let (share, key) = candidates.max_by(|(one, _), (other, _)| one.total_cmp(other))?;
+        (share >= FAIR_SHARE).then_some(key)
+    }
+}
+
+/// Sampled keys in order, each with the requests up to and including it.
+struct Distribution<'a>(Vec<(&'a [u8], f64)>);
+
+impl<'a> Distribution<'a> {
+    fn of(ticks: impl Iterator<Item = &'a Tick>) -> Self {
+        let mut samples = Vec::from_iter(ticks.flat_map(|tick| &tick.samples).map(|(key, weight)| (&key[..], *weight)));
+        samples.sort_by_key(|(key, _)| *key);
+        (1..samples.len()).for_each(|at| samples[at].1 += samples[at - 1].1);
+        Self(samples)
+    }
+
+    /// The part of the requests that the less busy side of `boundary` gets.
+    fn smaller_share(&self, boundary: &[u8]) -> f64 {
+        let requests = |samples: &[(&[u8], f64)]| samples.last().map_or(0.0, |(_, requests)| *requests);
+        let left = requests(&self.0[..self.0.partition_point(|(key, _)| *key < boundary)]) / requests(&self.0).max(1.0);
+        left.min(1.0 - left)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The divider after `ticks` with the keys that `key` draws for each.
+    fn divider(ticks: u32, mut key: impl FnMut(u32, &mut fastrand::Rng) -> u32) -> Option<u32> {
+        let (mut history, mut rng) = (History::default(), fastrand::Rng::with_seed(1));
+        for tick in 0..ticks {
+            let keys = (0..SAMPLES_MAX).map(|_| Key::from_slice(&key(tick, &mut rng).to_be_bytes()));
+            history.add(Usage::new(5_000, keys.collect()));
+            history.end_tick(Duration::from_secs(1), 0, 250);
+        }
+        assert_eq!(history.rate(), 5_000);
+        Some(u32::from_be_bytes(history.divider(|key| Some(key.to_vec()))?.try_into().ok()?))
+    }
+
+    #[test]
+    fn a_steady_load_divides_at_its_median_after_ten_ticks() {
+        assert_eq!(divider(9, |_, rng| rng.u32(..1_000)), None);
+        assert!(divider(10, |_, rng| rng.u32(..1_000)).is_some_and(|key| key.abs_diff(500) < 100));
+        assert!(divider(10, |_, rng| rng.u32(..100).pow(2)).is_some_and(|key| key.abs_diff(2_500) < 1_000));
+    }
+
+    #[test]
+    fn a_hot_key_and_a_moving_tail_have_no_divider() {
+        assert_eq!(divider(20, |_, _| 7), None);
+        assert_eq!(divider(20, |_, rng| if rng.u8(..10) < 9 { 500 } else { rng.u32(..1_000) }), None);
+        assert_eq!(divider(20, |tick, rng| tick * 1_000 + rng.u32(..1_000)), None);
+    }
+}

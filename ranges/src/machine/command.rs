@@ -1,0 +1,68 @@
+//! Runs the application's commands of one log entry, and collects their writes.
+
+use super::message::{ItemResult, Reply};
+use super::rows::Effects;
+use super::{RangeMachine, Rows};
+use crate::codec::{Blob, encode, encode_output};
+use crate::error::{Error, ErrorKind};
+use crate::load::Meter;
+use crate::store::{ReadStore, Staged, StoredRange};
+use std::io;
+
+/// The largest encoded output. Sessions keep outputs in memory.
+const OUTPUT_BYTES_MAX: usize = 1 << 20;
+/// The size of a batch's outputs at which it ends. Replicas decide by it, so it must never change.
+const BATCH_OUTPUT_BYTES: usize = 64 << 10;
+
+pub(super) fn write<M: RangeMachine>(
+    store: &dyn ReadStore,
+    range: &StoredRange,
+    meter: &Meter,
+    command: M::Command,
+) -> io::Result<(Reply, Effects)> {
+    let span = M::command_span(&command);
+    if !range.descriptor.owns(&span) {
+        return Ok((Reply::NotOwner(Some(Box::new(range.descriptor.clone()))), Effects::default()));
+    }
+    meter.count_write(span.start());
+    let mut rows = Rows::new(store, range.prefix, span);
+    let output = M::apply(&mut rows, command);
+    let outcome = rows.finish(output)?.and_then(|(output, effects)| match encode_output(&output)? {
+        output if output.len() > OUTPUT_BYTES_MAX => {
+            let detail = format!("the output has {} bytes, and the limit is {OUTPUT_BYTES_MAX}", output.len());
+            Err(Error::new(ErrorKind::TooLarge, detail))
+        }
+        output if effects.batch.is_empty() => Ok((Reply::Unchanged(Blob(output)), effects)),
+        output => Ok((Reply::Changed(Blob(output)), effects)),
+    });
+    Ok(outcome.unwrap_or_else(|error| (Reply::refused(error), Effects::default())))
+}
+
+/// Runs the commands in order, up to one that the range does not own or until their outputs or writes are large.
+pub(super) fn write_many<M: RangeMachine>(
+    store: &dyn ReadStore,
+    range: &StoredRange,
+    meter: &Meter,
+    commands: Vec<M::Command>,
+) -> io::Result<(Reply, Effects)> {
+    let (mut staged, mut results) = (Staged::new(store), Vec::<ItemResult>::with_capacity(commands.len()));
+    let (mut bytes, mut output_bytes) = (0, 0);
+    for command in commands {
+        let (reply, effects) = write::<M>(&staged, range, meter, command)?;
+        let result = match reply {
+            Reply::Changed(output) | Reply::Unchanged(output) => Ok(output),
+            Reply::Refused(kind, detail) => Err((kind, detail)),
+            refusal if results.is_empty() => return Ok((refusal, effects)),
+            _ => break,
+        };
+        output_bytes += result.as_ref().map_or_else(|(_, detail)| detail.len(), |Blob(output)| output.len());
+        results.push(result);
+        bytes += effects.bytes;
+        staged.add(effects.batch);
+        if staged.is_full() || output_bytes >= BATCH_OUTPUT_BYTES {
+            break;
+        }
+    }
+    let (batch, results) = (staged.into_batch(), Blob(encode(&results)));
+    Ok((if batch.is_empty() { Reply::Unchanged(results) } else { Reply::Changed(results) }, Effects { batch, bytes }))
+}

@@ -1,0 +1,181 @@
+//! Calls with many items.
+
+use crate::support::*;
+use longboat_ranges::{
+    BATCH_ITEMS_MAX, ErrorKind, KEY_BYTES_MAX, Kv, KvCommand, KvOutput, Ranges, Row, Span, VALUE_BYTES_MAX,
+};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use testkit::{Hosts, TIMEOUT, until};
+
+fn rows(numbers: std::ops::Range<usize>, value_bytes: usize) -> Vec<Row> {
+    numbers.map(|number| (key(number).into_bytes(), noise(number as u64, value_bytes))).collect()
+}
+
+fn put(key: &str, value: &str) -> KvCommand {
+    KvCommand::Put { key: key.into(), value: value.into() }
+}
+
+/// The length of the log of the range that has `key`, at host 1.
+fn entries(hosts: &Hosts, key: &str) -> u64 {
+    let replica = hosts[1].replica(range_of(&kv(&hosts[1]), key).group).unwrap();
+    replica.read_index(TIMEOUT).unwrap().wait().unwrap().0
+}
+
+#[test]
+fn a_batch_costs_few_entries_and_keeps_the_order_of_its_results() {
+    let hosts = start(4, |_| store());
+    let first = create::<Kv>(&hosts, "kv", 3);
+    // This host has no replica, and learns of the splits only by refusals.
+    let outside = kv(&hosts[4]);
+    assert_eq!(outside.get("a").wait().unwrap(), None);
+    [1_000, 2_000, 2_001].into_iter().for_each(|number| first.split_at(key(number)).wait().unwrap());
+    let (mut rows, before) = (rows(0..5_000, 100), entries(&hosts, &key(4_000)));
+    fastrand::Rng::with_seed(1).shuffle(&mut rows);
+
+    outside.put_many(rows.clone()).wait().unwrap().all().unwrap();
+    assert!(entries(&hosts, &key(4_000)) - before < 100);
+    let keys = Vec::from_iter(rows.iter().map(|(key, _)| key.clone()).chain([b"missing".to_vec()]));
+    let values = Vec::from_iter(rows.iter().map(|(_, value)| Some(value.clone())).chain([None]));
+    assert!(kv(&hosts[2]).get_many(keys.clone()).wait().unwrap().all().unwrap() == values);
+    let existed = outside.delete_many(keys).wait().unwrap().all().unwrap();
+    assert!(existed == Vec::from_iter(values.iter().map(Option::is_some)));
+    assert_eq!(collect(first.scan(..)), []);
+    verify(&hosts, &first);
+}
+
+/// Returns the commands that have changed something.
+fn assert_items_see_earlier_ones_and_fail_alone(kv: &Ranges<Kv>) -> Vec<KvCommand> {
+    kv.split_at("x").wait().unwrap();
+    let swap = |expected: &str, value: &str| KvCommand::CompareAndSet {
+        key: "b".into(),
+        expected: Some(expected.into()),
+        value: Some(value.into()),
+    };
+    let (done, skipped) = (Ok(KvOutput::Done), Ok(KvOutput::Skipped));
+    let items = [
+        (put("b", "1"), done),
+        (swap("1", "2"), done),
+        (swap("1", "3"), skipped),
+        (put(&"c".repeat(KEY_BYTES_MAX + 1), ""), Err(ErrorKind::TooLarge)),
+        (put("c", "1"), done),
+        (KvCommand::DeleteSpan(Span::from("b0".."d")), done),
+        (KvCommand::Delete { key: "c".into() }, skipped),
+        (KvCommand::DeleteSpan(Span::from("a".."z")), Err(ErrorKind::CrossesRanges)),
+        (put("d", &"v".repeat(VALUE_BYTES_MAX + 1)), Err(ErrorKind::TooLarge)),
+        (put(&"a".repeat(2 * KEY_BYTES_MAX), ""), Err(ErrorKind::TooLarge)),
+        (put("e", "1"), done),
+    ];
+    let outcomes = kv.write_many(items.iter().map(|(command, _)| command.clone())).wait().unwrap();
+    let kinds = Vec::from_iter(outcomes.iter().map(|outcome| outcome.as_ref().copied().map_err(|error| error.kind)));
+    assert_eq!(kinds, items.each_ref().map(|(_, outcome)| *outcome));
+    assert!(outcomes.iter().all(|outcome| !outcome.as_ref().is_err_and(|error| error.may_have_applied)));
+    assert!(outcomes.all().unwrap_err().may_have_applied);
+    assert_eq!(collect(kv.scan(..)), [("b".into(), "2".into()), ("e".into(), "1".into())]);
+    items.into_iter().filter(|(_, outcome)| *outcome == done).map(|(command, _)| command).collect()
+}
+
+#[test]
+fn items_see_earlier_ones_and_fail_alone() {
+    let hosts = start(1, |_| store());
+    assert_items_see_earlier_ones_and_fail_alone(&create::<Kv>(&hosts, "kv", 1));
+}
+
+#[test]
+fn items_see_a_large_span_deletion_before_them() {
+    let hosts = start(1, |_| store());
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    kv.put_many(rows(0..5_000, 1)).wait().unwrap().all().unwrap();
+    let commands = [KvCommand::DeleteSpan(Span::ALL), KvCommand::Delete { key: key(7).into() }, put("a", "1")];
+    let outputs = kv.write_many(commands).wait().unwrap().all().unwrap();
+    assert_eq!(outputs, [KvOutput::Done, KvOutput::Skipped, KvOutput::Done]);
+    assert_eq!(collect(kv.scan(..)), [("a".into(), "1".into())]);
+}
+
+#[test]
+fn a_watch_yields_each_item_that_changed_something_at_a_position_of_its_own() {
+    let hosts = start(2, |_| store());
+    let mut watch = create::<Kv>(&hosts, "kv", 1).watch("all", ..).wait().unwrap();
+    // A host without the replica does not know of the watch.
+    let expected = assert_items_see_earlier_ones_and_fail_alone(&kv(&hosts[2]));
+    let changes = Vec::from_iter(expected.iter().map(|_| watch.next_timeout(TIMEOUT).unwrap().unwrap()));
+    assert!(changes.is_sorted_by(|one, next| one.position.index < next.position.index));
+    let commands = Vec::from_iter(changes.into_iter().map(|change| change.command.unwrap()));
+    assert!(commands.iter().all(|it| expected.contains(it)) && expected.iter().all(|it| commands.contains(it)));
+}
+
+#[test]
+fn items_go_one_by_one_until_the_upgrade_is_finalized() {
+    let hosts = start_upgraded(store());
+    let kv = create::<Kv>(&hosts, "kv", 3);
+    assert_items_see_earlier_ones_and_fail_alone(&kv);
+    let entries_of_batch = || {
+        let before = entries(&hosts, "k");
+        kv.put_many(rows(0..200, 10)).wait().unwrap().all().unwrap();
+        assert!(kv.get_many((0..200).map(key)).wait().unwrap().all().unwrap().iter().all(Option::is_some));
+        entries(&hosts, "k") - before
+    };
+    assert!(entries_of_batch() >= 200);
+    until("the finalization", || hosts[1].finalize_upgrade().ok());
+    assert!(entries_of_batch() < 50);
+}
+
+#[test]
+fn a_batch_has_limits() {
+    let (hosts, _stores) = start_in_memory(1, store());
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    assert!(kv.put_many(rows(0..0, 0)).wait().unwrap().is_empty());
+    let error = kv.put_many((0..).map(|number| (key(number), ""))).wait().unwrap_err();
+    assert!(error.kind == ErrorKind::TooLarge && !error.may_have_applied && collect(kv.scan(..)).is_empty());
+
+    kv.put("large", vec![7; 1_000_000]).wait().unwrap();
+    let answers = kv.get_many(vec!["large"; BATCH_ITEMS_MAX]).wait().unwrap();
+    assert!((268..=270).contains(&answers.iter().filter(|answer| answer.is_ok()).count()));
+    assert_eq!(answers.all().unwrap_err().kind, ErrorKind::TooLarge);
+}
+
+#[test]
+fn a_range_without_a_quorum_fails_only_its_own_items() {
+    let mut hosts = start(2, |_| manual_store(NEVER));
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    kv.split_at("m").wait().unwrap();
+    move_replica(&hosts[1], range_of(&kv, "z").group, 1, 2);
+    kv.put("z", "").wait().unwrap();
+    hosts.abort(2);
+    let outcomes = until("the writes to the running range", || {
+        let outcomes = kv.with_timeout(Duration::from_secs(1)).put_many([("y", ""), ("a", ""), ("z", ""), ("b", "")]);
+        outcomes.wait().ok().filter(|outcomes| outcomes[1].is_ok())
+    });
+    let kinds = Vec::from_iter(outcomes.into_iter().map(|outcome| outcome.err().map(|error| error.kind)));
+    assert_eq!(kinds, [Some(ErrorKind::Timeout), None, Some(ErrorKind::Timeout), None]);
+}
+
+#[test]
+fn each_item_applies_once_and_in_order_through_splits_merges_and_restarts() {
+    const KEYS: usize = 20;
+    let mut hosts = start(3, |_| manual_store(Duration::from_secs(120)).space::<Lists>("lists"));
+    let (lists, is_over) = (create::<Lists>(&hosts, "lists", 3), AtomicBool::new(false));
+    let count = std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            let mut count = 0;
+            while !is_over.load(Ordering::SeqCst) {
+                let items = (count..count + 3).flat_map(|item| (0..KEYS).map(move |number| (key(number), item)));
+                let lengths = lists.write_many(items.clone()).wait().unwrap().all().unwrap();
+                assert!(lengths.into_iter().eq(items.map(|(_, item)| item as usize + 1)));
+                count += 3;
+                // Lists are rewritten for each item, and must stay small enough to merge.
+                std::thread::sleep(Duration::from_millis(count.min(1_000) / 10));
+            }
+            count
+        });
+        [5, 15, 10].into_iter().for_each(|number| divide(&lists, &key(number)));
+        hosts.abort(2);
+        hosts.open(2);
+        [10, 5].into_iter().for_each(|number| lists.merge_at(key(number)).wait().unwrap());
+        is_over.store(true, Ordering::SeqCst);
+        writer.join().unwrap()
+    });
+    let found = lists.read_many((0..KEYS).map(key)).wait().unwrap().all().unwrap();
+    assert!(found.iter().all(|list| list.iter().copied().eq(0..count)));
+    verify(&hosts, &lists);
+}
