@@ -24,7 +24,7 @@ cp -RTp benches/src/scenarios/ycsb "$old/benches/src/bin/ycsb/ycsb"
 cat >"$old/benches/src/bin/ycsb/main.rs" <<'END'
 #![allow(dead_code, missing_docs, unreachable_pub)]
 mod ycsb;
-use longboat_bench::{BoxError, harness, report, scenarios};
+use longboat_bench::{BoxError, harness, report};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

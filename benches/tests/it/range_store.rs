@@ -25,7 +25,7 @@ fn each_load_reports_its_figures() {
 #[test]
 fn ycsb_runs_each_workload_on_both_stores() {
     for store in ["ranges", "rocksdb"] {
-        let report = report(&format!("ycsb --store {store} --rows 500 --clients 4 --rate 5000 --duration 0.5"));
+        let report = report(&format!("ycsb --store {store} --rows 500 --clients 50 --rate 5000 --duration 0"));
         for phase in ["load", "a", "b", "c", "d", "e", "f"] {
             assert!(report[format!("{phase}_max_us")].as_f64().is_some_and(|value| value > 0.0), "{report}");
         }

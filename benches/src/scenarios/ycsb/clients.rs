@@ -64,6 +64,9 @@ impl Clients {
                     let (requests, latencies) = &mut *totals.lock();
                     *requests += 1;
                     latencies.record(latency.as_nanos() as u64, 1);
+                    if matches!(phase, Phase::Run(_)) && begun.elapsed().as_secs() >= this.options.duration {
+                        break;
+                    }
                 }
                 Ok::<_, BoxError>(())
             })
@@ -76,7 +79,7 @@ impl Clients {
         })
     }
 
-    /// Returns its latency, or `None` at the end of the phase.
+    /// Returns its latency, or `None` at the end of the load.
     async fn next_request(&self, via: &Connection, phase: Phase, begun: Instant) -> Result<Option<Duration>, BoxError> {
         let mut start = Instant::now();
         match phase {
@@ -90,7 +93,6 @@ impl Clients {
                 }
                 self.put(via, row).await?;
             }
-            Phase::Run(_) if (start - begun).as_secs_f64() >= self.options.duration => return Ok(None),
             Phase::Run(workload) => self.request(via, workload).await?,
         }
         Ok(Some(start.elapsed()))

@@ -9,7 +9,6 @@ mod rows;
 use crate::harness::cluster::BoxError;
 use crate::harness::process;
 use crate::report::rows as table_rows;
-use crate::scenarios::throughput::seconds;
 use clap::value_parser;
 use clients::{Clients, Phase};
 use database::Database;
@@ -47,9 +46,9 @@ pub struct Options {
     /// Choose rows uniformly, instead of by a Zipfian distribution.
     #[arg(long)]
     pub uniform: bool,
-    /// Duration of each workload, in seconds.
-    #[arg(long, value_name = "S", default_value_t = 20.0, value_parser = seconds)]
-    pub duration: f64,
+    /// Duration of each workload, in seconds. Each client makes at least one request.
+    #[arg(long, value_name = "S", default_value_t = 20, value_parser = value_parser!(u64).range(0..=86_400))]
+    pub duration: u64,
 }
 
 /// What stores the rows.
