@@ -18,9 +18,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 /// writes. While space is low, only one is kept.
 const FREE_FILES_READY: usize = 2;
 
-/// Average record size above which files are not zero-filled. Committing a write to reserved blocks takes as long as
-/// writing 256 KiB of zeros.
-const UNFILLED_RECORD_BYTES: u64 = 256 << 10;
+/// Average record size above which files are not zero-filled. Filling doubles the bytes written, and from about this
+/// size on it takes as long as committing a write to reserved blocks.
+const UNFILLED_RECORD_BYTES: u64 = 64 << 10;
 
 /// Polls for background work to skip after a file could not be created or deleted: about a second on a host that is
 /// busy or lacks a file.
