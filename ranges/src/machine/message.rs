@@ -125,7 +125,7 @@ pub(crate) enum Query {
     Lookup(Blob),
     /// Asks the range that serves this target for a [`Description`].
     Describe(Target),
-    /// Asks the range at the span's start, or at its end, for a [`Page`].
+    /// Asks the range at the span's start, or at its end, for a [`Page`](super::page::Page).
     Scan { span: Span, is_reverse: bool, rows_max: u32 },
     /// Asks for the descriptor, in any state.
     Status,
@@ -188,13 +188,6 @@ pub(crate) struct Description {
     pub(crate) bytes: Option<u64>,
     /// It has neither split nor written much of late.
     pub(crate) is_calm: bool,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Page {
-    pub(crate) rows: Vec<(Blob, Blob)>,
-    /// What is left of the span, in this range and in others.
-    pub(crate) rest: Option<Span>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 mod command;
 mod log_size;
 pub(crate) mod message;
+pub(crate) mod page;
 mod query;
 mod replica;
 mod rows;

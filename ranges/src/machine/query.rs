@@ -1,6 +1,7 @@
 //! Answers the queries of a range, from one view of the store.
 
-use super::message::{Description, ItemResult, Page, Query, Redundancy, Reply, Target, Weight};
+use super::message::{Description, ItemResult, Query, Redundancy, Reply, Target, Weight};
+use super::page::{PAGE_BYTES, PageWriter};
 use super::{MERGE_BYTES_MAX, RangeMachine, Rows, Space};
 use crate::codec::{Blob, decode, encode, encode_output};
 use crate::descriptor::State;
@@ -10,9 +11,6 @@ use crate::span::Span;
 use crate::store::{Order, ReadStore, Row, StoredRange, TrackedView, size_of_rows};
 use longboat::GroupId;
 use std::io;
-
-/// The size at which a page of a scan or the answers to a batch end.
-const PAGE_BYTES: usize = 1 << 20;
 
 pub(super) fn answer<M: RangeMachine>(space: &Space, group: GroupId, meter: &Meter, query: Query) -> io::Result<Reply> {
     let Some((view, range)) = TrackedView::of_range(&space.storage, &space.storage_reads, group)? else {
@@ -51,7 +49,7 @@ pub(super) fn answer<M: RangeMachine>(space: &Space, group: GroupId, meter: &Met
         }
         (Query::Scan { span, is_reverse, rows_max }, None) if Target::of(&span, is_reverse).is_in(&descriptor.span) => {
             meter.count_read(span.start());
-            encode_output(&page(store, &range, &span, is_reverse, rows_max as usize)?)
+            Ok(page(store, &range, &span, is_reverse, rows_max as usize)?)
         }
         (Query::Describe(_) | Query::Scan { .. }, None) => return not_owner(),
     };
@@ -107,27 +105,23 @@ fn weigh(rows: Vec<Row>, payload_bytes_max: usize) -> Weight {
     Weight { bytes, encoded_bytes: encode(&blobs(rows)).len() - encode(&blobs(Vec::new())).len(), payload_bytes_max }
 }
 
+/// Returns an encoded [`Page`](super::page::Page).
 fn page(
     store: &dyn ReadStore,
     range: &StoredRange,
     span: &Span,
     is_reverse: bool,
     rows_max: usize,
-) -> io::Result<Page> {
+) -> io::Result<Vec<u8>> {
     let (own, order) = (&range.descriptor.span, if is_reverse { Order::Descending } else { Order::Ascending });
     let mut rest = if is_reverse { Some(span.before(own.start())) } else { span.beyond(own) };
-    let (mut rows, mut bytes) = (Vec::new(), 0);
-    for row in range.prefix.scan(store, &span.intersection(own), order) {
-        let (key, value) = row?;
-        bytes += key.len() + value.len() + 2;
-        let is_last = rows.len() + 1 >= rows_max || bytes >= PAGE_BYTES;
-        if is_last {
-            rest = Some(if is_reverse { span.before(&key) } else { span.after(&key) });
+    let mut page = PageWriter::new(rows_max);
+    let _ = range.prefix.visit(store, &span.intersection(own), order, &mut |key, value| {
+        let flow = page.push(key, value);
+        if flow.is_break() {
+            rest = Some(if is_reverse { span.before(key) } else { span.after(key) });
         }
-        rows.push((Blob(key), Blob(value)));
-        if is_last {
-            break;
-        }
-    }
-    Ok(Page { rows, rest: rest.filter(|rest| !rest.is_empty()) })
+        flow
+    })?;
+    Ok(page.finish(rest.filter(|rest| !rest.is_empty())))
 }

@@ -1,6 +1,7 @@
 //! Measures a replica in short steps, and finds the boundary that is nearest to its middle.
 //!
-//! A replica is scanned again only after writes of an eighth to a half of its size, so scans cost a bounded share of them.
+//! While writes go on, a replica is scanned again only once it may have doubled, or passed the limit by an eighth. So scans
+//! cost a bounded share of the writes. Once those have paused, a smaller change is worth a scan too.
 //! A span deletion may change any size at no cost, so the scans that it causes are paced instead.
 
 use crate::machine::Space;
@@ -8,12 +9,15 @@ use crate::span::Span;
 use crate::store::{Order, Progress, Size, StoredRange};
 use longboat::GroupId;
 use std::io;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 /// The bytes that one step reads.
 const STEP_BYTES: u64 = 4 << 20;
 /// The boundaries that are considered within `split_bytes`.
 const SAMPLES: u64 = 32;
+/// Writes have paused if those during a postponement are at most this part of the range.
+const PAUSE_DIVISOR: u64 = 1_024;
 
 /// [`RangeMachine::partition`](crate::RangeMachine::partition).
 pub(super) type Partition = fn(&[u8]) -> &[u8];
@@ -23,18 +27,28 @@ pub(super) enum Measured {
     Gone,
     /// Too little was written for another scan.
     Unchanged { bytes: u64 },
+    /// It is worth a scan if [`Progress::written`] stays near `written`.
+    Postponed { bytes: u64, written: u64 },
     /// There is no middle in a range with one partition.
     Scanned { bytes: u64, generation: u64, middle: Option<Vec<u8>> },
+}
+
+/// What earlier measurements of a replica have left.
+#[derive(Clone, Copy)]
+pub(super) struct Earlier {
+    /// The generation in which a scan has found the range too large.
+    pub(super) oversized: Option<u64>,
+    /// It is in a pause, after a scan or a postponement.
+    pub(super) is_paced: bool,
+    /// [`Progress::written`] when the pause began that has just ended, if that was a postponement.
+    pub(super) postponed_at: Option<u64>,
 }
 
 pub(super) struct Measurement {
     space: Arc<Space>,
     group: GroupId,
     partition: Partition,
-    /// The generation in which a scan has found the range too large.
-    oversized: Option<u64>,
-    /// The last scan was too recent for a span deletion to cause another.
-    is_paced: bool,
+    earlier: Earlier,
     scan: Option<Scan>,
 }
 
@@ -50,14 +64,8 @@ struct Scan {
 }
 
 impl Measurement {
-    pub(super) fn new(
-        space: Arc<Space>,
-        group: GroupId,
-        partition: Partition,
-        oversized: Option<u64>,
-        is_paced: bool,
-    ) -> Self {
-        Self { space, group, partition, oversized, is_paced, scan: None }
+    pub(super) fn new(space: Arc<Space>, group: GroupId, partition: Partition, earlier: Earlier) -> Self {
+        Self { space, group, partition, earlier, scan: None }
     }
 
     /// Returns `None` if another step is needed. Blocks.
@@ -69,26 +77,24 @@ impl Measurement {
                 let view = storage.view();
                 let Some(range) = StoredRange::read(&*view, self.group)? else { return Ok(Some(Measured::Gone)) };
                 let written = Progress::read(&*view, self.group)?.written;
-                // A size that was stored before a restart, or came with a snapshot, lacks its middle.
-                let needs_middle =
-                    |size: &Size| size.bytes > split_bytes && self.oversized != Some(range.descriptor.generation);
-                let must_wait = |size: &Size| self.is_paced && written.wrapping_sub(size.written) >= split_bytes;
-                let is_current = |size: &Size| !is_outdated(*size, written, split_bytes) && !needs_middle(size);
-                if let Some(size) = range.size.filter(|size| is_current(size) || must_wait(size)) {
-                    return Ok(Some(Measured::Unchanged { bytes: size.bytes }));
+                if let Some(measured) = self.earlier.without_scan(&range, written, split_bytes) {
+                    return Ok(Some(measured));
                 }
                 let rest = range.descriptor.span.clone();
                 self.scan.insert(Scan { range, written, rest, bytes: 0, current: None, boundaries: Vec::new() })
             }
         };
-        let until = scan.bytes + STEP_BYTES;
-        for row in scan.range.prefix.scan(storage.latest(), &scan.rest, Order::Bulk) {
-            let (key, value) = row?;
-            scan.add((self.partition)(&key), (key.len() + value.len()) as u64, split_bytes.div_ceil(SAMPLES));
-            if scan.bytes >= until {
-                scan.rest = scan.rest.after(&key);
-                return Ok(None);
+        let (until, rest, prefix) = (scan.bytes + STEP_BYTES, scan.rest.clone(), scan.range.prefix);
+        let flow = prefix.visit(storage.latest(), &rest, Order::Bulk, &mut |key, value| {
+            scan.add((self.partition)(key), (key.len() + value.len()) as u64, split_bytes.div_ceil(SAMPLES));
+            if scan.bytes < until {
+                return ControlFlow::Continue(());
             }
+            scan.rest = rest.after(key);
+            ControlFlow::Break(())
+        })?;
+        if flow.is_break() {
+            return Ok(None);
         }
         let (bytes, written) = (scan.bytes, scan.written);
         if !storage.set_size(self.group, &scan.range, Size { bytes, written })? {
@@ -112,8 +118,26 @@ impl Scan {
     }
 }
 
-/// Whether the size may have changed by half, or have passed the limit.
-fn is_outdated(size: Size, written: u64, split_bytes: u64) -> bool {
-    let room = split_bytes.checked_sub(size.bytes).unwrap_or(u64::MAX);
-    written.wrapping_sub(size.written) > room.clamp(size.bytes / 8, size.bytes / 2)
+impl Earlier {
+    /// Returns `None` if the range needs a scan now.
+    fn without_scan(self, range: &StoredRange, written: u64, split_bytes: u64) -> Option<Measured> {
+        let Size { bytes, written: written_before } = range.size?;
+        let change = written.wrapping_sub(written_before);
+        if self.is_paced && change >= split_bytes {
+            return Some(Measured::Unchanged { bytes });
+        }
+        // A size that was stored before a restart, or came with a snapshot, lacks its middle.
+        if bytes > split_bytes && self.oversized != Some(range.descriptor.generation) {
+            return None;
+        }
+        let room = split_bytes.checked_sub(bytes).unwrap_or(u64::MAX);
+        if change <= room.clamp(bytes / 8, bytes / 2) {
+            return Some(Measured::Unchanged { bytes });
+        }
+        // From half of the limit on, the scan for the split is near.
+        let has_doubled = change > bytes && (bytes.saturating_add(change) <= split_bytes / 2 || bytes > split_bytes);
+        let is_urgent = has_doubled || change > room.saturating_add(split_bytes / 8);
+        let has_paused = self.postponed_at.is_some_and(|at| written.wrapping_sub(at) <= bytes / PAUSE_DIVISOR);
+        (!is_urgent && !has_paused).then_some(Measured::Postponed { bytes, written })
+    }
 }

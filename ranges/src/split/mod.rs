@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 use crate::machine::Space;
 use longboat::{Cluster, GroupId};
 use longboat_cluster::Node;
-use measure::{Measured, Measurement, Partition};
+use measure::{Earlier, Measured, Measurement, Partition};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -27,6 +27,8 @@ const SPLIT_PAUSE: Duration = Duration::from_secs(1);
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The rate at which span deletions have a range scanned again and again. Smaller ranges are not paced.
 const PACED_BYTES_PER_SECOND: u64 = 16 << 20;
+/// How long a scan that is not urgent waits to see whether writes go on.
+const POSTPONEMENT: Duration = Duration::from_secs(1);
 /// The most splits of one key space that a host has in progress.
 const SPLITS_MAX: usize = 8;
 
@@ -58,8 +60,10 @@ pub(crate) struct Splitter {
 struct State {
     oversized: BTreeMap<GroupId, Oversized>,
     splitting: BTreeSet<GroupId>,
-    /// The large replicas that were scanned a moment ago.
+    /// The large replicas that were scanned a moment ago, and those whose scan was postponed a moment ago.
     paced: BTreeSet<GroupId>,
+    /// See [`Earlier::postponed_at`].
+    postponed: BTreeMap<GroupId, u64>,
     /// The group after which the next pass begins, so that failing splits do not keep others waiting.
     turn: GroupId,
     is_polling: bool,
@@ -69,6 +73,14 @@ struct Oversized {
     generation: u64,
     /// Where to split it. A range with one partition has no such key.
     middle: Option<Vec<u8>>,
+}
+
+impl State {
+    fn earlier(&mut self, group: GroupId) -> Earlier {
+        let (oversized, is_paced) =
+            (self.oversized.get(&group).map(|range| range.generation), self.paced.contains(&group));
+        Earlier { oversized, is_paced, postponed_at: if is_paced { None } else { self.postponed.remove(&group) } }
+    }
 }
 
 impl Splitter {
@@ -113,6 +125,7 @@ impl Splitter {
                     // Its storage opens before it runs.
                     self.space.resized.add(group);
                 } else {
+                    self.state.lock().postponed.remove(&group);
                     // This forgets its size.
                     Cluster::new(Arc::clone(&self.node)).report_size(group, 0);
                 }
@@ -122,9 +135,8 @@ impl Splitter {
 
     /// Reports a replica's size to the planner, and nominates it if it is too large.
     async fn examine(self: &Arc<Self>, group: GroupId) {
-        let oversized = self.state.lock().oversized.get(&group).map(|range| range.generation);
-        let is_paced = self.state.lock().paced.contains(&group);
-        let mut measurement = Measurement::new(Arc::clone(&self.space), group, self.partition, oversized, is_paced);
+        let earlier = self.state.lock().earlier(group);
+        let mut measurement = Measurement::new(Arc::clone(&self.space), group, self.partition, earlier);
         let measured = loop {
             let step = self.node.on_pool(move || {
                 let step = catch_unwind(AssertUnwindSafe(|| measurement.step()));
@@ -139,7 +151,16 @@ impl Splitter {
                 Err(_) => return,
             }
         };
-        let (Measured::Unchanged { bytes } | Measured::Scanned { bytes, .. }) = measured else { return };
+        let bytes = match measured {
+            Measured::Gone => return,
+            Measured::Postponed { bytes, written } => {
+                if self.pace(group, POSTPONEMENT) {
+                    self.state.lock().postponed.insert(group, written);
+                }
+                bytes
+            }
+            Measured::Unchanged { bytes } | Measured::Scanned { bytes, .. } => bytes,
+        };
         Cluster::new(Arc::clone(&self.node)).report_size(group, bytes);
         if matches!(measured, Measured::Scanned { .. }) {
             if bytes <= self.space.limits.merged_bytes_max() {
@@ -158,10 +179,10 @@ impl Splitter {
         }
     }
 
-    /// Postpones the scans that span deletions cause.
-    fn pace(self: &Arc<Self>, group: GroupId, pause: Duration) {
+    /// Postpones the scans that are not urgent, and examines the replica afterwards. Returns whether this begins a pause.
+    fn pace(self: &Arc<Self>, group: GroupId, pause: Duration) -> bool {
         if pause.is_zero() || !self.state.lock().paced.insert(group) {
-            return;
+            return false;
         }
         let this = Arc::clone(self);
         self.node.spawn(async move {
@@ -169,6 +190,7 @@ impl Splitter {
             this.state.lock().paced.remove(&group);
             this.space.resized.add(group);
         });
+        true
     }
 
     /// Any replica may become the leader, so each tries until its range has split.

@@ -6,11 +6,13 @@
 //! needs the held batches in the store writes them itself, and gets the error.
 
 use super::buffer::{Buffer, BufferView};
-use super::{Batch, Order, ReadStore, Row, RowIter, Store, overlay};
+use super::overlay::{overlay, visit_overlaid};
+use super::{Batch, Order, ReadStore, Row, RowIter, Store, Visitor};
 use crate::span::Span;
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::io;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -85,6 +87,18 @@ impl HeldRows {
     fn scan<'a>(self, store: &'a dyn ReadStore, span: &Span, order: Order) -> RowIter<'a> {
         self.0.into_iter().flatten().fold(store.scan(span, order), |older, buffer| overlay(buffer, older, span, order))
     }
+
+    fn visit(
+        &self,
+        store: &dyn ReadStore,
+        span: &Span,
+        order: Order,
+        visitor: &mut Visitor<'_>,
+    ) -> io::Result<ControlFlow<()>> {
+        let [older, newer] = &self.0;
+        let stored = |visitor: &mut Visitor<'_>| store.visit(span, order, visitor);
+        visit_overlaid(newer, |visitor| visit_overlaid(older, stored, span, order, visitor), span, order, visitor)
+    }
 }
 
 impl<S: Store> Shared<S> {
@@ -149,6 +163,11 @@ impl<S: Store> ReadStore for Combined<S> {
     fn scan(&self, span: &Span, order: Order) -> RowIter<'_> {
         let held = self.shared.held.lock().rows();
         held.scan(&*self.shared.store, span, order)
+    }
+
+    fn visit(&self, span: &Span, order: Order, visitor: &mut Visitor<'_>) -> io::Result<ControlFlow<()>> {
+        let held = self.shared.held.lock().rows();
+        held.visit(&*self.shared.store, span, order, visitor)
     }
 }
 
@@ -231,6 +250,10 @@ impl ReadStore for View {
     fn scan(&self, span: &Span, order: Order) -> RowIter<'_> {
         self.held.clone().scan(&*self.store, span, order)
     }
+
+    fn visit(&self, span: &Span, order: Order, visitor: &mut Visitor<'_>) -> io::Result<ControlFlow<()>> {
+        self.held.visit(&*self.store, span, order, visitor)
+    }
 }
 
 #[cfg(test)]
@@ -242,6 +265,17 @@ mod tests {
 
     fn rows(store: &dyn ReadStore, span: &Span, order: Order) -> Vec<Row> {
         store.scan(span, order).collect::<io::Result<_>>().expect("reads do not fail")
+    }
+
+    /// The first `count` rows.
+    fn visited(store: &dyn ReadStore, span: &Span, order: Order, count: usize) -> Vec<Row> {
+        let mut rows = Vec::new();
+        let flow = store.visit(span, order, &mut |key, value| {
+            rows.push((key.to_vec(), value.to_vec()));
+            if rows.len() == count { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+        assert_eq!(flow.expect("reads do not fail").is_break(), rows.len() == count);
+        rows
     }
 
     fn all(store: &dyn ReadStore) -> Vec<Row> {
@@ -306,6 +340,8 @@ mod tests {
                 assert!(store.get(&key).ok() == model.get(&key).ok());
                 for order in [Order::Ascending, Order::Descending] {
                     assert!(rows(store, &span, order) == rows(&model, &span, order));
+                    let count = rng.usize(1..12);
+                    assert!(visited(store, &span, order, count) == visited(&model, &span, order, count));
                 }
             }
         }

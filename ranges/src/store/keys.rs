@@ -1,10 +1,11 @@
 //! The keys of a host's store. Their first byte names a table. See `docs/internals/ranges.md`.
 
-use super::{Order, ReadStore, RowIter};
+use super::{Order, ReadStore, RowIter, Visitor};
 use crate::span::{Key, Span};
 use longboat::{GroupId, Index};
 use serde::{Deserialize, Serialize};
 use std::io;
+use std::ops::ControlFlow;
 
 pub(super) const OWNER: [u8; 1] = [0];
 const RANGE: u8 = 1;
@@ -89,5 +90,16 @@ impl Prefix {
             key.drain(..HEAD_BYTES);
             Ok((key, value))
         }))
+    }
+
+    /// Like [`Prefix::scan`]. See [`ReadStore::visit`].
+    pub(crate) fn visit(
+        self,
+        store: &dyn ReadStore,
+        span: &Span,
+        order: Order,
+        visitor: &mut Visitor<'_>,
+    ) -> io::Result<ControlFlow<()>> {
+        store.visit(&self.span(span), order, &mut |key, value| visitor(&key[HEAD_BYTES..], value))
     }
 }

@@ -40,6 +40,7 @@ pub(crate) use tracked::TrackedView;
 use crate::span::Span;
 use std::collections::VecDeque;
 use std::io;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 /// A key and its value.
@@ -52,6 +53,9 @@ pub(crate) fn size_of_rows(rows: &[Row]) -> u64 {
 
 /// The rows of a scan. An error is the last item.
 pub(crate) type RowIter<'a> = Box<dyn Iterator<Item = io::Result<Row>> + 'a>;
+
+/// Gets the key and value of each row of a scan, until it breaks.
+pub(crate) type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Order {
@@ -66,6 +70,17 @@ pub(crate) trait ReadStore: Send + Sync {
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>>;
 
     fn scan(&self, span: &Span, order: Order) -> RowIter<'_>;
+
+    /// Like [`ReadStore::scan`], but a store need not copy the rows.
+    fn visit(&self, span: &Span, order: Order, visitor: &mut Visitor<'_>) -> io::Result<ControlFlow<()>> {
+        for row in self.scan(span, order) {
+            let (key, value) = row?;
+            if visitor(&key, &value).is_break() {
+                return Ok(ControlFlow::Break(()));
+            }
+        }
+        Ok(ControlFlow::Continue(()))
+    }
 }
 
 /// An ordered store. After a crash it has all synced batches, and a prefix of the others.

@@ -1,7 +1,9 @@
 //! Merges rows that are not stored yet into a scan.
 
-use super::{Order, Row, RowIter};
+use super::{Order, Row, RowIter, Visitor};
 use crate::span::Span;
+use std::io;
+use std::ops::ControlFlow;
 
 /// A key and its new value. `None` is a deletion.
 pub(crate) type Written = (Vec<u8>, Option<Vec<u8>>);
@@ -10,6 +12,12 @@ pub(crate) type Written = (Vec<u8>, Option<Vec<u8>>);
 pub(crate) trait Overlay {
     /// The row that a scan of `span` meets first.
     fn first(&self, span: &Span, order: Order) -> Option<Written>;
+}
+
+impl<T: Overlay> Overlay for Option<T> {
+    fn first(&self, span: &Span, order: Order) -> Option<Written> {
+        self.as_ref()?.first(span, order)
+    }
 }
 
 /// Changes the `stored` rows of a scan of `span` by `writes`.
@@ -37,4 +45,31 @@ pub(crate) fn overlay<'a>(writes: impl Overlay + 'a, stored: RowIter<'a>, span: 
             }
         }
     }))
+}
+
+/// Like [`overlay`], for a visit. `stored` visits the stored rows of `span`.
+pub(super) fn visit_overlaid(
+    writes: &impl Overlay,
+    stored: impl FnOnce(&mut Visitor<'_>) -> io::Result<ControlFlow<()>>,
+    span: &Span,
+    order: Order,
+    visitor: &mut Visitor<'_>,
+) -> io::Result<ControlFlow<()>> {
+    let (mut next, is_descending) = (writes.first(span, order), order == Order::Descending);
+    // Visits the writes up to a stored row, and then the row unless they hide it. `None` is the end.
+    let mut visit_through = |row: Option<(&[u8], &[u8])>| {
+        let is_due =
+            move |key: &[u8]| row.is_none_or(|(other, _)| if is_descending { key >= other } else { key <= other });
+        let mut row = row;
+        while let Some((key, value)) = next.take_if(|(key, _)| is_due(key)) {
+            row = row.filter(|(other, _)| *other != key);
+            if let Some(value) = value {
+                visitor(&key, &value)?;
+            }
+            next = writes.first(&if is_descending { span.before(&key) } else { span.after(&key) }, order);
+        }
+        row.map_or(ControlFlow::Continue(()), |(key, value)| visitor(key, value))
+    };
+    let flow = stored(&mut |key, value| visit_through(Some((key, value))))?;
+    Ok(if flow.is_break() { flow } else { visit_through(None) })
 }

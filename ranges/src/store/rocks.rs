@@ -10,13 +10,14 @@ use super::file_sizes::FileSizes;
 use super::rocks_scan::Scan;
 use super::tuning::Tuning;
 use super::wal::Wal;
-use super::{Batch, Garbage, Mutation, Order, ReadStore, Row, RowIter, Store, compaction, damage, stats};
+use super::{Batch, Garbage, Mutation, Order, ReadStore, Row, RowIter, Store, Visitor, compaction, damage, stats};
 use crate::span::Span;
 use longboat_engine::state::store_writes::StoreWrites;
 use parking_lot::{Mutex, MutexGuard};
 use rocksdb::{DBWithThreadMode, IngestExternalFileOptions, Options, ReadOptions, SingleThreaded};
 use rocksdb::{SnapshotWithThreadMode, SstFileWriter, WriteBatch};
 use std::collections::VecDeque;
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -118,6 +119,19 @@ impl Rocks {
         }
         Box::new(Scan::new(&self.db, &self.garbage, options, span, order))
     }
+
+    fn visit_rows(
+        &self,
+        options: ReadOptions,
+        span: &Span,
+        order: Order,
+        visitor: &mut Visitor<'_>,
+    ) -> io::Result<ControlFlow<()>> {
+        if span.is_empty() {
+            return Ok(ControlFlow::Continue(()));
+        }
+        Scan::new(&self.db, &self.garbage, options, span, order).visit(visitor)
+    }
 }
 
 impl Drop for Rocks {
@@ -137,6 +151,18 @@ impl ReadStore for Rocks {
     fn scan(&self, span: &Span, order: Order) -> RowIter<'_> {
         self.rows(ReadOptions::default(), span, order)
     }
+
+    fn visit(&self, span: &Span, order: Order, visitor: &mut Visitor<'_>) -> io::Result<ControlFlow<()>> {
+        self.visit_rows(ReadOptions::default(), span, order, visitor)
+    }
+}
+
+impl View {
+    fn options(&self) -> ReadOptions {
+        let mut options = ReadOptions::default();
+        options.set_snapshot(self.borrow_dependent());
+        options
+    }
 }
 
 impl ReadStore for View {
@@ -145,9 +171,11 @@ impl ReadStore for View {
     }
 
     fn scan(&self, span: &Span, order: Order) -> RowIter<'_> {
-        let mut options = ReadOptions::default();
-        options.set_snapshot(self.borrow_dependent());
-        self.borrow_owner().rows(options, span, order)
+        self.borrow_owner().rows(self.options(), span, order)
+    }
+
+    fn visit(&self, span: &Span, order: Order, visitor: &mut Visitor<'_>) -> io::Result<ControlFlow<()>> {
+        self.borrow_owner().visit_rows(self.options(), span, order, visitor)
     }
 }
 

@@ -1,10 +1,11 @@
 //! Scans of RocksDB. They report the deleted rows that slow them down, as at the head of a queue.
 
 use super::rocks::Db;
-use super::{Garbage, Order, Row, damage};
+use super::{Garbage, Order, Row, Visitor, damage};
 use crate::span::Span;
 use rocksdb::{DBRawIteratorWithThreadMode, PerfContext, PerfMetric, ReadOptions};
 use std::io;
+use std::ops::ControlFlow;
 
 /// The consecutive deleted rows that are worth a compaction. Stepping over them takes about a millisecond.
 pub(super) const SKIPPED_ROWS_MAX: u64 = 4096;
@@ -12,8 +13,8 @@ pub(super) const SKIPPED_ROWS_MAX: u64 = 4096;
 pub(super) struct Scan<'a> {
     db: &'a Db,
     garbage: &'a Garbage,
-    /// `None` after the last item.
-    cursor: Option<DBRawIteratorWithThreadMode<'a, Db>>,
+    cursor: DBRawIteratorWithThreadMode<'a, Db>,
+    has_ended: bool,
     counters: PerfContext,
     span: Span,
     is_descending: bool,
@@ -29,12 +30,48 @@ impl<'a> Scan<'a> {
         Self {
             db,
             garbage,
-            cursor: Some(db.raw_iterator_opt(options)),
+            cursor: db.raw_iterator_opt(options),
+            has_ended: false,
             counters: PerfContext::default(),
             span: span.clone(),
             is_descending: order == Order::Descending,
             last_key: None,
         }
+    }
+
+    pub(super) fn visit(mut self, visitor: &mut Visitor<'_>) -> io::Result<ControlFlow<()>> {
+        while let Some((key, value)) = self.advance()? {
+            if visitor(key, value).is_break() {
+                return Ok(ControlFlow::Break(()));
+            }
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    fn advance(&mut self) -> io::Result<Option<(&[u8], &[u8])>> {
+        if self.has_ended {
+            return Ok(None);
+        }
+        let before = self.counters.metric(PerfMetric::InternalDeleteSkippedCount);
+        match (&self.last_key, self.is_descending) {
+            (None, false) => self.cursor.seek_to_first(),
+            (None, true) => self.cursor.seek_to_last(),
+            (Some(_), false) => self.cursor.next(),
+            (Some(_), true) => self.cursor.prev(),
+        }
+        let skipped = self.counters.metric(PerfMetric::InternalDeleteSkippedCount).wrapping_sub(before);
+        let row = self.cursor.item();
+        if skipped > SKIPPED_ROWS_MAX {
+            self.garbage.add_skipped(self.gap(row.map(|(key, _)| key)), skipped);
+        }
+        match row {
+            Some((key, _)) => key.clone_into(self.last_key.get_or_insert_default()),
+            None => {
+                self.has_ended = true;
+                self.cursor.status().map_err(|error| damage::noted(self.db.path(), error))?;
+            }
+        }
+        Ok(row)
     }
 
     /// The keys between the last row and the `next` one.
@@ -50,24 +87,6 @@ impl Iterator for Scan<'_> {
     type Item = io::Result<Row>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let cursor = self.cursor.as_mut()?;
-        let before = self.counters.metric(PerfMetric::InternalDeleteSkippedCount);
-        match (&self.last_key, self.is_descending) {
-            (None, false) => cursor.seek_to_first(),
-            (None, true) => cursor.seek_to_last(),
-            (Some(_), false) => cursor.next(),
-            (Some(_), true) => cursor.prev(),
-        }
-        let skipped = self.counters.metric(PerfMetric::InternalDeleteSkippedCount).wrapping_sub(before);
-        let row = cursor.item().map(|(key, value)| (key.to_vec(), value.to_vec()));
-        if skipped > SKIPPED_ROWS_MAX {
-            self.garbage.add_skipped(self.gap(row.as_ref().map(|(key, _)| &key[..])), skipped);
-        }
-        let Some(row) = row else {
-            let error = self.cursor.take()?.status().err()?;
-            return Some(Err(damage::noted(self.db.path(), error)));
-        };
-        self.last_key.get_or_insert_default().clone_from(&row.0);
-        Some(Ok(row))
+        self.advance().map(|row| row.map(|(key, value)| (key.to_vec(), value.to_vec()))).transpose()
     }
 }

@@ -1,10 +1,11 @@
 //! A view that reports each read to the host, so that clients leave a replica whose disk hangs.
 
-use super::{Order, ReadStore, RowIter, Storage, StoredRange};
+use super::{Order, ReadStore, RowIter, Storage, StoredRange, Visitor};
 use crate::span::Span;
 use longboat::GroupId;
 use longboat_engine::state::storage_reads::StorageReads;
 use std::io;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 pub(crate) struct TrackedView<'a> {
@@ -35,6 +36,12 @@ impl ReadStore for TrackedView<'_> {
     fn scan(&self, span: &Span, order: Order) -> RowIter<'_> {
         let mut rows = self.reads.track(self.group, || self.view.scan(span, order));
         Box::new(std::iter::from_fn(move || self.reads.track(self.group, || rows.next())))
+    }
+
+    fn visit(&self, span: &Span, order: Order, visitor: &mut Visitor<'_>) -> io::Result<ControlFlow<()>> {
+        // Each row counts as a finished read, so a slow disk is not taken for a hung one.
+        let mut counted = |key: &[u8], value: &[u8]| self.reads.track(self.group, || visitor(key, value));
+        self.reads.track(self.group, || self.view.visit(span, order, &mut counted))
     }
 }
 

@@ -9,6 +9,11 @@ use std::ops::RangeInclusive;
 /// Pinned, so that a program can go back to any supported version of RocksDB.
 const TABLE_FORMAT: i32 = 6;
 const FILTER_BITS_PER_KEY: f64 = 10.0;
+/// The part of a memtable that its Bloom filter takes: ten bits for each row of 64 bytes.
+const MEMTABLE_FILTER_RATIO: f64 = 0.02;
+/// Scans and compactions pay for each block, so larger is faster. But a large row begins a new block only once the previous
+/// one has a hundredth of this size, which a row of 100 bytes must reach.
+const BLOCK_BYTES: usize = 12 << 10;
 const OPEN_FILES_MAX: i32 = 4096;
 /// The store takes this part of the process's memory limit: two thirds for its cache, and the rest for two memtables.
 const MEMORY_DIVISOR: u64 = 4;
@@ -50,6 +55,8 @@ impl Tuning {
         options.set_max_background_jobs(background_jobs());
         options.set_write_buffer_size(self.memtable_bytes() as usize);
         options.set_max_compaction_bytes(FILE_BYTES_MAX * COMPACTION_FILES);
+        options.set_memtable_whole_key_filtering(true);
+        options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);
         // Both files grow with every flush and compaction, by default without a limit and to a gigabyte.
         options.set_keep_log_file_num(4);
         options.set_max_log_file_size(1 << 20);
@@ -73,6 +80,7 @@ impl Tuning {
     fn table_options(&self) -> BlockBasedOptions {
         let mut blocks = BlockBasedOptions::default();
         blocks.set_format_version(TABLE_FORMAT);
+        blocks.set_block_size(BLOCK_BYTES);
         blocks.set_block_cache(&Cache::new_lru_cache(self.cache_bytes));
         blocks.set_bloom_filter(FILTER_BITS_PER_KEY, false);
         // Indexes and filters grow with the data, so the cache holds them, in parts of about a block.
