@@ -1,7 +1,7 @@
 //! The client's retry policy, which never applies a command twice. It uses no clock and does no I/O.
 //!
 //! A command that may have been applied is retried only in a session, with the same sequence number. See
-//! `docs/guide/sessions.md`.
+//! `longboat::sessions`.
 
 mod serde_impls;
 

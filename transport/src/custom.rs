@@ -1,4 +1,4 @@
-//! Runs a host over a transport of the application's own. See `docs/reference/own-transport.md`.
+//! Runs a host over a transport of the application's own. See `NodeHostBuilder::transport`.
 //!
 //! The application moves opaque frames. All that safety depends on is in their [`envelope`] and is checked here.
 //!

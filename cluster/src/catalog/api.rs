@@ -39,6 +39,8 @@ impl Cluster {
     ///
     /// Several callers can hold it at once. `holder` has 1 to 256 bytes, and tells a waiting backup what it waits for.
     /// Resolves to [`Locked`](crate::ClusterError::Locked) if a backup outlasts `timeout`.
+    ///
+    /// Releasing the lock fails if it has expired meanwhile.
     pub fn exclude_backups(&self, holder: &str, timeout: Duration) -> PendingCluster<CatalogLock> {
         let holder = holder.to_owned();
         self.with_catalog(

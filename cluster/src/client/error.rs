@@ -25,6 +25,9 @@ pub struct ClientError {
 #[non_exhaustive]
 pub enum ClientErrorKind {
     /// The group was deleted, or every known host has answered that it has no replica of it.
+    ///
+    /// Unless a deletion is on record, the request times out instead while a host is down, a replica is stopped, or the
+    /// client's host has reached no seed and is no seed itself. A catalog, if there is one, must confirm a deletion.
     UnknownGroup,
     /// The group runs another type of state machine than the client's.
     WrongMachine,

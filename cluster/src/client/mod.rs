@@ -54,6 +54,57 @@ impl<S: Machine<Output: Codec, Query: Codec, Answer: Codec>> RemoteMachine for S
 /// from any thread, and share their routes and sessions. A client does not keep its host open.
 ///
 /// Requests that are in flight together have no order, except within a batch.
+///
+/// # Routing
+///
+/// A request goes to the local replica if that replica can serve it, and otherwise to the leader's host, in one round
+/// trip once the route is cached.
+///
+/// Stop the old replicas of a group before you import it. They serve clients until a host of the new epoch reaches
+/// them.
+///
+/// # Slow requests
+///
+/// A request is repeated only on evidence, so a slow query runs once, and a large reply crosses a slow link once. The
+/// range store and change streams follow the same rules.
+///
+/// | Situation | The client |
+/// | --- | --- |
+/// | The query is running, the leader is replicating the command, or the request or its reply is in transit | Waits, until the call's timeout |
+/// | The host refuses the request, or the connection breaks | Retries at once |
+/// | The host is paused, cut off or stalled, or a frame was lost | Tries another host after about a second |
+/// | The leader has not heard from a quorum for an election timeout | Tries another host |
+/// | The query waits for a hung disk | Tries another host: after about a second in the range store, and with your own `DiskMachine` once the log's disk has stalled too. If only that machine's own volume hangs, this one call times out |
+/// | The query has not started after a second, for example behind a slow query | Tries another replica, and waits twice as long there. The first replica never starts it |
+/// | A command in a session has waited for a second at a follower, or at a stalled state machine | Sends it again. The session applies it once |
+///
+/// A query on a disk that is slow but answers counts as running. One that is still running at the timeout is not
+/// interrupted. A replica counts the timeout from the request's arrival, so a query that was long in transit can start
+/// after its caller has timed out.
+///
+/// A long query of a range, a `ConcurrentMachine` or a `DiskMachine` delays no command, and only the queries that
+/// arrived together with it. Each apply worker allows 16 such queries at a time. Health reports one as a stalled state
+/// machine after 60 times `apply_stall_ms`, which is a minute by default.
+///
+/// A further long query, and any query of a `StateMachine`, makes its group wait. Health reports it after
+/// `apply_stall_ms`, so raise that setting above the longest of them.
+///
+/// # Sessions
+///
+/// All clients of a type on one host share a pool of sessions per group. The pool grows on demand, and replaces evicted
+/// sessions. Sessions are not closed with the host, but evicted later. Keep `sessions_max` above 16 times the number of
+/// hosts with clients.
+///
+/// # Limits
+///
+/// | Item | Limit | Beyond it |
+/// | --- | --- | --- |
+/// | Type name | 64 bytes | `ConfigError` |
+/// | Request, or remote reply | 65,536 items and about 16 MiB | `TooLarge` |
+/// | Commands in sessions, per host and group | 1,024 in flight | They back off and wait |
+/// | Calls per peer | 16,384 and 64 MiB in flight | They back off and wait |
+/// | Replies that a full link has not taken, per peer | Twice `log_memory_bytes_max`, or 256 MiB if that is more | The reply is logged and counts as lost, so a command without a session may have been applied |
+/// | Cached routes, per type | 262,144 | Idle routes and their sessions are dropped |
 pub struct Client<S> {
     router: Arc<Router>,
     uses_sessions: bool,

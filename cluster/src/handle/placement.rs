@@ -21,6 +21,12 @@ impl Cluster {
     /// hide a group with this ID: see [`NewGroup::unreachable_hosts_max`].
     ///
     /// If the cluster has a [catalog](Self::init), that decides the ID and finishes an interrupted creation.
+    ///
+    /// If a factory or a host fails during the creation, repeat the call or delete the group. With a catalog, a group
+    /// that loses its disks before the creation has finished is reported as missing, and not created again.
+    ///
+    /// Concurrent calls with the same arguments all succeed. If they name different hosts, at most one succeeds and the
+    /// others return `GroupExists`. Without a catalog, all of them may fail and leave replicas behind.
     pub fn create_group(&self, group: NewGroup, timeout: Duration) -> PendingPlacement<GroupLocation> {
         self.node.placement().create_group(group, timeout)
     }
@@ -37,6 +43,16 @@ impl Cluster {
     ///
     /// Repeating the call on any host resumes the move, or reports that it is complete. The move of a voter or witness
     /// also completes without a caller. If `to` cannot run a new non-voting or catching-up member, that is removed again.
+    ///
+    /// The old replica's data is deleted once the other members have stored its removal. If its host is down, the
+    /// result has `data_left`, and the host deletes the data when it returns.
+    ///
+    /// A group runs one move of a voter at a time. If the target loses its disk before the new member votes, the move
+    /// starts over with another replica ID.
+    ///
+    /// The move of a non-voting member is not recorded, so an interruption can leave both members until you repeat the
+    /// call. If `to` already has the group's newest member, and that member is non-voting too, the call assumes that it
+    /// resumes such a move, and removes `old`.
     pub fn move_replica(
         &self,
         group: GroupId,
@@ -53,6 +69,8 @@ impl Cluster {
     /// Use it once a host runs again on an empty data directory, or after `NodeHost::remove_data`. The new
     /// member is recorded with the store ID that the host itself reports. If the member is intact, nothing changes.
     /// It fails if the host keeps a replica that may have the only copy of some writes: see [`repair`](Self::repair).
+    ///
+    /// The other members must be a quorum.
     pub fn repair_replica(&self, group: GroupId, host: HostId, timeout: Duration) -> PendingPlacement<ReplicaChange> {
         self.node.placement().repair_replica(group, host, timeout)
     }
@@ -75,6 +93,8 @@ impl Cluster {
     ///
     /// Removing the new member of a move cancels that move. For a replica that was removed earlier, this only deletes
     /// its data. See [`move_replica`](Self::move_replica) for `after`.
+    ///
+    /// The leader is not removed until another voter has the state.
     pub fn remove_replica(
         &self,
         group: GroupId,
@@ -92,6 +112,19 @@ impl Cluster {
     /// requests until they are reachable again, and then delete their replicas. Repeating the call is harmless.
     ///
     /// A range is deleted with any keys that it has taken over since you saw it, so prefer [`delete_range`](Self::delete_range).
+    ///
+    /// | Result | Meaning |
+    /// | --- | --- |
+    /// | `Ok` | Every member's replica and storage is deleted, except on retired hosts. No request that starts later succeeds. |
+    /// | `Incomplete(hosts)` | The deletion is recorded and will finish, but these hosts may still have members. **A quorum of them keeps acknowledging writes, which are deleted with the group.** |
+    /// | `Unreachable` | No answering host has the group, and nothing has changed. |
+    /// | `NoFactory`, `Failed` | That host cannot delete its replica. **The deletion may have begun.** Fix the host or remove the replica's data there, and repeat the call. |
+    ///
+    /// The hosts repeat an incomplete deletion until the missing ones are reachable or retired. Repeat the call to
+    /// learn when that is done.
+    ///
+    /// A replica that is in a split or a membership change gets up to 10 seconds to finish it. The child of a split
+    /// outlives its parent, unless no replica of the parent has created it by then.
     pub fn delete_group(&self, group: GroupId, timeout: Duration) -> PendingPlacement<()> {
         self.node.placement().delete_group(group, timeout)
     }

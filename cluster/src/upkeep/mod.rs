@@ -67,6 +67,10 @@ impl Cluster {
     }
 
     /// Returns 1 to 65,536 group IDs that no recorded group has had, and that no other call returns.
+    ///
+    /// Do not rely on IDs rising. After a restore, a recovery or a rebuild, the catalog may have forgotten IDs that it
+    /// had allocated, so it continues at a random ID between 2^32 and 2^48. A catalog that `init` creates after the
+    /// restore of a host's backup knows only the groups that exist.
     pub fn allocate_group_ids(&self, count: usize, timeout: Duration) -> PendingCluster<Vec<GroupId>> {
         self.with_catalog(timeout, move |catalog, left| async move { catalog.allocate_ids(count, left).await })
     }

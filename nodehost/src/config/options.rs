@@ -312,6 +312,10 @@ impl RocksDbOptions {
 pub struct LeadershipOptions {
     /// Whether this host exchanges leaders with the other hosts that set this, until they lead about equally many groups.
     /// Groups with a [preferred leader](crate::GroupConfig::preferred_leader) are counted but not moved. Default: `false`.
+    ///
+    /// In each round, a host gives some of its leaders to every fit peer that leads fewer groups. Balancing moves
+    /// neither replicas nor the catalog's leader, and may undo a `transfer_leader`. A group does not quiesce while the
+    /// host of its preferred leader drains.
     pub balance: bool,
     /// The cooldown between two rounds of balancing. Each pause is random, up to twice this.
     /// Default: 1,000 ms. Range: 100 to 3,600,000 ms.

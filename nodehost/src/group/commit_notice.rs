@@ -26,6 +26,9 @@ impl<S: Machine> Group<S> {
     /// A committed command is durable on a quorum, and every linearizable read that starts afterwards sees it. `timeout`
     /// covers both results.
     ///
+    /// If `committed` succeeds, do not retry, even if `applied` then fails. `committed` waits for the state machine
+    /// only if that lags so far that the entry has left the log cache.
+    ///
     /// # Examples
     /// ```
     /// # use longboat::*;

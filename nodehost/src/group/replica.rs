@@ -88,6 +88,9 @@ impl Replica {
 
     /// Resolves to the applied index once it has reached `index`, which may be beyond the current end of the log.
     ///
+    /// A follower learns of a commit up to 2 ms late, or 50 ms when many groups are busy, unless its own `read` or
+    /// `propose` waits for it. That delays `wait_applied`, `stale_read` and change streams there.
+    ///
     /// # Errors
     /// See [`Group::read`](crate::Group::read).
     pub fn wait_applied(&self, index: Index, timeout: Duration) -> Result<Pending<Index>, RequestError> {
@@ -158,6 +161,25 @@ impl Replica {
     /// The target has one election timeout to take over, during which proposals at the leader wait. Resolves when the
     /// target is the leader, or immediately if it already is.
     ///
+    /// Draining, balancing and `preferred_leader` use the same steps:
+    ///
+    /// 1. The leader checks that the target's state machine is at most 40 ms behind its own. It keeps accepting
+    ///    proposals meanwhile. If the target stays behind for an election timeout, `transfer_leader` fails with
+    ///    `TooFarBehind`.
+    /// 2. The leader holds new proposals, completes the target's log and tells it to campaign.
+    /// 3. The held proposals, and those that other replicas had forwarded, go to the new leader in their original
+    ///    order. Reads are repeated.
+    ///
+    /// A forwarded proposal is repeated only when the log proves that the old leader did not append it, so it is
+    /// applied at most once. This also holds after a leader crashes. Requests can still fail, without having been
+    /// applied, in these cases:
+    ///
+    /// | Request | Error |
+    /// | --- | --- |
+    /// | It has `forward: false` or an `expected_term` | `NotLeader`, `TermChanged` or `Dropped` |
+    /// | Its replica has more than 16 MiB of forwarded proposals in flight, or 32 KiB while the host is over its memory limit | `Dropped` |
+    /// | The leader already holds 16 MiB of forwarded proposals for the group | `Busy` |
+    ///
     /// # Errors
     /// Returns [`RequestError::Busy`] if too many admin requests are queued. Also fails if the replica is not accepting
     /// requests. Resolves to [`RequestError::TransferFailed`] if the target is not a voter, is a witness, lags too far
@@ -210,6 +232,10 @@ impl Replica {
     /// The host of a new or future voter must be a [peer](crate::NodeHost::set_peer_address) of this host and of the
     /// leader's. No host may get a second member of the group, unless the first is fenced or is being replaced.
     ///
+    /// A new voter counts towards the quorum at once, so prefer `ConfigChange::add_and_promote`, which lets it catch up
+    /// first. The new member's host need not be running. A member on a host that has lost its data directory cannot be
+    /// promoted: remove that member.
+    ///
     /// # Errors
     /// Returns [`RequestError::Busy`] if too many admin requests are queued. Also fails if the replica is not accepting
     /// requests. Resolves to [`RequestError::ConfigRefused`] if the leader rejects the change.
@@ -246,6 +272,11 @@ impl Replica {
 
     /// Adds a witness. Start it on `host` with [`NodeHost::start_witness`](crate::NodeHost::start_witness).
     ///
+    /// In a group of two voters and a witness, the witness gets an entry only once both voters have it. So the group
+    /// fails over as one with three voters does, and writes at the speed of the second voter. If that voter is down, or
+    /// stores nothing for an election timeout, the leader commits with the witness alone and reports `single_copy`. If
+    /// the leader then fails before the voter has caught up, the group is unavailable until the leader returns.
+    ///
     /// # Errors
     /// See [`Replica::change_membership`].
     pub fn add_witness(
@@ -270,6 +301,20 @@ impl Replica {
     }
 
     /// Removes a member permanently. The removed replica is notified and stops.
+    ///
+    /// It resolves when the change takes effect locally, which can be before the other members have stored its commit.
+    /// The removed replica keeps running until a leader that has the state confirms the removal. **Do not stop it while
+    /// its group has no leader:** it may have the only copy of the state, and then leads until it has sent the voters a
+    /// snapshot.
+    ///
+    /// After the confirmation the replica stops. A managed one then deletes its data; for any other, call
+    /// `remove_data`. To retire a host, decommission it, or replace all its replicas and call `remove_peer` on the
+    /// others.
+    ///
+    /// A command that reaches the leader after the removal is not applied. An earlier one gets its result, unless the
+    /// leaving replica misses its last entries, as after a change of leader, or its state machine is more than 20 s
+    /// behind. The command then fails with `Removed`, and may have been applied. A `Client` avoids this by sending
+    /// commands to the leader while the local follower is being replaced.
     ///
     /// # Errors
     /// See [`Replica::change_membership`].

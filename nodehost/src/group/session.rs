@@ -1,4 +1,4 @@
-//! Client sessions, which deduplicate retried commands. See `docs/guide/sessions.md`.
+//! Client sessions, which deduplicate retried commands. See the `sessions` module.
 
 use crate::group::Group;
 use longboat_engine::Operation;

@@ -107,6 +107,9 @@ impl NodeHostBuilder {
     /// paused virtual machine can. After a failure, a new leader waits for `duration` before it serves any request.
     ///
     /// `covers` is called when a replica starts, and must not block. Leases begin once the upgrade is finalized.
+    ///
+    /// A follower still asks its leader, a leader transfer does not wait for `duration`, and the catalog takes no
+    /// leases. It is safe to add or remove the setting in an existing cluster.
     pub fn read_leases(self, duration: Duration, covers: impl Fn(GroupId) -> bool + Send + Sync + 'static) -> Self {
         let nanos = longboat_engine::calls::nanos(duration);
         Self { leases: Some(LeasePolicy { nanos, covers: Arc::new(covers) }), ..self }
@@ -117,6 +120,13 @@ impl NodeHostBuilder {
     /// RocksDB does not use it, and creates `kv` in the data directory on the operating system's file system unless a
     /// [`log_backend`](Self::log_backend) is set. Paths outside the two directories, such as those of exports, backups and
     /// TLS files, also bypass it.
+    ///
+    /// The journal overwrites files in place, so a layer that encrypts or compresses blocks must replace each block
+    /// atomically. If a write or a sync of the journal fails, the host stops serving until it is reopened.
+    /// `OsFileSystem` is a base for wrappers. Unlike the default, it does not use direct I/O.
+    ///
+    /// `nodehost/tests/hosts/own_storage/memory_fs.rs` in the repository is a complete file system in memory that
+    /// simulates a power loss.
     pub fn file_system(mut self, file_system: Arc<dyn FileSystem>) -> Self {
         self.storage.file_system = Some(file_system);
         self
@@ -127,6 +137,57 @@ impl NodeHostBuilder {
     /// A new host needs an empty back end, and must be opened with the same data from then on. Otherwise `open` fails
     /// with [`StoreError::StorageMismatch`](crate::StoreError::StorageMismatch). The back end's own files belong outside
     /// the data directory, or in its subdirectory `backend`.
+    ///
+    /// Segments with much live data stay on the file system, and the back end gets references to them.
+    ///
+    /// # Examples
+    ///
+    /// This back end keeps nothing across processes, so it suits only tests.
+    /// `nodehost/tests/hosts/own_storage/image_backend.rs` in the repository adds a durable `flush`.
+    ///
+    /// ```
+    /// use longboat::{HostId, LogBackend, NodeHost, NodeHostConfig};
+    /// use std::collections::BTreeMap;
+    /// use std::sync::{Arc, Mutex};
+    /// use std::{io, time::Duration};
+    ///
+    /// #[derive(Default)]
+    /// struct Volatile(Mutex<BTreeMap<Vec<u8>, Vec<u8>>>);
+    ///
+    /// impl LogBackend for Volatile {
+    ///     fn write(&self, batch: &[(&[u8], Option<&[u8]>)]) -> io::Result<()> {
+    ///         let mut rows = self.0.lock().expect("not poisoned");
+    ///         for &(key, value) in batch {
+    ///             match value {
+    ///                 Some(value) => rows.insert(key.to_vec(), value.to_vec()),
+    ///                 None => rows.remove(key),
+    ///             };
+    ///         }
+    ///         Ok(())
+    ///     }
+    ///
+    ///     fn flush(&self) -> io::Result<()> {
+    ///         Ok(())
+    ///     }
+    ///
+    ///     fn floor(&self, key: &[u8]) -> io::Result<Option<(Vec<u8>, Vec<u8>)>> {
+    ///         let rows = self.0.lock().expect("not poisoned");
+    ///         Ok(rows.range(..=key.to_vec()).next_back().map(|(key, value)| (key.clone(), value.clone())))
+    ///     }
+    ///
+    ///     fn scan(&self, from: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> io::Result<()> {
+    ///         self.0.lock().expect("not poisoned").range(from.to_vec()..).all(|(key, value)| visit(key, value));
+    ///         Ok(())
+    ///     }
+    /// }
+    ///
+    /// fn main() -> Result<(), Box<dyn std::error::Error>> {
+    ///     let directory = tempfile::tempdir()?;
+    ///     let config = NodeHostConfig { data_dir: directory.path().to_owned(), host_id: HostId(1), ..Default::default() };
+    ///     let host = NodeHost::builder(config).log_backend(Arc::new(Volatile::default())).open()?;
+    ///     Ok(host.close(Duration::from_secs(30))?)
+    /// }
+    /// ```
     pub fn log_backend(mut self, backend: Arc<dyn LogBackend>) -> Self {
         self.storage.backend = Some(CustomBackend(backend));
         self

@@ -69,6 +69,12 @@ impl NodeHost {
     /// such as the children of splits. A member whose factory is missing counts only while the peers show that it is needed.
     ///
     /// Poll it: a replica of an idle group may have to ask its leader, and a later call sees the answer.
+    ///
+    /// Each call asks for at most 1,024 groups, so poll often if a host has many more. Start unmanaged replicas in one
+    /// call, because the host can count as caught up between two calls.
+    ///
+    /// A member whose data is lost does not count, because its host must run to be repaired. So only `drain` and the
+    /// cluster's health show whether the groups can spare another host.
     pub fn is_caught_up(&self) -> bool {
         let (catch_up, counters) = (&self.inner.catch_up, &self.inner.shared.counters);
         let starts = catch_up.starts_ended.load(Ordering::SeqCst);

@@ -71,6 +71,14 @@ impl NodeHost {
     /// have caught up or stopped advancing, or until `timeout` elapses. Those voters get at least a second. Leaders that
     /// remain are moved in the background when a successor is ready. Check [`DrainReport::is_safe`] before you stop the host.
     ///
+    /// Leaders go evenly to the other voters, or to a group's preferred leader. Each step worker starts at most 3,200
+    /// transfers per second, and has at most 64 in flight. The call waits for a successor that is catching up, but not
+    /// for a successor whose host is down or draining. It gives up on the voters once none has advanced for 3 seconds.
+    /// If all hosts drain, the leaders stay where they are.
+    ///
+    /// A draining host campaigns two election timeouts late, unless a candidate has an older log or its leader is no
+    /// longer a voter. If it wins, it hands over again.
+    ///
     /// # Errors
     /// Fails if the host is closing or has failed, or if a step worker is blocked for 10 seconds beyond `timeout`.
     pub fn drain(&self, timeout: Duration) -> Result<DrainReport, RequestError> {

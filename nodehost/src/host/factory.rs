@@ -22,6 +22,10 @@ type PerReplica<T> = Arc<dyn Fn(GroupId, ReplicaId) -> Result<T, MachineError> +
 /// run on the host's snapshot threads or in `open`. They must not wait for a placement operation. A panic counts as an
 /// error. Closing the host drops them, after its state machines.
 ///
+/// A replica that a factory started or adopts is *managed*. If one fails to restart, the failure is logged, and
+/// `resume_managed` retries and returns it. A member that you add with `add_voter` or `replace_replica` starts by
+/// itself, if the requesting host has ever been connected to the new member's host.
+///
 /// # Examples
 /// ```
 /// # use longboat::*;
@@ -88,6 +92,13 @@ impl Factory {
     ///
     /// They can then be moved and deleted, and restart when the host opens. `covers` must not block. If several
     /// factories adopt a group, the first one counts.
+    ///
+    /// Adoption writes nothing. `start_replica` returns `AlreadyStarted` for an adopted replica that has restarted.
+    /// Code that bootstraps such replicas should first check `has_replica`, and accept `StartError::Removed` for a
+    /// replica that has moved away. A replica that is still joining restarts when its group contacts it.
+    ///
+    /// `covers` must not select the groups of other factories, or their commands and the finalization of versions can
+    /// be refused.
     pub fn adopts(self, covers: impl Fn(GroupId) -> bool + Send + Sync + 'static) -> Self {
         Self { adopts: Arc::new(covers), ..self }
     }
@@ -98,6 +109,17 @@ impl Factory {
     /// fails with [`NotFinalized`](crate::RequestError::NotFinalized) until
     /// [`Cluster::finalize_factories`](crate::Cluster::finalize_factories) has found that version on every host that has
     /// this factory or one of its groups. From then on, a host with a lower one does not open.
+    ///
+    /// Commands are not checked once `version` is finalized. A host without the factory must call
+    /// `Client::declare_version`, which also covers the first commands of the groups that it creates.
+    ///
+    /// Versions need feature level 3, and cover only the groups that a factory manages. For other groups, deploy the
+    /// decoder to every host before you use a new encoding. Do not change a group's factory in a build that also adds
+    /// commands, because a host without factories cannot see that change.
+    ///
+    /// A host with a lower version that starts on an empty data directory fails when it meets another host. A build
+    /// without the factory still opens, so do not roll back to a build that starts the groups by hand, or by another
+    /// factory.
     pub fn version<C: Codec>(self, version: u32, needs: impl Fn(&C) -> u32 + Send + Sync + 'static) -> Self {
         let of_command =
             move |payload: &[u8]| C::decode(Payload::borrowed(payload)).map_or(FIRST_VERSION, |it| needs(&it));
@@ -109,6 +131,9 @@ impl Factory {
     ///
     /// It is called after the state machine has closed and the replica's tombstone is durable, and before the group
     /// can start here again. It may be called again after a crash or an error, so it must succeed if there is no storage.
+    ///
+    /// It also runs for `remove_data`, and when a restore or an import replaces the replica by a replica with another
+    /// ID.
     pub fn on_delete(
         self,
         delete: impl Fn(GroupId, ReplicaId) -> Result<(), MachineError> + Send + Sync + 'static,

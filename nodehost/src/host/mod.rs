@@ -707,6 +707,10 @@ impl NodeHost {
     /// After a clean shutdown, the data directory and listen address can be reused immediately, and the state machines
     /// and [factories](crate::Factory) have been dropped, whichever handles remain.
     ///
+    /// It does not wait for a successor that is down or draining, and gives up on a successor that lags after about 70
+    /// ms. With more than about 3,000 leaders per step worker, call `drain` first or raise `close_drain_ms`. Replies to
+    /// other hosts get a second to arrive, and a write that needs longer fails with `may_have_applied`.
+    ///
     /// # Errors
     /// Fails if the log cannot be sealed, or if a host thread or a concurrent call does not finish in time. The host is
     /// closed regardless, but that thread or call may hold the data directory lock until it finishes. Also fails with
@@ -719,6 +723,8 @@ impl NodeHost {
     ///
     /// The connections close first, so no leader moves and no peer is notified. In-flight requests fail. The threads are
     /// then joined as in [`close`](Self::close), and the data directory can be reopened.
+    ///
+    /// It still seals the log, so it does not imitate a power loss.
     ///
     /// # Errors
     /// See [`close`](Self::close).

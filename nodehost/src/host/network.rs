@@ -28,6 +28,35 @@ impl NodeHostBuilder {
     }
 
     /// Takes the addresses of peers from `registry`. Static peers win over it, and it wins over gossip.
+    ///
+    /// Hosts that no source knows are refused. The registry is trusted like a static address: if it points a host ID at
+    /// a process with an empty data directory, that host's replicas are fenced.
+    ///
+    /// Call the watcher when a host moves or is removed, without holding the lock of the addresses. Otherwise a change
+    /// applies only to new connections.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use longboat::*;
+    /// use std::{collections::BTreeMap, net::SocketAddr, sync::{Arc, RwLock}};
+    ///
+    /// #[derive(Default)]
+    /// struct Catalog(RwLock<BTreeMap<HostId, SocketAddr>>);
+    ///
+    /// impl Registry for Catalog {
+    ///     fn resolve(&self, host: HostId) -> Option<SocketAddr> {
+    ///         self.0.read().unwrap().get(&host).copied()
+    ///     }
+    ///     fn hosts(&self) -> Vec<HostId> {
+    ///         self.0.read().unwrap().keys().copied().collect()
+    ///     }
+    /// }
+    ///
+    /// fn open(config: NodeHostConfig) -> Result<NodeHost, OpenError> {
+    ///     NodeHost::builder(config).registry(Arc::new(Catalog::default())).open()
+    /// }
+    /// ```
     pub fn registry(mut self, registry: Arc<dyn Registry>) -> Self {
         self.network.registry = Some(registry);
         self
@@ -35,6 +64,75 @@ impl NodeHostBuilder {
 
     /// Sends all frames through `transport`. The host then opens no socket, and ignores its listen address and the
     /// addresses of its peers. Opening fails if TLS, gossip or a registry is also set.
+    ///
+    /// All hosts of a cluster must use the same transport. List the other hosts in `peers`, so that clients and the
+    /// finalization of an upgrade reach them.
+    ///
+    /// An implementation must:
+    ///
+    /// - **Deliver the frames of one sender and class in order, and at most once.** It may lose any of them.
+    /// - **Authenticate the sender** that it passes to `deliver`, and ensure that only one process has each host ID. A
+    ///   frame from a second process with an empty data directory fences the real host's replicas for good.
+    /// - **Never block in `send` or `knows`.** They run on the step workers and the log writer. Bound each queue, and
+    ///   return `SendError::Full`.
+    /// - Carry frames of up to `TransportInbox::FRAME_BYTES_MAX` bytes (28 MiB and 56 bytes), and check that limit
+    ///   before allocating memory for one.
+    /// - Reconnect by itself, and call `TransportInbox::disconnected` when a connection breaks.
+    ///
+    /// Give each `TrafficClass` its own queue and connection, or snapshots will delay heartbeats and cause elections.
+    ///
+    /// The host wraps each frame in an envelope. `deliver` refuses a corrupt or misrouted frame, which
+    /// `TransportStats::closed_bad` counts. Late frames of a peer's previous run are dropped. Each class has a receive
+    /// queue of `transport.receive_queue_bytes_max`; an empty queue accepts any frame.
+    ///
+    /// # Limits
+    ///
+    /// - Each frame is copied once before `send`. The TCP transport sends entries without a copy.
+    /// - `local_address` returns the configured value, and peers' addresses and the send queue options have no effect.
+    /// - `hosts()` lists the peers that have sent a frame.
+    /// - The metrics of connections, bytes and queues per peer are absent, and no event reports a failed connection
+    ///   attempt.
+    /// - Switching between TCP and a custom transport needs a restart of all hosts at once.
+    ///
+    /// # Examples
+    ///
+    /// This transport connects the hosts of one process. `nodehost/tests/hosts/own_network.rs` in the repository has a
+    /// transport on Unix sockets.
+    ///
+    /// ```
+    /// use longboat::{bytes::Bytes, *};
+    /// use std::{collections::BTreeMap, io, sync::{Arc, RwLock}};
+    ///
+    /// struct Local {
+    ///     host: HostId,
+    ///     inboxes: Arc<RwLock<BTreeMap<HostId, TransportInbox>>>,
+    /// }
+    ///
+    /// impl CustomTransport for Local {
+    ///     fn start(&self, inbox: TransportInbox) -> io::Result<()> {
+    ///         self.inboxes.write().unwrap().insert(self.host, inbox);
+    ///         Ok(())
+    ///     }
+    ///     fn send(&self, to: HostId, _class: TrafficClass, frame: Bytes) -> Result<(), SendError> {
+    ///         match self.inboxes.read().unwrap().get(&to).map(|inbox| inbox.deliver(self.host, frame)) {
+    ///             Some(Ok(())) => Ok(()),
+    ///             Some(Err(DeliverError::Full)) => Err(SendError::Full),
+    ///             _ => Err(SendError::Unreachable),
+    ///         }
+    ///     }
+    ///     fn knows(&self, host: HostId) -> bool {
+    ///         (1..=3).contains(&host.0)
+    ///     }
+    ///     fn close(&self) {
+    ///         self.inboxes.write().unwrap().remove(&self.host);
+    ///     }
+    /// }
+    ///
+    /// fn open(config: NodeHostConfig) -> Result<NodeHost, OpenError> {
+    ///     let transport = Local { host: config.host_id, inboxes: Arc::default() };
+    ///     NodeHost::builder(config).transport(Arc::new(transport)).open()
+    /// }
+    /// ```
     pub fn transport(mut self, transport: Arc<dyn CustomTransport>) -> Self {
         self.network.transport = Some(transport);
         self

@@ -33,6 +33,11 @@ type QueryGenerator<S> = Arc<dyn Fn(&mut Random) -> <S as Machine>::Query + Send
 /// replica must agree with it on outputs, on the answers to generated queries and, if implemented, on `state_hash`. The
 /// hosts run the production engine on the calling thread, so a seed replays exactly.
 ///
+/// A seed takes a snapshot every 5 to 40 entries, and crashes hosts at writes inside `apply_batch`, `sync`, `recover`
+/// and `open`. Two queries that both fail count as equal. A real directory is copied at each crash, which undoes the
+/// writes of `Drop` and `close_state_machine`. A state machine with attached snapshot files must keep them in its
+/// `Storage`.
+///
 /// # Examples
 /// ```
 /// # use longboat::{Machine, testing::Simulation};

@@ -11,6 +11,12 @@ use std::any::type_name;
 /// The encoding is [postcard](https://docs.rs/postcard), which stores no field or variant names. To keep old log entries
 /// readable, change the type only by appending enum variants.
 ///
+/// It does not support `#[serde(tag = "...")]`, `skip_serializing_if` or dynamic values such as `serde_json::Value`.
+/// Nor does it limit nesting, so bound the depth of recursive types yourself.
+///
+/// An output that a session caches must encode to the same bytes on every replica, so use `BTreeMap` in it, not
+/// `HashMap`. An output that cannot be read back stops the replica.
+///
 /// # Panics
 /// Encoding panics if the value cannot be serialized and read back, as with `#[serde(untagged)]`, `#[serde(flatten)]` or
 /// a skipped field. The proposer panics and nothing is proposed; in the log, the command would stop every replica. Use

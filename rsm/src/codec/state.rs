@@ -1,4 +1,4 @@
-//! Saves and recovers serde state as a stream. The format is in `docs/reference/codecs.md`.
+//! Saves and recovers serde state as a stream. The format is in `docs/internals/snapshot-format.md`.
 //!
 //! Invariant: saving and recovering enforce the same size limit, so a saved state is never too large to recover.
 
@@ -19,6 +19,12 @@ const BYTES_MAX_DEFAULT: u64 = 16 << 30;
 ///
 /// The state is stored in the [postcard](https://docs.rs/postcard) format, with a version number of your choice. Raise
 /// the version whenever the type changes, and read older snapshots with [`open`](Self::open).
+///
+/// The state streams through a buffer of 8 KiB. A recovery also buffers the longest string or byte array, and keeps a
+/// copy of the strings and arrays that a `Deserialize` implementation borrows until it returns.
+///
+/// Saving does not read the state back. A type that postcard does not support may save and then fail to recover, so
+/// test the state machine in a simulation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StateFormat {
     version: u32,

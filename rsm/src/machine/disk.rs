@@ -29,6 +29,63 @@ use std::sync::Arc;
 /// snapshot. The `range_kv` example shows groups that share one RocksDB.
 ///
 /// Wrap it in [`OnDisk`] to start it.
+///
+/// # Groups that share one store
+///
+/// If all groups of a host keep their rows in one store, a split moves no data, and a move can ship SST files. The
+/// range store of `longboat-ranges` does this for you.
+///
+/// | Need | Use |
+/// | --- | --- |
+/// | Give a new group its range | `NewGroup::first_command` |
+/// | Split without copying | `split_in_place` |
+/// | Move without rewriting keys | Write SST files in `save_part`, list them in `save_files`, and ingest them in `recover_files` |
+/// | Keep writes to moved keys out of change streams | `is_refused`, `was_refused` and `forget_refusals` |
+/// | Compact logs without one sync per group | `durable_applied`, for groups without sessions or cursors |
+///
+/// Store each group's range and applied index in a row of its own.
+///
+/// ## Overlapping ranges
+///
+/// A host that lags can get a child's snapshot while its parent still has those keys, or an old snapshot of the parent
+/// when it already has the child. So before `recover`, or a first command, changes anything, compare the new range with
+/// the rows of the other groups. Check and claim it under one lock. Ranges only shrink, so the wider of two overlapping
+/// ranges is the older.
+///
+/// | The new range | Return | Longboat then |
+/// | --- | --- | --- |
+/// | overlaps none | nothing: delete the group's old range, and recover | continues |
+/// | lies inside another | `MachineError::RecoveryDeferred` | repeats the call until the parent has split or was removed. The replica reports `machine_stalled` meanwhile |
+/// | covers another | `MachineError::StateObsolete` | asks the leader for a newer snapshot |
+///
+/// While it waits for its state, the replica votes and acknowledges writes, but with these limits:
+///
+/// - It is not promoted automatically, replaces no voter in a move, and does not count towards the quorum that a drain
+///   needs.
+/// - It cannot apply a split of its group, so the child needs a quorum on the other hosts.
+/// - If the leader fails and only this replica has a write, it leads just to pass its log to the other members.
+///
+/// Create a wider range only after `delete_group` has succeeded for the narrower ones. Otherwise every replica finds
+/// the first command obsolete: `create_group` times out, and the replicas report `state_lost`. Once the keys are free,
+/// restart one of their hosts, which repeats the command.
+///
+/// **Do not merge such ranges.** These rules hold only because ranges never grow. With a merge like that of
+/// `sharded_kv`, a lagging host would take the newer range for the older, or delete the merged keys with the group that
+/// they came from, and lose them silently.
+///
+/// `on_delete` is also called for a child that was split off in place on this host but never started there. Delete only
+/// the range that is stored for the group, because keys that a parent once had may now be its child's.
+///
+/// ## Looking after the store
+///
+/// - **Keep it with the data directory.** If only one of the two is replaced, the host serves ranges that lack keys, or
+///   keeps ranges that no replica owns. If the store is elsewhere, pair the two before the host opens, as
+///   `examples/src/range/pairing.rs` does. `StoreReader::needs_own_storage` tells a restored replica from one that has
+///   lost its state, and `storage_bounds` gives the applied indexes that an intact range can have.
+/// - **Delete refusals row by row.** If each `forget_refusals` deletes a range from index 0, those deletions overlap,
+///   and RocksDB needs quadratic memory for them.
+/// - **Use a specified hash** in `state_hash`. `DefaultHasher` may change with the toolchain, so replicas would seem to
+///   differ during an upgrade.
 pub trait DiskMachine: Send + 'static {
     /// A write operation, replicated through the log.
     type Command: Codec;
@@ -85,7 +142,7 @@ pub trait DiskMachine: Send + 'static {
     /// Makes all applied commands durable.
     ///
     /// A crash may lose the batches after the last call, but must not keep a batch and lose an earlier one. RocksDB's
-    /// default writes do not ensure that; `docs/guide/shared-store.md` lists the methods that do.
+    /// default writes do not ensure that; `docs/guide/state-machines.md` lists the methods that do.
     ///
     /// # Errors
     /// An error stops this replica.

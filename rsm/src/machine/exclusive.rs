@@ -24,6 +24,23 @@ use std::io;
 /// # Determinism
 /// The same commands in the same order must produce the same state and outputs on every replica. Do not depend on
 /// clocks, random numbers or hash map iteration order. Put timestamps and random values in the command instead.
+///
+/// # Slow calls
+///
+/// Groups take turns on a thread in slices of 2 ms. A turn can end only between two commands or queries, so other
+/// groups wait for one slow command, or for up to 16 if they follow cheap ones in a batch. An `apply_batch` that
+/// collects all its commands first cannot end early, so Longboat sizes its batches to take about 8 ms plus twice its
+/// fixed cost.
+///
+/// When a call exceeds `apply_stall_ms`, the other groups move to one of four spare threads. If the next call stalls
+/// too, the host gives up its leaders.
+///
+/// The lookup of a `read`, and `state_hash`, pause the group's writes. After 6 ms the other groups continue on another
+/// thread, for up to 16 such calls at once. To scan a `ConcurrentMachine` or a `DiskMachine` without pausing its
+/// writes, call `read_index` and then `local_read`, which runs on the caller's thread.
+///
+/// Do not wait for the host in `apply`. Calls that would have to wait fail there: a start right after `stop_replica`,
+/// and `remove_data` right after a removal.
 pub trait StateMachine: Send + 'static {
     /// A write operation, replicated through the log.
     type Command: Codec;

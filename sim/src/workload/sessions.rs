@@ -2,7 +2,7 @@
 //!
 //! In a session, a client may retry at any time through any host, even while earlier attempts are in flight. Without
 //! one, it retries only when `Attempts` allows it. [`Table`] decides which attempt in the log takes effect. It is
-//! written from `docs/guide/sessions.md` and shares no code with the engine.
+//! written from the documentation of `longboat::sessions` and shares no code with the engine.
 
 use longboat_raft::Rng;
 use longboat_raft::{GroupId, Index, SessionCall, SessionId};
