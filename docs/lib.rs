@@ -16,28 +16,18 @@ mod pages {
     struct Metrics;
     #[doc = include_str!("guide/client.md")]
     struct Client;
-    #[doc = include_str!("reference/codecs.md")]
-    struct Codecs;
-    #[doc = include_str!("reference/own-transport.md")]
-    struct OwnTransport;
+    #[doc = include_str!("guide/state-machines.md")]
+    struct StateMachines;
     #[doc = include_str!("guide/testing-your-machine.md")]
     struct TestingYourMachine;
     #[doc = include_str!("guide/change-streams.md")]
     struct ChangeStreams;
     #[doc = include_str!("guide/snapshots.md")]
     struct Snapshots;
-    #[doc = include_str!("guide/placement.md")]
-    struct Placement;
-    #[doc = include_str!("guide/catalog.md")]
-    struct Catalog;
-    #[doc = include_str!("reference/rebalancing.md")]
-    struct Rebalancing;
+    #[doc = include_str!("guide/sharding.md")]
+    struct Sharding;
     #[doc = include_str!("reference/backup.md")]
     struct Backup;
     #[doc = include_str!("operate/security.md")]
     struct Security;
-    #[doc = include_str!("guide/splits.md")]
-    struct Splits;
-    #[doc = include_str!("reference/own-storage.md")]
-    struct OwnStorage;
 }

@@ -1,5 +1,5 @@
 //! Finds the addresses of hosts: DNS names, their resolution, and the table that hosts gossip.
-//! See `docs/operate/discovery.md`.
+//! See `docs/reference/discovery.md`.
 //!
 //! This module opens no sockets. [`crate::tcp::gossip`] exchanges the table.
 

@@ -162,8 +162,8 @@ pub enum OnlineRestoreError {
     MissingSinceImport(GroupId),
     /// A cluster is founded only from a complete backup. The text has the first thing that this one lacks.
     #[error(
-        "the backup is incomplete: {0}; use a complete one, or follow \"Restore on empty disks\" in docs/operate/backup.md \
-         with --allow-partial"
+        "the backup is incomplete: {0}; use a complete one, or follow \"Restore on empty disks\" in \
+         docs/operate/other-clusters.md with --allow-partial"
     )]
     IncompleteBackup(String),
 }

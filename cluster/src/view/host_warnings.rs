@@ -145,7 +145,7 @@ impl HostWarning {
             }
             Self::Rebuilt(_) => {
                 "before any other host restarts, check that its volume is mounted; if it is not, follow \"A host came back \
-                 empty\" in docs/operate/operations.md, since the volume now has outdated replicas; once the host is on the \
+                 empty\" in docs/operate/lost-data.md, since the volume now has outdated replicas; once the host is on the \
                  directory that it will keep, delete that file"
             }
             Self::Unchecked => {

@@ -1,4 +1,4 @@
-//! The problems that a replica can have, and their remedies. `docs/operate/troubleshooting.md` lists them.
+//! The problems that a replica can have, and their remedies. `docs/reference/findings.md` lists them.
 
 use super::{named_enum, optional_number};
 use longboat_raft::{HostId, ReplicaId};

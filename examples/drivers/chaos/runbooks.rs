@@ -1,4 +1,4 @@
-//! Follows the runbooks of docs/operate/operations.md on real processes, while clients record their histories.
+//! Follows the runbooks of docs/operate on real processes, while clients record their histories.
 
 mod cluster;
 

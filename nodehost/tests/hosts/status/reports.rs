@@ -138,7 +138,7 @@ fn failures_of_many_state_machines_are_logged_within_a_limit_and_counted() {
 
 #[test]
 fn manual_lists_every_problem_role_and_state() {
-    let page = include_str!("../../../../docs/operate/troubleshooting.md");
+    let page = include_str!("../../../../docs/reference/findings.md");
     let names = Problem::ALL.iter().map(|p| p.name()).chain(ReplicaRole::ALL.iter().map(|r| r.name()));
     for name in names.chain(FollowerState::ALL.iter().map(|s| s.name())) {
         assert!(page.contains(&format!("`{name}`")), "{name}");
