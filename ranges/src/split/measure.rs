@@ -77,7 +77,9 @@ impl Measurement {
                 let view = storage.view();
                 let Some(range) = StoredRange::read(&*view, self.group)? else { return Ok(Some(Measured::Gone)) };
                 let written = Progress::read(&*view, self.group)?.written;
-                if let Some(measured) = self.earlier.without_scan(&range, written, split_bytes) {
+                let without_scan =
+                    |size| self.earlier.without_scan(size, range.descriptor.generation, written, split_bytes);
+                if let Some(measured) = range.size.and_then(without_scan) {
                     return Ok(Some(measured));
                 }
                 let rest = range.descriptor.span.clone();
@@ -120,14 +122,13 @@ impl Scan {
 
 impl Earlier {
     /// Returns `None` if the range needs a scan now.
-    fn without_scan(self, range: &StoredRange, written: u64, split_bytes: u64) -> Option<Measured> {
-        let Size { bytes, written: written_before } = range.size?;
-        let change = written.wrapping_sub(written_before);
+    fn without_scan(self, size: Size, generation: u64, written: u64, split_bytes: u64) -> Option<Measured> {
+        let (bytes, change) = (size.bytes, written.wrapping_sub(size.written));
         if self.is_paced && change >= split_bytes {
             return Some(Measured::Unchanged { bytes });
         }
         // A size that was stored before a restart, or came with a snapshot, lacks its middle.
-        if bytes > split_bytes && self.oversized != Some(range.descriptor.generation) {
+        if bytes > split_bytes && self.oversized != Some(generation) {
             return None;
         }
         let room = split_bytes.checked_sub(bytes).unwrap_or(u64::MAX);
@@ -139,5 +140,34 @@ impl Earlier {
         let is_urgent = has_doubled || change > room.saturating_add(split_bytes / 8);
         let has_paused = self.postponed_at.is_some_and(|at| written.wrapping_sub(at) <= bytes / PAUSE_DIVISOR);
         (!is_urgent && !has_paused).then_some(Measured::Postponed { bytes, written })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SPLIT_BYTES: u64 = 256 << 20;
+
+    /// Whether a range of `mib` is scanned after writes of `written_mib`, and whether it is once those have paused.
+    fn scans(mib: u64, written_mib: u64) -> [bool; 2] {
+        let (size, written) = (Size { bytes: mib << 20, written: 0 }, written_mib << 20);
+        [written - (1 << 20), written].map(|postponed_at| {
+            let earlier = Earlier { oversized: None, is_paced: false, postponed_at: Some(postponed_at) };
+            earlier.without_scan(size, 1, written, SPLIT_BYTES).is_none()
+        })
+    }
+
+    #[test]
+    fn a_range_is_scanned_under_writes_only_if_it_may_have_doubled_or_is_due_to_split() {
+        for (mib, written_mib) in [(0, 1), (32, 33), (100, 189), (144, 145), (255, 34)] {
+            assert_eq!(scans(mib, written_mib), [true, true], "{mib} MiB and {written_mib} MiB");
+        }
+        for (mib, written_mib) in [(32, 17), (100, 101), (144, 144), (250, 32)] {
+            assert_eq!(scans(mib, written_mib), [false, true], "{mib} MiB and {written_mib} MiB");
+        }
+        for (mib, written_mib) in [(32, 16), (144, 72), (250, 31)] {
+            assert_eq!(scans(mib, written_mib), [false, false], "{mib} MiB and {written_mib} MiB");
+        }
     }
 }
