@@ -164,6 +164,27 @@ impl Protocol {
             Self::Three => write_number(out, b'%', pairs as i64),
         }
     }
+
+    /// Returns the reply to `HELLO`.
+    pub fn hello(self) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.write_map(&mut out, 5);
+        for text in [
+            "server",
+            "longboat",
+            "version",
+            env!("CARGO_PKG_VERSION"),
+            "mode",
+            "standalone",
+            "role",
+            "master",
+            "proto",
+        ] {
+            write_bulk(&mut out, Some(text.as_bytes()));
+        }
+        write_integer(&mut out, self as i64);
+        out
+    }
 }
 
 /// Appends `+text`.

@@ -191,19 +191,6 @@ fn named(name: &[u8], request: impl FnOnce(Vec<u8>) -> Request) -> Request {
     request(name.to_vec())
 }
 
-/// The reply to `HELLO`.
-pub(crate) fn hello(protocol: Protocol) -> Vec<u8> {
-    let mut out = Vec::new();
-    protocol.write_map(&mut out, 5);
-    for text in
-        ["server", "longboat", "version", env!("CARGO_PKG_VERSION"), "mode", "standalone", "role", "master", "proto"]
-    {
-        resp::write_bulk(&mut out, Some(text.as_bytes()));
-    }
-    resp::write_integer(&mut out, protocol as i64);
-    out
-}
-
 fn set(key: &Bytes, value: &Bytes, options: &[Bytes]) -> Request {
     let when = match options {
         [] => When::Always,

@@ -3,7 +3,7 @@
 //! Commands on the same key take effect in order. A command waits for an earlier in-flight one on its key, unless both
 //! are reads or both are writes in the same round, which keeps their order.
 
-use super::commands::{Outcome, Request, Shape, Work, error, hello, interpret};
+use super::commands::{Outcome, Request, Shape, Work, error, interpret};
 use super::input::{BACKLOG_BYTES_MAX, Input};
 use super::transaction::Transaction;
 use crate::resp::{self, Protocol};
@@ -277,7 +277,7 @@ impl Conn {
                 if let Some(name) = name {
                     self.name = name;
                 }
-                self.reply(hello(protocol));
+                self.reply(protocol.hello());
             }
             Request::SetName(name) => {
                 self.name = name;

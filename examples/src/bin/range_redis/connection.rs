@@ -1,0 +1,100 @@
+//! Accepts clients, and answers the commands of each in order.
+
+use crate::commands::{Session, Store};
+use bytes::BytesMut;
+use longboat_examples::resp::{self, ProtocolError};
+use longboat_examples::server::is_reserved;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+static CONNECTIONS: Semaphore = Semaphore::const_new(512);
+/// The bytes that all clients together may send while they do not read their replies.
+static BACKLOG: Semaphore = Semaphore::const_new(256 << 20);
+const READ_BYTES: usize = 16 << 10;
+/// The backoff after a failed `accept`.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+pub(crate) async fn accept(listener: TcpListener, store: &'static Store) {
+    loop {
+        match listener.accept().await {
+            Ok((stream, _)) => drop(tokio::spawn(serve(stream, store))),
+            Err(error) => {
+                tracing::warn!(%error, "cannot accept a connection");
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+async fn serve(mut stream: TcpStream, store: &'static Store) -> io::Result<()> {
+    let Some(_slot) = CONNECTIONS.try_acquire().ok().filter(|_| !is_reserved(stream.as_raw_fd())) else {
+        return stream.write_all(b"-ERR max number of clients reached\r\n").await;
+    };
+    stream.set_nodelay(true)?;
+    let mut connection = Connection { stream, input: BytesMut::new(), backlog: None };
+    let mut session = Session::new(store);
+    loop {
+        match resp::parse(&mut connection.input) {
+            Ok(Some(command)) => connection.send(&session.reply(&command).await).await?,
+            Ok(None) => {
+                if connection.receive().await? == 0 {
+                    return Ok(());
+                }
+            }
+            Err(ProtocolError(problem)) => {
+                let mut reply = Vec::new();
+                resp::write_error(&mut reply, &format!("ERR Protocol error: {problem}"));
+                return connection.send(&reply).await;
+            }
+        }
+    }
+}
+
+struct Connection {
+    stream: TcpStream,
+    input: BytesMut,
+    /// Accounts for what `send` has added to `input`.
+    backlog: Option<SemaphorePermit<'static>>,
+}
+
+impl Connection {
+    async fn receive(&mut self) -> io::Result<usize> {
+        if self.backlog.take().is_some() {
+            // The backlog is answered, so free its buffer.
+            self.input = BytesMut::from(&self.input[..]);
+        }
+        self.input.reserve(READ_BYTES);
+        self.stream.read_buf(&mut self.input).await
+    }
+
+    /// Keeps reading while the write is blocked, because many clients send a whole pipeline before they read a reply.
+    async fn send(&mut self, mut reply: &[u8]) -> io::Result<()> {
+        let (mut reader, mut writer) = self.stream.split();
+        while !reply.is_empty() {
+            let bytes = tokio::select! {
+                biased;
+                written = writer.write_buf(&mut reply) => {
+                    written?;
+                    continue;
+                }
+                read = reader.read_buf(&mut self.input) => read?,
+            };
+            if bytes == 0 {
+                return writer.write_all(reply).await;
+            }
+            let Ok(permit) = BACKLOG.try_acquire_many(bytes as u32) else {
+                tracing::warn!("closing a connection that sends too many commands without reading the replies");
+                return Err(io::ErrorKind::OutOfMemory.into());
+            };
+            match &mut self.backlog {
+                Some(backlog) => backlog.merge(permit),
+                None => self.backlog = Some(permit),
+            }
+        }
+        Ok(())
+    }
+}

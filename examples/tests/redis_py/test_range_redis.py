@@ -1,0 +1,70 @@
+"""Runs redis-py against the `range_redis` that the environment variable RANGE_REDIS names."""
+
+import contextlib
+import os
+import socket
+import subprocess
+import tempfile
+import time
+import unittest
+from pathlib import Path
+
+import redis
+from redis.exceptions import TryAgainError
+
+CONFIG = "[host]\nhost_id = 1\ndata_dir = 'data'\njournal_segment_bytes = '16MiB'\npayload_bytes_max = '1MiB'\n"
+
+
+class Defaults(unittest.TestCase):
+    protocol: int | None = None
+    client: "redis.Redis"
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        directory = cls.enterClassContext(tempfile.TemporaryDirectory())
+        Path(directory, "host.toml").write_text(CONFIG)
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            port = listener.getsockname()[1]
+        flags = ["--config", "host.toml", "--listen", f"127.0.0.1:{port}", "--create", "1", "--timeout-ms", "120000"]
+        server = cls.enterClassContext(subprocess.Popen([os.environ["RANGE_REDIS"], *flags], cwd=directory))
+        cls.addClassCleanup(server.kill)
+        cls.client = cls.enterClassContext(redis.Redis("127.0.0.1", port, protocol=cls.protocol, socket_timeout=300))
+        while server.poll() is None:
+            with contextlib.suppress(redis.ConnectionError, TryAgainError):
+                cls.client.get("missing")
+                return
+            time.sleep(0.1)
+        raise AssertionError("the server has exited")
+
+    def test_single_keys(self) -> None:
+        client = self.client
+        self.assertEqual([client.incr("n"), client.incr("n", 9), client.decr("n", 3)], [1, 10, 7])
+        self.assertEqual([client.set("once", 1, nx=True), client.set("once", 2, nx=True)], [True, None])
+        self.assertEqual([client.get("once"), client.get("never"), client.echo("hi")], [b"1", None, b"hi"])
+
+    def test_many_keys_across_ranges(self) -> None:
+        client, keys = self.client, [b"row:%03d" % n for n in range(100)]
+        self.assertTrue(client.mset({key: key for key in [*keys, b"rowboat"]}))
+        client.execute_command("SPLIT", "row:055")  # type: ignore[no-untyped-call]
+        self.assertEqual(client.mget(*keys, "never"), [*keys, None])
+        self.assertEqual(client.exists(*keys, "never"), 100)
+        self.assertEqual(list(client.scan_iter("row:*", count=7)), keys)
+        self.assertEqual(client.delete(*keys, "never"), 100)
+        self.assertEqual(list(client.scan_iter("row*")), [b"rowboat"])
+
+    def test_a_transaction_is_refused_without_effect(self) -> None:
+        pipeline = self.client.pipeline()
+        pipeline.set("refused", 1)
+        self.assertRaisesRegex(redis.ResponseError, "transactions are not supported", pipeline.execute)
+        self.assertIsNone(self.client.get("refused"))
+
+    def test_a_large_pipeline_is_written_before_it_is_read(self) -> None:
+        pipeline, values = self.client.pipeline(transaction=False), [b"%010d" % n * 10_000 for n in range(500)]
+        for value in values:
+            pipeline.set("large", value)
+            pipeline.get("large")
+        self.assertTrue(pipeline.execute() == [reply for value in values for reply in (True, value)])
+
+
+class Resp2(Defaults):
+    protocol = 2
