@@ -6,7 +6,6 @@
 use longboat::{AdminClient, AdminError};
 use serde_json::{Value, json};
 use std::io::ErrorKind;
-use std::path::Path;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
@@ -24,12 +23,12 @@ enum Line {
 
 /// Like [`AdminClient::request`] with the limit `silence_max`, but fails sooner if the host answers nothing at all.
 pub(crate) fn request(
-    data_dir: &Path,
+    client: &AdminClient,
     request: &Value,
     silence_max: Duration,
     mut progress: impl FnMut(Value),
 ) -> Result<Value, AdminError> {
-    let (client, (sender, lines)) = (AdminClient::new(data_dir), channel());
+    let (sender, lines) = channel();
     let (sending, sent) = (client.clone(), request.clone());
     let send = move || {
         let result = sending.request(&sent, silence_max, |line| drop(sender.send(Line::Progress(line))));
@@ -50,7 +49,7 @@ pub(crate) fn request(
             Ok(Line::Last(result)) => return result,
             Err(RecvTimeoutError::Timeout) => {
                 unanswered.map_or(Ok(()), Err)?;
-                unanswered = ping(&client, ping_timeout);
+                unanswered = ping(client, ping_timeout);
                 // A line may have arrived meanwhile.
                 pause = if unanswered.is_some() { Duration::ZERO } else { PING_INTERVAL };
             }

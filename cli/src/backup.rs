@@ -1,9 +1,10 @@
-//! `longboat backup`: backs up a running host through its admin socket, and checks backups.
+//! `longboat backup`: backs up a running host, and checks backups.
 
 mod abandon;
 mod bar;
 pub(crate) mod restore;
 
+use crate::target::RunningHost;
 use crate::text::{self, Out};
 use crate::{Outcome, time_within};
 use bar::Bar;
@@ -24,9 +25,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(3600);
 pub(crate) struct Backup {
     #[command(subcommand)]
     command: Option<Command>,
-    /// The running host's data directory.
-    #[arg(long, value_name = "DIR", env = crate::DATA_DIR_VARIABLE, required = true)]
-    data_dir: Option<PathBuf>,
+    #[command(flatten)]
+    target: RunningHost,
     /// A new or empty directory, or an interrupted or incomplete backup to resume. The host's process writes it.
     #[arg(long, value_name = "DIR", required = true)]
     to: Option<PathBuf>,
@@ -57,23 +57,25 @@ pub(crate) struct Limits {
 
 impl Limits {
     /// Returns the absolute path of `to`, since the host has another working directory, and the request's fields.
-    pub(crate) fn request(&self, data_dir: &Path, to: &Path) -> Outcome<(PathBuf, Value)> {
-        longboat::check_local_path(to)?;
-        let dir = std::path::absolute(to).map_err(|error| format!("invalid path {to:?}: {error}"))?;
-        let is_in = |outer: &Path| std::path::absolute(outer).is_ok_and(|outer| dir.starts_with(outer));
-        if let Some(own) = ["exports", "snapshots"].map(|name| data_dir.join(name)).iter().find(|own| is_in(own)) {
-            return Err(format!("the host deletes what it does not need in {own:?}; use another directory").into());
-        } else if is_in(data_dir) {
-            text::note("warning: the backup is inside the data directory, and would be lost with it; move it away");
+    pub(crate) fn request(&self, host: &RunningHost, to: &Path) -> Outcome<(PathBuf, Value)> {
+        let dir = host.absolute(to)?;
+        if let Some(data_dir) = host.data_dir() {
+            let is_in = |outer: &Path| std::path::absolute(outer).is_ok_and(|outer| Path::new(&dir).starts_with(outer));
+            // Hosts before release 0.1.4 do not check this themselves.
+            if let Some(own) = ["exports", "snapshots"].map(|name| data_dir.join(name)).iter().find(|own| is_in(own)) {
+                return Err(format!("the host deletes what it does not need in {own:?}; use another directory").into());
+            } else if is_in(data_dir) {
+                text::note("warning: the backup is inside the data directory, and would be lost with it; move it away");
+            }
         }
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let request = json!({
-            "dir": dir.to_str().ok_or_else(|| format!("the path {dir:?} is not UTF-8; use another directory"))?,
+            "dir": dir,
             "timeout_ms": millis(self.timeout),
             "export_timeout_ms": millis(self.export_timeout),
             "allow_stale": self.allow_stale,
         });
-        Ok((dir, request))
+        Ok((dir.into(), request))
     }
 }
 
@@ -116,11 +118,11 @@ pub(crate) fn run(backup: &Backup) -> Outcome<bool> {
 }
 
 fn create(backup: &Backup) -> Outcome<bool> {
-    let (data_dir, to) = backup.data_dir.as_ref().zip(backup.to.as_ref()).expect("required without a subcommand");
-    let (dir, mut request) = backup.limits.request(data_dir, to)?;
+    let (client, to) = (backup.target.client()?, backup.to.as_ref().expect("required without a subcommand"));
+    let (dir, mut request) = backup.limits.request(&backup.target, to)?;
     request["command"] = "backup".into();
     let mut bar = Bar::default();
-    let result = crate::admin::request(data_dir, &request, SILENCE_MAX, |progress| {
+    let result = crate::admin::request(&client, &request, SILENCE_MAX, |progress| {
         // A newer host may report a phase that this build does not know.
         if let Ok(progress) = serde_json::from_value(progress) {
             bar.show(progress);

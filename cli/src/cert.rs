@@ -1,11 +1,11 @@
-//! `longboat cert`: a CA for one cluster, and the certificates of its hosts.
+//! `longboat cert`: a CA for one cluster, and the certificates of its hosts and administrators.
 //!
 //! Files are written and validated in a temporary directory, and then moved into place.
 
 use crate::live::{self, Running};
 use crate::text::Out;
-use clap::{Args, Subcommand};
-use longboat::{HostId, TlsOptions, certificate_name};
+use clap::{Args, Subcommand, ValueEnum};
+use longboat::{CertificateRole, HostId, TlsOptions, certificate_name};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
@@ -33,12 +33,29 @@ pub(crate) enum Cert {
     /// Create a CA, and a certificate and key for each host.
     ///
     /// Give each host ca.pem, host-ID.pem and host-ID.key. Keep ca.key away from the hosts.
-    Init(Request),
+    Init {
+        #[command(flatten)]
+        request: Request,
+        /// IDs of the hosts.
+        #[arg(long, value_name = "ID,..", value_delimiter = ',', required = true)]
+        #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+        hosts: Vec<u64>,
+    },
     /// Issue further certificates from a CA that `init` created.
     Issue {
         #[command(flatten)]
         request: Request,
-        /// Replace existing certificates and keys of these hosts.
+        /// IDs of the hosts.
+        #[arg(long, value_name = "ID,..", value_delimiter = ',', required_unless_present = "role")]
+        #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+        hosts: Vec<u64>,
+        /// Issue ROLE-NAME.pem and ROLE-NAME.key, for use with --endpoint.
+        #[arg(long, requires = "name", conflicts_with = "hosts")]
+        role: Option<Role>,
+        /// The holder of the role, whom hosts name in their logs: 1 to 63 lower-case letters, digits and inner hyphens.
+        #[arg(long, requires = "role", conflicts_with = "hosts", value_parser = parse_holder)]
+        name: Option<String>,
+        /// Replace existing certificates and keys.
         #[arg(long)]
         renew: bool,
     },
@@ -53,23 +70,42 @@ pub(crate) struct Request {
     /// Directory of the CA and the certificates.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// IDs of the hosts.
-    #[arg(long, value_name = "ID,..", value_delimiter = ',', required = true)]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
-    hosts: Vec<u64>,
     /// The cluster's deployment ID. Required for `issue`. The default for `init` is 0,27510: that of an unconfigured host
     /// and that of sharded_kv.
     #[arg(long, value_name = "ID,..", value_delimiter = ',')]
     deployment_id: Vec<u64>,
-    /// Lifetime of the hosts' certificates.
+    /// Lifetime of the certificates.
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u64).range(1..=CA_DAYS))]
     days: u64,
 }
 
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum Role {
+    /// May run every command for a running host.
+    Admin,
+}
+
+/// Whom a certificate is for.
+enum Subject {
+    Host(HostId),
+    Role(CertificateRole, String),
+}
+
+fn parse_holder(name: &str) -> Result<String, &'static str> {
+    let is_label = (1..=63).contains(&name.len())
+        && name.trim_matches('-') == name
+        && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
+    if is_label { Ok(name.to_owned()) } else { Err("must have 1 to 63 lower-case letters, digits and inner hyphens") }
+}
+
 pub(crate) fn run(cert: Cert) -> Result<(), Box<dyn Error>> {
-    let (mut request, is_new, renew) = match cert {
-        Cert::Init(request) => (request, true, false),
-        Cert::Issue { request, renew } => (request, false, renew),
+    let of_hosts = |ids: Vec<u64>| Vec::from_iter(BTreeSet::from_iter(ids).into_iter().map(HostId).map(Subject::Host));
+    let (mut request, subjects, is_new, renew) = match cert {
+        Cert::Init { request, hosts } => (request, of_hosts(hosts), true, false),
+        Cert::Issue { request, role: Some(Role::Admin), name: Some(name), renew, .. } => {
+            (request, vec![Subject::Role(CertificateRole::Admin, name)], false, renew)
+        }
+        Cert::Issue { request, hosts, renew, .. } => (request, of_hosts(hosts), false, renew),
         Cert::Reload(host) => return live::reload_tls(&host),
     };
     if request.deployment_id.is_empty() {
@@ -95,29 +131,49 @@ pub(crate) fn run(cert: Cert) -> Result<(), Box<dyn Error>> {
         write(&staging.path().join(CA_FILE), &ca.self_signed(&ca_key)?.pem(), PUBLIC)?;
     }
     let issuer = Issuer::new(ca, ca_key);
-    for host in request.hosts.iter().copied().map(HostId).collect::<BTreeSet<_>>() {
-        let mut files = TlsOptions::in_dir(staging.path(), host);
-        request.issue(host, &issuer, &files)?;
+    for subject in subjects {
+        let mut files = request.issue(&subject, &issuer, staging.path())?;
         if !is_new {
             files.ca_file = dir.join(CA_FILE);
         }
         let mismatch =
             |error| format!("{CA_FILE} and {CA_KEY_FILE} must be an unexpired pair from `cert init`: {error}");
-        files.check(host, request.deployment_id[0]).map_err(mismatch)?;
+        let checked = match subject {
+            Subject::Host(host) => files.check(host, request.deployment_id[0]),
+            Subject::Role(role, _) => files.check_role(role),
+        };
+        checked.map_err(mismatch)?;
     }
     publish(staging.path(), dir, renew)
 }
 
 impl Request {
-    fn issue(&self, host: HostId, issuer: &Issuer<'_, KeyPair>, files: &TlsOptions) -> Result<(), Box<dyn Error>> {
-        let names = self.deployment_id.iter().map(|id| certificate_name(host, *id)).collect();
-        let mut params = params(format!("Longboat host {host}"), names, self.days)?;
+    /// Writes a certificate and its key to `dir`.
+    fn issue(&self, subject: &Subject, issuer: &Issuer<'_, KeyPair>, dir: &Path) -> Result<TlsOptions, Box<dyn Error>> {
+        let ids = self.deployment_id.iter().copied();
+        let (mut params, files) = match subject {
+            Subject::Host(host) => {
+                let names = ids.map(|id| certificate_name(*host, id)).collect();
+                let mut params = params(format!("Longboat host {host}"), names, self.days)?;
+                params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+                (params, TlsOptions::in_dir(dir, *host))
+            }
+            Subject::Role(role, holder) => {
+                let names = ids.map(|id| role.certificate_name(holder, id)).collect();
+                let file = |extension: &str| dir.join(format!("{role}-{holder}.{extension}"));
+                (
+                    params(holder.clone(), names, self.days)?,
+                    TlsOptions::new(dir.join(CA_FILE), file("pem"), file("key")),
+                )
+            }
+        };
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
         params.use_authority_key_identifier_extension = true;
         let key = KeyPair::generate()?;
         write(&files.key_file, &key.serialize_pem(), PRIVATE)?;
-        write(&files.certificate_file, &params.signed_by(&key, issuer)?.pem(), PUBLIC)
+        write(&files.certificate_file, &params.signed_by(&key, issuer)?.pem(), PUBLIC)?;
+        Ok(files)
     }
 }
 

@@ -1,11 +1,11 @@
-//! The commands that operate a running host through its admin socket.
+//! The commands that operate a running host.
 
+use crate::target::RunningHost;
 use crate::text::{Out, cell, items, note};
 use crate::{Outcome, report};
 use clap::{ArgGroup, Args, Subcommand};
-use longboat::{AdminError, FEATURE_LEVEL};
+use longboat::FEATURE_LEVEL;
 use serde_json::{Value, json};
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 /// How long `status` waits for a host that is `starting`, and how often it asks.
@@ -103,9 +103,8 @@ pub(crate) enum Upgrade {
 /// Identifies a running host.
 #[derive(Debug, Args)]
 pub(crate) struct Running {
-    /// The host's data directory, which contains its admin socket.
-    #[arg(long, value_name = "DIR", env = crate::DATA_DIR_VARIABLE)]
-    data_dir: PathBuf,
+    #[command(flatten)]
+    target: RunningHost,
     /// How long to wait, up to 1h.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = crate::time_within(1, 3_600_000))]
     timeout: Duration,
@@ -119,13 +118,13 @@ impl Running {
         self.timeout.as_millis() as u64
     }
 
-    fn request(&self, request: &Value, progress: impl FnMut(Value)) -> Result<Value, AdminError> {
+    fn request(&self, request: &Value, progress: impl FnMut(Value)) -> Outcome<Value> {
         let grace = if request.get("timeout_ms").is_some() { GRACE } else { Duration::ZERO };
-        crate::admin::request(&self.data_dir, request, self.timeout + grace, progress)
+        Ok(crate::admin::request(&self.target.client()?, request, self.timeout + grace, progress)?)
     }
 
     /// Asks for the status, and gives a host that has just started time to learn whether it is fenced.
-    fn status(&self) -> Result<Value, AdminError> {
+    fn status(&self) -> Outcome<Value> {
         let deadline = Instant::now() + START_WAIT.min(self.timeout);
         loop {
             let status = self.request(&json!({ "command": "status" }), drop)?;

@@ -21,6 +21,7 @@ mod rebalance;
 mod report;
 mod show;
 mod store;
+mod target;
 mod text;
 mod top;
 
@@ -29,7 +30,7 @@ use longboat::{
     GroupEpoch, GroupId, HostId, Import, ImportError, InitialMembers, NodeHostConfig, ReplicaId, SnapshotInfo,
 };
 use std::error::Error;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -223,7 +224,7 @@ fn exit_code(outcome: Outcome<bool>) -> ExitCode {
 /// Exits if the arguments are invalid. clap's message quotes them, so it is made from escaped ones.
 fn parse_options() -> Options {
     let parse = |arguments: Vec<OsString>| {
-        let mut command = ignore_empty_variables(Options::command());
+        let mut command = ignore_variables(Options::command());
         let matches = command.try_get_matches_from_mut(arguments)?;
         Options::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
     };
@@ -233,10 +234,13 @@ fn parse_options() -> Options {
     })
 }
 
-/// Treats an empty environment variable as unset. clap would refuse it as a flag without a value.
-fn ignore_empty_variables(command: clap::Command) -> clap::Command {
-    let is_empty = |arg: &clap::Arg| arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
-    command.mut_args(|arg| if is_empty(&arg) { arg.env(None) } else { arg }).mut_subcommands(ignore_empty_variables)
+/// Treats an environment variable as unset if a flag overrides it, or if it is empty. clap would refuse an empty one as a flag
+/// without a value.
+fn ignore_variables(command: clap::Command) -> clap::Command {
+    let is_ignored =
+        |name: &OsStr| target::is_overridden(name) || std::env::var_os(name).is_some_and(|value| value.is_empty());
+    let ignore = |arg: clap::Arg| if arg.get_env().is_some_and(is_ignored) { arg.env(None) } else { arg };
+    command.mut_args(ignore).mut_subcommands(ignore_variables)
 }
 
 /// Returns a parser for a time such as `10s`, within an inclusive range.

@@ -1,11 +1,11 @@
 //! `longboat rebalance`, `decommission` and `repair`: move replicas through the admin socket of any host.
 
 use crate::progress::Progress;
+use crate::target::RunningHost;
 use crate::text::{Out, cell, items, note};
 use crate::{Outcome, confirm, time_within};
 use clap::{Args, Subcommand, value_parser};
 use serde_json::{Value, json};
-use std::path::PathBuf;
 use std::time::Duration;
 
 /// How long the host may send nothing. It reports several times per second, except while it surveys the cluster.
@@ -74,9 +74,8 @@ pub(crate) struct Aims {
 
 #[derive(Debug, Args)]
 pub(crate) struct Run {
-    /// The data directory of the running host that coordinates the moves.
-    #[arg(long, value_name = "DIR", env = crate::DATA_DIR_VARIABLE)]
-    data_dir: PathBuf,
+    #[command(flatten)]
+    target: RunningHost,
     /// Print the plan, and change nothing.
     #[arg(long)]
     dry_run: bool,
@@ -106,7 +105,7 @@ pub(crate) fn run(command: Command) -> Outcome<bool> {
         }
         Command::Decommission { host, undo: true, run, .. } => {
             let request = json!({ "command": "undo_decommission", "host": host });
-            let result = crate::admin::request(&run.data_dir, &request, run.timeout.min(SILENCE_MAX), drop)?;
+            let result = crate::admin::request(&run.target.client()?, &request, run.timeout.min(SILENCE_MAX), drop)?;
             let text = format!("host {host} is not being decommissioned; `longboat rebalance` gives it replicas");
             Out::with(|out| if run.json { out.json(&result) } else { out.line(text) }).map(|()| true)
         }
@@ -142,7 +141,7 @@ impl Run {
         });
         options.as_object().into_iter().flatten().for_each(|(name, value)| request["options"][name] = value.clone());
         let (mut steps, mut progress) = (Vec::new(), Progress::default());
-        let mut report = crate::admin::request(&self.data_dir, &request, SILENCE_MAX, |line| match line {
+        let mut report = crate::admin::request(&self.target.client()?, &request, SILENCE_MAX, |line| match line {
             Value::Array(page) => steps.extend(page),
             line => show(&mut progress, &line),
         })?;

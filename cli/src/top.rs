@@ -8,6 +8,7 @@ mod screen;
 mod widgets;
 
 use crate::Outcome;
+use crate::target::RunningHost;
 use crate::text::Out;
 use clap::Args;
 use longboat::{AdminClient, AdminError};
@@ -22,7 +23,6 @@ use serde_json::{Value, json};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGWINCH};
 use signal_hook::iterator::Signals;
 use std::io::{self, IsTerminal};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
@@ -40,9 +40,8 @@ const BACKOFF: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub(crate) struct Top {
-    /// The host's data directory, which contains its admin socket.
-    #[arg(long, value_name = "DIR", env = crate::DATA_DIR_VARIABLE)]
-    data_dir: PathBuf,
+    #[command(flatten)]
+    target: RunningHost,
     /// The time that each sample covers, from 100ms to 1m.
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = crate::time_within(100, 60_000))]
     interval: Duration,
@@ -68,14 +67,14 @@ enum Event {
 }
 
 impl Top {
-    fn sample(&self, interval: Duration) -> Result<Value, AdminError> {
+    fn sample(&self, client: &AdminClient, interval: Duration) -> Result<Value, AdminError> {
         let request = json!({ "command": "top", "interval_ms": interval.as_millis() as u64, "rows": self.rows });
-        AdminClient::new(&self.data_dir).request(&request, interval + GRACE, drop)
+        client.request(&request, interval + GRACE, drop)
     }
 
-    fn keep_sampling(&self, events: &SyncSender<Event>) {
+    fn keep_sampling(&self, client: &AdminClient, events: &SyncSender<Event>) {
         loop {
-            let sample = self.sample(self.interval);
+            let sample = self.sample(client, self.interval);
             let pause = if sample.is_ok() { Duration::ZERO } else { BACKOFF };
             if events.send(Event::Sample(sample)).is_err() {
                 return;
@@ -100,24 +99,25 @@ fn keep_checking(client: &AdminClient, interval: Duration, is_shown: &AtomicBool
 }
 
 pub(crate) fn run(top: Top) -> Outcome<()> {
+    let client = top.target.client()?;
     if top.json {
-        return Out::with(|out| out.json(&top.sample(top.interval)?));
+        return Out::with(|out| out.json(&top.sample(&client, top.interval)?));
     }
     if !(io::stdin().is_terminal() && io::stdout().is_terminal()) {
         return Err("top needs a terminal; use --json in scripts".into());
     }
-    let mut screen = Screen::new(top.sample(FIRST_INTERVAL)?);
+    let mut screen = Screen::new(top.sample(&client, FIRST_INTERVAL)?);
     let mut signals = Signals::new([SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGWINCH])?;
     // Dropping this shows the cursor, leaves the alternate screen and ends raw mode.
     let mut terminal = Terminal::new(TermionBackend::new(io::stdout().into_raw_mode()?.into_alternate_screen()?))?;
 
     let (sender, events) = sync_channel(16);
     let [samples, checks, keys] = [(); 3].map(|()| sender.clone());
-    let (client, interval) = (AdminClient::new(&top.data_dir), top.interval);
+    let (sampler, interval) = (client.clone(), top.interval);
     let shows_cluster = Arc::new(AtomicBool::new(top.cluster));
     let is_shown = Arc::clone(&shows_cluster);
     let checker = thread::Builder::new().spawn(move || keep_checking(&client, interval, &is_shown, &checks))?;
-    thread::Builder::new().spawn(move || top.keep_sampling(&samples))?;
+    thread::Builder::new().spawn(move || top.keep_sampling(&sampler, &samples))?;
     thread::Builder::new().spawn(move || read_keys(&keys))?;
     thread::Builder::new().spawn(move || {
         signals

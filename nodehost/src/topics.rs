@@ -18,8 +18,8 @@ pub mod settings {
     pub use crate::config::duration::parse_duration;
     pub use crate::config::file::{ConfigFile, ConfigFileError};
     pub use crate::config::options::{
-        AdminOptions, AdmissionOptions, ClusterOptions, HostOptions, JournalOptions, LeadershipOptions, MetricsOptions,
-        RocksDbOptions, TlsOptions, TransportOptions,
+        AdminOptions, AdmissionOptions, ClusterOptions, EndpointOptions, HostOptions, JournalOptions,
+        LeadershipOptions, MetricsOptions, RocksDbOptions, TlsOptions, TransportOptions,
     };
     pub use crate::config::ranges::{RangeOptions, StreamOptions};
     pub use crate::config::{ConfigError, GroupConfig, NodeHostConfig, Threads};
@@ -411,7 +411,7 @@ pub mod networking {
     pub use longboat_transport::discovery::{Address, AddressError, AddressSource, Resolver};
     pub use longboat_transport::registry::{AddressWatcher, Registry};
     pub use longboat_transport::tcp::gossip::DiscoveryError;
-    pub use longboat_transport::tcp::tls::{TlsMode, TlsStatus, certificate_name};
+    pub use longboat_transport::tcp::tls::{CertificateRole, TlsMode, TlsStatus, certificate_name};
 }
 
 /// Custom storage, and tools that read a data directory.

@@ -15,7 +15,7 @@ pub(super) struct Backup {
 
 impl Backup {
     pub(super) fn run(self, host: &super::Session) -> Outcome<bool> {
-        let (dir, args) = self.limits.request(host.data_dir(), &self.to)?;
+        let (dir, args) = self.limits.request(host.target(), &self.to)?;
         report(&dir, host.request("backup", args)?, self.limits.allow_stale, false, host.is_json())
     }
 }

@@ -55,7 +55,7 @@ impl Init {
 }
 
 fn init_from(host: &Session, from: &Path, timeout: Duration) -> Outcome<bool> {
-    let args = json!({ "dir": restore::absolute(from)?, "timeout_ms": timeout.as_millis() as u64 });
+    let args = json!({ "dir": host.target().absolute(from)?, "timeout_ms": timeout.as_millis() as u64 });
     let (groups, mut fields) = host.request_rows("init_from", args)?;
     fields["restore"]["groups"] = groups.into();
     let report: OnlineRestoreReport = serde_json::from_value(fields["restore"].clone())?;

@@ -19,10 +19,9 @@ mod set;
 mod verify;
 
 use crate::Outcome;
-use clap::error::ErrorKind;
+use crate::target::RunningHost;
 use clap::{Args, Subcommand};
 use session::Session;
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 macro_rules! subcommands {
@@ -75,23 +74,19 @@ subcommands! {
 }
 
 #[derive(Debug, Args)]
+#[command(mut_args = |arg| arg.global(true))]
 pub(crate) struct Cluster {
-    /// The data directory of any running host, which contains its admin socket.
-    #[arg(long, value_name = "DIR", env = crate::DATA_DIR_VARIABLE, global = true)]
-    data_dir: Option<PathBuf>,
+    #[command(flatten)]
+    target: RunningHost,
     /// Print the result or the error as JSON.
-    #[arg(long, global = true)]
+    #[arg(long)]
     json: bool,
     #[command(subcommand)]
     command: Command,
 }
 
-pub(crate) fn run(Cluster { data_dir, json, command }: Cluster) -> ExitCode {
-    let Some(data_dir) = data_dir else {
-        let message = format!("name a running host with --data-dir <DIR> or {}\n", crate::DATA_DIR_VARIABLE);
-        exit_with_usage(&clap::Error::raw(ErrorKind::MissingRequiredArgument, message))
-    };
-    match command.run(&Session::new(data_dir, json)) {
+pub(crate) fn run(Cluster { target, json, command }: Cluster) -> ExitCode {
+    match Session::new(target, json).and_then(|session| command.run(&session)) {
         Err(error) if json => {
             session::print_error(&*error);
             ExitCode::FAILURE

@@ -5,7 +5,7 @@ use crate::text::Out;
 use crate::{Outcome, time_within};
 use longboat::{OnlineRestoreReport, ReplacedGroup, RestoreOutcome, RestoredGroup};
 use serde_json::json;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 #[derive(Debug, clap::Args)]
@@ -30,7 +30,7 @@ pub(super) struct Restore {
 impl Restore {
     pub(super) fn run(self, host: &Session) -> Outcome<bool> {
         let args = json!({
-            "dir": absolute(&self.from)?,
+            "dir": host.target().absolute(&self.from)?,
             "groups": self.groups,
             "dry_run": self.dry_run,
             "check_rollback": self.check_rollback,
@@ -42,13 +42,6 @@ impl Restore {
         host.print(&fields, |out| print(out, &report, self.check_rollback))?;
         Ok(report.is_complete())
     }
-}
-
-/// The path of a backup, as the host's process needs it.
-pub(super) fn absolute(from: &Path) -> Outcome<String> {
-    longboat::check_local_path(from)?;
-    let dir = std::path::absolute(from).map_err(|error| format!("invalid path {from:?}: {error}"))?;
-    Ok(dir.to_str().ok_or_else(|| format!("the path {dir:?} is not UTF-8; use another directory"))?.to_owned())
 }
 
 pub(super) fn print(out: &mut Out, report: &OnlineRestoreReport, checks_rollback: bool) -> Outcome<()> {

@@ -3,12 +3,12 @@
 use crate::Outcome;
 use crate::confirm::{self, NotConfirmed};
 use crate::progress::Progress;
+use crate::target::RunningHost;
 use crate::text::{Out, cell};
-use longboat::AdminError;
+use longboat::{AdminClient, AdminError};
 use serde_json::{Value, json};
 use std::error::Error;
 use std::io;
-use std::path::PathBuf;
 use std::time::Duration;
 
 /// How long the host may send nothing. It sends ten lines a second while it waits for the cluster.
@@ -16,17 +16,18 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// The host through which a command acts, and the format of its output.
 pub(super) struct Session {
-    data_dir: PathBuf,
+    target: RunningHost,
+    client: AdminClient,
     json: bool,
 }
 
 impl Session {
-    pub(super) fn new(data_dir: PathBuf, json: bool) -> Self {
-        Self { data_dir, json }
+    pub(super) fn new(target: RunningHost, json: bool) -> Outcome<Self> {
+        Ok(Self { client: target.client()?, target, json })
     }
 
-    pub(super) fn data_dir(&self) -> &std::path::Path {
-        &self.data_dir
+    pub(super) fn target(&self) -> &RunningHost {
+        &self.target
     }
 
     pub(super) fn is_json(&self) -> bool {
@@ -43,7 +44,7 @@ impl Session {
         let (mut rows, mut progress) = (Vec::new(), Progress::default());
         let mut request = json!({ "command": "cluster", "name": name });
         request["args"] = args;
-        let result = crate::admin::request(&self.data_dir, &request, SILENCE_MAX, |line| match line {
+        let result = crate::admin::request(&self.client, &request, SILENCE_MAX, |line| match line {
             Value::Array(page) => rows.extend(page),
             Value::Null => {}
             line => {

@@ -7,6 +7,7 @@ mod cert;
 mod cluster;
 mod config;
 mod config_file;
+mod endpoint;
 mod health;
 mod live;
 mod paths;

@@ -76,3 +76,22 @@ fn a_read_that_times_out_gets_one_error_that_asks_for_a_retry() {
     assert!(matches!(&reply, Reply::Error(error) if error.starts_with("TRYAGAIN timed out")), "{reply:?}");
     assert_eq!(ask(&mut client, "PING"), Reply::Simple("PONG".into()));
 }
+
+#[test]
+fn the_host_logs_who_changes_what_at_its_endpoint() {
+    let (dir, addresses) = (temp_dir(), free_addresses(2).unwrap());
+    let tables = format!("[admin]\nenabled = true\n[endpoint]\ninsecure = true\nlisten_address = '{}'", addresses[1]);
+    std::fs::write(dir.path().join("host.toml"), format!("{CONFIG}{tables}")).unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_range_redis"));
+    command.args(["--config", "host.toml", "--listen", &addresses[0].to_string()]).env("RUST_LOG", "info");
+    let process = Process::server(command.current_dir(&dir), Some(&dir.path().join("log"))).unwrap();
+    let admin = longboat::AdminClient::at_endpoint(addresses[1].to_string(), None).unwrap();
+    until("the host", || admin.request(&serde_json::json!({ "command": "status" }), TIMEOUT, drop).ok());
+    admin.request(&serde_json::json!({ "command": "undrain" }), TIMEOUT, drop).unwrap();
+    assert!(process.terminate().unwrap().success());
+
+    let log = std::fs::read_to_string(dir.path().join("log")).unwrap();
+    let lines: Vec<_> = log.lines().filter(|line| line.contains("admin request")).collect();
+    let is_complete = |line: &&str| line.contains("a caller without a certificate at 127.") && line.contains("undrain");
+    assert!(lines.len() == 2 && lines.iter().all(is_complete), "{log}");
+}

@@ -7,8 +7,8 @@ use crate::config::duration::parse_duration;
 use crate::config::hints::{self, SIZE, TIME, has_unit};
 use crate::config::mistakes::{self, Mistake};
 use crate::config::options::{
-    AdminOptions, AdmissionOptions, ClusterOptions, HostOptions, JournalOptions, MetricsOptions, RocksDbOptions,
-    TlsOptions, TransportOptions,
+    AdminOptions, AdmissionOptions, ClusterOptions, EndpointOptions, HostOptions, JournalOptions, MetricsOptions,
+    RocksDbOptions, TlsOptions, TransportOptions,
 };
 use crate::config::ranges::{RangeOptions, StreamOptions};
 use crate::config::{ConfigError, GroupConfig, NodeHostConfig};
@@ -98,6 +98,7 @@ struct Tables {
     admission: AdmissionOptions,
     cluster: ClusterOptions,
     discovery: DiscoveryOptions,
+    endpoint: EndpointOptions,
     transport: TransportOptions,
     leadership: crate::config::options::LeadershipOptions,
     journal: JournalOptions,
@@ -189,6 +190,7 @@ impl ConfigFile {
             admission,
             cluster,
             mut discovery,
+            endpoint,
             transport,
             leadership,
             journal,
@@ -208,6 +210,7 @@ impl ConfigFile {
             admission,
             cluster,
             discovery,
+            endpoint,
             transport,
             leadership,
             journal,

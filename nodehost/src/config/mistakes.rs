@@ -17,9 +17,20 @@ pub(crate) type Mistake = (String, String);
 pub(crate) fn find(host: &NodeHostConfig, options: &HostOptions) -> Vec<Mistake> {
     let mut mistakes = paths(host, options);
     mistakes.extend(peers(host, options));
-    if let Some(metrics) = options.metrics.listen_address.filter(|metrics| overlap(*metrics, host.listen_address)) {
-        let why = format!("{metrics} clashes with host.listen_address, {}; use another port", host.listen_address);
-        mistakes.push(("metrics.listen_address".to_owned(), why));
+    mistakes.extend(listeners(host, options));
+    mistakes
+}
+
+fn listeners(host: &NodeHostConfig, options: &HostOptions) -> Vec<Mistake> {
+    let (mut earlier, mut mistakes) = (vec![("host", host.listen_address)], Vec::new());
+    for (table, address) in [("metrics", options.metrics.listen_address), ("endpoint", options.endpoint.listen_address)]
+    {
+        let Some(address) = address else { continue };
+        if let Some((other, taken)) = earlier.iter().find(|(_, taken)| overlap(address, *taken)) {
+            let why = format!("{address} clashes with {other}.listen_address, {taken}; use another port");
+            mistakes.push((format!("{table}.listen_address"), why));
+        }
+        earlier.push((table, address));
     }
     mistakes
 }

@@ -2,7 +2,7 @@
 
 use crate::config::discovery::DiscoveryOptions;
 use crate::config::ranges::{RangeOptions, StreamOptions};
-use crate::config::{ConfigError, memory_limit, within};
+use crate::config::{ConfigError, check, memory_limit, within};
 use longboat_engine::config::INBOX_BYTES_MAX;
 use longboat_logdb::RocksLimits;
 use longboat_raft::HostId;
@@ -27,6 +27,8 @@ pub struct HostOptions {
     pub cluster: ClusterOptions,
     /// DNS names, seeds and gossip.
     pub discovery: DiscoveryOptions,
+    /// The listener for the `longboat` command on other machines. Default: off.
+    pub endpoint: EndpointOptions,
     /// Queues and timeouts of the connections between hosts.
     pub transport: TransportOptions,
     /// Leader balancing, and draining on close.
@@ -63,6 +65,7 @@ impl HostOptions {
         ] {
             within(field, bytes as u64, 1 << 20, 64 << 30)?;
         }
+        self.endpoint.validate(self)?;
         self.metrics.validate()?;
         self.ranges.validate()?;
         self.streams.validate()?;
@@ -95,6 +98,28 @@ pub struct AdminOptions {
 impl Default for AdminOptions {
     fn default() -> Self {
         Self { enabled: false, connections_max: 16, io_timeout_ms: 10_000 }
+    }
+}
+
+/// The *endpoint*: a TCP listener that serves the requests of the [admin socket](AdminOptions) to other machines.
+///
+/// A caller needs a certificate with the role [`Admin`](crate::CertificateRole::Admin), from a CA in [`HostOptions::tls`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct EndpointOptions {
+    /// The address of the listener. It needs [`AdminOptions::enabled`]. Default: `None`, for no listener.
+    pub listen_address: Option<SocketAddr>,
+    /// Whether to accept plaintext. **Anyone who reaches the endpoint can then destroy the cluster.** Default: `false`.
+    pub insecure: bool,
+}
+
+impl EndpointOptions {
+    fn validate(&self, options: &HostOptions) -> Result<(), ConfigError> {
+        let Some(address) = self.listen_address else { return Ok(()) };
+        let (field, is_allowed) = ("endpoint.listen_address", options.tls.is_some() || self.insecure);
+        check(options.admin.enabled, field, address, "needs admin.enabled")?;
+        check(is_allowed, field, address, "needs [tls], or endpoint.insecure on a network that you trust")
     }
 }
 

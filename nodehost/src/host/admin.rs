@@ -1,17 +1,35 @@
-//! Starts the admin socket, and gives it what the public API lacks.
+//! Starts the admin socket and the endpoint, and gives them what the public API lacks.
 
 use super::{NodeHost, OpenError};
-use crate::AdminOptions;
-use crate::ops::admin::{SOCKET_NAME, Server};
+use crate::ops::admin::{Endpoint, SOCKET_NAME, Server};
+use crate::{AdminOptions, EndpointOptions};
 use longboat_raft::HostId;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
+/// Binds the endpoint, if there is one, so that a port in use fails before the data directory is touched.
+pub(super) fn bind(options: &EndpointOptions) -> Result<Option<Endpoint>, OpenError> {
+    let bind =
+        |address| Endpoint::bind(address, options.insecure).map_err(|source| OpenError::Endpoint { address, source });
+    options.listen_address.map(bind).transpose()
+}
+
 impl NodeHost {
-    /// Starts the admin socket, if it is enabled.
-    pub(super) fn with_admin(self, dir: &Path, options: AdminOptions) -> Result<Self, OpenError> {
+    /// Returns the address that the [endpoint](EndpointOptions) listens on, or `None` if there is none or the host has closed.
+    pub fn endpoint_address(&self) -> Option<SocketAddr> {
+        self.inner.admin.lock().as_ref()?.endpoint_address()
+    }
+
+    /// Starts the admin socket and the endpoint, if they are enabled.
+    pub(super) fn with_admin(
+        self,
+        dir: &Path,
+        options: AdminOptions,
+        endpoint: Option<Endpoint>,
+    ) -> Result<Self, OpenError> {
         if options.enabled {
-            let server = Server::start(self.internal_handle(), dir, options);
+            let server = Server::start(self.internal_handle(), dir, options, endpoint);
             let server = server.map_err(|source| OpenError::Admin { path: dir.join(SOCKET_NAME), source })?;
             *self.inner.admin.lock() = Some(server);
         }

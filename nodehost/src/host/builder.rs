@@ -229,6 +229,7 @@ impl NodeHostBuilder {
         let (dir, admin) = (self.config.data_dir.clone(), self.options.admin.clone());
         let (file, zone) = (PeerFile::new(self.storage.disk(&self.config), &dir), self.options.discovery.zone.clone());
         let metrics = super::metrics::bind(&self.options.metrics)?;
+        let endpoint = super::admin::bind(&self.options.endpoint)?;
         let settings = crate::ops::diagnostics::settings(&self.config, &self.options);
         crate::config::memory_limit::watch_heap();
         let backlog_bytes_max = self.options.streams.backlog_bytes_max;
@@ -251,7 +252,7 @@ impl NodeHostBuilder {
         host.with_diagnostics(settings)
             .with_metrics(metrics)?
             .with_planner(file, zone)?
-            .with_admin(&dir, admin)
+            .with_admin(&dir, admin, endpoint)
             .map(NodeHost::with_resumed)
     }
 }

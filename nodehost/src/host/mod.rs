@@ -109,6 +109,15 @@ pub enum OpenError {
         /// The cause.
         source: std::io::Error,
     },
+    /// The [endpoint](crate::EndpointOptions) could not be bound.
+    #[error("cannot listen on {address}, which is endpoint.listen_address: {source}")]
+    #[non_exhaustive]
+    Endpoint {
+        /// The address.
+        address: SocketAddr,
+        /// The cause.
+        source: std::io::Error,
+    },
     /// A factory has a lower [version](crate::Factory::version) than the cluster has finalized. The text names it.
     #[error("{0}")]
     OlderFactory(String),

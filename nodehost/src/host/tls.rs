@@ -8,7 +8,7 @@ use crate::config::file::read_limited;
 use crate::{NodeHostConfig, TlsMode, TlsOptions, TlsStatus};
 use longboat_raft::HostId;
 use longboat_transport::TcpTransport;
-use longboat_transport::tcp::tls::{Credentials, CredentialsError, Pem};
+use longboat_transport::tcp::tls::{CertificateRole, Credentials, CredentialsError, Pem, RoleCredentials};
 use parking_lot::Mutex;
 use std::io;
 use std::net::SocketAddr;
@@ -84,8 +84,16 @@ impl Files {
     }
 
     fn credentials(&self, options: &TlsOptions, host: HostId, deployment_id: u64) -> Result<Credentials, TlsError> {
+        self.parse(options, |pem| Credentials::new(host, deployment_id, options.mode, pem))
+    }
+
+    fn parse<T>(
+        &self,
+        options: &TlsOptions,
+        parse: impl FnOnce(Pem<'_>) -> Result<T, CredentialsError>,
+    ) -> Result<T, TlsError> {
         let Self([ca, certificate, key]) = self;
-        Credentials::new(host, deployment_id, options.mode, Pem { ca, certificate, key }).map_err(|error| {
+        parse(Pem { ca, certificate, key }).map_err(|error| {
             let path = match error {
                 CredentialsError::Ca(_) => &options.ca_file,
                 CredentialsError::Certificate(_) => &options.certificate_file,
@@ -176,6 +184,18 @@ impl TlsOptions {
         Ok(Files::read(self)?.credentials(self, host, deployment_id)?.expires())
     }
 
+    /// Like [`check`](Self::check), for a certificate with `role` in any deployment.
+    ///
+    /// # Errors
+    /// Fails for the same reasons, or if the certificate lacks that role.
+    pub fn check_role(&self, role: CertificateRole) -> Result<SystemTime, TlsError> {
+        Ok(self.role_credentials(role)?.expires())
+    }
+
+    pub(crate) fn role_credentials(&self, role: CertificateRole) -> Result<RoleCredentials, TlsError> {
+        Files::read(self)?.parse(self, |pem| RoleCredentials::new(role, pem))
+    }
+
     /// A pipe or a device can be read only once.
     fn can_be_reread(&self) -> bool {
         !self.paths().into_iter().any(|path| path.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir()))
@@ -219,5 +239,9 @@ impl NodeHost {
     /// Returns the state of TLS, or `None` if it is off.
     pub fn tls_status(&self) -> Option<TlsStatus> {
         self.inner.transport.tcp()?.tls_status()
+    }
+
+    pub(crate) fn tls_credentials(&self) -> Option<Arc<Credentials>> {
+        self.inner.transport.tcp()?.tls_credentials()
     }
 }

@@ -15,7 +15,9 @@ mod pem;
 mod refusal;
 mod session;
 
-pub use credentials::{Credentials, CredentialsError, Pem, certificate_name};
+pub use credentials::{
+    CertificateRole, Credentials, CredentialsError, EndpointSession, Pem, RoleCredentials, certificate_name,
+};
 pub(super) use refusal::Refusal;
 pub use session::Session;
 
@@ -28,7 +30,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 /// The first byte of a TLS connection. That of a plaintext connection is `l`.
-pub(super) const FIRST_BYTE: u8 = 0x16;
+pub const FIRST_BYTE: u8 = 0x16;
 
 /// How far a host has moved from plaintext to TLS. Hosts work together if their modes are equal or adjacent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -142,6 +144,11 @@ impl TcpTransport {
         (state.policy, state.reconnecting) = (Policy(credentials.map(Arc::new)), true);
         drop(state);
         self.shared.call_poller();
+    }
+
+    /// The current TLS settings, or `None` if TLS is off.
+    pub fn tls_credentials(&self) -> Option<Arc<Credentials>> {
+        self.shared.tls.policy().0
     }
 
     /// The state of TLS, or `None` if it is off.

@@ -12,10 +12,7 @@ use std::time::{Duration, Instant};
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) fn run(host: &NodeHost, dir: &Path, options: BackupOptions, reply: &mut Reply) -> Outcome {
-    if !dir.is_absolute() {
-        return Err(format!("the backup directory {dir:?} must be an absolute path").into());
-    }
-    tracing::info!(?dir, "admin request: back up the host");
+    reply.check_backup_dir(dir)?;
     let mut due = Instant::now();
     let report = host.backup(dir, options, |progress| {
         if Instant::now() >= due || progress.groups_done == progress.groups_total {

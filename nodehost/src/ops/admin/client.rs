@@ -1,20 +1,25 @@
-//! The client of the admin socket. It knows the framing, and no command.
+//! The client of the admin socket and of the endpoint. It knows the framing, and no command.
 
-use super::SOCKET_NAME;
 use super::address::with_address;
 use super::cluster::Failure;
 use super::wire::{Lines, Response};
+use super::{SOCKET_NAME, endpoint};
+use crate::{TlsError, TlsOptions};
+use longboat_transport::tcp::tls::{CertificateRole, RoleCredentials};
 use serde_json::Value;
 use socket2::{Domain, Socket, Type};
 use std::io::{self, ErrorKind};
-use std::os::fd::OwnedFd;
-use std::path::PathBuf;
+use std::panic::AssertUnwindSafe;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The size limit of a line from the host. Long lists arrive as several lines.
 const LINE_BYTES_MAX: usize = 64 << 20;
+/// The time limit of each step of connecting to an endpoint.
+const DIAL_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 
-/// Sends requests to the admin socket of a running host. See [`AdminOptions`](crate::AdminOptions).
+/// Sends requests to the [admin socket](crate::AdminOptions) or the [endpoint](crate::EndpointOptions) of a running host.
 ///
 /// Requests and results are JSON objects, which `docs/reference/cli.md` lists.
 ///
@@ -36,7 +41,14 @@ const LINE_BYTES_MAX: usize = 64 << 20;
 /// ```
 #[derive(Clone, Debug)]
 pub struct AdminClient {
-    data_dir: PathBuf,
+    target: Target,
+}
+
+#[derive(Clone, Debug)]
+enum Target {
+    DataDir(PathBuf),
+    // The credentials are immutable, so the client stays unwind safe.
+    Endpoint { address: String, tls: Option<Arc<AssertUnwindSafe<RoleCredentials>>> },
 }
 
 /// The error returned by [`AdminClient::request`].
@@ -50,11 +62,12 @@ pub enum AdminError {
         /// The socket.
         path: PathBuf,
     },
-    /// The socket cannot be opened, for example because it belongs to another user.
+    /// The socket cannot be opened, for example because it belongs to another user. Or the endpoint cannot be reached, or
+    /// a certificate was refused. The request was not sent.
     #[error("cannot connect to {}: {source}", path.display())]
     #[non_exhaustive]
     Connect {
-        /// The socket.
+        /// The socket, or the endpoint's address.
         path: PathBuf,
         /// The cause.
         source: io::Error,
@@ -63,7 +76,7 @@ pub enum AdminError {
     #[error("no result from {}: {source}; the request may still take effect", path.display())]
     #[non_exhaustive]
     NoResult {
-        /// The socket.
+        /// The socket, or the endpoint's address.
         path: PathBuf,
         /// The cause.
         source: io::Error,
@@ -87,7 +100,19 @@ pub enum AdminError {
 impl AdminClient {
     /// Creates a client for the host that runs in `data_dir`. Each request makes its own connection.
     pub fn new(data_dir: impl Into<PathBuf>) -> Self {
-        Self { data_dir: data_dir.into() }
+        Self { target: Target::DataDir(data_dir.into()) }
+    }
+
+    /// Creates a client for the endpoint at `address`, which is a DNS name or an IP address, and a port.
+    ///
+    /// `tls` names the cluster's CA, and a certificate with the role [`CertificateRole::Admin`]. The files are read now.
+    /// The client accepts any host of that certificate's deployment. `None` is for an insecure endpoint.
+    ///
+    /// # Errors
+    /// See [`TlsOptions::check_role`].
+    pub fn at_endpoint(address: impl Into<String>, tls: Option<&TlsOptions>) -> Result<Self, TlsError> {
+        let tls = tls.map(|tls| tls.role_credentials(CertificateRole::Admin)).transpose()?;
+        Ok(Self { target: Target::Endpoint { address: address.into(), tls: tls.map(AssertUnwindSafe).map(Arc::new) } })
     }
 
     /// Sends a request, passes each progress line to `progress`, and returns the result. Blocks.
@@ -102,9 +127,14 @@ impl AdminClient {
         timeout: Duration,
         mut progress: impl FnMut(Value),
     ) -> Result<Value, AdminError> {
-        let path = || self.data_dir.join(SOCKET_NAME);
-        let mut lines = self.connect(timeout).map_err(|source| match source.kind() {
-            ErrorKind::NotFound | ErrorKind::ConnectionRefused => AdminError::NotListening { path: path() },
+        let path = || match &self.target {
+            Target::DataDir(dir) => dir.join(SOCKET_NAME),
+            Target::Endpoint { address, .. } => address.into(),
+        };
+        let mut lines = self.connect(timeout).map_err(|source| match (&self.target, source.kind()) {
+            (Target::DataDir(_), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {
+                AdminError::NotListening { path: path() }
+            }
             _ => AdminError::Connect { path: path(), source },
         })?;
         // A host that rejects the connection closes it, but its reason can still be read.
@@ -123,12 +153,25 @@ impl AdminClient {
     }
 
     fn connect(&self, timeout: Duration) -> io::Result<Lines> {
-        let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-        // This also limits `connect`, which blocks while the host's backlog is full. Zero would mean no limit.
-        socket.set_write_timeout(Some(timeout.clamp(Duration::from_millis(1), Duration::from_secs(60))))?;
-        with_address(&self.data_dir, |address| socket.connect(address))?;
-        Ok(Lines::new(OwnedFd::from(socket).into(), timeout))
+        match &self.target {
+            Target::DataDir(dir) => connect_locally(dir, timeout),
+            Target::Endpoint { address, tls } => {
+                let tls = tls.as_deref().map(|tls| &tls.0);
+                let mut lines =
+                    endpoint::dial(address, tls, timeout.clamp(Duration::from_millis(1), DIAL_TIMEOUT_MAX))?;
+                lines.set_timeout(timeout);
+                Ok(lines)
+            }
+        }
     }
+}
+
+fn connect_locally(dir: &Path, timeout: Duration) -> io::Result<Lines> {
+    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    // This also limits `connect`, which blocks while the host's backlog is full. Zero would mean no limit.
+    socket.set_write_timeout(Some(timeout.clamp(Duration::from_millis(1), Duration::from_secs(60))))?;
+    with_address(dir, |address| socket.connect(address))?;
+    Ok(Lines::new(socket, timeout))
 }
 
 fn read(lines: &mut Lines) -> io::Result<Response<Value>> {

@@ -25,7 +25,6 @@ pub(super) fn execute(host: &NodeHost, request: Request, line: &[u8], reply: &mu
         Request::Group { group, timeout_ms } => describe_group(host, GroupId(group), timeout_ms.millis()),
         Request::Top { interval_ms, rows } => top::measure(host, interval_ms.millis(), rows.count(), reply),
         Request::Drain { timeout_ms } => {
-            tracing::info!(host = %host.id(), "admin request: drain");
             let report = host.drain(timeout_ms.millis())?;
             let mut result = serde_json::to_value(&report)?;
             // Another request may have ended the drain meanwhile.
@@ -34,14 +33,12 @@ pub(super) fn execute(host: &NodeHost, request: Request, line: &[u8], reply: &mu
             Ok(result)
         }
         Request::Compact { group, timeout_ms } => {
-            tracing::info!(group, "admin request: compact the log");
             let (replica, timeout) = (host.replica(GroupId(group))?, timeout_ms.millis());
             replica.request_snapshot(crate::SnapshotOptions::default(), timeout)?.wait()?;
             replica.request_compaction(None, timeout)?.wait()?;
             Ok(json!({ "group": group, "first_index": describe_group(host, GroupId(group), timeout)?["first_index"] }))
         }
         Request::StopReplica { group, timeout_ms } => {
-            tracing::info!(group, "admin request: stop a replica");
             if host.cluster().record().is_some_and(|record| record.group == GroupId(group)) {
                 return Err("the catalog's replica cannot be stopped".into());
             }
@@ -50,7 +47,6 @@ pub(super) fn execute(host: &NodeHost, request: Request, line: &[u8], reply: &mu
             Ok(json!({ "group": group, "quorum_at_risk": quorum_at_risk }))
         }
         Request::RemoveData { group, timeout_ms } => {
-            tracing::info!(group, "admin request: remove a replica's data");
             let removed = match host.remove_data(GroupId(group)) {
                 Err(RequestError::NotHere(_)) => return Err(format!("this host has no data of group {group}").into()),
                 removal => removal?.wait_timeout(timeout_ms.millis()),
@@ -59,12 +55,10 @@ pub(super) fn execute(host: &NodeHost, request: Request, line: &[u8], reply: &mu
             Ok(json!({ "group": group }))
         }
         Request::Undrain {} => {
-            tracing::info!(host = %host.id(), "admin request: end the drain");
             host.undrain();
             Ok(json!({ "draining": host.is_draining() }))
         }
         Request::ReloadTls {} => {
-            tracing::info!(host = %host.id(), "admin request: reload the TLS files");
             host.reload_tls()?;
             Ok(json!({ "host": host.id().0, "tls": status::tls(host) }))
         }
@@ -82,13 +76,11 @@ pub(super) fn execute(host: &NodeHost, request: Request, line: &[u8], reply: &mu
             rebalance::run(host, Goal::Decommission(HostId(id)), &options, reply)
         }
         Request::UndoDecommission { host: id } => {
-            tracing::info!(host = id, "admin request: undo the decommission");
             host.cluster().cancel_decommission(HostId(id)).wait()?;
             Ok(json!({ "host": id, "leaving": false }))
         }
         Request::Repair { host: id, options } => rebalance::run(host, Goal::Repair(HostId(id)), &options, reply),
         Request::FinalizeUpgrade {} => {
-            tracing::info!(host = %host.id(), "admin request: finalize the upgrade");
             host.finalize_upgrade()?;
             let factories = host.cluster().finalize_known_factories(FINALIZE_TIMEOUT).wait()?;
             Ok(json!({
@@ -146,7 +138,6 @@ fn transfer(host: &NodeHost, group: GroupId, to: Target, timeout: Duration) -> O
             voter.ok_or_else(|| format!("group {group} has no voter on host {id}"))?.replica
         }
     };
-    tracing::info!(%group, %to, "admin request: transfer leadership");
     let done = replica.transfer_leader(to, timeout)?.wait()?;
     Ok(json!({ "group": group.0, "leader": done.leader.0, "term": done.term.0 }))
 }

@@ -1,4 +1,5 @@
 //! The admin socket: a Unix socket in the data directory, through which `longboat` inspects and operates a running host.
+//! The endpoint serves the same requests over TCP.
 //!
 //! A connection carries one request, a line of JSON. The host sends any number of progress lines, then a result or an
 //! error. To add a command, add a variant in `request` and an arm in `commands`.
@@ -8,6 +9,7 @@ mod backup;
 mod client;
 mod cluster;
 mod commands;
+mod endpoint;
 mod rebalance;
 mod request;
 mod server;
@@ -16,7 +18,7 @@ mod top;
 mod wire;
 
 pub use client::{AdminClient, AdminError};
-pub(crate) use server::Server;
+pub(crate) use server::{Endpoint, Server};
 pub(crate) use status::{is_unhealthy, of as status_of};
 pub(crate) use top::first;
 

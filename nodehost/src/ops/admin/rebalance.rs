@@ -10,7 +10,6 @@ use serde_json::json;
 use std::ops::ControlFlow;
 
 pub(super) fn run(host: &NodeHost, goal: Goal, moves: &Moves, reply: &mut Reply) -> Outcome {
-    tracing::info!(?goal, dry_run = moves.dry_run, "admin request: move replicas");
     let options = options(moves);
     let progress = |progress: &RebalanceProgress| match reply.progress(progress) {
         Ok(()) => ControlFlow::Continue(()),

@@ -122,6 +122,15 @@ impl Request {
     pub(crate) fn parse(line: &[u8]) -> Result<Self, String> {
         serde_json::from_slice(line).map_err(|error| format!("invalid request: {error}"))
     }
+
+    /// Whether it only inspects. Hosts log all other requests.
+    pub(crate) fn is_read_only(&self) -> bool {
+        match self {
+            Self::Status {} | Self::Ping {} | Self::Groups { .. } | Self::Group { .. } | Self::Top { .. } => true,
+            Self::Cluster { name, .. } => matches!(name.as_str(), "groups" | "health" | "hosts" | "ranges"),
+            _ => false,
+        }
+    }
 }
 
 /// A number in an inclusive range.

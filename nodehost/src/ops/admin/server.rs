@@ -1,4 +1,4 @@
-//! Listens on the admin socket, and serves each connection on its own thread.
+//! Listens on the admin socket and the endpoint, and serves each connection on its own thread.
 //!
 //! Invariants:
 //! - The socket accepts no connection before its mode is 0600.
@@ -7,10 +7,12 @@
 
 use super::address::with_address;
 use super::cluster::Failure;
+use super::endpoint::{Handshakes, greet};
 use super::request::{REQUEST_BYTES_MAX, Request};
-use super::wire::{Lines, Response};
+use super::wire::{Lines, Response, Timed};
 use super::{SOCKET_NAME, commands};
 use crate::{AdminOptions, NodeHost};
+use longboat_cluster::backup::SPOOL_DIR;
 use parking_lot::{Condvar, Mutex};
 use rustix::event::{PollFd, PollFlags, poll};
 use serde::Serialize;
@@ -18,7 +20,8 @@ use serde_json::Value;
 use socket2::{Domain, Socket, Type};
 use std::fs::{self, Permissions};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
@@ -34,9 +37,17 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Rows per progress line: a few hundred kilobytes.
 const PAGE_ROWS: usize = 1000;
 
-/// A listening socket. Dropping it removes the socket, but does not wait for the requests in progress.
+/// A bound endpoint.
+pub(crate) struct Endpoint {
+    listener: TcpListener,
+    address: SocketAddr,
+    is_insecure: bool,
+}
+
+/// The listening sockets. Dropping it removes them, but does not wait for the requests in progress.
 pub(crate) struct Server {
     path: PathBuf,
+    endpoint_address: Option<SocketAddr>,
     shared: Arc<Shared>,
     /// Shut down to wake the accepting thread.
     waker: UnixStream,
@@ -45,7 +56,9 @@ pub(crate) struct Server {
 
 struct Shared {
     host: NodeHost,
+    data_dir: PathBuf,
     options: AdminOptions,
+    handshakes: Handshakes,
     state: Mutex<State>,
     closing: Condvar,
 }
@@ -59,32 +72,57 @@ struct State {
 /// The connection of a request in progress.
 pub(crate) struct Reply {
     lines: Lines,
+    /// Who sent the request, for the log.
+    caller: String,
     permit: Permit,
 }
 
 /// One of the allowed connections.
 struct Permit(Arc<Shared>);
 
+impl Endpoint {
+    pub(crate) fn bind(address: SocketAddr, is_insecure: bool) -> io::Result<Self> {
+        let listener = TcpListener::bind(address)?;
+        listener.set_nonblocking(true)?;
+        if is_insecure && !address.ip().to_canonical().is_loopback() {
+            tracing::warn!(%address, "the endpoint accepts plaintext, so anyone who reaches it is an administrator");
+        }
+        Ok(Self { address: listener.local_addr()?, listener, is_insecure })
+    }
+}
+
 impl Server {
     /// Creates the socket in `dir`, which `host` has locked.
-    pub(crate) fn start(host: NodeHost, dir: &Path, options: AdminOptions) -> io::Result<Self> {
+    pub(crate) fn start(
+        host: NodeHost,
+        dir: &Path,
+        options: AdminOptions,
+        endpoint: Option<Endpoint>,
+    ) -> io::Result<Self> {
         // Absolute, because the working directory may change before the socket is removed.
-        let path = std::path::absolute(dir.join(SOCKET_NAME))?;
+        let data_dir = std::path::absolute(dir)?;
+        let path = data_dir.join(SOCKET_NAME);
         remove_stale(&path)?;
         let (waker, woken) = UnixStream::pair()?;
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
         with_address(dir, |address| socket.bind(address))?;
         let name = format!("lb{}-admin", host.id());
-        let shared = Arc::new(Shared { host, options, state: Mutex::default(), closing: Condvar::new() });
-        let mut server = Self { path, shared: Arc::clone(&shared), waker, acceptor: None };
+        let (handshakes, state, closing) = Default::default();
+        let shared = Arc::new(Shared { host, data_dir, options, handshakes, state, closing });
+        let endpoint_address = endpoint.as_ref().map(|endpoint| endpoint.address);
+        let mut server = Self { path, endpoint_address, shared: Arc::clone(&shared), waker, acceptor: None };
         // Connections are refused until `listen`, so the mode that the umask gave is never used.
         fs::set_permissions(&server.path, Permissions::from_mode(0o600))?;
         socket.listen(BACKLOG)?;
         socket.set_nonblocking(true)?;
         let listener = UnixListener::from(OwnedFd::from(socket));
-        let accept = move || shared.host.run_vital(|| shared.accept(&listener, &woken));
+        let accept = move || shared.host.run_vital(|| shared.accept(&listener, endpoint.as_ref(), &woken));
         server.acceptor = Some(thread::Builder::new().name(name).spawn(accept)?);
         Ok(server)
+    }
+
+    pub(crate) fn endpoint_address(&self) -> Option<SocketAddr> {
+        self.endpoint_address
     }
 }
 
@@ -103,33 +141,64 @@ impl Drop for Server {
 }
 
 impl Shared {
-    fn accept(self: &Arc<Self>, listener: &UnixListener, woken: &UnixStream) {
+    fn accept(self: &Arc<Self>, listener: &UnixListener, endpoint: Option<&Endpoint>, woken: &UnixStream) {
+        let sockets = [listener.as_fd(), woken.as_fd()].into_iter().chain(endpoint.map(|it| it.listener.as_fd()));
+        let mut sockets: Vec<_> = sockets.map(|socket| PollFd::from_borrowed_fd(socket, PollFlags::IN)).collect();
         while !self.state.lock().closed {
-            let accepted = match listener.accept() {
-                Ok((stream, _)) => self.admit(stream),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    let mut either = [PollFd::new(listener, PollFlags::IN), PollFd::new(woken, PollFlags::IN)];
-                    poll(&mut either, None).map(drop).map_err(io::Error::from)
-                }
-                Err(error) => Err(error),
-            };
-            if let Err(error) = accepted {
+            let polled = poll(&mut sockets, None).map(drop).map_err(io::Error::from);
+            let local = listener.accept().and_then(|(stream, _)| self.serve_local(stream));
+            let remote = endpoint.map(|it| self.serve_remote(it.listener.accept()?, it.is_insecure));
+            let mut errors = [polled, local].into_iter().chain(remote).filter_map(Result::err);
+            if let Some(error) = errors.find(|error| error.kind() != io::ErrorKind::WouldBlock) {
                 tracing::debug!(%error, "failed to accept an admin connection");
                 thread::sleep(ACCEPT_BACKOFF);
             }
         }
     }
 
-    fn admit(self: &Arc<Self>, stream: UnixStream) -> io::Result<()> {
+    fn serve_local(self: &Arc<Self>, stream: UnixStream) -> io::Result<()> {
+        let reply = self.admit(Lines::new(stream.into(), self.io_timeout()), "the admin socket".to_owned());
+        reply.map_or(Ok(()), |reply| self.spawn(|| reply.serve()))
+    }
+
+    fn serve_remote(self: &Arc<Self>, (stream, from): (TcpStream, SocketAddr), is_insecure: bool) -> io::Result<()> {
+        stream.set_nodelay(true)?;
+        let (shared, socket) = (Arc::clone(self), Arc::new(Socket::from(stream)));
+        self.handshakes.begin(&socket);
+        self.spawn(move || {
+            let tls = shared.host.tls_credentials();
+            let greeted = greet(Timed::new(Arc::clone(&socket), shared.io_timeout()), tls.as_deref(), is_insecure);
+            shared.handshakes.end(&socket);
+            match greeted {
+                Ok(Some((lines, holder))) => {
+                    let caller = format!("{} at {from}", holder.as_deref().unwrap_or("a caller without a certificate"));
+                    shared.admit(lines, caller).into_iter().for_each(Reply::serve);
+                }
+                Ok(None) => {}
+                Err(error) => tracing::warn!(%from, %error, "refused a connection to the endpoint"),
+            }
+        })
+    }
+
+    /// Tells the caller if there are too many requests. Does not block.
+    fn admit(self: &Arc<Self>, mut lines: Lines, caller: String) -> Option<Reply> {
         let Some(permit) = Permit::acquire(self) else {
             let limit = self.options.connections_max;
             let busy = format!("the admin socket has {limit} connections; retry, or raise admin.connections_max");
+            lines.set_timeout(Duration::ZERO);
             // The client may have left already.
-            let _ = Lines::new(stream, Duration::ZERO).write(&Response::<Value>::Error(busy));
-            return Ok(());
+            let _ = lines.write(&Response::<Value>::Error(busy));
+            return None;
         };
-        let reply = Reply { lines: Lines::new(stream, Duration::from_millis(self.options.io_timeout_ms)), permit };
-        thread::Builder::new().name(format!("lb{}-admin", self.host.id())).spawn(|| reply.serve()).map(drop)
+        Some(Reply { lines, caller, permit })
+    }
+
+    fn spawn(&self, task: impl FnOnce() + Send + 'static) -> io::Result<()> {
+        thread::Builder::new().name(format!("lb{}-admin", self.host.id())).spawn(task).map(drop)
+    }
+
+    fn io_timeout(&self) -> Duration {
+        Duration::from_millis(self.options.io_timeout_ms)
     }
 }
 
@@ -159,6 +228,18 @@ impl Reply {
         if state.closed { Err(io::Error::other("the host is closing")) } else { Ok(()) }
     }
 
+    /// Checks the path of a new backup, which a caller on another machine cannot do.
+    pub(super) fn check_backup_dir(&self, dir: &Path) -> Result<(), String> {
+        if !dir.is_absolute() {
+            return Err(format!("the backup directory {dir:?} must be an absolute path"));
+        }
+        let own = [SPOOL_DIR, "snapshots"].map(|name| self.permit.0.data_dir.join(name));
+        match own.iter().find(|own| dir.starts_with(own)) {
+            Some(own) => Err(format!("the host deletes what it does not need in {own:?}; use another directory")),
+            None => Ok(()),
+        }
+    }
+
     fn serve(mut self) {
         let response = match self.execute().map_err(|error| error.downcast::<Failure>()) {
             Ok(result) => Response::Result(result),
@@ -175,7 +256,15 @@ impl Reply {
         let request = Request::parse(&line)?;
         self.pause(Duration::ZERO)?;
         let host = self.permit.0.host.clone();
-        commands::execute(&host, request, &line, self)
+        if request.is_read_only() {
+            return commands::execute(&host, request, &line, self);
+        }
+        let (id, text) = (host.id(), String::from_utf8_lossy(line.trim_ascii()));
+        tracing::info!(host = %id, by = %self.caller, request = %text, "admin request");
+        let outcome = commands::execute(&host, request, &line, self);
+        let error = outcome.as_ref().err().map(ToString::to_string);
+        tracing::info!(host = %id, by = %self.caller, request = %text, error = ?error, "admin request ended");
+        outcome
     }
 }
 

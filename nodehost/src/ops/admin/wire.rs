@@ -1,9 +1,12 @@
 //! Lines of JSON on a socket. Each line has a size limit and a deadline, however slowly the other side proceeds.
 
+use longboat_transport::tcp::tls::EndpointSession;
 use rustix::event::{PollFd, PollFlags, poll};
+use rustix::net::{RecvFlags, SendFlags, recv, send};
 use serde::{Deserialize, Serialize};
+use socket2::Socket;
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// A line that the host sends. The last one is a result or an error.
@@ -19,22 +22,33 @@ pub(super) enum Response<T> {
 
 /// One end of a connection.
 #[derive(Debug)]
-pub(super) struct Lines {
-    socket: BufReader<Timed>,
-    timeout: Duration,
+pub(super) struct Lines(BufReader<Channel>);
+
+#[derive(Debug)]
+struct Channel {
+    socket: Timed,
+    tls: Option<EndpointSession>,
 }
 
 impl Lines {
     /// `timeout` is the time allowed for each line.
-    pub(super) fn new(stream: UnixStream, timeout: Duration) -> Self {
-        Self { socket: BufReader::new(Timed { stream, deadline: Instant::now() }), timeout }
+    pub(super) fn new(socket: Socket, timeout: Duration) -> Self {
+        Self::over(Timed::new(Arc::new(socket), timeout), None)
+    }
+
+    pub(super) fn over(socket: Timed, tls: Option<EndpointSession>) -> Self {
+        Self(BufReader::new(Channel { socket, tls }))
+    }
+
+    pub(super) fn set_timeout(&mut self, timeout: Duration) {
+        self.0.get_mut().socket.timeout = timeout;
     }
 
     /// Reads a line, which ends with a newline or with the stream. Returns no bytes at the end of the stream.
     pub(super) fn read(&mut self, bytes_max: usize) -> io::Result<Vec<u8>> {
-        self.socket.get_mut().deadline = crate::after(self.timeout);
+        self.0.get_mut().socket.restart();
         let mut line = Vec::new();
-        (&mut self.socket).take(bytes_max as u64 + 1).read_until(b'\n', &mut line)?;
+        (&mut self.0).take(bytes_max as u64 + 1).read_until(b'\n', &mut line)?;
         if line.len() > bytes_max {
             return Err(io::Error::new(io::ErrorKind::InvalidData, format!("it is longer than {bytes_max} bytes")));
         }
@@ -44,24 +58,50 @@ impl Lines {
     pub(super) fn write(&mut self, value: &impl Serialize) -> io::Result<()> {
         let mut line = serde_json::to_vec(value)?;
         line.push(b'\n');
-        self.socket.get_mut().deadline = crate::after(self.timeout);
-        self.socket.get_mut().write_all(&line)
+        let Channel { socket, tls } = self.0.get_mut();
+        socket.restart();
+        match tls {
+            Some(tls) => tls.write_all(socket, &line),
+            None => socket.write_all(&line),
+        }
     }
 }
 
+impl Read for Channel {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        match &mut self.tls {
+            Some(tls) => tls.read(&mut self.socket, buf),
+            None => self.socket.read(buf),
+        }
+    }
+}
+
+/// A socket whose operations block until a common deadline.
 #[derive(Debug)]
-struct Timed {
-    stream: UnixStream,
+pub(super) struct Timed {
+    stream: Arc<Socket>,
+    timeout: Duration,
     deadline: Instant,
 }
 
 impl Timed {
+    pub(super) fn new(stream: Arc<Socket>, timeout: Duration) -> Self {
+        Self { stream, timeout, deadline: crate::after(timeout) }
+    }
+
+    /// Returns the next byte without consuming it, or `None` at the end of the stream.
+    pub(super) fn peek(&self) -> io::Result<Option<u8>> {
+        let mut byte = [0];
+        let bytes = self.retry(PollFlags::IN, |stream| Ok(recv(stream, &mut byte[..], RecvFlags::PEEK)?.0))?;
+        Ok((bytes > 0).then_some(byte[0]))
+    }
+
+    fn restart(&mut self) {
+        self.deadline = crate::after(self.timeout);
+    }
+
     /// Retries a nonblocking operation until the deadline.
-    fn retry(
-        &self,
-        ready: PollFlags,
-        mut operation: impl FnMut(&UnixStream) -> io::Result<usize>,
-    ) -> io::Result<usize> {
+    fn retry(&self, ready: PollFlags, mut operation: impl FnMut(&Socket) -> io::Result<usize>) -> io::Result<usize> {
         self.stream.set_nonblocking(true)?;
         loop {
             match operation(&self.stream) {
@@ -71,7 +111,7 @@ impl Timed {
             let left = self.deadline.checked_duration_since(Instant::now()).ok_or(io::ErrorKind::TimedOut)?;
             // Some systems reject a wait that does not fit in 32 bits of milliseconds.
             let wait = left.min(Duration::from_secs(3600)).try_into().expect("an hour is a valid timeout");
-            poll(&mut [PollFd::new(&self.stream, ready)], Some(&wait))?;
+            poll(&mut [PollFd::new(&*self.stream, ready)], Some(&wait))?;
         }
     }
 }
@@ -84,7 +124,7 @@ impl Read for Timed {
 
 impl Write for Timed {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
-        self.retry(PollFlags::OUT, |mut stream| stream.write(buf))
+        self.retry(PollFlags::OUT, |stream| Ok(send(stream, buf, SendFlags::NOSIGNAL)?))
     }
 
     fn flush(&mut self) -> io::Result<()> {

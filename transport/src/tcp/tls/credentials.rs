@@ -1,5 +1,9 @@
 //! A host's certificate, key and trusted CAs, and the check that binds a certificate to a host. Reads no files.
 
+mod roles;
+
+pub use roles::{CertificateRole, EndpointSession, RoleCredentials};
+
 use super::any_host::AnyHost;
 use super::keys::unsupported_issuer;
 use super::{Direction, Refusal, TlsMode, ec_key, pem};
@@ -67,11 +71,17 @@ pub enum CredentialsError {
 /// A host's validated TLS settings.
 pub struct Credentials {
     mode: TlsMode,
+    deployment_id: u64,
+    loaded: Loaded,
+    client: Arc<ClientConfig>,
+    server: Arc<ServerConfig>,
+}
+
+/// The parsed contents of a [`Pem`].
+struct Loaded {
     trust: Trust,
     identity: Arc<CertifiedKey>,
     validity: Validity,
-    client: Arc<ClientConfig>,
-    server: Arc<ServerConfig>,
 }
 
 /// The two deadlines of a certificate, or the earliest ones of a chain.
@@ -81,9 +91,8 @@ struct Validity {
     renewal_due: SystemTime,
 }
 
-/// Decides which certificates belong to hosts of this deployment.
+/// Decides which certificates are valid.
 struct Trust {
-    deployment_id: u64,
     /// Each CA with its validity, which rustls does not check.
     authorities: Vec<(TrustAnchor<'static>, Validity)>,
 }
@@ -94,29 +103,23 @@ impl Credentials {
     /// # Errors
     /// Names the first part that is unusable.
     pub fn new(host: HostId, deployment_id: u64, mode: TlsMode, pem: Pem<'_>) -> Result<Self, CredentialsError> {
-        let roots = pem::certificates(pem.ca).map_err(|why| CredentialsError::Ca(why.to_owned()))?;
-        let trust = Trust::new(deployment_id, &roots).map_err(|why| CredentialsError::Ca(why.to_string()))?;
-        let chain = pem::certificates(pem.certificate).map_err(|why| CredentialsError::Certificate(why.to_owned()))?;
-        if chain.iter().map(|der| der.len()).sum::<usize>() > CHAIN_BYTES_MAX {
-            return Err(CredentialsError::Certificate(format!("the chain is larger than {CHAIN_BYTES_MAX} bytes")));
-        }
-        let verify = |way| trust.verify(&chain, way, host);
-        let validity = verify(Direction::Inbound).and(verify(Direction::Outbound));
-        let validity = validity.map_err(|refusal| explain(&refusal, &roots, &chain))?;
-        let identity = Arc::new(certified_key(chain, pem.key).map_err(CredentialsError::Key)?);
-        let (client, server) = configure(&trust, &identity);
-        Ok(Self { mode, trust, identity, validity, client: Arc::new(client), server: Arc::new(server) })
+        let loaded = Loaded::new(pem, |trust, chain| {
+            let verify = |way| trust.verify(chain, way, certificate_name(host, deployment_id));
+            verify(Direction::Inbound).and(verify(Direction::Outbound))
+        })?;
+        let (client, server) = loaded.configure();
+        Ok(Self { mode, deployment_id, loaded, client: Arc::new(client), server: Arc::new(server) })
     }
 
     /// When the certificate, or a CA certificate that it depends on, expires.
     pub fn expires(&self) -> SystemTime {
-        self.validity.expires
+        self.loaded.validity.expires
     }
 
     /// When one of those certificates should have been renewed: 14 days before it expires, or a quarter of its lifetime if
     /// that is less.
     pub fn renewal_due(&self) -> SystemTime {
-        self.validity.renewal_due
+        self.loaded.validity.renewal_due
     }
 
     pub(super) fn mode(&self) -> TlsMode {
@@ -124,7 +127,7 @@ impl Credentials {
     }
 
     pub(super) fn chain(&self) -> &[CertificateDer<'static>] {
-        &self.identity.cert
+        &self.loaded.identity.cert
     }
 
     /// Checks that a peer's chain is valid for `host` now, and returns its expiry.
@@ -134,21 +137,17 @@ impl Credentials {
         way: Direction,
         host: HostId,
     ) -> Result<SystemTime, Refusal> {
-        self.trust.verify(chain, way, host).map(|validity| validity.expires)
+        Ok(self.loaded.trust.verify(chain, way, certificate_name(host, self.deployment_id))?.expires)
     }
 
     pub(super) fn client(&self, host: HostId) -> Result<ClientConnection, Refusal> {
-        let name = ServerName::try_from(certificate_name(host, self.trust.deployment_id));
+        let name = ServerName::try_from(certificate_name(host, self.deployment_id));
         Ok(ClientConnection::new(Arc::clone(&self.client), name.expect("numbers make valid labels"))?)
     }
 
     /// A client for a seed, whose certificate must be matched to its host ID afterwards.
     pub(super) fn seed_client(&self, ip: IpAddr) -> Result<ClientConnection, Refusal> {
-        let roots = self.trust.authorities.iter().map(|(anchor, _)| anchor.clone()).collect();
-        let verifier = AnyHost { roots, algorithms: PROVIDER.signature_verification_algorithms };
-        let mut config = ClientConfig::clone(&self.client);
-        config.dangerous().set_certificate_verifier(Arc::new(verifier));
-        Ok(ClientConnection::new(Arc::new(config), ip.into())?)
+        Ok(ClientConnection::new(Arc::new(any_host_client(&self.loaded.trust, &self.client)), ip.into())?)
     }
 
     pub(super) fn server(&self) -> ServerConnection {
@@ -157,12 +156,19 @@ impl Credentials {
 }
 
 impl Trust {
-    fn new(deployment_id: u64, roots: &[CertificateDer<'_>]) -> Result<Self, Refusal> {
+    fn new(roots: &[CertificateDer<'_>]) -> Result<Self, Refusal> {
         let authority = |der| Ok((webpki::anchor_from_trusted_cert(der)?.to_owned(), Validity::of(der)?));
-        Ok(Self { deployment_id, authorities: roots.iter().map(authority).collect::<Result<_, Refusal>>()? })
+        Ok(Self { authorities: roots.iter().map(authority).collect::<Result<_, Refusal>>()? })
     }
 
-    fn verify(&self, chain: &[CertificateDer<'_>], way: Direction, host: HostId) -> Result<Validity, Refusal> {
+    fn verify(&self, chain: &[CertificateDer<'_>], way: Direction, expected: String) -> Result<Validity, Refusal> {
+        let (validity, found) = (self.validity(chain, way)?, dns_names(chain)?);
+        // Compared literally: a wildcard would let one host speak for all.
+        if found.contains(&expected) { Ok(validity) } else { Err(Refusal::Name { expected, found }) }
+    }
+
+    /// Checks a chain, whatever its names are.
+    fn validity(&self, chain: &[CertificateDer<'_>], way: Direction) -> Result<Validity, Refusal> {
         let (leaf, intermediates) = chain.split_first().ok_or(Refusal::Missing)?;
         let (certificate, now) = (EndEntityCert::try_from(leaf)?, SystemTime::now());
         let unexpired = self.authorities.iter().filter(|(_, validity)| now < validity.expires);
@@ -171,12 +177,6 @@ impl Trust {
         let time = UnixTime::since_unix_epoch(now.duration_since(UNIX_EPOCH).unwrap_or_default());
         let algorithms = PROVIDER.signature_verification_algorithms.all;
         let path = certificate.verify_for_usage(algorithms, &anchors, intermediates, time, usage, None, None)?;
-
-        // Compared literally: a wildcard would let one host speak for all.
-        let expected = certificate_name(host, self.deployment_id);
-        if !certificate.valid_dns_names().any(|name| name.eq_ignore_ascii_case(&expected)) {
-            return Err(Refusal::Name { expected, found: certificate.valid_dns_names().map(str::to_owned).collect() });
-        }
 
         // A renewed CA may be listed beside its predecessor.
         let authorities = unexpired.filter(|(anchor, _)| anchor == path.anchor()).map(|(_, validity)| *validity);
@@ -191,26 +191,61 @@ impl Trust {
     }
 }
 
-/// TLS 1.3 with a certificate on both sides. Resumption is off, because it would skip the certificates.
-fn configure(trust: &Trust, identity: &Arc<CertifiedKey>) -> (ClientConfig, ServerConfig) {
-    let roots: Arc<RootCertStore> = Arc::new(trust.authorities.iter().map(|(anchor, _)| anchor.clone()).collect());
-    let identity = Arc::new(SingleCertAndKey::from(Arc::clone(identity)));
-    let versions = [&rustls::version::TLS13];
-    let mut client = ClientConfig::builder_with_provider(Arc::clone(&PROVIDER))
-        .with_protocol_versions(&versions)
-        .expect("the provider supports TLS 1.3")
-        .with_root_certificates(Arc::clone(&roots))
-        .with_client_cert_resolver(identity.clone());
-    client.resumption = Resumption::disabled();
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&PROVIDER)).clear_root_hint_subjects();
-    let mut server = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER))
-        .with_protocol_versions(&versions)
-        .expect("the provider supports TLS 1.3")
-        .with_client_cert_verifier(verifier.build().expect("there is at least one CA"))
-        .with_cert_resolver(identity);
-    server.session_storage = Arc::new(NoServerSessionStorage {});
-    server.send_tls13_tickets = 0;
-    (client, server)
+/// The DNS names of a chain's first certificate, in lower case.
+fn dns_names(chain: &[CertificateDer<'_>]) -> Result<Vec<String>, Refusal> {
+    let certificate = EndEntityCert::try_from(chain.first().ok_or(Refusal::Missing)?)?;
+    Ok(certificate.valid_dns_names().map(str::to_ascii_lowercase).collect())
+}
+
+/// Like `client`, but leaves the check of the server's name to the caller.
+fn any_host_client(trust: &Trust, client: &ClientConfig) -> ClientConfig {
+    let roots = trust.authorities.iter().map(|(anchor, _)| anchor.clone()).collect();
+    let verifier = AnyHost { roots, algorithms: PROVIDER.signature_verification_algorithms };
+    let mut config = client.clone();
+    config.dangerous().set_certificate_verifier(Arc::new(verifier));
+    config
+}
+
+impl Loaded {
+    /// `verify` checks the own chain as a peer would.
+    fn new(
+        pem: Pem<'_>,
+        verify: impl FnOnce(&Trust, &[CertificateDer<'_>]) -> Result<Validity, Refusal>,
+    ) -> Result<Self, CredentialsError> {
+        let roots = pem::certificates(pem.ca).map_err(|why| CredentialsError::Ca(why.to_owned()))?;
+        let trust = Trust::new(&roots).map_err(|why| CredentialsError::Ca(why.to_string()))?;
+        let chain = pem::certificates(pem.certificate).map_err(|why| CredentialsError::Certificate(why.to_owned()))?;
+        if chain.iter().map(|der| der.len()).sum::<usize>() > CHAIN_BYTES_MAX {
+            return Err(CredentialsError::Certificate(format!("the chain is larger than {CHAIN_BYTES_MAX} bytes")));
+        }
+        let validity = verify(&trust, &chain).map_err(|refusal| explain(&refusal, &roots, &chain))?;
+        let identity = Arc::new(certified_key(chain, pem.key).map_err(CredentialsError::Key)?);
+        Ok(Self { trust, identity, validity })
+    }
+
+    /// TLS 1.3 with a certificate on both sides. Resumption is off, because it would skip the certificates.
+    fn configure(&self) -> (ClientConfig, ServerConfig) {
+        let Self { trust, identity, .. } = self;
+        let roots: Arc<RootCertStore> = Arc::new(trust.authorities.iter().map(|(anchor, _)| anchor.clone()).collect());
+        let identity = Arc::new(SingleCertAndKey::from(Arc::clone(identity)));
+        let versions = [&rustls::version::TLS13];
+        let mut client = ClientConfig::builder_with_provider(Arc::clone(&PROVIDER))
+            .with_protocol_versions(&versions)
+            .expect("the provider supports TLS 1.3")
+            .with_root_certificates(Arc::clone(&roots))
+            .with_client_cert_resolver(identity.clone());
+        client.resumption = Resumption::disabled();
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&PROVIDER)).clear_root_hint_subjects();
+        let mut server = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER))
+            .with_protocol_versions(&versions)
+            .expect("the provider supports TLS 1.3")
+            .with_client_cert_verifier(verifier.build().expect("there is at least one CA"))
+            .with_cert_resolver(identity);
+        server.session_storage = Arc::new(NoServerSessionStorage {});
+        server.send_tls13_tickets = 0;
+        (client, server)
+    }
 }
 
 impl Validity {

@@ -42,6 +42,12 @@ pub(in crate::tcp) enum Refusal {
     Protocol(rustls::Error),
 }
 
+impl From<Refusal> for std::io::Error {
+    fn from(refusal: Refusal) -> Self {
+        Self::new(std::io::ErrorKind::PermissionDenied, refusal)
+    }
+}
+
 impl From<rustls::Error> for Refusal {
     fn from(error: rustls::Error) -> Self {
         match error {

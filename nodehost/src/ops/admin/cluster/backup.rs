@@ -20,10 +20,7 @@ pub(super) struct Backup {
 }
 
 pub(super) fn backup(host: &NodeHost, args: Backup, reply: &mut Reply) -> Result<Value, Failure> {
-    if !args.dir.is_absolute() {
-        return Err(Failure::invalid(format_args!("the backup directory {:?} must be an absolute path", args.dir)));
-    }
-    tracing::info!(dir = ?args.dir, "admin request: back up the cluster");
+    reply.check_backup_dir(&args.dir).map_err(Failure::invalid)?;
     let mut options = BackupOptions::default();
     options.barrier_timeout = Duration::from_millis(args.timeout_ms.into());
     options.export_timeout = Duration::from_millis(args.export_timeout_ms.into());

@@ -27,7 +27,6 @@ pub(super) fn init(host: &NodeHost, args: Init, reply: &mut Reply) -> Result<Ini
         options = options.timeout(Duration::from_millis(timeout_ms.count() as u64));
     }
     if args.new {
-        tracing::info!("admin request: found a new cluster");
         options = options.new_cluster();
     }
     if args.rebuild {

@@ -21,7 +21,6 @@ pub(super) struct DeleteGroup {
 
 pub(super) fn delete_group(host: &NodeHost, args: DeleteGroup, reply: &mut Reply) -> Result<Value, Failure> {
     let (cluster, group, timeout) = (host.cluster(), args.group, args.timeout_ms.millis());
-    tracing::info!(%group, "admin request: delete a group");
     let deadline = crate::after(timeout);
     if args.if_version.is_none() {
         let found = cluster.find_range(group, timeout);

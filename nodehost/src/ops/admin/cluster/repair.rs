@@ -61,7 +61,6 @@ pub(super) struct Replace {
 }
 
 pub(super) fn replace(host: &NodeHost, args: Replace, reply: &mut Reply) -> Result<Value, Failure> {
-    tracing::info!(host = args.host, "admin request: replace a host");
     let running = host.hosts().into_iter().find(|known| known.host == HostId(args.host) && known.connected);
     let running_at = running.and_then(|known| known.address);
     let unreached =

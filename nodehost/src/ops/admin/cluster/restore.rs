@@ -26,7 +26,6 @@ pub(super) struct Restore {
 /// Sends the groups as rows, and returns the rest of the report.
 pub(super) fn restore(host: &NodeHost, args: Restore, reply: &mut Reply) -> Result<OnlineRestoreReport, Failure> {
     check_absolute(&args.dir)?;
-    tracing::info!(dir = ?args.dir, dry_run = args.dry_run, "admin request: restore groups");
     let options = OnlineRestoreOptions::default().dry_run(args.dry_run).timeout(args.timeout_ms.millis());
     let options =
         args.groups.into_iter().fold(options.check_rollback(args.check_rollback), OnlineRestoreOptions::groups);
@@ -48,7 +47,6 @@ pub(super) struct InitFrom {
 /// Sends the groups as rows, and returns the rest of the report.
 pub(super) fn init_from(host: &NodeHost, args: InitFrom, reply: &mut Reply) -> Result<InitFromBackupReport, Failure> {
     check_absolute(&args.dir)?;
-    tracing::info!(dir = ?args.dir, "admin request: found a new cluster from a backup");
     let latest = Arc::new(Mutex::new(None));
     let shown = Arc::clone(&latest);
     let init = host.cluster().init_from_backup(args.dir, args.timeout_ms.millis(), move |at| *latest.lock() = Some(at));
