@@ -35,12 +35,15 @@ impl Backlogs {
 
     /// Reads the replicas with cursors that are up to date.
     async fn current(host: &HostShared) -> Self {
+        let mut replicas = host.registry.running();
+        replicas.retain(|replica| replica.cursors().is_some());
+        // A simulation must repeat the order of the barriers.
+        replicas.sort_unstable_by_key(|replica| replica.group);
         let barrier = |replica: Arc<GroupShared>| {
-            replica.cursors()?;
             Some((replica.enqueue_read_index(replica.deadline_after(TIMEOUT)).ok()?, replica))
         };
         let mut current = Vec::new();
-        for (barrier, replica) in Vec::from_iter(host.registry.running().into_iter().filter_map(barrier)) {
+        for (barrier, replica) in Vec::from_iter(replicas.into_iter().filter_map(barrier)) {
             current.extend(barrier.await.ok().map(|_| replica));
         }
         Self::of_replicas(current)
