@@ -126,7 +126,7 @@ fn plaintext_must_be_chosen_and_a_closed_host_frees_its_port() {
     }
     let mut options = options(None);
     options.endpoint.listen_address = process::free_addresses(1).unwrap().pop();
-    let open = |dir: &TempDir| NodeHost::builder(config(dir.path(), 1)).options(options.clone()).open();
+    let open = |dir: &TempDir| NodeHost::builder(config(&dir.path().join("data"), 1)).options(options.clone()).open();
     let host = open(&dir).unwrap();
     expect(&remote(&dir, &host, "status --json"), true, "\"host\":1");
     assert!(matches!(open(&other), Err(OpenError::Endpoint { .. })));

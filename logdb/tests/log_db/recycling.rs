@@ -188,11 +188,11 @@ fn zeros_are_written_at_the_pace_of_the_records() {
     (host.config.segment_bytes, host.config.journal_bytes_max) = (SEGMENT_BYTES, 100 * SEGMENT_BYTES);
     let (mut log, _, _) = host.open().expect("opens");
     let mut jobs = 0;
-    for i in 1..=100 {
-        write(&mut host, &mut *log, vec![append(1, hard(1, 0, i), i, &[&[1; 100_000]])]);
+    for i in 1..=200 {
+        write(&mut host, &mut *log, vec![append(1, hard(1, 0, i), i, &[&[1; 50_000]])]);
         jobs += u32::from(housekeep(&mut *log));
     }
-    // Filling each file at once would take five jobs, and filling after each record a hundred.
+    // Filling each file at once would take five jobs, and filling after each record two hundred.
     let stats = log.stats();
     assert!((25..60).contains(&jobs) && stats.segments >= 5 && stats.unfilled_segments == 0, "{jobs} jobs, {stats:?}");
 }

@@ -15,7 +15,10 @@ fn start_without_third(absent_leads: bool) -> (Hosts, Ranges<Kv>, GroupId) {
     let kv = create::<Kv>(&hosts, "kv", 3);
     fill(&kv, 0..ROWS, ROW_BYTES);
     let group = range_of(&kv, "").group;
-    wait_for("a measurement", || range_of(&kv, "").bytes > Some((ROWS * ROW_BYTES / 2) as u64));
+    // Each host measures its own replica.
+    for host in hosts.iter().map(crate::support::kv) {
+        wait_for("a measurement", || range_of(&host, "").bytes > Some((ROWS * ROW_BYTES / 2) as u64));
+    }
     transfer(&hosts, group, if absent_leads { 3 } else { 1 });
     verify(&hosts, &kv);
     hosts.abort(3);

@@ -125,7 +125,7 @@ fn a_recovery_that_loses_any_step_leaves_each_key_with_one_owner() {
     let survivor = kv(&hosts[1]);
     let expected = (0..2 * pairs).map(|number| match number % 2 == 1 && loses_source(number / 2) {
         true => (key(number).into_bytes(), b"merged".to_vec()),
-        false => (key(number).into_bytes(), vec![number as u8]),
+        false => (key(number).into_bytes(), noise(number as u64, 1)),
     });
     assert_eq!(collect(survivor.scan(..)), Vec::from_iter(expected));
     // The source revives if its target has lost Commit.

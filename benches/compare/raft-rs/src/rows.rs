@@ -59,6 +59,7 @@ fn background_jobs() -> i32 {
 fn options(cache_bytes: usize) -> Options {
     let (mut options, mut blocks) = (Options::default(), BlockBasedOptions::default());
     blocks.set_format_version(TABLE_FORMAT);
+    blocks.set_block_size(12 << 10);
     blocks.set_block_cache(&Cache::new_lru_cache(cache_bytes));
     blocks.set_bloom_filter(FILTER_BITS_PER_KEY, false);
     blocks.set_cache_index_and_filter_blocks(true);
@@ -70,6 +71,8 @@ fn options(cache_bytes: usize) -> Options {
     options.set_max_background_jobs(background_jobs());
     options.set_write_buffer_size(MEMTABLE_BYTES);
     options.set_max_compaction_bytes(FILE_BYTES_MAX * COMPACTION_FILES);
+    options.set_memtable_whole_key_filtering(true);
+    options.set_memtable_prefix_bloom_ratio(0.02);
     options.set_keep_log_file_num(4);
     options.set_max_log_file_size(1 << 20);
     options.set_max_manifest_file_size(16 << 20);
