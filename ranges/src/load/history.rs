@@ -23,12 +23,15 @@ pub(super) struct Usage {
 
 #[derive(Default)]
 pub(super) struct History {
-    generation: u64,
+    /// `None` before the first tick.
+    generation: Option<u64>,
     /// The last ticks of that generation, oldest first.
     ticks: VecDeque<Tick>,
     open: Tick,
     /// The ticks since the leader last moved or was asked to, as far as this host knows.
     settled_ticks: usize,
+    /// A boundary that divides the requests, and for how many further ticks it has done so.
+    candidate: Option<(Vec<u8>, usize)>,
 }
 
 #[derive(Default)]
@@ -56,14 +59,16 @@ impl History {
         self.open.samples.extend(keys.into_iter().take(SAMPLES_MAX).map(|key| (key, weight)));
     }
 
-    /// A range begins anew in each generation, because its keys may have changed.
-    pub(super) fn end_tick(&mut self, elapsed: Duration, generation: u64, busy_rate: u64) {
+    /// A range begins anew in each generation, because its keys may have changed. Returns whether that has
+    /// happened to a busy range.
+    pub(super) fn end_tick(&mut self, elapsed: Duration, generation: u64, busy_rate: u64) -> bool {
         let mut tick = Tick { elapsed, ..std::mem::take(&mut self.open) };
         if (tick.requests as f64) < busy_rate as f64 * elapsed.as_secs_f64() {
             tick.samples = Vec::new();
         }
-        if std::mem::replace(&mut self.generation, generation) != generation {
-            (self.settled_ticks, tick.samples) = (0, Vec::new());
+        let (is_new, was_busy) = (self.generation.replace(generation) != Some(generation), self.rate() >= busy_rate);
+        if is_new {
+            (self.settled_ticks, self.candidate, tick.samples) = (0, None, Vec::new());
             self.ticks.clear();
         }
         if self.ticks.len() == TICKS {
@@ -71,6 +76,7 @@ impl History {
         }
         self.ticks.push_back(tick);
         self.settled_ticks += 1;
+        is_new && was_busy
     }
 
     /// In requests per second.
@@ -93,16 +99,22 @@ impl History {
     }
 
     /// The boundary that divides the requests most evenly, if it gives both sides a fair share in the earlier ticks and in
-    /// the later ones. One hot key has none, and nor has a load that moves through the keys.
-    pub(super) fn divider(&self, boundary: impl Fn(&[u8]) -> Option<Vec<u8>>) -> Option<Vec<u8>> {
+    /// the later ones, and has kept doing so for `patience` calls. Call it once per tick. One hot key has no such boundary.
+    pub(super) fn divider(&mut self, patience: usize, boundary: impl Fn(&[u8]) -> Option<Vec<u8>>) -> Option<Vec<u8>> {
+        let candidate = self.candidate.take();
         if self.ticks.len() < TICKS || self.ticks.iter().filter(|tick| tick.samples.is_empty()).count() > LULLS_MAX {
             return None;
         }
         let [earlier, later] = [0..TICKS / 2, TICKS / 2..TICKS].map(|ticks| Distribution::of(self.ticks.range(ticks)));
         let smaller_share = |key: &[u8]| earlier.smaller_share(key).min(later.smaller_share(key));
-        let candidates = later.0.iter().filter_map(|(key, _)| boundary(key)).map(|key| (smaller_share(&key), key));
-        let (share, key) = candidates.max_by(|(one, _), (other, _)| one.total_cmp(other))?;
-        (share >= FAIR_SHARE).then_some(key)
+        let best = || {
+            let candidates = later.0.iter().filter_map(|(key, _)| boundary(key)).map(|key| (smaller_share(&key), key));
+            let (share, key) = candidates.max_by(|(one, _), (other, _)| one.total_cmp(other))?;
+            (share >= FAIR_SHARE).then_some((key, 0))
+        };
+        let kept = candidate.filter(|(key, _)| smaller_share(key) >= FAIR_SHARE).map(|(key, ticks)| (key, ticks + 1));
+        self.candidate = kept.or_else(best);
+        self.candidate.as_ref().filter(|(_, ticks)| *ticks >= patience).map(|(key, _)| key.clone())
     }
 }
 
@@ -128,6 +140,7 @@ impl<'a> Distribution<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::load::depths::Depths;
 
     /// The divider after `ticks` with the keys that `key` draws for each.
     fn divider(ticks: u32, mut key: impl FnMut(u32, &mut fastrand::Rng) -> u32) -> Option<u32> {
@@ -138,7 +151,7 @@ mod tests {
             history.end_tick(Duration::from_secs(1), 0, 250);
         }
         assert_eq!(history.rate(), 5_000);
-        Some(u32::from_be_bytes(history.divider(|key| Some(key.to_vec()))?.try_into().ok()?))
+        Some(u32::from_be_bytes(history.divider(0, |key| Some(key.to_vec()))?.try_into().ok()?))
     }
 
     #[test]
@@ -146,6 +159,31 @@ mod tests {
         assert_eq!(divider(9, |_, rng| rng.u32(..1_000)), None);
         assert!(divider(10, |_, rng| rng.u32(..1_000)).is_some_and(|key| key.abs_diff(500) < 100));
         assert!(divider(10, |_, rng| rng.u32(..100).pow(2)).is_some_and(|key| key.abs_diff(2_500) < 1_000));
+    }
+
+    /// How often the last range splits in 2,000 ticks, if the requests are for the keys of the last `window` ticks.
+    fn splits_of_tail(window: u32) -> u64 {
+        let (mut history, mut depths, mut rng) = (History::default(), Depths::default(), fastrand::Rng::with_seed(1));
+        let (mut start, mut splits, now) = (vec![0], 0, Duration::ZERO);
+        for tick in window..window + 2_000 {
+            let keys = std::iter::repeat_with(|| rng.u32((tick - window) * 1_000..tick * 1_000).to_be_bytes());
+            let keys = keys.filter(|key| key[..] >= start[..]).take(SAMPLES_MAX).map(|key| Key::from_slice(&key));
+            history.add(Usage::new(5_000, keys.collect()));
+            history.end_tick(Duration::from_secs(1), splits, 250);
+            if let Some(key) = history.divider(depths.patience(&start, now), |key| Some(key.to_vec())) {
+                depths.note_split(&start, &key, now);
+                (start, splits) = (key, splits + 1);
+            }
+        }
+        splits
+    }
+
+    #[test]
+    fn a_tail_that_moves_slowly_stops_splitting() {
+        for (window, splits_max) in [(10, 2), (30, 3), (60, 4), (600, 7)] {
+            assert!(splits_of_tail(window) <= splits_max, "{} splits for {window} ticks", splits_of_tail(window));
+        }
+        assert!(splits_of_tail(60) >= 2);
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //!
 //! Invariants: a load is only a hint. A host without requests has no timer, and one without a busy range sends nothing.
 
+mod depths;
 mod history;
 mod leaders;
 mod meter;
@@ -13,6 +14,7 @@ pub(crate) use meter::{Meter, Meters};
 
 use crate::machine::Space;
 use crate::split::Splitter;
+use depths::Depths;
 use history::{History, Usage};
 use longboat::{GroupId, HostId};
 use longboat_cluster::Node;
@@ -35,6 +37,8 @@ const REPORTED_DIVISOR: u64 = 4;
 const REPORTED_MAX: usize = 256;
 /// A range does not split by load once it has less than one of this many parts of a voter's or a step worker's share.
 const RANGES_PER_SHARE: u64 = 2;
+/// On a host with that rate in all, a range also splits if it has this part of it. Two ranges cannot occupy three hosts.
+const DOMINANT_SHARE: f64 = 0.4;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Settings {
@@ -62,6 +66,8 @@ struct Loads {
     spaces: Vec<(Arc<Space>, Option<Arc<Splitter>>)>,
     /// Of the replicas that have had requests of late.
     histories: Mutex<BTreeMap<GroupId, History>>,
+    /// By the name of the key space. It is locked after `histories`.
+    depths: Mutex<BTreeMap<String, Depths>>,
 }
 
 /// Runs until the host closes. A key space has a splitter here if its machine allows splits by load.
@@ -71,7 +77,8 @@ pub(crate) fn start(
     meters: Arc<Meters>,
     spaces: Vec<(Arc<Space>, Option<Arc<Splitter>>)>,
 ) {
-    let loads = Arc::new(Loads { node: Arc::clone(node), settings, meters, spaces, histories: Mutex::default() });
+    let (histories, depths) = Default::default();
+    let loads = Arc::new(Loads { node: Arc::clone(node), settings, meters, spaces, histories, depths });
     let served = Arc::downgrade(&loads);
     node.serve(move |_, ReportReads(reads), _| {
         let led = Weak::upgrade(&served).and_then(|loads| loads.receive(reads));
@@ -118,8 +125,17 @@ impl Loads {
         }
         histories.retain(|group, history| {
             let Some(replica) = self.node.host().group(*group) else { return false };
-            let generation = replica.descriptor().map_or(0, |descriptor| descriptor.generation);
-            history.end_tick(elapsed, generation, self.busy_rate());
+            let descriptor = replica.descriptor();
+            if history.end_tick(elapsed, descriptor.as_ref().map_or(0, |it| it.generation), self.busy_rate())
+                && let Some((descriptor, (space, _))) = descriptor.zip(self.space_of(*group))
+                && let Some(end) = &descriptor.end
+            {
+                self.depths.lock().entry(space.name.clone()).or_default().note_split(
+                    &descriptor.start,
+                    end,
+                    space.now(),
+                );
+            }
             replica.set_placed_by_load(self.balances_leaders() && history.rate() >= self.busy_rate());
             !history.is_idle()
         });
@@ -142,19 +158,28 @@ impl Loads {
         busy
     }
 
+    fn space_of(&self, group: GroupId) -> Option<&(Arc<Space>, Option<Arc<Splitter>>)> {
+        self.spaces.iter().find(|(space, _)| space.local(group).is_some())
+    }
+
     fn split_hot(&self, busy: &[GroupId]) {
-        let (host, histories) = (self.node.host(), self.histories.lock());
+        let (host, mut histories, split_rate) = (self.node.host(), self.histories.lock(), self.settings.split_rate);
         let total = histories.values().map(History::rate).sum::<u64>();
-        for replica in busy.iter().filter_map(|group| host.group(*group)).filter(|_| self.settings.split_rate > 0) {
-            let (group, history) = (replica.group, &histories[&replica.group]);
+        for replica in busy.iter().filter_map(|group| host.group(*group)).filter(|_| split_rate > 0) {
+            let Some(history) = histories.get_mut(&replica.group) else { continue };
             let shares = replica.membership().voters.len().max(host.mailboxes.all_step().len()) as u64;
-            let is_hot = history.rate() >= self.settings.split_rate.max(total / (RANGES_PER_SHARE * shares));
-            if let Some((_, Some(splitter))) = self.spaces.iter().find(|(space, _)| space.local(group).is_some())
+            let is_hot = history.rate() >= split_rate.max(total / (RANGES_PER_SHARE * shares))
+                || (total >= split_rate && history.rate() as f64 >= total as f64 * DOMINANT_SHARE);
+            if let Some((space, Some(splitter))) = self.space_of(replica.group)
                 && is_hot
                 && leaders::leads(&replica)
-                && let Some(key) = history.divider(|key| splitter.boundary(key))
+                && let Some(descriptor) = replica.descriptor()
             {
-                splitter.split_hot(group, key);
+                let patience =
+                    self.depths.lock().get(&space.name).map_or(0, |it| it.patience(&descriptor.start, space.now()));
+                if let Some(key) = history.divider(patience, |key| splitter.boundary(key)) {
+                    splitter.split_hot(replica.group, key);
+                }
             }
         }
     }

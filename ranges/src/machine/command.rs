@@ -6,13 +6,16 @@ use super::{RangeMachine, Rows};
 use crate::codec::{Blob, encode, encode_output};
 use crate::error::{Error, ErrorKind};
 use crate::load::Meter;
-use crate::store::{ReadStore, Staged, StoredRange};
+use crate::store::{Batch, ReadStore, Staged, StoredRange};
 use std::io;
 
 /// The largest encoded output. Sessions keep outputs in memory.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
-/// The size of a batch's outputs at which it ends. Replicas decide by it, so it must never change.
+/// The sizes of a batch's writes and outputs at which it ends, and what a refusal counts as an output. Its text does not
+/// count, since builds may word it differently. Replicas decide by these, so they must never change.
+const BATCH_WRITTEN_BYTES: u64 = 1 << 20;
 const BATCH_OUTPUT_BYTES: usize = 64 << 10;
+const REFUSAL_BYTES: usize = 256;
 
 pub(super) fn write<M: RangeMachine>(
     store: &dyn ReadStore,
@@ -46,7 +49,7 @@ pub(super) fn write_many<M: RangeMachine>(
     commands: Vec<M::Command>,
 ) -> io::Result<(Reply, Effects)> {
     let (mut staged, mut results) = (Staged::new(store), Vec::<ItemResult>::with_capacity(commands.len()));
-    let (mut bytes, mut output_bytes) = (0, 0);
+    let (mut bytes, mut output_bytes, mut last) = (0, 0, Batch::default());
     for command in commands {
         let (reply, effects) = write::<M>(&staged, range, meter, command)?;
         let result = match reply {
@@ -55,14 +58,16 @@ pub(super) fn write_many<M: RangeMachine>(
             refusal if results.is_empty() => return Ok((refusal, effects)),
             _ => break,
         };
-        output_bytes += result.as_ref().map_or_else(|(_, detail)| detail.len(), |Blob(output)| output.len());
+        output_bytes += result.as_ref().map_or(REFUSAL_BYTES, |Blob(output)| output.len());
         results.push(result);
         bytes += effects.bytes;
-        staged.add(effects.batch);
-        if staged.is_full() || output_bytes >= BATCH_OUTPUT_BYTES {
+        if effects.deletes_many || bytes >= BATCH_WRITTEN_BYTES || output_bytes >= BATCH_OUTPUT_BYTES {
+            last = effects.batch;
             break;
         }
+        staged.add(&effects.batch);
     }
-    let (batch, results) = (staged.into_batch(), Blob(encode(&results)));
-    Ok((if batch.is_empty() { Reply::Unchanged(results) } else { Reply::Changed(results) }, Effects { batch, bytes }))
+    let (batch, results) = (staged.finish(&last), Blob(encode(&results)));
+    let reply = if batch.is_empty() { Reply::Unchanged(results) } else { Reply::Changed(results) };
+    Ok((reply, Effects { batch, bytes, ..Effects::default() }))
 }

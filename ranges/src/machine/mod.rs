@@ -31,7 +31,8 @@ use serde::de::DeserializeOwned;
 pub trait RangeMachine: 'static {
     /// A write, replicated through the log of one range.
     type Command: Serialize + DeserializeOwned + Send + 'static;
-    /// The result of a command.
+    /// The result of a command. It is part of what the command does, so every build must return the same. Only the message
+    /// of an [`Abort`] may differ.
     type Output: Serialize + DeserializeOwned + Send + 'static;
     /// A read.
     type Query: Serialize + DeserializeOwned + Send + 'static;

@@ -11,6 +11,10 @@ use crate::span::Span;
 use crate::store::{Order, ReadStore, Row, StoredRange, TrackedView, size_of_rows};
 use longboat::GroupId;
 use std::io;
+use std::time::Duration;
+
+/// The time after which a message with many queries is answered in part.
+const LOOKUPS_TIME: Duration = Duration::from_millis(100);
 
 pub(super) fn answer<M: RangeMachine>(space: &Space, group: GroupId, meter: &Meter, query: Query) -> io::Result<Reply> {
     let Some((view, range)) = TrackedView::of_range(&space.storage, &space.storage_reads, group)? else {
@@ -39,7 +43,7 @@ pub(super) fn answer<M: RangeMachine>(space: &Space, group: GroupId, meter: &Met
             Some(answer) => answer,
             None => return not_owner(),
         },
-        (Query::LookupMany(queries), None) => match lookup_many::<M>(store, &range, meter, &queries)? {
+        (Query::LookupMany(queries), None) => match lookup_many::<M>(space, store, &range, meter, &queries)? {
             results if results.is_empty() => return not_owner(),
             results => encode_output(&results),
         },
@@ -48,8 +52,7 @@ pub(super) fn answer<M: RangeMachine>(space: &Space, group: GroupId, meter: &Met
             encode_output(&Description { descriptor: descriptor.clone(), bytes, is_calm })
         }
         (Query::Scan { span, is_reverse, rows_max }, None) if Target::of(&span, is_reverse).is_in(&descriptor.span) => {
-            meter.count_read(span.start());
-            Ok(page(store, &range, &span, is_reverse, rows_max as usize)?)
+            Ok(page(store, &range, meter, &span, is_reverse, rows_max as usize)?)
         }
         (Query::Describe(_) | Query::Scan { .. }, None) => return not_owner(),
     };
@@ -77,19 +80,20 @@ fn lookup<M: RangeMachine>(
     Ok(Some(rows.finish(answer)?.and_then(|(answer, _)| encode_output(&answer))))
 }
 
-/// Answers the queries in order, up to one that the range does not own or until the answers are large.
+/// Answers the queries in order, up to one that the range does not own or until the answers are large or slow.
 fn lookup_many<M: RangeMachine>(
+    space: &Space,
     store: &dyn ReadStore,
     range: &StoredRange,
     meter: &Meter,
     queries: &[Blob],
 ) -> io::Result<Vec<ItemResult>> {
-    let (mut results, mut bytes) = (Vec::new(), 0);
+    let (mut results, mut bytes, end) = (Vec::new(), 0, space.now() + LOOKUPS_TIME);
     for Blob(query) in queries {
         let Some(answer) = lookup::<M>(store, range, meter, query)? else { break };
         bytes += answer.as_ref().map_or_else(|error| error.detail.len(), Vec::len);
         results.push(answer.map(Blob).map_err(|error| (error.kind, error.detail)));
-        if bytes >= PAGE_BYTES {
+        if bytes >= PAGE_BYTES || space.now() >= end {
             break;
         }
     }
@@ -109,19 +113,27 @@ fn weigh(rows: Vec<Row>, payload_bytes_max: usize) -> Weight {
 fn page(
     store: &dyn ReadStore,
     range: &StoredRange,
+    meter: &Meter,
     span: &Span,
     is_reverse: bool,
     rows_max: usize,
 ) -> io::Result<Vec<u8>> {
     let (own, order) = (&range.descriptor.span, if is_reverse { Order::Descending } else { Order::Ascending });
     let mut rest = if is_reverse { Some(span.before(own.start())) } else { span.beyond(own) };
-    let mut page = PageWriter::new(rows_max);
+    let (mut page, mut is_empty) = (PageWriter::new(rows_max), true);
     let _ = range.prefix.visit(store, &span.intersection(own), order, &mut |key, value| {
+        // A scan counts at its first row, because its span may reach far beyond what it reads.
+        if std::mem::take(&mut is_empty) {
+            meter.count_read(key);
+        }
         let flow = page.push(key, value);
         if flow.is_break() {
             rest = Some(if is_reverse { span.before(key) } else { span.after(key) });
         }
         flow
     })?;
+    if is_empty {
+        meter.count_read(span.start().max(own.start()));
+    }
     Ok(page.finish(rest.filter(|rest| !rest.is_empty())))
 }

@@ -64,6 +64,8 @@ pub struct Rows<'a> {
     written: usize,
     /// The size of the rows that span deletions have read.
     scanned: usize,
+    /// See [`Effects::deletes_many`].
+    deletes_many: bool,
     fault: OnceCell<Fault>,
 }
 
@@ -80,6 +82,8 @@ pub(super) struct Effects {
     pub(super) batch: Batch,
     /// Their size, without that of the rows which they replace or delete.
     pub(super) bytes: u64,
+    /// Whether they delete a span with more than [`COUNTED_DELETIONS_MAX`] rows, which `bytes` does not count.
+    pub(super) deletes_many: bool,
 }
 
 impl<'a> Rows<'a> {
@@ -92,6 +96,7 @@ impl<'a> Rows<'a> {
             writes: Writes::default(),
             written: 0,
             scanned: 0,
+            deletes_many: false,
             fault: OnceCell::new(),
         }
     }
@@ -150,6 +155,7 @@ impl<'a> Rows<'a> {
             }
         }
         self.scanned = scanned;
+        self.deletes_many |= keys.len() > COUNTED_DELETIONS_MAX;
         let has_rows = !keys.is_empty();
         if keys.len() <= COUNTED_DELETIONS_MAX {
             keys.into_iter().try_for_each(|key| self.delete(key))?;
@@ -231,7 +237,7 @@ impl<'a> Rows<'a> {
         let mut batch = Batch::with_capacity(if self.written > 0 { self.written + WRITE_BYTES } else { 0 });
         self.deleted.iter().for_each(|span| batch.delete_span(&self.prefix.span(span)));
         self.writes.iter().for_each(|(key, value)| batch.set(&self.prefix.key(key), value.as_deref()));
-        Ok(Ok((value, Effects { batch, bytes: self.written as u64 })))
+        Ok(Ok((value, Effects { batch, bytes: self.written as u64, deletes_many: self.deletes_many })))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Measures a replica in short steps, and finds the boundary that is nearest to its middle.
 //!
 //! While writes go on, a replica is scanned again only once it may have doubled, or passed the limit by an eighth. So scans
-//! cost a bounded share of the writes. Once those have paused, a smaller change is worth a scan too.
+//! cost a bounded share of the writes. Once those have paused, or after half a minute, a smaller change is worth a scan too.
 //! A span deletion may change any size at no cost, so the scans that it causes are paced instead.
 
 use crate::machine::Space;
@@ -18,6 +18,8 @@ const STEP_BYTES: u64 = 4 << 20;
 const SAMPLES: u64 = 32;
 /// Writes have paused if those during a postponement are at most this part of the range.
 const PAUSE_DIVISOR: u64 = 1_024;
+/// The most postponements in a row.
+const POSTPONEMENTS_MAX: u32 = 30;
 
 /// [`RangeMachine::partition`](crate::RangeMachine::partition).
 pub(super) type Partition = fn(&[u8]) -> &[u8];
@@ -27,10 +29,18 @@ pub(super) enum Measured {
     Gone,
     /// Too little was written for another scan.
     Unchanged { bytes: u64 },
-    /// It is worth a scan if [`Progress::written`] stays near `written`.
-    Postponed { bytes: u64, written: u64 },
+    /// It is worth a scan if the writes pause.
+    Postponed { bytes: u64, postponement: Postponement },
     /// There is no middle in a range with one partition.
     Scanned { bytes: u64, generation: u64, middle: Option<Vec<u8>> },
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Postponement {
+    /// [`Progress::written`] when it began.
+    written: u64,
+    /// Its number among those in a row, from 1.
+    number: u32,
 }
 
 /// What earlier measurements of a replica have left.
@@ -40,8 +50,8 @@ pub(super) struct Earlier {
     pub(super) oversized: Option<u64>,
     /// It is in a pause, after a scan or a postponement.
     pub(super) is_paced: bool,
-    /// [`Progress::written`] when the pause began that has just ended, if that was a postponement.
-    pub(super) postponed_at: Option<u64>,
+    /// The pause that has just ended, if that was a postponement.
+    pub(super) postponement: Option<Postponement>,
 }
 
 pub(super) struct Measurement {
@@ -138,8 +148,11 @@ impl Earlier {
         // From half of the limit on, the scan for the split is near.
         let has_doubled = change > bytes && (bytes.saturating_add(change) <= split_bytes / 2 || bytes > split_bytes);
         let is_urgent = has_doubled || change > room.saturating_add(split_bytes / 8);
-        let has_paused = self.postponed_at.is_some_and(|at| written.wrapping_sub(at) <= bytes / PAUSE_DIVISOR);
-        (!is_urgent && !has_paused).then_some(Measured::Postponed { bytes, written })
+        let has_paused =
+            self.postponement.is_some_and(|last| written.wrapping_sub(last.written) <= bytes / PAUSE_DIVISOR);
+        let number = self.postponement.map_or(1, |last| last.number + 1);
+        let postponed = Measured::Postponed { bytes, postponement: Postponement { written, number } };
+        (!is_urgent && !has_paused && number <= POSTPONEMENTS_MAX).then_some(postponed)
     }
 }
 
@@ -153,9 +166,21 @@ mod tests {
     fn scans(mib: u64, written_mib: u64) -> [bool; 2] {
         let (size, written) = (Size { bytes: mib << 20, written: 0 }, written_mib << 20);
         [written - (1 << 20), written].map(|postponed_at| {
-            let earlier = Earlier { oversized: None, is_paced: false, postponed_at: Some(postponed_at) };
+            let postponement = Some(Postponement { written: postponed_at, number: 1 });
+            let earlier = Earlier { oversized: None, is_paced: false, postponement };
             earlier.without_scan(size, 1, written, SPLIT_BYTES).is_none()
         })
+    }
+
+    #[test]
+    fn writes_that_never_pause_postpone_a_scan_only_so_often() {
+        let (size, mut earlier) =
+            (Size { bytes: 100 << 20, written: 0 }, Earlier { oversized: None, is_paced: false, postponement: None });
+        let postponed = (60..160).map_while(|mib| match earlier.without_scan(size, 1, mib << 20, SPLIT_BYTES)? {
+            Measured::Postponed { postponement, .. } => Some(earlier.postponement.replace(postponement)),
+            _ => None,
+        });
+        assert_eq!(postponed.count(), POSTPONEMENTS_MAX as usize);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 use crate::machine::Space;
 use longboat::{Cluster, GroupId};
 use longboat_cluster::Node;
-use measure::{Earlier, Measured, Measurement, Partition};
+use measure::{Earlier, Measured, Measurement, Partition, Postponement};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -62,8 +62,8 @@ struct State {
     splitting: BTreeSet<GroupId>,
     /// The large replicas that were scanned a moment ago, and those whose scan was postponed a moment ago.
     paced: BTreeSet<GroupId>,
-    /// See [`Earlier::postponed_at`].
-    postponed: BTreeMap<GroupId, u64>,
+    /// See [`Earlier::postponement`].
+    postponed: BTreeMap<GroupId, Postponement>,
     /// The group after which the next pass begins, so that failing splits do not keep others waiting.
     turn: GroupId,
     is_polling: bool,
@@ -79,7 +79,7 @@ impl State {
     fn earlier(&mut self, group: GroupId) -> Earlier {
         let (oversized, is_paced) =
             (self.oversized.get(&group).map(|range| range.generation), self.paced.contains(&group));
-        Earlier { oversized, is_paced, postponed_at: if is_paced { None } else { self.postponed.remove(&group) } }
+        Earlier { oversized, is_paced, postponement: if is_paced { None } else { self.postponed.remove(&group) } }
     }
 }
 
@@ -153,9 +153,9 @@ impl Splitter {
         };
         let bytes = match measured {
             Measured::Gone => return,
-            Measured::Postponed { bytes, written } => {
+            Measured::Postponed { bytes, postponement } => {
                 if self.pace(group, POSTPONEMENT) {
-                    self.state.lock().postponed.insert(group, written);
+                    self.state.lock().postponed.insert(group, postponement);
                 }
                 bytes
             }

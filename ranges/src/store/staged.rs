@@ -7,39 +7,25 @@ use crate::span::Span;
 use std::io;
 use std::sync::Arc;
 
-/// The size at which it takes no further command.
-const FULL_BYTES: usize = 1 << 20;
-
 pub(crate) struct Staged<'a> {
     store: &'a dyn ReadStore,
     buffer: Arc<Buffer>,
-    /// The writes of the command that has filled it. Reads do not see them.
-    last: Option<Batch>,
 }
 
 impl<'a> Staged<'a> {
     pub(crate) fn new(store: &'a dyn ReadStore) -> Self {
-        Self { store, buffer: Arc::default(), last: None }
+        Self { store, buffer: Arc::default() }
     }
 
-    /// It must not be full.
-    pub(crate) fn add(&mut self, batch: Batch) {
-        assert!(!self.is_full(), "a command has read outdated rows");
-        if batch.deletes_spans() {
-            self.last = Some(batch);
-        } else if self.buffer.append(&batch) >= FULL_BYTES {
-            self.last = Some(Batch::default());
-        }
+    pub(crate) fn add(&mut self, batch: &Batch) {
+        assert!(!batch.deletes_spans(), "later commands would read the deleted rows");
+        self.buffer.append(batch);
     }
 
-    /// Replicas decide by it, so it depends only on the commands, and its rule must never change.
-    pub(crate) fn is_full(&self) -> bool {
-        self.last.is_some()
-    }
-
-    pub(crate) fn into_batch(self) -> Batch {
+    /// Only the `last` command may delete spans.
+    pub(crate) fn finish(self, last: &Batch) -> Batch {
         let mut batch = self.buffer.to_batch();
-        self.last.iter().for_each(|last| batch.append(last));
+        batch.append(last);
         batch
     }
 }

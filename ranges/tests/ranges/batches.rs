@@ -2,7 +2,8 @@
 
 use crate::support::*;
 use longboat_ranges::{
-    BATCH_ITEMS_MAX, ErrorKind, KEY_BYTES_MAX, Kv, KvCommand, KvOutput, Ranges, Row, Span, VALUE_BYTES_MAX,
+    Abort, BATCH_ITEMS_MAX, ErrorKind, KEY_BYTES_MAX, Kv, KvCommand, KvOutput, RangeMachine, Ranges, Row, Rows, Span,
+    VALUE_BYTES_MAX,
 };
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -135,19 +136,65 @@ fn a_batch_has_limits() {
 }
 
 #[test]
-fn a_range_without_a_quorum_fails_only_its_own_items() {
+fn a_range_that_is_down_fails_only_its_own_items() {
     let mut hosts = start(2, |_| manual_store(NEVER));
     let kv = create::<Kv>(&hosts, "kv", 1);
-    kv.split_at("m").wait().unwrap();
-    move_replica(&hosts[1], range_of(&kv, "z").group, 1, 2);
-    kv.put("z", "").wait().unwrap();
+    ["f", "m", "t"].into_iter().for_each(|key| kv.split_at(key).wait().unwrap());
+    for key in ["a", "n"] {
+        move_replica(&hosts[1], range_of(&kv, key).group, 1, 2);
+        kv.put(key, "").wait().unwrap();
+    }
     hosts.abort(2);
-    let outcomes = until("the writes to the running range", || {
-        let outcomes = kv.with_timeout(Duration::from_secs(1)).put_many([("y", ""), ("a", ""), ("z", ""), ("b", "")]);
-        outcomes.wait().ok().filter(|outcomes| outcomes[1].is_ok())
+    let (kv, timeout) = (kv.with_timeout(Duration::from_secs(1)), Some(ErrorKind::Timeout));
+    // The first call has the routes of all ranges, and evicts those that do not answer.
+    for _ in 0..2 {
+        let outcomes = until("the writes to the running ranges", || {
+            let outcomes = kv.put_many(["z", "a", "g", "n", "b", "o"].map(|key| (key, "")));
+            outcomes.wait().ok().filter(|outcomes| outcomes[0].is_ok() && outcomes[2].is_ok())
+        });
+        let kinds = Vec::from_iter(outcomes.into_iter().map(|outcome| outcome.err().map(|error| error.kind)));
+        assert_eq!(kinds, [None, timeout, None, timeout, timeout, timeout]);
+    }
+}
+
+/// Inserts a key, or aborts with a message of that many bytes.
+struct Insert<const MESSAGE_BYTES: usize>;
+
+impl<const MESSAGE_BYTES: usize> RangeMachine for Insert<MESSAGE_BYTES> {
+    type Command = String;
+    type Output = ();
+    type Query = ();
+    type Answer = ();
+    const NAME: &str = "insert";
+
+    fn command_span(key: &String) -> Span {
+        Span::key(key)
+    }
+
+    fn query_span((): &()) -> Span {
+        Span::key("")
+    }
+
+    fn apply(rows: &mut Rows, key: String) -> Result<(), Abort> {
+        if rows.get(&key)?.is_some() { Err(Abort::new("x".repeat(MESSAGE_BYTES))) } else { rows.put(key, "") }
+    }
+
+    fn lookup(_: &Rows, (): ()) -> Result<(), Abort> {
+        Ok(())
+    }
+}
+
+#[test]
+fn replicas_stay_equal_if_their_builds_word_an_abort_differently() {
+    let hosts = start(3, |id| match id {
+        3 => store().space::<Insert<1_000>>("names"),
+        _ => store().space::<Insert<1>>("names"),
     });
-    let kinds = Vec::from_iter(outcomes.into_iter().map(|outcome| outcome.err().map(|error| error.kind)));
-    assert_eq!(kinds, [Some(ErrorKind::Timeout), None, Some(ErrorKind::Timeout), None]);
+    let names = create::<Insert<1>>(&hosts, "names", 3);
+    names.write_many((0..800).map(key)).wait().unwrap().all().unwrap();
+    let outcomes = names.write_many((0..1_000).map(key)).wait().unwrap();
+    assert!(outcomes.iter().map(Result::is_ok).eq((0..1_000).map(|number| number >= 800)));
+    verify(&hosts, &names);
 }
 
 #[test]

@@ -67,3 +67,16 @@ fn ranges_that_have_split_by_load_merge_once_they_are_cold() {
     under_reads(&kv, || wait_for("splits", || starts(&kv).len() >= 3));
     wait_for("merges", || starts(&kv).len() == 1);
 }
+
+#[test]
+fn reverse_scans_split_a_range_where_they_read() {
+    let hosts = start(1, |_| eager_store().merge_bytes(0));
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    fill(&kv, 0..KEYS, 10);
+    wait_for("a split", || {
+        for _ in 0..100 {
+            kv.scan(..key(fastrand::usize(1..KEYS))).reverse().page_rows(1).next().unwrap().unwrap();
+        }
+        starts(&kv).len() > 1
+    });
+}

@@ -14,24 +14,33 @@ use crate::codec::{decode_output, try_encode};
 use crate::error::{Error, ErrorKind, Result};
 use crate::machine::RangeMachine;
 use crate::machine::message::{Operation, Proposal, Target};
+use crate::route::Deadline;
 use crate::span::Span;
 use longboat::GroupId;
 use serde::de::DeserializeOwned;
 use share::{Item, Request, Sent, Share};
 use std::collections::VecDeque;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
 
 /// The most items of one call of [`Ranges::write_many`] or [`Ranges::read_many`].
 pub const BATCH_ITEMS_MAX: usize = 10_000;
 /// The most ranges that a call uses at a time.
 const SHARES_MAX: usize = 64;
+/// Once a search for a range has timed out, each further one has this part of the handle's timeout.
+const LATER_SEARCH_DIVISOR: u32 = 20;
 
 impl<M: RangeMachine> Ranges<M> {
     /// Applies up to [`BATCH_ITEMS_MAX`] commands, at a fraction of the cost of single calls. Ranges work in parallel.
     ///
     /// **The commands are not atomic together, so check the [`Outcomes`].** Each is applied like a [`Ranges::write`]:
     /// exactly once if it succeeds, and otherwise at most once. Those that succeed and whose spans overlap take effect in
-    /// their order. After a timeout, the later commands for that range fail without being sent.
+    /// their order. After a timeout, the later commands for that range fail without being sent. So do all remaining
+    /// commands once the outputs exceed 256 MiB.
+    ///
+    /// The call uses 64 ranges at a time, so it can take the handle's timeout for every 64 that do not answer.
     ///
     /// A range with a [watch](Ranges::watch) takes the commands one by one, since each change needs a position of its own.
     pub fn write_many(&self, commands: impl IntoIterator<Item = M::Command>) -> Call<Outcomes<M::Output>> {
@@ -40,7 +49,7 @@ impl<M: RangeMachine> Ranges<M> {
 
     /// Answers up to [`BATCH_ITEMS_MAX`] queries. Each is answered like a [`Ranges::read`], at some moment during the call.
     ///
-    /// Once the answers exceed 256 MiB, the remaining queries fail with [`ErrorKind::TooLarge`].
+    /// Once the answers exceed 256 MiB, the queries that have not been sent fail with [`ErrorKind::TooLarge`].
     pub fn read_many(&self, queries: impl IntoIterator<Item = M::Query>) -> Call<Outcomes<M::Answer>> {
         let requests = queries.into_iter().map(|query| Ok((M::query_span(&query), Request::Read(try_encode(&query)?))));
         self.batch(Access::Read, requests, |answer| answer)
@@ -94,25 +103,32 @@ impl<M: RangeMachine> Ranges<M> {
         sent: &mut Sent<M, T>,
         decode: impl Fn(&[u8]) -> Result<T> + Copy + Send + 'static,
     ) -> Result<()> {
-        let answered_bytes = Arc::default();
+        let (answered_bytes, mut search_timeout) = (Arc::default(), self.timeout);
         while !sent.rest.is_empty() {
-            let (mut items, mut running) = (VecDeque::from(std::mem::take(&mut sent.rest)), VecDeque::new());
+            let (mut items, mut running) = (VecDeque::from(std::mem::take(&mut sent.rest)), Vec::new());
             while !(items.is_empty() && running.is_empty()) {
                 if !items.is_empty() && running.len() < SHARES_MAX {
-                    match self.take_share(&mut items).await {
+                    match self.take_share(&mut items, search_timeout).await {
                         Ok((group, items)) => {
                             let share = Share::new(self.clone(), access, group, items, Arc::clone(&answered_bytes));
                             let task = move || async move { Ok(share.send(decode).await) };
-                            running.push_back(Call::spawn(&self.router.node, Some(group), access, task));
+                            running.push(Call::spawn(&self.router.node, Some(group), access, task));
                         }
                         Err(error) => {
-                            // The search for each further item would take as long.
-                            let failed = if error.kind == ErrorKind::TooLarge { 1 } else { items.len() };
+                            let mut failed = 1;
+                            if error.kind != ErrorKind::TooLarge {
+                                // The search has cached the next ranges that any host has. It would fail for all keys before them.
+                                let lacks_route = |item: &&Item<M>| {
+                                    self.router.cached_group(&Target::of(&item.span, false)).is_none()
+                                };
+                                failed += items.iter().skip(1).take_while(lacks_route).count();
+                                search_timeout = self.timeout / LATER_SEARCH_DIVISOR;
+                            }
                             sent.results.extend(items.drain(..failed).map(|item| (item.place, Err(error.clone()))));
                         }
                     }
-                } else if let Some(share) = running.pop_front() {
-                    let Sent { results, rest } = share.await?;
+                } else {
+                    let Sent { results, rest } = first_to_end(&mut running).await?;
                     sent.results.extend(results);
                     sent.rest.extend(rest);
                 }
@@ -123,8 +139,13 @@ impl<M: RangeMachine> Ranges<M> {
     }
 
     /// Takes the first of the sorted `items`, and the others that are in its range or overlap one that is.
-    async fn take_share(&self, items: &mut VecDeque<Item<M>>) -> Result<(GroupId, VecDeque<Item<M>>)> {
-        let route = self.router.locate(&Target::of(&items[0].span, false), &mut self.deadline()).await?;
+    async fn take_share(
+        &self,
+        items: &mut VecDeque<Item<M>>,
+        timeout: Duration,
+    ) -> Result<(GroupId, VecDeque<Item<M>>)> {
+        let deadline = &mut Deadline::after(&self.router.node, timeout);
+        let route = self.router.locate(&Target::of(&items[0].span, false), deadline).await?;
         let (mut span, mut share) = (route.span, Vec::new());
         while items.front().is_some_and(|item| share.is_empty() || span.contains(item.span.start())) {
             let item = items.pop_front().expect("it was just seen");
@@ -136,6 +157,20 @@ impl<M: RangeMachine> Ranges<M> {
         share.sort_unstable_by_key(|item| item.place);
         Ok((route.group, share.into()))
     }
+}
+
+/// Waits for any of `calls`, and removes it.
+async fn first_to_end<T: Send + 'static>(calls: &mut Vec<Call<T>>) -> Result<T> {
+    std::future::poll_fn(|cx| {
+        for at in 0..calls.len() {
+            if let Poll::Ready(result) = Pin::new(&mut calls[at]).poll(cx) {
+                drop(calls.swap_remove(at));
+                return Poll::Ready(result);
+            }
+        }
+        Poll::Pending
+    })
+    .await
 }
 
 fn sort_by_key<M: RangeMachine>(items: &mut [Item<M>]) {

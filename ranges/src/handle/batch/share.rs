@@ -14,14 +14,18 @@ use longboat::GroupId;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 /// The limits of a message with several items. Its range takes no other request meanwhile.
 const MESSAGE_BYTES_MAX: usize = 256 << 10;
 const MESSAGE_ITEMS_MAX: usize = 1_024;
+/// The time that a message with several commands should take. A replica cannot stop by the clock, so the sender begins with
+/// [`WRITES_MAX`] commands, and sizes each further message by the last.
+const MESSAGE_TIME: Duration = Duration::from_millis(500);
 /// The most items that are in flight in messages of their own.
 const WRITES_MAX: usize = 64;
 const READS_MAX: usize = 8;
-/// The size of a call's answers beyond which it sends no more queries.
+/// The size of a call's results beyond which it sends no more items.
 const ANSWERED_BYTES_MAX: usize = 256 << 20;
 
 pub(super) struct Item<M: RangeMachine> {
@@ -81,7 +85,11 @@ impl<M: RangeMachine> Share<M> {
         // This only spares a refusal.
         let is_watched = || host.group(group).and_then(|replica| replica.cursors()).is_some_and(|all| !all.is_empty());
         let takes_many = host.finalized_level() >= BATCH_LEVEL && (access == Access::Read || !is_watched());
-        let items_max = if takes_many { MESSAGE_ITEMS_MAX } else { 1 };
+        let items_max = match access {
+            _ if !takes_many => 1,
+            Access::Write => WRITES_MAX,
+            Access::Read => MESSAGE_ITEMS_MAX,
+        };
         Self { ranges, access, results: Vec::with_capacity(items.len()), items, items_max, answered_bytes }
     }
 
@@ -97,8 +105,8 @@ impl<M: RangeMachine> Share<M> {
     /// Stops at an item of another range. An error is that of all remaining items, which were not sent.
     async fn send_items(&mut self) -> Result<()> {
         while !self.items.is_empty() {
-            if self.access == Access::Read && self.answered_bytes.load(Ordering::Relaxed) > ANSWERED_BYTES_MAX {
-                let detail = format!("the answers of the batch exceed {ANSWERED_BYTES_MAX} bytes; divide it");
+            if self.answered_bytes.load(Ordering::Relaxed) > ANSWERED_BYTES_MAX {
+                let detail = format!("the results of the batch exceed {ANSWERED_BYTES_MAX} bytes; divide it");
                 return Err(Error::new(ErrorKind::TooLarge, detail));
             }
             let count = self.fitting();
@@ -106,11 +114,12 @@ impl<M: RangeMachine> Share<M> {
                 self.send_singly().await?;
                 continue;
             }
+            let sent_at = self.ranges.router.node.rpc().now();
             match self.send_together(count).await {
                 Ok((group, results)) => {
                     let has_stopped = results.len() < count;
-                    // Large results would otherwise have the later items sent again and again.
-                    self.items_max = MESSAGE_ITEMS_MAX.min(2 * results.len());
+                    let elapsed = Duration::from_nanos(self.ranges.router.node.rpc().now().nanos_since(sent_at));
+                    self.items_max = next_items_max(count, results.len(), elapsed);
                     for result in results {
                         let item = self.items.pop_front().expect("no more items have run than were sent");
                         let result = result.map(|Blob(bytes)| bytes).map_err(|(kind, detail)| Error::new(kind, detail));
@@ -204,7 +213,26 @@ impl<M: RangeMachine> Share<M> {
     }
 }
 
+/// The most items in the next message, after `ran` of the `sent` ones have run in `elapsed`.
+fn next_items_max(sent: usize, ran: usize, elapsed: Duration) -> usize {
+    let in_time = ((ran as f64 * MESSAGE_TIME.div_duration_f64(elapsed)) as usize).clamp(WRITES_MAX, MESSAGE_ITEMS_MAX);
+    // Large results would otherwise have the later items sent again and again.
+    if ran < sent { in_time.min(2 * ran) } else { in_time }
+}
+
 /// Whether the other items would only fail in the same way.
 fn concerns_all(error: &Error) -> bool {
     matches!(error.kind, ErrorKind::Timeout | ErrorKind::Closed | ErrorKind::UnknownKeySpace)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_grow_only_while_their_items_are_quick_and_all_run() {
+        let next = |(sent, ran, millis)| next_items_max(sent, ran, Duration::from_millis(millis));
+        let rounds = [(64, 64, 0), (64, 64, 5), (64, 64, 250), (64, 64, 960), (1_024, 3, 5)];
+        assert_eq!(rounds.map(next), [1_024, 1_024, 128, 64, 6]);
+    }
 }
