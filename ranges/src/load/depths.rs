@@ -1,4 +1,4 @@
-//! How many splits in a row have led to each busy range.
+//! How many splits by load in a row have led to each range.
 //!
 //! A load that moves through the keys looks steady for a while after every split, and leaves cold ranges behind. So each
 //! further split needs its boundary to hold for twice as long, until the load is seen to move.
@@ -14,26 +14,25 @@ const PATIENCE_MAX: usize = 3_600;
 /// How long a split counts.
 const MEMORY: Duration = Duration::from_secs(24 * 3_600);
 
-/// The depths of one key space's ranges, and since when they have them, by their first keys.
+/// A range's first key and its generation. So any other change of the range, such as a merge, resets its depth.
+pub(super) type RangeId = (Vec<u8>, u64);
+
+/// The depths of one key space's ranges, and since when they have them.
 #[derive(Default)]
-pub(super) struct Depths(BTreeMap<Vec<u8>, (u32, Duration)>);
+pub(super) struct Depths(BTreeMap<RangeId, (u32, Duration)>);
 
 impl Depths {
-    /// The busy range that begins at `start` has split at `boundary`.
-    pub(super) fn note_split(&mut self, start: &[u8], boundary: &[u8], now: Duration) {
+    pub(super) fn note_split(&mut self, parent: &RangeId, halves: [RangeId; 2], now: Duration) {
         self.0.retain(|_, (_, since)| now < *since + MEMORY);
-        let depth = self.of(start, now).saturating_add(1);
-        self.0.extend([start, boundary].map(|key| (key.to_vec(), (depth, now))));
+        let depth = self.0.remove(parent).map_or(1, |(depth, _)| depth.saturating_add(1));
+        self.0.extend(halves.map(|half| (half, (depth, now))));
     }
 
-    /// The ticks for which a boundary must keep dividing the requests of the range that begins at `start`.
-    pub(super) fn patience(&self, start: &[u8], now: Duration) -> usize {
-        let Some(doublings) = self.of(start, now).checked_sub(FREE_DEPTH + 1) else { return 0 };
+    /// The ticks for which a boundary must keep dividing the requests of `range`.
+    pub(super) fn patience(&self, range: &RangeId, now: Duration) -> usize {
+        let depth = self.0.get(range).filter(|(_, since)| now < *since + MEMORY).map_or(0, |(depth, _)| *depth);
+        let Some(doublings) = depth.checked_sub(FREE_DEPTH + 1) else { return 0 };
         PATIENCE_MIN.saturating_mul(2_usize.saturating_pow(doublings)).min(PATIENCE_MAX)
-    }
-
-    fn of(&self, start: &[u8], now: Duration) -> u32 {
-        self.0.get(start).filter(|(_, since)| now < *since + MEMORY).map_or(0, |(depth, _)| *depth)
     }
 }
 
@@ -42,13 +41,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_halves_wait_longer_after_each_split_for_a_day_and_other_ranges_do_not() {
-        let (mut depths, now) = (Depths::default(), Duration::ZERO);
-        let waits = [1, 2, 3, 4].map(|key| {
-            depths.note_split(&[key], &[key + 1], now);
-            [key, key + 1, 0].map(|start| depths.patience(&[start], now))
+    fn both_halves_wait_longer_after_each_split_until_they_change_or_a_day_has_passed() {
+        let (mut depths, now, id) =
+            (Depths::default(), Duration::ZERO, |key: u8, generation: u8| (vec![key], generation.into()));
+        let waits = [1, 2, 3, 4].map(|n| {
+            depths.note_split(&id(n, n), [id(n, n + 1), id(n + 1, n + 1)], now);
+            [id(n, n + 1), id(n + 1, n + 1), id(n, n + 2)].map(|range| depths.patience(&range, now))
         });
         assert_eq!(waits, [[0, 0, 0], [10, 10, 0], [20, 20, 0], [40, 40, 0]]);
-        assert_eq!(depths.patience(&[5], MEMORY), 0);
+        assert_eq!(depths.patience(&id(5, 5), MEMORY), 0);
     }
 }

@@ -32,6 +32,8 @@ pub(super) struct History {
     settled_ticks: usize,
     /// A boundary that divides the requests, and for how many further ticks it has done so.
     candidate: Option<(Vec<u8>, usize)>,
+    /// Whether the range has had enough requests to split in the last tick.
+    is_hot: bool,
 }
 
 #[derive(Default)]
@@ -59,15 +61,17 @@ impl History {
         self.open.samples.extend(keys.into_iter().take(SAMPLES_MAX).map(|key| (key, weight)));
     }
 
-    /// A range begins anew in each generation, because its keys may have changed. Returns whether that has
-    /// happened to a busy range.
-    pub(super) fn end_tick(&mut self, elapsed: Duration, generation: u64, busy_rate: u64) -> bool {
+    /// A range begins anew in each generation, because its keys may have changed. Returns the previous generation if a split
+    /// by load seems to have ended it. Only the leader's host would know that for certain.
+    pub(super) fn end_tick(&mut self, elapsed: Duration, generation: u64, busy_rate: u64) -> Option<u64> {
         let mut tick = Tick { elapsed, ..std::mem::take(&mut self.open) };
         if (tick.requests as f64) < busy_rate as f64 * elapsed.as_secs_f64() {
             tick.samples = Vec::new();
         }
-        let (is_new, was_busy) = (self.generation.replace(generation) != Some(generation), self.rate() >= busy_rate);
-        if is_new {
+        let (previous, was_hot) = (self.generation.replace(generation), std::mem::take(&mut self.is_hot));
+        let mut split = None;
+        if previous != Some(generation) {
+            split = previous.filter(|_| was_hot && Halves::of(&self.ticks).best(|key| Some(key.to_vec())).is_some());
             (self.settled_ticks, self.candidate, tick.samples) = (0, None, Vec::new());
             self.ticks.clear();
         }
@@ -76,7 +80,12 @@ impl History {
         }
         self.ticks.push_back(tick);
         self.settled_ticks += 1;
-        is_new && was_busy
+        split
+    }
+
+    /// The range has enough requests to split in this tick.
+    pub(super) fn mark_hot(&mut self) {
+        self.is_hot = true;
     }
 
     /// In requests per second.
@@ -105,16 +114,35 @@ impl History {
         if self.ticks.len() < TICKS || self.ticks.iter().filter(|tick| tick.samples.is_empty()).count() > LULLS_MAX {
             return None;
         }
-        let [earlier, later] = [0..TICKS / 2, TICKS / 2..TICKS].map(|ticks| Distribution::of(self.ticks.range(ticks)));
-        let smaller_share = |key: &[u8]| earlier.smaller_share(key).min(later.smaller_share(key));
-        let best = || {
-            let candidates = later.0.iter().filter_map(|(key, _)| boundary(key)).map(|key| (smaller_share(&key), key));
-            let (share, key) = candidates.max_by(|(one, _), (other, _)| one.total_cmp(other))?;
-            (share >= FAIR_SHARE).then_some((key, 0))
-        };
-        let kept = candidate.filter(|(key, _)| smaller_share(key) >= FAIR_SHARE).map(|(key, ticks)| (key, ticks + 1));
-        self.candidate = kept.or_else(best);
+        let halves = Halves::of(&self.ticks);
+        let kept = candidate.filter(|(key, _)| halves.smaller_share(key) >= FAIR_SHARE);
+        self.candidate = kept.map(|(key, ticks)| (key, ticks + 1)).or_else(|| Some((halves.best(boundary)?, 0)));
         self.candidate.as_ref().filter(|(_, ticks)| *ticks >= patience).map(|(key, _)| key.clone())
+    }
+}
+
+/// The requests of the earlier ticks, and those of the later ones.
+struct Halves<'a> {
+    earlier: Distribution<'a>,
+    later: Distribution<'a>,
+}
+
+impl<'a> Halves<'a> {
+    fn of(ticks: &'a VecDeque<Tick>) -> Self {
+        let middle = ticks.len() / 2;
+        Self { earlier: Distribution::of(ticks.range(..middle)), later: Distribution::of(ticks.range(middle..)) }
+    }
+
+    fn smaller_share(&self, boundary: &[u8]) -> f64 {
+        self.earlier.smaller_share(boundary).min(self.later.smaller_share(boundary))
+    }
+
+    /// The boundary that divides both most evenly, if it is fair.
+    fn best(&self, boundary: impl Fn(&[u8]) -> Option<Vec<u8>>) -> Option<Vec<u8>> {
+        let candidates =
+            self.later.0.iter().filter_map(|(key, _)| boundary(key)).map(|key| (self.smaller_share(&key), key));
+        let (share, key) = candidates.max_by(|(one, _), (other, _)| one.total_cmp(other))?;
+        (share >= FAIR_SHARE).then_some(key)
     }
 }
 
@@ -164,18 +192,35 @@ mod tests {
     /// How often the last range splits in 2,000 ticks, if the requests are for the keys of the last `window` ticks.
     fn splits_of_tail(window: u32) -> u64 {
         let (mut history, mut depths, mut rng) = (History::default(), Depths::default(), fastrand::Rng::with_seed(1));
-        let (mut start, mut splits, now) = (vec![0], 0, Duration::ZERO);
+        let (mut tail, now) = ((vec![0], 0), Duration::ZERO);
         for tick in window..window + 2_000 {
             let keys = std::iter::repeat_with(|| rng.u32((tick - window) * 1_000..tick * 1_000).to_be_bytes());
-            let keys = keys.filter(|key| key[..] >= start[..]).take(SAMPLES_MAX).map(|key| Key::from_slice(&key));
+            let keys = keys.filter(|key| key[..] >= tail.0[..]).take(SAMPLES_MAX).map(|key| Key::from_slice(&key));
             history.add(Usage::new(5_000, keys.collect()));
-            history.end_tick(Duration::from_secs(1), splits, 250);
-            if let Some(key) = history.divider(depths.patience(&start, now), |key| Some(key.to_vec())) {
-                depths.note_split(&start, &key, now);
-                (start, splits) = (key, splits + 1);
+            history.end_tick(Duration::from_secs(1), tail.1, 250);
+            if let Some(key) = history.divider(depths.patience(&tail, now), |key| Some(key.to_vec())) {
+                let halves = [tail.0.clone(), key].map(|start| (start, tail.1 + 1));
+                depths.note_split(&std::mem::replace(&mut tail, halves[1].clone()), halves, now);
             }
         }
-        splits
+        tail.1
+    }
+
+    #[test]
+    fn a_split_counts_as_one_by_load_only_if_the_range_was_hot_and_its_requests_divided() {
+        for (is_hot, is_sorted, expected) in [(true, false, Some(7)), (false, false, None), (true, true, None)] {
+            let (mut history, mut rng) = (History::default(), fastrand::Rng::with_seed(1));
+            // A follower may have one tick less than its leader.
+            for tick in 1..TICKS as u32 {
+                let keys = (0..SAMPLES_MAX).map(|_| u32::from(is_sorted) * tick * 1_000 + rng.u32(..1_000));
+                history.add(Usage::new(5_000, keys.map(|key| Key::from_slice(&key.to_be_bytes())).collect()));
+                assert_eq!(history.end_tick(Duration::from_secs(1), 7, 250), None);
+            }
+            if is_hot {
+                history.mark_hot();
+            }
+            assert_eq!(history.end_tick(Duration::from_secs(1), 8, 250), expected);
+        }
     }
 
     #[test]

@@ -126,15 +126,16 @@ impl Loads {
         histories.retain(|group, history| {
             let Some(replica) = self.node.host().group(*group) else { return false };
             let descriptor = replica.descriptor();
-            if history.end_tick(elapsed, descriptor.as_ref().map_or(0, |it| it.generation), self.busy_rate())
+            let generation = descriptor.as_ref().map_or(0, |it| it.generation);
+            if let Some(previous) = history.end_tick(elapsed, generation, self.busy_rate())
                 && let Some((descriptor, (space, _))) = descriptor.zip(self.space_of(*group))
                 && let Some(end) = &descriptor.end
             {
-                self.depths.lock().entry(space.name.clone()).or_default().note_split(
-                    &descriptor.start,
-                    end,
-                    space.now(),
+                let (parent, halves) = (
+                    (descriptor.start.clone(), previous),
+                    [&descriptor.start, end].map(|key| (key.clone(), generation)),
                 );
+                self.depths.lock().entry(space.name.clone()).or_default().note_split(&parent, halves, space.now());
             }
             replica.set_placed_by_load(self.balances_leaders() && history.rate() >= self.busy_rate());
             !history.is_idle()
@@ -170,13 +171,16 @@ impl Loads {
             let shares = replica.membership().voters.len().max(host.mailboxes.all_step().len()) as u64;
             let is_hot = history.rate() >= split_rate.max(total / (RANGES_PER_SHARE * shares))
                 || (total >= split_rate && history.rate() as f64 >= total as f64 * DOMINANT_SHARE);
+            if !is_hot {
+                continue;
+            }
+            history.mark_hot();
             if let Some((space, Some(splitter))) = self.space_of(replica.group)
-                && is_hot
                 && leaders::leads(&replica)
                 && let Some(descriptor) = replica.descriptor()
             {
-                let patience =
-                    self.depths.lock().get(&space.name).map_or(0, |it| it.patience(&descriptor.start, space.now()));
+                let range = (descriptor.start.clone(), descriptor.generation);
+                let patience = self.depths.lock().get(&space.name).map_or(0, |it| it.patience(&range, space.now()));
                 if let Some(key) = history.divider(patience, |key| splitter.boundary(key)) {
                     splitter.split_hot(replica.group, key);
                 }

@@ -132,8 +132,10 @@ fn page(
         }
         flow
     })?;
-    if is_empty {
+    let rest = rest.filter(|rest| !rest.is_empty());
+    // A scan that only passes through must not keep an empty range from merging.
+    if is_empty && rest.is_none() {
         meter.count_read(span.start().max(own.start()));
     }
-    Ok(page.finish(rest.filter(|rest| !rest.is_empty())))
+    Ok(page.finish(rest))
 }

@@ -38,6 +38,11 @@ impl Cache {
         target.is_in(&route.span).then_some(route)
     }
 
+    /// The first key of the first route that begins after `key`.
+    pub(super) fn start_after(&self, key: &[u8]) -> Option<&Key> {
+        Some(self.0.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded)).next()?.0)
+    }
+
     /// Takes what some replica has reported, unless the cache has later news.
     pub(super) fn suggest(&mut self, route: Route) {
         if self.overlapping(&route.span).all(|known| known.generation < route.generation) {

@@ -20,6 +20,7 @@ use crate::descriptor::Descriptor;
 use crate::error::{Error, ErrorKind, Result};
 use crate::machine::message::{Reply, Target};
 use crate::machine::{KEY_BYTES_MAX, lacks_space};
+use crate::span::Key;
 use cache::Cache;
 use longboat::{ClientError, ClientErrorKind, GroupId, Postcard};
 use longboat_cluster::Node;
@@ -177,6 +178,11 @@ impl Router {
     /// The group that last had `target`, if that is known.
     pub(crate) fn cached_group(&self, target: &Target) -> Option<GroupId> {
         self.shared.cache.read().find(target).map(|route| route.group)
+    }
+
+    /// The first key of the first known range that begins after `key`.
+    pub(crate) fn cached_start_after(&self, key: &[u8]) -> Option<Key> {
+        self.shared.cache.read().start_after(key).cloned()
     }
 
     /// Pauses, and then learns whether another group has taken over from a frozen or checking one. A silent host delays that

@@ -157,6 +157,21 @@ fn a_range_that_is_down_fails_only_its_own_items() {
     }
 }
 
+#[test]
+fn a_range_that_is_down_does_not_fail_an_item_beyond_the_routes_that_its_search_brings() {
+    let (mut hosts, _stores) = start_in_memory(3, manual_store(NEVER));
+    let first = create::<Kv>(&hosts, "kv", 1);
+    (1..70).for_each(|number| first.split_at(key(number)).wait().unwrap());
+    move_replica(&hosts[1], range_of(&first, &key(0)).group, 1, 2);
+    hosts.abort(2);
+    // This host has no routes.
+    let outside = kv(&hosts[3]).with_timeout(Duration::from_secs(2));
+    let outcomes = until("the read of the running range", || {
+        outside.get_many([key(0), key(69)]).wait().ok().filter(|outcomes| outcomes[1].is_ok())
+    });
+    assert_eq!(outcomes[0].as_ref().unwrap_err().kind, ErrorKind::Timeout);
+}
+
 /// Inserts a key, or aborts with a message of that many bytes.
 struct Insert<const MESSAGE_BYTES: usize>;
 

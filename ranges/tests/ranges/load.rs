@@ -80,3 +80,16 @@ fn reverse_scans_split_a_range_where_they_read() {
         starts(&kv).len() > 1
     });
 }
+
+#[test]
+fn empty_ranges_merge_although_scans_pass_through_them() {
+    let hosts = start(1, |_| eager_store().merge_delay(Duration::from_secs(1)));
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    kv.put("z", "").wait().unwrap();
+    kv.split_at("z").wait().unwrap();
+    ["a", "b"].into_iter().for_each(|key| divide(&kv, key));
+    wait_for("merges", || {
+        kv.scan(..).page_rows(1).next().unwrap().unwrap();
+        starts(&kv).len() == 2
+    });
+}

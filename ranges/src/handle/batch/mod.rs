@@ -118,10 +118,10 @@ impl<M: RangeMachine> Ranges<M> {
                             let mut failed = 1;
                             if error.kind != ErrorKind::TooLarge {
                                 // The search has cached the next ranges that any host has. It would fail for all keys before them.
-                                let lacks_route = |item: &&Item<M>| {
-                                    self.router.cached_group(&Target::of(&item.span, false)).is_none()
-                                };
-                                failed += items.iter().skip(1).take_while(lacks_route).count();
+                                let next = self.router.cached_start_after(items[0].span.start());
+                                failed = items.partition_point(|item| {
+                                    next.as_ref().is_none_or(|next| item.span.start() < &next[..])
+                                });
                                 search_timeout = self.timeout / LATER_SEARCH_DIVISOR;
                             }
                             sent.results.extend(items.drain(..failed).map(|item| (item.place, Err(error.clone()))));

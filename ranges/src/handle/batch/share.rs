@@ -22,6 +22,8 @@ const MESSAGE_ITEMS_MAX: usize = 1_024;
 /// The time that a message with several commands should take. A replica cannot stop by the clock, so the sender begins with
 /// [`WRITES_MAX`] commands, and sizes each further message by the last.
 const MESSAGE_TIME: Duration = Duration::from_millis(500);
+/// A message has at most this many times the items of the last, since later items may be slower.
+const GROWTH_MAX: usize = 4;
 /// The most items that are in flight in messages of their own.
 const WRITES_MAX: usize = 64;
 const READS_MAX: usize = 8;
@@ -217,7 +219,7 @@ impl<M: RangeMachine> Share<M> {
 fn next_items_max(sent: usize, ran: usize, elapsed: Duration) -> usize {
     let in_time = ((ran as f64 * MESSAGE_TIME.div_duration_f64(elapsed)) as usize).clamp(WRITES_MAX, MESSAGE_ITEMS_MAX);
     // Large results would otherwise have the later items sent again and again.
-    if ran < sent { in_time.min(2 * ran) } else { in_time }
+    in_time.min(ran * if ran < sent { 2 } else { GROWTH_MAX })
 }
 
 /// Whether the other items would only fail in the same way.
@@ -232,7 +234,7 @@ mod tests {
     #[test]
     fn messages_grow_only_while_their_items_are_quick_and_all_run() {
         let next = |(sent, ran, millis)| next_items_max(sent, ran, Duration::from_millis(millis));
-        let rounds = [(64, 64, 0), (64, 64, 5), (64, 64, 250), (64, 64, 960), (1_024, 3, 5)];
-        assert_eq!(rounds.map(next), [1_024, 1_024, 128, 64, 6]);
+        let rounds = [(64, 64, 0), (512, 512, 5), (64, 64, 250), (64, 64, 960), (1_024, 3, 5)];
+        assert_eq!(rounds.map(next), [256, 1_024, 128, 64, 6]);
     }
 }
