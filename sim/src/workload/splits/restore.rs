@@ -75,7 +75,9 @@ impl Context {
         let mut stores = BTreeMap::new();
         for host in present {
             if outsiders.contains_key(&host) {
-                self.restore_host(host, backup, &self.other_options(host, backup, &options)).await;
+                let mut other = self.other_options(host, backup, &options);
+                self.raise_epoch([host], backup, &mut other);
+                self.restore_host(host, backup, &other).await;
             } else {
                 stores.insert(host, self.restore_host(host, backup, &options).await);
             }
@@ -106,15 +108,15 @@ impl Context {
             options.zones = self.all_hosts().map(|host| (host, self.rng().below(3).to_string())).collect();
         }
         if options.epoch.is_some() {
-            self.raise_epoch(backup, &mut options);
+            self.raise_epoch(self.all_hosts(), backup, &mut options);
         }
         options
     }
 
     /// Tries the restore on a copy of each stopped host, and takes the epoch that a refusal advises, as the runbook says. An
     /// online restore may have skipped thousands of epochs.
-    fn raise_epoch(&self, backup: &Backup, options: &mut RestoreOptions) {
-        for host in self.all_hosts() {
+    fn raise_epoch(&self, hosts: impl IntoIterator<Item = HostId>, backup: &Backup, options: &mut RestoreOptions) {
+        for host in hosts {
             let (disk, seed) = self.disk(host);
             let copy = disk.fork();
             while backup.copy_to(&copy).is_ok()
