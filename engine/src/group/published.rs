@@ -36,8 +36,8 @@ pub struct Published {
     pub(crate) origin_disputed: AtomicBool,
     /// The replica is removed, and runs only until its proposals have their results.
     pub(crate) awaits_last_results: AtomicBool,
-    /// A follower's catching up from the log is cheaper than from a snapshot. The state machine's owner sets this.
-    pub(crate) prefers_log: AtomicBool,
+    /// The first index from which a follower catches up more cheaply from the log than from a snapshot, or zero.
+    cheap_log_first: AtomicU64,
     /// The read chunks dequeued by the step worker, as of the last ready handling.
     pub(crate) reads_taken: AtomicU64,
     /// The read chunks answered by the apply worker.
@@ -54,9 +54,14 @@ impl Published {
         Term(self.term.load(Ordering::Acquire))
     }
 
-    /// Sets whether the replica keeps its log for the followers that still need it, while its disk has room.
-    pub fn set_prefers_log(&self, prefers_log: bool) {
-        self.prefers_log.store(prefers_log, Ordering::Relaxed);
+    /// Has the replica keep the log after `index` for the followers that still need it, while its disk has room.
+    pub fn prefer_log_after(&self, index: Index) {
+        self.cheap_log_first.store(index.next().0, Ordering::Relaxed);
+    }
+
+    /// See [`Self::prefer_log_after`].
+    pub(crate) fn log_preferred_after(&self) -> Option<Index> {
+        self.cheap_log_first.load(Ordering::Relaxed).checked_sub(1).map(Index)
     }
 
     /// Whether the replica is removed, and will stop by itself once its proposals have their results.

@@ -40,9 +40,30 @@ impl LogSize {
         self.open_after = last;
     }
 
-    /// The size of a log that is compacted through `start`, at most a segment too large.
-    pub(super) fn bytes_after(&mut self, start: Index) -> u64 {
+    /// The index after which the log has at most `bytes_max`, to within a segment. The log is compacted through `start`.
+    pub(super) fn start_of_last(&mut self, bytes_max: u64, start: Index) -> Index {
         self.segments.retain(|(last, _)| *last > start);
-        self.open_bytes + self.segments.iter().map(|(_, bytes)| bytes).sum::<u64>()
+        let mut total = self.open_bytes;
+        let too_old = self.segments.iter().rfind(|(_, bytes)| {
+            total += bytes;
+            total > bytes_max
+        });
+        too_old.map_or(start, |(last, _)| *last)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_log_that_is_too_large_loses_only_its_oldest_segments() {
+        let mut log = LogSize::default();
+        for last in [10, 20, 30] {
+            log.add_reply(100);
+            log.close_segment(Index(last));
+        }
+        log.add_reply(100);
+        assert_eq!([400, 399, 200, 50].map(|bytes| log.start_of_last(bytes, Index(5)).0), [5, 10, 20, 30]);
     }
 }

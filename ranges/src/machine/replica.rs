@@ -200,15 +200,15 @@ impl<M: RangeMachine> Replica<M> {
         Ok(Reply::DEFAULT)
     }
 
-    /// Keeps between half of `log_bytes` and all of it in the log. The engine keeps more for a follower that needs it, as
-    /// long as the range is larger than that.
+    /// Keeps between half of `log_bytes` and all of it in the log. The engine keeps more for a follower that needs it, up
+    /// to the size of the range.
     fn retain_log(&mut self, entry_bytes: usize) -> io::Result<()> {
         self.log.add_entry(entry_bytes);
         let Some(through) = self.log.due(self.space.limits.log_bytes / 2) else { return Ok(()) };
         let Some(replica) = self.space.replica(self.group) else { return Ok(()) };
         // Writes since the last measurement may have replaced rows, and so do not count.
         let range_bytes = self.measured_size()?.map_or(self.space.limits.split_bytes / 2, |size| size.bytes);
-        replica.published.set_prefers_log(self.log.bytes_after(replica.published.start()) <= range_bytes);
+        replica.published.prefer_log_after(self.log.start_of_last(range_bytes, replica.published.start()));
         if self.space.snapshot(self.group, Some(through)) {
             self.log.close_segment(self.progress.applied);
             self.note_active();

@@ -134,10 +134,9 @@ impl Replica {
 
     /// The lowest index from which a follower can still catch up, if this replica keeps its log for that.
     fn follower_floor(&self) -> Option<Index> {
-        let (host, start, members) = (&self.shared.host, self.core.start().index, self.core.membership());
-        if !self.shared.published.prefers_log.load(Ordering::Relaxed) || !host.budgets.disk().has_room_for_logs() {
-            return None;
-        }
+        let (host, members) = (&self.shared.host, self.core.membership());
+        let cheap = self.shared.published.log_preferred_after().filter(|_| host.budgets.disk().has_room_for_logs())?;
+        let start = self.core.start().index.max(cheap);
         let mut others = members.replicas().filter(|id| *id != self.config.replica);
         if self.core.role() != Role::Leader {
             // It may lead by the time that the member returns.

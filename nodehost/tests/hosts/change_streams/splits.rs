@@ -136,7 +136,8 @@ fn descendants_of_deleted_children_are_followed() {
         (1..=3).for_each(|i| drop(shards.read(i, group)));
         shards.host(1).delete_group(group, TIMEOUT).wait().unwrap();
     }
-    shards.increment(1, GroupId(4), 90);
+    // The group may still change its leader after the crash.
+    RetryingClient::<Counters>::new([shards.host(1).clone()], GroupId(4)).execute(&90, TIMEOUT).unwrap();
     shards.crash_all();
     // Also from a host that has never heard of the deleted groups, and with another host down.
     let outside = shards.add_host();
