@@ -49,7 +49,7 @@ pub(crate) enum Cert {
         #[arg(long, value_name = "ID,..", value_delimiter = ',', required_unless_present = "role")]
         #[arg(value_parser = clap::value_parser!(u64).range(1..))]
         hosts: Vec<u64>,
-        /// Issue ROLE-NAME.pem and ROLE-NAME.key, for use with --endpoint.
+        /// Issue ROLE-NAME.pem and ROLE-NAME.key, for use at the hosts' endpoints.
         #[arg(long, requires = "name", conflicts_with = "hosts")]
         role: Option<Role>,
         /// The holder of the role, whom hosts name in their logs: 1 to 63 lower-case letters, digits and inner hyphens.
@@ -83,6 +83,8 @@ pub(crate) struct Request {
 pub(crate) enum Role {
     /// May run every command for a running host.
     Admin,
+    /// May write and read the application's data, as an external client.
+    Client,
 }
 
 /// Whom a certificate is for.
@@ -102,8 +104,12 @@ pub(crate) fn run(cert: Cert) -> Result<(), Box<dyn Error>> {
     let of_hosts = |ids: Vec<u64>| Vec::from_iter(BTreeSet::from_iter(ids).into_iter().map(HostId).map(Subject::Host));
     let (mut request, subjects, is_new, renew) = match cert {
         Cert::Init { request, hosts } => (request, of_hosts(hosts), true, false),
-        Cert::Issue { request, role: Some(Role::Admin), name: Some(name), renew, .. } => {
-            (request, vec![Subject::Role(CertificateRole::Admin, name)], false, renew)
+        Cert::Issue { request, role: Some(role), name: Some(name), renew, .. } => {
+            let role = match role {
+                Role::Admin => CertificateRole::Admin,
+                Role::Client => CertificateRole::Client,
+            };
+            (request, vec![Subject::Role(role, name)], false, renew)
         }
         Cert::Issue { request, hosts, renew, .. } => (request, of_hosts(hosts), false, renew),
         Cert::Reload(host) => return live::reload_tls(&host),

@@ -9,7 +9,8 @@
 //! 1. [`rpc`]: the known hosts, and typed calls to them. [`planner`]: decides where replicas belong.
 //!    [`versions`]: finalizes the versions of the application's factories.
 //! 2. [`identity`]: the cluster record, and the hosts that have left.
-//! 3. [`client`]: proposals and reads for groups on any host. [`stream`]: change streams.
+//! 3. [`client`]: proposals and reads for groups on any host. [`stream`]: change streams. [`external`]: both for a
+//!    process that is no host.
 //! 4. [`catalog`]: the record of the cluster's groups, hosts and policy.
 //! 5. `survey`: asks all hosts and the catalog, and lists how the groups differ from the policy.
 //! 6. [`split`]: requests a split. [`placement`]: creates, moves and deletes replicas.
@@ -31,6 +32,7 @@ pub mod controller;
 pub mod envelope;
 pub mod epochs;
 mod error;
+pub mod external;
 pub mod fenced;
 mod handle;
 pub mod identity;

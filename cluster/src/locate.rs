@@ -5,7 +5,7 @@
 //! its new store.
 
 use crate::Node;
-use crate::rpc::{FanOut, Method, Rpc};
+use crate::rpc::{FanOut, Method, Requester};
 use longboat_raft::{GroupEpoch, GroupId, HostId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// Hosts answer at different moments, so one pass can miss a replica that is moving.
 pub(crate) const ABSENT_PASSES: u32 = 3;
-/// Why a search proves nothing on a host that [is outside its cluster](Rpc::is_outside_cluster).
+/// Why a search proves nothing on a host that [is outside its cluster](Requester::is_outside_cluster).
 pub(crate) const OUTSIDE_CLUSTER: &str = "this host has reached none of its seeds";
 /// The hosts that are asked have just answered twice.
 const KNOWN_HOSTS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -32,12 +32,16 @@ pub(crate) enum Located<T> {
 
 /// Asks all known hosts at once, and returns as soon as `judge` finds what it needs in a reply.
 pub(crate) async fn locate<F: Future, T>(
-    rpc: &Rpc,
+    rpc: &Requester,
     mut ask: impl FnMut(HostId) -> F,
     mut judge: impl FnMut(HostId, F::Output) -> Located<T>,
 ) -> Located<T> {
     for pass in 1..=ABSENT_PASSES {
-        let returned = if pass == ABSENT_PASSES { returned_hosts(rpc).await } else { BTreeSet::new() };
+        let returned = match pass {
+            ABSENT_PASSES if rpc.local().is_none() && !knows_all_hosts(rpc).await => return Located::Unavailable,
+            ABSENT_PASSES => returned_hosts(rpc).await,
+            _ => BTreeSet::new(),
+        };
         let (mut replies, mut is_absent) = (FanOut::new(&rpc.hosts() | &returned, &mut ask), true);
         while let Some((host, reply)) = replies.next().await {
             match judge(host, reply) {
@@ -53,9 +57,16 @@ pub(crate) async fn locate<F: Future, T>(
     Located::Absent
 }
 
+/// Whether an external client's list has every host that any listed one knows. It may be some seconds old.
+pub(crate) async fn knows_all_hosts(rpc: &Requester) -> bool {
+    let listed = rpc.hosts();
+    let answers = rpc.call_all(listed.clone(), &KnownHosts, KNOWN_HOSTS_TIMEOUT).all().await;
+    answers.values().all(|known| known.as_ref().is_ok_and(|known| known.is_subset(&listed)))
+}
+
 /// The hosts that this one takes for lost, although another may have met them with a new store.
-async fn returned_hosts(rpc: &Rpc) -> BTreeSet<HostId> {
-    let (lost, mut returned) = (rpc.host().banned_hosts(), BTreeSet::new());
+async fn returned_hosts(rpc: &Requester) -> BTreeSet<HostId> {
+    let (lost, mut returned) = (rpc.local().map(|host| host.banned_hosts()).unwrap_or_default(), BTreeSet::new());
     if lost.is_empty() {
         return returned;
     }
@@ -75,12 +86,13 @@ pub(crate) fn backoff(age: Duration) -> Duration {
     (age / 8).clamp(BACKOFF_MIN, BACKOFF_MAX)
 }
 
-/// Asks a host whether a group is known to be deleted, in this epoch or a later one. A client asks its own.
+/// Asks a host whether a group is known to be deleted, in this epoch or a later one. A host's client asks its own.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct IsDeleted(pub(crate) GroupId, pub(crate) GroupEpoch);
 
 impl Method for IsDeleted {
     const ID: u8 = 87;
+    const IS_FOR_CLIENTS: bool = true;
     type Reply = bool;
 }
 
@@ -90,6 +102,7 @@ struct KnownHosts;
 
 impl Method for KnownHosts {
     const ID: u8 = 95;
+    const IS_FOR_CLIENTS: bool = true;
     type Reply = BTreeSet<HostId>;
 }
 

@@ -1,6 +1,7 @@
 //! Assembles the cluster layer of one host, in the same way for real threads and for the simulator.
 
 use crate::client::Clients;
+use crate::external::ExtensionStates;
 use crate::monitor::Monitor;
 use crate::placement::Placement;
 use crate::restart::MissingReplicas;
@@ -9,7 +10,7 @@ use crate::timing::Timing;
 use crate::view::host_warnings::FileCheck;
 use crate::{ClusterError, PendingCluster};
 use longboat_engine::calls::{CallError, Request, Service};
-use longboat_engine::{Host, HostShared, HostedState};
+use longboat_engine::{GroupShared, Host, HostShared, HostedState};
 use longboat_logdb::LogDb;
 use longboat_raft::{GroupId, HostId, ReplicaId};
 use parking_lot::Mutex;
@@ -40,7 +41,7 @@ pub struct Node {
     pub(crate) unstarted_members: crate::restart::UnstartedMembers,
     monitor: Monitor,
     file_checks: Mutex<Vec<FileCheck>>,
-    extension_states: Mutex<Vec<Arc<dyn Any + Send + Sync>>>,
+    extension_states: ExtensionStates,
 }
 
 impl Node {
@@ -51,7 +52,6 @@ impl Node {
         directory: impl Fn() -> Vec<HostEntry> + Send + Sync + 'static,
     ) -> Arc<Self> {
         let rpc = Rpc::new(Arc::clone(&host.shared), timing, directory);
-        crate::stream::serve(&host.shared);
         crate::split::serve(&host.shared);
         let placement = Placement::new(rpc.clone(), &host.starter, Arc::clone(&host.snapshots.spawner));
         let node = Arc::new(Self {
@@ -72,9 +72,10 @@ impl Node {
             unstarted_members: Default::default(),
             monitor: Monitor::default(),
             file_checks: Mutex::default(),
-            extension_states: Mutex::default(),
+            extension_states: ExtensionStates::default(),
         });
         node.placement.attach(&node);
+        crate::stream::serve(&node);
         crate::controller::serve(&node);
         crate::rebalance::serve(&node);
         let serving = Arc::clone(&node);
@@ -117,13 +118,7 @@ impl Node {
 
     /// The host's one value of type `T`, for a layer above this crate. It must not own the node.
     pub fn extension_state<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
-        let mut states = self.extension_states.lock();
-        if let Some(state) = states.iter().find_map(|state| Arc::clone(state).downcast().ok()) {
-            return state;
-        }
-        let state = Arc::<T>::default();
-        states.push(Arc::clone(&state) as _);
-        state
+        self.extension_states.get()
     }
 
     /// The sources of metrics.
@@ -172,12 +167,20 @@ impl Node {
         })
     }
 
+    /// Whether external clients may use a replica: it is not the catalog's, and its type is served.
+    pub(crate) fn offers_externally(&self, replica: &GroupShared) -> bool {
+        self.clients.get().is_some_and(|clients| clients.offers_externally(replica))
+    }
+
     /// Sets the handler of a method. Its future runs on the poller, and must not block.
     pub fn serve<M: Method, F: Future<Output = M::Reply> + Send + 'static>(
         &self,
         handler: impl Fn(Arc<Self>, M, Context) -> F + Send + Sync + 'static,
     ) {
         let decoding = move |node: Arc<Self>, request: Request| {
+            if request.is_external() && !M::IS_FOR_CLIENTS {
+                return request.refuse(CallError::Denied);
+            }
             let Ok(method) = postcard::from_bytes(&request.payload()[1..]) else { return };
             let context = Context { from: request.from(), deadline: request.deadline() };
             let reply = handler(Arc::clone(&node), method, context);
@@ -197,7 +200,7 @@ impl Node {
         &self,
         task: impl Future<Output = Result<T, ClusterError>> + Send + 'static,
     ) -> PendingCluster<T> {
-        PendingCluster::spawn(self.host(), task)
+        PendingCluster::spawn(&self.host().calls, task)
     }
 
     /// Runs `work`, which may block, on the snapshot pool.

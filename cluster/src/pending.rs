@@ -14,11 +14,11 @@ macro_rules! pending_task {
 
         impl<T: Send + 'static> $name<T> {
             pub(crate) fn spawn(
-                host: &longboat_engine::HostShared,
+                calls: &longboat_engine::calls::Calls,
                 task: impl Future<Output = std::result::Result<T, $error>> + Send + 'static,
             ) -> Self {
                 let (pending, mut reply) = longboat_engine::Reply::new(longboat_engine::util::NEVER);
-                host.calls.spawn(async move { reply.resolve(Ok(task.await)) });
+                calls.spawn(async move { reply.resolve(Ok(task.await)) });
                 Self(pending)
             }
 

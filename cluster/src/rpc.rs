@@ -2,15 +2,19 @@
 //!
 //! The five older services have encodings of their own, which are released. Every other request is a [`Method`].
 
+mod requester;
+
+pub use requester::{Losses, Requester, Roster};
+
 use crate::timing::Timing;
 use bytes::Bytes;
+use longboat_engine::HostShared;
 use longboat_engine::calls::{CallError, PendingCall, Service};
-use longboat_engine::{HealthCause, HostShared};
 use longboat_raft::{HostId, Time};
 use longboat_transport::tcp::gossip::AwaitedSeeds;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
@@ -34,6 +38,8 @@ pub trait Call {
 pub trait Method: Serialize + DeserializeOwned + Send + 'static {
     /// Its number on the wire. A request or reply that changes needs a new one.
     const ID: u8;
+    /// Whether external clients may send it. Its handler must not rely on [`Context::from`] then.
+    const IS_FOR_CLIENTS: bool = false;
     /// Its reply.
     type Reply: Serialize + DeserializeOwned + Send + 'static;
 }
@@ -88,13 +94,16 @@ impl From<HostId> for HostEntry {
     }
 }
 
-/// One host's means to call others. Cheap to clone.
+/// One host's means to call others. Cheap to clone. It has the methods of a [`Requester`] too.
 #[derive(Clone)]
 pub struct Rpc {
     host: Arc<HostShared>,
-    directory: Arc<dyn Fn() -> Vec<HostEntry> + Send + Sync>,
+    directory: Directory,
+    requester: Requester,
     timing: Arc<Timing>,
 }
+
+type Directory = Arc<dyn Fn() -> Vec<HostEntry> + Send + Sync>;
 
 impl Rpc {
     pub(crate) fn new(
@@ -102,7 +111,9 @@ impl Rpc {
         timing: Timing,
         directory: impl Fn() -> Vec<HostEntry> + Send + Sync + 'static,
     ) -> Self {
-        Self { host, directory: Arc::new(directory), timing: Arc::new(timing) }
+        let directory: Directory = Arc::new(directory);
+        let requester = Requester::of_host(Arc::clone(&host), Arc::clone(&directory));
+        Self { host, directory, requester, timing: Arc::new(timing) }
     }
 
     pub(crate) fn timing(&self) -> &Timing {
@@ -123,89 +134,13 @@ impl Rpc {
     pub fn directory(&self) -> Vec<HostEntry> {
         (self.directory)()
     }
+}
 
-    /// The seeds of this host, while it has reached none.
-    pub(crate) fn awaited_seeds(&self) -> Option<AwaitedSeeds> {
-        self.directory().into_iter().find_map(|entry| entry.awaited_seeds)
-    }
+impl std::ops::Deref for Rpc {
+    type Target = Requester;
 
-    /// Whether this host is to join a cluster of which it knows no host yet.
-    pub(crate) fn is_outside_cluster(&self) -> bool {
-        self.awaited_seeds().is_some_and(|seeds| !seeds.may_be_first)
-    }
-
-    /// The hosts that may have replicas: those that discovery knows or that share a group with this one, unless they
-    /// are retired or a recovery has declared them lost.
-    pub fn hosts(&self) -> BTreeSet<HostId> {
-        let (directory, mut hosts) = (self.directory(), BTreeSet::from_iter(self.host.peers.sharing()));
-        for HostEntry { host, retired, .. } in directory {
-            let _ = if retired { hosts.remove(&host) } else { hosts.insert(host) };
-        }
-        hosts.retain(|host| !self.host.is_banned(*host));
-        hosts.insert(self.id());
-        hosts
-    }
-
-    /// Whether the heartbeats of `host`, or its answers to pings, have stopped.
-    pub fn is_unreachable(&self, host: HostId) -> bool {
-        self.host.health_of(host).cause() == Some(HealthCause::Unreachable)
-    }
-
-    /// The time on the host's clock.
-    pub fn now(&self) -> Time {
-        self.host.clock.now()
-    }
-
-    /// The time `timeout` from now.
-    pub fn after(&self, timeout: Duration) -> Time {
-        self.now().plus_nanos(longboat_engine::calls::nanos(timeout))
-    }
-
-    /// The time that is left until `deadline`.
-    pub fn until(&self, deadline: Time) -> Duration {
-        Duration::from_nanos(deadline.nanos_since(self.now()))
-    }
-
-    /// Sends a request at once, and at most once. A malformed reply counts as [`CallError::Unanswered`].
-    pub fn call<C: Call>(
-        &self,
-        to: HostId,
-        request: &C,
-        timeout: Duration,
-    ) -> impl Future<Output = Result<C::Reply, CallError>> + Send + use<C> {
-        call(&self.host, to, request, timeout)
-    }
-
-    /// Like [`Rpc::call`], but a host that is paused or cut off soon fails as if it had crashed. The request may still
-    /// run there afterwards.
-    pub fn ask<C: Call>(
-        &self,
-        to: HostId,
-        request: &C,
-        timeout: Duration,
-    ) -> impl Future<Output = Result<C::Reply, CallError>> + Send + use<C> {
-        ask(&self.host, to, request, timeout)
-    }
-
-    /// Like [`Rpc::ask`], but a request that is slow and not lost may outlast `timeout`, up to `limit`.
-    pub(crate) fn attempt<C: Call>(
-        &self,
-        to: HostId,
-        request: &C,
-        timeout: Duration,
-        limit: Duration,
-    ) -> impl Future<Output = Result<C::Reply, CallError>> + Send + use<C> {
-        reply::<C>(self.host.calls.call_attempt(to, C::SERVICE, None, request.encode(), timeout, limit))
-    }
-
-    /// [Asks](Rpc::ask) each of `hosts` at once.
-    pub fn call_all<C: Call, H: IntoIterator<Item = HostId>>(
-        &self,
-        hosts: H,
-        request: &C,
-        timeout: Duration,
-    ) -> FanOut<impl Future<Output = Result<C::Reply, CallError>> + Send + use<C, H>> {
-        FanOut::new(hosts, |to| self.ask(to, request, timeout))
+    fn deref(&self) -> &Requester {
+        &self.requester
     }
 }
 
@@ -215,7 +150,7 @@ impl std::fmt::Debug for Rpc {
     }
 }
 
-/// [`Rpc::call`], for callers that have only a replica's host.
+/// [`Requester::call`], for callers that have only a replica's host.
 pub(crate) fn call<C: Call>(
     host: &HostShared,
     to: HostId,
@@ -225,7 +160,7 @@ pub(crate) fn call<C: Call>(
     reply::<C>(host.calls.call(to, C::SERVICE, request.encode(), timeout))
 }
 
-/// [`Rpc::ask`], for callers that have only a replica's host.
+/// [`Requester::ask`], for callers that have only a replica's host.
 pub(crate) fn ask<C: Call>(
     host: &HostShared,
     to: HostId,

@@ -60,6 +60,7 @@ pub(crate) enum GroupVersion {
 
 impl Method for AskGroupVersion {
     const ID: u8 = 165;
+    const IS_FOR_CLIENTS: bool = true;
     type Reply = GroupVersion;
 }
 

@@ -10,7 +10,7 @@ const LAYERS: &[&[&str]] = &[
     &["timing", "blocking", "retry", "nonce", "envelope", "read_barrier", "error", "pending"],
     &["rpc", "locate", "versions", "planner"],
     &["identity"],
-    &["client", "stream"],
+    &["client", "stream", "external"],
     &["catalog"],
     &["survey"],
     &["split", "placement"],
@@ -29,7 +29,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
 ];
 
 /// Each operation gets its host's `Node`, and adds its methods to `Cluster`. These modules use neither.
-const WITHOUT_NODE: &[&str] = &["error", "pending", "rpc", "planner", "identity", "client"];
+const WITHOUT_NODE: &[&str] = &["error", "pending", "rpc", "planner", "identity", "client", "external"];
 
 fn rank(module: &str) -> Option<usize> {
     LAYERS.iter().copied().flatten().position(|name| *name == module)

@@ -112,6 +112,7 @@ pub mod machines {
 
 /// Proposals and reads for any group, from any host, with retries.
 pub mod clients {
+    pub use crate::external::{ConnectError, ConnectOptions, Connection, HostConnection};
     pub use longboat_cluster::client::{
         Client, ClientError, ClientErrorKind, PendingRequest, PendingRequests, RemoteMachine,
     };

@@ -1,8 +1,8 @@
-//! `Call`: the result of a task that runs on the host's threads.
+//! `Call`: the result of a task that runs on the threads of a host or a connection.
 
 use crate::error::{Error, ErrorKind, Result};
 use longboat::{GroupId, Pending, RequestError};
-use longboat_cluster::Node;
+use longboat_cluster::rpc::Requester;
 use longboat_engine::Reply;
 use longboat_engine::util::NEVER;
 use std::pin::Pin;
@@ -29,7 +29,7 @@ impl<T: Send + 'static> Call<T> {
     /// Runs `task` on the step worker of `group`, or else on the poller. It is a function, because a future that is
     /// passed in would take its space twice.
     pub(crate) fn spawn<F: Future<Output = Result<T>> + Send>(
-        node: &Node,
+        rpc: &Requester,
         group: Option<GroupId>,
         access: Access,
         task: impl FnOnce() -> F + Send + 'static,
@@ -37,8 +37,8 @@ impl<T: Send + 'static> Call<T> {
         let (result, mut reply) = Reply::new(NEVER);
         let task = async move { reply.resolve(Ok(task().await)) };
         match group {
-            Some(group) => node.host().calls.spawn_for(group, task),
-            None => node.spawn(task),
+            Some(group) => rpc.calls().spawn_for(group, task),
+            None => rpc.calls().spawn(task),
         }
         Self { result, access }
     }
@@ -62,7 +62,11 @@ impl<T: Send + 'static> Future for Call<T> {
 
 /// A closing host drops its tasks at any step. So does a panic, as in the closure of [`Ranges::write_across`](crate::Ranges::write_across).
 fn flatten<T>(result: Result<Result<T>, RequestError>, access: Access) -> Result<T> {
-    let dropped =
-        || Error::new(ErrorKind::Closed, "the host has closed, or a function of the application has panicked");
+    let dropped = || {
+        Error::new(
+            ErrorKind::Closed,
+            "the host or connection has closed, or a function of the application has panicked",
+        )
+    };
     result.unwrap_or_else(|_| Err(dropped().after_effects(access == Access::Write)))
 }

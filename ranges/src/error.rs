@@ -38,7 +38,7 @@ pub enum ErrorKind {
     Timeout,
     /// A watch has missed changes.
     Gap,
-    /// The caller's host is closed.
+    /// The caller's host or connection is closed.
     Closed,
     /// Any other failure.
     Failed,
@@ -53,7 +53,7 @@ impl Error {
     }
 
     pub(crate) fn closed() -> Self {
-        Self::new(ErrorKind::Closed, "the host accepts no more requests")
+        Self::new(ErrorKind::Closed, "the host or connection is closed")
     }
 
     /// The same error of a call whose earlier steps may have had an effect.

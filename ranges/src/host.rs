@@ -1,6 +1,6 @@
 //! `RangeStore`: the settings of a host's ranges, and what they add to its opening.
 
-use crate::handle::{Ranges, first_group};
+use crate::handle::{Ranges, Runner, first_group, run_delegated, serve_delegated};
 use crate::load::{self, Meters};
 use crate::machine::message::Entry;
 use crate::machine::{Limits, MERGE_BYTES_MAX, RangeMachine, Replica, Space, check_names, factory_name};
@@ -84,6 +84,7 @@ struct Registered {
     factory_name: String,
     factory: fn(&str, Slot) -> Factory,
     start: fn(&Arc<Node>, Arc<Space>) -> StartResult<Started>,
+    run_delegated: Runner,
 }
 
 impl RangeStore {
@@ -111,7 +112,13 @@ impl RangeStore {
     /// Adds a key space whose machine is `M`. Its name has 1 to 48 ASCII letters, digits, dots, hyphens and underscores.
     pub fn space<M: RangeMachine>(mut self, name: &str) -> Self {
         let (name, factory_name) = (name.to_owned(), factory_name::<M>(name));
-        self.spaces.push(Registered { name, factory_name, factory: factory::<M>, start: start::<M> });
+        self.spaces.push(Registered {
+            name,
+            factory_name,
+            factory: factory::<M>,
+            start: start::<M>,
+            run_delegated: run_delegated::<M>,
+        });
         self
     }
 
@@ -346,6 +353,8 @@ impl RangeStore {
             });
             KeySpace::announce(&node, expected.collect());
             crate::merge::serve(&node, spaces);
+            let runners = this.spaces.iter().map(|it| (it.name.clone(), it.factory_name.clone(), it.run_delegated));
+            serve_delegated(&node, runners.collect());
             load::start(&node, load, meters, started);
             crate::reclaim::start(&node, storage);
             StartResult::Ok(())

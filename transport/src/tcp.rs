@@ -22,6 +22,7 @@ pub mod fuzzing;
 pub mod gossip;
 mod hello;
 mod inbound;
+pub mod links;
 mod outbound;
 mod peer_stats;
 mod poller;

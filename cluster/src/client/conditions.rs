@@ -4,32 +4,33 @@
 
 use super::message::{CONDITION_LEVEL, Cause, Condition, Failure, MARKS_LEVEL};
 use super::router::Path;
-use longboat_engine::state::HostShared;
+use crate::rpc::Requester;
 use longboat_raft::{GroupId, HostId};
 
 impl Condition {
     /// The client's own host, if the request must or should stay there whatever the route.
     pub(super) fn local_target(self, path: &Path, group: GroupId) -> Result<Option<HostId>, Failure> {
-        let (own, replica) = (path.host().config.host, path.host().group(group));
+        let (own, replica) = (path.rpc().local_id(), path.rpc().local().and_then(|host| host.group(group)));
         match self {
             Self::Deletion | Self::UnlessRetired => Ok(None),
             Self::Options(options) if options.forward => Ok(None),
             Self::Options(_) => {
                 let leads = replica.is_some_and(|r| r.leader().is_some_and(|(_, leader)| leader == r.replica));
-                let refusal = || Failure::new(Cause::NotLeader, format!("host {own} does not lead the group"));
-                leads.then_some(Some(own)).ok_or_else(refusal)
+                let client = own.map_or("an external client".to_owned(), |own| format!("host {own}"));
+                let refusal = || Failure::new(Cause::NotLeader, format!("{client} does not lead the group"));
+                leads.then_some(own).ok_or_else(refusal)
             }
             // Also while the replica has no leader.
             Self::Staleness(bound) => {
                 let is_fresh = replica.is_some_and(|replica| replica.is_within(bound));
-                Ok((is_fresh && !path.route.lock().avoids(own, path.now())).then_some(own))
+                Ok(own.filter(|own| is_fresh && !path.route.lock().avoids(*own, path.now())))
             }
         }
     }
 
     /// What `target` is sent of this condition.
-    pub(super) fn sent_to(self, host: &HostShared, target: HostId) -> Result<Option<Self>, Failure> {
-        if target == host.config.host { Ok(Some(self)) } else { self.at_level(host.peer_level(target)) }
+    pub(super) fn sent_to(self, rpc: &Requester, target: HostId) -> Result<Option<Self>, Failure> {
+        if Some(target) == rpc.local_id() { Ok(Some(self)) } else { self.at_level(rpc.peer_level(target)) }
     }
 
     fn at_level(self, level: Option<u32>) -> Result<Option<Self>, Failure> {

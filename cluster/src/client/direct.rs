@@ -65,7 +65,7 @@ fn prepare(
         return None;
     }
     let (replica, leader) = router.local_replica(request.group)?;
-    let (own, history, mut lease) = (router.host().config.host, replica.history(), None);
+    let (own, history, mut lease) = (replica.host.config.host, replica.history(), None);
     let needs_route = in_session || history.epoch() > FIRST_EPOCH;
     if let Some(shared) =
         if needs_route { Some(router.route(request.group)) } else { router.known_route(request.group) }

@@ -33,13 +33,18 @@ pub(super) struct LaterEpochs {
 }
 
 impl LaterEpochs {
-    /// Returns the latest known epoch of a request's group, whose local replica is in epoch `own`.
-    pub(super) fn latest(&self, request: &Request, own: GroupEpoch) -> GroupEpoch {
+    /// Remembers the epoch of a search, if the local replica is in an earlier one, `own`.
+    pub(super) fn note(&self, request: &Request, own: GroupEpoch) {
         let (group, seen) = (request.group, request.epoch);
-        if seen > own && request.action == Action::Locate {
+        if seen > own {
             self.epochs.lock().entry(group).and_modify(|known| *known = seen.max(*known)).or_insert(seen);
             self.has_any.store(true, Ordering::Release);
         }
+    }
+
+    /// Returns the latest known epoch of a request's group, whose local replica is in epoch `own`.
+    pub(super) fn latest(&self, request: &Request, own: GroupEpoch) -> GroupEpoch {
+        let (group, seen) = (request.group, request.epoch);
         let known = self.has_any.load(Ordering::Acquire).then(|| self.epochs.lock().get(&group).copied());
         known.flatten().unwrap_or(own).max(seen)
     }

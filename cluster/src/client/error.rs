@@ -46,7 +46,7 @@ pub enum ClientErrorKind {
     Codec,
     /// The request failed for a reason that a retry would not change, such as an error of the lookup.
     Failed,
-    /// The client's host is closed.
+    /// The client's host or connection is closed.
     Closed,
     /// The proposal must not be forwarded, and the client's host does not lead the group.
     NotLeader,
@@ -186,7 +186,7 @@ impl Failure {
     }
 
     pub(super) fn closed() -> Self {
-        Self::new(Cause::Closed, "the client's host accepts no more requests")
+        Self::new(Cause::Closed, "the client's host or connection is closed")
     }
 
     /// A request that a replica did not accept.
@@ -221,6 +221,7 @@ impl Failure {
             CallError::Timeout => Cause::Timeout,
             CallError::TooLarge { .. } | CallError::ReplyTooLarge => Cause::TooLarge,
             CallError::Closed => Cause::Closed,
+            CallError::Denied => Cause::Failed,
             _ => Cause::Unavailable,
         };
         Self { may_have_applied: error.may_have_run(), ..Self::new(cause, error) }

@@ -9,7 +9,8 @@ impl Clients {
     #[doc(hidden)]
     pub fn suggest_leader(&self, name: &str, group: GroupId, leader: HostId) {
         // Only a search considers the epoch of a local replica.
-        if self.rpc.is_unreachable(leader) || self.rpc.host().hosted_replica(group).is_some() {
+        if self.rpc.is_unreachable(leader) || self.rpc.local().is_some_and(|host| host.hosted_replica(group).is_some())
+        {
             return;
         }
         let routers = self.routers.lock();

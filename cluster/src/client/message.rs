@@ -54,12 +54,14 @@ pub enum Action {
     Propose = 3,
     /// Looks the items up at one read index.
     Read = 4,
+    /// Closes the request's session. The one result is empty. Only external clients send it.
+    Close = 5,
 }
 
 /// The place of a command in a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InSession {
-    /// Always a [`SessionCall::Propose`].
+    /// A [`SessionCall::Propose`], or a [`SessionCall::Close`] for that action.
     pub call: SessionCall,
     /// The group's history at the registration. In any other, the ID may belong to another client.
     pub history: History,
@@ -87,7 +89,7 @@ pub struct Request {
     pub group: GroupId,
     /// The highest epoch that the client has seen. Replicas of lower ones refuse.
     pub epoch: GroupEpoch,
-    /// Only for a proposal of one command.
+    /// Only for a proposal of one command, and to close a session.
     pub session: Option<InSession>,
     /// Only for a proposal or read.
     pub condition: Option<Condition>,
@@ -170,6 +172,7 @@ impl Request {
             Some(InSession { call: SessionCall::Propose { session, series, responded_to }, history }) => {
                 [session.0, series, responded_to, history.0]
             }
+            Some(InSession { call: SessionCall::Close { session }, history }) => [session.0, 0, 0, history.0],
             _ => [0; 4],
         };
         [self.group.0, self.epoch.0]
@@ -196,7 +199,7 @@ impl Request {
         let (&[code, name_bytes], rest) = input.split_first_chunk()?;
         let is_extended = code & EXTENDED != 0;
         let code = code & !EXTENDED;
-        let actions = [Action::Locate, Action::Register, Action::Propose, Action::Read];
+        let actions = [Action::Locate, Action::Register, Action::Propose, Action::Read, Action::Close];
         let action = actions.into_iter().find(|known| *known as u8 == code & !(CONDITIONAL | MARKS))?;
         let (name, mut rest) = rest.split_at_checked(name_bytes.into())?;
         let name = str::from_utf8(name).ok().filter(|name| name.len() <= NAME_BYTES_MAX)?;
@@ -214,15 +217,22 @@ impl Request {
                 Some(Condition::Options(ProposeOptions { forward: true, expected_term: Some(Term(word()?)) }))
             }
             Action::Read => Some(Condition::Staleness(Duration::from_nanos(word()?))),
-            Action::Locate | Action::Register => return None,
+            Action::Locate | Action::Register | Action::Close => return None,
         };
         let extension_ms = if is_extended { rest.try_get_u32_le().ok()? } else { 0 };
-        let call = SessionCall::Propose { session, series, responded_to };
+        let call = match action {
+            Action::Close => SessionCall::Close { session },
+            _ => SessionCall::Propose { session, series, responded_to },
+        };
         let session = (!session.is_zero()).then_some(InSession { call, history });
         let items: Items = (0..take_count(&mut rest)?).map(|_| take_bytes(input, &mut rest)).collect::<Option<_>>()?;
         let is_valid = rest.is_empty()
-            && items.is_empty() == matches!(action, Action::Locate | Action::Register)
-            && (session.is_none() || (action == Action::Propose && items.len() == 1 && responded_to < series));
+            && items.is_empty() != matches!(action, Action::Propose | Action::Read)
+            && match (action, session) {
+                (Action::Close, _) => session.is_some(),
+                (_, Some(_)) => action == Action::Propose && items.len() == 1 && responded_to < series,
+                (_, None) => true,
+            };
         is_valid.then_some((name, Self { action, group, epoch, session, condition, extension_ms, items }))
     }
 }

@@ -21,11 +21,13 @@ pub(crate) use epochs::announce_checked;
 
 pub use error::{ClientError, ClientErrorKind};
 pub use pending::{PendingRequest, PendingRequests};
+pub use server::CommandFilter;
 
 use crate::identity::ClusterRecord;
-use crate::rpc::Rpc;
+use crate::rpc::{Losses, Requester, Rpc};
 use bytes::{Bytes, BytesMut};
-use longboat_engine::calls::nanos;
+use longboat_engine::calls::{PendingCall, nanos};
+use longboat_engine::group::GroupShared;
 use longboat_raft::{GroupEpoch, GroupId, ProposeOptions};
 use longboat_rsm::{Codec, Machine, Pending};
 use message::{Action, Condition, Items, NAME_BYTES_MAX, Request};
@@ -48,10 +50,10 @@ pub trait RemoteMachine: Machine<Output: Codec, Query: Codec, Answer: Codec> {}
 
 impl<S: Machine<Output: Codec, Query: Codec, Answer: Codec>> RemoteMachine for S {}
 
-/// A client for all groups whose state machine is `S`, on any host of the cluster.
+/// A client for all groups whose state machine is `S`, on any host of the cluster or through a `Connection`.
 ///
 /// It finds each group, follows leader changes and moves, and retries while that is safe. Clones are cheap, can be used
-/// from any thread, and share their routes and sessions. A client does not keep its host open.
+/// from any thread, and share their routes and sessions. A client does not keep its host or connection open.
 ///
 /// Requests that are in flight together have no order, except within a batch.
 ///
@@ -92,8 +94,8 @@ impl<S: Machine<Output: Codec, Query: Codec, Answer: Codec>> RemoteMachine for S
 /// # Sessions
 ///
 /// All clients of a type on one host share a pool of sessions per group. The pool grows on demand, and replaces evicted
-/// sessions. Sessions are not closed with the host, but evicted later. Keep `sessions_max` above 16 times the number of
-/// hosts with clients.
+/// sessions. A connection has a pool of its own, and closes it at its end. Other sessions are evicted later. Each 64
+/// concurrent commands of a host or connection to one group take a session, so keep `sessions_max` above their total.
 ///
 /// # Limits
 ///
@@ -255,7 +257,7 @@ impl<S: RemoteMachine> Client<S> {
     }
 
     fn times(&self, start_within: Duration, timeout: Duration) -> Times {
-        let began = self.router.host().clock.now();
+        let began = self.router.rpc.now();
         Times { began, attempts_end: began.plus_nanos(nanos(start_within)), deadline: began.plus_nanos(nanos(timeout)) }
     }
 
@@ -306,11 +308,24 @@ fn encode<'a, T: Codec>(values: impl IntoIterator<Item = &'a T>) -> Items {
 /// Returns the current record of the cluster, if there is one.
 type RecordSource = Arc<dyn Fn() -> Option<ClusterRecord> + Send + Sync>;
 
-/// The client service of one host, and its clients.
-pub struct Clients {
+/// What clients have on a host, and lack in an external client.
+#[derive(Clone)]
+struct Local {
     server: Arc<Server>,
-    rpc: Rpc,
     record: RecordSource,
+}
+
+impl Local {
+    fn losses(&self) -> Losses {
+        let catalogs = (self.record)().map_or(0, |record| record.generation.saturating_sub(1));
+        Losses { stores: self.server.host.stores.recoveries.bans().len(), catalogs }
+    }
+}
+
+/// The clients of one host with its client service, or those of an external client.
+pub struct Clients {
+    local: Option<Local>,
+    rpc: Requester,
     routers: Mutex<Vec<(TypeId, Arc<Router>)>>,
 }
 
@@ -323,7 +338,27 @@ impl Clients {
     /// The same, with clients that notice a rebuild of the catalog.
     pub(crate) fn with_record(rpc: &Rpc, record: RecordSource) -> Self {
         epochs::announce_imports(rpc.host(), rpc.hosts().into_iter().collect());
-        Self { server: Server::start(rpc.host()), rpc: rpc.clone(), record, routers: Mutex::default() }
+        Self { local: Some(Local { server: Server::start(rpc.host()), record }), ..Self::external(rpc) }
+    }
+
+    /// The clients of a process that is no host.
+    pub fn external(rpc: &Requester) -> Self {
+        Self { local: None, rpc: rpc.clone(), routers: Mutex::default() }
+    }
+
+    /// The losses that this host knows of, for its external clients.
+    pub fn losses(&self) -> Losses {
+        self.local.as_ref().map(Local::losses).unwrap_or_default()
+    }
+
+    /// Asks the hosts to close the sessions of all clients, and returns their replies. Only for an external client.
+    pub fn close_sessions(&self, timeout: Duration) -> Vec<PendingCall> {
+        let routers = self.routers.lock().clone();
+        routers.iter().flat_map(|(_, router)| router.close_sessions(timeout)).collect()
+    }
+
+    pub(crate) fn offers_externally(&self, replica: &GroupShared) -> bool {
+        self.local.as_ref().is_some_and(|local| local.server.offers_externally(replica))
     }
 
     /// The version that an encoded command of `factory` needs, if a client has [declared](Client::declare_version) it.
@@ -338,18 +373,28 @@ impl Clients {
     /// # Errors
     /// Returns the constraint that the name violates.
     pub fn client<S: RemoteMachine, Started: 'static>(&self, name: &str) -> Result<Client<S>, String> {
-        self.named::<S, Started>(name, false)
+        self.named::<S, Started>(name, false, |_| true)
     }
 
-    /// Like [`Clients::client`], for a type that may have several names.
+    /// Like [`Clients::client`], for a type that may have several names. External clients may propose only the commands
+    /// that are `for_clients`.
     ///
     /// # Errors
     /// Returns the constraint that the name violates.
-    pub fn client_with_alias<S: RemoteMachine>(&self, name: &str) -> Result<Client<S>, String> {
-        self.named::<S, S>(name, true)
+    pub fn client_with_alias<S: RemoteMachine>(
+        &self,
+        name: &str,
+        for_clients: CommandFilter,
+    ) -> Result<Client<S>, String> {
+        self.named::<S, S>(name, true, for_clients)
     }
 
-    fn named<S: RemoteMachine, Started: 'static>(&self, name: &str, is_alias: bool) -> Result<Client<S>, String> {
+    fn named<S: RemoteMachine, Started: 'static>(
+        &self,
+        name: &str,
+        is_alias: bool,
+        for_clients: CommandFilter,
+    ) -> Result<Client<S>, String> {
         if !(1..=NAME_BYTES_MAX).contains(&name.len()) {
             return Err(format!("must have 1 to {NAME_BYTES_MAX} bytes"));
         }
@@ -359,9 +404,10 @@ impl Clients {
             Some((_, router)) if router.name != name => return Err(format!("the type is served as {:?}", router.name)),
             Some((_, router)) => Arc::clone(router),
             None => {
-                self.server.add(name, MachineType::of::<S, Started>());
-                let (server, record) = (Arc::clone(&self.server), Arc::clone(&self.record));
-                let router = Arc::new(Router::new(name, id, server, self.rpc.clone(), record));
+                if let Some(local) = &self.local {
+                    local.server.add(name, MachineType::of::<S, Started>(for_clients));
+                }
+                let router = Arc::new(Router::new(name, id, self.local.clone(), self.rpc.clone()));
                 routers.push((id, Arc::clone(&router)));
                 router
             }

@@ -100,15 +100,14 @@ impl Operation {
 
     /// Runs as a task. `failed` is the outcome of a first attempt at the local replica.
     pub(super) fn spawn(mut self, mut failed: Option<Failure>) {
-        if let Some(failure) = &mut failed {
-            let own = self.path.host().config.host;
+        if let Some((failure, own)) = failed.as_mut().zip(self.path.rpc().local_id()) {
             failure.at(own);
             self.trace.note_attempt(own, self.path.now().nanos_since(self.times.began));
             if failure.cause.blames_host() {
                 self.path.route.lock().failed(own, self.path.now());
             }
         }
-        Arc::clone(&self.path.host().calls).spawn_for(self.request.group, self.run(failed));
+        Arc::clone(self.path.rpc().calls()).spawn_for(self.request.group, self.run(failed));
     }
 
     /// Makes attempts until all items are final. `failed` is the outcome of one that has been made.
@@ -134,7 +133,7 @@ impl Operation {
             let backoff = Duration::from_millis(backoff_ms).min(self.times.left_for_attempts(self.path.now()));
             self.trace.backoff_nanos += nanos(backoff);
             backoff_ms = (2 * backoff_ms).min(BACKOFF_MS_MAX);
-            if self.path.host().calls.sleep(backoff).await.is_err() {
+            if self.path.rpc().calls().sleep(backoff).await.is_err() {
                 self.settle(outcomes.iter().map(|_| Err(Failure::closed())), false);
             } else if self.path.now() >= self.times.attempts_end
                 || (!self.may_have_applied && self.path.now() >= unapplied_deadline && is_unanswered(&outcomes))
@@ -151,7 +150,7 @@ impl Operation {
     fn log_if_slow(&self) {
         let Trace { attempts, target, sent_nanos, backoff_nanos } = self.trace;
         let total_nanos = self.path.now().nanos_since(self.times.began);
-        if self.path.host().metrics.is_slow(total_nanos) {
+        if self.path.rpc().local().is_some_and(|host| host.metrics.is_slow(total_nanos)) {
             let millis = |nanos: u64| nanos / 1_000_000;
             tracing::warn!(
                 group = %self.request.group,
@@ -176,7 +175,7 @@ impl Operation {
         }
         let (mut has_searched, mut confirmed_by) = (false, None);
         loop {
-            if self.path.host().lifecycle.is_closing() {
+            if self.path.rpc().is_closing() {
                 return Err(Failure::closed());
             }
             let now = self.path.now();
@@ -196,7 +195,7 @@ impl Operation {
                 found => found?,
             };
             let Some(target) = target else { continue };
-            let condition = self.request.condition.map_or(Ok(None), |c| c.sent_to(self.path.host(), target));
+            let condition = self.request.condition.map_or(Ok(None), |c| c.sent_to(self.path.rpc(), target));
             let condition = condition.map_err(|mut failure| {
                 self.path.route.lock().failed(target, now);
                 failure.at(target);

@@ -4,7 +4,8 @@
 //! command, and never leased again.
 
 use super::message::{Failure, InSession};
-use longboat_raft::{GroupEpoch, History, HostId, SessionId, Time};
+use crate::rpc::Losses;
+use longboat_raft::{GroupEpoch, History, HostId, SessionCall, SessionId, Time};
 use longboat_rsm::retry::{ClientSession, Series};
 use longboat_rsm::{Completion, Pending};
 use parking_lot::Mutex;
@@ -31,15 +32,6 @@ pub(super) struct Route {
     added: u64,
     pub(super) search: Flight,
     pub(super) registration: Flight,
-}
-
-/// The events after which a group can be gone without a record, so that its ID begins again in the first epoch.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Losses {
-    /// The stores that recoveries have declared lost.
-    pub(super) stores: usize,
-    /// The rebuilds and restores of the catalog.
-    pub(super) catalogs: u64,
 }
 
 struct Session {
@@ -158,6 +150,14 @@ impl Route {
         }
     }
 
+    /// Gives up the sessions, and returns the calls that close them.
+    pub(super) fn take_sessions(&mut self) -> impl Iterator<Item = InSession> + use<> {
+        std::mem::take(&mut self.sessions).into_iter().map(|Session { history, state, .. }| InSession {
+            call: SessionCall::Close { session: state.id() },
+            history,
+        })
+    }
+
     pub(super) fn may_add_session(&self) -> bool {
         self.sessions.len() < SESSIONS_MAX
     }
@@ -195,7 +195,6 @@ impl Flight {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use longboat_raft::SessionCall;
 
     const A: HostId = HostId(1);
     const B: HostId = HostId(2);

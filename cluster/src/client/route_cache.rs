@@ -35,6 +35,10 @@ impl RouteCache {
         self.stripe(group).routes.get(&group).cloned()
     }
 
+    pub(super) fn groups(&self) -> Vec<GroupId> {
+        self.0.iter().flat_map(|stripe| Vec::from_iter(stripe.lock().routes.keys().copied())).collect()
+    }
+
     /// Gets or creates a route. `is_deleted` says which others may be dropped before the cache is full.
     pub(super) fn get_or_add(&self, group: GroupId, is_deleted: impl Fn(GroupId, &SharedRoute) -> bool) -> SharedRoute {
         let Stripe { routes, sweep_at } = &mut *self.stripe(group);

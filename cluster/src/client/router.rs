@@ -1,17 +1,16 @@
 //! Chooses the host for each attempt, and searches for groups and registers sessions on behalf of all requests.
 
-use super::RecordSource;
+use super::Local;
 use super::message::{Action, Cause, EXTENSION_LEVEL, Failure, Reply, Request};
-use super::route::{HeldLease, Losses, Route, SharedRoute};
+use super::route::{HeldLease, Route, SharedRoute};
 use super::route_cache::RouteCache;
-use super::server::{Server, decode, leader_host};
+use super::server::{decode, leader_host};
 use super::versions::{CommandVersions, Needs};
 use crate::locate::{IsDeleted, Located, OUTSIDE_CLUSTER, locate};
-use crate::rpc::Rpc;
+use crate::rpc::{Losses, Requester};
 use longboat_engine::HealthCause;
-use longboat_engine::calls::Service;
+use longboat_engine::calls::{PendingCall, Service};
 use longboat_engine::group::GroupShared;
-use longboat_engine::state::HostShared;
 use longboat_raft::{GroupId, History, HostId, SessionId, Time};
 use longboat_rsm::Pending;
 use parking_lot::MutexGuard;
@@ -26,12 +25,12 @@ use std::time::Duration;
 const SHARED_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const SHARED_TIMEOUT_MAX: Duration = Duration::from_secs(16);
 
-/// The routes of a host's clients of one state machine type.
+/// The routes of a host's or a connection's clients of one state machine type.
 pub(super) struct Router {
     pub(super) name: String,
-    server: Arc<Server>,
-    rpc: Rpc,
-    record: RecordSource,
+    /// `None` in an external client.
+    local: Option<Local>,
+    pub(super) rpc: Requester,
     routes: RouteCache,
     /// See [`Client::limit_unapplied_retries`](super::Client::limit_unapplied_retries).
     pub(super) patience: OnceLock<Duration>,
@@ -47,20 +46,15 @@ pub(super) struct Path {
 }
 
 impl Router {
-    pub(super) fn new(name: &str, machine_type: TypeId, server: Arc<Server>, rpc: Rpc, record: RecordSource) -> Self {
+    pub(super) fn new(name: &str, machine_type: TypeId, local: Option<Local>, rpc: Requester) -> Self {
         Self {
             name: name.to_owned(),
-            routes: RouteCache::new(server.host.mailboxes.all_step().len()),
-            server,
+            routes: RouteCache::new(rpc.local().map_or(1, |host| host.mailboxes.all_step().len())),
+            local,
             rpc,
-            record,
             patience: OnceLock::new(),
             versions: CommandVersions::of_type(machine_type),
         }
-    }
-
-    pub(super) fn host(&self) -> &Arc<HostShared> {
-        &self.server.host
     }
 
     pub(super) fn path(self: &Arc<Self>, group: GroupId) -> Path {
@@ -71,10 +65,8 @@ impl Router {
     pub(super) fn route(&self, group: GroupId) -> SharedRoute {
         // The route of a later life keeps its clients away from superseded replicas.
         self.routes.get_or_add(group, |group, route| {
-            self.host()
-                .factories
-                .deleted(group)
-                .is_some_and(|deleted| deleted.history().epoch() >= route.lock().epoch())
+            let deleted = self.rpc.local().and_then(|host| host.factories.deleted(group));
+            deleted.is_some_and(|deleted| deleted.history().epoch() >= route.lock().epoch())
         })
     }
 
@@ -83,29 +75,42 @@ impl Router {
     }
 
     fn losses(&self) -> Losses {
-        let catalogs = (self.record)().map_or(0, |record| record.generation.saturating_sub(1));
-        Losses { stores: self.host().stores.recoveries.bans().len(), catalogs }
+        self.local.as_ref().map(Local::losses).or_else(|| Some(self.rpc.roster()?.losses())).unwrap_or_default()
+    }
+
+    /// Asks the hosts to close all sessions, and returns their replies.
+    pub(super) fn close_sessions(&self, timeout: Duration) -> Vec<PendingCall> {
+        let close = |group| {
+            let route = self.routes.get(group)?;
+            let mut route = route.lock();
+            let (target, request) = (route.target()?, Request::new(Action::Close, group, route.epoch()));
+            Some(route.take_sessions().map(move |session| {
+                let payload = Request { session: Some(session), ..request.clone() }.encode(&self.name);
+                self.rpc.calls().call_watched(target, Service::Client, payload, timeout)
+            }))
+        };
+        self.routes.groups().into_iter().filter_map(close).flatten().collect()
     }
 
     /// Whether a request through `host` is likely to reach the leader on `leader`, and to be answered without delay.
     fn relays(&self, host: HostId, leader: HostId) -> bool {
         let rpc = &self.rpc;
-        let is_prompt = || matches!(rpc.host().health_of(host).cause(), None | Some(HealthCause::Draining));
-        host == leader || (is_prompt() && !(host == rpc.id() && rpc.is_unreachable(leader)))
+        let is_prompt = || matches!(rpc.health_cause(host), None | Some(HealthCause::Draining));
+        host == leader || (is_prompt() && !(Some(host) == rpc.local_id() && rpc.is_unreachable(leader)))
     }
 
     /// The local replica and its leader's host, if it is ready and relays. A follower that is being replaced is passed
     /// over, because its removal could cut it off from the outcome of a command.
     pub(super) fn local_replica(&self, group: GroupId) -> Option<(Arc<GroupShared>, HostId)> {
-        let replica = self.host().group(group)?;
-        let own = self.host().config.host;
+        let replica = self.rpc.local()?.group(group)?;
+        let own = replica.host.config.host;
         let leader = leader_host(&replica).filter(|leader| self.relays(own, *leader))?;
         (leader == own || !is_being_replaced(&replica)).then_some((replica, leader))
     }
 
     /// Whether the local replica would be given `request`.
     pub(super) fn serves(&self, replica: &GroupShared, request: &Request) -> bool {
-        self.server.check(&self.name, replica, request).is_ok()
+        self.local.as_ref().is_some_and(|local| local.server.check(&self.name, replica, request).is_ok())
     }
 }
 
@@ -116,8 +121,8 @@ fn is_being_replaced(replica: &GroupShared) -> bool {
 }
 
 impl Path {
-    pub(super) fn host(&self) -> &Arc<HostShared> {
-        self.router.host()
+    pub(super) fn rpc(&self) -> &Requester {
+        &self.router.rpc
     }
 
     pub(super) fn patience(&self) -> Option<Duration> {
@@ -125,17 +130,16 @@ impl Path {
     }
 
     pub(super) fn now(&self) -> Time {
-        self.host().clock.now()
+        self.rpc().now()
     }
 
     /// The host for the next attempt: this one if its replica is ready and relays, else the cached one. If there is none, searches
     /// and returns `None`.
     pub(super) async fn target(&self, now: Time, timeout: Duration) -> Result<Option<HostId>, Failure> {
-        let own = self.host().config.host;
-        let local_epoch = self.router.local_replica(self.group).map(|(replica, _)| replica.epoch());
+        let local = self.router.local_replica(self.group).map(|(it, _)| (it.host.config.host, it.epoch()));
         let (outcome, is_first) = {
             let mut route = self.route.lock();
-            if local_epoch.is_some_and(|epoch| route.accepts(own, epoch, now)) {
+            if let Some((own, _)) = local.filter(|(own, epoch)| route.accepts(*own, *epoch, now)) {
                 return Ok(Some(own));
             }
             if let Some(target) = route.target() {
@@ -145,7 +149,7 @@ impl Path {
         };
         if is_first {
             let path = self.clone();
-            self.host().calls.spawn(async move {
+            self.rpc().calls().spawn(async move {
                 let found = path.search(timeout.clamp(SHARED_TIMEOUT_MIN, SHARED_TIMEOUT_MAX)).await;
                 let flight = std::mem::take(&mut path.route.lock().search);
                 flight.finish(found);
@@ -156,12 +160,12 @@ impl Path {
 
     /// What `target` must confirm before it gets `request`. This host's own replica checks for itself.
     pub(super) fn unconfirmed(&self, target: HostId, request: &Request) -> Option<Needs> {
-        let host = Some(self.host()).filter(|host| host.config.host != target)?;
-        self.router.versions.unconfirmed(&host.factories, request)
+        let rpc = Some(self.rpc()).filter(|rpc| rpc.local_id() != Some(target))?;
+        self.router.versions.unconfirmed(rpc.local().map(|host| &host.factories), request)
     }
 
     pub(super) async fn confirm(&self, target: HostId, needs: Needs, timeout: Duration) -> Result<(), Failure> {
-        needs.confirm(&self.router.rpc, target, timeout).await.map_err(|mut failure| {
+        needs.confirm(self.rpc(), &self.router.versions, target, timeout).await.map_err(|mut failure| {
             if failure.cause.blames_host() {
                 self.route.lock().failed(target, self.now());
             }
@@ -184,7 +188,7 @@ impl Path {
         };
         if is_first {
             let path = self.clone();
-            self.host().calls.spawn(async move {
+            self.rpc().calls().spawn(async move {
                 let registered = path.register(target, timeout.clamp(SHARED_TIMEOUT_MIN, SHARED_TIMEOUT_MAX)).await;
                 let flight = std::mem::take(&mut path.route.lock().registration);
                 flight.finish(registered);
@@ -217,7 +221,7 @@ impl Path {
         timeout: Duration,
         doing: &str,
     ) -> Result<(), Failure> {
-        let mut timer = self.host().calls.sleep(timeout.min(SHARED_TIMEOUT_MAX));
+        let mut timer = self.rpc().calls().sleep(timeout.min(SHARED_TIMEOUT_MAX));
         let race = poll_fn(|cx| match Pin::new(&mut outcome).poll(cx) {
             Poll::Ready(outcome) => Poll::Ready(outcome),
             Poll::Pending => Pin::new(&mut timer).poll(cx).map_ok(|()| Err(Failure::new(Cause::Timeout, doing))),
@@ -254,23 +258,18 @@ impl Path {
 
     /// Returns a reply with one outcome per result, or with one failure.
     async fn ask(&self, target: HostId, mut request: Request, timeout: Duration, limit: Duration) -> Reply {
-        let Router { name, server, .. } = &*self.router;
-        let mut reply = if target == server.host.config.host {
+        let Router { name, local, rpc, .. } = &*self.router;
+        let mut reply = if let Some(Local { server, .. }) = local.as_ref().filter(|_| rpc.local_id() == Some(target)) {
             server.execute(name, request, timeout).await
         } else {
             let results = request.items.len().max(1);
             let is_complete = |reply: &Reply| reply.outcomes.len() == results || matches!(reply.outcomes[..], [Err(_)]);
             let malformed = || Failure { may_have_applied: true, ..Failure::new(Cause::Failed, "malformed reply") };
-            if server.host.peer_level(target) < Some(EXTENSION_LEVEL) {
+            if rpc.peer_level(target) < Some(EXTENSION_LEVEL) {
                 request.extension_ms = 0;
             }
             let payload = request.encode(name);
-            match server
-                .host
-                .calls
-                .call_attempt(target, Service::Client, Some(self.group), payload, timeout, limit)
-                .await
-            {
+            match rpc.calls().call_attempt(target, Service::Client, Some(self.group), payload, timeout, limit).await {
                 Ok(reply) => Reply::decode(&reply).filter(is_complete).unwrap_or_else(|| Reply::failure(malformed())),
                 Err(error) => Reply::failure(Failure::of_call(error)),
             }
@@ -281,7 +280,7 @@ impl Path {
 
     async fn search(&self, timeout: Duration) -> Result<(), Failure> {
         // An imported replica here supersedes the others, which may not have heard of it yet.
-        let local = super::epochs::superseding(self.host(), self.group);
+        let local = self.rpc().local().and_then(|host| super::epochs::superseding(host, self.group));
         self.route_after_losses().learn_epoch(local.unwrap_or_default());
         let found = self.choose_host(timeout).await;
         let mut route = self.route.lock();
@@ -318,22 +317,39 @@ impl Path {
             Located::Unavailable
         };
         let was_outside = self.router.rpc.is_outside_cluster();
-        if let Located::Found(found) = locate(&self.router.rpc, ask, judge).await {
-            return found;
-        }
+        let is_absent = match locate(&self.router.rpc, ask, judge).await {
+            Located::Found(found) => return found,
+            Located::Unavailable => false,
+            Located::Absent => true,
+        };
         if let Some((_, _, host, history)) = fallback {
             return Ok((host, History(history)));
         }
-        let (rpc, question) = (&self.router.rpc, IsDeleted(self.group, self.route.lock().epoch()));
-        let may_be_deleted = !failures.is_empty() && !self.host().factories.is_catalog(self.group);
-        if may_be_deleted && rpc.call(rpc.id(), &question, timeout).await == Ok(true) {
+        let rpc = self.rpc();
+        if !failures.is_empty() && self.is_deleted(timeout).await {
             return Err(Failure::new(Cause::UnknownGroup, "it was deleted"));
+        }
+        if let Some(reason) = rpc.isolation() {
+            return Err(Failure::new(Cause::Unavailable, reason));
         }
         let hosts = rpc.hosts().len();
         Err(match failures.iter().find(|failure| failure.cause == Cause::NotServed).or(failures.first()) {
             Some(failure) => Failure::new(failure.cause, format!("no replica is available; {}", failure.detail)),
             None if was_outside => Failure::new(Cause::Unavailable, OUTSIDE_CLUSTER),
+            None if !is_absent => Failure::new(Cause::Unavailable, "the client has yet to reach a new host"),
             None => Failure::new(Cause::UnknownGroup, format!("none of the {hosts} known hosts has a replica")),
         })
+    }
+
+    /// Asks the local host, or else any that can be reached, whether the group's deletion is on record.
+    async fn is_deleted(&self, timeout: Duration) -> bool {
+        let (rpc, question) = (self.rpc(), IsDeleted(self.group, self.route.lock().epoch()));
+        if rpc.local().is_some_and(|host| host.factories.is_catalog(self.group)) {
+            return false;
+        }
+        let Some(host) = rpc.local_id().or_else(|| rpc.hosts().into_iter().find(|it| !rpc.is_unreachable(*it))) else {
+            return false;
+        };
+        rpc.ask(host, &question, timeout).await == Ok(true)
     }
 }

@@ -1,13 +1,15 @@
 //! Executes a client's request at this host's replica, whether the client is local or remote.
 //!
 //! Invariants: a request is never passed to another host's service, so stale hints cannot form a cycle. A remote
-//! command reaches the log only if it decodes here, because one that does not would stop every replica.
+//! command reaches the log only if it decodes here, because one that does not would stop every replica. An external
+//! client never reaches the catalog.
 
 use super::RemoteMachine;
 use super::epochs::LaterEpochs;
 use super::message::{Action, Cause, Condition, Failure, NAME_BYTES_MAX, Outcomes, Reply, Request};
 use bytes::{Bytes, BytesMut};
-use longboat_engine::calls::{self, Access, Service};
+use longboat_engine::calls::{self, Access, CallError, Service};
+use longboat_engine::config::CATALOG_FACTORY;
 use longboat_engine::group::GroupShared;
 use longboat_engine::group::client::Parts;
 use longboat_engine::group::machine::MachineHandle;
@@ -27,6 +29,9 @@ const READY_WAIT: Duration = Duration::from_secs(1);
 /// The most that a remote request's timeout is shortened, so that its reply arrives in time.
 const REPLY_MARGIN_MAX: Duration = Duration::from_millis(250);
 
+/// Judges an encoded command.
+pub type CommandFilter = fn(&[u8]) -> bool;
+
 type Execution = Pin<Box<dyn Future<Output = Result<Outcomes, Failure>> + Send>>;
 
 /// The operations of one state machine type, with the type erased.
@@ -34,13 +39,16 @@ type Execution = Pin<Box<dyn Future<Output = Result<Outcomes, Failure>> + Send>>
 pub(super) struct MachineType {
     runs: fn(&MachineHandle) -> bool,
     check_command: fn(&Bytes) -> Result<(), Failure>,
+    /// Whether an external client may propose an encoded command.
+    is_for_clients: CommandFilter,
     execute: fn(Arc<GroupShared>, Request, Duration) -> Execution,
 }
 
 impl MachineType {
     /// The type `S`, whose replicas are started as `Started`.
-    pub(super) fn of<S: RemoteMachine, Started: 'static>() -> Self {
+    pub(super) fn of<S: RemoteMachine, Started: 'static>(is_for_clients: CommandFilter) -> Self {
         Self {
+            is_for_clients,
             runs: MachineHandle::is::<Started>,
             check_command: |command| decode::<S::Command>(command).map(drop),
             execute: |replica, request, timeout| Box::pin(execute::<S>(replica, request, timeout)),
@@ -74,8 +82,15 @@ impl Server {
         let admit = || {
             let malformed = || Failure::new(Cause::Failed, "the request is malformed or from a newer build");
             let (name, request) = Request::decode(call.payload()).ok_or_else(malformed)?;
-            let (replica, machine) = self.admit(name, &request)?;
+            let denied = || Failure::of_call(CallError::Denied);
+            if call.is_external() && (name == CATALOG_FACTORY || self.host.factories.is_catalog(request.group)) {
+                return Err(denied());
+            }
+            let (replica, machine) = self.admit(name, &request, call.is_external())?;
             if request.action == Action::Propose {
+                if call.is_external() && !request.items.iter().all(|command| (machine.is_for_clients)(command)) {
+                    return Err(denied());
+                }
                 request.items.iter().try_for_each(machine.check_command)?;
             }
             Ok((replica, machine, request))
@@ -85,7 +100,7 @@ impl Server {
                 let host = Arc::clone(&self.host);
                 self.host.calls.spawn_for(request.group, async move {
                     let call = match request.action {
-                        Action::Locate | Action::Register => Some(call),
+                        Action::Locate | Action::Register | Action::Close => Some(call),
                         Action::Read => call.in_turn(Access::Read).await,
                         Action::Propose => call.in_turn(Access::Write).await,
                     };
@@ -98,6 +113,7 @@ impl Server {
                     }
                     let mut reply = run(replica, machine, request, remaining - margin).await;
                     if let [Err(Failure { cause: cause @ Cause::CommandRefused, .. })] = &mut reply.outcomes[..]
+                        && !call.is_external()
                         && host.peer_level(call.from()) < Some(REFUSALS_LEVEL)
                     {
                         *cause = Cause::Failed;
@@ -111,24 +127,42 @@ impl Server {
 
     /// Executes a request of this host's own client.
     pub(super) async fn execute(&self, name: &str, request: Request, timeout: Duration) -> Reply {
-        match self.admit(name, &request) {
+        match self.admit(name, &request, false) {
             Ok((replica, machine)) => run(replica, machine, request, timeout).await,
             Err(failure) => Reply::failure(failure),
         }
     }
 
-    /// Finds and checks the replica.
-    fn admit(&self, name: &str, request: &Request) -> Result<(Arc<GroupShared>, MachineType), Failure> {
+    /// Whether the replica is not the catalog's, and its type is served.
+    pub(super) fn offers_externally(&self, replica: &GroupShared) -> bool {
+        self.types.read().iter().any(|(name, machine)| name != CATALOG_FACTORY && (machine.runs)(&replica.machine))
+    }
+
+    /// Finds and checks the replica. Only a host's word can retire it for all clients.
+    fn admit(
+        &self,
+        name: &str,
+        request: &Request,
+        is_external: bool,
+    ) -> Result<(Arc<GroupShared>, MachineType), Failure> {
+        let note_epoch = |own| {
+            if !is_external && request.action == Action::Locate {
+                self.later_epochs.note(request, own);
+            }
+        };
         let Some(replica) = self.host.group(request.group) else {
             let stopped = self.host.hosted_replica(request.group);
             let exists = stopped.is_some() || self.host.registry.is_quarantined(request.group);
             // It may be about to start.
             if let Some(stopped) = stopped {
-                self.later_epochs.latest(request, stopped.epoch);
+                note_epoch(stopped.epoch);
             }
             let cause = if exists { Cause::Unavailable } else { Cause::NoReplica };
             return Err(Failure::new(cause, self.host.not_running(request.group)));
         };
+        if !replica.witness && !self.is_unchecked(&replica) {
+            note_epoch(replica.history().epoch());
+        }
         self.check(name, &replica, request).map(|machine| (replica, machine))
     }
 
@@ -138,8 +172,7 @@ impl Server {
         if replica.witness {
             return Err(Failure::new(Cause::Unavailable, "the replica is a witness"));
         }
-        // It counts as checked from its first leader on, so only one without a leader needs the lock.
-        if replica.leader().is_none() && self.host.registry.unchecked.contains(replica.group) {
+        if self.is_unchecked(replica) {
             return Err(Failure::new(Cause::Unavailable, "the replica was restored, and has yet to be checked"));
         }
         let history = replica.history();
@@ -153,6 +186,11 @@ impl Server {
             return Err(Failure::new(Cause::SessionExpired, "the group was imported or recreated"));
         }
         Ok(machine)
+    }
+
+    /// A replica counts as checked from its first leader on, so only one without a leader needs the lock.
+    fn is_unchecked(&self, replica: &GroupShared) -> bool {
+        replica.leader().is_none() && self.host.registry.unchecked.contains(replica.group)
     }
 
     fn machine_type(&self, name: &str, replica: &GroupShared) -> Result<MachineType, Failure> {
@@ -202,6 +240,11 @@ async fn execute<S: RemoteMachine>(
                 SessionAnswer::Registered(session) => Ok(one(encode(&session.0))),
                 answer => unreachable!("a registration was answered with {answer:?}"),
             }
+        }
+        Action::Close => {
+            let call = request.session.expect("the decoder requires a session").call;
+            let pending = replica.enqueue_session_call::<S>(call, replica.deadline_after(timeout));
+            pending.map_err(Failure::refused)?.await.map(|_| one(Bytes::new())).map_err(Failure::refused)
         }
         Action::Propose => propose::<S>(&replica, request, timeout).await,
         Action::Read => Ok(outcomes(enqueue_reads::<S>(&replica, &request, timeout)?).await),

@@ -2,7 +2,7 @@
 
 use super::message::{Action, Cause, Failure, Request};
 use crate::ClusterError;
-use crate::rpc::Rpc;
+use crate::rpc::Requester;
 use crate::versions::{AskGroupVersion, GroupVersion};
 use longboat_engine::state::registry::factories::Factories;
 use longboat_raft::{GroupId, HostId};
@@ -11,6 +11,7 @@ use parking_lot::RwLock;
 use std::any::TypeId;
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 type CommandVersion = dyn Fn(&[u8]) -> Option<u32> + Send + Sync;
@@ -25,6 +26,8 @@ pub(super) struct CommandVersions {
 
 struct Declared {
     latest: u32,
+    /// The highest version that a replica has reported as finalized. Only an external client relies on it.
+    confirmed: AtomicU32,
     of_command: Box<CommandVersion>,
 }
 
@@ -51,7 +54,8 @@ impl CommandVersions {
         needs: impl Fn(&C) -> u32 + Send + Sync + 'static,
     ) {
         let of_command = Box::new(move |payload: &[u8]| Some(needs(&C::decode(Payload::borrowed(payload)).ok()?)));
-        self.declared.get_or_init(RwLock::default).write().insert(factory.to_owned(), Declared { latest, of_command });
+        let declared = Declared { latest, confirmed: AtomicU32::new(1), of_command };
+        self.declared.get_or_init(RwLock::default).write().insert(factory.to_owned(), declared);
     }
 
     /// The version that an encoded command needs, if that was declared for `factory`.
@@ -59,38 +63,57 @@ impl CommandVersions {
         (self.declared.get()?.read().get(factory)?.of_command)(command)
     }
 
-    /// What `request` needs, unless this host knows all of that to be finalized.
-    pub(super) fn unconfirmed(&self, factories: &Factories, request: &Request) -> Option<Needs> {
+    /// What `request` needs, unless all of that is known to be finalized. An external client has no `factories`.
+    pub(super) fn unconfirmed(&self, factories: Option<&Factories>, request: &Request) -> Option<Needs> {
         if request.action != Action::Propose {
             return None;
         }
         let locked = self.declared.get().map(RwLock::read);
         let declared = || locked.iter().flat_map(|all| all.iter());
-        if !factories.has_unfinalized() && declared().all(|(name, it)| factories.is_finalized(name, it.latest)) {
+        let is_finalized = |name: &str, version| match factories {
+            Some(factories) => factories.is_finalized(name, version),
+            None => declared().any(|(known, it)| known == name && version <= it.confirmed.load(Ordering::Relaxed)),
+        };
+        if !factories.is_some_and(Factories::has_unfinalized)
+            && declared().all(|(name, it)| is_finalized(name, it.latest))
+        {
             return None;
         }
         let mut versions = Vec::new();
         for command in &request.items {
-            versions.extend(factories.needed_versions(self.machine_type, command));
+            versions.extend(factories.iter().flat_map(|all| all.needed_versions(self.machine_type, command)));
             versions.extend(declared().filter_map(|(name, it)| Some((name.clone(), (it.of_command)(command)?))));
         }
-        let open = versions.iter().filter(|(name, needed)| !factories.is_finalized(name, *needed));
+        let open = versions.iter().filter(|(name, needed)| !is_finalized(name, *needed));
         let open = Vec::from_iter(open.map(|(name, _)| name));
         if open.is_empty() {
             return None;
         }
-        let adopter = factories.adopter(request.group).filter(|name| open.contains(&name));
+        let adopter = factories.and_then(|all| all.adopter(request.group)).filter(|name| open.contains(&name));
         let is_declared = declared().any(|(name, _)| open.contains(&name));
         Some(Needs { group: request.group, versions, adopter, is_declared })
+    }
+
+    fn note_finalized(&self, factory: &str, version: u32) {
+        if let Some(declared) = self.declared.get().map(RwLock::read).as_ref().and_then(|all| all.get(factory)) {
+            declared.confirmed.fetch_max(version, Ordering::Relaxed);
+        }
     }
 }
 
 impl Needs {
     /// Fails unless the group's replica on `host` may take the request. Only that knows its factory, and a host that has
     /// just joined may not have been told of a finalization yet.
-    pub(super) async fn confirm(self, rpc: &Rpc, host: HostId, timeout: Duration) -> Result<(), Failure> {
+    pub(super) async fn confirm(
+        self,
+        rpc: &Requester,
+        known: &CommandVersions,
+        host: HostId,
+        timeout: Duration,
+    ) -> Result<(), Failure> {
         let is_finalized = match rpc.call(host, &AskGroupVersion(self.group), timeout).await {
             Ok(GroupVersion::Managed { factory, finalized }) => {
+                known.note_finalized(&factory, finalized);
                 self.are_met(&factory, finalized) && self.adopter.is_none_or(|adopter| adopter == factory)
             }
             Ok(GroupVersion::Unmanaged) => self.adopter.is_none() && !self.is_declared,

@@ -98,7 +98,7 @@ impl Placement {
         operation: impl FnOnce(Operation) -> F,
     ) -> PendingPlacement<T> {
         let operation = self.is_serving().then(|| operation(self.operation(timeout)));
-        PendingPlacement::spawn(&self.host, async move { operation.ok_or(PlacementError::Closed)?.await })
+        PendingPlacement::spawn(&self.host.calls, async move { operation.ok_or(PlacementError::Closed)?.await })
     }
 }
 

@@ -164,7 +164,11 @@ impl<'a> Draft<'a> {
                 Goal::Repair(repaired) if repaired != member.host => None,
                 Goal::Repair(_) if group.dissenters.contains(&member.host) => Some(Reason::Repair),
                 _ if host.leaving && goal != Goal::Maintain => Some(Reason::Decommission),
-                _ => group.gives_up(member).then_some(Reason::Repair),
+                _ if group.gives_up(member) => Some(Reason::Repair),
+                Goal::Catalog if host.is_front_end && group.members.iter().all(|it| is_running(it, hosts)) => {
+                    Some(Reason::Balance)
+                }
+                _ => None,
             };
             let cannot_start = member.state != MemberState::Running && host.record.barred.contains(self.machine_type);
             let is_stuck = !host.up || host.leaving || group.gives_up(member) || cannot_start;

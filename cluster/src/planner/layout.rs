@@ -34,6 +34,8 @@ pub struct HostLayout {
     pub health: HostHealth,
     /// It gets no replica of the catalog either, but keeps the one that it has.
     pub(crate) refuses_new_replicas: bool,
+    /// It has no factory, and enough others have one, so the catalog's voters belong there.
+    pub(crate) is_front_end: bool,
     /// The hosts to which its link is broken.
     pub(crate) cut_off: BTreeSet<HostId>,
     pub(crate) record: TrackRecord,
@@ -219,7 +221,7 @@ impl HostLayout {
     /// Whether it can be given a replica of this machine type. The catalog's factory is built in.
     pub(crate) fn takes(&self, machine_type: &str) -> bool {
         let can_build = match machine_type {
-            CATALOG_FACTORY => !self.refuses_new_replicas,
+            CATALOG_FACTORY => !self.refuses_new_replicas && !self.is_front_end,
             _ => self.machine_types.contains(machine_type),
         };
         self.up && !self.leaving && can_build && !self.record.barred.contains(machine_type)

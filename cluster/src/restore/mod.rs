@@ -125,7 +125,7 @@ impl Cluster {
         progress: impl Fn(OnlineRestoreProgress) + Send + Sync + 'static,
     ) -> PendingRestore<OnlineRestoreReport> {
         let task = coordinator::restore(Arc::clone(&self.node), dir.as_ref().to_owned(), options, Box::new(progress));
-        PendingRestore::spawn(self.node.host(), task)
+        PendingRestore::spawn(&self.node.host().calls, task)
     }
 }
 

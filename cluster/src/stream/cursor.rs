@@ -1,7 +1,7 @@
 //! `Cursor`: the handle to a named position in a group's change stream.
 
 use super::{Change, ChangeStream, CursorCall, Gap, Route, StreamError};
-use crate::rpc::Rpc;
+use crate::rpc::Requester;
 use longboat_raft::GroupId;
 use longboat_rsm::Codec;
 use longboat_rsm::cursor::wire::Read;
@@ -19,7 +19,8 @@ const SHOWN_CHARS_MAX: usize = 100;
 /// A named position in a group's change stream, from `NodeHost::cursor`.
 ///
 /// The group replicates the cursor and retains the changes after it, up to a bound. Both survive restarts, leader
-/// changes, log compaction and the replacement of replicas. The handle is cheap to clone and works on any host.
+/// changes, log compaction and the replacement of replicas. The handle is cheap to clone and works on any host, and
+/// through a `Connection`.
 ///
 /// Each call tries the group's replicas until one responds or its `timeout` passes. All calls are safe to repeat.
 ///
@@ -88,7 +89,7 @@ pub struct ChangePage<C> {
 impl Cursor {
     /// As `NodeHost::cursor`.
     #[doc(hidden)]
-    pub fn at(rpc: &Rpc, group: GroupId, name: &str) -> Result<Self, StreamError> {
+    pub fn at(rpc: &Requester, group: GroupId, name: &str) -> Result<Self, StreamError> {
         Self::new(Route::new(rpc, group), name)
     }
 
@@ -278,7 +279,7 @@ impl Cursor {
 }
 
 /// Lists the cursors of `group`.
-pub fn cursors(rpc: &Rpc, group: GroupId, timeout: Duration) -> CursorCall<Vec<CursorInfo>> {
+pub fn cursors(rpc: &Requester, group: GroupId, timeout: Duration) -> CursorCall<Vec<CursorInfo>> {
     let route = Route::new(rpc, group);
     route.clone().spawn(async move { route.list(timeout).await })
 }

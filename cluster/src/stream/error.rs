@@ -59,8 +59,8 @@ pub enum StreamError {
         /// Why the last attempt failed.
         reason: String,
     },
-    /// The consumer's host has closed.
-    #[error("the host is closed")]
+    /// The consumer's host or connection has closed.
+    #[error("the host or connection is closed")]
     Closed,
 }
 

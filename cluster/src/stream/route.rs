@@ -5,9 +5,9 @@
 
 use super::service::PAGE_TRANSFER_MAX;
 use super::{CursorCall, Gap, StreamError};
-use crate::locate::{ABSENT_PASSES, OUTSIDE_CLUSTER, backoff};
+use crate::locate::{ABSENT_PASSES, OUTSIDE_CLUSTER, backoff, knows_all_hosts};
 use crate::retry::AttemptTimeout;
-use crate::rpc::{Call, Rpc};
+use crate::rpc::{Call, Requester};
 use bytes::Bytes;
 use longboat_engine::calls::{CallError, Service};
 use longboat_raft::{GroupId, HostId, Time};
@@ -21,10 +21,10 @@ use std::time::Duration;
 /// The most time that one replica has to serve a request.
 const ATTEMPT_MAX: Duration = Duration::from_secs(8);
 
-/// The way from this host to one group.
+/// The way to one group.
 #[derive(Clone)]
 pub(crate) struct Route {
-    rpc: Rpc,
+    rpc: Requester,
     group: GroupId,
     /// The host that responded last.
     hint: Arc<Mutex<Option<HostId>>>,
@@ -79,7 +79,7 @@ impl Pass {
 }
 
 impl Route {
-    pub(crate) fn new(rpc: &Rpc, group: GroupId) -> Self {
+    pub(crate) fn new(rpc: &Requester, group: GroupId) -> Self {
         Self { rpc: rpc.clone(), group, hint: Arc::default(), remains: Arc::default() }
     }
 
@@ -102,7 +102,7 @@ impl Route {
         &self,
         task: impl Future<Output = Result<T, StreamError>> + Send + 'static,
     ) -> CursorCall<T> {
-        CursorCall::spawn(self.rpc.host(), task)
+        CursorCall::spawn(self.rpc.calls(), task)
     }
 
     pub(crate) async fn list(&self, timeout: Duration) -> Result<Vec<CursorInfo>, StreamError> {
@@ -213,8 +213,10 @@ impl Route {
         accept: impl Fn(Response) -> Option<T>,
     ) -> Result<T, StreamError> {
         let began = self.rpc.now();
-        let timeout =
-            |attempts: &Attempts| StreamError::Timeout { group: self.group, reason: attempts.last_error.clone() };
+        let timeout = |attempts: &Attempts| {
+            let reason = self.rpc.isolation().unwrap_or_else(|| attempts.last_error.clone());
+            StreamError::Timeout { group: self.group, reason }
+        };
         attempts.absent_passes = 0;
         loop {
             attempts.absent_passes += 1;
@@ -233,7 +235,11 @@ impl Route {
                     return Err(timeout(attempts));
                 }
             }
-            let doubt = pass.doubt().or_else(|| self.rpc.is_outside_cluster().then_some(OUTSIDE_CLUSTER));
+            let mut doubt = pass.doubt().or_else(|| self.rpc.is_outside_cluster().then_some(OUTSIDE_CLUSTER));
+            let seems_absent = doubt.is_none() && attempts.absent_passes >= ABSENT_PASSES;
+            if seems_absent && self.rpc.local().is_none() && !knows_all_hosts(&self.rpc).await {
+                doubt = Some("the client has yet to reach a new host");
+            }
             if let Some(doubt) = doubt.filter(|_| attempts.absent_passes > 0) {
                 (attempts.absent_passes, attempts.last_error) = (0, doubt.to_owned());
             }
@@ -249,7 +255,7 @@ impl Route {
                 return Err(timeout(attempts));
             }
             let pause = backoff(Duration::from_nanos(self.rpc.now().nanos_since(began))).min(self.remaining(attempts));
-            self.rpc.host().calls.sleep(pause).await.map_err(|_| StreamError::Closed)?;
+            self.rpc.calls().sleep(pause).await.map_err(|_| StreamError::Closed)?;
         }
     }
 
@@ -278,6 +284,7 @@ impl Route {
             Ok(Some(_)) => return Ok(response.ok().flatten()),
             Ok(None) => ("invalid response".to_owned(), true),
             Err(CallError::Closed) => return Err(StreamError::Closed),
+            Err(CallError::Denied) => ("it does not serve the group's type to clients".to_owned(), false),
             Err(error) => (error.to_string(), error.may_have_run()),
         };
         if Duration::from_nanos(self.rpc.now().nanos_since(start)) > timeout / 2 {
@@ -298,11 +305,11 @@ impl Route {
 
     /// The host that responded last, then this one, then the others in an order that spreads the groups over them.
     fn candidates(&self) -> Vec<HostId> {
-        let (hint, local) = (*self.hint.lock(), self.rpc.id());
+        let (hint, local) = (*self.hint.lock(), self.rpc.local_id());
         let mut hosts = Vec::from_iter(self.rpc.hosts());
         let first = self.group.0.checked_rem(hosts.len() as u64).unwrap_or(0);
         hosts.rotate_left(first as usize);
-        hosts.sort_by_key(|&host| (Some(host) != hint, host != local));
+        hosts.sort_by_key(|&host| (Some(host) != hint, Some(host) != local));
         hosts
     }
 }

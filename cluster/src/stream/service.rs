@@ -3,7 +3,8 @@
 //! Invariant: a replica that may be stale only returns changes, which are committed. It returns a refusal or an empty
 //! page only after a read barrier, so a partitioned replica causes an error instead of silence.
 
-use longboat_engine::calls::{self, Access, PROBE_LEVEL, Service};
+use crate::Node;
+use longboat_engine::calls::{self, Access, CallError, PROBE_LEVEL, Service};
 use longboat_engine::group::GroupShared;
 use longboat_engine::state::HostShared;
 use longboat_raft::{ControlKind, GroupId, Time};
@@ -22,17 +23,21 @@ const EXPIRY_LEVEL: u32 = 4;
 pub(super) const PAGE_TRANSFER_MAX: Duration = Duration::from_secs(240);
 
 /// Registers the service.
-pub(crate) fn serve(host: &Arc<HostShared>) {
-    let weak = Arc::downgrade(host);
-    host.calls.serve(Service::ChangeStream, move |call| {
-        let (Some(host), Some((group, request))) = (weak.upgrade(), Request::decode(call.payload())) else { return };
+pub(crate) fn serve(node: &Arc<Node>) {
+    let weak = Arc::downgrade(node);
+    node.host().calls.serve(Service::ChangeStream, move |call| {
+        let (Some(node), Some((group, request))) = (weak.upgrade(), Request::decode(call.payload())) else { return };
+        let host = node.host();
         let Some(shared) = host.group(group).filter(|shared| !shared.witness) else {
-            return call.reply(absence(&host, group).encode());
+            return call.reply(absence(host, group).encode());
         };
+        if call.is_external() && !node.offers_externally(&shared) {
+            return call.refuse(CallError::Denied);
+        }
         // Leaves time for the reply.
         let deadline = shared.deadline_after(call.remaining() / 8 * 7);
         let is_stream = matches!(&request, Request::Read(_, read) if !read.wait.is_zero());
-        let waits_for_page = is_stream && host.peer_level(call.from()) >= Some(PROBE_LEVEL);
+        let waits_for_page = is_stream && (call.is_external() || host.peer_level(call.from()) >= Some(PROBE_LEVEL));
         host.calls.spawn(async move {
             let response = respond(&shared, request, deadline).await.unwrap_or_else(|error| match error {
                 RequestError::NotFinalized { waiting_for: None } => Response::NotFinalized,

@@ -46,8 +46,20 @@ impl Survey {
             machine_types: machines.cloned().collect(),
             health: report.map(|report| report.facts.health).unwrap_or_default(),
             refuses_new_replicas: report.is_some_and(|report| report.facts.is_leaving),
+            is_front_end: self.is_front_end(host),
             ..HostLayout::default()
         }
+    }
+
+    /// Whether a host has no factory, while three others have. One that does not answer counts as having one, so that a
+    /// restart moves nothing.
+    pub(super) fn is_front_end(&self, host: HostId) -> bool {
+        let has_none = |host| self.ready(host).is_some_and(|report| report.setup.machines.is_empty());
+        let may_store = |host: &HostId| {
+            self.departures.stays(*host) && !has_none(*host) && self.ready(*host).is_none_or(|it| !it.facts.is_leaving)
+        };
+        let answering = || self.reports.keys().any(|host| self.accepting(*host).is_some() && may_store(host));
+        has_none(host) && answering() && self.hosts().into_iter().filter(may_store).count() >= 3
     }
 
     /// The report of a host that is ready, and does not refuse new replicas.

@@ -49,15 +49,20 @@ impl Judged<'_> {
         let is_voter = |host| self.voter_hosts().any(|own| own == host);
         let counts =
             |host: &HostId| if is_voter(*host) { survey.ready(*host) } else { survey.accepting(*host) }.is_some();
-        let up = survey.reports.keys().copied().filter(counts);
-        let up: BTreeSet<_> = up.filter(|host| survey.departures.stays(*host)).collect();
+        // A front end keeps its vote while another voter is away.
+        let are_all_up = self.voter_hosts().all(|host| survey.ready(host).is_some());
+        let stays = |host: &HostId| {
+            survey.departures.stays(*host) && (!survey.is_front_end(*host) || (is_voter(*host) && !are_all_up))
+        };
+        let up: BTreeSet<_> = survey.reports.keys().copied().filter(counts).filter(stays).collect();
         let (voters, mut staying) = (self.voter_hosts().count(), up.clone());
-        staying.extend(self.voter_hosts().filter(|host| survey.departures.stays(*host)));
+        staying.extend(self.voter_hosts().filter(stays));
         // Four voters tolerate no more failures than three. Two are kept, since they are a second copy.
         let most = staying.len().min(voters);
         let kept = odd(most).max(most.min(2));
         // None of three zones is to have the majority. No voter is given up for that while a host is away.
-        let (zoned, zones): (Vec<&HostId>, BTreeSet<&Option<String>>) = survey.staying_zones().unzip();
+        let (zoned, zones): (Vec<&HostId>, BTreeSet<&Option<String>>) =
+            survey.staying_zones().filter(|(host, _)| stays(host)).unzip();
         let room = |zone| up.iter().filter(|host| survey.zones.get(host) == Some(zone)).count().min(2);
         let may_shrink = zones.len() >= 3 && staying.iter().chain(zoned).all(|host| up.contains(host));
         let usable = if zones.len() < 3 { up.len() } else { zones.into_iter().map(room).sum() };
@@ -70,7 +75,10 @@ impl Judged<'_> {
         let counts = self.zone_counts(survey)?;
         let (machine, most) = (self.machine()?, counts.values().copied().max()?);
         let is_lost = Some(self.group) == survey.catalog || self.has_lost_zone(survey, &counts);
-        let is_free = |host: HostId| self.voter_hosts().all(|own| own != host);
+        let is_free = |host: HostId| {
+            self.voter_hosts().all(|own| own != host)
+                && !(Some(self.group) == survey.catalog && survey.is_front_end(host))
+        };
         let could_take = |host| survey.ready(host).map_or(is_lost, |_| survey.host_layout(host).takes(machine));
         let emptier = survey.staying_zones().filter(|(_, zone)| counts.get(zone).copied().unwrap_or(0) + 1 < most);
         let mut free = emptier.map(|(host, _)| *host).filter(|host| is_free(*host));

@@ -50,7 +50,7 @@ impl Cluster {
     ) -> PendingRestore<InitFromBackupReport> {
         let (node, dir) = (Arc::clone(&self.node), dir.as_ref().to_owned());
         let source = Source { deadline: node.rpc().after(timeout), node, dir };
-        PendingRestore::spawn(self.node.host(), source.run(Box::new(progress)))
+        PendingRestore::spawn(&self.node.host().calls, source.run(Box::new(progress)))
     }
 }
 

@@ -39,6 +39,9 @@ pub enum CallError {
     /// The calling host has closed.
     #[error("this host is closed")]
     Closed,
+    /// The caller is an external client, and the request is only for hosts. It was not handled.
+    #[error("an external client may not make this request")]
+    Denied,
 }
 
 impl CallError {
@@ -58,6 +61,7 @@ impl CallError {
             Self::NoService => 1,
             Self::Busy => 2,
             Self::ReplyTooLarge => 3,
+            Self::Denied => 6,
             _ => 4,
         }
     }
@@ -69,6 +73,7 @@ impl CallError {
             1 => Some(Self::NoService),
             2 => Some(Self::Busy),
             3 => Some(Self::ReplyTooLarge),
+            6 => Some(Self::Denied),
             _ => Some(Self::Unanswered),
         }
     }

@@ -7,11 +7,13 @@
 //! store, incarnation and number counts. No handler, task or waker is run or dropped while any state is locked.
 //!
 //! A full link holds replies back (`backlog`), and then the requests that would make more (`turns`). A slow call is told from a
-//! lost call by `probes`, and a slow host from a lost host by `pings`.
+//! lost call by `probes`, and a slow host from a lost host by `pings`. The calls between external clients and a host
+//! have their own instances and thread (`external`).
 
 mod backlog;
 mod error;
 mod executor;
+mod external;
 mod peer;
 mod pings;
 mod probes;
@@ -21,6 +23,7 @@ mod turns;
 
 pub use error::CallError;
 pub(crate) use executor::Runner;
+pub use external::ExternalCalls;
 pub use longboat_transport::wire::CALL_BYTES_MAX;
 pub use probes::PROBE_LEVEL;
 pub use request::{PendingCall, Request};
@@ -29,6 +32,7 @@ pub use turns::Access;
 use crate::util::{NEVER, Notifier, spread};
 use bytes::Bytes;
 use executor::{Executor, Job};
+use external::Endpoint;
 use longboat_io::Clock;
 use longboat_raft::{GroupId, HostId, StoreId, Time};
 use longboat_rsm::{AnyCompletion, Completion, Pending, RequestError};
@@ -49,7 +53,8 @@ const REPLY_BYTES_MIN: usize = 256 << 20;
 /// How long a closing host gets no client calls, unless it reconnects.
 const CLOSING_NANOS: u64 = 5_000_000_000;
 
-/// The services that a host can offer. The numbers are part of the wire format.
+/// The services that a host can offer. The numbers are part of the wire format. The handlers of `Client`, `ChangeStream`
+/// and `Cluster` also get the requests of external clients, and must check [`Request::is_external`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Service {
     /// Proposals and reads of remote clients.
@@ -91,6 +96,8 @@ pub struct Calls {
     stripes: Box<[Stripe]>,
     poller: Arc<Executor>,
     workers: Box<[Arc<Executor>]>,
+    /// Set if the peers are a host's external clients.
+    endpoint: Option<Endpoint>,
     /// `None` once the host has closed.
     state: Mutex<Option<State>>,
 }
@@ -112,23 +119,40 @@ impl Calls {
         memory_bytes_max: u64,
         step_workers: &[Arc<Notifier>],
     ) -> Arc<Self> {
-        Arc::new_cyclic(|calls: &Weak<Self>| {
-            let calls = Weak::clone(calls);
-            Self {
-                host,
-                clock,
-                transport,
-                signalled: AtomicBool::new(false),
-                has_stalled_worker: AtomicBool::new(false),
-                reply_bytes_max: usize::try_from(memory_bytes_max.saturating_mul(2))
-                    .unwrap_or(usize::MAX)
-                    .max(REPLY_BYTES_MIN),
-                stripes: step_workers.iter().map(|_| Stripe::new(store, incarnation)).collect(),
-                poller: Executor::new(move || calls.upgrade().iter().for_each(|calls| calls.signal())),
-                workers: step_workers.iter().cloned().map(|worker| Executor::new(move || worker.notify())).collect(),
-                state: Mutex::new(Some(State::default())),
-            }
+        let reply_bytes_max = usize::try_from(memory_bytes_max.saturating_mul(2)).unwrap_or(usize::MAX);
+        Arc::new_cyclic(|calls| Self {
+            host,
+            reply_bytes_max: reply_bytes_max.max(REPLY_BYTES_MIN),
+            stripes: step_workers.iter().map(|_| Stripe::new(store, incarnation)).collect(),
+            workers: step_workers.iter().cloned().map(|worker| Executor::new(move || worker.notify())).collect(),
+            ..Self::for_one_thread(calls, clock, transport)
         })
+    }
+
+    /// An instance that is no host, and whose poller is also its only worker.
+    fn for_one_thread(calls: &Weak<Self>, clock: Arc<dyn Clock>, transport: Weak<dyn Transport>) -> Self {
+        let executor = || {
+            let calls = Weak::clone(calls);
+            Executor::new(move || calls.upgrade().iter().for_each(|calls| calls.signal()))
+        };
+        Self {
+            host: HostId::ZERO,
+            clock,
+            transport,
+            signalled: AtomicBool::new(false),
+            has_stalled_worker: AtomicBool::new(false),
+            reply_bytes_max: REPLY_BYTES_MIN,
+            stripes: Box::new([Stripe::new(StoreId(0), 0)]),
+            poller: executor(),
+            workers: Box::new([executor()]),
+            endpoint: None,
+            state: Mutex::new(Some(State::default())),
+        }
+    }
+
+    /// The clock of the timeouts.
+    pub fn clock(&self) -> &Arc<dyn Clock> {
+        &self.clock
     }
 
     /// Sends a request to `service` on the host `to`, which may be this one. Never blocks and never retries.
@@ -164,7 +188,7 @@ impl Calls {
     }
 
     /// Whether the peer has stopped answering pings. Calls to it then fail with [`CallError::Unreachable`].
-    pub(crate) fn is_silent(&self, peer: HostId) -> bool {
+    pub fn is_silent(&self, peer: HostId) -> bool {
         self.stripe(peer).is_silent(peer)
     }
 
@@ -279,7 +303,7 @@ impl Calls {
                 pending
             })
         };
-        self.stripe(from).with_peer(from, wait)?.inspect(|_| self.signal())
+        self.stripe(from).with_known(from, wait)?.inspect(|_| self.signal())
     }
 
     /// Queues the reply to a request.
@@ -292,7 +316,8 @@ impl Calls {
         outcome: Result<Bytes, CallError>,
     ) {
         let reply = |peer: &mut Peer| peer.reply(id, request_bytes, turn, outcome, self.reply_bytes_max);
-        if self.stripe(to).with_peer(to, reply).is_some() {
+        self.endpoint.iter().for_each(|endpoint| endpoint.release(request_bytes));
+        if self.stripe(to).with_known(to, reply).is_some() {
             self.signal();
         }
     }
@@ -334,16 +359,20 @@ impl Calls {
                 stripe.with_peer(from, |peer| peer.closes(id, now.plus_nanos(CLOSING_NANOS)));
             }
             CallKind::Request { service: PROBE_SERVICE, .. } => {
-                let is_stalled = self.has_stalled_worker.load(Ordering::Relaxed);
+                let host = self.endpoint.as_ref().map_or(self, Endpoint::host);
+                let is_stalled = host.has_stalled_worker.load(Ordering::Relaxed);
                 stripe.with_peer(from, |peer| peer.answer_probe(now, id, &payload, is_stalled));
                 self.signal();
             }
             CallKind::Request { service, timeout_nanos } => {
                 let deadline = now.plus_nanos(timeout_nanos);
-                let handler = self.with(|state| state.handlers.get(&service).cloned())?;
-                let is_admitted = stripe.with_peer(from, |peer| peer.admit(id, service, payload.len(), deadline))?;
+                let host = self.endpoint.as_ref().map_or(self, Endpoint::host);
+                let handler = host.with(|state| state.handlers.get(&service).cloned())?;
+                let is_admitted = stripe.with_peer(from, |peer| peer.admit(id, service, payload.len(), deadline))?
+                    & self.endpoint.as_ref().is_none_or(|endpoint| endpoint.admit(payload.len()));
                 let request = Request::new(Arc::clone(self), from, id, payload, deadline);
                 match handler {
+                    _ if request.is_external() && !Endpoint::offers(service) => request.refuse(CallError::Denied),
                     _ if !is_admitted => request.refuse(CallError::Busy),
                     None => request.refuse(CallError::NoService),
                     Some(handler) => {
@@ -427,7 +456,9 @@ impl Calls {
         let Some(state) = self.state.lock().take() else { return };
         self.stripes.iter().for_each(Stripe::close);
         state.timers.values().for_each(|timer| timer.fail(0, 1, &RequestError::Stopped));
-        self.workers.iter().chain([&self.poller]).for_each(|executor| executor.close());
+        // An endpoint only borrows its host's workers.
+        let workers = self.workers.iter().filter(|_| self.endpoint.is_none());
+        workers.chain([&self.poller]).for_each(|executor| executor.close());
     }
 }
 

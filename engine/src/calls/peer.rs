@@ -128,8 +128,25 @@ impl Peer {
 
     /// Ends the call that a reply answers, if any.
     pub(super) fn replied(&mut self, number: u64) -> Option<Caller> {
-        self.pings.replied(self.watched_calls > 0);
+        self.heard();
         self.end(number)
+    }
+
+    /// Records a sign of life other than a reply.
+    pub(super) fn heard(&mut self) {
+        self.pings.replied(self.watched_calls > 0);
+    }
+
+    /// The size of the replies that wait for the link.
+    pub(super) fn reply_bytes(&self) -> usize {
+        self.unsent_reply_bytes + self.backlog.bytes()
+    }
+
+    /// The requests that wait for their turn, each with a refusal.
+    pub(super) fn refuse_turns(&mut self) -> Vec<(Turn, bool)> {
+        let mut refused = Vec::new();
+        self.turns.iter_mut().for_each(|turns| turns.decide(NEVER, true, &mut refused));
+        refused
     }
 
     pub(super) fn is_silent(&self) -> bool {
@@ -258,7 +275,7 @@ impl Peer {
         if let Some(access) = turn {
             self.turns[access as usize].replied(outcome.as_ref().map_or(0, Bytes::len));
         }
-        let room = unsent_bytes_max.saturating_sub(self.unsent_reply_bytes + self.backlog.bytes());
+        let room = unsent_bytes_max.saturating_sub(self.reply_bytes());
         let (status, payload) = match outcome {
             Ok(payload) if payload.len() <= room => (0, payload),
             Ok(_) => {

@@ -51,9 +51,14 @@ impl Request {
         Self { calls, from, id, payload, deadline, turn: None, outcome: Err(CallError::Unanswered) }
     }
 
-    /// The calling host.
+    /// The caller.
     pub fn from(&self) -> HostId {
         self.from
+    }
+
+    /// Whether the caller is an external client. [`Request::from`] then numbers its connection, and names no host.
+    pub fn is_external(&self) -> bool {
+        self.calls.endpoint.is_some()
     }
 
     /// The request's bytes. They share the memory of a receive buffer, so copy what is kept for long.

@@ -4,6 +4,7 @@
 
 use super::peer::{Caller, Peer, Wait};
 use super::pings::{PING_NANOS, PING_SERVICE};
+use super::turns::Turn;
 use super::{CallError, Service};
 use crate::util::NEVER;
 use bytes::Bytes;
@@ -247,17 +248,39 @@ impl Stripe {
                 }
             }
         });
-        decided.into_iter().for_each(|(turn, may_begin)| turn.complete(0, std::iter::once(Ok(may_begin))));
+        decided.into_iter().for_each(decide_turn);
         for (host, replies) in replaced {
             tracing::warn!(%host, replies, "too many replies wait for the link; sent errors in place of further ones");
         }
     }
 
+    /// The size of the replies that wait for each peer that has any.
+    pub(super) fn reply_bytes(&self) -> Vec<(HostId, usize)> {
+        let list = |state: &mut State| {
+            state.peers.iter().map(|(host, peer)| (*host, peer.reply_bytes())).filter(|(_, bytes)| *bytes > 0).collect()
+        };
+        self.with(list).unwrap_or_default()
+    }
+
+    /// Drops all state of a peer that will never return under this ID. Later replies to it are discarded.
+    pub(super) fn forget(&self, host: HostId) {
+        let Some(mut peer) = self.with(|state| state.peers.remove(&host)).flatten() else { return };
+        fail(peer.end_where(|_, _| true), CallError::Disconnected);
+        peer.refuse_turns().into_iter().for_each(decide_turn);
+    }
+
     /// Fails all calls, also later ones.
     pub(super) fn close(&self) {
         let Some(mut state) = self.state.lock().take() else { return };
-        state.peers.values_mut().for_each(|peer| fail(peer.end_where(|_, _| true), CallError::Closed));
+        for peer in state.peers.values_mut() {
+            fail(peer.end_where(|_, _| true), CallError::Closed);
+            peer.refuse_turns().into_iter().for_each(decide_turn);
+        }
     }
+}
+
+fn decide_turn((turn, may_begin): (Turn, bool)) {
+    turn.complete(0, std::iter::once(Ok(may_begin)));
 }
 
 pub(super) fn fail(callers: impl IntoIterator<Item = Caller>, error: CallError) {

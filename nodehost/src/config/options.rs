@@ -101,10 +101,11 @@ impl Default for AdminOptions {
     }
 }
 
-/// The *endpoint*: a TCP listener that serves the requests of the [admin socket](AdminOptions) to other machines.
+/// The *endpoint*: a TCP listener for [external clients](crate::Connection), and for the requests of the
+/// [admin socket](AdminOptions) from other machines.
 ///
-/// A caller needs a certificate with the role [`Admin`](crate::CertificateRole::Admin), from a CA in [`HostOptions::tls`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// A caller needs a certificate with a [role](crate::CertificateRole), from a CA in [`HostOptions::tls`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct EndpointOptions {
@@ -112,10 +113,33 @@ pub struct EndpointOptions {
     pub listen_address: Option<SocketAddr>,
     /// Whether to accept plaintext. **Anyone who reaches the endpoint can then destroy the cluster.** Default: `false`.
     pub insecure: bool,
+    /// The address at which external clients reach this endpoint. Default: `None`, which means the address that it listens
+    /// on. If that has no IP address of its own, clients use its port at the name or IP address by which peers know the host.
+    pub advertised_address: Option<crate::Address>,
+    /// The most connections of external clients. Further ones are refused. Default: 4,096. Range: 0 to 1,000,000.
+    pub clients_max: usize,
+    /// The memory for all external clients. Requests in progress get half, and further ones are retried by their clients.
+    /// Unread replies and partly received requests get the other half, and the connections with the most are closed beyond
+    /// that. Default: 256 MiB. Range: 64 MiB to 1 TiB.
+    pub memory_bytes_max: u64,
+}
+
+impl Default for EndpointOptions {
+    fn default() -> Self {
+        Self {
+            listen_address: None,
+            insecure: false,
+            advertised_address: None,
+            clients_max: 4_096,
+            memory_bytes_max: 256 << 20,
+        }
+    }
 }
 
 impl EndpointOptions {
     fn validate(&self, options: &HostOptions) -> Result<(), ConfigError> {
+        within("endpoint.clients_max", self.clients_max as u64, 0, 1_000_000)?;
+        within("endpoint.memory_bytes_max", self.memory_bytes_max, 64 << 20, 1 << 40)?;
         let Some(address) = self.listen_address else { return Ok(()) };
         let (field, is_allowed) = ("endpoint.listen_address", options.tls.is_some() || self.insecure);
         check(options.admin.enabled, field, address, "needs admin.enabled")?;

@@ -1,11 +1,15 @@
 //! Starts the admin socket and the endpoint, and gives them what the public API lacks.
 
 use super::{NodeHost, OpenError};
+use crate::external::{Refusal, Service, Welcome, serve_listing};
 use crate::ops::admin::{Endpoint, SOCKET_NAME, Server};
 use crate::{AdminOptions, EndpointOptions};
 use longboat_raft::HostId;
+use longboat_transport::tcp::links::Established;
+use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// Binds the endpoint, if there is one, so that a port in use fails before the data directory is touched.
@@ -19,6 +23,40 @@ impl NodeHost {
     /// Returns the address that the [endpoint](EndpointOptions) listens on, or `None` if there is none or the host has closed.
     pub fn endpoint_address(&self) -> Option<SocketAddr> {
         self.inner.admin.lock().as_ref()?.endpoint_address()
+    }
+
+    /// Returns the number of [external clients](crate::Connection) that are connected to this host.
+    pub fn external_clients(&self) -> usize {
+        self.inner.external_clients.lock().as_ref().map_or(0, Service::clients)
+    }
+
+    /// Serves external clients, if there is an endpoint.
+    pub(super) fn with_external_clients(
+        self,
+        endpoint: Option<&Endpoint>,
+        options: EndpointOptions,
+    ) -> Result<Self, OpenError> {
+        let (node, address) = (&self.inner.node, endpoint.map(Endpoint::address));
+        serve_listing(node, self.weak_handle(), address, options.advertised_address.clone());
+        if let Some(address) = address {
+            let tcp = self.inner.transport.tcp().map(Arc::downgrade).unwrap_or_default();
+            let service = Service::start(node, options, move || tcp.upgrade()?.tls_credentials());
+            *self.inner.external_clients.lock() =
+                Some(service.map_err(|source| OpenError::Endpoint { address, source })?);
+        }
+        Ok(self)
+    }
+
+    /// See [`Service::admit`].
+    pub(crate) fn admit_client(
+        &self,
+        caller: String,
+        answer: impl FnOnce(Result<Welcome, Refusal>) -> io::Result<Established>,
+    ) -> io::Result<()> {
+        match &*self.inner.external_clients.lock() {
+            Some(service) => service.admit(&self.inner.node, caller, answer),
+            None => answer(Err(Refusal::Closing)).map(drop),
+        }
     }
 
     /// Starts the admin socket and the endpoint, if they are enabled.

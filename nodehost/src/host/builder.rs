@@ -230,6 +230,7 @@ impl NodeHostBuilder {
         let (file, zone) = (PeerFile::new(self.storage.disk(&self.config), &dir), self.options.discovery.zone.clone());
         let metrics = super::metrics::bind(&self.options.metrics)?;
         let endpoint = super::admin::bind(&self.options.endpoint)?;
+        let endpoint_options = self.options.endpoint.clone();
         let settings = crate::ops::diagnostics::settings(&self.config, &self.options);
         crate::config::memory_limit::watch_heap();
         let backlog_bytes_max = self.options.streams.backlog_bytes_max;
@@ -252,6 +253,7 @@ impl NodeHostBuilder {
         host.with_diagnostics(settings)
             .with_metrics(metrics)?
             .with_planner(file, zone)?
+            .with_external_clients(endpoint.as_ref(), endpoint_options)?
             .with_admin(&dir, admin, endpoint)
             .map(NodeHost::with_resumed)
     }

@@ -42,11 +42,12 @@ impl Inner {
         self.stop(threads, after(ABORT_DEADLINE))
     }
 
-    /// Waits until the clients on other hosts have stopped sending requests here. Returns whether that took less than
+    /// Waits until the clients in other processes have stopped sending requests here. Returns whether that took less than
     /// the timeout.
     fn dismiss_clients(&self, deadline: Instant) -> bool {
         let until = deadline.min(after(NOTICE_TIMEOUT));
         let mut notices = self.shared.calls.announce_closing(NOTICE_TIMEOUT);
+        notices.extend(self.external_clients.lock().iter().flat_map(|it| it.announce_closing(NOTICE_TIMEOUT)));
         // A failed or stalled poller would never resolve them.
         wait_until(until, || {
             notices.retain_mut(|notice| Pin::new(notice).poll(&mut Context::from_waker(Waker::noop())).is_pending());
@@ -67,6 +68,8 @@ impl Inner {
 
     /// Stops the replicas, and releases the host's resources.
     fn stop(&self, threads: Threads, deadline: Instant) -> Result<(), CloseError> {
+        let external_clients = self.external_clients.lock().take();
+        drop(external_clients);
         let starter = self.starter.lock().take();
         if let Some(starter) = &starter {
             let groups: Vec<_> = self.shared.registry.running().iter().map(|shared| shared.group).collect();
@@ -167,7 +170,7 @@ fn drop_last(starter: Arc<Starter>, deadline: Instant) -> Result<(), CloseError>
     if is_last() { Ok(()) } else { Err(CloseError::InUse) }
 }
 
-pub(super) fn wait_until(deadline: Instant, mut is_so: impl FnMut() -> bool) {
+pub(crate) fn wait_until(deadline: Instant, mut is_so: impl FnMut() -> bool) {
     while !is_so() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(1));
     }

@@ -30,6 +30,7 @@ mod warnings;
 
 pub use backup::backup_on;
 pub use builder::NodeHostBuilder;
+pub(crate) use close::wait_until;
 pub use discovery::{HostConflict, KnownHost};
 pub use drain::DrainReport;
 pub use tls::TlsError;
@@ -208,6 +209,7 @@ pub struct HostInfo {
 
 struct Inner {
     admin: Mutex<Option<crate::ops::admin::Server>>,
+    external_clients: Mutex<Option<crate::external::Service>>,
     shared: Arc<HostShared>,
     /// `None` after close, because the starter holds the log store and therefore the directory lock.
     starter: Mutex<Option<Arc<Starter>>>,
@@ -376,6 +378,7 @@ impl NodeHost {
         let (threads, starter) = (Mutex::new(Some(threads)), Mutex::new(Some(starter)));
         Ok(Self::owning(Inner {
             admin: Mutex::new(None),
+            external_clients: Mutex::new(None),
             hottest: Mutex::default(),
             shared,
             starter,

@@ -1,6 +1,6 @@
 //! Lists the ranges of a key space, and splits and merges them on request.
 
-use super::Ranges;
+use super::{Ranges, Task, delegate};
 use crate::call::{Access, Call};
 use crate::descriptor::RangeInfo;
 use crate::error::{Error, ErrorKind, Result};
@@ -18,6 +18,9 @@ impl<M: RangeMachine> Ranges<M> {
     /// [partition](RangeMachine::partition).
     pub fn split_at(&self, key: impl Into<Vec<u8>>) -> Call<()> {
         let (key, this) = (key.into(), self.clone());
+        if let Some(call) = self.delegated(|| Task::SplitAt(key.clone())) {
+            return call;
+        }
         let checked = check_boundary::<M>(&key).map_err(|problem| Error::new(ErrorKind::Invalid, problem));
         self.call(Access::Write, async move {
             checked?;
@@ -37,6 +40,9 @@ impl<M: RangeMachine> Ranges<M> {
     /// Makes a fixed boundary an ordinary one, which a merge may remove. It does nothing if `key` is no fixed boundary.
     pub fn release_boundary(&self, key: impl Into<Vec<u8>>) -> Call<()> {
         let (key, this) = (key.into(), self.clone());
+        if let Some(call) = self.delegated(|| Task::ReleaseBoundary(key.clone())) {
+            return call;
+        }
         self.call(Access::Write, async move {
             check_inner(&key)?;
             let proposal = Proposal::new(Operation::ReleaseStart(key.clone()))?;
@@ -56,6 +62,9 @@ impl<M: RangeMachine> Ranges<M> {
     /// that one's writes.
     pub fn merge_at(&self, key: impl Into<Vec<u8>>) -> Call<()> {
         let (key, this) = (key.into(), self.clone());
+        if let Some(call) = self.delegated(|| Task::MergeAt(key.clone())) {
+            return call;
+        }
         self.call(Access::Write, async move {
             check_inner(&key)?;
             let deadline = &mut this.deadline();
@@ -120,8 +129,12 @@ impl<M: RangeMachine> Ranges<M> {
                 return Ok(range);
             }
             let split = match range.descriptor.is_idle() {
+                _ if self.router.is_external() => {
+                    delegate(&self.router, Task::Divide(key.to_vec()), deadline.remaining()).await
+                }
                 true => {
-                    crate::split::split(&self.router.node, &self.router.factory, group, key, deadline.remaining()).await
+                    crate::split::split(self.router.node(), &self.router.factory, group, key, deadline.remaining())
+                        .await
                 }
                 false => Err(Error::new(ErrorKind::Timeout, format_args!("group {group} is in a merge"))),
             };

@@ -2,7 +2,7 @@
 //!
 //! The ID of its first group follows from its name, so the catalog lets only one of several creations win.
 
-use super::Ranges;
+use super::{Ranges, Task};
 use crate::call::{Access, Call};
 use crate::descriptor::Descriptor;
 use crate::error::{Error, ErrorKind, Result};
@@ -34,11 +34,14 @@ impl<M: RangeMachine> Ranges<M> {
     /// directories and know no other host yet, it founds a second, empty one.
     pub fn create(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
         let (hosts, this) = (Vec::from_iter(hosts), self.clone());
+        if let Some(call) = self.delegated(|| Task::Create(hosts.clone())) {
+            return call;
+        }
         self.call(Access::Write, async move {
             let deadline = &mut this.deadline();
             while let Err(error) = this.try_create(&hosts, deadline).await {
                 // Invalid hosts may leave a catalog, but never a key space.
-                let has_effects = error.kind != ErrorKind::Invalid && !this.router.node.host().awaits_cluster();
+                let has_effects = error.kind != ErrorKind::Invalid && !this.router.node().host().awaits_cluster();
                 deadline.retry(error.after_effects(has_effects)).await?;
             }
             Ok(())
@@ -46,14 +49,14 @@ impl<M: RangeMachine> Ranges<M> {
     }
 
     async fn try_create(&self, hosts: &[HostId], deadline: &mut Deadline<'_>) -> Result<()> {
-        let (router, cluster) = (&self.router, Cluster::new(Arc::clone(&self.router.node)));
+        let (router, cluster) = (&self.router, Cluster::new(Arc::clone(self.router.node())));
         // Any range proves that it exists. A new first range would overlap the others, even if its own predecessor is lost.
         if let Some(route) = router.ask_hosts(&Target::Before(None), |_| true, deadline.attempt_timeout()).await {
             // That needs no quorum, so only a refusal of the machine counts.
             let status = self.query::<Descriptor>(route.group, Query::Status, deadline.attempt_timeout()).await;
             return status.err().filter(|error| error.kind == ErrorKind::Invalid).map_or(Ok(()), Err);
         }
-        if !router.node.host().config.is_strict {
+        if !router.node().host().config.is_strict {
             self.await_discovery(hosts, deadline).await?;
         }
         let report =
@@ -83,14 +86,14 @@ impl<M: RangeMachine> Ranges<M> {
         }
         let first = NewGroup::new(first, &router.factory, hosts.iter().copied());
         let first = first.first_command::<OnDisk<Replica<M>>>(&Entry::new(&Operation::Create)?);
-        match router.node.placement().create_group(first, deadline.remaining()).await {
+        match router.node().placement().create_group(first, deadline.remaining()).await {
             Ok(_) | Err(PlacementError::GroupExists { .. }) => self.describe_until(&[], deadline).await.map(drop),
             Err(PlacementError::NoFactory { host, .. }) => {
                 let (space, remedy) = (&router.space, "check its name and machine in `RangeStore::space`");
                 Err(Error::new(ErrorKind::Failed, format_args!("host {host} lacks the key space {space:?}; {remedy}")))
             }
             // Hosts may join after the cluster is founded.
-            Err(error @ PlacementError::UnknownHost(_)) if router.node.host().config.is_strict => {
+            Err(error @ PlacementError::UnknownHost(_)) if router.node().host().config.is_strict => {
                 Err(Error::new(ErrorKind::Timeout, error))
             }
             Err(error) => Err(Error::of_placement(error)),
@@ -99,7 +102,7 @@ impl<M: RangeMachine> Ranges<M> {
 
     /// A catalog is created by the hosts that are known, so one that has yet to meet the others would found its own.
     async fn await_discovery(&self, hosts: &[HostId], deadline: &Deadline<'_>) -> Result<()> {
-        let node = &self.router.node;
+        let node = self.router.node();
         let until = node.rpc().after(DISCOVERY_WAIT.min(deadline.remaining() / 2));
         while let Some(&unknown) =
             hosts.iter().find(|host| node.catalog_record().is_none() && !node.rpc().hosts().contains(host))

@@ -3,20 +3,22 @@
 mod batch;
 mod boundaries;
 mod create;
+mod delegate;
 mod scan;
 
 pub use batch::{BATCH_ITEMS_MAX, Outcomes};
 pub(crate) use create::first_group;
+pub(crate) use delegate::{Runner, Task, delegate, run_delegated, serve as serve_delegated};
 pub use scan::Scan;
 
 use crate::call::{Access, Call};
 use crate::codec::{Blob, decode_output, try_encode};
 use crate::error::{Error, ErrorKind, Result};
-use crate::machine::message::{Entry, Operation, Proposal, Query, Target};
+use crate::machine::message::{Entry, Operation, Proposal, Query, Target, is_write};
 use crate::machine::{RangeMachine, Replica, check_names, factory_name, is_of_space};
-use crate::route::{ATTEMPT_TIMEOUT, Deadline, Router};
+use crate::route::{ATTEMPT_TIMEOUT, Deadline, Home, Router};
 use crate::span::Span;
-use longboat::{Client, ClientErrorKind, Cluster, GroupId, NodeHost, OnDisk, Postcard};
+use longboat::{Client, ClientErrorKind, Cluster, Connection, GroupId, NodeHost, OnDisk, Postcard};
 use longboat_cluster::Node;
 use longboat_cluster::catalog::Contents;
 use serde::de::DeserializeOwned;
@@ -25,7 +27,8 @@ use std::time::Duration;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A handle to a key space whose machine is `M`. It works on any host of the cluster, with or without replicas.
+/// A handle to a key space whose machine is `M`. It works on any host of the cluster, and in an
+/// [external client](Ranges::connect).
 ///
 /// It finds the range of each request, follows splits, merges and moves, and retries while that is safe. Handles are cheap, share
 /// their host's routes, and do not keep it open. A call that starts after another has succeeded takes effect after it.
@@ -47,14 +50,40 @@ impl<M: RangeMachine> Ranges<M> {
         Self::on(host.cluster().node(), name)
     }
 
+    /// Like [`Ranges::new`], in a process that is no host. The handle does not keep the connection open.
+    ///
+    /// Writes, reads, batches, scans and watches go straight to the ranges. The calls that create the key space or change its
+    /// boundaries run on a host that has it. Only [`Ranges::fill_gaps`] is refused.
+    ///
+    /// # Errors
+    /// Fails if the name is invalid, or this connection uses it with another type of the same machine.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use longboat::{ConnectOptions, Connection, TlsOptions};
+    /// # use longboat_ranges::{Kv, Ranges};
+    /// let tls = TlsOptions::new("ca.pem", "client-web.pem", "client-web.key");
+    /// let connection = Connection::open(ConnectOptions::new(["db-1:7100", "db-2:7100"]).tls(tls))?;
+    /// let users = Ranges::<Kv>::connect(&connection, "users")?;
+    /// users.put("ada", "Ada Lovelace").wait()?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn connect(connection: &Connection, name: &str) -> Result<Self> {
+        Self::at(Home::External(Arc::clone(connection.external_client())), name)
+    }
+
     /// Like [`Ranges::new`], for the simulator. It also serves the key space's replicas to other hosts.
     #[doc(hidden)]
     pub fn on(node: &Arc<Node>, name: &str) -> Result<Self> {
+        Self::at(Home::Host(Arc::clone(node)), name)
+    }
+
+    fn at(home: Home, name: &str) -> Result<Self> {
         let factory = factory_name::<M>(name);
-        let client = check_names(name, &factory).and_then(|()| node.clients().client_with_alias(&factory));
+        let client = check_names(name, &factory).and_then(|()| home.clients().client_with_alias(&factory, is_write));
         let invalid = |limit| Error::new(ErrorKind::Invalid, format_args!("the key space's name {name:?} {limit}"));
         let client: Client<OnDisk<Replica<M>>> = client.map_err(invalid)?;
-        let router = Arc::new(Router::new(Arc::clone(node), name, factory));
+        let router = Arc::new(Router::new(home, name, factory));
         // A group that takes no command may have given its keys away.
         client.limit_unapplied_retries(ATTEMPT_TIMEOUT);
         // A declaration costs each request a lock.
@@ -88,7 +117,7 @@ impl<M: RangeMachine> Ranges<M> {
         let (target, this) = (Target::of(&M::query_span(&query), false), self.clone());
         let group = self.router.cached_group(&target);
         let task = move || async move { this.lookup(&target, try_encode(&query)?).await };
-        Call::spawn(&self.router.node, group, Access::Read, task)
+        Call::spawn(&self.router.rpc, group, Access::Read, task)
     }
 
     /// Applies one command in each range of `span`, in ascending order. `command` gets the part that is in that range, and
@@ -129,7 +158,7 @@ impl<M: RangeMachine> Ranges<M> {
             let proposal = Proposal::new(Operation::Write(command));
             async move { this.apply(&target, proposal?).await.map(finish) }
         };
-        Call::spawn(&self.router.node, group, Access::Write, task)
+        Call::spawn(&self.router.rpc, group, Access::Write, task)
     }
 
     pub(crate) fn write_across_then<T: Send + 'static>(
@@ -149,7 +178,7 @@ impl<M: RangeMachine> Ranges<M> {
 
     /// Reads the catalog. It fails if the key space has ranges of another machine, which a search by factory would overlook.
     pub(crate) async fn catalog(&self, timeout: Duration) -> Result<Contents> {
-        let Router { node, space, factory, .. } = &*self.router;
+        let (node, Router { space, factory, .. }) = (self.router.node(), &*self.router);
         let catalog = Cluster::new(Arc::clone(node)).catalog(timeout).await.map_err(Error::of_cluster)?;
         let mut factories =
             catalog.groups.values().filter(|it| !it.is_deleted()).filter_map(|it| it.factory.as_deref());
@@ -168,11 +197,17 @@ impl<M: RangeMachine> Ranges<M> {
         access: Access,
         task: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Call<T> {
-        Call::spawn(&self.router.node, None, access, || task)
+        Call::spawn(&self.router.rpc, None, access, || task)
+    }
+
+    /// The call with which an external client has a host run `task`, or `None` on a host.
+    fn delegated(&self, task: impl FnOnce() -> Task) -> Option<Call<()>> {
+        let (task, this) = self.router.is_external().then(|| (task(), self.clone()))?;
+        Some(self.call(Access::Write, async move { delegate(&this.router, task, this.timeout).await }))
     }
 
     pub(crate) fn deadline(&self) -> Deadline<'_> {
-        Deadline::after(&self.router.node, self.timeout)
+        Deadline::after(&self.router.rpc, self.timeout)
     }
 
     async fn apply(&self, target: &Target, proposal: Proposal<M>) -> Result<M::Output> {
@@ -211,7 +246,7 @@ impl<M: RangeMachine> Ranges<M> {
     fn check_space(&self, group: GroupId) {
         let (answer, router) =
             (self.query::<bool>(group, Query::LacksSpace, ATTEMPT_TIMEOUT), Arc::clone(&self.router));
-        self.router.node.spawn(async move {
+        self.router.rpc.calls().spawn(async move {
             if answer.await == Ok(Some(true)) {
                 router.note_lack_of_space();
             }

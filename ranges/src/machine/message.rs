@@ -26,6 +26,12 @@ pub(crate) enum Operation<C> {
     WriteMany(Vec<C>),
 }
 
+/// Whether an encoded operation has only commands of the application.
+pub(crate) fn is_write(encoded: &[u8]) -> bool {
+    // The variants `Write` and `WriteMany`.
+    matches!(encoded.first(), Some(0 | 5))
+}
+
 /// The feature level from which replicas know [`Operation::WriteMany`] and [`Query::LookupMany`].
 pub(crate) const BATCH_LEVEL: u32 = 4;
 

@@ -131,7 +131,7 @@ impl<M: RangeMachine> Ranges<M> {
         if right.is_fixed {
             return Err(Obstacle::Fixed);
         }
-        if self.router.node.host().finalized_level() < LEVEL {
+        if self.router.rpc.finalized_level() < LEVEL {
             let detail = "merges need a finalized upgrade; run `longboat upgrade finalize`";
             return Err(Obstacle::Failed(Error::new(ErrorKind::Failed, detail)));
         }
@@ -171,7 +171,7 @@ impl<M: RangeMachine> Ranges<M> {
     /// Checks that no deletion of either range has overlooked this merge. See [`Cluster::delete_range`].
     async fn check_not_deleted(&self, lock: &CatalogLock, merge: &Merge) -> Result<(), Obstacle> {
         let failed = |error| Obstacle::Step(Error { kind: ErrorKind::Timeout, ..Error::of_cluster(error) });
-        let cluster = Cluster::new(Arc::clone(&self.router.node));
+        let cluster = Cluster::new(Arc::clone(self.router.node()));
         let records = [merge.target, merge.source].map(|group| cluster.group_record(group, merge.timeout));
         lock.check(merge.timeout).await.map_err(failed)?;
         for record in records {
@@ -184,7 +184,7 @@ impl<M: RangeMachine> Ranges<M> {
 
     /// Returns the target's descriptor after Commit.
     async fn freeze_and_commit(&self, merge: &Merge) -> Result<Descriptor, Obstacle> {
-        let deadline = Deadline::after(&self.router.node, merge.timeout);
+        let deadline = Deadline::after(&self.router.rpc, merge.timeout);
         let frozen = answered(self.step(merge.source, Step::Freeze(merge.clone()), deadline.remaining()).await)?;
         if frozen.state().merge() != Some(merge) {
             return Err(Obstacle::Conflict);
@@ -211,7 +211,7 @@ impl<M: RangeMachine> Ranges<M> {
     /// The source's backlog of changes ends with it, and the target's cursors take over. A cursor that has expired on the
     /// source alone must stay, to report its gap.
     async fn check_watches(&self, merge: &Merge, timeout: Duration) -> Result<(), Obstacle> {
-        let list = |group| longboat_cluster::stream::cursors(self.router.node.rpc(), group, timeout);
+        let list = |group| longboat_cluster::stream::cursors(&self.router.rpc, group, timeout);
         let failed = |error| Obstacle::Step(Error { kind: ErrorKind::Timeout, ..Error::of_stream(error) });
         let (left, right) = (list(merge.target), list(merge.source));
         let (left, right) = (left.await.map_err(failed)?, right.await.map_err(failed)?);
@@ -244,7 +244,7 @@ impl<M: RangeMachine> Ranges<M> {
     /// No key's ownership depends on the lock. It lets backups succeed, and keeps a range as it is for its deletion.
     pub(super) async fn exclude_backups(&self, timeout: Duration) -> Result<CatalogLock> {
         let (cluster, holder) =
-            (Cluster::new(Arc::clone(&self.router.node)), format!("a merge in {}", self.router.space));
+            (Cluster::new(Arc::clone(self.router.node())), format!("a merge in {}", self.router.space));
         cluster.exclude_backups(&holder, timeout).await.map_err(Error::of_cluster)
     }
 

@@ -27,6 +27,12 @@ impl<M: RangeMachine> Ranges<M> {
     pub fn fill_gaps(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
         let (hosts, this) = (Vec::from_iter(hosts), self.clone());
         self.call(Access::Write, async move {
+            if this.router.is_external() {
+                return Err(Error::new(
+                    ErrorKind::Invalid,
+                    "an external client cannot give up rows; call it on a host",
+                ));
+            }
             let (deadline, mut has_effects) = (&mut this.deadline(), false);
             while let Err(error) = this.try_fill(&hosts, deadline, &mut has_effects).await {
                 deadline.retry(error).await.map_err(|error| error.after_effects(has_effects))?;
@@ -37,7 +43,7 @@ impl<M: RangeMachine> Ranges<M> {
 
     /// Succeeds if there is no gap. Otherwise it begins to close one.
     async fn try_fill(&self, hosts: &[HostId], deadline: &Deadline<'_>, has_effects: &mut bool) -> Result<()> {
-        let (view, cluster) = (self.view().await?, Cluster::new(Arc::clone(&self.router.node)));
+        let (view, cluster) = (self.view().await?, Cluster::new(Arc::clone(self.router.node())));
         if let Some((group, _)) = view.iter().find(|(_, range)| *range.state() == State::Checking) {
             return Err(Error::new(ErrorKind::Timeout, format_args!("group {group} is checking its keys")));
         }

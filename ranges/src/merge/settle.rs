@@ -38,7 +38,7 @@ struct Settler<M: RangeMachine> {
 }
 
 pub(super) fn start<M: RangeMachine>(ranges: Ranges<M>, space: Arc<Space>) {
-    let (node, deletions) = (Arc::clone(&ranges.router.node), Permits::new(DELETIONS_MAX));
+    let (node, deletions) = (Arc::clone(ranges.router.node()), Permits::new(DELETIONS_MAX));
     let settler = Arc::new(Settler { ranges, space: Arc::clone(&space), deletions, next_check: Mutex::default() });
     for_each_noted(&node, space, |space| &space.unsettled, move |group| Arc::clone(&settler).tend(group));
 }
@@ -72,7 +72,7 @@ impl<M: RangeMachine> Settler<M> {
                 }
                 retry = Some((version, space.now() + BACKOFF_MAX.min((age - patience) / 4)));
             }
-            self.ranges.router.node.sleep((age / 4).clamp(POLL_MIN, POLL_MAX)).await.ok()?;
+            self.ranges.router.node().sleep((age / 4).clamp(POLL_MIN, POLL_MAX)).await.ok()?;
         }
     }
 
@@ -119,7 +119,7 @@ impl<M: RangeMachine> Settler<M> {
     async fn confirm_served(&self, retired: &Descriptor) -> Result<()> {
         let mut last = None;
         while let Some(rest) = retired.span.rest_after(last.as_ref()) {
-            let deadline = &mut Deadline::after(&self.ranges.router.node, REQUEST_TIMEOUT);
+            let deadline = &mut Deadline::after(&self.ranges.router.rpc, REQUEST_TIMEOUT);
             last = Some(self.ranges.describe_until(rest.start(), deadline).await?.1.descriptor.span);
         }
         Ok(())
@@ -127,7 +127,7 @@ impl<M: RangeMachine> Settler<M> {
 
     /// Deletes the life in which the group was read to be sealed.
     async fn delete(&self, group: GroupId, sealed: &Descriptor, lock_timeout: Duration) -> Result<()> {
-        let node = &self.ranges.router.node;
+        let node = self.ranges.router.node();
         let Some(own) = node.host().hosted_replica(group).filter(|own| own.epoch == sealed.standing.epoch) else {
             return Ok(());
         };
@@ -153,7 +153,7 @@ impl<M: RangeMachine> Settler<M> {
 
     async fn send_verdicts(&self) -> Result<()> {
         let view = self.ranges.view().await?;
-        let unix_micros = self.ranges.router.node.host().clock.unix_nanos() / 1000;
+        let unix_micros = self.ranges.router.node().host().clock.unix_nanos() / 1000;
         for batch in verdicts(&view, unix_micros).chunks(VERDICTS_MAX) {
             let send = |(group, verdict): &(GroupId, Verdict)| {
                 tracing::info!(%group, span = %view[group].span, ?verdict, "a range has checked its keys");

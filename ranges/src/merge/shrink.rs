@@ -30,7 +30,7 @@ struct Shrinker<M: RangeMachine> {
 }
 
 pub(super) fn start<M: RangeMachine>(ranges: Ranges<M>, space: Arc<Space>) {
-    let node = Arc::clone(&ranges.router.node);
+    let node = Arc::clone(ranges.router.node());
     let shrinker = Arc::new(Shrinker { ranges, space: Arc::clone(&space), permits: Permits::new(ATTEMPTS_MAX) });
     for_each_noted(&node, space, |space| &space.shrunk, move |group| Arc::clone(&shrinker).tend(group));
 }
@@ -42,7 +42,7 @@ impl<M: RangeMachine> Shrinker<M> {
         let mut terms =
             Terms { bytes_max: space.limits.merged_bytes_max(), needs_calm: true, step_timeout: STEP_TIMEOUT };
         loop {
-            self.ranges.router.node.sleep(pause).await.ok()?;
+            self.ranges.router.node().sleep(pause).await.ok()?;
             let local = space.local(group).filter(|local| local.state.claims())?;
             pause = match local.state {
                 State::Serving if !space.is_held() => space.time_to_calm(group),
@@ -66,7 +66,7 @@ impl<M: RangeMachine> Shrinker<M> {
 
     /// Returns the pause before another attempt, unless none can succeed until a range changes.
     async fn try_boundaries(&self, group: GroupId, terms: &mut Terms) -> Option<Duration> {
-        let (node, space, limits) = (&self.ranges.router.node, Arc::clone(&self.space), self.space.limits);
+        let (node, space, limits) = (self.ranges.router.node(), Arc::clone(&self.space), self.space.limits);
         let weighed = node.on_pool(move || weigh(&space, group)).await.ok()?;
         let Some(range) = weighed.inspect_err(|error| tracing::warn!(%group, %error, "cannot measure a range")).ok()?
         else {
@@ -75,7 +75,8 @@ impl<M: RangeMachine> Shrinker<M> {
         };
         let (start, mut pause) = (Some(range.span.start()).filter(|_| !range.is_fixed), None::<Duration>);
         for key in start.into_iter().chain(range.span.end()) {
-            let next = match self.ranges.try_merge(key, *terms, &mut Deadline::after(node, ATTEMPT_TIMEOUT)).await {
+            let next = match self.ranges.try_merge(key, *terms, &mut Deadline::after(node.rpc(), ATTEMPT_TIMEOUT)).await
+            {
                 // The replica may have yet to apply that.
                 Ok(()) => {
                     terms.step_timeout = STEP_TIMEOUT;

@@ -121,7 +121,7 @@ impl<M: RangeMachine> Ranges<M> {
 
     /// The groups that may exist, each with whether every host has denied having it.
     async fn groups(&self, previous: &Pass, hold: Duration) -> Result<BTreeMap<GroupId, bool>> {
-        let (node, space) = (&self.router.node, &self.router.space);
+        let (node, space) = (self.router.node(), &self.router.space);
         let mut catalog = self.catalog(REQUEST_TIMEOUT).await?;
         // A host that has just started may not have discovered the others.
         let mut hosts = node.hosts();

@@ -33,6 +33,7 @@ pub(super) struct Hint {
 
 impl Method for FindRanges {
     const ID: u8 = 160;
+    const IS_FOR_CLIENTS: bool = true;
     type Reply = Vec<Hint>;
 }
 

@@ -13,6 +13,7 @@ mod search;
 
 pub(crate) use cache::Route;
 pub(crate) use lookup::serve;
+pub(crate) use search::is_unknown;
 
 use crate::call::Access;
 use crate::codec::Blob;
@@ -24,6 +25,9 @@ use crate::span::Key;
 use cache::Cache;
 use longboat::{ClientError, ClientErrorKind, GroupId, Postcard};
 use longboat_cluster::Node;
+use longboat_cluster::client::Clients;
+use longboat_cluster::external::ExternalClient;
+use longboat_cluster::rpc::Requester;
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,15 +47,31 @@ const BRIEF_ATTEMPT: Duration = Duration::from_secs(1);
 /// How long a host assumes that other hosts still lack space.
 const LACK_OF_SPACE: Duration = Duration::from_secs(30);
 
+/// Where a handle runs.
+pub(crate) enum Home {
+    Host(Arc<Node>),
+    External(Arc<ExternalClient>),
+}
+
+impl Home {
+    pub(crate) fn clients(&self) -> &Clients {
+        match self {
+            Self::Host(node) => node.clients(),
+            Self::External(client) => client.clients(),
+        }
+    }
+}
+
 /// The routes of one key space.
 pub(crate) struct Router {
-    pub(crate) node: Arc<Node>,
+    home: Home,
+    pub(crate) rpc: Requester,
     pub(crate) space: String,
     pub(crate) factory: String,
     shared: Arc<Shared>,
 }
 
-/// What the handles of a key space share on a host. The node owns it, so it must not own the node.
+/// What the handles of a key space share. Their home owns it, so it must not own that.
 #[derive(Default)]
 struct Shared {
     cache: RwLock<Cache>,
@@ -61,9 +81,11 @@ struct Shared {
     lacks_space_until_nanos: AtomicU64,
 }
 
+type SharedByFactory = Mutex<BTreeMap<String, Arc<Shared>>>;
+
 /// The time that a call has left, and the pauses between its attempts.
 pub(crate) struct Deadline<'a> {
-    node: &'a Node,
+    rpc: &'a Requester,
     /// On the host's clock.
     at_nanos: u64,
     backoff: Duration,
@@ -81,13 +103,13 @@ impl Route {
 }
 
 impl<'a> Deadline<'a> {
-    pub(crate) fn after(node: &'a Node, timeout: Duration) -> Self {
-        let (at_nanos, brief) = (node.rpc().after(timeout).0, BRIEF_ATTEMPT.min(timeout / 2));
-        Self { node, at_nanos, backoff: BACKOFF_MIN, attempt_timeout: ATTEMPT_TIMEOUT, brief, reason: None }
+    pub(crate) fn after(rpc: &'a Requester, timeout: Duration) -> Self {
+        let (at_nanos, brief) = (rpc.after(timeout).0, BRIEF_ATTEMPT.min(timeout / 2));
+        Self { rpc, at_nanos, backoff: BACKOFF_MIN, attempt_timeout: ATTEMPT_TIMEOUT, brief, reason: None }
     }
 
     pub(crate) fn remaining(&self) -> Duration {
-        Duration::from_nanos(self.at_nanos.saturating_sub(self.node.rpc().now().0))
+        Duration::from_nanos(self.at_nanos.saturating_sub(self.rpc.now().0))
     }
 
     /// Pauses before another attempt. Returns `error` instead unless it is a timeout, and the deadline has not passed. The
@@ -97,14 +119,14 @@ impl<'a> Deadline<'a> {
             return Err(error);
         }
         // `close` waits for the requests on step workers.
-        if self.node.host().lifecycle.is_closing() {
+        if self.rpc.is_closing() {
             return Err(Error::closed().after_effects(error.may_have_applied));
         }
         let error = match self.reason.take() {
             Some(reason) => reason.after_effects(error.may_have_applied),
             None => error,
         };
-        let slept = self.node.sleep(self.backoff.min(self.remaining())).await;
+        let slept = self.rpc.calls().sleep(self.backoff.min(self.remaining())).await;
         slept.map_err(|_| Error::closed().after_effects(error.may_have_applied))?;
         self.backoff = BACKOFF_MAX.min(self.backoff + self.backoff / 4);
         let remaining = self.remaining();
@@ -125,10 +147,24 @@ impl<'a> Deadline<'a> {
 }
 
 impl Router {
-    pub(crate) fn new(node: Arc<Node>, space: &str, factory: String) -> Self {
-        let by_factory = node.extension_state::<Mutex<BTreeMap<String, Arc<Shared>>>>();
+    pub(crate) fn new(home: Home, space: &str, factory: String) -> Self {
+        let (rpc, by_factory): (_, Arc<SharedByFactory>) = match &home {
+            Home::Host(node) => (Requester::clone(node.rpc()), node.extension_state()),
+            Home::External(client) => (client.rpc().clone(), client.extension_state()),
+        };
         let shared = Arc::clone(by_factory.lock().entry(factory.clone()).or_default());
-        Self { node, space: space.to_owned(), factory, shared }
+        Self { home, rpc, space: space.to_owned(), factory, shared }
+    }
+
+    /// Whether the handle belongs to an external client, which [delegates](crate::handle::delegate) what needs a node.
+    pub(crate) fn is_external(&self) -> bool {
+        matches!(self.home, Home::External(_))
+    }
+
+    /// The host's node, for the calls that an external client never runs itself.
+    pub(crate) fn node(&self) -> &Arc<Node> {
+        let Home::Host(node) = &self.home else { unreachable!("an external client delegates this call") };
+        node
     }
 
     /// Calls `attempt` for the owner of `target`, until a group accepts. Returns that group, and its encoded result.
@@ -201,21 +237,21 @@ impl Router {
 
     /// Whether the group may take only deletions. Its leader would have moved to a member with space.
     pub(crate) fn may_lack_space(&self, group: GroupId) -> bool {
-        let host = self.node.host();
-        match host.group(group).and_then(|replica| replica.membership().host_of(replica.leader()?.1)) {
-            Some(leader) => lacks_space(host, leader),
-            None => self.node.rpc().now().0 < self.shared.lacks_space_until_nanos.load(Ordering::Relaxed),
+        let replica = self.rpc.local().and_then(|host| host.group(group));
+        match replica.as_ref().and_then(|it| Some((&it.host, it.membership().host_of(it.leader()?.1)?))) {
+            Some((host, leader)) => lacks_space(host, leader),
+            None => self.rpc.now().0 < self.shared.lacks_space_until_nanos.load(Ordering::Relaxed),
         }
     }
 
     /// A group has reported it. Only hosts that share a group know each other's health.
     pub(crate) fn note_lack_of_space(&self) {
-        self.shared.lacks_space_until_nanos.store(self.node.rpc().after(LACK_OF_SPACE).0, Ordering::Relaxed);
+        self.shared.lacks_space_until_nanos.store(self.rpc.after(LACK_OF_SPACE).0, Ordering::Relaxed);
     }
 
     /// Whether the local replica has retired. A write that met its deletion would end with an unknown outcome.
     fn has_retired(&self, group: GroupId) -> bool {
-        self.node.host().group(group).is_some_and(|replica| replica.has_retired())
+        self.rpc.local().and_then(|host| host.group(group)).is_some_and(|replica| replica.has_retired())
     }
 
     /// Takes a group's own word for its keys. Fails if it has the target, and so only a part of the request's span.

@@ -3,11 +3,12 @@
 use super::lookup::{FindRanges, Hint};
 use super::{BACKOFF_MIN, Deadline, Route, Router};
 use crate::error::{Error, ErrorKind, Result};
-use crate::handle::first_group;
+use crate::handle::{Task, delegate, first_group};
 use crate::machine::is_of_space;
 use crate::machine::message::Target;
 use crate::span::Shown;
 use longboat::{Cluster, ClusterError, GroupId};
+use longboat_cluster::Node;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,9 +48,12 @@ impl Router {
                 }
             }
             let key = Shown(target.key().unwrap_or_default());
-            let detail = match self.node.host().awaits_cluster() {
-                true => ClusterError::NotFounded.to_string(),
-                false => format!(
+            let detail = match self.rpc.isolation() {
+                Some(reason) => reason,
+                None if self.rpc.local().is_some_and(|host| host.awaits_cluster()) => {
+                    ClusterError::NotFounded.to_string()
+                }
+                None => format!(
                     "no host has reported the range of the key space {space:?} at {key} in time; the hosts may be overloaded or down, so see `longboat cluster health`"
                 ),
             };
@@ -70,7 +74,7 @@ impl Router {
         while Arc::strong_count(&self.shared.searching) > SEARCHES_MAX
             && 2 * pause <= SEARCH_WAIT_MAX.min(deadline.remaining() / 4)
         {
-            self.node.sleep(pause).await.ok()?;
+            self.rpc.calls().sleep(pause).await.ok()?;
             if let Some(route) = self.shared.cache.read().find(target).filter(|route| !refuted.contains(&route.group)) {
                 return Some(route.clone());
             }
@@ -79,15 +83,12 @@ impl Router {
         None
     }
 
-    /// Whether the catalog has never had a group of the key space. `None` if it does not answer.
     async fn is_unknown(&self, timeout: Duration) -> Option<bool> {
-        let cluster = Cluster::new(Arc::clone(&self.node));
-        let deadline = self.node.rpc().after(timeout);
-        if cluster.group_record(first_group(&self.space), timeout).await.ok()?.is_some() {
-            return Some(false);
+        if !self.is_external() {
+            return is_unknown(self.node(), &self.space, timeout).await;
         }
-        let groups = cluster.catalog(self.node.rpc().until(deadline)).await.ok()?.groups;
-        Some(!groups.values().filter_map(|it| it.factory.as_deref()).any(|factory| is_of_space(factory, &self.space)))
+        let checked = delegate(self, Task::CheckExists, timeout).await;
+        Some(checked.is_err_and(|error| error.kind == ErrorKind::UnknownKeySpace))
     }
 
     /// Makes one round to all hosts, and caches their answers. Returns the first accepted route whose replica knows a
@@ -99,7 +100,7 @@ impl Router {
         timeout: Duration,
     ) -> Option<Route> {
         let request = FindRanges { space: self.space.clone(), target: target.clone() };
-        let (mut answers, mut latest) = (self.node.rpc().call_all(self.node.hosts(), &request, timeout), None::<Route>);
+        let (mut answers, mut latest) = (self.rpc.call_all(self.rpc.hosts(), &request, timeout), None::<Route>);
         while let Some((_, answer)) = answers.next().await {
             let (mut cache, mut settled) = (self.shared.cache.write(), None);
             for Hint { route, leader } in answer.unwrap_or_default() {
@@ -111,10 +112,20 @@ impl Router {
             }
             drop(cache);
             if let Some((group, leader)) = settled {
-                self.node.clients().suggest_leader(&self.factory, group, leader);
+                self.home.clients().suggest_leader(&self.factory, group, leader);
                 break;
             }
         }
         latest
     }
+}
+
+/// Whether the catalog has never had a group of the key space. `None` if it does not answer.
+pub(crate) async fn is_unknown(node: &Arc<Node>, space: &str, timeout: Duration) -> Option<bool> {
+    let (cluster, deadline) = (Cluster::new(Arc::clone(node)), node.rpc().after(timeout));
+    if cluster.group_record(first_group(space), timeout).await.ok()?.is_some() {
+        return Some(false);
+    }
+    let groups = cluster.catalog(node.rpc().until(deadline)).await.ok()?.groups;
+    Some(!groups.values().filter_map(|it| it.factory.as_deref()).any(|factory| is_of_space(factory, space)))
 }

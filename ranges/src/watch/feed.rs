@@ -137,7 +137,7 @@ impl Source {
             return Ok(false);
         }
         while owner != self.cursor.group() {
-            let cursor = Cursor::at(ranges.router.node.rpc(), owner, self.cursor.name()).map_err(Error::of_stream)?;
+            let cursor = Cursor::at(&ranges.router.rpc, owner, self.cursor.name()).map_err(Error::of_stream)?;
             let Err(error) = cursor.info(ranges.timeout).await else { return Ok(true) };
             // That range may have merged too.
             if std::mem::replace(&mut owner, ranges.describe(&self.start).await?.0) == owner {

@@ -32,7 +32,7 @@ impl<M: RangeMachine> Ranges<M> {
             let (mut watches, mut rest) = (BTreeMap::<String, WatchInfo>::new(), Some(Span::ALL));
             while let Some(keys) = &rest {
                 let (group, _) = this.describe(keys.start()).await?;
-                let found = cursors(this.router.node.rpc(), group, this.timeout).await;
+                let found = cursors(&this.router.rpc, group, this.timeout).await;
                 // The range may have merged into its neighbour meanwhile.
                 let (owner, range) = this.describe(keys.start()).await?;
                 if owner != group {

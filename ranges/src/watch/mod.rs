@@ -154,12 +154,12 @@ impl<M: RangeMachine> Watch<M> {
                 Some(Change { group, position, command: None })
             }
             ChangeKind::Split { child, argument: start } => {
-                let (node, timeout) = (&self.ranges.router.node, self.ranges.timeout);
-                let cursor = Cursor::at(node.rpc(), child, self.feeds[at].name()).expect("the parent's name is valid");
+                let (rpc, timeout) = (&self.ranges.router.rpc, self.ranges.timeout);
+                let cursor = Cursor::at(rpc, child, self.feeds[at].name()).expect("the parent's name is valid");
                 if !self.span.contains(&start) {
                     let (ranges, name) = (self.ranges.clone(), self.feeds[at].name().to_owned());
                     // After a failure, `unwatch` removes them.
-                    node.spawn(async move { _ = ranges.remove_beyond(&name, &start).await });
+                    rpc.calls().spawn(async move { _ = ranges.remove_beyond(&name, &start).await });
                 } else if self.feeds.iter().all(|feed| feed.group() != child) {
                     self.feeds[at].last_split = position;
                     self.feeds.push(Feed::new(cursor, &start, StreamPosition::default(), timeout));

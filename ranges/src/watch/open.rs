@@ -105,7 +105,7 @@ impl<M: RangeMachine> Ranges<M> {
         let (mut found, mut next) = (Vec::new(), Some(start.to_vec()));
         while let Some(key) = next
             && let Ok((group, range)) = self.describe(&key).await
-            && let Ok(cursor) = Cursor::at(self.router.node.rpc(), group, name)
+            && let Ok(cursor) = Cursor::at(&self.router.rpc, group, name)
         {
             let span = range.descriptor.span;
             next = span.end().map(<[u8]>::to_vec);
@@ -198,7 +198,7 @@ impl<M: RangeMachine> Ranges<M> {
                 }
                 continue;
             }
-            let cursor = Cursor::at(self.router.node.rpc(), group, name).map_err(Error::of_stream)?;
+            let cursor = Cursor::at(&self.router.rpc, group, name).map_err(Error::of_stream)?;
             let result = visit(cursor.clone()).await;
             // Only a child that splits off after this has inherited what the visit did, and only a later merge has seen it.
             let (owner, range) = self.describe(rest.start()).await?;

@@ -158,7 +158,7 @@ impl AdminClient {
             Target::Endpoint { address, tls } => {
                 let tls = tls.as_deref().map(|tls| &tls.0);
                 let mut lines =
-                    endpoint::dial(address, tls, timeout.clamp(Duration::from_millis(1), DIAL_TIMEOUT_MAX))?;
+                    endpoint::dial_admin(address, tls, timeout.clamp(Duration::from_millis(1), DIAL_TIMEOUT_MAX))?;
                 lines.set_timeout(timeout);
                 Ok(lines)
             }

@@ -2,11 +2,16 @@
 //!
 //! Invariants:
 //! - The caller sends its request only after the answer, so a failure before that has had no effect.
-//! - Unless the endpoint is insecure, a host reads a request only from a certificate with the role `admin`.
+//! - Unless the endpoint is insecure, a host reads a request only from a certificate with the role that the hello needs.
 
+use super::cluster::Failure;
 use super::wire::{Lines, Response, Timed};
+use crate::FEATURE_LEVEL;
+use crate::external::{Refusal, Welcome};
+use longboat_transport::tcp::links::Established;
 use longboat_transport::tcp::tls::{CertificateRole, Credentials, FIRST_BYTE, RoleCredentials};
 use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use socket2::Socket;
@@ -19,17 +24,49 @@ use std::time::Duration;
 /// The size limit of the hello and of its answer.
 const HELLO_BYTES_MAX: usize = 4 << 10;
 /// The most connections that have yet to prove their role. One more closes the oldest.
-const HANDSHAKES_MAX: usize = 64;
+const HANDSHAKES_MAX: usize = 256;
+/// The kind of a refusal that may soon end.
+const NOT_READY: &str = "not_ready";
 
 /// The caller's first line. It names the protocol that follows.
 #[derive(Serialize, Deserialize)]
 #[serde(tag = "longboat", rename_all = "snake_case")]
-enum Hello {
+pub(super) enum Hello {
+    /// One request, as on the admin socket.
     Admin,
+    /// Frames of calls, from a build of this feature level.
+    Client { level: u32 },
 }
 
-/// Connects to `address`, and waits up to `timeout` for each step.
-pub(super) fn dial(address: &str, tls: Option<&RoleCredentials>, timeout: Duration) -> io::Result<Lines> {
+/// A caller that has proven the role for its hello, and awaits the answer.
+pub(super) struct Greeted {
+    pub(super) lines: Lines,
+    pub(super) hello: Hello,
+    /// The name in its certificate, if it uses TLS.
+    pub(super) holder: Option<String>,
+}
+
+/// Connects as an administrator, and waits up to `timeout` for each step.
+pub(super) fn dial_admin(address: &str, tls: Option<&RoleCredentials>, timeout: Duration) -> io::Result<Lines> {
+    dial::<Value>(address, tls, &Hello::Admin, timeout).map(|(lines, _)| lines)
+}
+
+/// Connects as an external client. A refusal that a retry would repeat has the kind `PermissionDenied`.
+pub(crate) fn dial_client(
+    address: &str,
+    tls: Option<&RoleCredentials>,
+    timeout: Duration,
+) -> io::Result<(Established, Welcome)> {
+    let (lines, welcome) = dial::<Welcome>(address, tls, &Hello::Client { level: FEATURE_LEVEL }, timeout)?;
+    Ok((lines.into_link(welcome.level)?, welcome))
+}
+
+fn dial<T: DeserializeOwned>(
+    address: &str,
+    tls: Option<&RoleCredentials>,
+    hello: &Hello,
+    timeout: Duration,
+) -> io::Result<(Lines, T)> {
     let mut connected = Err(ErrorKind::NotFound.into());
     for address in address.to_socket_addrs()? {
         connected = connected.or_else(|_| TcpStream::connect_timeout(&address, timeout));
@@ -43,47 +80,73 @@ pub(super) fn dial(address: &str, tls: Option<&RoleCredentials>, timeout: Durati
     let session = tls.map(|tls| tls.connect(&mut socket, ip)).transpose()?;
     let mut lines = Lines::over(socket, session);
     // A host that refuses the certificate closes the connection, but its reason can still be read.
-    let _ = lines.write(&Hello::Admin);
+    let _ = lines.write(hello);
     let answer = lines.read(HELLO_BYTES_MAX).or_else(|error| match error.kind() {
         ErrorKind::ConnectionReset => Ok(Vec::new()),
         _ => Err(error),
     });
-    match serde_json::from_slice::<Response<Value>>(&answer?) {
-        Ok(Response::Result(_)) => Ok(lines),
+    match serde_json::from_slice::<Response<T>>(&answer?) {
+        Ok(Response::Result(answer)) => Ok((lines, answer)),
+        Ok(Response::Failure(failure)) => Err(io::Error::other(failure.message)),
         Ok(Response::Error(reason)) => Err(io::Error::new(ErrorKind::PermissionDenied, reason)),
         _ => Err(io::Error::other("it did not answer like a host's endpoint; check the port")),
     }
 }
 
-/// Answers a caller's hello. Returns the connection, and the name in the caller's certificate if it uses TLS. Returns `None`
-/// if the caller sends nothing, as the probe of a load balancer does.
-pub(super) fn greet(
-    mut socket: Timed,
-    tls: Option<&Credentials>,
-    is_insecure: bool,
-) -> io::Result<Option<(Lines, Option<String>)>> {
+/// Reads a caller's hello, and checks its role. Returns `None` if it sends nothing, as the probe of a load balancer does.
+pub(super) fn greet(mut socket: Timed, tls: Option<&Credentials>, is_insecure: bool) -> io::Result<Option<Greeted>> {
     let Ok(Some(first_byte)) = socket.peek() else { return Ok(None) };
-    let (session, holder) = match (first_byte, tls) {
-        (FIRST_BYTE, Some(tls)) => {
-            let session = tls.accept(&mut socket)?;
-            let holder = tls.authorize(&session, CertificateRole::Admin).map(Some);
-            (Some(session), holder)
-        }
+    let session = match (first_byte, tls) {
+        (FIRST_BYTE, Some(tls)) => Some(tls.accept(&mut socket)?),
         (FIRST_BYTE, None) => return Err(io::Error::other("the caller uses TLS, but this host has no TLS settings")),
-        _ if is_insecure => (None, Ok(None)),
-        _ => (None, Err(io::Error::other("the endpoint requires TLS; pass --tls-ca, --tls-cert and --tls-key"))),
+        _ => None,
     };
     let mut lines = Lines::over(socket, session);
     let hello = serde_json::from_slice::<Hello>(&lines.read(HELLO_BYTES_MAX)?);
     let hello = hello.map_err(|_| io::Error::other("the first line is not a hello that this host knows"));
-    match hello.and(holder) {
-        Ok(holder) => lines.write(&Response::Result(json!({}))).map(|()| Some((lines, holder))),
+    let checked = hello.and_then(|hello| {
+        let (role, remedy) = match hello {
+            Hello::Admin => (CertificateRole::Admin, "pass --tls-ca, --tls-cert and --tls-key"),
+            Hello::Client { .. } => (CertificateRole::Client, "give the client a certificate"),
+        };
+        match lines.session().zip(tls) {
+            Some((session, tls)) => Ok((hello, Some(tls.authorize(session, role)?))),
+            None if is_insecure => Ok((hello, None)),
+            None => Err(io::Error::other(format!("the endpoint requires TLS; {remedy}"))),
+        }
+    });
+    match checked {
+        Ok((hello, holder)) => Ok(Some(Greeted { lines, hello, holder })),
         Err(refusal) => {
             // The caller may have left already.
             let _ = lines.write(&Response::<Value>::Error(refusal.to_string()));
             Err(refusal)
         }
     }
+}
+
+/// Answers an administrator's hello.
+pub(super) fn welcome_admin(lines: &mut Lines) -> io::Result<()> {
+    lines.write(&Response::Result(json!({})))
+}
+
+/// Answers an external client's hello. Returns its connection unless it is refused.
+pub(super) fn welcome_client(
+    mut lines: Lines,
+    level: u32,
+    answer: Result<Welcome, Refusal>,
+) -> io::Result<Established> {
+    let response = match &answer {
+        Ok(welcome) => Response::Result(welcome),
+        Err(refusal @ Refusal::Full(_)) => Response::Error(refusal.to_string()),
+        Err(refusal) => Response::Failure(Failure {
+            kind: NOT_READY.to_owned(),
+            message: refusal.to_string(),
+            details: Value::Null,
+        }),
+    };
+    lines.write(&response)?;
+    answer.map_err(io::Error::other).and_then(|_| lines.into_link(level))
 }
 
 /// The connections that have yet to prove their role. Silent ones cannot keep an administrator out.

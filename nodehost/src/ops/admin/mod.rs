@@ -18,6 +18,7 @@ mod top;
 mod wire;
 
 pub use client::{AdminClient, AdminError};
+pub(crate) use endpoint::dial_client;
 pub(crate) use server::{Endpoint, Server};
 pub(crate) use status::{is_unhealthy, of as status_of};
 pub(crate) use top::first;

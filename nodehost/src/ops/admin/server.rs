@@ -7,7 +7,7 @@
 
 use super::address::with_address;
 use super::cluster::Failure;
-use super::endpoint::{Handshakes, greet};
+use super::endpoint::{Greeted, Handshakes, Hello, greet, welcome_admin, welcome_client};
 use super::request::{REQUEST_BYTES_MAX, Request};
 use super::wire::{Lines, Response, Timed};
 use super::{SOCKET_NAME, commands};
@@ -31,6 +31,7 @@ use std::time::Duration;
 
 /// Connections that the kernel queues until they are accepted.
 const BACKLOG: i32 = 64;
+const ENDPOINT_BACKLOG: i32 = 4_096;
 /// The pause after a failed accept, which usually means that the process has no free descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -87,7 +88,13 @@ impl Endpoint {
         if is_insecure && !address.ip().to_canonical().is_loopback() {
             tracing::warn!(%address, "the endpoint accepts plaintext, so anyone who reaches it is an administrator");
         }
+        // Many clients may connect at once. The kernel lowers this to its own limit.
+        socket2::SockRef::from(&listener).listen(ENDPOINT_BACKLOG)?;
         Ok(Self { address: listener.local_addr()?, listener, is_insecure })
+    }
+
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.address
     }
 }
 
@@ -169,15 +176,30 @@ impl Shared {
             let tls = shared.host.tls_credentials();
             let greeted = greet(Timed::new(Arc::clone(&socket), shared.io_timeout()), tls.as_deref(), is_insecure);
             shared.handshakes.end(&socket);
-            match greeted {
-                Ok(Some((lines, holder))) => {
-                    let caller = format!("{} at {from}", holder.as_deref().unwrap_or("a caller without a certificate"));
-                    shared.admit(lines, caller).into_iter().for_each(Reply::serve);
-                }
-                Ok(None) => {}
-                Err(error) => tracing::warn!(%from, %error, "refused a connection to the endpoint"),
+            drop(socket);
+            if let Err(error) = greeted.and_then(|it| it.map_or(Ok(()), |greeted| shared.serve_greeted(greeted, from)))
+            {
+                tracing::warn!(%from, %error, "refused a connection to the endpoint");
             }
         })
+    }
+
+    fn serve_greeted(
+        self: &Arc<Self>,
+        Greeted { mut lines, hello, holder }: Greeted,
+        from: SocketAddr,
+    ) -> io::Result<()> {
+        let caller = format!("{} at {from}", holder.as_deref().unwrap_or("a caller without a certificate"));
+        match hello {
+            Hello::Admin => {
+                welcome_admin(&mut lines).map(|()| self.admit(lines, caller).into_iter().for_each(Reply::serve))
+            }
+            Hello::Client { level } => {
+                // The answer fits in the socket's buffer, and other clients wait for it.
+                lines.set_timeout(Duration::ZERO);
+                self.host.admit_client(caller, |answer| welcome_client(lines, level, answer))
+            }
+        }
     }
 
     /// Tells the caller if there are too many requests. Does not block.

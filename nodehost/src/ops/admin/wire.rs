@@ -1,5 +1,6 @@
 //! Lines of JSON on a socket. Each line has a size limit and a deadline, however slowly the other side proceeds.
 
+use longboat_transport::tcp::links::Established;
 use longboat_transport::tcp::tls::EndpointSession;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::{RecvFlags, SendFlags, recv, send};
@@ -38,6 +39,20 @@ impl Lines {
 
     pub(super) fn over(socket: Timed, tls: Option<EndpointSession>) -> Self {
         Self(BufReader::new(Channel { socket, tls }))
+    }
+
+    pub(super) fn session(&self) -> Option<&EndpointSession> {
+        self.0.get_ref().tls.as_ref()
+    }
+
+    /// Gives up the connection, for frames. Neither side may have sent anything after its last line.
+    pub(super) fn into_link(self, level: u32) -> io::Result<Established> {
+        if !self.0.buffer().is_empty() {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "data follows the hello"));
+        }
+        let Channel { socket, tls } = self.0.into_inner();
+        let socket = Arc::try_unwrap(socket.stream).or_else(|shared| shared.try_clone())?;
+        Ok(Established { stream: socket.into(), tls, level })
     }
 
     pub(super) fn set_timeout(&mut self, timeout: Duration) {

@@ -112,7 +112,7 @@ impl<M: RangeMachine> Ranges<M> {
                         Ok((group, items)) => {
                             let share = Share::new(self.clone(), access, group, items, Arc::clone(&answered_bytes));
                             let task = move || async move { Ok(share.send(decode).await) };
-                            running.push(Call::spawn(&self.router.node, Some(group), access, task));
+                            running.push(Call::spawn(&self.router.rpc, Some(group), access, task));
                         }
                         Err(error) => {
                             let mut failed = 1;
@@ -144,7 +144,7 @@ impl<M: RangeMachine> Ranges<M> {
         items: &mut VecDeque<Item<M>>,
         timeout: Duration,
     ) -> Result<(GroupId, VecDeque<Item<M>>)> {
-        let deadline = &mut Deadline::after(&self.router.node, timeout);
+        let deadline = &mut Deadline::after(&self.router.rpc, timeout);
         let route = self.router.locate(&Target::of(&items[0].span, false), deadline).await?;
         let (mut span, mut share) = (route.span, Vec::new());
         while items.front().is_some_and(|item| share.is_empty() || span.contains(item.span.start())) {

@@ -83,10 +83,11 @@ impl<M: RangeMachine> Share<M> {
         items: VecDeque<Item<M>>,
         answered_bytes: Arc<AtomicUsize>,
     ) -> Self {
-        let host = ranges.router.node.host();
+        let rpc = &ranges.router.rpc;
         // This only spares a refusal.
-        let is_watched = || host.group(group).and_then(|replica| replica.cursors()).is_some_and(|all| !all.is_empty());
-        let takes_many = host.finalized_level() >= BATCH_LEVEL && (access == Access::Read || !is_watched());
+        let is_watched =
+            || rpc.local().and_then(|host| host.group(group)?.cursors()).is_some_and(|all| !all.is_empty());
+        let takes_many = rpc.finalized_level() >= BATCH_LEVEL && (access == Access::Read || !is_watched());
         let items_max = match access {
             _ if !takes_many => 1,
             Access::Write => WRITES_MAX,
@@ -116,11 +117,11 @@ impl<M: RangeMachine> Share<M> {
                 self.send_singly().await?;
                 continue;
             }
-            let sent_at = self.ranges.router.node.rpc().now();
+            let sent_at = self.ranges.router.rpc.now();
             match self.send_together(count).await {
                 Ok((group, results)) => {
                     let has_stopped = results.len() < count;
-                    let elapsed = Duration::from_nanos(self.ranges.router.node.rpc().now().nanos_since(sent_at));
+                    let elapsed = Duration::from_nanos(self.ranges.router.rpc.now().nanos_since(sent_at));
                     self.items_max = next_items_max(count, results.len(), elapsed);
                     for result in results {
                         let item = self.items.pop_front().expect("no more items have run than were sent");
@@ -196,7 +197,7 @@ impl<M: RangeMachine> Share<M> {
                 };
                 result.map(|(_, bytes)| bytes)
             };
-            running.push((place, span, Call::spawn(&self.ranges.router.node, group, access, task)));
+            running.push((place, span, Call::spawn(&self.ranges.router.rpc, group, access, task)));
         }
         let mut outcome = Ok(());
         for (place, _, call) in running {

@@ -4,10 +4,11 @@
 
 use super::super::{Direction, Refusal};
 use super::{Credentials, CredentialsError, Loaded, Pem, any_host_client, dns_names};
+use bytes::{BufMut, BytesMut};
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ClientConnection, Connection, Stream};
 use std::fmt;
-use std::io::{self, Read, Write};
+use std::io::{self, BufRead, IoSlice, Read, Write};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -16,8 +17,10 @@ use std::time::SystemTime;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CertificateRole {
-    /// Everything that the admin socket offers.
+    /// Everything that the admin socket offers, and all that a client may do.
     Admin,
+    /// Writes, reads and change streams of the application's groups and key spaces. It cannot use the catalog.
+    Client,
 }
 
 impl CertificateRole {
@@ -29,10 +32,10 @@ impl CertificateRole {
         format!("{holder}.{self}.deployment-{deployment_id}.longboat.internal")
     }
 
-    /// Returns the holder and the deployment in a DNS name of this role.
+    /// Returns the holder and the deployment in a DNS name of this role, or of the role that includes all others.
     fn parse(self, name: &str) -> Option<(&str, u64)> {
         let (subject, deployment_id) = split_name(name)?;
-        let holder = subject.strip_suffix(&format!(".{self}"))?;
+        let holder = [self, Self::Admin].into_iter().find_map(|role| subject.strip_suffix(&format!(".{role}")))?;
         // A wildcard names nobody.
         (!holder.starts_with('*')).then_some((holder, deployment_id))
     }
@@ -42,6 +45,7 @@ impl fmt::Display for CertificateRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Admin => "admin",
+            Self::Client => "client",
         })
     }
 }
@@ -179,6 +183,38 @@ impl EndpointSession {
         }
         Ok(())
     }
+
+    /// Encrypts `parts` in as few records as possible.
+    pub(in crate::tcp) fn encrypt<'a>(
+        &mut self,
+        parts: impl Iterator<Item = &'a [u8]>,
+        out: &mut BytesMut,
+    ) -> io::Result<()> {
+        self.0.set_buffer_limit(None);
+        // Without a limit, it takes everything.
+        let _all = self.0.writer().write_vectored(&Vec::from_iter(parts.map(IoSlice::new)))?;
+        while self.0.wants_write() {
+            self.0.write_tls(&mut out.writer())?;
+        }
+        Ok(())
+    }
+
+    /// Decrypts the records that `wire` completes.
+    pub(in crate::tcp) fn decrypt(&mut self, mut wire: &[u8], mut deliver: impl FnMut(&[u8])) -> io::Result<()> {
+        while !wire.is_empty() {
+            if self.0.read_tls(&mut wire)? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            self.0.process_new_packets().map_err(Refusal::from)?;
+            let mut reader = self.0.reader();
+            while let Ok(plain @ [_, ..]) = reader.fill_buf() {
+                let bytes = plain.len();
+                deliver(plain);
+                reader.consume(bytes);
+            }
+        }
+        Ok(())
+    }
 }
 
 fn explain(error: io::Error) -> io::Error {
@@ -195,8 +231,12 @@ mod tests {
     #[test]
     fn a_role_is_no_host_and_a_host_has_no_role() {
         let role = CertificateRole::Admin;
-        let names =
-            [certificate_name(HostId(1), 7), role.certificate_name("deploy", 7), role.certificate_name("deploy", 8)];
+        let names = [
+            certificate_name(HostId(1), 7),
+            role.certificate_name("deploy", 7),
+            role.certificate_name("deploy", 8),
+            CertificateRole::Client.certificate_name("web", 7),
+        ];
         let made = names.map(|name| rcgen::generate_simple_self_signed([name]).expect("a certificate"));
         let files = made.map(|made| (made.cert.pem(), made.signing_key.serialize_pem()));
         let ca: String = files.iter().map(|(certificate, _)| &**certificate).collect();
@@ -205,7 +245,7 @@ mod tests {
         let host = Credentials::new(HostId(1), 7, TlsMode::Require, pem(0)).expect("valid");
 
         // Each connects without the checks that a caller makes of its own certificate.
-        let outcomes = [0, 1, 2].map(|at| {
+        let outcomes = [0, 1, 2, 3].map(|at| {
             let loaded = Loaded::new(pem(at), |trust, chain| trust.validity(chain, Direction::Inbound)).expect("valid");
             let client = Arc::new(any_host_client(&loaded.trust, &loaded.configure().0));
             let caller = RoleCredentials { deployment_ids: vec![7], loaded, client };
@@ -213,9 +253,11 @@ mod tests {
             let caller = std::thread::spawn(move || caller.connect(&mut near, [127, 0, 0, 1].into()).map(|_| near));
             let session = host.accept(&mut far).expect("a handshake");
             caller.join().expect("no panic").expect("a handshake");
-            (host.verify(session.chain(), Direction::Inbound, HostId(1)).is_ok(), host.authorize(&session, role).ok())
+            let roles = [role, CertificateRole::Client].map(|role| host.authorize(&session, role).unwrap_or_default());
+            (host.verify(session.chain(), Direction::Inbound, HostId(1)).is_ok(), roles.join(","))
         });
-        assert_eq!(outcomes, [(true, None), (false, Some("deploy".to_owned())), (false, None)]);
+        let expected = [(true, ","), (false, "deploy,deploy"), (false, ","), (false, ",web")];
+        assert_eq!(outcomes, expected.map(|(is_host, holders)| (is_host, holders.to_owned())));
     }
 
     #[test]

@@ -1,0 +1,144 @@
+//! Calls between external clients and a host, over [`Links`]. Each side has an instance of [`Calls`] and a thread for them.
+//!
+//! Invariants: a client reaches only the services that [`Endpoint::offers`]. A host keeps nothing of a closed connection.
+
+use super::{Calls, Service};
+use bytes::Bytes;
+use longboat_io::Clock;
+use longboat_raft::{HostId, StoreId, Time};
+use longboat_transport::tcp::links::Links;
+use longboat_transport::{FrameSink, Lane, Transport};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+/// What a request counts besides its payload.
+const REQUEST_OVERHEAD_BYTES: usize = 1 << 10;
+/// The most bytes of unsent replies per client.
+const REPLY_BYTES_MAX: usize = 64 << 20;
+/// A reply wakes a request, which wakes its caller's task, which may make the next request.
+const WORKER_PASSES: usize = 4;
+
+/// What the calls of a host's external clients share with that host.
+pub(super) struct Endpoint {
+    host: Arc<Calls>,
+    /// The size of all clients' requests that handlers hold.
+    request_bytes: AtomicUsize,
+    request_bytes_max: usize,
+}
+
+impl Endpoint {
+    pub(super) fn offers(service: u8) -> bool {
+        [Service::Client, Service::ChangeStream, Service::Cluster].into_iter().any(|offered| offered as u8 == service)
+    }
+
+    pub(super) fn host(&self) -> &Arc<Calls> {
+        &self.host
+    }
+
+    /// Counts a request until [`Endpoint::release`]. Returns whether the others are within the limit.
+    pub(super) fn admit(&self, bytes: usize) -> bool {
+        self.request_bytes.fetch_add(bytes + REQUEST_OVERHEAD_BYTES, Ordering::Relaxed) < self.request_bytes_max
+    }
+
+    pub(super) fn release(&self, bytes: usize) {
+        self.request_bytes.fetch_sub(bytes + REQUEST_OVERHEAD_BYTES, Ordering::Relaxed);
+    }
+}
+
+/// The polling thread's side of the calls over some links. Dropping it closes them, and fails their calls.
+#[derive(Debug)]
+pub struct ExternalCalls {
+    calls: Arc<Calls>,
+    links: Arc<Links>,
+    due: Time,
+}
+
+impl ExternalCalls {
+    /// The calls of a client, whose links lead to hosts.
+    pub fn of_client(clock: Arc<dyn Clock>, links: Arc<Links>) -> Self {
+        let calls = Arc::new_cyclic(|calls| Calls::for_one_thread(calls, clock, weak(&links)));
+        Self { calls, links, due: Time::ZERO }
+    }
+
+    /// The calls of an endpoint, whose links lead to clients. The handlers and step workers of `host` serve them. No ID of
+    /// a link may be used twice.
+    pub fn of_endpoint(host: &Arc<Calls>, links: Arc<Links>, request_bytes_max: usize) -> Self {
+        let calls = Arc::new_cyclic(|calls| Calls {
+            reply_bytes_max: REPLY_BYTES_MAX,
+            workers: host.workers.clone(),
+            endpoint: Some(Endpoint { host: Arc::clone(host), request_bytes: AtomicUsize::new(0), request_bytes_max }),
+            ..Calls::for_one_thread(calls, Arc::clone(&host.clock), weak(&links))
+        });
+        Self { calls, links, due: Time::ZERO }
+    }
+
+    /// The side of the other threads.
+    pub fn calls(&self) -> &Arc<Calls> {
+        &self.calls
+    }
+
+    /// Waits for work for at most `wait_max`, and does it.
+    pub fn run(&mut self, wait_max: Duration) {
+        let Self { calls, links, due } = self;
+        let worker = calls.workers.first().filter(|_| calls.endpoint.is_none());
+        let is_idle = !calls.has_work() && worker.is_none_or(|worker| worker.is_idle());
+        let until_due = Duration::from_nanos(due.nanos_since(calls.clock.now()));
+        links.wait(if is_idle { until_due.min(wait_max) } else { Duration::ZERO });
+        // A round follows, so the work that this causes needs no wakeup.
+        calls.signalled.store(true, Ordering::SeqCst);
+        links.poll(&mut Sink { calls, links, now: calls.clock.now() });
+        (0..WORKER_PASSES).for_each(|_| worker.iter().for_each(|worker| worker.run(|| true)));
+        *due = calls.round(calls.clock.now(), &**links, Vec::new);
+    }
+
+    /// The memory of each peer's partly received frames and unsent replies.
+    pub fn buffered_bytes(&self) -> BTreeMap<HostId, usize> {
+        let mut all = BTreeMap::from_iter(self.links.buffered_bytes());
+        for (peer, bytes) in self.calls.stripes.iter().flat_map(|stripe| stripe.reply_bytes()) {
+            *all.entry(peer).or_default() += bytes;
+        }
+        all
+    }
+}
+
+impl Drop for ExternalCalls {
+    fn drop(&mut self) {
+        self.links.close();
+        self.calls.close();
+    }
+}
+
+fn weak(links: &Arc<Links>) -> Weak<dyn Transport> {
+    Arc::downgrade(links) as _
+}
+
+struct Sink<'a> {
+    calls: &'a Arc<Calls>,
+    links: &'a Links,
+    now: Time,
+}
+
+impl FrameSink for Sink<'_> {
+    fn frame(&mut self, from: HostId, _: Lane, frame: Bytes) {
+        self.calls.stripe(from).with_known(from, |peer| peer.heard());
+        if !frame.is_empty()
+            && let Err(error) = self.calls.receive(self.now, from, &frame)
+        {
+            tracing::warn!(peer = %from, %error, "closed an endpoint connection");
+            self.links.remove(from);
+        }
+    }
+
+    fn disconnected(&mut self, peer: HostId) {
+        match self.calls.endpoint {
+            Some(_) => self.calls.stripe(peer).forget(peer),
+            None => self.calls.disconnected(peer),
+        }
+    }
+
+    fn connected(&mut self, peer: HostId, _: StoreId, _: u64) {
+        self.calls.connected(peer);
+    }
+}

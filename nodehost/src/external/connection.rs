@@ -1,0 +1,217 @@
+//! `Connection`: the handle of an external client, and its two threads.
+
+use super::roster::{Roster, Upkeep};
+use super::{ConnectError, ConnectOptions};
+use crate::host::wait_until;
+use crate::{
+    Address, Client, ClusterId, ConfigError, Cursor, CursorCall, CursorInfo, RemoteMachine, StreamError, after,
+};
+use longboat_cluster::external::ExternalClient;
+use longboat_cluster::rpc::{Requester, Roster as _};
+use longboat_engine::calls::ExternalCalls;
+use longboat_io::MonotonicClock;
+use longboat_raft::{GroupId, HostId};
+use longboat_transport::Transport;
+use longboat_transport::tcp::links::Links;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+/// Beyond this, requests to a host back off until its connection has taken earlier ones.
+const QUEUE_BYTES_MAX: usize = 32 << 20;
+/// How often lost connections are looked for, and silent ones.
+const UPKEEP_INTERVAL: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long opening waits for the other hosts, once one has answered.
+const OTHERS_WAIT: Duration = Duration::from_millis(500);
+/// How long dropping waits for requests and sessions.
+const DROP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The connection of an *external client*: a process that uses a cluster and is no host of it, such as a stateless front end.
+///
+/// It has no host ID, data directory or listener, and the cluster keeps no record of it. It gives the same handles as a
+/// [`NodeHost`](crate::NodeHost), with the same guarantees, and calls each group's leader directly. It stays connected to the
+/// [endpoint](crate::EndpointOptions) of every host, while hosts restart, join and leave.
+///
+/// It uses only the cluster that it has met first, and does not follow that through an offline restore. Open a new one then.
+///
+/// The handle is cheap to clone, and one is enough for a process. It has two threads, and needs no runtime. Dropping the last
+/// clone closes it, so keep one for as long as you use its clients.
+///
+/// # Examples
+/// ```no_run
+/// # use longboat::*;
+/// # fn f<Counter>() -> Result<(), Box<dyn std::error::Error>>
+/// # where Counter: Machine<Command = u64, Output = u64, Query = (), Answer = u64> {
+/// let tls = TlsOptions::new("ca.pem", "client-web.pem", "client-web.key");
+/// let connection = Connection::open(ConnectOptions::new(["db-1:7100", "db-2:7100"]).tls(tls))?;
+/// let client = connection.client::<Counter>("counter")?;
+/// client.propose(GroupId(7), &5, std::time::Duration::from_secs(5)).wait()?;
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+pub struct Connection(Arc<Inner>);
+
+struct Inner {
+    client: Arc<ExternalClient>,
+    roster: Arc<Roster>,
+    links: Arc<Links>,
+    is_stopped: Arc<AtomicBool>,
+    poller: Mutex<Option<JoinHandle<()>>>,
+}
+
+/// A host, as a [`Connection`] sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HostConnection {
+    /// The host's ID.
+    pub host: HostId,
+    /// Its endpoint, if that is known.
+    pub endpoint: Option<Address>,
+    /// Why it is not connected, or `None` if it is. The groups that it leads are reached through their other replicas.
+    pub problem: Option<String>,
+}
+
+impl Connection {
+    /// Connects to a cluster. Blocks until a host has answered, so in async code call it at start-up or on a blocking thread.
+    ///
+    /// # Errors
+    /// Fails at once if the settings are invalid or every endpoint refuses the client. Otherwise it fails after the
+    /// [timeout](ConnectOptions::timeout), for example if the hosts are down or their cluster is not founded.
+    pub fn open(options: ConnectOptions) -> Result<Self, ConnectError> {
+        let (deadline, links) = (after(options.timeout), Arc::new(Links::new(QUEUE_BYTES_MAX)?));
+        let roster = Arc::new(Roster::new(Arc::clone(&links), options)?);
+        let calls = ExternalCalls::of_client(Arc::new(MonotonicClock::new()), Arc::clone(&links));
+        let rpc = Requester::external(Arc::clone(calls.calls()), Arc::clone(&roster) as _);
+        let is_stopped = Arc::<AtomicBool>::default();
+        let (polled, stop) = (Arc::clone(&links), Arc::clone(&is_stopped));
+        let poller = thread::Builder::new().name("lb-client".to_owned()).spawn(move || poll(calls, &polled, &stop))?;
+        let (client, poller) = (Arc::new(ExternalClient::new(rpc.clone())), Mutex::new(Some(poller)));
+        let inner = Inner { client, roster: Arc::clone(&roster), links, is_stopped, poller };
+
+        let mut upkeep = Upkeep::default();
+        await_hosts(&roster, &rpc, &mut upkeep, deadline)?;
+        thread::Builder::new().name("lb-upkeep".to_owned()).spawn(move || {
+            while !roster.is_closing() {
+                roster.maintain(&rpc, &mut upkeep);
+                thread::park_timeout(UPKEEP_INTERVAL);
+            }
+        })?;
+        Ok(Self(Arc::new(inner)))
+    }
+
+    /// Returns a client for all groups whose state machine is `S`, which their hosts
+    /// [serve](crate::NodeHost::serve_clients) under `name`.
+    ///
+    /// # Errors
+    /// Fails if `name` is empty or longer than 64 bytes, or if this connection has paired the name or the type differently.
+    pub fn client<S: RemoteMachine>(&self, name: &str) -> Result<Client<S>, ConfigError> {
+        let invalid = |limit| ConfigError { field: "state machine type name", value: format!("{name:?}"), limit };
+        self.0.client.clients().client::<S, S>(name).map_err(invalid)
+    }
+
+    /// Like [`NodeHost::cursor`](crate::NodeHost::cursor), for a group whose type is served to clients.
+    ///
+    /// # Errors
+    /// [`StreamError::InvalidName`] unless the name has 1 to 64 ASCII letters, digits, dots, hyphens and underscores.
+    pub fn cursor(&self, group: GroupId, name: &str) -> Result<Cursor, StreamError> {
+        Cursor::at(self.0.client.rpc(), group, name)
+    }
+
+    /// Like [`NodeHost::cursors`](crate::NodeHost::cursors).
+    pub fn cursors(&self, group: GroupId, timeout: Duration) -> CursorCall<Vec<CursorInfo>> {
+        longboat_cluster::stream::cursors(self.0.client.rpc(), group, timeout)
+    }
+
+    /// Returns the cluster's hosts, ordered by ID. The list may be some seconds old. Does not block.
+    pub fn hosts(&self) -> Vec<HostConnection> {
+        self.0.roster.connections()
+    }
+
+    /// Returns the cluster's ID, or `None` if it has no catalog.
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.0.roster.cluster()
+    }
+
+    /// Refuses new requests, waits for those in flight, and closes the sessions. It blocks for at most `timeout`, and then
+    /// fails the remaining requests. Only the first call has an effect.
+    pub fn close(&self, timeout: Duration) {
+        self.0.close(timeout);
+    }
+
+    /// For extensions.
+    #[doc(hidden)]
+    pub fn external_client(&self) -> &Arc<ExternalClient> {
+        &self.0.client
+    }
+}
+
+fn poll(mut calls: ExternalCalls, links: &Links, is_stopped: &AtomicBool) {
+    let mut checked_at = Instant::now();
+    while !is_stopped.load(Ordering::SeqCst) {
+        calls.run(CHECK_INTERVAL);
+        if checked_at.elapsed() >= CHECK_INTERVAL {
+            checked_at = Instant::now();
+            links.check_connections();
+        }
+    }
+}
+
+/// Waits for the first listing, and then briefly for the hosts in it.
+fn await_hosts(
+    roster: &Arc<Roster>,
+    rpc: &Requester,
+    upkeep: &mut Upkeep,
+    deadline: Instant,
+) -> Result<(), ConnectError> {
+    let mut others_until = None;
+    loop {
+        roster.maintain(rpc, upkeep);
+        if roster.has_listing() {
+            let until = *others_until.get_or_insert_with(|| after(OTHERS_WAIT));
+            if !roster.has_first_dials() || Instant::now() >= until {
+                return Ok(());
+            }
+        } else if roster.is_refused() {
+            return Err(ConnectError::Refused(roster.problems()));
+        } else if Instant::now() >= deadline {
+            return Err(ConnectError::Timeout(roster.problems()));
+        }
+        thread::park_timeout(UPKEEP_INTERVAL / 4);
+    }
+}
+
+impl Inner {
+    fn close(&self, timeout: Duration) {
+        let Some(poller) = self.poller.lock().take() else { return };
+        self.roster.begin_closing();
+        // A closure of the application may own the last handle.
+        let may_wait = poller.thread().id() != thread::current().id();
+        if may_wait {
+            let deadline = after(timeout);
+            wait_until(deadline, || self.client.rpc().calls().have_clients_finished());
+            let left = deadline.saturating_duration_since(Instant::now());
+            // A session that stays open is evicted later.
+            self.client.clients().close_sessions(left).into_iter().for_each(|call| drop(call.wait()));
+        }
+        self.is_stopped.store(true, Ordering::SeqCst);
+        self.links.close();
+        if may_wait && poller.join().is_err() {
+            tracing::error!("the thread of a connection panicked");
+        }
+    }
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        self.close(DROP_TIMEOUT);
+    }
+}
+
+impl std::fmt::Debug for Connection {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Connection").field("cluster", &self.cluster_id()).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,76 @@
+//! External clients: processes that use a cluster through its hosts' endpoints, and are no hosts themselves.
+//!
+//! `connection` is the client's handle, and its `roster` keeps it connected to every host. On a host, `service` runs the
+//! clients' connections, and `listing` tells them where the hosts are. Routing, sessions and retries are those of a host.
+//!
+//! Invariants: nothing durable records a client but its sessions and cursors. A client uses only hosts of the cluster and
+//! timeline that it has met first.
+
+mod connection;
+mod listing;
+mod options;
+mod roster;
+mod service;
+
+pub use connection::{Connection, HostConnection};
+pub(crate) use listing::serve as serve_listing;
+pub use options::{ConnectError, ConnectOptions};
+pub(crate) use service::{Refusal, Service};
+
+use crate::{ClusterId, TimelineId};
+use longboat_raft::HostId;
+use serde::{Deserialize, Serialize};
+
+/// A host's answer to a client's hello.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Welcome {
+    host: HostId,
+    /// The feature level of its build.
+    pub(crate) level: u32,
+    identity: Identity,
+}
+
+/// The history that a host serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Identity {
+    /// `None` without a catalog.
+    cluster: Option<ClusterId>,
+    timeline: TimelineId,
+}
+
+impl Identity {
+    /// Checks that a client that has met `self` may use a host with `other`. A cluster may get its ID meanwhile.
+    fn bind(&mut self, other: Self) -> Result<(), String> {
+        match (self.cluster, other.cluster) {
+            (Some(own), Some(theirs)) if own != theirs => {
+                Err(format!("it is a host of cluster {theirs}, not of {own}"))
+            }
+            (Some(own), None) => Err(format!("it has not joined cluster {own}")),
+            _ if self.timeline != other.timeline => {
+                Err("a restore has given it another history than this client has used; open a new connection"
+                    .to_owned())
+            }
+            _ => {
+                *self = other;
+                Ok(())
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_stays_with_its_first_cluster_and_timeline() {
+        let identity = |cluster: Option<u128>, timeline: &str| Identity {
+            cluster: cluster.map(ClusterId),
+            timeline: TimelineId::try_from(timeline.to_owned()).expect("a number"),
+        };
+        let mut bound = identity(None, "0");
+        let others = [(None, "0"), (Some(2), "7"), (Some(1), "0"), (None, "0"), (Some(2), "0"), (Some(1), "7")];
+        let accepted = others.map(|(cluster, timeline)| bound.bind(identity(cluster, timeline)).is_ok());
+        assert_eq!(accepted, [true, false, true, false, false, false]);
+    }
+}

@@ -1,0 +1,230 @@
+//! What an external client knows of the hosts, and the upkeep that keeps it connected to each.
+
+use super::listing::{ListHosts, Listing};
+use super::{ConnectOptions, HostConnection, Identity};
+use crate::ops::admin::dial_client;
+use crate::{Address, CertificateRole, ClusterId, ConnectError};
+use longboat_cluster::blocking::block_on;
+use longboat_cluster::rpc::{self, Losses, Requester};
+use longboat_raft::HostId;
+use longboat_transport::Transport;
+use longboat_transport::tcp::links::Links;
+use parking_lot::{Mutex, RwLock};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// How often one host is asked for its listing.
+const LIST_INTERVAL: Duration = Duration::from_secs(2);
+/// The client knows the hosts of this many listings, so that one host with a partial view hides none.
+const LISTINGS_KEPT: usize = 3;
+/// The time for each step of a connection's handshake, and for a listing.
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The bounds of the pause before an address is dialled again. Up to half of it is skipped at random.
+const REDIAL_MIN: Duration = Duration::from_millis(100);
+const REDIAL_MAX: Duration = Duration::from_secs(2);
+
+pub(super) struct Roster {
+    links: Arc<Links>,
+    seeds: Vec<Address>,
+    options: ConnectOptions,
+    identity: Mutex<Option<Identity>>,
+    /// The newest is last.
+    listings: RwLock<VecDeque<Listing>>,
+    /// The addresses that the client wants to reach.
+    dials: Mutex<HashMap<Address, Dial>>,
+    is_closing: AtomicBool,
+}
+
+#[derive(Default)]
+struct Dial {
+    is_running: bool,
+    pause: Duration,
+    next_at: Option<Instant>,
+    error: Option<String>,
+    /// The attempts in a row that were refused.
+    refusals: u32,
+}
+
+/// The state of the one thread that maintains a roster.
+#[derive(Default)]
+pub(super) struct Upkeep {
+    listed_at: Option<Instant>,
+    /// The host that was asked last.
+    turn: usize,
+}
+
+impl Roster {
+    pub(super) fn new(links: Arc<Links>, options: ConnectOptions) -> Result<Self, ConnectError> {
+        let seeds = options.endpoints()?;
+        options.tls.as_ref().map(|tls| tls.check_role(CertificateRole::Client)).transpose()?;
+        let (identity, listings, dials, is_closing) = Default::default();
+        Ok(Self { links, seeds, options, identity, listings, dials, is_closing })
+    }
+
+    /// Asks for a listing if one is due, and dials what is not connected. Each dial unparks this thread at its end.
+    pub(super) fn maintain(self: &Arc<Self>, rpc: &Requester, upkeep: &mut Upkeep) {
+        if !self.has_listing() || upkeep.listed_at.is_none_or(|at| at.elapsed() >= LIST_INTERVAL) {
+            let mut hosts = Vec::from_iter(self.links.peers().into_iter().filter(|host| !rpc.is_unreachable(*host)));
+            hosts.sort_unstable();
+            upkeep.turn += 1;
+            if let Some(at) = upkeep.turn.checked_rem(hosts.len()) {
+                upkeep.listed_at = Some(Instant::now());
+                self.list(rpc, hosts[at]);
+            }
+        }
+        self.dial_missing();
+    }
+
+    fn list(&self, rpc: &Requester, host: HostId) {
+        let Ok(Some(listing)) = block_on(rpc.ask(host, &ListHosts, STEP_TIMEOUT.min(self.options.timeout))) else {
+            return;
+        };
+        if self.bind(listing.identity).is_err() {
+            return self.links.remove(host);
+        }
+        let mut listings = self.listings.write();
+        listings.push_back(listing);
+        if listings.len() > LISTINGS_KEPT {
+            listings.pop_front();
+        }
+    }
+
+    fn bind(&self, other: Identity) -> Result<(), String> {
+        let mut bound = self.identity.lock();
+        let mut identity = bound.unwrap_or(Identity { cluster: self.options.cluster, ..other });
+        identity.bind(other).map(|()| *bound = Some(identity))
+    }
+
+    /// The listed hosts, each with the newest endpoint that is known.
+    fn endpoints(&self) -> BTreeMap<HostId, Option<Address>> {
+        let mut endpoints = BTreeMap::<_, Option<Address>>::new();
+        for (host, address) in self.listings.read().iter().flat_map(|listing| &listing.hosts) {
+            let known = endpoints.entry(*host).or_default();
+            *known = address.clone().or(known.take());
+        }
+        endpoints
+    }
+
+    fn dial_missing(self: &Arc<Self>) {
+        let missing = self.endpoints().into_iter().filter(|(host, _)| self.links.peer_level(*host).is_none());
+        let mut wanted = Vec::from_iter(missing.filter_map(|(_, address)| address));
+        if self.links.peer_count() == 0 {
+            wanted.extend_from_slice(&self.seeds);
+        }
+        let (mut dials, now) = (self.dials.lock(), Instant::now());
+        dials.retain(|address, dial| dial.is_running || wanted.contains(address));
+        for address in wanted {
+            let dial = dials.entry(address.clone()).or_default();
+            if !dial.is_running && dial.next_at.is_none_or(|at| at <= now) {
+                let (this, waiter) = (Arc::clone(self), thread::current());
+                let run = move || {
+                    let outcome = this.dial(&address);
+                    this.dials.lock().entry(address).or_default().end(outcome);
+                    waiter.unpark();
+                };
+                dial.is_running = true;
+                if let Err(error) = thread::Builder::new().name("lb-dial".to_owned()).spawn(run) {
+                    dial.end(Err(error));
+                }
+            }
+        }
+    }
+
+    fn dial(&self, address: &Address) -> io::Result<()> {
+        let refused = |reason: String| io::Error::new(ErrorKind::PermissionDenied, reason);
+        let tls = self.options.tls.as_ref().map(|tls| tls.role_credentials(CertificateRole::Client)).transpose();
+        let tls = tls.map_err(|error| refused(error.to_string()))?;
+        let (connection, welcome) = dial_client(&address.to_string(), tls.as_ref(), STEP_TIMEOUT)?;
+        self.bind(welcome.identity).map_err(refused)?;
+        self.links.add(welcome.host, connection)
+    }
+
+    pub(super) fn has_listing(&self) -> bool {
+        !self.listings.read().is_empty()
+    }
+
+    /// Whether some address is being dialled for the first time.
+    pub(super) fn has_first_dials(&self) -> bool {
+        self.dials.lock().values().any(|dial| dial.next_at.is_none())
+    }
+
+    /// Whether every address has refused twice. Once could be a host that has stopped during the handshake.
+    pub(super) fn is_refused(&self) -> bool {
+        let dials = self.dials.lock();
+        !dials.is_empty() && dials.values().all(|dial| dial.refusals >= 2)
+    }
+
+    /// The last error of each address that is not connected.
+    pub(super) fn problems(&self) -> String {
+        let dials = self.dials.lock();
+        let problems = dials.iter().map(|(address, dial)| format!("{address}: {}", dial.problem()));
+        let problems = Vec::from_iter(BTreeSet::from_iter(problems)).join("; ");
+        if problems.is_empty() { "no host has answered yet".to_owned() } else { problems }
+    }
+
+    pub(super) fn cluster(&self) -> Option<ClusterId> {
+        self.identity.lock().and_then(|identity| identity.cluster)
+    }
+
+    pub(super) fn connections(&self) -> Vec<HostConnection> {
+        let describe = |(host, endpoint): (HostId, Option<Address>)| {
+            let problem = self.links.peer_level(host).is_none().then(|| match &endpoint {
+                Some(address) => self.dials.lock().get(address).unwrap_or(&Dial::default()).problem().to_owned(),
+                None => "no endpoint of it is known; check that it runs, and its endpoint.listen_address".to_owned(),
+            });
+            HostConnection { host, endpoint, problem }
+        };
+        self.endpoints().into_iter().map(describe).collect()
+    }
+
+    pub(super) fn begin_closing(&self) {
+        self.is_closing.store(true, Ordering::SeqCst);
+    }
+}
+
+impl Dial {
+    fn problem(&self) -> &str {
+        self.error.as_deref().unwrap_or("it has not answered yet")
+    }
+
+    fn end(&mut self, outcome: io::Result<()>) {
+        let is_refusal = outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
+        self.refusals = if is_refusal { self.refusals.saturating_add(1) } else { 0 };
+        self.pause = (2 * self.pause).clamp(REDIAL_MIN, REDIAL_MAX);
+        // The clients of a host that restarts would otherwise all return at once.
+        let percent = 50 + (RandomState::new().hash_one(()) % 50) as u32;
+        self.next_at = Some(Instant::now() + self.pause * percent / 100);
+        (self.is_running, self.error) = (false, outcome.err().map(|error| error.to_string()));
+    }
+}
+
+impl rpc::Roster for Roster {
+    fn hosts(&self) -> BTreeSet<HostId> {
+        self.listings.read().iter().flat_map(|listing| listing.hosts.keys().copied()).collect()
+    }
+
+    fn peer_level(&self, host: HostId) -> Option<u32> {
+        self.links.peer_level(host)
+    }
+
+    fn finalized_level(&self) -> u32 {
+        self.listings.read().iter().map(|listing| listing.finalized_level).max().unwrap_or(0)
+    }
+
+    fn losses(&self) -> Losses {
+        self.listings.read().iter().map(|listing| listing.losses).max().unwrap_or_default()
+    }
+
+    fn isolation(&self) -> Option<String> {
+        (self.links.peer_count() == 0).then(|| format!("the client is connected to no host: {}", self.problems()))
+    }
+
+    fn is_closing(&self) -> bool {
+        self.is_closing.load(Ordering::SeqCst)
+    }
+}

@@ -1,0 +1,187 @@
+//! A host's side of its external clients: their admission, the thread that polls their connections, and their limits.
+
+use super::{Identity, Welcome};
+use crate::{EndpointOptions, FEATURE_LEVEL, TimelineState};
+use longboat_cluster::{ClusterError, Node};
+use longboat_engine::calls::{Calls, ExternalCalls, PendingCall};
+use longboat_raft::HostId;
+use longboat_transport::Transport;
+use longboat_transport::tcp::links::{Established, Links};
+use longboat_transport::tcp::tls::{CertificateRole, Credentials};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+/// Beyond this, a connection's replies wait outside its buffer, and its further requests wait for their turn.
+const QUEUE_BYTES_MAX: usize = 256 << 10;
+/// How often the connections' memory is counted.
+const MEMORY_INTERVAL: Duration = Duration::from_millis(50);
+/// How often silent connections are closed, and some certificates are checked again.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
+/// Each certificate is checked in one of this many reviews.
+const REVIEWS_PER_CERTIFICATE: u64 = 30;
+
+/// Why a host takes no client.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Refusal {
+    #[error("the host has {0} clients; close some, or raise endpoint.clients_max")]
+    Full(usize),
+    #[error("{}", ClusterError::NotFounded)]
+    NotFounded,
+    #[error("the host has reached none of its seeds")]
+    Alone,
+    #[error("the host does not serve after a restore; see `longboat status`")]
+    Restoring,
+    #[error("the host is closing")]
+    Closing,
+}
+
+/// The history that a host serves, unless it takes no clients. Its view of the cluster would then mislead them.
+pub(super) fn identity(node: &Node) -> Result<Identity, Refusal> {
+    let (host, timeline) = (node.host(), node.host().timeline_status());
+    match timeline.id.filter(|_| timeline.state == TimelineState::Serving) {
+        _ if host.lifecycle.is_closing() => Err(Refusal::Closing),
+        _ if host.awaits_cluster() => Err(Refusal::NotFounded),
+        _ if node.rpc().is_outside_cluster() => Err(Refusal::Alone),
+        None => Err(Refusal::Restoring),
+        Some(timeline) => Ok(Identity { cluster: node.catalog_record().map(|record| record.cluster), timeline }),
+    }
+}
+
+/// Serves a host's external clients. Dropping it closes their connections.
+pub(crate) struct Service {
+    shared: Arc<Shared>,
+    calls: Arc<Calls>,
+    thread: Option<JoinHandle<()>>,
+}
+
+struct Shared {
+    links: Arc<Links>,
+    options: EndpointOptions,
+    callers: Mutex<Callers>,
+    is_stopped: AtomicBool,
+}
+
+#[derive(Default)]
+struct Callers {
+    /// The number of the last connection.
+    last: u64,
+    /// Who has each connection, for the log.
+    names: BTreeMap<HostId, String>,
+}
+
+impl Service {
+    /// `credentials` returns the host's current TLS settings.
+    pub(crate) fn start(
+        node: &Node,
+        options: EndpointOptions,
+        credentials: impl Fn() -> Option<Arc<Credentials>> + Send + 'static,
+    ) -> io::Result<Self> {
+        let (host, links) = (Arc::clone(node.host()), Arc::new(Links::new(QUEUE_BYTES_MAX)?));
+        let (callers, is_stopped) = Default::default();
+        let shared = Arc::new(Shared { links: Arc::clone(&links), options, callers, is_stopped });
+        let polled = ExternalCalls::of_endpoint(&host.calls, links, shared.half_of_memory());
+        let (calls, running) = (Arc::clone(polled.calls()), Arc::clone(&shared));
+        let thread = thread::Builder::new().name(format!("lb{}-clients", host.config.host));
+        let thread = thread.spawn(move || _ = host.fail_on_panic(|| running.run(polled, credentials)))?;
+        Ok(Self { shared, calls, thread: Some(thread) })
+    }
+
+    /// Decides on a client. `answer` tells it, and returns its connection.
+    pub(crate) fn admit(
+        &self,
+        node: &Node,
+        caller: String,
+        answer: impl FnOnce(Result<Welcome, Refusal>) -> io::Result<Established>,
+    ) -> io::Result<()> {
+        let Shared { links, options, callers, .. } = &*self.shared;
+        let mut callers = callers.lock();
+        let welcome = match identity(node) {
+            Ok(_) if self.clients() >= options.clients_max => Err(Refusal::Full(options.clients_max)),
+            identity => identity.map(|identity| Welcome { host: node.rpc().id(), level: FEATURE_LEVEL, identity }),
+        };
+        let connection = answer(welcome)?;
+        callers.last += 1;
+        let peer = HostId(callers.last);
+        tracing::debug!(%peer, %caller, "an external client has connected");
+        links.add(peer, connection).map(|()| drop(callers.names.insert(peer, caller)))
+    }
+
+    /// The number of connected clients.
+    pub(crate) fn clients(&self) -> usize {
+        self.shared.links.peer_count()
+    }
+
+    /// See [`Calls::announce_closing`].
+    pub(crate) fn announce_closing(&self, timeout: Duration) -> Vec<PendingCall> {
+        self.calls.announce_closing(timeout)
+    }
+}
+
+impl Drop for Service {
+    fn drop(&mut self) {
+        self.shared.is_stopped.store(true, Ordering::SeqCst);
+        self.shared.links.close();
+        if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
+            tracing::error!("the thread of the external clients panicked");
+        }
+    }
+}
+
+impl Shared {
+    fn half_of_memory(&self) -> usize {
+        usize::try_from(self.options.memory_bytes_max / 2).unwrap_or(usize::MAX)
+    }
+
+    fn run(&self, mut calls: ExternalCalls, credentials: impl Fn() -> Option<Arc<Credentials>>) {
+        let (mut counted_at, mut reviewed_at, mut reviews) = (Instant::now(), Instant::now(), 0);
+        while !self.is_stopped.load(Ordering::SeqCst) {
+            calls.run(if self.links.peer_count() > 0 { REVIEW_INTERVAL } else { Duration::MAX });
+            let now = Instant::now();
+            if now >= counted_at + MEMORY_INTERVAL {
+                counted_at = now;
+                self.limit_memory(calls.buffered_bytes());
+            }
+            if now >= reviewed_at + REVIEW_INTERVAL {
+                (reviewed_at, reviews) = (now, reviews + 1);
+                self.links.check_connections();
+                self.callers.lock().names.retain(|peer, _| self.links.peer_level(*peer).is_some());
+                self.review_certificates(reviews, credentials().as_deref());
+            }
+        }
+    }
+
+    /// Closes the connections that hold the most memory, until the others are within the limit.
+    fn limit_memory(&self, buffered: BTreeMap<HostId, usize>) {
+        let (mut total, mut buffered) = (buffered.values().sum::<usize>(), Vec::from_iter(buffered));
+        buffered.sort_by_key(|(_, bytes)| *bytes);
+        while let Some((peer, bytes)) = buffered.pop_if(|_| total > self.half_of_memory()) {
+            total -= bytes;
+            self.close(peer, &format!("it holds {bytes} bytes, and all clients exceed endpoint.memory_bytes_max"));
+        }
+    }
+
+    /// Closes some of the connections whose certificate has expired, or is no longer trusted.
+    fn review_certificates(&self, review: u64, tls: Option<&Credentials>) {
+        let is_due = |peer: &HostId| peer.0 % REVIEWS_PER_CERTIFICATE == review % REVIEWS_PER_CERTIFICATE;
+        for peer in self.links.peers().into_iter().filter(is_due).filter(|_| !self.options.insecure) {
+            let checked = self.links.with_session(peer, |session| match session.zip(tls) {
+                Some((session, tls)) => tls.authorize(session, CertificateRole::Client).map(drop),
+                None => Err(io::Error::other("the host has no TLS settings")),
+            });
+            if let Some(Err(error)) = checked {
+                self.close(peer, &error.to_string());
+            }
+        }
+    }
+
+    fn close(&self, peer: HostId, reason: &str) {
+        let caller = self.callers.lock().names.remove(&peer).unwrap_or_default();
+        tracing::warn!(%caller, %reason, "closed the connection of an external client");
+        self.links.remove(peer);
+    }
+}
