@@ -67,6 +67,13 @@ impl Setup {
         self.factories.push(change(factory));
     }
 
+    /// Gives the host an insecure endpoint on a free port.
+    pub fn endpoint(&mut self) {
+        self.options.admin.enabled = true;
+        self.options.endpoint.listen_address = Some(([127, 0, 0, 1], 0).into());
+        self.options.endpoint.insecure = true;
+    }
+
     /// Changes the builder last, for settings that have no field here.
     pub fn builder(&mut self, change: impl FnOnce(NodeHostBuilder) -> NodeHostBuilder + 'static) {
         self.steps.push(Box::new(change));
@@ -255,6 +262,29 @@ impl Hosts {
     /// An empty machine like those that the host's factories build.
     pub fn machine<M: TestMachine>(&self, id: u64, group: GroupId) -> M {
         M::new(self.probe(id), Some(self.storage(id).join(group.to_string())))
+    }
+
+    /// The settings of an external client that begins with the endpoint of one host.
+    #[track_caller]
+    pub fn connect_options(&self, id: u64) -> ConnectOptions {
+        ConnectOptions::new(self[id].endpoint_address()).timeout(TIMEOUT)
+    }
+
+    /// Opens an external client through one host, and waits until it is connected to all that run and have an endpoint.
+    #[track_caller]
+    pub fn external(&self, id: u64) -> Connection {
+        let connection = Connection::open(self.connect_options(id)).unwrap();
+        self.await_reached(&connection);
+        connection
+    }
+
+    /// Waits until an external client is connected to the running hosts that have an endpoint.
+    #[track_caller]
+    pub fn await_reached(&self, connection: &Connection) {
+        let is_reached = |id: u64| connection.hosts().iter().any(|it| it.host.0 == id && it.problem.is_none());
+        let mut ids = self.ids();
+        ids.retain(|id| self[*id].endpoint_address().is_some());
+        wait_for("the client's connections", || ids.iter().copied().all(is_reached));
     }
 
     /// The in-memory network.

@@ -23,6 +23,7 @@ impl NodeHost {
             hottest,
             peers: self.inner.transport.tcp().map(|tcp| tcp.peer_stats()).unwrap_or_default(),
             tls: self.tls_status(),
+            external_clients: self.external_clients(),
             is_draining: self.is_draining(),
         };
         sample.encode()

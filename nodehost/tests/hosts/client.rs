@@ -1,6 +1,8 @@
 //! The client for any group from any host.
 
 mod conditions;
+mod external;
+mod external_limits;
 mod machines;
 mod messages;
 mod moves;

@@ -5,6 +5,7 @@ mod files;
 pub(crate) mod pki;
 mod refusals;
 mod reload;
+mod roles;
 
 use longboat::*;
 use parking_lot::Mutex;

@@ -9,6 +9,7 @@ mod compression;
 mod costs;
 mod deletion;
 mod disk_space;
+mod external;
 mod from_backup;
 mod gaps;
 mod growth;

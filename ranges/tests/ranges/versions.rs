@@ -261,3 +261,22 @@ fn a_cluster_that_is_founded_from_a_backup_needs_and_keeps_its_versions() {
     app.write(2).wait().unwrap();
     assert_has(&app.write(3).wait().unwrap_err().detail, "finalize");
 }
+
+#[test]
+fn an_external_client_sends_a_new_command_only_once_it_is_finalized() {
+    let mut hosts = Hosts::start(3, |setup| {
+        setup.endpoint();
+        install(setup, build::<1>());
+    });
+    create::<Versioned<1>>(&hosts, "app", 3);
+    let connection = hosts.external(1);
+    let new = crate::external::connect::<Versioned<2>>(&connection, "app");
+    for id in 1..=3 {
+        new.write(1).wait().unwrap();
+        assert!(new.write(2).wait().is_err_and(|error| !error.may_have_applied && error.detail.contains("finalize")));
+        upgrade(&mut hosts, id);
+        hosts.await_reached(&connection);
+    }
+    until("the finalization", || hosts[2].cluster().finalize_factories(TIMEOUT).wait().ok());
+    wait_for("the new command", || new.write(2).wait().is_ok());
+}

@@ -5,6 +5,7 @@
 //! - Unless the endpoint is insecure, a host reads a request only from a certificate with the role that the hello needs.
 
 use super::cluster::Failure;
+use super::hello::{HELLO_BYTES_MAX, Hello};
 use super::wire::{Lines, Response, Timed};
 use crate::FEATURE_LEVEL;
 use crate::external::{Refusal, Welcome};
@@ -12,7 +13,6 @@ use longboat_transport::tcp::links::Established;
 use longboat_transport::tcp::tls::{CertificateRole, Credentials, FIRST_BYTE, RoleCredentials};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use socket2::Socket;
 use std::collections::VecDeque;
@@ -21,22 +21,10 @@ use std::net::{Shutdown, TcpStream, ToSocketAddrs};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// The size limit of the hello and of its answer.
-const HELLO_BYTES_MAX: usize = 4 << 10;
 /// The most connections that have yet to prove their role. One more closes the oldest.
 const HANDSHAKES_MAX: usize = 256;
 /// The kind of a refusal that may soon end.
 const NOT_READY: &str = "not_ready";
-
-/// The caller's first line. It names the protocol that follows.
-#[derive(Serialize, Deserialize)]
-#[serde(tag = "longboat", rename_all = "snake_case")]
-pub(super) enum Hello {
-    /// One request, as on the admin socket.
-    Admin,
-    /// Frames of calls, from a build of this feature level.
-    Client { level: u32 },
-}
 
 /// A caller that has proven the role for its hello, and awaits the answer.
 pub(super) struct Greeted {

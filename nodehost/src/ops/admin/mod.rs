@@ -10,6 +10,7 @@ mod client;
 mod cluster;
 mod commands;
 mod endpoint;
+mod hello;
 mod rebalance;
 mod request;
 mod server;

@@ -7,7 +7,8 @@
 
 use super::address::with_address;
 use super::cluster::Failure;
-use super::endpoint::{Greeted, Handshakes, Hello, greet, welcome_admin, welcome_client};
+use super::endpoint::{Greeted, Handshakes, greet, welcome_admin, welcome_client};
+use super::hello::Hello;
 use super::request::{REQUEST_BYTES_MAX, Request};
 use super::wire::{Lines, Response, Timed};
 use super::{SOCKET_NAME, commands};

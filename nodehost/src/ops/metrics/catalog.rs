@@ -25,6 +25,7 @@ pub(crate) struct Sample<'a> {
     pub(crate) peers: Vec<PeerStats>,
     pub(crate) tls: Option<TlsStatus>,
     pub(crate) is_draining: bool,
+    pub(crate) external_clients: usize,
 }
 
 impl Sample<'_> {
@@ -56,6 +57,7 @@ impl Sample<'_> {
         out.gauge("upgrade_finalized", "Whether feature level 1 is finalized.").value(info.upgrade_finalized.into());
         out.gauge("feature_level", "The feature level of the host's build.").value(crate::FEATURE_LEVEL.into());
         out.gauge("finalized_level", "The level below which builds are refused.").value(info.finalized_level.into());
+        out.gauge("external_clients", "The external clients that are connected.").value(self.external_clients as u64);
         out.counter("events_dropped_total", "Events that a slow listener missed.").value(info.events_dropped);
     }
 

@@ -96,7 +96,7 @@ fn a_wrong_certificate_is_refused_in_both_directions_with_its_reason() {
         ca.issue(&params)
     };
     let many_names = (1..100).map(|host| certificate_name(HostId(host), 0)).collect::<Vec<_>>();
-    let cases: [(&dyn Fn(HostId) -> Identity, &str); 9] = [
+    let cases: [(&dyn Fn(HostId) -> Identity, &str); 10] = [
         (&|host| Authority::new().issue_to(host), "not signed by a trusted"),
         (&|host| ca.issue(&expiring(of(host), yesterday)), "has expired"),
         (&|host| ca.intermediate(yesterday).issue_to(host), "has expired"),
@@ -105,6 +105,7 @@ fn a_wrong_certificate_is_refused_in_both_directions_with_its_reason() {
             &|host| changed(host, |p| p.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::CodeSigning]),
             "key usage",
         ),
+        (&|_| ca.issue(&super::roles::holder(CertificateRole::Client)), "web.client.deployment-0"),
         (&|_| ca.issue_to(HostId(7)), "host-7.deployment-0"),
         (&|host| ca.issue(&named(&certificate_name(host, 9))), "deployment-9"),
         (&|_| ca.issue(&named("*.deployment-0.longboat.internal")), "lacks the DNS name"),

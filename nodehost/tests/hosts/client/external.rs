@@ -1,0 +1,198 @@
+//! Clients in a process that is no host.
+
+use super::machines::{ALL, Bag};
+use super::{GROUP, count, failure};
+use longboat::*;
+use std::time::Duration;
+use testkit::*;
+
+const BRIEF: Duration = Duration::from_millis(500);
+
+fn configure(setup: &mut Setup) {
+    setup.endpoint();
+    setup.factory::<Bag>("bag");
+}
+
+/// Three hosts with a catalog and [`GROUP`].
+pub(super) fn start(change: fn(&mut Setup)) -> Hosts {
+    let hosts = Hosts::start(3, move |setup| {
+        configure(setup);
+        change(setup);
+    });
+    hosts.iter().for_each(|host| host.serve_clients::<Bag>("bag").unwrap());
+    hosts.connected();
+    hosts[1].cluster().init(InitOptions::default().timeout(TIMEOUT)).wait().unwrap();
+    hosts.create(GROUP, "bag", &[1, 2, 3]).unwrap();
+    hosts
+}
+
+pub(super) fn bag(connection: &Connection) -> Client<Bag> {
+    connection.client("bag").unwrap()
+}
+
+#[test]
+fn commands_apply_once_although_the_leader_crashes() {
+    let mut hosts = start(|_| {});
+    let leader = hosts.leader(GROUP);
+    let connection = hosts.external(leader);
+    let client = bag(&connection);
+    let propose = |values: std::ops::Range<u64>| Vec::from_iter(values.map(|v| client.propose(GROUP, &v, TIMEOUT)));
+    let mut positions = Vec::from_iter(propose(1..200).into_iter().map(|pending| pending.wait().unwrap()));
+    let pending = propose(200..1500);
+    hosts.abort(leader);
+    positions.extend(pending.into_iter().map(|pending| pending.wait().unwrap()));
+    positions.sort_unstable();
+    assert_eq!(positions, Vec::from_iter(1..1500));
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    assert_eq!(runtime.block_on(client.read(GROUP, &ALL, TIMEOUT)), Ok(1499));
+    assert_eq!(client.bounded_read(GROUP, &7, Duration::ZERO, TIMEOUT).wait(), Ok(1));
+}
+
+#[test]
+fn it_follows_a_cluster_whose_hosts_are_all_replaced() {
+    let mut hosts = start(|_| {});
+    let connection = hosts.external(1);
+    let client = bag(&connection);
+    for old in 1..=3 {
+        let new = hosts.add_host();
+        hosts[new].serve_clients::<Bag>("bag").unwrap();
+        hosts.await_reached(&connection);
+        let decommission = || {
+            hosts[new]
+                .cluster()
+                .decommission(HostId(old), &RebalanceOptions::default(), |_| std::ops::ControlFlow::Continue(()))
+                .wait()
+                .ok()
+        };
+        until("the decommission", decommission);
+        hosts.abort(old);
+        assert_eq!(client.propose(GROUP, &7, TIMEOUT).wait(), Ok(old));
+    }
+    let listed = || Vec::from_iter(connection.hosts().iter().map(|it| it.host.0));
+    wait_for("the end of the old hosts", || listed() == [4, 5, 6]);
+    assert_eq!(failure(client.read(GroupId(9), &ALL, TIMEOUT)), (ClientErrorKind::UnknownGroup, false));
+}
+
+#[test]
+fn a_group_is_not_unknown_while_it_may_be_on_a_host_that_the_client_has_not_reached() {
+    let mut hosts = start(|_| {});
+    let connection = hosts.external(1);
+    let hidden = hosts.add_closed();
+    hosts.open_with(hidden, |setup| setup.options.endpoint.listen_address = None);
+    hosts[hidden].serve_clients::<Bag>("bag").unwrap();
+    hosts.connected();
+    until("the group", || hosts.create(GroupId(9), "bag", &[hidden]).ok());
+    assert_eq!(failure(bag(&connection).read(GroupId(9), &ALL, BRIEF)), (ClientErrorKind::Timeout, false));
+    assert!(matches!(connection.cursors(GroupId(9), BRIEF).wait(), Err(StreamError::Timeout { .. })));
+    let problem = until("the listing", || connection.hosts().get(3)?.problem.clone());
+    assert_has(&problem, "no endpoint of it is known");
+}
+
+#[test]
+fn a_leader_without_an_endpoint_is_reached_through_a_follower() {
+    let hosts = start(|setup| {
+        setup.options.endpoint.listen_address.take_if(|_| setup.id == 1);
+    });
+    wait_for("the transfer", || {
+        let leader = hosts[hosts.leader(GROUP)].replica(GROUP).unwrap();
+        drop(leader.transfer_leader(ReplicaId(1), TIMEOUT).map(|transfer| transfer.wait()));
+        hosts.leader(GROUP) == 1
+    });
+    let connection = hosts.external(2);
+    assert_eq!(bag(&connection).propose(GROUP, &7, TIMEOUT).wait(), Ok(1));
+    assert_eq!(count(&bag(&connection), 7), 1);
+}
+
+#[test]
+fn it_reads_a_change_stream() {
+    let hosts = start(|_| {});
+    let connection = hosts.external(1);
+    let cursor = connection.cursor(GROUP, "audit").unwrap();
+    cursor.create(CursorOptions::default(), TIMEOUT).wait().unwrap();
+    bag(&connection).propose(GROUP, &7, TIMEOUT).wait().unwrap();
+    let mut changes = cursor.changes::<u64>(TIMEOUT);
+    assert_eq!(changes.next().unwrap().unwrap().kind, ChangeKind::Command(7));
+    changes.ack().wait().unwrap();
+    assert_eq!(connection.cursors(GROUP, TIMEOUT).wait().unwrap()[0].lag_changes, 0);
+}
+
+#[test]
+fn closing_ends_the_sessions_and_the_connections() {
+    let hosts = Hosts::start(1, |setup| {
+        setup.endpoint();
+        let config = |group: GroupId| GroupConfig { sessions_max: 2, ..group_config(group.0, 0) };
+        setup.factory_with::<Bag>("bag", |factory| factory.config(config));
+    });
+    hosts[1].serve_clients::<Bag>("bag").unwrap();
+    hosts.create(GROUP, "bag", &[1]).unwrap();
+    let group = hosts.group::<Bag>(1, GROUP);
+    let oldest = until("a session", || group.register_session(TIMEOUT).ok()?.wait().ok());
+    for _ in 0..3 {
+        let connection = hosts.external(1);
+        let client = bag(&connection);
+        client.propose(GROUP, &7, TIMEOUT).wait().unwrap();
+        connection.close(TIMEOUT);
+        assert_eq!(failure(client.propose(GROUP, &7, TIMEOUT)).0, ClientErrorKind::Closed);
+    }
+    assert_eq!(group.close_session(oldest.id(), TIMEOUT).unwrap().wait(), Ok(true), "no session was evicted");
+    wait_for("the end of the connections", || hosts[1].metrics().contains("\nlongboat_external_clients 0\n"));
+}
+
+#[test]
+fn it_never_uses_another_cluster_at_the_same_address() {
+    let found = |hosts: &Hosts| {
+        hosts[1].serve_clients::<Bag>("bag").unwrap();
+        hosts[1].cluster().init(InitOptions::default().timeout(TIMEOUT)).wait().unwrap();
+        hosts.create(GROUP, "bag", &[1]).unwrap();
+    };
+    let (own, other) = (Hosts::start(1, configure), Hosts::start(1, configure));
+    [&own, &other].into_iter().for_each(found);
+    let cluster = own[1].cluster().record().unwrap().cluster;
+    let error = Connection::open(other.connect_options(1).cluster(cluster)).unwrap_err();
+    assert!(matches!(&error, ConnectError::Refused(reason) if reason.contains("a host of cluster")), "{error}");
+
+    let endpoints = [&own, &other].map(|hosts| hosts[1].endpoint_address().unwrap());
+    let connection = Connection::open(ConnectOptions::new(endpoints).cluster(cluster).timeout(TIMEOUT)).unwrap();
+    let client = bag(&connection);
+    assert_eq!(client.propose(GROUP, &7, TIMEOUT).wait(), Ok(1));
+    drop(own);
+    wait_for("the reason", || {
+        client.propose(GROUP, &7, BRIEF).wait().unwrap_err().detail.contains("a host of cluster")
+    });
+    assert_eq!(count(&other[1].client::<Bag>("bag").unwrap(), ALL), 0);
+}
+
+#[test]
+fn opening_says_why_it_fails() {
+    for (endpoints, text) in [(vec![], "number of endpoints"), (vec!["localhost"], "must end with a port")] {
+        assert_has(&Connection::open(ConnectOptions::new(endpoints)).unwrap_err().to_string(), text);
+    }
+    let hosts = Hosts::start(1, |setup| {
+        setup.endpoint();
+        setup.options.cluster.strict = true;
+    });
+    wait_for("the reason", || match Connection::open(hosts.connect_options(1).timeout(BRIEF)).unwrap_err() {
+        ConnectError::Timeout(reason) => reason.contains("cluster init --new"),
+        error => panic!("{error}"),
+    });
+}
+
+#[test]
+fn the_catalog_leaves_hosts_without_a_factory_once_three_others_have_one() {
+    let mut hosts = Hosts::start(4, |setup| {
+        if setup.id > 2 {
+            setup.factory::<Bag>("bag");
+        }
+    });
+    hosts.connected();
+    let cluster = hosts[3].cluster();
+    cluster.init(InitOptions::default().timeout(TIMEOUT)).wait().unwrap();
+    let voters = || {
+        let members = cluster.locate_group(cluster.record()?.group, TIMEOUT).wait().ok()?.membership;
+        Some(std::collections::BTreeSet::from_iter(members.hosts.values().map(|member| member.host.0)))
+    };
+    assert_eq!(until("the catalog", voters).len(), 3);
+    hosts.add_host();
+    wait_for("the voters", || voters() == Some([3, 4, 5].into()));
+    wait_for("health", || cluster.health(TIMEOUT).wait().is_ok_and(|health| health.findings.is_empty()));
+}

@@ -1,0 +1,127 @@
+//! What an external client may not do, and what a bad one costs its host.
+
+use super::external::{bag, start};
+use super::machines::Bag;
+use super::{GROUP, count, failure};
+use bytes::Bytes;
+use longboat::*;
+use longboat_cluster::client::message::{Action, Items, Request};
+use longboat_engine::calls::Service;
+use longboat_transport::tcp::links::FrameReader;
+use longboat_transport::wire::{CallId, CallKind, CallRecord};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+use testkit::*;
+
+/// A connection after its hello.
+fn greeted(host: &NodeHost) -> TcpStream {
+    let mut stream = TcpStream::connect(host.endpoint_address().unwrap()).unwrap();
+    stream.write_all(b"{\"longboat\":\"client\",\"level\":4}\n").unwrap();
+    let mut answer = String::new();
+    BufReader::new(&stream).read_line(&mut answer).unwrap();
+    assert_has(&answer, "result");
+    stream
+}
+
+fn frame(body: &[u8]) -> Vec<u8> {
+    [&FrameReader::header(body, body.len()), body].concat()
+}
+
+fn request(action: Action, epoch: u64, items: Items) -> Request {
+    Request { action, group: GROUP, epoch: GroupEpoch(epoch), session: None, condition: None, extension_ms: 0, items }
+}
+
+#[test]
+fn only_the_listed_methods_and_the_applications_groups_are_reached() {
+    let hosts = start(|_| {});
+    let connection = hosts.external(1);
+    let calls = connection.external_client().rpc().calls();
+    let call = |service, payload: Bytes| {
+        until("an answer", || {
+            let outcome = calls.call(HostId(1), service, payload.clone(), TIMEOUT).wait();
+            (outcome != Err(CallError::Unreachable)).then_some(outcome)
+        })
+    };
+    for service in [Service::Placement, Service::Planner, Service::Split] {
+        assert_eq!(call(service, Bytes::new()), Err(CallError::Denied));
+    }
+    let is_open =
+        |id: &u8| !matches!(call(Service::Cluster, vec![*id].into()), Err(CallError::Denied | CallError::NoService));
+    // Whether a group is deleted, the known hosts, a group's version, and the listing.
+    assert_eq!(Vec::from_iter((0..=u8::MAX).filter(is_open)), [87, 95, 165, 175]);
+
+    let catalog = hosts[1].cluster().record().unwrap().group;
+    for name in ["longboat.catalog", "bag"] {
+        let other = hosts.external(1);
+        let client = other.client::<Bag>(name).unwrap();
+        assert_eq!(failure(client.propose(catalog, &7, TIMEOUT)), (ClientErrorKind::Failed, false));
+        assert_has(&client.read(catalog, &7, TIMEOUT).wait().unwrap_err().detail, "may not make this request");
+    }
+    let cursor = connection.cursor(catalog, "spy").unwrap();
+    assert!(cursor.create(CursorOptions::default(), Duration::from_secs(1)).wait().is_err());
+    assert_eq!(hosts[1].cursors(catalog, TIMEOUT).wait(), Ok(Vec::new()));
+
+    // A host's search with such an epoch would make the replicas refuse all clients.
+    for host in (1..=3).map(HostId) {
+        let search = request(Action::Locate, 99, Items::new()).encode("bag");
+        calls.call(host, Service::Client, search, TIMEOUT).wait().unwrap();
+    }
+    assert_eq!(count(&bag(&connection), 7), 0);
+}
+
+#[test]
+fn a_raft_frame_or_an_oversized_or_corrupt_one_ends_only_its_connection() {
+    let hosts = start(|_| {});
+    let connection = hosts.external(1);
+    let mut corrupt = frame(b"calls");
+    *corrupt.last_mut().unwrap() ^= 1;
+    let other_kinds =
+        (1..=u8::MAX).filter(|kind| !CallRecord::is_frame(&[*kind])).take(8).map(|kind| frame(&[kind, 1]));
+    for bytes in other_kinds.chain([FrameReader::header(&[], 19 << 20).to_vec(), corrupt, vec![b'x'; 64]]) {
+        let mut stream = greeted(&hosts[1]);
+        stream.write_all(&bytes).unwrap();
+        assert_eq!(stream.read(&mut [0; 64]).unwrap_or(0), 0);
+    }
+    assert_eq!((hosts[1].info().bad_frames, hosts[1].external_clients()), (0, 1));
+    assert_eq!(bag(&connection).propose(GROUP, &7, TIMEOUT).wait(), Ok(1));
+}
+
+#[test]
+fn a_client_too_many_is_refused_until_another_leaves() {
+    let hosts = Hosts::start(1, |setup| {
+        setup.endpoint();
+        setup.options.endpoint.clients_max = 2;
+    });
+    let mut connections = vec![hosts.external(1), hosts.external(1)];
+    let error = Connection::open(hosts.connect_options(1)).unwrap_err();
+    assert!(matches!(&error, ConnectError::Refused(reason) if reason.contains("endpoint.clients_max")), "{error}");
+    connections.pop();
+    wait_for("the end of the connection", || hosts[1].external_clients() == 1);
+    hosts.external(1);
+}
+
+#[test]
+fn clients_that_hold_too_much_memory_are_closed_and_others_are_served() {
+    let hosts = start(|setup| setup.options.endpoint.memory_bytes_max = 64 << 20);
+    let connection = hosts.external(1);
+    // Each sends most of a frame. Two fit in half of the memory.
+    let partial = [&FrameReader::header(&[], 16 << 20)[..], &vec![0; 15 << 20]].concat();
+    let streams = Vec::from_iter((0..4).map(|_| greeted(&hosts[1])));
+    streams.iter().for_each(|mut stream| drop(stream.write_all(&partial)));
+    wait_for("the limit", || hosts[1].external_clients() <= 3);
+    drop(streams);
+
+    // It never reads, and each reply has about 900 kB.
+    let queries = Items::from_iter(std::iter::repeat_n(Bytes::from_static(&[0; 8]), 64 << 10));
+    let payload = request(Action::Read, 0, queries).encode("bag");
+    let mut deaf = greeted(&hosts[1]);
+    let mut send = |number| {
+        let kind = CallKind::Request { service: Service::Client as u8, timeout_nanos: 60_000_000_000 };
+        let id = CallId { store: StoreId(0), incarnation: 0, number };
+        deaf.write_all(&frame(&CallRecord::encode(&[CallRecord { id, kind, payload: payload.clone() }])))
+    };
+    (1..=32).for_each(|number| drop(send(number)));
+    assert_eq!(bag(&connection).propose(GROUP, &7, TIMEOUT).wait(), Ok(1));
+    wait_for("the end of its connection", || hosts[1].external_clients() == 1);
+}
