@@ -11,6 +11,7 @@ use longboat_bench::scenarios::busy_neighbour::{self, BusyNeighbourReport};
 use longboat_bench::scenarios::clients::{self, ClientsReport};
 use longboat_bench::scenarios::contrast::Scenario;
 use longboat_bench::scenarios::crashes::{self, KillReport, ReplaceReport};
+use longboat_bench::scenarios::external::{self, ExternalReport};
 use longboat_bench::scenarios::failover::{self, FailoverReport};
 use longboat_bench::scenarios::gray::{self, GrayReport};
 use longboat_bench::scenarios::handover::{self, RollingRestartReport, TransferReport};
@@ -117,6 +118,11 @@ enum Command {
     /// any data is wrong, a request fails, a host exceeds its memory limit, or memory or disk keep growing in a run of at
     /// least 15 minutes. The defaults need 25 GiB of disk.
     Soak(Run<soak::Options>),
+    /// Measure external clients of the range store: their rate, many at once, and many in turn (three host processes).
+    ///
+    /// Half of the clients that come and go are killed. The run fails if a request of a long-lived client does, health has
+    /// a finding afterwards, or a host's memory keeps growing. The rate is compared with that of a host without replicas.
+    ExternalClients(Run<external::Options>),
     /// Split groups under load and measure the pause of their writes.
     Split(Run<split::Options>),
     /// Put half of the load on one group and measure the latency of the others.
@@ -392,6 +398,11 @@ fn run(command: Command) -> Result<(), BoxError> {
         Command::Soak(run) => run.in_dir(|options, dir| {
             let Some(report) = soak::run(options, dir)? else { return Ok(()) };
             run.print("soak", &report, SoakReport::table)?;
+            if report.problems.is_empty() { Ok(()) } else { Err(report.problems.join("; ").into()) }
+        }),
+        Command::ExternalClients(run) => run.in_dir(|options, dir| {
+            let Some(report) = external::run(options, dir)? else { return Ok(()) };
+            run.print("external-clients", &report, ExternalReport::table)?;
             if report.problems.is_empty() { Ok(()) } else { Err(report.problems.join("; ").into()) }
         }),
         Command::Split(run) => run.report("split", split::run, SplitReport::table),

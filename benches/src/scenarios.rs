@@ -5,6 +5,7 @@ pub mod busy_neighbour;
 pub mod clients;
 pub mod contrast;
 pub mod crashes;
+pub mod external;
 pub mod failover;
 pub mod gray;
 pub mod handover;

@@ -40,3 +40,10 @@ fn a_short_soak_runs_each_planned_operation_and_draws_its_plot() {
     assert_eq!(report["operations"].as_array().map(Vec::len), Some(4), "{report}");
     assert!(std::fs::read_to_string(plot).is_ok_and(|svg| svg.contains("Resident memory")));
 }
+
+#[test]
+fn external_clients_come_and_go_and_their_rate_is_compared() {
+    let report = report("external-clients --connected 5 --churn 50 --requests 4 --pairs 1 --duration 0.05");
+    assert_eq!(report["churned"], 50);
+    assert!(report["gets"]["ratio"].as_f64() > Some(0.0), "{report}");
+}

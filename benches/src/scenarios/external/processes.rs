@@ -1,0 +1,170 @@
+//! The hosts and clients of the benchmark. A child process prints a line once it is ready, and ends with its input.
+
+use super::{VALUE_BYTES, random_key};
+use crate::BoxError;
+use crate::harness::process::memory_of;
+use longboat::{
+    AdminClient, ConnectOptions, Connection, HostId, HostOptions, NodeHost, NodeHostBuilder, NodeHostConfig,
+};
+use longboat_ranges::{Kv, RangeStore, Ranges};
+use serde_json::json;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+use testkit::process::{Process, free_addresses, retry};
+
+const SPACE: &str = "bench";
+const HOSTS: u64 = 3;
+/// It only turns a hang into a failure.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The options that make this process a child.
+#[derive(clap::Args, Clone, Debug)]
+pub(super) struct Child {
+    /// Run the host with this ID.
+    #[arg(long, hide = true, requires = "seed")]
+    host: Option<u64>,
+    /// The address of host 1.
+    #[arg(long, hide = true)]
+    seed: Option<SocketAddr>,
+    /// Run this many clients.
+    #[arg(long, hide = true, requires = "endpoint")]
+    doomed: Option<u32>,
+    /// The endpoint that they begin with.
+    #[arg(long, hide = true)]
+    endpoint: Option<SocketAddr>,
+}
+
+impl Child {
+    /// Returns whether this process is a child, once that has ended.
+    pub(super) fn run(&self, dir: &Path) -> Result<bool, BoxError> {
+        let wait = || std::io::stdin().lines().map_while(Result::ok).count();
+        if let Some((id, seed)) = self.host.zip(self.seed) {
+            let host = builder(id, dir, seed).extension(RangeStore::new().space::<Kv>(SPACE)).open()?;
+            println!("{}", host.endpoint_address().ok_or("it has no endpoint")?);
+            wait();
+            host.abort()?;
+        } else if let Some((count, endpoint)) = self.doomed.zip(self.endpoint) {
+            let clients = (0..count).map(|_| Client::open(endpoint)).collect::<Result<Vec<_>, _>>()?;
+            clients.iter().try_for_each(Client::exercise)?;
+            println!("ready");
+            wait();
+        }
+        Ok(self.host.is_some() || self.doomed.is_some())
+    }
+
+    fn spawn(arguments: &str, dir: &Path) -> Result<Process, BoxError> {
+        let mut command = Command::new(std::env::current_exe()?);
+        command.arg("external-clients").args(arguments.split(' ')).arg("--dir").arg(dir);
+        Ok(Process(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?))
+    }
+}
+
+fn data_dir(dir: &Path, id: u64) -> PathBuf {
+    dir.join(format!("host-{id}"))
+}
+
+fn builder(id: u64, dir: &Path, seed: SocketAddr) -> NodeHostBuilder {
+    let any_port = SocketAddr::new(seed.ip(), 0);
+    let (data_dir, listen_address) = (data_dir(dir, id), if id == 1 { seed } else { any_port });
+    let mut options = HostOptions::default();
+    (options.admin.enabled, options.discovery.gossip, options.discovery.insecure) = (true, true, true);
+    options.discovery.seeds.push(seed.into());
+    (options.endpoint.listen_address, options.endpoint.insecure) = (Some(any_port), true);
+    NodeHost::builder(NodeHostConfig { data_dir, host_id: HostId(id), listen_address, ..Default::default() })
+        .options(options)
+}
+
+pub(super) struct Client {
+    connection: Connection,
+    pub(super) kv: Ranges<Kv>,
+}
+
+impl Client {
+    pub(super) fn open(endpoint: SocketAddr) -> Result<Self, BoxError> {
+        let connection = Connection::open(ConnectOptions::new([endpoint]).timeout(TIMEOUT))?;
+        Ok(Self { kv: Ranges::connect(&connection, SPACE)?.with_timeout(TIMEOUT), connection })
+    }
+
+    /// Writes, which registers a session, and reads.
+    pub(super) fn exercise(&self) -> Result<(), BoxError> {
+        let key = random_key();
+        self.kv.put(key.clone(), [7; VALUE_BYTES]).wait()?;
+        self.kv.get(key).wait()?.map(drop).ok_or_else(|| "a row is missing".into())
+    }
+
+    pub(super) fn is_fully_connected(&self) -> bool {
+        self.connection.hosts().iter().filter(|host| host.problem.is_none()).count() as u64 == HOSTS
+    }
+}
+
+/// A process with clients.
+pub(super) struct Doomed(Process);
+
+impl Doomed {
+    pub(super) fn kill_when_ready(mut self) -> Result<(), BoxError> {
+        self.0.read_line().ok_or("a process with clients has failed")?;
+        self.0.kill().map_err(|error| error.to_string().into())
+    }
+}
+
+pub(super) struct Hosts {
+    processes: Vec<Process>,
+    dir: PathBuf,
+    seed: SocketAddr,
+    endpoint: SocketAddr,
+}
+
+impl Hosts {
+    /// Starts the hosts, and creates the key space.
+    pub(super) fn start(dir: &Path) -> Result<Self, BoxError> {
+        if data_dir(dir, 1).exists() {
+            return Err(format!("{} has the data of an earlier run", dir.display()).into());
+        }
+        let seed = free_addresses(1)?[0];
+        let mut hosts = Self { processes: Vec::new(), dir: dir.to_owned(), seed, endpoint: seed };
+        for id in 1..=HOSTS {
+            let mut process = Child::spawn(&format!("--host {id} --seed {seed}"), dir)?;
+            hosts.endpoint = process.read_line().ok_or_else(|| format!("host {id} has not started"))?.parse()?;
+            hosts.processes.push(process);
+        }
+        Client::open(hosts.endpoint)?.kv.create((1..=HOSTS).map(HostId)).wait()?;
+        Ok(hosts)
+    }
+
+    pub(super) fn endpoint(&self) -> SocketAddr {
+        self.endpoint
+    }
+
+    pub(super) fn start_clients(&self, count: u32) -> Result<Doomed, BoxError> {
+        Child::spawn(&format!("--doomed {count} --endpoint {}", self.endpoint), &self.dir).map(Doomed)
+    }
+
+    /// Opens a host in this process.
+    pub(super) fn join_without_replicas(&self) -> Result<(NodeHost, Ranges<Kv>), BoxError> {
+        let host = builder(HOSTS + 1, &self.dir, self.seed).open()?;
+        let kv = Ranges::<Kv>::new(&host, SPACE)?.with_timeout(TIMEOUT);
+        retry("the new host", || Ok(kv.list(..).wait()?)).map_err(|error| error.to_string())?;
+        Ok((host, kv))
+    }
+
+    /// The most resident memory of any host.
+    pub(super) fn memory_mib(&self) -> u64 {
+        self.processes.iter().map(|process| memory_of(process.0.id()).resident_kb >> 10).max().unwrap_or(0)
+    }
+
+    /// The findings of the cluster's health.
+    pub(super) fn findings(&self) -> Result<Vec<String>, BoxError> {
+        let admin = AdminClient::at_endpoint(self.endpoint.to_string(), None)?;
+        let request = json!({ "command": "cluster", "name": "health" });
+        let health = admin.request(&request, TIMEOUT, |_| {})?;
+        Ok(health["findings"].as_array().ok_or("health lists no findings")?.iter().map(ToString::to_string).collect())
+    }
+
+    /// Kills the hosts, and deletes their data.
+    pub(super) fn stop(self) -> Result<(), BoxError> {
+        drop(self.processes);
+        Ok((1..=HOSTS + 1).try_for_each(|id| std::fs::remove_dir_all(data_dir(&self.dir, id)))?)
+    }
+}
