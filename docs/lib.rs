@@ -16,6 +16,8 @@ mod pages {
     struct Metrics;
     #[doc = include_str!("guide/client.md")]
     struct Client;
+    #[doc = include_str!("guide/front-ends.md")]
+    struct FrontEnds;
     #[doc = include_str!("guide/state-machines.md")]
     struct StateMachines;
     #[doc = include_str!("guide/testing-your-machine.md")]
