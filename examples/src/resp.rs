@@ -45,9 +45,13 @@ pub fn parse(input: &mut BytesMut) -> Result<Option<Vec<Bytes>>, ProtocolError> 
 }
 
 /// The byte ranges of the arguments, and the end offset of the command.
-type Found = Option<(Vec<Range<usize>>, usize)>;
+pub type Found = Option<(Vec<Range<usize>>, usize)>;
 
-fn find_args(input: &[u8]) -> Result<Found, ProtocolError> {
+/// Finds the arguments of the array that starts `input`.
+///
+/// # Errors
+/// As for [`parse`].
+pub fn find_args(input: &[u8]) -> Result<Found, ProtocolError> {
     let Some((count, mut at)) = length_line(input, 0, "multibulk", ARGS_MAX)? else { return Ok(None) };
     let mut ranges = Vec::with_capacity(count.min(16));
     for _ in 0..count {
@@ -73,7 +77,10 @@ fn find_args(input: &[u8]) -> Result<Found, ProtocolError> {
 }
 
 /// The number after the marker at `at`, and where the next line starts.
-fn length_line(input: &[u8], at: usize, what: &str, limit: usize) -> Result<Option<(usize, usize)>, ProtocolError> {
+///
+/// # Errors
+/// When the line is not a number up to `limit`.
+pub fn length_line(input: &[u8], at: usize, what: &str, limit: usize) -> Result<Option<(usize, usize)>, ProtocolError> {
     let line = &input[at + 1..input.len().min(at + 2 + LENGTH_DIGITS_MAX)];
     let Some(digits) = line.iter().position(|&b| b == b'\r') else {
         return if line.len() > LENGTH_DIGITS_MAX || line.iter().any(|b| !b.is_ascii_digit() && *b != b'-') {
@@ -104,7 +111,11 @@ fn after_line(input: &[u8], end: usize, number: usize) -> Result<Option<(usize, 
     }
 }
 
-fn find_words(input: &[u8]) -> Result<Found, ProtocolError> {
+/// Finds the words of the inline command that starts `input`.
+///
+/// # Errors
+/// As for [`parse`].
+pub fn find_words(input: &[u8]) -> Result<Found, ProtocolError> {
     let seen = &input[..input.len().min(LINE_BYTES_MAX)];
     let end = seen.iter().position(|&b| b == b'\n');
     let line = &seen[..end.unwrap_or(seen.len())];

@@ -1,6 +1,9 @@
 //! The `range_redis` server, as a Redis client sees it.
 
 use longboat_examples::client::{Client, Reply};
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::path::Path;
 use std::process::Command;
 use testkit::process::{Process, check_log, free_addresses};
 use testkit::{TIMEOUT, temp_dir, until, wait_for};
@@ -16,19 +19,25 @@ fn bulk(text: &str) -> Reply {
     Reply::Bulk(Some(text.into()))
 }
 
+/// Starts a server in `dir`, and waits for its store.
+fn start(dir: &Path, address: SocketAddr, flags: &str) -> (Process, Client) {
+    std::fs::write(dir.join("host.toml"), format!("{CONFIG}[admin]\nenabled = true\n")).unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_range_redis"));
+    let arguments = format!("--config host.toml --listen {address} --create 1 --timeout-ms 3600000 {flags}");
+    let process = Process::server(command.args(arguments.split_whitespace()).current_dir(dir), Some(&dir.join("log")));
+    let mut client = until("the server", || Client::connect(address, TIMEOUT).ok());
+    wait_for("the store", || ask(&mut client, "GET missing") == Reply::Bulk(None));
+    (process.unwrap(), client)
+}
+
+fn ok() -> Reply {
+    Reply::Simple("OK".into())
+}
+
 #[test]
 fn it_serves_redis_commands_across_ranges_and_a_restart() {
     let (dir, address) = (temp_dir(), free_addresses(1).unwrap()[0]);
-    std::fs::write(dir.path().join("host.toml"), CONFIG).unwrap();
-    let start = || {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_range_redis"));
-        let arguments = format!("--config host.toml --listen {address} --create 1 --split-bytes 2000");
-        let process =
-            Process::server(command.args(arguments.split(' ')).current_dir(&dir), Some(&dir.path().join("log")));
-        let mut client = until("the server", || Client::connect(address, TIMEOUT).ok());
-        wait_for("the store", || ask(&mut client, "GET missing") == Reply::Bulk(None));
-        (process.unwrap(), client)
-    };
+    let start = || start(dir.path(), address, "--split-bytes 2000");
 
     let (process, mut client) = start();
     for (command, reply) in [
@@ -63,6 +72,66 @@ fn it_serves_redis_commands_across_ranges_and_a_restart() {
 }
 
 #[test]
+fn a_pipeline_of_inline_commands_is_answered_in_order_until_quit() {
+    let dir = temp_dir();
+    let address = free_addresses(1).unwrap()[0];
+    let (_process, mut client) = start(dir.path(), address, "");
+    let not_an_integer = || Reply::Error("ERR value is not an integer or out of range".into());
+    let script = [
+        (r#"SET "a b" 'c d'"#, ok()),
+        ("SET n 007", ok()),
+        ("INCR n", not_an_integer()),
+        ("SET n +7", ok()),
+        ("INCR n", not_an_integer()),
+        ("SET n -7", ok()),
+        ("INCRBY n +1", not_an_integer()),
+        ("DECRBY n -0", not_an_integer()),
+        ("INCR n", Reply::Integer(-6)),
+        ("MGET 'a b' n", Reply::Array(vec![bulk("c d"), bulk("-6")])),
+        ("DEL missing n", Reply::Integer(1)),
+        ("GET n", Reply::Bulk(None)),
+        ("MULTI", ok()),
+        ("SET n 1", Reply::Error("ERR transactions are not supported; use a plain pipeline".into())),
+        ("DISCARD", ok()),
+        ("QUIT", ok()),
+    ];
+    let lines = script.each_ref().map(|(command, _)| *command).join("\r\n");
+    client.send(format!("{lines}\r\nSET n 2\r\nSET m 2\r\n").as_bytes()).unwrap();
+    for (command, reply) in script {
+        assert_eq!(client.reply().unwrap(), reply, "{command}");
+    }
+    let end = client.reply().unwrap_err().kind();
+    assert!(matches!(end, ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset), "{end}");
+    assert_eq!(ask(&mut Client::connect(address, TIMEOUT).unwrap(), "EXISTS n m"), Reply::Integer(0));
+}
+
+#[test]
+fn a_command_does_not_wait_for_an_earlier_command_on_another_key() {
+    let dir = temp_dir();
+    let address = free_addresses(1).unwrap()[0];
+    let (_process, mut client) = start(dir.path(), address, "--merge-delay-ms 86400000");
+    assert_eq!(ask(&mut client, "SPLIT m"), ok());
+    let Reply::Array(ranges) = ask(&mut client, "RANGES") else { panic!("no ranges") };
+    let Reply::Simple(first) = &ranges[0] else { panic!("{ranges:?}") };
+    let group: u64 = first.split(' ').next().unwrap().parse().unwrap();
+    let stop =
+        serde_json::json!({ "command": "stop_replica", "group": group, "timeout_ms": TIMEOUT.as_secs() * 1_000 });
+    longboat::AdminClient::new(dir.path().join("data")).request(&stop, TIMEOUT, drop).unwrap();
+
+    client.send(b"SET a stuck\r\nSET z done\r\n").unwrap();
+    let mut observer = Client::connect(address, TIMEOUT).unwrap();
+    wait_for("the second write", || ask(&mut observer, "GET z") == bulk("done"));
+}
+
+#[test]
+fn the_default_timeout_ends_before_clients_send_a_command_again() {
+    let help = Command::new(env!("CARGO_BIN_EXE_range_redis")).arg("-h").output().unwrap().stdout;
+    let help = String::from_utf8(help).unwrap();
+    let (_, flag) = help.split_once("--timeout-ms").unwrap();
+    assert!(flag.split_once("[default: ").unwrap().1.starts_with("4000]"), "{help}");
+}
+
+#[test]
 fn a_read_that_times_out_gets_one_error_that_asks_for_a_retry() {
     let (dir, address) = (temp_dir(), free_addresses(1).unwrap()[0]);
     std::fs::write(dir.path().join("host.toml"), CONFIG).unwrap();
@@ -75,6 +144,8 @@ fn a_read_that_times_out_gets_one_error_that_asks_for_a_retry() {
     let reply = ask(&mut client, "MGET a b");
     assert!(matches!(&reply, Reply::Error(error) if error.starts_with("TRYAGAIN timed out")), "{reply:?}");
     assert_eq!(ask(&mut client, "PING"), Reply::Simple("PONG".into()));
+    let reply = ask(&mut client, "INCR a");
+    assert!(matches!(&reply, Reply::Error(error) if error.starts_with("TRYAGAIN")), "{reply:?}");
 }
 
 #[test]

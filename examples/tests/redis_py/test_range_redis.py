@@ -65,6 +65,30 @@ class Defaults(unittest.TestCase):
             pipeline.get("large")
         self.assertTrue(pipeline.execute() == [reply for value in values for reply in (True, value)])
 
+    def test_each_command_of_a_pipeline_sees_the_earlier_writes(self) -> None:
+        pipeline = self.client.pipeline(transaction=False)
+        expected: list[object] = []
+        for n in range(1_250):
+            key = f"pipelined:{n % 100}"
+            pipeline.get(key)
+            pipeline.set(key, n)
+            pipeline.incr(key, 100)
+            pipeline.get(key)
+            expected += [b"%d" % n if n >= 100 else None, True, n + 100, b"%d" % (n + 100)]
+        self.assertTrue(pipeline.execute() == expected)
+
+    def test_an_oversized_command_is_skipped(self) -> None:
+        pipeline = self.client.pipeline(transaction=False)
+        pipeline.incr("around")
+        pipeline.set("huge", b"x" * (32 << 20))
+        pipeline.delete(*["around"] * 3_000)
+        pipeline.incr("around")
+        pipeline.get("huge")
+        before, too_large, too_many, after, huge = pipeline.execute(raise_on_error=False)
+        self.assertEqual([before, after, huge], [1, 2, None])
+        self.assertIn("limit of 1048576 bytes", str(too_large))
+        self.assertIn("limit of 2048 arguments", str(too_many))
+
 
 class Resp2(Defaults):
     protocol = 2

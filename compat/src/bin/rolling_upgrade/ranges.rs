@@ -92,7 +92,7 @@ fn server(
     let file = format!("{id}.toml");
     std::fs::write(dir.join(&file), config)?;
     let mut command = Command::new(std::path::absolute(binary)?);
-    command.args(["--config", &file, "--listen", &resp.to_string(), "--create", "1,2,3"]);
+    command.args(["--config", &file, "--listen", &resp.to_string(), "--create", "1,2,3", "--timeout-ms", "10000"]);
     command.current_dir(dir).env("RUST_LOG", "error");
     Ok(command)
 }

@@ -31,7 +31,7 @@ impl Server {
     pub(super) fn flags(self, host: usize) -> String {
         match self {
             Self::RangeKv => format!("--store store-{host}"),
-            Self::RangeRedis => "--create 1,2,3 --merge-delay-ms 1000".to_owned(),
+            Self::RangeRedis => "--create 1,2,3 --merge-delay-ms 1000 --timeout-ms 10000".to_owned(),
         }
     }
 

@@ -1,81 +1,43 @@
 //! Runs Redis commands on the range store.
 
 use crate::cursors::Cursors;
-use crate::{Error, Result, TIMEOUT};
+use crate::replicas::Replicas;
+use crate::{Error, Result};
 use bytes::Bytes;
-use longboat::{GroupId, HostId, NodeHost, ReplicaId};
+use longboat::HostId;
 use longboat_examples::resp::{self, Protocol};
 use longboat_ranges::{ErrorKind, Kv, Ranges, Span};
 use parking_lot::Mutex;
 use std::str::FromStr;
+use std::time::Duration;
+use tokio::time::error::Elapsed;
+use tokio::time::{Instant, timeout_at};
 
 /// The most keys in a reply to `KEYS` or `SCAN`.
 const KEYS_MAX: usize = 10_000;
 /// The values that one command reads at a time.
 const READS_AT_ONCE: usize = 64;
 const REPLY_BYTES_MAX: usize = 64 << 20;
+const NOT_AN_INTEGER: &str = "value is not an integer or out of range";
 
 /// What all connections share.
 pub(crate) struct Store {
-    host: NodeHost,
     kv: Ranges<Kv>,
+    timeout: Duration,
+    replicas: Option<Replicas>,
     cursors: Mutex<Cursors>,
 }
 
-/// The state of one connection.
-pub(crate) struct Session<'a> {
-    store: &'a Store,
-    protocol: Protocol,
-    /// Clients send a transaction without waiting for the reply to `MULTI`, so each of its commands must be refused.
-    is_in_transaction: bool,
-}
-
-impl<'a> Session<'a> {
-    pub(crate) fn new(store: &'a Store) -> Self {
-        Self { store, protocol: Protocol::Two, is_in_transaction: false }
+impl Store {
+    pub(crate) fn new(kv: &Ranges<Kv>, timeout: Duration, replicas: Option<Replicas>) -> Self {
+        Self { kv: kv.with_timeout(timeout), timeout, replicas, cursors: Mutex::default() }
     }
 
-    pub(crate) async fn reply(&mut self, command: &[Bytes]) -> Vec<u8> {
+    pub(crate) async fn reply(&self, command: &[Bytes], protocol: Protocol) -> Vec<u8> {
         let arguments: Vec<&[u8]> = command[1..].iter().map(Bytes::as_ref).collect();
         let mut out = Vec::new();
-        if let Err(error) = self.execute(&command[0].to_ascii_uppercase(), &arguments, &mut out).await {
-            out.clear();
-            resp::write_error(&mut out, &format!("{} {error}", error_code(&error)));
-        }
-        out
-    }
-
-    async fn execute(&mut self, name: &[u8], arguments: &[&[u8]], out: &mut Vec<u8>) -> Result {
-        match (name, arguments) {
-            (b"MULTI", _) | (b"DISCARD", []) => {
-                self.is_in_transaction = name == b"MULTI";
-                resp::write_simple(out, "OK");
-            }
-            (b"EXEC", []) if self.is_in_transaction => {
-                self.is_in_transaction = false;
-                resp::write_error(out, "EXECABORT transactions are not supported; nothing was applied");
-            }
-            _ if self.is_in_transaction => return Err("transactions are not supported; use a plain pipeline".into()),
-            (b"HELLO", [] | [b"2" | b"3"]) => {
-                if let [version] = arguments {
-                    self.protocol = if *version == b"3" { Protocol::Three } else { Protocol::Two };
-                }
-                out.extend(self.protocol.hello());
-            }
-            (b"HELLO", [_]) => resp::write_error(out, "NOPROTO unsupported protocol version"),
-            (b"CLIENT", [verb, ..]) if is(verb, "SETINFO") || is(verb, "SETNAME") => resp::write_simple(out, "OK"),
-            (b"SELECT", [b"0"]) => resp::write_simple(out, "OK"),
-            (b"PING", []) => resp::write_simple(out, "PONG"),
-            (b"PING" | b"ECHO", &[text]) => resp::write_bulk(out, Some(text)),
-            _ => self.store.execute(name, arguments, self.protocol, out).await?,
-        }
-        Ok(())
-    }
-}
-
-impl Store {
-    pub(crate) fn new(host: NodeHost, kv: Ranges<Kv>) -> Self {
-        Self { host, kv, cursors: Mutex::default() }
+        let result = self.execute(&command[0].to_ascii_uppercase(), &arguments, protocol, &mut out).await;
+        result.map_or_else(|error| error_reply(&error), |()| out)
     }
 
     /// Appends the reply to one command. If it fails, `out` may have a part of it.
@@ -127,8 +89,8 @@ impl Store {
             }
             (b"INCR", &[key]) => resp::write_integer(out, self.add(key, 1).await?),
             (b"DECR", &[key]) => resp::write_integer(out, self.add(key, -1).await?),
-            (b"INCRBY", &[key, by]) => resp::write_integer(out, self.add(key, number::<i64>(by)?.into()).await?),
-            (b"DECRBY", &[key, by]) => resp::write_integer(out, self.add(key, -i128::from(number::<i64>(by)?)).await?),
+            (b"INCRBY", &[key, by]) => resp::write_integer(out, self.add(key, integer(by)?.into()).await?),
+            (b"DECRBY", &[key, by]) => resp::write_integer(out, self.add(key, -i128::from(integer(by)?)).await?),
             (b"KEYS", &[pattern]) => write_keys(out, &self.keys(pattern).await?),
             (b"SCAN", [cursor, options @ ..]) => {
                 let (cursor, keys) = self.scan(number(cursor)?, options).await?;
@@ -174,16 +136,9 @@ impl Store {
                 kv.fill_gaps(hosts).await?;
                 resp::write_simple(out, "OK");
             }
-            (b"REPLICAS", []) => {
-                let replicas = self.host.replicas();
-                resp::write_array(out, replicas.len());
-                for replica in replicas {
-                    resp::write_simple(out, &format!("{} {}", replica.group, replica.replica));
-                }
-            }
+            (b"REPLICAS", []) => self.replicas()?.list(out),
             (b"MOVEREPLICA", &[group, replica, to]) => {
-                let (group, replica, to) = (GroupId(number(group)?), ReplicaId(number(replica)?), HostId(number(to)?));
-                self.host.cluster().move_replica(group, replica, to, None, TIMEOUT).await?;
+                self.replicas()?.move_one([group, replica, to]).await?;
                 resp::write_simple(out, "OK");
             }
             _ => return Err("unknown command, or wrong number of arguments".into()),
@@ -191,13 +146,20 @@ impl Store {
         Ok(())
     }
 
+    fn replicas(&self) -> Result<&Replicas> {
+        Ok(self.replicas.as_ref().ok_or("this server is not a host")?)
+    }
+
     /// Retries until no other write comes between the read and the write. A machine of your own would need one command.
     async fn add(&self, key: &[u8], amount: i128) -> Result<i64> {
+        // All calls share one timeout, so that the client has its reply before it sends the command again.
+        let deadline = Instant::now() + self.timeout;
         loop {
-            let old = self.kv.get(key).await?;
-            let count: i64 = old.as_deref().map_or(Ok(0), number)?;
+            let old = timeout_at(deadline, self.kv.get(key)).await??;
+            let count = old.as_deref().map_or(Ok(0), integer)?;
             let new = i64::try_from(i128::from(count) + amount).map_err(|_| "increment would overflow")?;
-            if self.kv.compare_and_set(key, old.as_deref(), Some(new.to_string().as_bytes())).await? {
+            let kv = self.kv.with_timeout(deadline - Instant::now());
+            if kv.compare_and_set(key, old.as_deref(), Some(new.to_string().as_bytes())).await? {
                 return Ok(new);
             }
         }
@@ -243,19 +205,29 @@ fn matching(pattern: &[u8]) -> Result<Span> {
     Ok(Span::prefix(prefix.ok_or("the pattern must be a prefix and a star")?))
 }
 
-/// Returns the first word of an error reply, which tells a client whether to send the command again.
-fn error_code(error: &Error) -> &'static str {
-    match error.downcast_ref::<longboat_ranges::Error>() {
+/// The first word of the reply tells a client whether to send the command again.
+pub(crate) fn error_reply(error: &Error) -> Vec<u8> {
+    let code = match error.downcast_ref::<longboat_ranges::Error>() {
         Some(error) if error.may_have_applied => "UNKNOWN",
         Some(error) if matches!(error.kind, ErrorKind::Timeout | ErrorKind::Closed) => "TRYAGAIN",
+        None if error.is::<Elapsed>() => "TRYAGAIN",
         _ => "ERR",
-    }
+    };
+    let mut out = Vec::new();
+    resp::write_error(&mut out, &format!("{code} {error}"));
+    out
 }
 
-fn is(word: &[u8], keyword: &str) -> bool {
+pub(crate) fn is(word: &[u8], keyword: &str) -> bool {
     word.eq_ignore_ascii_case(keyword.as_bytes())
 }
 
-fn number<T: FromStr>(word: &[u8]) -> Result<T> {
-    Ok(str::from_utf8(word).ok().and_then(|text| text.parse().ok()).ok_or("value is not an integer or out of range")?)
+pub(crate) fn number<T: FromStr>(word: &[u8]) -> Result<T> {
+    Ok(str::from_utf8(word).ok().and_then(|text| text.parse().ok()).ok_or(NOT_AN_INTEGER)?)
+}
+
+/// Like Redis, it refuses `007`, `+7` and `-0`.
+fn integer(word: &[u8]) -> Result<i64> {
+    let integer: i64 = number(word)?;
+    if integer.to_string().as_bytes() == word { Ok(integer) } else { Err(NOT_AN_INTEGER.into()) }
 }

@@ -1,8 +1,10 @@
 //! Accepts clients, and answers the commands of each in order.
 
-use crate::commands::{Session, Store};
+use crate::commands::{Store, error_reply};
+use crate::parser::Parser;
+use crate::session::Session;
 use bytes::BytesMut;
-use longboat_examples::resp::{self, ProtocolError};
+use longboat_examples::resp::ProtocolError;
 use longboat_examples::server::is_reserved;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -14,7 +16,8 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 static CONNECTIONS: Semaphore = Semaphore::const_new(512);
 /// The bytes that all clients together may send while they do not read their replies.
 static BACKLOG: Semaphore = Semaphore::const_new(256 << 20);
-const READ_BYTES: usize = 16 << 10;
+/// Only commands that were read together can run together.
+const READ_BYTES: usize = 256 << 10;
 /// The backoff after a failed `accept`.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -36,20 +39,22 @@ async fn serve(mut stream: TcpStream, store: &'static Store) -> io::Result<()> {
     };
     stream.set_nodelay(true)?;
     let mut connection = Connection { stream, input: BytesMut::new(), backlog: None };
+    let mut parser = Parser::default();
     let mut session = Session::new(store);
     loop {
-        match resp::parse(&mut connection.input) {
-            Ok(Some(command)) => connection.send(&session.reply(&command).await).await?,
-            Ok(None) => {
-                if connection.receive().await? == 0 {
-                    return Ok(());
-                }
-            }
-            Err(ProtocolError(problem)) => {
-                let mut reply = Vec::new();
-                resp::write_error(&mut reply, &format!("ERR Protocol error: {problem}"));
-                return connection.send(&reply).await;
-            }
+        let parsed = parser.fill(&mut session.waiting, &mut connection.input);
+        // Sending a reply can add to the input, so only a pass without requests waits for more.
+        if parsed.is_ok() && session.waiting.is_empty() && connection.receive().await? == 0 {
+            return Ok(());
+        }
+        while let Some(reply) = session.next_reply().await {
+            connection.send(&reply).await?;
+        }
+        if session.has_quit {
+            return Ok(());
+        }
+        if let Err(ProtocolError(problem)) = parsed {
+            return connection.send(&error_reply(&format!("Protocol error: {problem}").into())).await;
         }
     }
 }

@@ -4,12 +4,16 @@
 mod commands;
 mod connection;
 mod cursors;
+mod parser;
+mod replicas;
+mod session;
 
 use clap::Parser;
 use commands::Store;
 use longboat::{ConfigFile, HostEvent, HostId, Listeners, NodeHost, SystemEventListener};
 use longboat_examples::server::listen;
 use longboat_ranges::{Kv, RangeStore, Ranges};
+use replicas::Replicas;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use std::net::SocketAddr;
@@ -46,8 +50,8 @@ struct Options {
     /// How long a small range must be calm before it merges. Choose more than the timeout.
     #[arg(long, default_value_t = 30_000)]
     merge_delay_ms: u64,
-    /// How long a command waits for a range.
-    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=3_600_000))]
+    /// How long a command waits for a range. Choose less than the time after which clients send it again, often 5 s.
+    #[arg(long, default_value_t = 4_000, value_parser = clap::value_parser!(u64).range(1..=3_600_000))]
     timeout_ms: u64,
     /// Exit when the parent process does (Linux only).
     #[arg(long)]
@@ -84,7 +88,7 @@ fn run(options: Options) -> Result {
     let store = RangeStore::new().space::<Kv>(SPACE).split_bytes(options.split_bytes);
     let store = store.merge_delay(Duration::from_millis(options.merge_delay_ms));
     let host = NodeHost::builder(file.host).options(file.options).listeners(listeners).extension(store).open()?;
-    let kv = Ranges::new(&host, SPACE)?.with_timeout(Duration::from_millis(options.timeout_ms));
+    let kv = Ranges::new(&host, SPACE)?;
     let listener = listen(options.listen);
     let listener = listener.map_err(|error| format!("cannot listen on {}: {error}", options.listen))?;
     listener.set_nonblocking(true)?;
@@ -92,7 +96,8 @@ fn run(options: Options) -> Result {
     // Opening and closing a host block, so they stay outside the runtime.
     let runtime = Runtime::new()?;
     let listener = runtime.block_on(async { TcpListener::from_std(listener) })?;
-    let store = Box::leak(Box::new(Store::new(host.clone(), kv.clone())));
+    let timeout = Duration::from_millis(options.timeout_ms);
+    let store = Box::leak(Box::new(Store::new(&kv, timeout, Some(Replicas(host.clone())))));
     runtime.spawn(connection::accept(listener, store));
     if !options.create.is_empty() {
         runtime.spawn(create(kv, options.create.into_iter().map(HostId).collect()));

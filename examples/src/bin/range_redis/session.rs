@@ -1,0 +1,120 @@
+//! The state of one connection, and which of its commands may run at the same time.
+//!
+//! Invariant: a command starts only after each earlier command of the connection that may have the same key has ended.
+
+use crate::commands::{Store, error_reply, is};
+use crate::parser::Request;
+use bytes::Bytes;
+use longboat_examples::resp::{self, Protocol};
+use std::collections::{BTreeMap, VecDeque};
+use tokio::sync::oneshot;
+
+/// The commands whose first argument is their only key, unless they take several.
+const WITH_ONE_KEY: [&str; 7] = ["GET", "SET", "SETNX", "INCR", "DECR", "INCRBY", "DECRBY"];
+const WITH_KEYS: [&str; 3] = ["DEL", "EXISTS", "MGET"];
+
+pub(crate) struct Session {
+    store: &'static Store,
+    protocol: Protocol,
+    /// Clients send a transaction without waiting for the reply to `MULTI`, so each of its commands must be refused.
+    is_in_transaction: bool,
+    pub(crate) has_quit: bool,
+    /// The requests that have not started.
+    pub(crate) waiting: VecDeque<Request>,
+    /// The replies to the commands that have started together, in their order.
+    running: VecDeque<oneshot::Receiver<Vec<u8>>>,
+}
+
+impl Session {
+    pub(crate) fn new(store: &'static Store) -> Self {
+        Self {
+            store,
+            protocol: Protocol::Two,
+            is_in_transaction: false,
+            has_quit: false,
+            waiting: VecDeque::new(),
+            running: VecDeque::new(),
+        }
+    }
+
+    /// Returns the next reply, or `None` if all requests are answered or the client has quit.
+    pub(crate) async fn next_reply(&mut self) -> Option<Vec<u8>> {
+        if self.has_quit {
+            return None;
+        }
+        // A command that is alone needs no task.
+        if self.running.is_empty() && self.waiting.len() > 1 && !self.is_in_transaction {
+            self.start_together();
+        }
+        if let Some(reply) = self.running.pop_front() {
+            return Some(reply.await.expect("the task answers each command while this receiver exists"));
+        }
+        Some(match self.waiting.pop_front()? {
+            Ok(command) => self.execute(&command).await,
+            Err(problem) => error_reply(&problem.into()),
+        })
+    }
+
+    /// Starts the waiting commands, up to the first that has not exactly one key. Each key gets a task.
+    fn start_together(&mut self) {
+        let mut by_key = BTreeMap::<Bytes, Vec<_>>::new();
+        let count = self.waiting.iter().take_while(|request| request.as_deref().is_ok_and(has_one_key)).count();
+        for command in self.waiting.drain(..count).flatten() {
+            let (sender, reply) = oneshot::channel();
+            by_key.entry(command[1].clone()).or_default().push((command, sender));
+            self.running.push_back(reply);
+        }
+        let Self { store, protocol, .. } = *self;
+        for commands in by_key.into_values() {
+            tokio::spawn(async move {
+                for (command, sender) in commands {
+                    if sender.send(store.reply(&command, protocol).await).is_err() {
+                        break;
+                    }
+                }
+            });
+        }
+    }
+
+    async fn execute(&mut self, command: &[Bytes]) -> Vec<u8> {
+        let name = command[0].to_ascii_uppercase();
+        let arguments: Vec<&[u8]> = command[1..].iter().map(Bytes::as_ref).collect();
+        let mut reply = Vec::new();
+        let out = &mut reply;
+        match (&name[..], &arguments[..]) {
+            (b"QUIT", _) => {
+                self.has_quit = true;
+                resp::write_simple(out, "OK");
+            }
+            (b"MULTI", _) | (b"DISCARD", []) => {
+                self.is_in_transaction = name == b"MULTI";
+                resp::write_simple(out, "OK");
+            }
+            (b"EXEC", []) if self.is_in_transaction => {
+                self.is_in_transaction = false;
+                resp::write_error(out, "EXECABORT transactions are not supported; nothing was applied");
+            }
+            _ if self.is_in_transaction => {
+                resp::write_error(out, "ERR transactions are not supported; use a plain pipeline");
+            }
+            (b"HELLO", [] | [b"2" | b"3"]) => {
+                if let [version] = arguments[..] {
+                    self.protocol = if version == b"3" { Protocol::Three } else { Protocol::Two };
+                }
+                out.extend(self.protocol.hello());
+            }
+            (b"HELLO", [_]) => resp::write_error(out, "NOPROTO unsupported protocol version"),
+            (b"CLIENT", [verb, ..]) if is(verb, "SETINFO") || is(verb, "SETNAME") => resp::write_simple(out, "OK"),
+            (b"SELECT", [b"0"]) => resp::write_simple(out, "OK"),
+            (b"PING", []) => resp::write_simple(out, "PONG"),
+            (b"PING" | b"ECHO", &[text]) => resp::write_bulk(out, Some(text)),
+            _ => return self.store.reply(command, self.protocol).await,
+        }
+        reply
+    }
+}
+
+fn has_one_key(command: &[Bytes]) -> bool {
+    let is_any = |names: &[&str]| names.iter().any(|name| is(&command[0], name));
+    command.len() >= 2 && is_any(&WITH_ONE_KEY) || command.len() == 2 && is_any(&WITH_KEYS)
+}
