@@ -1,4 +1,6 @@
 //! Kills, pauses and isolates hosts while their ranges split, merge and move, and checks every key afterwards.
+//!
+//! Half of the requests to the range store go through front ends, which are external clients.
 
 mod fillers;
 mod owners;
@@ -24,6 +26,7 @@ use testkit::SetOnDrop;
 use testkit::process::{Servers, check_log, free_addresses};
 
 const HOSTS: usize = 4;
+const FRONT_ENDS: usize = 4;
 const REGISTERS: u64 = 32;
 /// A range splits after this many fillers.
 const KEYS_PER_RANGE: usize = 100;
@@ -39,8 +42,11 @@ fn register(number: u64) -> String {
 /// The clients' shared state.
 struct Load {
     server: Server,
+    /// Those of the hosts, and then those of any front ends.
     addresses: Vec<SocketAddr>,
     epoch: Instant,
+    /// The reads and writes of registers that front ends have completed.
+    through_front_ends: AtomicU64,
     stop: AtomicBool,
     /// The last value that was written. It also names the keys that make the ranges grow.
     serial: AtomicU64,
@@ -62,6 +68,7 @@ impl Load {
             server,
             addresses,
             epoch,
+            through_front_ends: AtomicU64::new(0),
             stop,
             serial,
             histories,
@@ -93,14 +100,20 @@ impl Load {
         while !self.stop.load(Ordering::Relaxed) {
             let (address, number, start) = (*rng.pick(&self.addresses), rng.below(REGISTERS), self.now());
             let (key, value) = (register(number), self.serial.fetch_add(1, Ordering::Relaxed) + 1);
-            match rng.below(8) {
-                0 => self.fillers.put(address, &format!("{key}-{value}")),
+            let has_completed = match rng.below(8) {
+                0 => {
+                    self.fillers.put(address, &format!("{key}-{value}"));
+                    false
+                }
                 1..=3 => {
                     let end = self.server.put(address, &key, &value.to_string()).map_or(OPEN, |()| self.now());
                     self.histories.lock().entry(number).or_default().push(Operation { start, end, value, write: true });
+                    end != OPEN
                 }
-                _ => drop(self.read(address, number)),
-            }
+                _ => self.read(address, number).is_ok(),
+            };
+            let counts = has_completed && self.addresses[HOSTS..].contains(&address);
+            self.through_front_ends.fetch_add(u64::from(counts), Ordering::Relaxed);
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -135,7 +148,7 @@ impl Load {
     /// Moves random replicas to random hosts. Many attempts fail, because that host has a replica or is down.
     fn mover(&self, mut rng: Rng) {
         while !self.stop.load(Ordering::Relaxed) {
-            let (from, to) = (*rng.pick(&self.addresses), rng.below(HOSTS as u64) + 1);
+            let (from, to) = (*rng.pick(&self.addresses[..HOSTS]), rng.below(HOSTS as u64) + 1);
             let list = |address| self.server.replicas(address).unwrap_or_default();
             let present: BTreeSet<u64> =
                 list(self.addresses[to as usize - 1]).iter().map(|replica| replica.0).collect();
@@ -149,24 +162,30 @@ impl Load {
     }
 }
 
-/// The processes, and a proxy for each direction between two of them.
+/// The processes, and a proxy for each direction between two hosts and before each endpoint.
 struct Hosts<'a> {
     server: Server,
     dir: &'a Path,
     addresses: &'a [SocketAddr],
     proxies: BTreeMap<(usize, usize), Proxy>,
+    endpoints: Vec<Proxy>,
+    /// The hosts, and then the front ends.
     processes: Servers<usize>,
 }
 
 impl<'a> Hosts<'a> {
     fn start(server: Server, dir: &'a Path, addresses: &'a [SocketAddr]) -> Result<Self> {
-        let (listen, processes) = (free_addresses(HOSTS)?, Servers::default());
-        let mut hosts = Self { server, dir, addresses, proxies: BTreeMap::new(), processes };
+        let (listen, processes) = (free_addresses(2 * HOSTS)?, Servers::default());
+        let mut hosts = Self { server, dir, addresses, proxies: BTreeMap::new(), endpoints: Vec::new(), processes };
         for host in 0..HOSTS {
             let (id, address) = (host + 1, listen[host]);
             let mut config = format!("[host]\nhost_id = {id}\ndata_dir = 'host-{id}'\nlisten_address = '{address}'\n");
             config += "journal_segment_bytes = '16MiB'\npayload_bytes_max = '1MiB'\n[admin]\nenabled = true\n";
-            config += "[host.peers]\n";
+            let (endpoint, proxy) =
+                (listen[HOSTS + host], Proxy::start(Ipv4Addr::LOCALHOST.into(), listen[HOSTS + host])?);
+            config += &format!("[endpoint]\nlisten_address = '{endpoint}'\ninsecure = true\n");
+            config += &format!("advertised_address = '{}'\n[host.peers]\n", proxy.address());
+            hosts.endpoints.push(proxy);
             for peer in (0..HOSTS).filter(|peer| *peer != host) {
                 let proxy = Proxy::start(Ipv4Addr::LOCALHOST.into(), listen[peer])?;
                 config += &format!("{} = '{}'\n", peer + 1, proxy.address());
@@ -175,21 +194,30 @@ impl<'a> Hosts<'a> {
             std::fs::write(dir.join(format!("host-{id}.toml")), config)?;
             hosts.restart(host)?;
         }
+        (HOSTS..addresses.len()).try_for_each(|front_end| hosts.restart(front_end))?;
         Ok(hosts)
     }
 
-    /// Kills the host if it runs, and starts it.
+    /// Kills the host or front end if it runs, and starts it.
     fn restart(&mut self, host: usize) -> Result {
         let (id, address, bytes) = (host + 1, self.addresses[host], KEYS_PER_RANGE * fillers::VALUE_BYTES);
         let flags = self.server.flags(id);
-        let arguments = format!("--config host-{id}.toml {flags} --listen {address} --split-bytes {bytes}");
+        let arguments = match host.checked_sub(HOSTS) {
+            None => format!("--config host-{id}.toml {flags} --listen {address} --split-bytes {bytes}"),
+            Some(front_end) => {
+                format!("--endpoints {} --listen {address}", self.endpoints[front_end % HOSTS].address())
+            }
+        };
         let (mut command, log) =
             (Command::new(sibling(self.server.program())?), self.dir.join(format!("host-{id}.log")));
         Ok(self.processes.start(host, command.args(arguments.split(' ')).current_dir(self.dir), Some(&log))?)
     }
 
-    fn isolate(&self, host: usize, held: bool) {
-        for (_, proxy) in self.proxies.iter().filter(|((from, to), _)| *from == host || *to == host) {
+    /// Cuts a host off from its peers, from its external clients, or from both.
+    fn isolate(&self, host: usize, (from_peers, from_clients): (bool, bool)) {
+        let links = self.proxies.iter().filter(|((from, to), _)| *from == host || *to == host);
+        for (proxy, held) in links.map(|(_, proxy)| (proxy, from_peers)).chain([(&self.endpoints[host], from_clients)])
+        {
             proxy.set_towards(LinkFaults { held, ..LinkFaults::default() });
             proxy.set_back(LinkFaults { held, ..LinkFaults::default() });
         }
@@ -198,7 +226,8 @@ impl<'a> Hosts<'a> {
     /// Injects one fault, and ends it.
     fn fault(&mut self, rng: &mut Rng) -> Result {
         let (host, lasts) = (rng.below(HOSTS as u64) as usize, Duration::from_millis(rng.between(200, 4_000)));
-        match rng.below(7) {
+        let front_ends = self.addresses.len() - HOSTS;
+        match rng.below(if front_ends > 0 { 9 } else { 7 }) {
             0 => {
                 self.processes.kill(0..HOSTS);
                 (0..HOSTS).try_for_each(|host| self.restart(host))
@@ -213,10 +242,14 @@ impl<'a> Hosts<'a> {
                 std::thread::sleep(lasts);
                 Ok(self.processes.signal(host, Signal::CONT)?)
             }
-            _ => {
-                self.isolate(host, true);
+            8 => {
+                self.endpoints[host].cut();
+                self.restart(HOSTS + rng.below(front_ends as u64) as usize)
+            }
+            kind => {
+                self.isolate(host, (kind != 7, kind != 5));
                 std::thread::sleep(lasts);
-                self.isolate(host, false);
+                self.isolate(host, (false, false));
                 Ok(())
             }
         }
@@ -228,7 +261,8 @@ impl<'a> Hosts<'a> {
 pub(crate) fn run(server: Server, dir: &Path, lasts: Duration, clients: u64, seed: u64) -> Result {
     println!("seed {seed}, {} for {lasts:?}, {HOSTS} hosts in {}", server.program(), dir.display());
     std::fs::create_dir_all(dir)?;
-    let (addresses, epoch, mut rng) = (free_addresses(HOSTS)?, Instant::now(), Rng::new(seed));
+    let front_ends = if server == Server::RangeRedis { FRONT_ENDS } else { 0 };
+    let (addresses, epoch, mut rng) = (free_addresses(HOSTS + front_ends)?, Instant::now(), Rng::new(seed));
     let load = &Load::new(server, addresses, epoch);
     let mut hosts = Hosts::start(server, dir, &load.addresses)?;
     retry("the first range", || server.init(load.addresses[0]))?;
@@ -249,7 +283,8 @@ pub(crate) fn run(server: Server, dir: &Path, lasts: Duration, clients: u64, see
             let has_merged = || [&load.merges, &load.automatic_merges].iter().all(|it| it.load(Ordering::Relaxed) > 0);
             let has_split =
                 || Result::Ok(if server.merges() { has_merged() } else { server.count(load.addresses[0])?.1 > 1 });
-            let has_both = || has_split().map(|has| has && load.moves.load(Ordering::Relaxed) > 0);
+            let uses_front_ends = || front_ends == 0 || load.through_front_ends.load(Ordering::Relaxed) > 0;
+            let has_both = || has_split().map(|has| has && uses_front_ends() && load.moves.load(Ordering::Relaxed) > 0);
             retry("a split, a move and any merges", || {
                 has_both().and_then(|has| has.then_some(faults).ok_or("none yet".into()))
             })
@@ -272,7 +307,7 @@ pub(crate) fn run(server: Server, dir: &Path, lasts: Duration, clients: u64, see
         if !(least + registers..=most + REGISTERS).contains(&keys) {
             return Err(format!("host {id} has {keys} keys, not {least} to {most} and {registers} registers").into());
         }
-        if server.merges() {
+        if server.merges() && id <= HOSTS as u64 {
             owners::check(dir, id)?;
         }
         check_log(&dir.join(format!("host-{id}.log")))?;
@@ -285,7 +320,9 @@ pub(crate) fn run(server: Server, dir: &Path, lasts: Duration, clients: u64, see
     let [merges, automatic] = [&load.merges, &load.automatic_merges].map(|count| count.load(Ordering::Relaxed));
     println!(
         "{faults} faults, {moves} moves, {merges} requested and {automatic} automatic merges, {ranges} ranges, \
-         {confirmed} writes and deletions confirmed, {operations} operations: every key is linearizable"
+         {confirmed} writes and deletions confirmed, {operations} operations ({} through front ends): every key is \
+         linearizable",
+        load.through_front_ends.load(Ordering::Relaxed)
     );
     Ok(())
 }

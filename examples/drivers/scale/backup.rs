@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use std::thread;
 
 /// The directory of the backup.
-pub(crate) const DIR: &str = "backup";
+pub(crate) const DIR: &str = "nightly";
 /// Few, so that the splits outlast the backup.
 const CONCURRENT_SPLITS: usize = 2;
 

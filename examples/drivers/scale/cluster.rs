@@ -1,13 +1,16 @@
 //! The server processes of one cluster on loopback, with their data and logs in one directory.
+//!
+//! The range store gets its load through front ends, and its commands at an endpoint. Both use certificates.
 
 use crate::connection::{Connection, integer};
 use crate::server::Server;
 use crate::{Options, backup, ranges};
-use longboat::AdminClient;
-use longboat_examples::drivers::programs::{longboat, sibling};
+use longboat::{AdminClient, TlsOptions};
+use longboat_examples::drivers::programs::{longboat, longboat_with, sibling};
 use longboat_examples::drivers::{DEADLINE, Result, retry};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -20,6 +23,9 @@ const RANGE_TIMEOUT_MS: u64 = 2_000;
 const MERGE_DELAY_MS: u64 = 3_000;
 /// Longer than any run.
 const NO_MERGES_MS: u64 = 24 * 3_600_000;
+const FRONT_ENDS: usize = 2;
+/// A front end's key among the processes is this plus its port.
+const FRONT_END_KEYS: u64 = 1_000_000;
 
 /// What the founders start from.
 #[derive(Clone, Copy)]
@@ -31,6 +37,7 @@ pub(crate) enum Origin {
 struct Host {
     raft: SocketAddr,
     resp: SocketAddr,
+    endpoint: SocketAddr,
 }
 
 /// The processes. Dropping it kills them.
@@ -43,18 +50,23 @@ pub(crate) struct Cluster {
     initial_groups: u16,
     on_disk: bool,
     hosts: BTreeMap<u64, Host>,
+    /// Their addresses for clients.
+    front_ends: Vec<SocketAddr>,
     servers: Servers,
 }
 
 impl Cluster {
     /// Assigns addresses, and starts no host.
     pub(crate) fn new(dir: &Path, options: &Options, origin: Origin, founders: &[u64], others: &[u64]) -> Result<Self> {
-        let addresses = free_addresses(2 * (founders.len() + others.len()))?;
-        let hosts = addresses.chunks(2).map(|at| Host { raft: at[0], resp: at[1] });
+        let of_hosts = 3 * (founders.len() + others.len());
+        let mut addresses =
+            free_addresses(of_hosts + if options.server == Server::RangeRedis { FRONT_ENDS } else { 0 })?;
+        let front_ends = addresses.split_off(of_hosts);
+        let hosts = addresses.chunks(3).map(|at| Host { raft: at[0], resp: at[1], endpoint: at[2] });
         let hosts = founders.iter().chain(others).copied().zip(hosts).collect();
         let Options { server, groups: initial_groups, on_disk, .. } = *options;
         let (founders, servers) = (founders.to_vec(), Servers::default());
-        Ok(Self { dir: dir.to_owned(), server, origin, founders, initial_groups, on_disk, hosts, servers })
+        Ok(Self { dir: dir.to_owned(), server, origin, founders, initial_groups, on_disk, hosts, front_ends, servers })
     }
 
     pub(crate) fn server(&self) -> Server {
@@ -67,6 +79,9 @@ impl Cluster {
         if let (Server::ShardedKv, Origin::Backup) = (self.server, self.origin) {
             backup::restore_offline(self, &founders)?;
         }
+        if self.server == Server::RangeRedis {
+            self.issue_certificates()?;
+        }
         self.spawn(&founders)?;
         if self.server == Server::RangeRedis {
             for &id in &founders {
@@ -77,7 +92,37 @@ impl Cluster {
                 Origin::Backup => format!("cluster init --new --from {}", backup::DIR),
             })?;
         }
-        self.await_service(&founders)
+        self.await_service(&founders)?;
+        self.front_ends.clone().into_iter().try_for_each(|address| self.start_front_end(address))
+    }
+
+    /// The directory of this cluster's certificates.
+    fn tls(&self) -> String {
+        format!("tls-{}", self.founders[0])
+    }
+
+    fn issue_certificates(&self) -> Result {
+        let (dir, hosts) = (self.tls(), crate::list(&Vec::from_iter(self.hosts.keys().copied())));
+        self.run_offline(&format!("cert init --dir {dir} --hosts {hosts}"))?;
+        ["admin", "client"].into_iter().try_for_each(|role| {
+            self.run_offline(&format!("cert issue --dir {dir} --role {role} --name demo --deployment-id 0")).map(drop)
+        })
+    }
+
+    fn tls_flags(&self, role: &str) -> String {
+        let dir = self.tls();
+        format!("--tls-ca {dir}/ca.pem --tls-cert {dir}/{role}-demo.pem --tls-key {dir}/{role}-demo.key")
+    }
+
+    /// It is given only the first founder, and learns of the other hosts.
+    fn start_front_end(&mut self, address: SocketAddr) -> Result {
+        let (endpoint, tls) = (self.hosts[&self.founders[0]].endpoint, self.tls_flags("client"));
+        let flags = format!("--endpoints {endpoint} {tls} --listen {address} --timeout-ms {RANGE_TIMEOUT_MS}");
+        let (mut command, key) = (Command::new(sibling("range_redis")?), FRONT_END_KEYS + u64::from(address.port()));
+        let log = self.dir.join(format!("front-end-{}.log", address.port()));
+        self.servers.start(key, command.args(flags.split(' ')).current_dir(&self.dir), Some(&log))?;
+        let mut connection = Connection::new(&[address]);
+        self.wait("a front end to serve every group", |_| integer(&connection.ask("DBSIZE")?).map(drop))
     }
 
     /// Starts or restarts hosts, and waits until each serves every group.
@@ -111,7 +156,7 @@ impl Cluster {
     }
 
     fn sharded_kv_flags(&self, id: u64) -> String {
-        let Host { raft, resp } = &self.hosts[&id];
+        let Host { raft, resp, .. } = &self.hosts[&id];
         let common = format!("--host-id {id} --data data-{id} --resp {resp} --insecure {SNAPSHOT_FLAGS}");
         if !self.founders.contains(&id) {
             return format!("{common} --listen {raft} --join {}", self.hosts[&self.founders[0]].raft);
@@ -133,10 +178,14 @@ impl Cluster {
     }
 
     fn config_file(&self, id: u64) -> String {
-        let (raft, seed) = (self.hosts[&id].raft, self.hosts[&self.founders[0]].raft);
+        let (Host { raft, endpoint, .. }, seed, tls) =
+            (&self.hosts[&id], self.hosts[&self.founders[0]].raft, self.tls());
         let mut lines = vec![
             "[admin]\nenabled = true\n[cluster]\nstrict = true".to_owned(),
-            format!("[discovery]\ngossip = true\ninsecure = true\nseeds = ['{seed}']"),
+            format!("[discovery]\ngossip = true\nseeds = ['{seed}']\n[endpoint]\nlisten_address = '{endpoint}'"),
+            format!(
+                "[tls]\nca_file = '{tls}/ca.pem'\ncertificate_file = '{tls}/host-{id}.pem'\nkey_file = '{tls}/host-{id}.key'"
+            ),
             format!("[host]\nhost_id = {id}\ndata_dir = 'data-{id}'\nlisten_address = '{raft}'"),
         ];
         if self.founders.contains(&id) {
@@ -167,7 +216,16 @@ impl Cluster {
 
     /// Runs a `longboat` command at a running host, and returns its output.
     pub(crate) fn run(&self, command: &str) -> Result<String> {
-        self.run_offline(&format!("{command} --data-dir data-{}", self.founders[0]))
+        let first = self.founders[0];
+        if self.server == Server::ShardedKv {
+            return self.run_offline(&format!("{command} --data-dir data-{first}"));
+        }
+        let command = format!("{command} --endpoint {} {}", self.hosts[&first].endpoint, self.tls_flags("admin"));
+        // The host does not know this process's directory.
+        let backup = std::path::absolute(self.dir.join(backup::DIR))?;
+        let words =
+            command.split(' ').map(|word| if word == backup::DIR { backup.as_os_str() } else { OsStr::new(word) });
+        longboat_with(&self.dir, &Vec::from_iter(words))
     }
 
     /// Runs a `longboat` command that needs no running host.
@@ -195,7 +253,17 @@ impl Cluster {
         let mut replicas = BTreeMap::new();
         let parse = |row: &Value| Some((row["group"].as_u64()?, row["role"].as_str()?.to_owned()));
         let note = |rows: Value| replicas.extend(rows.as_array().into_iter().flatten().filter_map(parse));
-        let admin = AdminClient::new(self.dir.join(format!("data-{id}")));
+        let admin = match self.server {
+            Server::ShardedKv => AdminClient::new(self.dir.join(format!("data-{id}"))),
+            Server::RangeRedis => {
+                let [ca, certificate, key] =
+                    ["ca.pem", "admin-demo.pem", "admin-demo.key"].map(|name| self.dir.join(self.tls()).join(name));
+                AdminClient::at_endpoint(
+                    self.hosts[&id].endpoint.to_string(),
+                    Some(&TlsOptions::new(ca, certificate, key)),
+                )?
+            }
+        };
         admin.request(&json!({ "command": "groups" }), DEADLINE, note)?;
         Ok(replicas)
     }
@@ -224,13 +292,19 @@ impl Cluster {
         self.hosts[&id].resp
     }
 
-    /// Returns the client addresses of all hosts, running or not.
+    /// Returns the client addresses of the front ends, or else of all hosts, running or not.
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
-        self.hosts.values().map(|host| host.resp).collect()
+        match self.server {
+            Server::ShardedKv => self.hosts.values().map(|host| host.resp).collect(),
+            Server::RangeRedis => self.front_ends.clone(),
+        }
     }
 
     pub(crate) fn running_addresses(&self) -> Vec<SocketAddr> {
-        self.running().into_iter().map(|id| self.address(id)).collect()
+        match self.server {
+            Server::ShardedKv => self.running().into_iter().map(|id| self.address(id)).collect(),
+            Server::RangeRedis => self.front_ends.clone(),
+        }
     }
 
     fn log(&self, id: u64) -> PathBuf {

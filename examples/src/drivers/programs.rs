@@ -1,6 +1,7 @@
 //! Finds and runs the programs that are built beside this one.
 
 use super::Result;
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -15,11 +16,16 @@ pub fn sibling(name: &str) -> Result<PathBuf> {
 
 /// Runs `longboat` in `dir` with space-separated arguments, and returns its standard output.
 pub fn longboat(dir: &Path, arguments: &str) -> Result<String> {
+    longboat_with(dir, &Vec::from_iter(arguments.split(' ').map(OsStr::new)))
+}
+
+/// Like [`longboat`], for arguments that may contain spaces.
+pub fn longboat_with(dir: &Path, arguments: &[&OsStr]) -> Result<String> {
     let mut command = Command::new(sibling("longboat")?);
-    let output = command.args(arguments.split(' ')).current_dir(dir).stdin(Stdio::null()).output()?;
+    let output = command.args(arguments).current_dir(dir).stdin(Stdio::null()).output()?;
     let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     if !output.status.success() {
-        return Err(format!("`longboat {arguments}` failed: {stdout}{stderr}").into());
+        return Err(format!("`longboat {}` failed: {stdout}{stderr}", arguments.join(OsStr::new(" ")).display()).into());
     }
     Ok(stdout.into_owned())
 }

@@ -10,7 +10,10 @@ mod session;
 
 use clap::Parser;
 use commands::Store;
-use longboat::{ConfigFile, HostEvent, HostId, Listeners, NodeHost, SystemEventListener};
+use longboat::{
+    ConfigFile, ConnectError, ConnectOptions, Connection, HostEvent, HostId, Listeners, NodeHost, SystemEventListener,
+    TlsOptions,
+};
 use longboat_examples::server::listen;
 use longboat_ranges::{Kv, RangeStore, Ranges};
 use replicas::Replicas;
@@ -29,15 +32,28 @@ type Error = Box<dyn std::error::Error + Send + Sync>;
 type Result<T = ()> = std::result::Result<T, Error>;
 
 const SPACE: &str = "redis";
-/// For moving a replica, and for closing the host.
+/// For moving a replica, and for closing.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A key-value server for redis-cli, whose ranges split as they grow, and merge as they shrink.
 #[derive(Parser)]
 struct Options {
     /// The host's configuration file.
-    #[arg(long)]
-    config: PathBuf,
+    #[arg(long, required_unless_present = "endpoints")]
+    config: Option<PathBuf>,
+    /// Run as a stateless front end of the hosts with these endpoints, instead of as a host.
+    #[arg(long, value_name = "NAME:PORT,...", value_delimiter = ',')]
+    #[arg(conflicts_with_all = ["config", "split_bytes", "merge_delay_ms"])]
+    endpoints: Vec<String>,
+    /// The CA of the hosts, for a front end.
+    #[arg(long, conflicts_with = "config", requires_all = ["tls_cert", "tls_key"])]
+    tls_ca: Option<PathBuf>,
+    /// The front end's certificate, with the role `client`.
+    #[arg(long, requires = "tls_ca")]
+    tls_cert: Option<PathBuf>,
+    /// Its key.
+    #[arg(long, requires = "tls_ca")]
+    tls_key: Option<PathBuf>,
     /// The address for clients.
     #[arg(long)]
     listen: SocketAddr,
@@ -84,27 +100,50 @@ fn run(options: Options) -> Result {
     let listeners = Listeners { system: Some(Arc::new(Stop(stop.clone()))), raft: None };
     thread::spawn(move || signals.forever().next().map(|_| stop.send(Ok(()))));
 
-    let file = ConfigFile::load(&options.config)?;
-    let store = RangeStore::new().space::<Kv>(SPACE).split_bytes(options.split_bytes);
-    let store = store.merge_delay(Duration::from_millis(options.merge_delay_ms));
-    let host = NodeHost::builder(file.host).options(file.options).listeners(listeners).extension(store).open()?;
-    let kv = Ranges::new(&host, SPACE)?;
+    // Opening and closing block, so they stay outside the runtime.
+    if let Some(config) = &options.config {
+        let file = ConfigFile::load(config)?;
+        let store = RangeStore::new().space::<Kv>(SPACE).split_bytes(options.split_bytes);
+        let store = store.merge_delay(Duration::from_millis(options.merge_delay_ms));
+        let host = NodeHost::builder(file.host).options(file.options).listeners(listeners).extension(store).open()?;
+        let _runtime = serve(&options, Ranges::new(&host, SPACE)?, Some(Replicas(host.clone())))?;
+        stopped.recv()??;
+        return Ok(host.close(TIMEOUT)?);
+    }
+    while stopped.try_recv().is_err() {
+        match connect(&options) {
+            Err(error @ ConnectError::Timeout(_)) => tracing::warn!(%error, "waiting for the cluster"),
+            opened => {
+                let connection = opened?;
+                let _runtime = serve(&options, Ranges::connect(&connection, SPACE)?, None)?;
+                return stopped.recv()?.map(|()| connection.close(TIMEOUT));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn connect(options: &Options) -> std::result::Result<Connection, ConnectError> {
+    let plain = ConnectOptions::new(&options.endpoints).timeout(Duration::from_secs(2));
+    Connection::open(match (&options.tls_ca, &options.tls_cert, &options.tls_key) {
+        (Some(ca), Some(certificate), Some(key)) => plain.tls(TlsOptions::new(ca, certificate, key)),
+        _ => plain,
+    })
+}
+
+/// Serves clients until the runtime is dropped.
+fn serve(options: &Options, kv: Ranges<Kv>, replicas: Option<Replicas>) -> Result<Runtime> {
     let listener = listen(options.listen);
     let listener = listener.map_err(|error| format!("cannot listen on {}: {error}", options.listen))?;
     listener.set_nonblocking(true)?;
-
-    // Opening and closing a host block, so they stay outside the runtime.
     let runtime = Runtime::new()?;
     let listener = runtime.block_on(async { TcpListener::from_std(listener) })?;
-    let timeout = Duration::from_millis(options.timeout_ms);
-    let store = Box::leak(Box::new(Store::new(&kv, timeout, Some(Replicas(host.clone())))));
+    let store = Box::leak(Box::new(Store::new(&kv, Duration::from_millis(options.timeout_ms), replicas)));
     runtime.spawn(connection::accept(listener, store));
     if !options.create.is_empty() {
-        runtime.spawn(create(kv, options.create.into_iter().map(HostId).collect()));
+        runtime.spawn(create(kv, options.create.iter().copied().map(HostId).collect()));
     }
-
-    stopped.recv()??;
-    Ok(host.close(TIMEOUT)?)
+    Ok(runtime)
 }
 
 fn main() -> ExitCode {
