@@ -77,6 +77,18 @@ class Defaults(unittest.TestCase):
             expected += [b"%d" % n if n >= 100 else None, True, n + 100, b"%d" % (n + 100)]
         self.assertTrue(pipeline.execute() == expected)
 
+    def test_each_of_equal_increments_gets_its_own_count(self) -> None:
+        pipeline = self.client.pipeline(transaction=False)
+        for _ in range(5_000):
+            pipeline.decr("repeated", 3)
+        self.assertTrue(pipeline.execute() == list(range(-3, -15_001, -3)))
+        pipeline.set("repeated", 2**63 - 2)
+        for _ in range(2):
+            pipeline.incr("repeated")
+        _, fits, overflows = pipeline.execute(raise_on_error=False)
+        self.assertEqual(fits, 2**63 - 1)
+        self.assertIn("overflow", str(overflows))
+
     def test_an_oversized_command_is_skipped(self) -> None:
         pipeline = self.client.pipeline(transaction=False)
         pipeline.incr("around")

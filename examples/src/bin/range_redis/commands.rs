@@ -19,6 +19,7 @@ const KEYS_MAX: usize = 10_000;
 const READS_AT_ONCE: usize = 64;
 const REPLY_BYTES_MAX: usize = 64 << 20;
 const NOT_AN_INTEGER: &str = "value is not an integer or out of range";
+const OVERFLOW: &str = "increment would overflow";
 
 /// What all connections share.
 pub(crate) struct Store {
@@ -38,6 +39,18 @@ impl Store {
         let mut out = Vec::new();
         let result = self.execute(&command[0].to_ascii_uppercase(), &arguments, protocol, &mut out).await;
         result.map_or_else(|error| error_reply(&error), |()| out)
+    }
+
+    /// Answers `times` equal increments with one write. Returns `None` if the commands must run one by one.
+    pub(crate) async fn add_repeatedly(&self, command: &[Bytes], times: usize) -> Option<Vec<Vec<u8>>> {
+        let amount = increment(&command[0].to_ascii_uppercase(), &command[1..])?.ok()?;
+        let last = match self.add(&command[1], amount * times as i128).await {
+            Ok(last) => i128::from(last),
+            // The first increments may still fit.
+            Err(error) if error.to_string() == OVERFLOW => return None,
+            Err(error) => return Some(vec![error_reply(&error); times]),
+        };
+        Some((0..times as i128).rev().map(|later| format!(":{}\r\n", last - later * amount).into_bytes()).collect())
     }
 
     /// Appends the reply to one command. If it fails, `out` may have a part of it.
@@ -87,10 +100,6 @@ impl Store {
                 let existed = kv.delete_many(keys.iter().copied()).await?.all()?;
                 resp::write_integer(out, existed.into_iter().map(i64::from).sum());
             }
-            (b"INCR", &[key]) => resp::write_integer(out, self.add(key, 1).await?),
-            (b"DECR", &[key]) => resp::write_integer(out, self.add(key, -1).await?),
-            (b"INCRBY", &[key, by]) => resp::write_integer(out, self.add(key, integer(by)?.into()).await?),
-            (b"DECRBY", &[key, by]) => resp::write_integer(out, self.add(key, -i128::from(integer(by)?)).await?),
             (b"KEYS", &[pattern]) => write_keys(out, &self.keys(pattern).await?),
             (b"SCAN", [cursor, options @ ..]) => {
                 let (cursor, keys) = self.scan(number(cursor)?, options).await?;
@@ -105,7 +114,10 @@ impl Store {
                 }
                 resp::write_integer(out, count as i64);
             }
-            _ => self.administer(name, arguments, out).await?,
+            _ => match increment(name, arguments) {
+                Some(amount) => resp::write_integer(out, self.add(arguments[0], amount?).await?),
+                None => self.administer(name, arguments, out).await?,
+            },
         }
         Ok(())
     }
@@ -157,7 +169,7 @@ impl Store {
         loop {
             let old = timeout_at(deadline, self.kv.get(key)).await??;
             let count = old.as_deref().map_or(Ok(0), integer)?;
-            let new = i64::try_from(i128::from(count) + amount).map_err(|_| "increment would overflow")?;
+            let new = i64::try_from(i128::from(count) + amount).map_err(|_| OVERFLOW)?;
             let kv = self.kv.with_timeout(deadline - Instant::now());
             if kv.compare_and_set(key, old.as_deref(), Some(new.to_string().as_bytes())).await? {
                 return Ok(new);
@@ -192,6 +204,17 @@ impl Store {
         let keys = scan.next_page().await?.into_iter().flatten().map(|(key, _)| key).collect();
         let rest = scan.remaining();
         Ok((if rest.is_empty() { 0 } else { self.cursors.lock().add(rest.start(), cursor) }, keys))
+    }
+}
+
+/// Returns the amount that the command adds, if it is an increment or a decrement.
+fn increment(name: &[u8], arguments: &[impl AsRef<[u8]>]) -> Option<Result<i128>> {
+    match (name, arguments) {
+        (b"INCR", [_]) => Some(Ok(1)),
+        (b"DECR", [_]) => Some(Ok(-1)),
+        (b"INCRBY", [_, by]) => Some(integer(by.as_ref()).map(i128::from)),
+        (b"DECRBY", [_, by]) => Some(integer(by.as_ref()).map(|by| -i128::from(by))),
+        _ => None,
     }
 }
 

@@ -64,15 +64,8 @@ impl Session {
             by_key.entry(command[1].clone()).or_default().push((command, sender));
             self.running.push_back(reply);
         }
-        let Self { store, protocol, .. } = *self;
         for commands in by_key.into_values() {
-            tokio::spawn(async move {
-                for (command, sender) in commands {
-                    if sender.send(store.reply(&command, protocol).await).is_err() {
-                        break;
-                    }
-                }
-            });
+            tokio::spawn(run_in_turn(self.store, self.protocol, commands));
         }
     }
 
@@ -111,6 +104,24 @@ impl Session {
             _ => return self.store.reply(command, self.protocol).await,
         }
         reply
+    }
+}
+
+/// Runs the commands of one key, until the connection closes.
+async fn run_in_turn(store: &Store, protocol: Protocol, commands: Vec<(Vec<Bytes>, oneshot::Sender<Vec<u8>>)>) {
+    let (commands, senders): (Vec<_>, Vec<_>) = commands.into_iter().unzip();
+    let mut senders = senders.into_iter();
+    for equal in commands.chunk_by(PartialEq::eq) {
+        let mut replies = store.add_repeatedly(&equal[0], equal.len()).await.into_iter().flatten();
+        for (command, sender) in equal.iter().zip(&mut senders) {
+            let reply = match replies.next() {
+                Some(reply) => reply,
+                None => store.reply(command, protocol).await,
+            };
+            if sender.send(reply).is_err() {
+                return;
+            }
+        }
     }
 }
 
