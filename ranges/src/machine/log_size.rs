@@ -40,13 +40,15 @@ impl LogSize {
         self.open_after = last;
     }
 
-    /// The index after which the log has at most `bytes_max`, to within a segment. The log is compacted through `start`.
+    /// The index after which the last `bytes_max` of the log are, rounded down to a segment. That can be long, since it ends
+    /// only when a snapshot can begin. The log is compacted through `start`.
     pub(super) fn start_of_last(&mut self, bytes_max: u64, start: Index) -> Index {
         self.segments.retain(|(last, _)| *last > start);
         let mut total = self.open_bytes;
         let too_old = self.segments.iter().rfind(|(_, bytes)| {
+            let is_too_old = total >= bytes_max;
             total += bytes;
-            total > bytes_max
+            is_too_old
         });
         too_old.map_or(start, |(last, _)| *last)
     }
@@ -64,6 +66,6 @@ mod tests {
             log.close_segment(Index(last));
         }
         log.add_reply(100);
-        assert_eq!([400, 399, 200, 50].map(|bytes| log.start_of_last(bytes, Index(5)).0), [5, 10, 20, 30]);
+        assert_eq!([301, 300, 101, 100].map(|bytes| log.start_of_last(bytes, Index(5)).0), [5, 10, 20, 30]);
     }
 }
