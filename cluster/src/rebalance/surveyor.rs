@@ -205,7 +205,8 @@ impl Surveyor {
             Scope { grace: CONNECT_GRACE, examination: Some(EXAMINATION), down, leaving, checks_links: true, ..scope };
         let survey = Survey::take(&self.node, &scope).await?;
         for (id, host) in &mut hosts {
-            let HostLayout { up, leaving, machine_types, refuses_new_replicas, health, .. } = survey.host_layout(*id);
+            let HostLayout { up, leaving, machine_types, refuses_new_replicas, is_front_end, health, .. } =
+                survey.host_layout(*id);
             if host.up && !up {
                 self.give_up(*id)?;
             }
@@ -213,7 +214,7 @@ impl Surveyor {
             host.refuses_new_replicas = refuses_new_replicas || (up && !host.up);
             (host.machine_types, host.health) =
                 if host.up { (machine_types, host.health) } else { (BTreeSet::new(), health) };
-            (host.up, host.leaving) = (up, host.leaving || leaving);
+            (host.up, host.leaving, host.is_front_end) = (up, host.leaving || leaving, is_front_end);
         }
         // The catalog keeps a host whose address has been dropped, until that is decommissioned.
         for &id in survey.listing.hosts.keys().filter(|id| !survey.departures.is_retired(**id)) {

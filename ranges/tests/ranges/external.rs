@@ -3,7 +3,7 @@
 use crate::support::*;
 use longboat::{Connection, HostId};
 use longboat_ranges::testing::{ManualMerge, MergeStep};
-use longboat_ranges::{ErrorKind, Kv, KvCommand, RangeMachine, Ranges, VALUE_BYTES_MAX};
+use longboat_ranges::{ErrorKind, Kv, KvCommand, RangeMachine, Ranges};
 use std::time::Duration;
 use testkit::{Hosts, TIMEOUT, assert_has, wait_for};
 
@@ -40,7 +40,7 @@ fn it_creates_writes_reads_scans_and_changes_boundaries() {
     kv.merge_at(key(100)).wait().unwrap();
     assert_eq!(starts(&kv), [""]);
 
-    let large = Vec::from_iter((0..12).map(|number| (key(number), noise(number as u64, VALUE_BYTES_MAX))));
+    let large = Vec::from_iter((0..12).map(|number| (key(number), noise(number as u64, 500_000))));
     assert!(kv.put_many(large.clone()).wait().unwrap().iter().all(Result::is_ok));
     let read = kv.get_many(large.iter().map(|(key, _)| key.clone())).wait().unwrap();
     assert!(read.into_iter().map(Result::unwrap).eq(large.into_iter().map(|(_, value)| Some(value))));
