@@ -56,9 +56,8 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
-    /// Returns the absolute path of `to`, since the host has another working directory, and the request's fields.
-    pub(crate) fn request(&self, host: &RunningHost, to: &Path) -> Outcome<(PathBuf, Value)> {
-        let dir = host.absolute(to)?;
+    /// Returns `dir`, which is absolute or a URL, and the request's fields.
+    pub(crate) fn request(&self, host: &RunningHost, dir: String) -> Outcome<(PathBuf, Value)> {
         if let Some(data_dir) = host.data_dir() {
             let is_in = |outer: &Path| std::path::absolute(outer).is_ok_and(|outer| Path::new(&dir).starts_with(outer));
             // Hosts before release 0.1.4 do not check this themselves.
@@ -91,7 +90,7 @@ enum Command {
 
 #[derive(Debug, Args)]
 struct Target {
-    /// The backup directory.
+    /// The backup directory, or s3://bucket/prefix with the credentials in this command's environment.
     dir: PathBuf,
     /// Print one line of JSON.
     #[arg(long)]
@@ -119,7 +118,7 @@ pub(crate) fn run(backup: &Backup) -> Outcome<bool> {
 
 fn create(backup: &Backup) -> Outcome<bool> {
     let (client, to) = (backup.target.client()?, backup.to.as_ref().expect("required without a subcommand"));
-    let (dir, mut request) = backup.limits.request(&backup.target, to)?;
+    let (dir, mut request) = backup.limits.request(&backup.target, backup.target.absolute(to)?)?;
     request["command"] = "backup".into();
     let mut bar = Bar::default();
     let result = crate::admin::request(&client, &request, SILENCE_MAX, |progress| {

@@ -51,6 +51,14 @@ impl RunningHost {
         self.data_dir.as_deref()
     }
 
+    /// Like [`Self::absolute`], for a cluster backup, which may be at a URL. One with credentials never reaches the host's log.
+    pub(crate) fn backup_location(&self, path: &Path) -> Outcome<String> {
+        match longboat::BackupLocation::of(path)? {
+            longboat::BackupLocation::Directory => self.absolute(path),
+            _ => Ok(path.to_string_lossy().into_owned()),
+        }
+    }
+
     /// Returns a path for the host's process, which has another working directory, and may be on another machine.
     pub(crate) fn absolute(&self, path: &Path) -> Outcome<String> {
         longboat::check_local_path(path)?;

@@ -13,9 +13,13 @@ pub fn check_local_path(path: &Path) -> io::Result<()> {
         scheme.starts_with(|c: char| c.is_ascii_alphabetic())
             && scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
     };
-    if text.split_once("://").is_some_and(|(scheme, _)| is_scheme(scheme)) {
-        let advice = "use a local or mounted directory, and copy it to or from remote storage with another tool";
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{text} is a URL, not a directory; {advice}")));
+    if let Some((scheme, _)) = text.split_once("://").filter(|(scheme, _)| is_scheme(scheme)) {
+        // The rest may hold credentials.
+        let message = format!(
+            "{scheme}://... is a URL, not a directory; use a local or mounted directory. Only cluster backups, their \
+             checks and their online restores take a URL, of the form s3://bucket/prefix"
+        );
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
     }
     Ok(())
 }

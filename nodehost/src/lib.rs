@@ -86,6 +86,7 @@
 //! | Commands and snapshots from serde or prost types | `Postcard` and `StateFormat` (feature `postcard`), `Prost` (feature `prost`) |
 //! | Testing your state machine | the `testing` module (feature `testing`) |
 //! | Snapshots, backup and disaster recovery | [`Replica::request_snapshot`], [`NodeHost::backup`], [`restore_backup`], [`import_snapshots`] |
+//! | Cluster backups in S3 | [`BackupLocation`] (feature `s3`) |
 //! | Splitting a group | [`Replica::split`], [`Cluster::split_group`], [`StateMachine::check_split`] |
 //! | DNS names, seeds and gossip | [`DiscoveryOptions`], [`NodeHost::hosts`] |
 //! | Adding, removing and repairing hosts | [`Cluster::rebalance`], [`Cluster::decommission`], [`Cluster::repair`], [`planner`] |

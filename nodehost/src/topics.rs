@@ -389,9 +389,10 @@ pub mod streams {
 /// until then. To restart meanwhile, close the host and then your own listeners and storage before you exit.
 pub mod snapshots {
     pub use crate::ops::backup::{
-        BackupError, BackupGroup, BackupManifest, BackupOptions, BackupPhase, BackupProgress, BackupReport,
-        BackupVerification, ClusterGroup, ClusterManifest, PendingBackup, RestoreOptions, RestorePlacement,
-        RestoreReport, SkipCause, SkippedGroup, abandon_groups, inspect_backup, restore_backup, verify_backup,
+        BackupError, BackupGroup, BackupLocation, BackupManifest, BackupOptions, BackupPhase, BackupProgress,
+        BackupReport, BackupVerification, ClusterGroup, ClusterManifest, PendingBackup, RestoreOptions,
+        RestorePlacement, RestoreReport, SkipCause, SkippedGroup, abandon_groups, inspect_backup, restore_backup,
+        verify_backup,
     };
     pub use crate::ops::import::{
         ExportError, Exported, Import, ImportError, Imported, SnapshotInfo, export_latest_snapshot, export_snapshot,

@@ -16,7 +16,8 @@ pub(super) struct Init {
     /// Found a new cluster on this host and all that it knows. They must be empty. Strict hosts wait for this.
     #[arg(long, conflicts_with = "rebuild")]
     new: bool,
-    /// Fill the new cluster from this cluster backup, which the host's process reads. Repeat the command to resume.
+    /// Fill the new cluster from this cluster backup, a directory or s3://bucket/prefix, which the host's process reads.
+    /// Repeat the command to resume.
     #[arg(long, value_name = "DIR", requires = "new")]
     from: Option<PathBuf>,
     /// Replace a catalog that has no quorum by a new one, built from what the hosts have. This resets the policy.
@@ -55,7 +56,7 @@ impl Init {
 }
 
 fn init_from(host: &Session, from: &Path, timeout: Duration) -> Outcome<bool> {
-    let args = json!({ "dir": host.target().absolute(from)?, "timeout_ms": timeout.as_millis() as u64 });
+    let args = json!({ "dir": host.target().backup_location(from)?, "timeout_ms": timeout.as_millis() as u64 });
     let (groups, mut fields) = host.request_rows("init_from", args)?;
     fields["restore"]["groups"] = groups.into();
     let report: OnlineRestoreReport = serde_json::from_value(fields["restore"].clone())?;

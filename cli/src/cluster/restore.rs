@@ -10,7 +10,7 @@ use std::time::Duration;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Restore {
-    /// A backup of this cluster. The host's process reads it.
+    /// A backup of this cluster: a directory, or s3://bucket/prefix. The host's process reads it.
     #[arg(long, value_name = "DIR")]
     from: PathBuf,
     /// The groups to restore. By default, all of the backup's that are gone or were deleted.
@@ -30,7 +30,7 @@ pub(super) struct Restore {
 impl Restore {
     pub(super) fn run(self, host: &Session) -> Outcome<bool> {
         let args = json!({
-            "dir": host.target().absolute(&self.from)?,
+            "dir": host.target().backup_location(&self.from)?,
             "groups": self.groups,
             "dry_run": self.dry_run,
             "check_rollback": self.check_rollback,

@@ -230,9 +230,6 @@ fn a_url_is_not_taken_for_a_directory() {
     std::fs::create_dir_all(dir.path().join("s3:/bucket")).unwrap();
     for command in [
         "backup --data-dir data --to",
-        "cluster backup --data-dir data --to",
-        "backup verify",
-        "backup inspect",
         "restore --data-dir new --host-id 1 --from",
         "snapshot verify",
         "snapshot import --data-dir new --host-id 1 --replica 1 --members 1=1",
@@ -241,6 +238,9 @@ fn a_url_is_not_taken_for_a_directory() {
         expect(&run_in(&dir, &format!("{command} s3://bucket")), false, advice);
     }
     assert_eq!(count_files(dir.path().join("s3:/bucket")), 0);
+    for command in ["cluster backup --data-dir data --to", "backup verify", "backup inspect"] {
+        expect(&run_in(&dir, &format!("{command} gs://bucket")), false, advice);
+    }
 
     let backup = source.backup("s3://bucket", BackupOptions::default(), |_| std::ops::ControlFlow::Continue(()));
     assert_has(&backup.unwrap_err().to_string(), advice);

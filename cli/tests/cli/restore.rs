@@ -20,7 +20,7 @@ fn restore_brings_back_a_deleted_group_and_names_each_refusal() {
         hosts.put::<Sum>(1, GroupId(group), 5);
     }
     assert_has(&refusal(&dir, &restore), "manifest");
-    assert_has(&refusal(&dir, "cluster restore --from s3://bucket/backup"), "s3://bucket/backup");
+    assert_has(&refusal(&dir, "cluster restore --from gs://bucket/backup"), "is a URL");
     text(&dir, &format!("cluster backup --to {}", backup.path().display()));
     for (flags, kind) in [("", "nothing_to_restore"), ("--groups 2", "group_exists"), ("--groups 9", "no_such_group")] {
         let output = on(&dir, format!("{restore} --json {flags}").trim());

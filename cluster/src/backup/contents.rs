@@ -27,8 +27,11 @@ pub(super) struct Export {
 
 impl Export {
     pub(super) fn read(dir: &BackupDir, name: ExportName) -> Result<Self, SnapshotError> {
-        let ((entry, members), lineage) = (dir.describe(name)?, dir.lineage(name)?);
-        Ok(Self { entry, children: lineage.children().to_vec(), lineage, members, descriptor: dir.descriptor(name)? })
+        let (mut reader, entry) = dir.open_named(name)?;
+        let (lineage, descriptor) = reader.lineage_and_descriptor()?;
+        reader.drain()?;
+        let members = reader.header().meta.membership.clone();
+        Ok(Self { entry, children: lineage.children().to_vec(), lineage, members, descriptor })
     }
 
     pub(super) fn parent(&self) -> Option<GroupId> {

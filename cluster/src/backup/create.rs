@@ -18,8 +18,8 @@ use super::remote::{Sources, nowhere};
 use super::scope::{ClusterScope, check_cluster};
 use super::wait::{TICK, Waiter, check_running, deadline};
 use super::{
-    BackupError, BackupGroup, BackupManifest, BackupPhase, BackupProgress, LINEAGE_LEVEL, SkipCause, SkippedGroup,
-    barrier,
+    BackupError, BackupGroup, BackupLocation, BackupManifest, BackupPhase, BackupProgress, LINEAGE_LEVEL, SkipCause,
+    SkippedGroup, barrier,
 };
 use crate::catalog::GroupRecord;
 use crate::identity::ClusterId;
@@ -32,6 +32,7 @@ use longboat_io::SharedDisk;
 use longboat_raft::{GroupId, HostId, Index, StoreId};
 use longboat_rsm::lineage::Lineage;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
@@ -148,10 +149,7 @@ impl BackupSource {
         options: &BackupOptions,
         mut waiter: Waiter<'_>,
     ) -> Result<BackupReport, BackupError> {
-        longboat_io::check_local_path(path)?;
-        let unnamed =
-            |error: std::io::Error| std::io::Error::new(error.kind(), format!("invalid path {path:?}: {error}"));
-        let dir = &BackupDir::new(&self.disk, &std::path::absolute(path).map_err(unnamed)?);
+        let dir = &self.target(path, cluster.as_ref())?;
         let _lock = dir.lock()?;
         let manifest = self.begin(dir, cluster.as_ref())?;
         let contents = Contents::resume(&manifest, self.earlier_exports(dir, cluster.as_ref(), &mut waiter.reporter)?);
@@ -167,6 +165,16 @@ impl BackupSource {
         attempt.read_catalog().await?;
         let groups_reused = earlier.into_iter().filter(|old| attempt.contents.entry(old.group) == Some(*old)).count();
         Ok(BackupReport { manifest: attempt.finish(&survey, added)?, groups_reused, unreachable: survey.silent() })
+    }
+
+    /// Only a cluster backup can go to a bucket, because only that has its exports spooled.
+    fn target(&self, path: &Path, cluster: Option<&ClusterScope>) -> io::Result<BackupDir> {
+        if cluster.is_some() && BackupLocation::of(path)? == BackupLocation::Bucket {
+            return Ok(BackupDir::at(path)?.wrapped(|bucket| self.host.watch_disk(bucket)));
+        }
+        longboat_io::check_local_path(path)?;
+        let unnamed = |error: io::Error| io::Error::new(error.kind(), format!("invalid path {path:?}: {error}"));
+        Ok(BackupDir::new(&self.disk, &std::path::absolute(path).map_err(unnamed)?))
     }
 
     /// Claims the directory with an unfinished manifest, or returns the manifest of the backup to resume. That one stays

@@ -1,21 +1,28 @@
 //! The files of a backup: `manifest`, `stores`, and exports in `groups/` or, if they had no read barrier, in `stale/`.
 //!
 //! Invariant: an export gets its final name only when it is whole, and its parent says whether it had a barrier. So the
-//! directory listing is the progress record of an interrupted backup.
+//! directory listing is the progress record of an interrupted backup. A bucket cannot rename, so there an export
+//! is whole once it has its last file.
 
+#[cfg(feature = "s3")]
+use super::bucket::open as open_bucket;
+use super::location::split_url;
+use super::service::FILES;
 use super::{BackupError, BackupGroup, BackupManifest};
 use crate::envelope::check_size;
-use longboat_io::{DiskFile, DiskLock, NamedDisk, SharedDisk, check_local_path};
-use longboat_raft::{GroupId, Index, Membership};
+use longboat_io::{DiskFile, DiskLock, NamedDisk, RealDisk, SharedDisk, check_local_path};
+use longboat_raft::{GroupId, Index};
 use longboat_rsm::lineage::Lineage;
-use longboat_rsm::snapshot::{Content, SnapshotError, SnapshotReader, export_lineage, export_path, open_export};
+use longboat_rsm::snapshot::{Content, SnapshotError, SnapshotReader, export_path, open_export_anywhere};
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-const MANIFEST: &str = "manifest";
+pub(super) const MANIFEST: &str = "manifest";
+pub(super) const LOCK: &str = "LOCK";
 /// Names that a directory without a manifest may hold, besides hidden ones.
-const LEFTOVERS: [&str; 3] = ["LOCK", "manifest.tmp", "lost+found"];
+const LEFTOVERS: [&str; 3] = [LOCK, "manifest.tmp", "lost+found"];
 
 /// The name of an export within a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,17 +48,49 @@ fn parent_of_exports(backup_dir: &Path, stale: bool) -> PathBuf {
     backup_dir.join(if stale { "stale" } else { "groups" })
 }
 
-/// A backup directory.
+/// A backup directory, or a prefix in a bucket.
 #[derive(Debug)]
 pub struct BackupDir {
     disk: SharedDisk,
     path: PathBuf,
+    /// What `disk` wraps, if that is a bucket.
+    bucket: Option<SharedDisk>,
 }
 
 impl BackupDir {
-    /// Touches no file.
+    /// A directory on `disk`. Touches no file.
     pub fn new(disk: &SharedDisk, path: &Path) -> Self {
-        Self { disk: NamedDisk::wrap(disk), path: path.to_owned() }
+        Self { disk: NamedDisk::wrap(disk), path: path.to_owned(), bucket: None }
+    }
+
+    /// A directory on `disk`, or a prefix if `path` is the URL of one. Sends no request, but may block.
+    pub fn locate(disk: &SharedDisk, path: &Path) -> io::Result<Self> {
+        let Some((bucket, _)) = split_url(path)? else { return Ok(Self::new(disk, path)) };
+        let bucket = open_bucket(bucket)?;
+        Ok(Self { bucket: Some(Arc::clone(&bucket)), ..Self::new(&bucket, path) })
+    }
+
+    /// Like [`Self::locate`], on the real disk.
+    pub fn at(path: &Path) -> io::Result<Self> {
+        Self::locate(&(Arc::new(RealDisk) as SharedDisk), path)
+    }
+
+    /// Passes all calls through another disk.
+    pub(super) fn wrapped(self, wrap: impl FnOnce(&SharedDisk) -> SharedDisk) -> Self {
+        Self { disk: wrap(&self.disk), ..self }
+    }
+
+    pub(super) fn is_bucket(&self) -> bool {
+        self.bucket.is_some()
+    }
+
+    /// Fails if the bucket has failed as a whole. An export that could not be read or written is then not to blame.
+    pub fn check_available(&self) -> Result<(), BackupError> {
+        let Some(Err(error)) = self.bucket.as_ref().map(|bucket| bucket.sync_dir(&self.path)) else { return Ok(()) };
+        Err(match error.kind() {
+            io::ErrorKind::WouldBlock => BackupError::InUse(self.path.clone()),
+            kind => io::Error::new(kind, format!("cannot use {}: {error}", self.path.display())).into(),
+        })
     }
 
     /// The directory.
@@ -70,7 +109,7 @@ impl BackupDir {
     /// Creates the directory if necessary, and locks it for writing. Leaves a foreign directory untouched.
     pub(super) fn lock(&self) -> Result<Box<dyn DiskLock>, BackupError> {
         let parent = self.path.parent().unwrap_or(&self.path);
-        if !self.disk.exists(parent)? {
+        if !self.is_bucket() && !self.disk.exists(parent)? {
             return Err(BackupError::NoParent(parent.to_owned()));
         }
         self.disk.create_dir_all(&self.path)?;
@@ -100,7 +139,9 @@ impl BackupDir {
     }
 
     pub(super) fn read_file(&self, name: &str) -> Result<Vec<u8>, BackupError> {
-        check_local_path(&self.path)?;
+        if !self.is_bucket() {
+            check_local_path(&self.path)?;
+        }
         let file = self.disk.open_read(&self.path.join(name))?;
         let length = file.len()?;
         check_size(length).map_err(|reason| self.invalid(name, reason))?;
@@ -121,13 +162,19 @@ impl BackupDir {
 
     /// Replaces a file atomically and durably.
     pub(super) fn write_file(&self, name: &str, bytes: &[u8]) -> Result<(), BackupError> {
+        let write = |path: &Path| {
+            let mut file = self.disk.create(path)?;
+            file.write_all_at(bytes, 0)?;
+            file.sync_data()
+        };
+        if self.is_bucket() {
+            return write(&self.path.join(name)).or_else(|error| self.check_available().and(Err(error.into())));
+        }
         let next = self.path.join(format!("{name}.tmp"));
         if self.disk.exists(&next)? {
             self.disk.remove_file(&next)?;
         }
-        let mut file = self.disk.create(&next)?;
-        file.write_all_at(bytes, 0)?;
-        file.sync_data()?;
+        write(&next)?;
         self.disk.rename(&next, &self.path.join(name))?;
         Ok(self.disk.sync_dir(&self.path)?)
     }
@@ -151,14 +198,19 @@ impl BackupDir {
         self.disk.sync_dir(&self.path)
     }
 
-    /// Lists the exports that have their final names.
+    /// Lists the exports that are whole.
     pub(super) fn list_exports(&self) -> io::Result<Vec<ExportName>> {
         let mut found = Vec::new();
         for stale in [false, true] {
-            found.extend(self.disk.list(&self.exports(stale))?.iter().filter_map(|name| {
+            let parse = |name: &PathBuf| {
                 let (group, index) = name.to_str()?.strip_prefix("snapshot-")?.split_once('-')?;
                 Some(ExportName { group: GroupId(group.parse().ok()?), index: Index(index.parse().ok()?), stale })
-            }));
+            };
+            for name in self.disk.list(&self.exports(stale))?.iter().filter_map(parse) {
+                if !self.is_bucket() || self.has_uploaded(name)? {
+                    found.push(name);
+                }
+            }
         }
         Ok(found)
     }
@@ -173,17 +225,29 @@ impl BackupDir {
     }
 
     pub(super) fn remove_incoming(&self, group: GroupId) -> io::Result<()> {
-        self.disk.remove_dir_all(&self.incoming(group))
+        if self.is_bucket() { Ok(()) } else { self.disk.remove_dir_all(&self.incoming(group)) }
     }
 
-    pub(super) fn create_incoming(&self, group: GroupId, file: &str) -> io::Result<Box<dyn DiskFile>> {
-        self.disk.create_dir_all(&self.incoming(group))?;
-        self.disk.create(&self.incoming(group).join(file))
+    /// Whether a bucket has this export whole. It must not be written again, since a manifest may list it.
+    pub(super) fn has_uploaded(&self, name: ExportName) -> io::Result<bool> {
+        Ok(self.is_bucket() && self.disk.exists(&self.export(name).join(FILES[FILES.len() - 1]))?)
+    }
+
+    /// Creates a file that is to get `bytes` bytes, in order.
+    pub(super) fn create_incoming(&self, name: ExportName, file: &str, bytes: u64) -> io::Result<Box<dyn DiskFile>> {
+        if self.is_bucket() {
+            let mut upload = self.disk.create(&self.export(name).join(file))?;
+            return upload.allocate(bytes).map(|()| upload);
+        }
+        self.disk.create_dir_all(&self.incoming(name.group))?;
+        self.disk.create(&self.incoming(name.group).join(file))
     }
 
     /// Durably gives an incoming export its name. One that has this name already stays, since a manifest may list it.
     pub(super) fn publish_incoming(&self, name: ExportName) -> io::Result<()> {
-        if self.disk.exists(&self.export(name))? {
+        if self.is_bucket() {
+            return Ok(());
+        } else if self.disk.exists(&self.export(name))? {
             self.remove_incoming(name.group)?;
         } else {
             self.disk.sync_dir(&self.incoming(name.group))?;
@@ -205,21 +269,14 @@ impl BackupDir {
         Ok(())
     }
 
-    /// Verifies every byte of an export, and returns its manifest entry and its members.
-    pub(super) fn describe(&self, name: ExportName) -> Result<(BackupGroup, Membership), SnapshotError> {
-        let (mut reader, entry) = self.open_named(name)?;
-        reader.drain()?;
-        Ok((entry, reader.header().meta.membership.clone()))
-    }
-
     /// The parent and the children that an export names.
     pub fn lineage(&self, name: ExportName) -> Result<Lineage, SnapshotError> {
-        export_lineage(&self.disk, &self.export(name))
+        open_export_anywhere(&self.disk, &self.export(name))?.lineage()
     }
 
     /// The keys that an export holds, if its state machine reports them.
     pub fn descriptor(&self, name: ExportName) -> Result<Option<longboat_rsm::RangeDescriptor>, SnapshotError> {
-        longboat_rsm::snapshot::export_descriptor(&self.disk, &self.export(name))
+        Ok(open_export_anywhere(&self.disk, &self.export(name))?.lineage_and_descriptor()?.1)
     }
 
     /// Opens an export, and checks by its header and footer that it is the one in the manifest.
@@ -242,9 +299,10 @@ impl BackupDir {
         BackupError::Export { group: name.group, dir: self.export(name), source }
     }
 
-    fn open_named(&self, name: ExportName) -> Result<(SnapshotReader, BackupGroup), SnapshotError> {
+    /// Opens an export, and returns it with its manifest entry.
+    pub(super) fn open_named(&self, name: ExportName) -> Result<(SnapshotReader, BackupGroup), SnapshotError> {
         let ExportName { group, index, stale } = name;
-        let reader = open_export(&self.disk, &self.export(name))?;
+        let reader = open_export_anywhere(&self.disk, &self.export(name))?;
         let header = reader.header();
         let (found_group, found_index, epoch) = (header.group, header.meta.pos.index, header.epoch);
         if (found_group, found_index) != (group, index) {
@@ -257,4 +315,10 @@ impl BackupDir {
             BackupGroup { group, epoch, index, stale, bytes: reader.file_bytes(), checksum: reader.whole_crc() };
         Ok((reader, entry))
     }
+}
+
+#[cfg(not(feature = "s3"))]
+fn open_bucket(_: &str) -> io::Result<SharedDisk> {
+    let message = "the program that is to use the bucket was built without the feature `s3` of `longboat`";
+    Err(io::Error::new(io::ErrorKind::Unsupported, message))
 }

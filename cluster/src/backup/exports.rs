@@ -85,6 +85,7 @@ impl<'a> Exporter<'a> {
                 running.retain(|group, _| ended.iter().all(|(_, task)| task.spec.group != *group));
                 for (outcome, task) in ended {
                     let result = outcome.and_then(|index| self.read_back(&task, index));
+                    self.dir.check_available()?;
                     waiter.reporter.group_done(result.as_ref().map_or(0, |export| export.entry.bytes))?;
                     results.push(result);
                 }

@@ -1,4 +1,4 @@
-//! Takes and verifies backups: directories with one export per group and a manifest. See `docs/reference/backup.md`.
+//! Takes and verifies backups: directories, or prefixes in a bucket, with one export per group and a manifest. See `docs/reference/backup.md`.
 //! A restore works on a stopped host, and so is not in this crate.
 //!
 //! Invariants:
@@ -8,6 +8,8 @@
 //! - The number of open files does not depend on the number of groups.
 
 mod barrier;
+#[cfg(feature = "s3")]
+mod bucket;
 mod contents;
 mod continuity;
 mod create;
@@ -17,6 +19,7 @@ mod exports;
 mod handle;
 mod import_error;
 mod inventory;
+mod location;
 mod manifest;
 mod progress;
 mod remote;
@@ -31,6 +34,7 @@ pub use directory::{BackupDir, ExportName};
 pub use error::BackupError;
 pub use handle::PendingBackup;
 pub use import_error::ImportError;
+pub use location::BackupLocation;
 pub use manifest::{BackupGroup, BackupManifest, ClusterGroup, ClusterManifest, SkipCause, SkippedGroup};
 pub use progress::{BackupPhase, BackupProgress, Reporter};
 pub use scope::{check_cluster, restored_catalog};

@@ -31,7 +31,8 @@ pub struct BackupProgress {
     pub groups_total: usize,
     /// The size of the finished groups' snapshot files.
     pub bytes_done: u64,
-    /// How long a backup has waited for a call on its directory, once that exceeds two seconds. Otherwise zero.
+    /// How long a backup has waited for a call on its directory, once that exceeds two seconds, or ten for a bucket.
+    /// Otherwise zero.
     #[serde(default)]
     pub stalled_ms: u64,
 }

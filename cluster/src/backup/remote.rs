@@ -121,12 +121,14 @@ impl Remote {
         cancelled: &AtomicBool,
     ) -> Result<Index, SkippedGroup> {
         let mut failure = None;
-        for host in self.hosts(&sources.holders).into_iter().take_while(|_| !cancelled.load(Ordering::Relaxed)) {
+        let is_wanted = |_: &HostId| !cancelled.load(Ordering::Relaxed) && dir.check_available().is_ok();
+        for host in self.hosts(&sources.holders).into_iter().take_while(is_wanted) {
             let is_excluded = spec.barrier.is_some() && sources.excluded.contains(&host);
             if is_excluded || !self.may_have(host, sources, EXPORT_CALL_TIMEOUT).await {
                 continue;
             }
-            let outcome = match host == self.node.rpc().id() {
+            // A replica exports only to its host's disk, so a bucket gets this host's exports from the spool too.
+            let outcome = match host == self.node.rpc().id() && !dir.is_bucket() {
                 true => export_here(self.node.host(), spec, &dir.exports(spec.barrier.is_none()), cancelled).await,
                 false => self.fetch(host, spec, dir, cancelled).await,
             };
@@ -171,11 +173,15 @@ impl Remote {
         dir: &BackupDir,
         cancelled: &AtomicBool,
     ) -> Result<Index, Box<dyn Error>> {
-        let mut index = Index::ZERO;
+        let mut export = ExportName { group: spec.group, index: Index::ZERO, stale: spec.barrier.is_none() };
         dir.remove_incoming(spec.group)?;
         for (number, name) in FILES.into_iter().enumerate() {
             let first = self.read(lease, number, 0, cancelled).await?;
-            let mut file = dir.create_incoming(spec.group, name)?;
+            export.index = first.index;
+            if number == 0 && dir.has_uploaded(export)? {
+                break;
+            }
+            let mut file = dir.create_incoming(export, name, first.file_bytes)?;
             file.write_all_at(&first.bytes, 0)?;
             let mut offsets = (CHUNK_BYTES..first.file_bytes).step_by(CHUNK_BYTES as usize);
             let mut window = VecDeque::new();
@@ -186,10 +192,9 @@ impl Remote {
                 file.write_all_at(&chunk.await?.bytes, offset)?;
             }
             file.sync_data()?;
-            index = first.index;
         }
-        dir.publish_incoming(ExportName { group: spec.group, index, stale: spec.barrier.is_none() })?;
-        Ok(index)
+        dir.publish_incoming(export)?;
+        Ok(export.index)
     }
 
     /// Requests a chunk at once. The future waits for the export, and repeats a request that was lost.

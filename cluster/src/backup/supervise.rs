@@ -2,7 +2,7 @@
 //! progress and such a stall, and can give up during one.
 
 use super::wait::{TICK, check_running};
-use super::{BackupError, BackupProgress, BackupReport};
+use super::{BackupError, BackupLocation, BackupProgress, BackupReport};
 use longboat_engine::HostShared;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 
 /// A call on the backup directory that has taken this long is reported.
 const STALL: Duration = Duration::from_secs(2);
+/// The same for a bucket, where one call may send several megabytes.
+const BUCKET_STALL: Duration = Duration::from_secs(10);
 
 /// A progress callback.
 type Callback<'a> = &'a mut dyn FnMut(BackupProgress) -> ControlFlow<()>;
@@ -30,8 +32,11 @@ pub fn supervise(
     let ((report, reports), (answer, answers)) = (channel(), channel());
     let relay = move |at| report.send(at).ok().and_then(|()| answers.recv().ok()).unwrap_or(ControlFlow::Break(()));
     let thread = thread::Builder::new().name("lb-backup".to_owned()).spawn(move || backup(&mut { relay }))?;
-    let mut stall =
-        Stall { dir: std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned()), call: None, is_told: false };
+    let (dir, limit) = match BackupLocation::of(dir) {
+        Ok(BackupLocation::Bucket) => (dir.to_owned(), BUCKET_STALL),
+        _ => (std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned()), STALL),
+    };
+    let mut stall = Stall { dir, limit, call: None, is_told: false };
     let (mut latest, mut flow) = (BackupProgress::START, ControlFlow::Continue(()));
     loop {
         let reported = match reports.recv_timeout(TICK) {
@@ -55,6 +60,7 @@ pub fn supervise(
 
 struct Stall {
     dir: PathBuf,
+    limit: Duration,
     /// The oldest call in progress, and when it was first seen.
     call: Option<(u64, Instant)>,
     is_told: bool,
@@ -65,7 +71,7 @@ impl Stall {
     fn check(&mut self, host: &HostShared) -> u64 {
         let since = |call| self.call.filter(|(seen, _)| *seen == call).unwrap_or_else(|| (call, Instant::now()));
         self.call = host.oldest_disk_call(&self.dir).map(since);
-        let stalled = self.call.map(|(_, since)| since.elapsed()).filter(|elapsed| *elapsed >= STALL);
+        let stalled = self.call.map(|(_, since)| since.elapsed()).filter(|elapsed| *elapsed >= self.limit);
         let dir = self.dir.display();
         match (std::mem::replace(&mut self.is_told, stalled.is_some()), stalled) {
             (false, Some(_)) => tracing::warn!(%dir, "the backup is stalled: its directory does not respond"),

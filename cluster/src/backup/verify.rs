@@ -3,11 +3,9 @@
 use super::directory::BackupDir;
 use super::progress::Reporter;
 use super::{BackupError, BackupManifest, BackupPhase, BackupProgress};
-use longboat_io::{RealDisk, SharedDisk};
 use longboat_raft::GroupId;
 use std::ops::ControlFlow;
 use std::path::Path;
-use std::sync::Arc;
 
 /// The result of [`verify_backup`].
 #[derive(Debug)]
@@ -20,36 +18,36 @@ pub struct BackupVerification {
     pub corrupt: Vec<(GroupId, BackupError)>,
 }
 
-/// Reads the manifest of the backup in `dir`, finished or not, without checking the exports.
+/// Reads the manifest of the backup in `dir`, finished or not, without checking the exports. `dir` may be the URL of a
+/// [bucket](super::BackupLocation::Bucket).
 ///
 /// # Errors
 /// Fails if the manifest is missing or invalid.
 pub fn inspect_backup(dir: impl AsRef<Path>) -> Result<BackupManifest, BackupError> {
-    on_real_disk(dir.as_ref()).read_manifest()
+    BackupDir::at(dir.as_ref())?.read_manifest()
 }
 
-/// Checks every byte of the backup in `dir` against its manifest. Blocks, and needs only read access.
+/// Checks every byte of the backup in `dir` against its manifest. Blocks, and needs only read access. `dir` may be
+/// the URL of a [bucket](super::BackupLocation::Bucket).
 ///
 /// `progress` is called after each group, and cancels the check by returning `Break`.
 ///
 /// # Errors
-/// Fails if the manifest is missing or invalid, or the backup is unfinished. Bad exports are listed in the result.
+/// Fails if the manifest is missing or invalid, the backup is unfinished, or its bucket fails. Bad exports are listed in
+/// the result.
 pub fn verify_backup(
     dir: impl AsRef<Path>,
     mut progress: impl FnMut(BackupProgress) -> ControlFlow<()>,
 ) -> Result<BackupVerification, BackupError> {
-    let dir = on_real_disk(dir.as_ref());
+    let dir = BackupDir::at(dir.as_ref())?;
     let manifest = dir.read_finished_manifest()?;
     let mut reporter = Reporter::new(&mut progress);
     reporter.begin(BackupPhase::Verify, manifest.groups.len())?;
     let mut corrupt = Vec::new();
     for export in &manifest.groups {
         corrupt.extend(dir.verify(export).err().map(|error| (export.group, error)));
+        dir.check_available()?;
         reporter.group_done(export.bytes)?;
     }
     Ok(BackupVerification { manifest, corrupt })
-}
-
-fn on_real_disk(path: &Path) -> BackupDir {
-    BackupDir::new(&(Arc::new(RealDisk) as SharedDisk), path)
 }

@@ -9,7 +9,7 @@ use super::{
     Founding, OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport,
     REQUEST_TIMEOUT, RETRY_PAUSE, ReplacedGroup, RestoredGroup, turn,
 };
-use crate::backup::{BackupDir, BackupGroup, BackupManifest, check_cluster};
+use crate::backup::{BackupDir, BackupError, BackupGroup, BackupManifest, check_cluster};
 use crate::catalog::{Catalog, CatalogLock, Command, GroupRecord, GroupState};
 use crate::epochs::ancestors::KeepAncestors;
 use crate::epochs::census::Census;
@@ -20,9 +20,7 @@ use crate::timing::CONNECT_GRACE;
 use crate::{ClusterError, Node};
 use longboat_engine::Starter;
 use longboat_engine::host::recovery::StagedReplica;
-use longboat_io::SharedDisk;
 use longboat_raft::{GroupId, History, HostId, StoreId, Time};
-use longboat_rsm::snapshot::export_descriptor;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::pin::pin;
@@ -43,7 +41,7 @@ pub(crate) type Reporter = Box<dyn Fn(OnlineRestoreProgress) + Send + Sync>;
 
 struct Coordinator {
     node: Arc<Node>,
-    dir: PathBuf,
+    dir: Arc<BackupDir>,
     options: OnlineRestoreOptions,
     progress: Reporter,
     deadline: Time,
@@ -79,13 +77,20 @@ pub(crate) async fn restore(
     progress: Reporter,
 ) -> Result<OnlineRestoreReport> {
     let deadline = node.rpc().after(options.timeout);
+    let dir = open(&node, dir, options.timeout).await?;
     let coordinator = Coordinator { node, dir, options, progress, deadline, has_begun: AtomicBool::new(false) };
-    let outcome = within(&coordinator.node, coordinator.options.timeout, coordinator.run());
+    let outcome = within(&coordinator.node, coordinator.node.rpc().until(deadline), coordinator.run());
     outcome.await.map_err(|error| match error {
         OnlineRestoreError::Closed => error,
         _ if coordinator.has_begun.load(Ordering::Relaxed) => OnlineRestoreError::Interrupted(Box::new(error)),
         _ => error,
     })
+}
+
+/// Locates the backup on the snapshot pool, since the client of a bucket reads files as it starts.
+pub(crate) async fn open(node: &Node, path: PathBuf, timeout: Duration) -> Result<Arc<BackupDir>> {
+    let located = node.placement().on_pool(move |_, starter| Ok(BackupDir::locate(starter.export_disk(), &path)));
+    within(node, timeout, async { Ok(Arc::new(located.await?.map_err(BackupError::from)?)) }).await
 }
 
 /// Ends `work` after `timeout`. Any step can outlast its deadline, since the backup's volume may hang.
@@ -179,8 +184,8 @@ impl Coordinator {
         mut census: Census,
     ) -> Result<Work> {
         let (own, checks_rollback) = (self.node.rpc().id(), self.options.checks_rollback);
-        self.on_pool(move |dir, starter| {
-            let read = |export: &BackupGroup| read_header(starter.export_disk(), dir, export);
+        self.on_pool(move |dir, _| {
+            let read = |export: &BackupGroup| read_header(dir, export);
             let (before, mut to_delete, mut unknown) = (Owners::of(&census), Vec::new(), None);
             if let Some(named) = named.as_ref().filter(|_| checks_rollback) {
                 let planner = Planner { manifest: &manifest, census: &census, own };
@@ -310,7 +315,7 @@ impl Coordinator {
         let mut staged = Vec::new();
         for &&Planned { export, life, .. } in plans {
             let stage = move |dir: &BackupDir, starter: &Starter| {
-                let copy = starter.stage_import(&export.export_dir(dir.path()), life);
+                let copy = starter.stage_import(dir.open(&export)?, life);
                 Ok(copy.map_err(|error| dir.unusable(export.name(), error))?)
             };
             staged.push(self.on_pool(stage).await?);
@@ -396,8 +401,11 @@ impl Coordinator {
         &self,
         work: impl FnOnce(&BackupDir, &Starter) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (path, placement) = (self.dir.clone(), self.node.placement());
-        placement.on_pool(move |_, starter| Ok(work(&BackupDir::new(starter.export_disk(), &path), starter))).await?
+        let dir = Arc::clone(&self.dir);
+        let outcome = self.node.placement().on_pool(move |_, starter| Ok(work(&dir, starter))).await?;
+        // A plan passes over exports that it cannot read.
+        self.dir.check_available()?;
+        outcome
     }
 
     fn report(&self, phase: OnlineRestorePhase, done: usize, total: usize) {
@@ -423,11 +431,10 @@ fn unfinished(planner: &Planner<'_>) -> Result<BTreeSet<GroupId>> {
     if groups.is_empty() { Err(OnlineRestoreError::AlreadyRestored) } else { Ok(groups) }
 }
 
-fn read_header(disk: &SharedDisk, dir: &BackupDir, export: &BackupGroup) -> Result<Header> {
-    let (members, name) = (dir.open(export)?.header().meta.membership.clone(), export.name());
-    let lineage = dir.lineage(name).map_err(|error| dir.unusable(name, error))?;
-    let keys = export_descriptor(disk, &export.export_dir(dir.path())).map_err(|error| dir.unusable(name, error))?;
-    Ok(Header { links: Links::new(&lineage, keys), members })
+fn read_header(dir: &BackupDir, export: &BackupGroup) -> Result<Header> {
+    let mut reader = dir.open(export)?;
+    let (lineage, keys) = reader.lineage_and_descriptor().map_err(|error| dir.unusable(export.name(), error))?;
+    Ok(Header { links: Links::new(&lineage, keys), members: reader.header().meta.membership.clone() })
 }
 
 /// The remedy for a conflict with a descendant is to delete it. So that is reported only if the plan would succeed without

@@ -113,6 +113,8 @@ impl Cluster {
     /// not [complete](OnlineRestoreReport::is_complete).
     ///
     /// Nothing changes until all checks have passed. If the call fails later, repeat it at any host that has the backup.
+    ///
+    /// `dir` may be the URL of a [bucket](crate::backup::BackupLocation::Bucket), which this host alone reads.
     pub fn restore(&self, dir: impl AsRef<Path>, options: OnlineRestoreOptions) -> PendingRestore<OnlineRestoreReport> {
         self.restore_with_progress(dir, options, |_| {})
     }

@@ -14,7 +14,7 @@ use crate::restore::{
 use crate::{Cluster, ClusterError, Node};
 use longboat_raft::Time;
 use serde::{Deserialize, Serialize};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,6 +41,8 @@ impl Cluster {
     /// Nothing changes unless the backup is complete and intact. If the call fails later, repeat it at any host that has the
     /// backup. Every group gets its first replica on the calling host, which needs the disk space for that.
     ///
+    /// `dir` may be the URL of a [bucket](crate::backup::BackupLocation::Bucket), which this host alone reads.
+    ///
     /// `progress` is called on one of the host's threads, and must not block.
     pub fn init_from_backup(
         &self,
@@ -49,14 +51,17 @@ impl Cluster {
         progress: impl Fn(OnlineRestoreProgress) + Send + Sync + 'static,
     ) -> PendingRestore<InitFromBackupReport> {
         let (node, dir) = (Arc::clone(&self.node), dir.as_ref().to_owned());
-        let source = Source { deadline: node.rpc().after(timeout), node, dir };
-        PendingRestore::spawn(&self.node.host().calls, source.run(Box::new(progress)))
+        let deadline = node.rpc().after(timeout);
+        PendingRestore::spawn(&self.node.host().calls, async move {
+            let dir = coordinator::open(&node, dir, timeout).await?;
+            Source { node, dir, deadline }.run(Box::new(progress)).await
+        })
     }
 }
 
 struct Source {
     node: Arc<Node>,
-    dir: PathBuf,
+    dir: Arc<BackupDir>,
     deadline: Time,
 }
 
@@ -87,7 +92,7 @@ impl Source {
             raised.map_err(|error| OnlineRestoreError::Interrupted(Box::new(error.into())))?;
         }
         let options = OnlineRestoreOptions::default().founding(founding).timeout(self.remaining());
-        match coordinator::restore(Arc::clone(node), self.dir, options, progress).await {
+        match coordinator::restore(Arc::clone(node), self.dir.path().to_owned(), options, progress).await {
             Ok(restore) => Ok(InitFromBackupReport { init, restore }),
             // The backup has no group, or a concurrent call has restored them.
             Err(OnlineRestoreError::AlreadyRestored) if founding == Founding::Verified => {
@@ -125,8 +130,8 @@ impl Source {
 
     /// Runs blocking work on the snapshot pool, until the deadline.
     async fn read<T: Send + 'static>(&self, work: impl FnOnce(&BackupDir) -> Result<T> + Send + 'static) -> Result<T> {
-        let (path, placement) = (self.dir.clone(), self.node.placement());
-        let read = placement.on_pool(move |_, starter| Ok(work(&BackupDir::new(starter.export_disk(), &path))));
+        let dir = Arc::clone(&self.dir);
+        let read = self.node.placement().on_pool(move |_, _| Ok(work(&dir)));
         coordinator::within(&self.node, self.remaining(), async { read.await? }).await
     }
 

@@ -5,7 +5,7 @@
 
 use super::error::SnapshotError;
 use super::format::{CRC_BYTES, SnapshotHeader, encode_header, u16_at, u32_at};
-use super::reader::{FileEntry, SnapshotReader, lineage_of};
+use super::reader::{FileEntry, SnapshotReader, descriptor_of, lineage_of};
 use super::store::FILE_NAME;
 use crate::cursor::{check_tables, split_tables};
 use crate::descriptor::RangeDescriptor;
@@ -71,8 +71,7 @@ pub fn export_lineage(disk: &SharedDisk, dir: &Path) -> Result<Lineage, Snapshot
 /// # Errors
 /// As [`open_export`].
 pub fn export_descriptor(disk: &SharedDisk, dir: &Path) -> Result<Option<RangeDescriptor>, SnapshotError> {
-    let section = open_export(disk, dir)?.sessions()?;
-    Ok(RangeDescriptor::split_off(&section).map_err(|e| SnapshotError::corrupt(e.to_string()))?.0)
+    descriptor_of(&open_export(disk, dir)?.sessions()?)
 }
 
 /// Whether an export has change stream cursors. Does not read its state.
@@ -91,6 +90,14 @@ pub fn export_has_cursors(disk: &SharedDisk, dir: &Path) -> Result<bool, Snapsho
 /// Fails if a file is missing or corrupt, or the two do not match.
 pub fn open_export(disk: &SharedDisk, dir: &Path) -> Result<SnapshotReader, SnapshotError> {
     longboat_io::check_local_path(dir)?;
+    open_export_anywhere(disk, dir)
+}
+
+/// Like [`open_export`], for a disk whose paths may be URLs.
+///
+/// # Errors
+/// As [`open_export`].
+pub fn open_export_anywhere(disk: &SharedDisk, dir: &Path) -> Result<SnapshotReader, SnapshotError> {
     let disk = NamedDisk::wrap(disk);
     let reader = SnapshotReader::new(disk.open_read(&dir.join(FILE_NAME))?)?;
     let file = disk.open_read(&dir.join(METADATA_NAME))?;

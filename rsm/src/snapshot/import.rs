@@ -111,7 +111,21 @@ impl SnapshotStore {
         replica: ReplicaId,
         change: impl FnOnce(&mut SnapshotHeader),
     ) -> Result<StagedImport, SnapshotError> {
-        let mut reader = open_export(&self.disk, dir)?;
+        self.import_opened(keep, level, open_export(&self.disk, dir)?, replica, change)
+    }
+
+    /// Like [`SnapshotStore::import_keeping`], for an export that was just opened, on any disk.
+    ///
+    /// # Errors
+    /// As [`SnapshotStore::import`].
+    pub fn import_opened(
+        &self,
+        keep: Keep,
+        level: u32,
+        mut reader: SnapshotReader,
+        replica: ReplicaId,
+        change: impl FnOnce(&mut SnapshotHeader),
+    ) -> Result<StagedImport, SnapshotError> {
         let mut header = reader.header().clone();
         if header.content != Content::Full {
             return Err(SnapshotError::Stateless);

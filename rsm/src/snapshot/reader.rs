@@ -6,6 +6,7 @@ use super::format::{
     BLOCK_HEADER_BYTES, BlockHeader, FOOTER_BYTES, Footer, Layout, PREFIX_BYTES, Section, SnapshotHeader, block_seed,
     decode_header, header_bytes, u64_at,
 };
+use crate::descriptor::RangeDescriptor;
 use crate::files::{FILE_METADATA_BYTES_MAX, FILES_MAX};
 use crate::lineage::Lineage;
 use crc32c::crc32c_append;
@@ -149,6 +150,15 @@ impl SnapshotReader {
     /// If the section is corrupt or cannot be read.
     pub fn lineage(&mut self) -> Result<Lineage, SnapshotError> {
         Ok(lineage_of(&self.sessions()?)?.0)
+    }
+
+    /// Like [`SnapshotReader::lineage`], and also returns the keys, if the state machine reports them.
+    ///
+    /// # Errors
+    /// If the section is corrupt or cannot be read.
+    pub fn lineage_and_descriptor(&mut self) -> Result<(Lineage, Option<RangeDescriptor>), SnapshotError> {
+        let section = self.sessions()?;
+        Ok((lineage_of(&section)?.0, descriptor_of(&section)?))
     }
 
     /// Skips to the next external file. Returns `None` after the last.
@@ -342,4 +352,9 @@ impl FileCheck {
 /// The lineage of a session section, and the tables that follow it.
 pub(super) fn lineage_of(section: &[u8]) -> Result<(Lineage, &[u8]), SnapshotError> {
     Lineage::split_off(section).map_err(|error| SnapshotError::corrupt(error.to_string()))
+}
+
+/// The descriptor of a session section.
+pub(super) fn descriptor_of(section: &[u8]) -> Result<Option<RangeDescriptor>, SnapshotError> {
+    Ok(RangeDescriptor::split_off(section).map_err(|error| SnapshotError::corrupt(error.to_string()))?.0)
 }

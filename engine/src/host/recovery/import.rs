@@ -10,8 +10,7 @@ use longboat_io::SharedDisk;
 use longboat_logdb::SnapshotRecord;
 use longboat_raft::{GroupId, GroupIdentity, Member, Membership, ReplicaId};
 use longboat_rsm::lineage::Lineage;
-use longboat_rsm::snapshot::{Keep, SnapshotError, SnapshotHeader, StagedImport, open_export};
-use std::path::Path;
+use longboat_rsm::snapshot::{Keep, SnapshotError, SnapshotHeader, SnapshotReader, StagedImport};
 
 /// A verified copy of an export, which nothing refers to yet. Dropping it removes the copy.
 #[derive(Debug)]
@@ -27,13 +26,13 @@ impl Starter {
         self.snapshots.store().export_disk()
     }
 
-    /// Copies the export in `dir` for a replica that is to begin `life`, under an ID that the group has not used. Blocks.
+    /// Copies an export that was just opened for a replica that is to begin `life`, under an ID that the group has not used. Blocks.
     ///
     /// # Errors
     /// If the export is corrupt, or a write fails.
-    pub fn stage_import(&self, dir: &Path, life: GroupIdentity) -> Result<StagedReplica, SnapshotError> {
+    pub fn stage_import(&self, export: SnapshotReader, life: GroupIdentity) -> Result<StagedReplica, SnapshotError> {
         let (host, group) = (&self.host, life.group);
-        let former = open_export(self.export_disk(), dir)?.header().meta.membership.clone();
+        let former = export.header().meta.membership.clone();
         let mut removed = former.removed.clone();
         removed.extend(former.replicas());
         removed.extend(host.registry.stored(group).into_iter().flat_map(|state| state.bootstrap.gone));
@@ -47,7 +46,7 @@ impl Starter {
         let change = |header: &mut SnapshotHeader| (header.epoch, header.meta.membership) = (life.epoch(), members);
         // The group is unavailable until this file exists, so it is not throttled.
         let store = self.snapshots.store().clone().with_write_limit(0);
-        let snapshot = store.import_keeping(Keep::All, host.finalized_level(), dir, replica, change)?;
+        let snapshot = store.import_opened(Keep::All, host.finalized_level(), export, replica, change)?;
         Ok(StagedReplica { life, replica, snapshot })
     }
 

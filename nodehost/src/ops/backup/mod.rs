@@ -15,9 +15,9 @@ mod unrestored;
 mod unrestored_format;
 
 pub use longboat_cluster::backup::{
-    BackupError, BackupGroup, BackupManifest, BackupOptions, BackupPhase, BackupProgress, BackupReport, BackupSource,
-    BackupVerification, ClusterGroup, ClusterManifest, PendingBackup, SkipCause, SkippedGroup, inspect_backup,
-    verify_backup,
+    BackupError, BackupGroup, BackupLocation, BackupManifest, BackupOptions, BackupPhase, BackupProgress, BackupReport,
+    BackupSource, BackupVerification, ClusterGroup, ClusterManifest, PendingBackup, SkipCause, SkippedGroup,
+    inspect_backup, verify_backup,
 };
 pub use placement::RestorePlacement;
 pub(crate) use restore::find_restore_marker;

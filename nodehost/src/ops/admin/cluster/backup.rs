@@ -1,7 +1,7 @@
 //! `cluster backup`. The backup is cancelled when its client disconnects.
 
 use super::{Failure, Progress, Reply};
-use crate::{BackupError, BackupOptions, BackupProgress, NodeHost};
+use crate::{BackupError, BackupLocation, BackupOptions, BackupProgress, NodeHost};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -20,7 +20,9 @@ pub(super) struct Backup {
 }
 
 pub(super) fn backup(host: &NodeHost, args: Backup, reply: &mut Reply) -> Result<Value, Failure> {
-    reply.check_backup_dir(&args.dir).map_err(Failure::invalid)?;
+    if BackupLocation::of(&args.dir).map_err(Failure::invalid)? == BackupLocation::Directory {
+        reply.check_backup_dir(&args.dir).map_err(Failure::invalid)?;
+    }
     let mut options = BackupOptions::default();
     options.barrier_timeout = Duration::from_millis(args.timeout_ms.into());
     options.export_timeout = Duration::from_millis(args.export_timeout_ms.into());

@@ -3,8 +3,8 @@
 use super::super::request::ExportTimeout;
 use super::{Failure, Progress, Reply};
 use crate::{
-    BackupError, GroupId, InitFromBackupReport, NodeHost, OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase,
-    OnlineRestoreProgress, OnlineRestoreReport,
+    BackupError, BackupLocation, GroupId, InitFromBackupReport, NodeHost, OnlineRestoreError, OnlineRestoreOptions,
+    OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport,
 };
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -57,7 +57,8 @@ pub(super) fn init_from(host: &NodeHost, args: InitFrom, reply: &mut Reply) -> R
 
 fn check_absolute(dir: &Path) -> Result<(), Failure> {
     let relative = || Failure::invalid(format_args!("the backup directory {dir:?} must be an absolute path"));
-    if dir.is_absolute() { Ok(()) } else { Err(relative()) }
+    let is_url = BackupLocation::of(dir).map_err(Failure::invalid)? != BackupLocation::Directory;
+    if is_url || dir.is_absolute() { Ok(()) } else { Err(relative()) }
 }
 
 fn describe(at: OnlineRestoreProgress) -> Progress {

@@ -1,0 +1,118 @@
+//! Runs requests on a private runtime, for callers that block. It works on the threads of another runtime too.
+
+use super::failure::Failure;
+use crate::blocking::block_on;
+use bytes::Bytes;
+use object_store::ObjectStoreExt;
+use object_store::aws::AmazonS3;
+use object_store::path::Path as Key;
+use std::sync::OnceLock;
+use std::time::Duration;
+use std::{fmt, io};
+use tokio::runtime::{Builder, Runtime};
+use tokio::task::JoinHandle;
+
+/// They hash and encrypt the parts in flight.
+const THREADS: usize = 2;
+/// How long a request may take whose failure harms nothing.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) struct Client {
+    store: AmazonS3,
+    /// `None` only while this is dropped.
+    runtime: Option<Runtime>,
+    /// The first failure that is not a fault of one object.
+    failure: OnceLock<Failure>,
+}
+
+/// A running request. Dropping it cancels the request.
+#[derive(Debug)]
+pub(super) struct Request<T>(JoinHandle<Result<T, Failure>>);
+
+/// The state of an object.
+pub(super) struct Object {
+    pub(super) etag: Option<String>,
+    /// `None` if there are too many.
+    pub(super) bytes: Option<Bytes>,
+}
+
+impl Client {
+    pub(super) fn new(store: AmazonS3) -> io::Result<Self> {
+        let runtime = Builder::new_multi_thread().worker_threads(THREADS).thread_name("lb-s3").enable_all().build()?;
+        Ok(Self { store, runtime: Some(runtime), failure: OnceLock::new() })
+    }
+
+    /// Fails if an earlier request has.
+    pub(super) fn check(&self) -> io::Result<()> {
+        self.failure.get().map_or(Ok(()), |failure| Err(failure.clone().into()))
+    }
+
+    pub(super) fn run<T: Send + 'static, F>(&self, request: impl FnOnce(AmazonS3) -> F) -> io::Result<T>
+    where
+        F: Future<Output = Result<T, Failure>> + Send + 'static,
+    {
+        self.wait(self.start(request)?)
+    }
+
+    pub(super) fn start<T: Send + 'static, F>(&self, request: impl FnOnce(AmazonS3) -> F) -> io::Result<Request<T>>
+    where
+        F: Future<Output = Result<T, Failure>> + Send + 'static,
+    {
+        self.check().map(|()| Request(self.runtime().spawn(request(self.store.clone()))))
+    }
+
+    pub(super) fn wait<T>(&self, mut request: Request<T>) -> io::Result<T> {
+        let outcome = block_on(&mut request.0).unwrap_or_else(|_| Err(Failure::other("the S3 client has panicked")));
+        outcome.map_err(|failure| match failure.is_of_object() {
+            true => failure.into(),
+            false => self.failure.get_or_init(|| failure).clone().into(),
+        })
+    }
+
+    /// Gives a request a short time, even after a failure, and returns whether it has succeeded.
+    pub(super) fn clean_up<F: Future<Output = bool> + Send + 'static>(
+        &self,
+        request: impl FnOnce(AmazonS3) -> F,
+    ) -> bool {
+        let request = request(self.store.clone());
+        let task = self.runtime().spawn(async { tokio::time::timeout(CLEANUP_TIMEOUT, request).await });
+        matches!(block_on(task), Ok(Ok(true)))
+    }
+
+    fn runtime(&self) -> &Runtime {
+        self.runtime.as_ref().expect("the client is not being dropped")
+    }
+}
+
+/// The store's own output has its access key.
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client").field("failure", &self.failure).finish_non_exhaustive()
+    }
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        // An ordinary drop blocks, and so panics inside another runtime.
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+impl<T> Drop for Request<T> {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// Returns `None` if there is no such object. This is no HEAD request, whose refusal would not say what is missing.
+pub(super) async fn read(store: &AmazonS3, key: &Key, bytes_max: usize) -> Result<Option<Object>, Failure> {
+    let found = match store.get(key).await.map_err(Failure::from) {
+        Err(failure) if failure.kind == io::ErrorKind::NotFound => return Ok(None),
+        outcome => outcome?,
+    };
+    let etag = found.meta.e_tag.clone();
+    let bytes = if found.meta.size <= bytes_max as u64 { Some(found.bytes().await?) } else { None };
+    Ok(Some(Object { etag, bytes }))
+}

@@ -1,0 +1,219 @@
+//! Keeps two backups from writing to one prefix, with a lease in the object `LOCK`.
+//!
+//! The object is empty if the lock is free. Its holder changes it every [`RENEWAL`], and every write of it is conditional
+//! on the version that the writer has seen. Another backup watches the object: it gives up if that changes, and takes over
+//! if it stays the same for [`EXPIRY`]. So no two clocks are compared.
+//!
+//! Invariants: a holder begins a change only within [`TRUST`] of a renewal. It replaces the manifest only if nobody else
+//! has since it took the lock, however long it was paused.
+
+use super::client::{Client, Object, Request, read};
+use super::failure::Failure;
+use bytes::Bytes;
+use longboat_io::DiskLock;
+use object_store::aws::AmazonS3;
+use object_store::path::Path as Key;
+use object_store::{ObjectStore, PutMode, UpdateVersion};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{fmt, io};
+use tokio::sync::Mutex;
+use tokio::time::sleep;
+
+const RENEWAL: Duration = Duration::from_secs(2);
+const TRUST: Duration = Duration::from_secs(10);
+const EXPIRY: Duration = Duration::from_secs(30);
+const WATCH_INTERVAL: Duration = Duration::from_millis(500);
+/// A renewal that takes longer than [`TRUST`] is repeated.
+const CONFIRM_ATTEMPTS: usize = 4;
+/// More than an owner's ID and its counter have.
+const LOCK_BYTES_MAX: usize = 64;
+
+pub(super) struct Lock {
+    store: AmazonS3,
+    key: Key,
+    /// A random ID, with which the object begins.
+    owner: String,
+    lease: Mutex<Lease>,
+    manifest: Key,
+    /// The condition for the next write of the manifest.
+    manifest_version: Mutex<PutMode>,
+}
+
+struct Lease {
+    /// The condition for the next write of the object.
+    version: PutMode,
+    /// Makes each version differ from all earlier ones.
+    renewals: u64,
+    /// When the last successful renewal began. `None` once the lock is released.
+    renewed: Option<Instant>,
+}
+
+/// Renews the lease, and releases it when dropped.
+#[derive(Debug)]
+pub(super) struct Guard {
+    client: Arc<Client>,
+    lock: Arc<Lock>,
+    renewer: Option<Request<()>>,
+}
+
+/// Fails with `WouldBlock` if another backup holds the lock.
+pub(super) fn acquire(client: &Arc<Client>, key: Key, manifest: Key) -> io::Result<Guard> {
+    let owner = format!("{:032x}", u128::from_le_bytes(longboat_io::random()?));
+    let lock = client.run(|store| async move {
+        let lease = Mutex::new(Lease { version: await_free(&store, &key).await?, renewals: 0, renewed: None });
+        let lock = Lock { store, key, owner, lease, manifest, manifest_version: Mutex::new(PutMode::Create) };
+        lock.renew(&mut *lock.lease.lock().await).await?;
+        Ok(Arc::new(lock))
+    })?;
+    let mut guard = Guard { client: Arc::clone(client), lock, renewer: None };
+    let (renewed, checked) = (guard.lock(), guard.lock());
+    guard.renewer = Some(client.start(|_| async move {
+        loop {
+            sleep(RENEWAL).await;
+            // The backup learns of a lasting failure when it confirms the lease.
+            let _ = renewed.renew(&mut *renewed.lease.lock().await).await;
+        }
+    })?);
+    client.run(|store| async move {
+        if swap(&store, &checked.key, Bytes::new(), &PutMode::Create).await?.is_ok() {
+            return Err(Failure::other(
+                "the S3 server ignores conditional writes, so it cannot keep two backups apart",
+            ));
+        }
+        *checked.manifest_version.lock().await = condition(read(&store, &checked.manifest, 0).await?);
+        Ok(())
+    })?;
+    Ok(guard)
+}
+
+impl Lock {
+    /// Fails unless this backup holds the lock, and will for a while.
+    pub(super) async fn confirm(&self) -> Result<(), Failure> {
+        let mut lease = self.lease.lock().await;
+        for _ in 0..CONFIRM_ATTEMPTS {
+            if lease.renewed.ok_or_else(in_use)?.elapsed() < TRUST {
+                return Ok(());
+            }
+            self.renew(&mut lease).await?;
+        }
+        Err(Failure::other("the S3 server answers too slowly for the backup to keep its lock"))
+    }
+
+    /// Whether `key` is that of the manifest.
+    pub(super) fn guards(&self, key: &Key) -> bool {
+        *key == self.manifest
+    }
+
+    pub(super) async fn replace_manifest(&self, bytes: Bytes) -> Result<(), Failure> {
+        let mut version = self.manifest_version.lock().await;
+        *version = swap(&self.store, &self.manifest, bytes, &version).await?.map_err(|_| in_use())?;
+        Ok(())
+    }
+
+    async fn renew(&self, lease: &mut Lease) -> Result<(), Failure> {
+        let began = Instant::now();
+        lease.renewals += 1;
+        self.write(lease, format!("{} {}\n", self.owner, lease.renewals).into()).await?;
+        lease.renewed = Some(began);
+        Ok(())
+    }
+
+    async fn write(&self, lease: &mut Lease, bytes: Bytes) -> Result<(), Failure> {
+        let mut outcome = swap(&self.store, &self.key, bytes.clone(), &lease.version).await?;
+        // An earlier renewal has arrived, although its reply has not.
+        if let Err(Some(Object { bytes: Some(found), etag })) = &outcome
+            && found.starts_with(self.owner.as_bytes())
+        {
+            outcome = swap(&self.store, &self.key, bytes, &update(etag.clone())).await?;
+        }
+        lease.version = outcome.map_err(|_| in_use())?;
+        Ok(())
+    }
+}
+
+/// The store's own output has its access key.
+impl fmt::Debug for Lock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Lock").field("key", &self.key).finish_non_exhaustive()
+    }
+}
+
+impl Guard {
+    pub(super) fn lock(&self) -> Arc<Lock> {
+        Arc::clone(&self.lock)
+    }
+}
+
+impl DiskLock for Guard {}
+
+impl Drop for Guard {
+    fn drop(&mut self) {
+        self.renewer = None;
+        let lock = self.lock();
+        let is_released = self.client.clean_up(|_| async move {
+            let mut lease = lock.lease.lock().await;
+            lease.renewed = None;
+            lock.write(&mut lease, Bytes::new()).await.is_ok()
+        });
+        if !is_released {
+            tracing::info!(key = %self.lock.key, "cannot release the lock of the backup; it will expire");
+        }
+    }
+}
+
+/// Waits until the lock is free or has expired, and returns the condition on which it may be taken.
+async fn await_free(store: &AmazonS3, key: &Key) -> Result<PutMode, Failure> {
+    let mut first: Option<(Option<String>, Instant)> = None;
+    loop {
+        let asked = Instant::now();
+        let held = match read(store, key, LOCK_BYTES_MAX).await? {
+            Some(found) if found.bytes.as_ref().is_none_or(|bytes| !bytes.is_empty()) => found,
+            free => return Ok(condition(free)),
+        };
+        let (etag, since) = first.get_or_insert_with(|| {
+            tracing::info!(%key, "the prefix is locked; waiting to see whether that backup still runs");
+            (held.etag.clone(), Instant::now())
+        });
+        if *etag != held.etag {
+            return Err(in_use());
+        } else if asked.saturating_duration_since(*since) >= EXPIRY {
+            return Ok(update(held.etag));
+        }
+        sleep(WATCH_INTERVAL).await;
+    }
+}
+
+/// Writes an object on a condition. Returns the condition for the next write, or else what has taken the object's place.
+async fn swap(
+    store: &AmazonS3,
+    key: &Key,
+    bytes: Bytes,
+    version: &PutMode,
+) -> Result<Result<PutMode, Option<Object>>, Failure> {
+    use object_store::Error::{AlreadyExists, Precondition};
+    match store.put_opts(key, bytes.clone().into(), version.clone().into()).await {
+        Ok(written) => Ok(Ok(update(written.e_tag))),
+        Err(AlreadyExists { .. } | Precondition { .. }) => {
+            match read(store, key, bytes.len().max(LOCK_BYTES_MAX)).await? {
+                // The request was repeated, and its first copy has succeeded.
+                Some(found) if found.bytes == Some(bytes) => Ok(Ok(update(found.etag))),
+                found => Ok(Err(found)),
+            }
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// The condition that the object is still as it was found.
+fn condition(found: Option<Object>) -> PutMode {
+    found.map_or(PutMode::Create, |found| update(found.etag))
+}
+
+fn update(e_tag: Option<String>) -> PutMode {
+    PutMode::Update(UpdateVersion { e_tag, version: None })
+}
+
+fn in_use() -> Failure {
+    Failure::new(io::ErrorKind::WouldBlock, "another backup has taken the prefix; wait for it or use another prefix")
+}
