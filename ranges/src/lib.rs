@@ -10,6 +10,7 @@
 //! | Define commands and queries of your own | [`RangeMachine`], over [`Rows`] |
 //! | Give a host its key spaces | [`RangeStore`] |
 //! | Create a key space, and write, read, scan and watch it from any host | [`Ranges`] |
+//! | Read rows from a backup | [`BackupRows`] |
 //! | Test your machine | the `testing` module (feature `testing`) |
 //!
 //! # Examples
@@ -61,6 +62,7 @@
 
 #![forbid(unsafe_code)]
 
+mod backup;
 mod call;
 mod codec;
 mod descriptor;
@@ -82,6 +84,7 @@ mod store;
 pub mod testing;
 mod watch;
 
+pub use backup::BackupRows;
 /// For the byte strings in your commands, queries and results. It has the encoding of `Vec<u8>`, which serde handles byte by
 /// byte, but is copied at once.
 pub use bytes::Bytes;

@@ -7,7 +7,7 @@ pub(crate) mod page;
 mod query;
 mod replica;
 mod rows;
-mod snapshot;
+pub(crate) mod snapshot;
 mod space;
 pub(crate) mod step;
 mod writes;

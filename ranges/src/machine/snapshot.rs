@@ -6,7 +6,7 @@ use super::{KEY_BYTES_MAX, Space, VALUE_BYTES_MAX};
 use crate::codec::{decode, encode};
 use crate::descriptor::Descriptor;
 use crate::span::Span;
-use crate::store::{Order, Prefix, Progress, ReadStore, Size, Storage, StoredRange};
+use crate::store::{Order, Prefix, Progress, ReadStore, Row, Size, Storage, StoredRange};
 use longboat::{GroupId, Index, SavePart};
 use serde::{Deserialize, Serialize};
 use std::io::{self, Read, Write};
@@ -85,6 +85,17 @@ pub(super) fn recover(
     space.storage.sync().map(|()| state)
 }
 
+/// Reads what precedes the rows, and returns their span. A group that has applied nothing has none.
+pub(crate) fn read_span(input: &mut dyn Read, space: &str) -> io::Result<Option<Span>> {
+    Ok(read_header(input, space)?.map(|header| header.descriptor.span))
+}
+
+/// Returns `None` after the last row.
+pub(crate) fn read_row(input: &mut dyn Read) -> io::Result<Option<Row>> {
+    let Some(key) = read_field(input, KEY_BYTES_MAX)? else { return Ok(None) };
+    Ok(Some((key, read_field(input, VALUE_BYTES_MAX)?.ok_or_else(|| invalid("a key has no value"))?)))
+}
+
 fn read_header(input: &mut dyn Read, space: &str) -> io::Result<Option<Header>> {
     let mut magic = [0; MAGIC.len()];
     input.read_exact(&mut magic)?;
@@ -101,8 +112,7 @@ fn read_header(input: &mut dyn Read, space: &str) -> io::Result<Option<Header>> 
 /// Returns the size of the rows.
 fn load(storage: &Storage, prefix: Prefix, span: &Span, input: &mut dyn Read) -> io::Result<u64> {
     let (mut rest, mut rows, mut held, mut bytes) = (span.clone(), Vec::<(Vec<u8>, Vec<u8>)>::new(), 0, 0);
-    while let Some(key) = read_field(input, KEY_BYTES_MAX)? {
-        let value = read_field(input, VALUE_BYTES_MAX)?.ok_or_else(|| invalid("a key has no value"))?;
+    while let Some((key, value)) = read_row(input)? {
         if !rest.contains(&key) || rows.last().is_some_and(|(last, _)| *last >= key) {
             return Err(invalid("its keys are out of order, or outside its span"));
         }

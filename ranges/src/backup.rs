@@ -1,0 +1,170 @@
+//! Reads the rows of a span from a cluster backup. It needs no host.
+//!
+//! Invariant: the rows end without an error only if exactly one export holds each key of the span.
+
+use crate::error::{Error, ErrorKind, Result};
+use crate::machine::is_of_space;
+use crate::machine::snapshot::{read_row, read_span};
+use crate::span::Span;
+use crate::store::Row;
+use longboat::{BackupGroup, BackupManifest, RangeState};
+use longboat_cluster::backup::BackupDir;
+use std::collections::VecDeque;
+use std::fmt;
+use std::io::{self, Read};
+use std::path::Path;
+
+/// The rows that a span had in a [cluster backup](longboat::Cluster::backup), in the order of their keys.
+///
+/// Use it to get back rows that were deleted by mistake, while their ranges keep serving. It blocks, and holds a few
+/// blocks of one export in memory. Each block is verified before its rows are returned. Nothing follows an error.
+///
+/// # Examples
+/// ```no_run
+/// use longboat_ranges::{BackupRows, Kv, Ranges, Span};
+///
+/// # fn restore_tenant(kv: &Ranges<Kv>) -> Result<(), longboat_ranges::Error> {
+/// for row in BackupRows::open("s3://backups/monday", "kv", Span::prefix("tenant-7/"))? {
+///     let (key, value) = row?;
+///     kv.put(key, value).wait()?;
+/// }
+/// # Ok(())
+/// # }
+/// ```
+pub struct BackupRows {
+    dir: BackupDir,
+    space: String,
+    /// What is left to read, in order.
+    parts: VecDeque<Part>,
+    /// The export of the first part, once it is open.
+    input: Option<Box<dyn Read + Send>>,
+    is_stale: bool,
+}
+
+/// The keys of the span that one export holds.
+struct Part {
+    export: BackupGroup,
+    span: Span,
+}
+
+impl BackupRows {
+    /// Finds the exports that hold `span` of the key space `space`, for which it reads the header of each of its ranges.
+    ///
+    /// `backup` is a directory, or the URL of a [bucket](longboat::BackupLocation::Bucket). It must be finished, but may lack
+    /// ranges outside the span.
+    ///
+    /// # Errors
+    /// [`ErrorKind::UnknownKeySpace`] if a complete backup has no such key space. [`ErrorKind::Failed`] if the backup cannot be
+    /// read, or if some key of the span is in no export, in two, or in one whose range did not serve.
+    pub fn open(backup: impl AsRef<Path>, space: &str, span: impl Into<Span>) -> Result<Self> {
+        let dir = BackupDir::at(backup.as_ref()).map_err(failed)?;
+        let parts = find_parts(&dir, &dir.read_finished_manifest().map_err(failed)?, space, &span.into())?;
+        let is_stale = parts.iter().any(|part| part.export.stale);
+        Ok(Self { dir, space: space.to_owned(), parts: parts.into(), input: None, is_stale })
+    }
+
+    /// Returns whether some of the rows come from a [stale](BackupGroup::stale) export, which may lack acknowledged writes.
+    pub fn is_stale(&self) -> bool {
+        self.is_stale
+    }
+
+    fn read(&mut self) -> Result<Option<Row>> {
+        while let Some(Part { export, span }) = self.parts.front() {
+            let unusable = |error: io::Error| failed(self.dir.unusable(export.name(), error.into()));
+            let input = match &mut self.input {
+                Some(input) => input,
+                None => {
+                    let mut input = self.dir.open(export).map_err(failed)?;
+                    if !read_span(&mut input, &self.space).map_err(unusable)?.is_some_and(|own| own.covers(span)) {
+                        return Err(unusable(io::Error::other("its rows are of another span than its descriptor")));
+                    }
+                    self.input.insert(Box::new(input))
+                }
+            };
+            match read_row(input).map_err(unusable)? {
+                Some((key, _)) if key[..] < *span.start() => {}
+                Some(row) if span.contains(&row.0) => return Ok(Some(row)),
+                _ => {
+                    self.input = None;
+                    self.parts.pop_front();
+                }
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl Iterator for BackupRows {
+    type Item = Result<Row>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.read().inspect_err(|_| self.parts.clear()).transpose()
+    }
+}
+
+impl fmt::Debug for BackupRows {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BackupRows")
+            .field("backup", &self.dir.path())
+            .field("space", &self.space)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Divides `span` among the exports, in order.
+fn find_parts(dir: &BackupDir, manifest: &BackupManifest, space: &str, span: &Span) -> Result<Vec<Part>> {
+    let cluster = manifest.cluster.as_ref().ok_or_else(|| failed("it is a backup of one host, not of a cluster"))?;
+    let factories = cluster.groups.iter().map(|group| group.factory.as_deref().unwrap_or_default());
+    let ranges = manifest.groups.iter().zip(factories).filter(|(_, factory)| is_of_space(factory, space));
+    if manifest.is_complete() && ranges.clone().next().is_none() {
+        return Err(Error::new(ErrorKind::UnknownKeySpace, format_args!("the backup has no key space {space:?}")));
+    }
+    let (mut parts, mut unreadable) = (Vec::new(), None);
+    for (&export, _) in ranges {
+        match dir.descriptor(export.name()) {
+            Ok(Some(range)) => {
+                let span = span.intersection(&Span::new(range.start, range.end));
+                match range.state {
+                    _ if span.is_empty() => {}
+                    RangeState::Serving | RangeState::Merging => parts.push(Part { export, span }),
+                    RangeState::Retired => {}
+                    // Another range may have had later rows.
+                    _ => {
+                        return Err(failed(format_args!(
+                            "group {} did not serve {span:?} in the backup",
+                            export.group
+                        )));
+                    }
+                }
+            }
+            Ok(None) => {}
+            Err(error) => unreadable = unreadable.or(Some(failed(dir.unusable(export.name(), error)))),
+        }
+        dir.check_available().map_err(failed)?;
+    }
+    parts.sort_by(|one, other| one.span.start().cmp(other.span.start()));
+    let covered = check_coverage(span, &parts);
+    match unreadable {
+        // Otherwise the backup has shown that no two exports share a key, so this one is not needed.
+        Some(error) if covered.is_err() || !manifest.ownership_faults.is_empty() => Err(error),
+        _ => covered.map(|()| parts),
+    }
+}
+
+/// Fails unless the sorted `parts` have each key of `span` once.
+fn check_coverage(span: &Span, parts: &[Part]) -> Result<()> {
+    let lacks = |gap: Span| failed(format_args!("the backup lacks the range of {gap:?}; use another backup"));
+    let mut rest = span.rest_after(None);
+    for Part { export, span: part } in parts {
+        rest = match rest {
+            Some(rest) if rest.start() == part.start() => rest.beyond(part),
+            Some(rest) if rest.start() < part.start() => return Err(lacks(rest.before(part.start()))),
+            _ => return Err(failed(format_args!("in the backup, group {} shares keys with another", export.group))),
+        };
+    }
+    rest.map_or(Ok(()), |gap| Err(lacks(gap)))
+}
+
+fn failed(detail: impl ToString) -> Error {
+    Error::new(ErrorKind::Failed, detail)
+}
