@@ -9,7 +9,11 @@ source "$(dirname "$0")/common.sh"
 # Most tests of whole hosts wait for timers, so several share a core. The largest need about 800 MiB each for their files.
 prepare_nextest() {
     local free_kib
-    scripts/setup.sh nextest
+    scripts/setup.sh nextest seaweedfs
+    if ! command -v weed >/dev/null; then
+        say "skipping the tests that need an S3 server"
+        export NEXTEST_PROFILE=without-s3
+    fi
     export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) < 6 ? 6 * $(nproc) : 32))}
     free_kib=$(df -Pk /dev/shm 2>/dev/null | awk 'NR == 2 { print $4 }') || true
     if [ "${free_kib:-0}" -ge $((NEXTEST_TEST_THREADS * 800 * 1024)) ] && LONGBOAT_MEMORY_DIR=$(mktemp -d -p /dev/shm); then

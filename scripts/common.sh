@@ -7,7 +7,7 @@ PATH="$PATH:${HOME:-/}/.cargo/bin"
 cache=${XDG_CACHE_HOME:-${HOME:-}/.cache}/longboat
 target_dir=${CARGO_TARGET_DIR:-target}
 venv=$cache/venv
-PATH="$PATH:$cache/nextest/bin"
+PATH="$PATH:$cache/nextest/bin:$cache/seaweedfs/bin"
 # Where set-up installs conda-forge's build of the RocksDB version that Cargo.lock names.
 rocksdb_version=$(sed -n '/^name = "librocksdb-sys"/{n;s/.*+\(.*\)"/\1/p;}' Cargo.lock)
 prebuilt_rocksdb=$cache/rocksdb-$rocksdb_version

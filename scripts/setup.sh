@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# setup.sh [rust_linters|script_linters|btrfs|git|go|jq|nextest|openssl|prometheus|python3|strace|valgrind]...: installs what a build needs, then the named extras.
+# setup.sh [rust_linters|script_linters|btrfs|git|go|jq|nextest|openssl|prometheus|python3|seaweedfs|strace|valgrind]...: installs what a build needs, then the named extras.
 # Does nothing, and needs no privileges, when nothing is missing.
 #
 # A build needs a C++ compiler, and libclang with its headers for RocksDB's bindings. RocksDB comes from conda-forge if
@@ -104,6 +104,12 @@ nextest() {
         cargo install --locked --debug --root "$cache/nextest" "cargo-nextest@$version"
 }
 
+# The S3 server of the tests. Debian has none.
+seaweedfs() {
+    command -v weed >/dev/null || from_conda_forge "$cache/seaweedfs" seaweedfs=4.18 ||
+        say "SeaweedFS could not be installed from conda-forge. To test backups in S3, put its program weed on PATH."
+}
+
 program() { command -v "$1" >/dev/null || install_packages "$1"; }
 
 component() {
@@ -159,6 +165,7 @@ for extra in "$@"; do
         btrfs) [ "$(id -u)" != 0 ] || ! grep -qw btrfs /proc/filesystems || command -v mkfs.btrfs >/dev/null || install_packages btrfs-progs ;;
         nextest) nextest ;;
         prometheus) prometheus_programs ;;
+        seaweedfs) seaweedfs ;;
         git | jq | openssl | python3 | strace | valgrind) program "$extra" ;;
         *) die "unknown extra: $extra" ;;
     esac

@@ -16,6 +16,7 @@ mod older_store;
 mod probe;
 pub mod process;
 mod requests;
+pub mod s3;
 mod states;
 mod system;
 mod wait;

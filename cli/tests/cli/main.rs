@@ -2,6 +2,8 @@
 #![allow(clippy::unwrap_used)]
 
 mod backup;
+#[cfg(feature = "s3")]
+mod bucket;
 mod catalog;
 mod cert;
 mod cluster;

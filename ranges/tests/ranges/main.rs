@@ -3,7 +3,9 @@
 
 mod absences;
 mod applications;
+mod backup_rows;
 mod batches;
+mod bucket;
 mod capacity;
 mod compression;
 mod costs;

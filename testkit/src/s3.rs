@@ -1,0 +1,235 @@
+//! A real S3 server on loopback, SeaweedFS, behind a relay that injects faults.
+
+use crate::process::free_addresses;
+use crate::{Process, temp_dir, wait_for};
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::{Arc, Mutex};
+use tempfile::TempDir;
+
+/// The bucket that exists.
+pub const BUCKET: &str = "backups";
+/// Every credential has this text, and no output may.
+pub const CREDENTIAL_MARK: &str = "CONFIDENTIAL";
+/// The relay's address, in the child process.
+const RELAY_VARIABLE: &str = "LONGBOAT_TEST_S3_RELAY";
+const SERVICES: [&str; 4] = ["master", "volume", "filer", "s3"];
+
+/// What the relay does with a request.
+#[derive(Clone, Copy, Debug)]
+pub enum Fault {
+    /// Passes it on.
+    None,
+    /// Answers with this status and error code. Like S3, it repeats the request's headers.
+    Refuse(u16, &'static str),
+    /// Closes the connection.
+    Cut,
+    /// Closes the connection once the server has answered.
+    LoseReply,
+    /// Passes it on without its conditions.
+    IgnoreConditions,
+}
+
+type Faults = Mutex<Box<dyn FnMut(&str) -> Fault + Send>>;
+
+/// The server. Its own methods bypass the relay.
+pub struct S3 {
+    _process: Process,
+    _dir: TempDir,
+    address: SocketAddr,
+    /// SeaweedFS makes these outside its directory.
+    sockets: Vec<PathBuf>,
+    faults: Arc<Faults>,
+}
+
+/// Runs the current test again in a child process, whose environment has the server's endpoint and static credentials, and
+/// calls `test` there. Fails if the child's log or output has a credential.
+pub fn with_s3(test: impl FnOnce(&S3)) {
+    if let Ok(relay) = std::env::var(RELAY_VARIABLE) {
+        tracing_subscriber::fmt().with_env_filter("trace,longboat=info").with_ansi(false).init();
+        return test(&S3::start(TcpListener::bind(relay).unwrap()));
+    }
+    let relay = free_addresses(1).unwrap()[0];
+    let mut child = Command::new(std::env::current_exe().unwrap());
+    let is_inherited = |name: &str| !name.starts_with("AWS_") && !name.to_ascii_lowercase().ends_with("_proxy");
+    child.env_clear().envs(std::env::vars_os().filter(|(name, _)| is_inherited(&name.to_string_lossy())));
+    child.env(RELAY_VARIABLE, relay.to_string());
+    child.env("AWS_ENDPOINT_URL", format!("http://{relay}")).env("AWS_ALLOW_HTTP", "true");
+    child.env("AWS_ACCESS_KEY_ID", format!("{CREDENTIAL_MARK}ID"));
+    child.env("AWS_SECRET_ACCESS_KEY", format!("{CREDENTIAL_MARK}SECRET"));
+    let output = child.args(["--nocapture", "--exact", std::thread::current().name().unwrap()]).output().unwrap();
+    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && text.contains("1 passed"), "{text}");
+    assert_eq!(text.lines().find(|line| line.contains(CREDENTIAL_MARK)), None);
+}
+
+impl S3 {
+    fn start(listener: TcpListener) -> Self {
+        let (dir, ports) = (temp_dir(), free_addresses(2 * SERVICES.len()).unwrap());
+        // This module's own requests are unsigned. One with a wrong signature is still refused.
+        let identities = format!(
+            r#"{{"identities": [{{"name": "anonymous", "actions": ["Admin"]}}, {{"name": "longboat", "actions": ["Admin"],
+            "credentials": [{{"accessKey": "{CREDENTIAL_MARK}ID", "secretKey": "{CREDENTIAL_MARK}SECRET"}}]}}]}}"#
+        );
+        fs::write(dir.path().join("s3.json"), identities).unwrap();
+        let mut command = Command::new(program());
+        command.args(["server", "-dir=.", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false"]);
+        command.args([
+            "-master.peers=none",
+            "-master.volumeSizeLimitMB=256",
+            "-volume.max=32",
+            "-volume.minFreeSpace=0",
+        ]);
+        command.args(["-s3", "-s3.config=s3.json", "-s3.port.iceberg=0"]);
+        command.args(["-s3.localSocket=s3.sock", "-filer.localSocket=filer.sock"]);
+        let mut sockets = Vec::new();
+        for (service, ports) in SERVICES.iter().zip(ports.chunks(2)) {
+            let [http, grpc] = [ports[0].port(), ports[1].port()];
+            command.args([format!("-{service}.port={http}"), format!("-{service}.port.grpc={grpc}")]);
+            sockets.push(format!("/tmp/seaweedfs-{service}-grpc-{grpc}.sock").into());
+        }
+        // No configuration of the user's may reach it.
+        command.env_clear().env("HOME", dir.path()).env("TMPDIR", dir.path()).current_dir(&dir);
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(dir.path().join("log")).unwrap());
+        let process = Process(command.spawn().expect("SeaweedFS is missing; run `scripts/setup.sh seaweedfs`"));
+        let faults: Arc<Faults> = Arc::new(Mutex::new(Box::new(|_| Fault::None)));
+        let s3 = Self { _process: process, _dir: dir, address: ports[ports.len() - 2], sockets, faults };
+        wait_for("the S3 server", || {
+            _ = s3.request("PUT", "", b"");
+            s3.request("PUT", "/ready", b"ready").is_ok()
+        });
+        let (address, faults) = (s3.address, Arc::clone(&s3.faults));
+        std::thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                let faults = Arc::clone(&faults);
+                std::thread::spawn(move || relay(client, address, &faults));
+            }
+        });
+        s3
+    }
+
+    /// Has `choose` decide the fate of each later request from its first line, such as `PUT /backups/p/manifest HTTP/1.1`.
+    pub fn inject(&self, choose: impl FnMut(&str) -> Fault + Send + 'static) {
+        *self.faults.lock().unwrap() = Box::new(choose);
+    }
+
+    /// Reads an object.
+    pub fn get(&self, key: &str) -> Vec<u8> {
+        self.request("GET", &format!("/{key}"), b"").unwrap()
+    }
+
+    /// Writes an object.
+    pub fn put(&self, key: &str, bytes: &[u8]) {
+        self.request("PUT", &format!("/{key}"), bytes).unwrap();
+    }
+
+    /// Deletes an object.
+    pub fn delete(&self, key: &str) {
+        self.request("DELETE", &format!("/{key}"), b"").unwrap();
+    }
+
+    /// The first thousand keys below `prefix`.
+    pub fn keys(&self, prefix: &str) -> Vec<String> {
+        self.list(&format!("?list-type=2&prefix={prefix}/"))
+    }
+
+    /// The keys of the multipart uploads that are neither complete nor aborted.
+    pub fn open_uploads(&self) -> Vec<String> {
+        self.list("?uploads")
+    }
+
+    /// Copies the objects below `prefix` into a directory.
+    pub fn download(&self, prefix: &str, dir: &Path) {
+        for key in self.keys(prefix) {
+            let file = dir.join(&key[prefix.len() + 1..]);
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(file, self.get(&key)).unwrap();
+        }
+    }
+
+    /// Copies the files below a directory to `prefix`.
+    pub fn upload(&self, dir: &Path, prefix: &str) {
+        for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
+            let (path, key) = (entry.path(), format!("{prefix}/{}", entry.file_name().to_str().unwrap()));
+            if path.is_dir() { self.upload(&path, &key) } else { self.put(&key, &fs::read(path).unwrap()) }
+        }
+    }
+
+    fn list(&self, query: &str) -> Vec<String> {
+        let xml = String::from_utf8(self.request("GET", query, b"").unwrap()).unwrap();
+        xml.split("<Key>").skip(1).map(|rest| rest.split_once("</Key>").unwrap().0.to_owned()).collect()
+    }
+
+    /// With HTTP 1.0, the body of the reply is the rest of the stream.
+    fn request(&self, method: &str, target: &str, body: &[u8]) -> io::Result<Vec<u8>> {
+        let (mut stream, host, length) = (TcpStream::connect(self.address)?, self.address, body.len());
+        write!(stream, "{method} /{BUCKET}{target} HTTP/1.0\r\nhost: {host}\r\ncontent-length: {length}\r\n\r\n")?;
+        stream.write_all(body)?;
+        let (mut reply, mut body) = (BufReader::new(stream), Vec::new());
+        let head = read_head(&mut reply)?;
+        reply.read_to_end(&mut body)?;
+        if head.starts_with("HTTP/1.0 2") { Ok(body) } else { Err(io::Error::other(head)) }
+    }
+}
+
+impl Drop for S3 {
+    fn drop(&mut self) {
+        self.sockets.iter().for_each(|socket| drop(fs::remove_file(socket)));
+    }
+}
+
+/// The program that `scripts/setup.sh` has installed, or else the one on the path.
+fn program() -> PathBuf {
+    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let cache = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")));
+    let path = variable("PATH").unwrap_or_default();
+    let dirs = cache.map(|cache| cache.join("longboat/seaweedfs/bin")).into_iter().chain(std::env::split_paths(&path));
+    dirs.map(|dir| dir.join("weed")).find(|file| file.exists()).unwrap_or_else(|| "weed".into())
+}
+
+/// Serves one request, and has the connection closed after it.
+fn relay(client: TcpStream, server: SocketAddr, faults: &Faults) -> io::Result<()> {
+    let mut input = BufReader::new(&client);
+    let head = read_head(&mut input)?;
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
+    let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
+    input.read_exact(&mut body)?;
+    let fault = faults.lock().unwrap()(head.lines().next().unwrap());
+    match fault {
+        Fault::Cut => {}
+        Fault::Refuse(status, code) => {
+            let xml = format!("<Error><Code>{code}</Code><CanonicalRequest>{head}</CanonicalRequest></Error>");
+            write!(&client, "HTTP/1.1 {status} No\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{xml}", xml.len())?;
+        }
+        Fault::None | Fault::LoseReply | Fault::IgnoreConditions => {
+            let mut server = TcpStream::connect(server)?;
+            let head = format!("{}\r\nconnection: close\r\n\r\n", head.trim_end());
+            if let Fault::IgnoreConditions = fault {
+                // The signature covers the conditions.
+                let is_kept = |line: &&str| !line.starts_with("if-") && !line.starts_with("authorization:");
+                server.write_all(String::from_iter(head.split_inclusive('\n').filter(is_kept)).as_bytes())?;
+            } else {
+                server.write_all(head.as_bytes())?;
+            }
+            server.write_all(&body)?;
+            match fault {
+                Fault::LoseReply => io::copy(&mut server, &mut io::sink())?,
+                _ => io::copy(&mut server, &mut &client)?,
+            };
+        }
+    }
+    client.shutdown(Shutdown::Both)
+}
+
+fn read_head(input: &mut impl BufRead) -> io::Result<String> {
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        if input.read_line(&mut head)? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+    Ok(head)
+}
