@@ -100,6 +100,7 @@ fn a_missing_denied_or_foreign_bucket_is_named_and_no_credential_is_shown() {
             }
         };
         refuses_all("s3://mistyped/p", "the bucket does not exist");
+        refuses_all("s3://mistyped/p", "s3://mistyped/p");
         refuses_all(&format!("s3://id:{CREDENTIAL_MARK}@backups/p"), "come from the environment");
         refuses_all(&format!("https://id:{CREDENTIAL_MARK}@backups/p"), "is a URL");
         expect(&verify("s3://backups/p"), false, "s3://backups/p/manifest: there is no such object");

@@ -114,7 +114,9 @@ impl Disk for Bucket {
     /// Finds only files.
     fn exists(&self, path: &Path) -> io::Result<bool> {
         let key = self.key(path)?;
-        self.client.run(|store| async move { Ok(read(&store, &key, 0).await?.is_some()) })
+        let found = self.client.run(|store| async move { Ok(read(&store, &key, 0).await?.is_some()) });
+        // `NamedDisk` names the path in every error but this one.
+        found.map_err(|error| io::Error::new(error.kind(), format!("cannot find {}: {error}", path.display())))
     }
 
     fn sync_dir(&self, _: &Path) -> io::Result<()> {
