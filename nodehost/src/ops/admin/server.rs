@@ -282,7 +282,7 @@ impl Reply {
         if request.is_read_only() {
             return commands::execute(&host, request, &line, self);
         }
-        let (id, text) = (host.id(), String::from_utf8_lossy(line.trim_ascii()));
+        let (id, text) = (host.id(), loggable(&line));
         tracing::info!(host = %id, by = %self.caller, request = %text, "admin request");
         let outcome = commands::execute(&host, request, &line, self);
         let error = outcome.as_ref().err().map(ToString::to_string);
@@ -307,6 +307,13 @@ impl Drop for Permit {
     }
 }
 
+/// The text of a request, without the URLs that are refused because they may hold credentials.
+fn loggable(line: &[u8]) -> String {
+    let text = String::from_utf8_lossy(line.trim_ascii());
+    let is_secret = |string: &str| string.contains("://") && string.contains(['@', '?']);
+    Vec::from_iter(text.split('"').map(|part| if is_secret(part) { "(URL omitted)" } else { part })).join("\"")
+}
+
 /// Removes the socket that a crashed host left, and nothing else.
 fn remove_stale(path: &Path) -> io::Result<()> {
     match fs::symlink_metadata(path) {
@@ -314,5 +321,14 @@ fn remove_stale(path: &Path) -> io::Result<()> {
         Ok(_) => Err(io::Error::new(io::ErrorKind::AlreadyExists, "it exists and is not a socket; move it away")),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_url_with_credentials_is_not_logged() {
+        let logged = super::loggable(br#"{"to":"s3://id:secret@b/p","from":"s3://b/p"}"#);
+        assert_eq!(logged, r#"{"to":"(URL omitted)","from":"s3://b/p"}"#);
     }
 }
