@@ -81,7 +81,7 @@ pub(crate) struct Request {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum Role {
-    /// May run every command for a running host.
+    /// May run every command for a running host, and do all that a client may.
     Admin,
     /// May write and read the application's data, as an external client.
     Client,

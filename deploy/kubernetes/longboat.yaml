@@ -14,7 +14,7 @@ kind: Service
 metadata: { name: longboat-clients }
 spec:
   selector: { app: longboat }
-  ports: [{ name: redis, port: 6379 }]
+  ports: [{ name: redis, port: 6379 }, { name: endpoint, port: 7100 }]
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

@@ -2,7 +2,7 @@
 # Starts the host of the pod named $POD. The arguments go to the server. See docs/operate/production.md.
 set -eu
 : "${DEPLOYMENT_ID:=7}" "${DATA:=/data}" "${TLS:=/tls}" "${SEED:=longboat:7000}" "${ADVERTISED:=$POD.longboat:7000}"
-: "${RAFT:=0.0.0.0:7000}" "${METRICS:=0.0.0.0:9100}" "${CLIENTS:=0.0.0.0:6379}"
+: "${RAFT:=0.0.0.0:7000}" "${ENDPOINT:=0.0.0.0:7100}" "${METRICS:=0.0.0.0:9100}" "${CLIENTS:=0.0.0.0:6379}"
 
 id=${POD##*-}
 while read -r pod listed || [ -n "$pod" ]; do
@@ -18,6 +18,7 @@ cluster = { strict = true }
 discovery = { gossip = true, seeds = ["$SEED"], advertised_address = "$ADVERTISED" }
 tls = { ca_file = "$TLS/ca.pem", certificate_file = "$TLS/host-$id.pem", key_file = "$TLS/host-$id.key" }
 admin = { enabled = true }
+endpoint = { listen_address = "$ENDPOINT" }
 metrics = { listen_address = "$METRICS" }
 END
 exec range_redis --config "$DATA/host.toml" --listen "$CLIENTS" --create 1,2,3 "$@"

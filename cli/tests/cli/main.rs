@@ -15,6 +15,7 @@ mod live;
 mod paths;
 mod rebalance;
 mod recover;
+mod reference;
 mod remedies;
 mod repair;
 mod restore;

@@ -52,6 +52,7 @@ impl Pods {
             ("RAFT", raft),
             ("ADVERTISED", raft),
             ("METRICS", metrics),
+            ("ENDPOINT", SocketAddr::new(raft.ip(), 0)),
             ("CLIENTS", clients),
         ];
         command.envs(addresses.map(|(name, address)| (name, address.to_string())));

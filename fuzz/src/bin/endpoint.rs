@@ -32,10 +32,13 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| longboat_fuzz::bounded(BYTES_MAX, || {
         let encoded = serde_json::to_vec(&hello).expect("a hello has only text keys");
         assert_eq!(serde_json::from_slice(&encoded).ok(), Some(hello));
     }
-    let Some((&[piece, a, b, c, d], body)) = data.split_first_chunk().filter(|(_, body)| !body.is_empty()) else { return };
+    let Some((&[piece, a, b, c, d], body)) = data.split_first_chunk().filter(|(_, body)| !body.is_empty()) else {
+        return;
+    };
     // A valid frame, and then one with any length. Random bytes would never pass the header's checksum.
     let claimed = u32::from_le_bytes([a, b, c, d]) as usize;
-    let stream = [&FrameReader::header(body, body.len()), body, &FrameReader::header(body, claimed), body, data].concat();
+    let stream =
+        [&FrameReader::header(body, body.len()), body, &FrameReader::header(body, claimed), body, data].concat();
     let whole = frames(&stream, stream.len());
     assert_eq!(whole.0[0], body);
     assert_eq!(frames(&stream, usize::from(piece) + 1), whole);

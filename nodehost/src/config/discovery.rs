@@ -65,7 +65,7 @@ fn invalid<T>(field: &'static str, value: impl ToString, limit: impl ToString) -
     Err(ConfigError { field, value: value.to_string(), limit: limit.to_string() })
 }
 
-fn is_dialable(address: &Address) -> bool {
+pub(crate) fn is_dialable(address: &Address) -> bool {
     address.port() != 0 && !address.socket_addr().is_some_and(|at| at.ip().to_canonical().is_unspecified())
 }
 

@@ -1,11 +1,12 @@
 //! The settings of a host beyond `NodeHostConfig`: defaults and validation.
 
-use crate::config::discovery::DiscoveryOptions;
+use crate::config::discovery::{DiscoveryOptions, is_dialable};
 use crate::config::ranges::{RangeOptions, StreamOptions};
 use crate::config::{ConfigError, check, memory_limit, within};
 use longboat_engine::config::INBOX_BYTES_MAX;
 use longboat_logdb::RocksLimits;
 use longboat_raft::HostId;
+use longboat_transport::discovery::Address;
 use longboat_transport::tcp::{self, tls::TlsMode};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -115,7 +116,7 @@ pub struct EndpointOptions {
     pub insecure: bool,
     /// The address at which external clients reach this endpoint. Default: `None`, which means the address that it listens
     /// on. If that has no IP address of its own, clients use its port at the name or IP address by which peers know the host.
-    pub advertised_address: Option<crate::Address>,
+    pub advertised_address: Option<Address>,
     /// The most connections of external clients. Further ones are refused. Default: 4,096. Range: 0 to 1,000,000.
     pub clients_max: usize,
     /// The memory for all external clients. Requests in progress get half, and further ones are retried by their clients.
@@ -140,6 +141,10 @@ impl EndpointOptions {
     fn validate(&self, options: &HostOptions) -> Result<(), ConfigError> {
         within("endpoint.clients_max", self.clients_max as u64, 0, 1_000_000)?;
         within("endpoint.memory_bytes_max", self.memory_bytes_max, 64 << 20, 1 << 40)?;
+        if let Some(address) = &self.advertised_address {
+            let limit = "must not have port 0 or a wildcard address";
+            check(is_dialable(address), "endpoint.advertised_address", address, limit)?;
+        }
         let Some(address) = self.listen_address else { return Ok(()) };
         let (field, is_allowed) = ("endpoint.listen_address", options.tls.is_some() || self.insecure);
         check(options.admin.enabled, field, address, "needs admin.enabled")?;

@@ -141,7 +141,16 @@ impl Roster {
         let tls = tls.map_err(|error| refused(error.to_string()))?;
         let (connection, welcome) = dial_client(&address.to_string(), tls.as_ref(), STEP_TIMEOUT)?;
         self.bind(welcome.identity).map_err(refused)?;
-        self.links.add(welcome.host, connection)
+        self.links.add(welcome.host, connection)?;
+        let is_other =
+            |(host, endpoint): &(HostId, Option<Address>)| *host != welcome.host && endpoint.as_ref() == Some(address);
+        match self.endpoints().into_iter().find(is_other) {
+            Some((host, _)) => Err(io::Error::other(format!(
+                "host {} answers there; check endpoint.advertised_address on host {host}",
+                welcome.host
+            ))),
+            None => Ok(()),
+        }
     }
 
     pub(super) fn has_listing(&self) -> bool {

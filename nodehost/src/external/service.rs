@@ -22,7 +22,7 @@ const QUEUE_BYTES_MAX: usize = 256 << 10;
 const MEMORY_INTERVAL: Duration = Duration::from_millis(50);
 /// How often silent connections are closed, and some certificates are checked again.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
-/// Each certificate is checked in one of this many reviews.
+/// Each certificate is checked in one of this many reviews, and all after a change of the TLS settings.
 const REVIEWS_PER_CERTIFICATE: u64 = 30;
 
 /// Why a host takes no client.
@@ -139,6 +139,7 @@ impl Shared {
 
     fn run(&self, mut calls: ExternalCalls, credentials: impl Fn() -> Option<Arc<Credentials>>) {
         let (mut counted_at, mut reviewed_at, mut reviews) = (Instant::now(), Instant::now(), 0);
+        let mut reviewed_with = credentials();
         while !self.is_stopped.load(Ordering::SeqCst) {
             calls.run(if self.links.peer_count() > 0 { REVIEW_INTERVAL } else { Duration::MAX });
             let now = Instant::now();
@@ -150,7 +151,10 @@ impl Shared {
                 (reviewed_at, reviews) = (now, reviews + 1);
                 self.links.check_connections();
                 self.callers.lock().names.retain(|peer, _| self.links.peer_level(*peer).is_some());
-                self.review_certificates(reviews, credentials().as_deref());
+                let earlier = std::mem::replace(&mut reviewed_with, credentials());
+                let has_changed = earlier.as_ref().map(Arc::as_ptr) != reviewed_with.as_ref().map(Arc::as_ptr);
+                let is_due = |peer: &HostId| has_changed || (peer.0 + reviews).is_multiple_of(REVIEWS_PER_CERTIFICATE);
+                self.review_certificates(is_due, reviewed_with.as_deref());
             }
         }
     }
@@ -165,9 +169,8 @@ impl Shared {
         }
     }
 
-    /// Closes some of the connections whose certificate has expired, or is no longer trusted.
-    fn review_certificates(&self, review: u64, tls: Option<&Credentials>) {
-        let is_due = |peer: &HostId| peer.0 % REVIEWS_PER_CERTIFICATE == review % REVIEWS_PER_CERTIFICATE;
+    /// Closes the connections that are due, and whose certificate has expired or is no longer trusted.
+    fn review_certificates(&self, is_due: impl Fn(&HostId) -> bool, tls: Option<&Credentials>) {
         for peer in self.links.peers().into_iter().filter(is_due).filter(|_| !self.options.insecure) {
             let checked = self.links.with_session(peer, |session| match session.zip(tls) {
                 Some((session, tls)) => tls.authorize(session, CertificateRole::Client).map(drop),

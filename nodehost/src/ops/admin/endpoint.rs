@@ -60,7 +60,10 @@ fn dial<T: DeserializeOwned>(
         connected = connected.or_else(|_| TcpStream::connect_timeout(&address, timeout));
     }
     let stream = connected.map_err(|error| {
-        io::Error::new(error.kind(), format!("{error}; check that the host runs, and its endpoint.listen_address"))
+        io::Error::new(
+            error.kind(),
+            format!("{error}; check that the host runs, and its endpoint.listen_address and advertised_address"),
+        )
     })?;
     stream.set_nodelay(true)?;
     let ip = stream.peer_addr()?.ip();

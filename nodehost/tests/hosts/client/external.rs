@@ -196,3 +196,16 @@ fn the_catalog_leaves_hosts_without_a_factory_once_three_others_have_one() {
     wait_for("the voters", || voters() == Some([3, 4, 5].into()));
     wait_for("health", || cluster.health(TIMEOUT).wait().is_ok_and(|health| health.findings.is_empty()));
 }
+
+#[test]
+fn a_host_that_advertises_the_endpoint_of_another_is_named() {
+    let mut hosts = Hosts::start(1, configure);
+    let (copied, second) = (hosts[1].endpoint_address().map(Address::from), hosts.add_closed());
+    let wildcard =
+        hosts.try_open_with(second, |setup| setup.options.endpoint.advertised_address = "0.0.0.0:1".parse().ok());
+    assert_has(&wildcard.unwrap_err().to_string(), "endpoint.advertised_address");
+    hosts.open_with(second, |setup| setup.options.endpoint.advertised_address = copied);
+    let connection = Connection::open(hosts.connect_options(1)).unwrap();
+    let problem = || connection.hosts().get(1)?.problem.clone();
+    wait_for("the reason", || problem().is_some_and(|it| it.contains("endpoint.advertised_address on host 2")));
+}

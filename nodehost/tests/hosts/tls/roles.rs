@@ -50,7 +50,7 @@ fn a_client_or_an_administrator_connects_and_others_get_their_reason() {
         (ca.issue(&of(HostId(2))), &[&ca][..], "lacks the DNS name NAME.client."),
         (ca.issue(&expired), &[&ca], "has expired"),
         (ca.issue(&staging), &[&ca], "host-ID.deployment-7"),
-        (foreign.issue(&client()), &[&foreign], "not signed by a trusted"),
+        (foreign.issue(&client()), &[&foreign], "the host's certificate is refused"),
         (foreign.issue(&client()), &[&ca, &foreign], "UnknownCA"),
     ] {
         let error = open(&hosts, &dir, &identity, trusted).unwrap_err();

@@ -93,6 +93,15 @@ impl RoleCredentials {
     /// # Errors
     /// Fails if the socket does, or if the peer's certificate is refused. The peer's own refusal arrives with the first read.
     pub fn connect(&self, socket: &mut (impl Read + Write), ip: IpAddr) -> io::Result<EndpointSession> {
+        self.establish(socket, ip).map_err(|error| match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+            Some(Refusal::Untrusted | Refusal::Expired | Refusal::Early | Refusal::Name { .. }) => {
+                io::Error::new(error.kind(), format!("the host's certificate is refused: {error}"))
+            }
+            _ => error,
+        })
+    }
+
+    fn establish(&self, socket: &mut (impl Read + Write), ip: IpAddr) -> io::Result<EndpointSession> {
         let client = ClientConnection::new(Arc::clone(&self.client), ip.into()).map_err(Refusal::from)?;
         let session = EndpointSession::establish(client.into(), socket)?;
         self.loaded.trust.validity(session.chain(), Direction::Outbound)?;
