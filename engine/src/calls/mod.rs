@@ -262,6 +262,11 @@ impl Calls {
         self.workers.iter().all(|worker| worker.has_finished())
     }
 
+    /// Whether no task at all is left. A host always has some.
+    pub fn have_tasks_finished(&self) -> bool {
+        self.poller.has_finished() && self.have_clients_finished()
+    }
+
     /// Whether a step worker has handlers or tasks to run.
     pub(crate) fn waits_for(&self, worker: usize) -> bool {
         !self.workers[worker].is_idle()

@@ -166,3 +166,37 @@ fn the_host_logs_who_changes_what_at_its_endpoint() {
     let is_complete = |line: &&str| line.contains("a caller without a certificate at 127.") && line.contains("undrain");
     assert!(lines.len() == 2 && lines.iter().all(is_complete), "{log}");
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_front_end_serves_and_clients_take_at_most_a_quarter_of_the_hosts_files() {
+    use longboat::{ConnectError, ConnectOptions, Connection};
+    use rustix::process::{Resource, Rlimit, getrlimit, prlimit};
+
+    let (dir, addresses) = (temp_dir(), free_addresses(3).unwrap());
+    let [resp, endpoint, front] = addresses[..] else { panic!("there are three") };
+    let tables = format!("[admin]\nenabled = true\n[endpoint]\nlisten_address = '{endpoint}'\ninsecure = true\n");
+    std::fs::write(dir.path().join("host.toml"), format!("{CONFIG}{tables}")).unwrap();
+    let start = |flags: String| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_range_redis"));
+        command.args(flags.split(' ')).args(["--timeout-ms", "3600000"]).current_dir(&dir);
+        Process::server(&mut command, Some(&dir.path().join("log"))).unwrap()
+    };
+    // The front end starts first, and creates the store.
+    let front_end = start(format!("--endpoints {endpoint} --listen {front} --create 1"));
+    let host = start(format!("--config host.toml --listen {resp}"));
+    let mut client = until("the front end", || Client::connect(front, TIMEOUT).ok());
+    assert_eq!(ask(&mut client, "SET boat long"), ok());
+
+    let limit = Rlimit { current: Some(256), maximum: getrlimit(Resource::Nofile).maximum };
+    prlimit(Some(host.pid()), Resource::Nofile, limit).unwrap();
+    let open = || Connection::open(ConnectOptions::new([endpoint]).timeout(TIMEOUT));
+    let mut connections = Vec::new();
+    let error = until("a refusal", || open().map(|connection| connections.push(connection)).err());
+    assert!(matches!(&error, ConnectError::Refused(reason) if reason.contains("limit on open files")), "{error}");
+    assert!(connections.len() <= 64);
+    assert_eq!(ask(&mut client, "SPLIT c"), ok());
+    assert_eq!(ask(&mut client, "GET boat"), bulk("long"));
+    assert!(front_end.terminate().unwrap().success());
+    check_log(&dir.path().join("log")).unwrap();
+}

@@ -117,7 +117,8 @@ pub struct EndpointOptions {
     /// The address at which external clients reach this endpoint. Default: `None`, which means the address that it listens
     /// on. If that has no IP address of its own, clients use its port at the name or IP address by which peers know the host.
     pub advertised_address: Option<Address>,
-    /// The most connections of external clients. Further ones are refused. Default: 4,096. Range: 0 to 1,000,000.
+    /// The most connections of external clients. Further ones are refused, as are those beyond a quarter of the process's
+    /// limit on open files. Default: 4,096. Range: 0 to 1,000,000.
     pub clients_max: usize,
     /// The memory for all external clients. Requests in progress get half, and further ones are retried by their clients.
     /// Unread replies and partly received requests get the other half, and the connections with the most are closed beyond

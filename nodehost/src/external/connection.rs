@@ -135,8 +135,9 @@ impl Connection {
         self.0.roster.cluster()
     }
 
-    /// Refuses new requests, waits for those in flight, and closes the sessions. It blocks for at most `timeout`, and then
-    /// fails the remaining requests. Only the first call has an effect.
+    /// Waits until no request is in flight, so stop sending first. Then it closes the sessions, and refuses further requests.
+    ///
+    /// It blocks for at most `timeout`, and then fails the remaining requests. Only the first call has an effect.
     pub fn close(&self, timeout: Duration) {
         self.0.close(timeout);
     }
@@ -186,12 +187,12 @@ fn await_hosts(
 impl Inner {
     fn close(&self, timeout: Duration) {
         let Some(poller) = self.poller.lock().take() else { return };
-        self.roster.begin_closing();
         // A closure of the application may own the last handle.
         let may_wait = poller.thread().id() != thread::current().id();
+        let deadline = after(timeout);
+        wait_until(deadline, || !may_wait || self.client.rpc().calls().have_tasks_finished());
+        self.roster.begin_closing();
         if may_wait {
-            let deadline = after(timeout);
-            wait_until(deadline, || self.client.rpc().calls().have_clients_finished());
             let left = deadline.saturating_duration_since(Instant::now());
             // A session that stays open is evicted later.
             self.client.clients().close_sessions(left).into_iter().for_each(|call| drop(call.wait()));

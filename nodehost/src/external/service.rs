@@ -9,6 +9,7 @@ use longboat_transport::Transport;
 use longboat_transport::tcp::links::{Established, Links};
 use longboat_transport::tcp::tls::{CertificateRole, Credentials};
 use parking_lot::Mutex;
+use rustix::process::{Resource, getrlimit};
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -30,6 +31,8 @@ const REVIEWS_PER_CERTIFICATE: u64 = 30;
 pub(crate) enum Refusal {
     #[error("the host has {0} clients; close some, or raise endpoint.clients_max")]
     Full(usize),
+    #[error("the host has {0} clients, a quarter of its limit on open files; close some, or raise that limit")]
+    FewFiles(usize),
     #[error("{}", ClusterError::NotFounded)]
     NotFounded,
     #[error("the host has reached none of its seeds")]
@@ -50,6 +53,11 @@ pub(super) fn identity(node: &Node) -> Result<Identity, Refusal> {
         None => Err(Refusal::Restoring),
         Some(timeline) => Ok(Identity { cluster: node.catalog_record().map(|record| record.cluster), timeline }),
     }
+}
+
+/// Every client connects to every host. So if clients could take all file descriptors, all replicas would fail together.
+fn clients_within_file_limit() -> usize {
+    getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files / 4).ok()).unwrap_or(usize::MAX)
 }
 
 /// Serves a host's external clients. Dropping it closes their connections.
@@ -102,6 +110,7 @@ impl Service {
         let mut callers = callers.lock();
         let welcome = match identity(node) {
             Ok(_) if self.clients() >= options.clients_max => Err(Refusal::Full(options.clients_max)),
+            Ok(_) if self.clients() >= clients_within_file_limit() => Err(Refusal::FewFiles(self.clients())),
             identity => identity.map(|identity| Welcome { host: node.rpc().id(), level: FEATURE_LEVEL, identity }),
         };
         let connection = answer(welcome)?;

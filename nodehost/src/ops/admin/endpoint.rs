@@ -129,7 +129,7 @@ pub(super) fn welcome_client(
 ) -> io::Result<Established> {
     let response = match &answer {
         Ok(welcome) => Response::Result(welcome),
-        Err(refusal @ Refusal::Full(_)) => Response::Error(refusal.to_string()),
+        Err(refusal @ (Refusal::Full(_) | Refusal::FewFiles(_))) => Response::Error(refusal.to_string()),
         Err(refusal) => Response::Failure(Failure {
             kind: NOT_READY.to_owned(),
             message: refusal.to_string(),

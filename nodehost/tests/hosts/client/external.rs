@@ -117,7 +117,7 @@ fn it_reads_a_change_stream() {
 }
 
 #[test]
-fn closing_ends_the_sessions_and_the_connections() {
+fn closing_waits_for_requests_and_ends_the_sessions_and_the_connections() {
     let hosts = Hosts::start(1, |setup| {
         setup.endpoint();
         let config = |group: GroupId| GroupConfig { sessions_max: 2, ..group_config(group.0, 0) };
@@ -130,8 +130,10 @@ fn closing_ends_the_sessions_and_the_connections() {
     for _ in 0..3 {
         let connection = hosts.external(1);
         let client = bag(&connection);
-        client.propose(GROUP, &7, TIMEOUT).wait().unwrap();
+        // It has yet to find the group, and to register a session.
+        let submitted = client.propose(GROUP, &7, TIMEOUT);
         connection.close(TIMEOUT);
+        submitted.wait().unwrap();
         assert_eq!(failure(client.propose(GROUP, &7, TIMEOUT)).0, ClientErrorKind::Closed);
     }
     assert_eq!(group.close_session(oldest.id(), TIMEOUT).unwrap().wait(), Ok(true), "no session was evicted");
