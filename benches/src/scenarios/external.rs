@@ -111,7 +111,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<Option<ExternalReport>, BoxE
 
     let waves = options.churn.div_ceil(WAVE);
     let (memory_mib, long_lived_puts) = churn(&hosts, &own.kv, waves)?;
-    let mut problems = hosts.findings()?;
+    let mut problems = Vec::from_iter(hosts.check_health().err());
     if options.churn >= LEVELLING_CLIENTS_MIN && memory_mib[2] as f64 > GROWTH_MAX * memory_mib[1] as f64 {
         problems.push(format!("a host's memory keeps growing: {memory_mib:?} MiB"));
     }

@@ -165,7 +165,7 @@ impl Roster {
     /// Whether every address has refused twice. Once could be a host that has stopped during the handshake.
     pub(super) fn is_refused(&self) -> bool {
         let dials = self.dials.lock();
-        !dials.is_empty() && dials.values().all(|dial| dial.refusals >= 2)
+        self.links.peer_count() == 0 && !dials.is_empty() && dials.values().all(|dial| dial.refusals >= 2)
     }
 
     /// The last error of each address that is not connected.

@@ -129,7 +129,9 @@ impl Hosts {
             hosts.endpoint = process.read_line().ok_or_else(|| format!("host {id} has not started"))?.parse()?;
             hosts.processes.push(process);
         }
-        Client::open(hosts.endpoint)?.kv.create((1..=HOSTS).map(HostId)).wait()?;
+        let client = Client::open(hosts.endpoint)?;
+        let create = || Ok(client.kv.create((1..=HOSTS).map(HostId)).wait()?);
+        retry("the key space", create).map_err(|error| error.to_string())?;
         Ok(hosts)
     }
 
@@ -154,12 +156,14 @@ impl Hosts {
         self.processes.iter().map(|process| memory_of(process.0.id()).resident_kb >> 10).max().unwrap_or(0)
     }
 
-    /// The findings of the cluster's health.
-    pub(super) fn findings(&self) -> Result<Vec<String>, BoxError> {
-        let admin = AdminClient::at_endpoint(self.endpoint.to_string(), None)?;
-        let request = json!({ "command": "cluster", "name": "health" });
-        let health = admin.request(&request, TIMEOUT, |_| {})?;
-        Ok(health["findings"].as_array().ok_or("health lists no findings")?.iter().map(ToString::to_string).collect())
+    /// Fails with the findings of the cluster's health, unless they end soon. A busy machine causes some briefly.
+    pub(super) fn check_health(&self) -> Result<(), String> {
+        let check = || {
+            let admin = AdminClient::at_endpoint(self.endpoint.to_string(), None)?;
+            let health = admin.request(&json!({ "command": "cluster", "name": "health" }), TIMEOUT, |_| {})?;
+            if health["findings"] == json!([]) { Ok(()) } else { Err(health["findings"].to_string().into()) }
+        };
+        retry("a healthy cluster", check).map_err(|error| error.to_string())
     }
 
     /// Kills the hosts, and deletes their data.

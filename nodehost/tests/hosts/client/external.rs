@@ -120,14 +120,14 @@ fn it_reads_a_change_stream() {
 fn closing_waits_for_requests_and_ends_the_sessions_and_the_connections() {
     let hosts = Hosts::start(1, |setup| {
         setup.endpoint();
-        let config = |group: GroupId| GroupConfig { sessions_max: 2, ..group_config(group.0, 0) };
+        let config = |group: GroupId| GroupConfig { sessions_max: 8, ..group_config(group.0, 0) };
         setup.factory_with::<Bag>("bag", |factory| factory.config(config));
     });
     hosts[1].serve_clients::<Bag>("bag").unwrap();
     hosts.create(GROUP, "bag", &[1]).unwrap();
     let group = hosts.group::<Bag>(1, GROUP);
     let oldest = until("a session", || group.register_session(TIMEOUT).ok()?.wait().ok());
-    for _ in 0..3 {
+    for _ in 0..16 {
         let connection = hosts.external(1);
         let client = bag(&connection);
         // It has yet to find the group, and to register a session.

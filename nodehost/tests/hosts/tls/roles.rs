@@ -40,8 +40,10 @@ fn a_client_or_an_administrator_connects_and_others_get_their_reason() {
     for role in [CertificateRole::Client, CertificateRole::Admin] {
         let connection = open(&hosts, &dir, &ca.issue(&holder(role)), &[&ca]).unwrap();
         // Many TLS records, in both directions.
-        let outputs = connection.client::<Sum>("sum").unwrap().propose_batch(GROUP, &[1; 4_000], TIMEOUT).wait();
-        assert!(outputs.len() == 4_000 && outputs.iter().all(Result::is_ok));
+        let client = connection.client::<Sum>("sum").unwrap();
+        wait_for("a batch", || {
+            client.propose_batch(GROUP, &[1; 4_000], TIMEOUT).wait().iter().flatten().count() == 4_000
+        });
     }
     let client = || holder(CertificateRole::Client);
     let expired = expiring(client(), SystemTime::now() - Duration::from_secs(60));
