@@ -27,6 +27,8 @@ pub enum Fault {
     Refuse(u16, &'static str),
     /// Closes the connection.
     Cut,
+    /// Answers nothing until the client leaves.
+    Silent,
     /// Closes the connection once the server has answered.
     LoseReply,
     /// Passes it on without its conditions.
@@ -200,6 +202,7 @@ fn relay(client: TcpStream, server: SocketAddr, faults: &Faults) -> io::Result<(
     let fault = faults.lock().unwrap()(head.lines().next().unwrap());
     match fault {
         Fault::Cut => {}
+        Fault::Silent => _ = io::copy(&mut input, &mut io::sink())?,
         Fault::Refuse(status, code) => {
             let xml = format!("<Error><Code>{code}</Code><CanonicalRequest>{head}</CanonicalRequest></Error>");
             write!(&client, "HTTP/1.1 {status} No\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{xml}", xml.len())?;

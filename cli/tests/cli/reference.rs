@@ -59,7 +59,9 @@ fn every_setting_is_in_the_reference() {
     let names = Vec::from_iter(tables.flat_map(|(table, fields)| fields.keys().map(move |field| (table, field))));
     assert!(names.len() > 60, "{names:?}");
     let is_missing = |(table, field): &&(&String, &String)| {
-        !manual.contains(&format!("`{field}`")) && !manual.contains(&format!("`{table}.{field}`"))
+        ![format!("`{field}`"), format!("`{table}.{field}`"), format!("\n{field} = ")]
+            .iter()
+            .any(|it| manual.contains(it))
     };
     assert_eq!(Vec::from_iter(names.iter().filter(is_missing)), Vec::<&(_, _)>::new());
 }

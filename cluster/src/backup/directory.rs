@@ -10,7 +10,7 @@ use super::location::split_url;
 use super::service::FILES;
 use super::{BackupError, BackupGroup, BackupManifest};
 use crate::envelope::check_size;
-use longboat_io::{DiskFile, DiskLock, NamedDisk, RealDisk, SharedDisk, check_local_path};
+use longboat_io::{Disk, DiskFile, DiskLock, NamedDisk, RealDisk, SharedDisk, check_local_path};
 use longboat_raft::{GroupId, Index};
 use longboat_rsm::lineage::Lineage;
 use longboat_rsm::snapshot::{Content, SnapshotError, SnapshotReader, export_path, open_export_anywhere};
@@ -48,13 +48,19 @@ fn parent_of_exports(backup_dir: &Path, stale: bool) -> PathBuf {
     backup_dir.join(if stale { "stale" } else { "groups" })
 }
 
+/// A disk whose calls wait for a server.
+pub(super) trait RemoteDisk: Disk {
+    /// Fails the calls in progress, and all later ones.
+    fn cancel(&self);
+}
+
 /// A backup directory, or a prefix in a bucket.
 #[derive(Debug)]
 pub struct BackupDir {
     disk: SharedDisk,
     path: PathBuf,
     /// What `disk` wraps, if that is a bucket.
-    bucket: Option<SharedDisk>,
+    bucket: Option<Arc<dyn RemoteDisk>>,
 }
 
 impl BackupDir {
@@ -67,7 +73,7 @@ impl BackupDir {
     pub fn locate(disk: &SharedDisk, path: &Path) -> io::Result<Self> {
         let Some((bucket, _)) = split_url(path)? else { return Ok(Self::new(disk, path)) };
         let bucket = open_bucket(bucket)?;
-        Ok(Self { bucket: Some(Arc::clone(&bucket)), ..Self::new(&bucket, path) })
+        Ok(Self { bucket: Some(Arc::clone(&bucket)), ..Self::new(&(bucket as SharedDisk), path) })
     }
 
     /// Like [`Self::locate`], on the real disk.
@@ -80,8 +86,13 @@ impl BackupDir {
         Self { disk: wrap(&self.disk), ..self }
     }
 
-    pub(super) fn is_bucket(&self) -> bool {
+    pub(crate) fn is_bucket(&self) -> bool {
         self.bucket.is_some()
+    }
+
+    /// Fails the calls that wait for the bucket, and all later ones.
+    pub(crate) fn cancel(&self) {
+        self.bucket.iter().for_each(|bucket| bucket.cancel());
     }
 
     /// Fails if the bucket has failed as a whole. An export that could not be read or written is then not to blame.
@@ -318,7 +329,7 @@ impl BackupDir {
 }
 
 #[cfg(not(feature = "s3"))]
-fn open_bucket(_: &str) -> io::Result<SharedDisk> {
+fn open_bucket(_: &str) -> io::Result<Arc<dyn RemoteDisk>> {
     let message = "the program that is to use the bucket was built without the feature `s3` of `longboat`";
     Err(io::Error::new(io::ErrorKind::Unsupported, message))
 }

@@ -3,13 +3,14 @@
 use super::gaps::Owners;
 use super::grow::grow;
 use super::plan::{Header, Planned, Planner, Selected};
+use super::reader::BackupReader;
 use super::service::{Clear, Revive};
 use super::spans::Spans;
 use super::{
     Founding, OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport,
     REQUEST_TIMEOUT, RETRY_PAUSE, ReplacedGroup, RestoredGroup, turn,
 };
-use crate::backup::{BackupDir, BackupError, BackupGroup, BackupManifest, check_cluster};
+use crate::backup::{BackupDir, BackupGroup, BackupManifest, check_cluster};
 use crate::catalog::{Catalog, CatalogLock, Command, GroupRecord, GroupState};
 use crate::epochs::ancestors::KeepAncestors;
 use crate::epochs::census::Census;
@@ -41,7 +42,7 @@ pub(crate) type Reporter = Box<dyn Fn(OnlineRestoreProgress) + Send + Sync>;
 
 struct Coordinator {
     node: Arc<Node>,
-    dir: Arc<BackupDir>,
+    backup: BackupReader,
     options: OnlineRestoreOptions,
     progress: Reporter,
     deadline: Time,
@@ -77,20 +78,14 @@ pub(crate) async fn restore(
     progress: Reporter,
 ) -> Result<OnlineRestoreReport> {
     let deadline = node.rpc().after(options.timeout);
-    let dir = open(&node, dir, options.timeout).await?;
-    let coordinator = Coordinator { node, dir, options, progress, deadline, has_begun: AtomicBool::new(false) };
+    let backup = within(&node, options.timeout, BackupReader::open(Arc::clone(&node), dir)).await?;
+    let coordinator = Coordinator { node, backup, options, progress, deadline, has_begun: AtomicBool::new(false) };
     let outcome = within(&coordinator.node, coordinator.node.rpc().until(deadline), coordinator.run());
     outcome.await.map_err(|error| match error {
         OnlineRestoreError::Closed => error,
         _ if coordinator.has_begun.load(Ordering::Relaxed) => OnlineRestoreError::Interrupted(Box::new(error)),
         _ => error,
     })
-}
-
-/// Locates the backup on the snapshot pool, since the client of a bucket reads files as it starts.
-pub(crate) async fn open(node: &Node, path: PathBuf, timeout: Duration) -> Result<Arc<BackupDir>> {
-    let located = node.placement().on_pool(move |_, starter| Ok(BackupDir::locate(starter.export_disk(), &path)));
-    within(node, timeout, async { Ok(Arc::new(located.await?.map_err(BackupError::from)?)) }).await
 }
 
 /// Ends `work` after `timeout`. Any step can outlast its deadline, since the backup's volume may hang.
@@ -111,7 +106,7 @@ impl Coordinator {
         if self.options.groups.as_ref().map_or(self.options.checks_rollback, BTreeSet::is_empty) {
             return Err(ClusterError::Invalid("the list of groups to restore is empty".to_owned()).into());
         }
-        let manifest = Arc::new(self.on_pool(|dir, _| Ok(dir.read_finished_manifest()?)).await?);
+        let manifest = Arc::new(self.backup.read(|dir, _| Ok(dir.read_finished_manifest()?)).await?);
         let cluster = manifest.cluster.as_ref().ok_or(OnlineRestoreError::NotClusterBackup)?;
         self.report(OnlineRestorePhase::Check, 0, manifest.groups.len());
         let catalog = node.find_catalog(REQUEST_TIMEOUT).await?;
@@ -184,56 +179,58 @@ impl Coordinator {
         mut census: Census,
     ) -> Result<Work> {
         let (own, checks_rollback) = (self.node.rpc().id(), self.options.checks_rollback);
-        self.on_pool(move |dir, _| {
-            let read = |export: &BackupGroup| read_header(dir, export);
-            let (before, mut to_delete, mut unknown) = (Owners::of(&census), Vec::new(), None);
-            if let Some(named) = named.as_ref().filter(|_| checks_rollback) {
-                let planner = Planner { manifest: &manifest, census: &census, own };
-                let exports = manifest.groups.iter().filter(|export| named.contains(&export.group));
-                let lineages = exports.map(|export| Ok((export.group, read(export)?.links)));
-                let lineages = lineages.collect::<Result<BTreeMap<_, _>>>()?;
-                lineages.keys().try_for_each(|group| planner.check_lineage(*group, &lineages))?;
-                let keys = Vec::from_iter(lineages.into_values().filter_map(|links| links.keys));
-                to_delete = planner.replaced(named, &keys);
-                unknown =
-                    to_delete.iter().find(|it| it.version.is_none() && census.merges(it.group)).map(|it| it.group);
-                to_delete.iter().for_each(|replaced| census.assume_deleted(replaced.group));
-            }
-            let planner = Planner { manifest: &manifest, census: &census, own };
-            let (selected, headers) = match select(&planner, named.as_ref(), read) {
-                Err(OnlineRestoreError::NothingToRestore) => {
-                    let keys = |export: &BackupGroup| Some((export.group, read(export).ok()?.links.keys?));
-                    return Err(before.refusal(manifest.groups.iter().filter_map(keys)));
+        self.backup
+            .read(move |dir, _| {
+                let read = |export: &BackupGroup| read_header(dir, export);
+                let (before, mut to_delete, mut unknown) = (Owners::of(&census), Vec::new(), None);
+                if let Some(named) = named.as_ref().filter(|_| checks_rollback) {
+                    let planner = Planner { manifest: &manifest, census: &census, own };
+                    let exports = manifest.groups.iter().filter(|export| named.contains(&export.group));
+                    let lineages = exports.map(|export| Ok((export.group, read(export)?.links)));
+                    let lineages = lineages.collect::<Result<BTreeMap<_, _>>>()?;
+                    lineages.keys().try_for_each(|group| planner.check_lineage(*group, &lineages))?;
+                    let keys = Vec::from_iter(lineages.into_values().filter_map(|links| links.keys));
+                    to_delete = planner.replaced(named, &keys);
+                    unknown =
+                        to_delete.iter().find(|it| it.version.is_none() && census.merges(it.group)).map(|it| it.group);
+                    to_delete.iter().for_each(|replaced| census.assume_deleted(replaced.group));
                 }
-                selection => selection?,
-            };
-            let new = selected.iter().zip(&headers).filter(|(one, _)| one.is_new());
-            let keys =
-                Vec::from_iter(new.filter_map(|(one, header)| Some((one.export.group, header.links.keys.clone()?))));
-            let plan = |census: &Census| {
-                let planner = Planner { manifest: &manifest, census, own };
-                // The backup need not be intact in what is not restored.
-                let plans = planner.plan(&selected, &headers, |export| dir.lineage(export.name()).ok())?;
-                before.check_kept(&to_delete, &keys).map(|()| plans)
-            };
-            let plans = match plan(&census) {
-                Ok(plans) => plans,
-                Err(refusal) => return Err(refusal_to_report(refusal, census, plan)),
-            };
-            let unavailable = if named.is_none() { planner.unavailable(&plans) } else { Vec::new() };
-            let returning = before.returning(&to_delete, &keys);
-            let after = before.without(&to_delete).with(keys);
-            let others = manifest.groups.iter().map(|export| export.group).filter(|_| named.is_none());
-            let gaps = after.gaps_beside(plans.iter().map(|plan| plan.life.group), others);
-            Ok(Work { plans, to_delete, unknown, unavailable, gaps, returning })
-        })
-        .await
+                let planner = Planner { manifest: &manifest, census: &census, own };
+                let (selected, headers) = match select(&planner, named.as_ref(), read) {
+                    Err(OnlineRestoreError::NothingToRestore) => {
+                        let keys = |export: &BackupGroup| Some((export.group, read(export).ok()?.links.keys?));
+                        return Err(before.refusal(manifest.groups.iter().filter_map(keys)));
+                    }
+                    selection => selection?,
+                };
+                let new = selected.iter().zip(&headers).filter(|(one, _)| one.is_new());
+                let keys = Vec::from_iter(
+                    new.filter_map(|(one, header)| Some((one.export.group, header.links.keys.clone()?))),
+                );
+                let plan = |census: &Census| {
+                    let planner = Planner { manifest: &manifest, census, own };
+                    // The backup need not be intact in what is not restored.
+                    let plans = planner.plan(&selected, &headers, |export| dir.lineage(export.name()).ok())?;
+                    before.check_kept(&to_delete, &keys).map(|()| plans)
+                };
+                let plans = match plan(&census) {
+                    Ok(plans) => plans,
+                    Err(refusal) => return Err(refusal_to_report(refusal, census, plan)),
+                };
+                let unavailable = if named.is_none() { planner.unavailable(&plans) } else { Vec::new() };
+                let returning = before.returning(&to_delete, &keys);
+                let after = before.without(&to_delete).with(keys);
+                let others = manifest.groups.iter().map(|export| export.group).filter(|_| named.is_none());
+                let gaps = after.gaps_beside(plans.iter().map(|plan| plan.life.group), others);
+                Ok(Work { plans, to_delete, unknown, unavailable, gaps, returning })
+            })
+            .await
     }
 
     async fn verify(&self, exports: Vec<BackupGroup>) -> Result<()> {
         for (done, &export) in exports.iter().enumerate() {
             self.report(OnlineRestorePhase::Verify, done, exports.len());
-            self.on_pool(move |dir, _| Ok(dir.verify(&export)?)).await?;
+            self.backup.read(move |dir, _| Ok(dir.verify(&export)?)).await?;
         }
         Ok(())
     }
@@ -318,7 +315,7 @@ impl Coordinator {
                 let copy = starter.stage_import(dir.open(&export)?, life);
                 Ok(copy.map_err(|error| dir.unusable(export.name(), error))?)
             };
-            staged.push(self.on_pool(stage).await?);
+            staged.push(self.backup.read(stage).await?);
         }
         self.check_unchanged(turn, plans).await?;
         turn.lock.check(REQUEST_TIMEOUT).await?;
@@ -378,7 +375,7 @@ impl Coordinator {
             let _claim = claim;
             Ok(starter.start_import(staged, &factory))
         };
-        let started = self.on_pool(start).await?;
+        let started = self.backup.read(start).await?;
         started.map_err(|error| ClusterError::Failed { host: self.node.rpc().id(), reason: error.to_string() })?;
         tracing::info!(%group, epoch = %plan.life.epoch(), index = %plan.export.index, "restored from a backup");
         Ok(())
@@ -394,18 +391,6 @@ impl Coordinator {
             Err(ClusterError::Closed) if host != self.node.rpc().id() => Err(ClusterError::Unreachable(host).into()),
             reply => Ok(reply?),
         }
-    }
-
-    /// Runs blocking work on the snapshot pool.
-    async fn on_pool<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&BackupDir, &Starter) -> Result<T> + Send + 'static,
-    ) -> Result<T> {
-        let dir = Arc::clone(&self.dir);
-        let outcome = self.node.placement().on_pool(move |_, starter| Ok(work(&dir, starter))).await?;
-        // A plan passes over exports that it cannot read.
-        self.dir.check_available()?;
-        outcome
     }
 
     fn report(&self, phase: OnlineRestorePhase, done: usize, total: usize) {

@@ -21,6 +21,7 @@ mod gaps;
 mod grow;
 pub(crate) mod lineage;
 mod plan;
+pub(crate) mod reader;
 mod report;
 pub(crate) mod service;
 pub mod source;

@@ -7,6 +7,7 @@ use super::init::{self, InitOptions, InitReport};
 use crate::backup::{BackupDir, BackupManifest};
 use crate::catalog::{GroupRecord, REQUEST_TIMEOUT};
 use crate::restore::coordinator::{self, Reporter};
+use crate::restore::reader::BackupReader;
 use crate::restore::{
     Founding, OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport,
     PendingRestore,
@@ -53,15 +54,15 @@ impl Cluster {
         let (node, dir) = (Arc::clone(&self.node), dir.as_ref().to_owned());
         let deadline = node.rpc().after(timeout);
         PendingRestore::spawn(&self.node.host().calls, async move {
-            let dir = coordinator::open(&node, dir, timeout).await?;
-            Source { node, dir, deadline }.run(Box::new(progress)).await
+            let backup = coordinator::within(&node, timeout, BackupReader::open(Arc::clone(&node), dir)).await?;
+            Source { node, backup, deadline }.run(Box::new(progress)).await
         })
     }
 }
 
 struct Source {
     node: Arc<Node>,
-    dir: Arc<BackupDir>,
+    backup: BackupReader,
     deadline: Time,
 }
 
@@ -92,7 +93,7 @@ impl Source {
             raised.map_err(|error| OnlineRestoreError::Interrupted(Box::new(error.into())))?;
         }
         let options = OnlineRestoreOptions::default().founding(founding).timeout(self.remaining());
-        match coordinator::restore(Arc::clone(node), self.dir.path().to_owned(), options, progress).await {
+        match coordinator::restore(Arc::clone(node), self.backup.path().to_owned(), options, progress).await {
             Ok(restore) => Ok(InitFromBackupReport { init, restore }),
             // The backup has no group, or a concurrent call has restored them.
             Err(OnlineRestoreError::AlreadyRestored) if founding == Founding::Verified => {
@@ -130,9 +131,7 @@ impl Source {
 
     /// Runs blocking work on the snapshot pool, until the deadline.
     async fn read<T: Send + 'static>(&self, work: impl FnOnce(&BackupDir) -> Result<T> + Send + 'static) -> Result<T> {
-        let dir = Arc::clone(&self.dir);
-        let read = self.node.placement().on_pool(move |_, _| Ok(work(&dir)));
-        coordinator::within(&self.node, self.remaining(), async { read.await? }).await
+        coordinator::within(&self.node, self.remaining(), self.backup.read(|dir, _| work(dir))).await
     }
 
     fn remaining(&self) -> Duration {

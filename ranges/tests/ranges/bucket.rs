@@ -8,6 +8,8 @@ use longboat::*;
 use longboat_ranges::{BackupRows, Row, Span};
 use std::ops::ControlFlow;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use testkit::s3::{Fault, with_s3};
 use testkit::*;
 
@@ -64,5 +66,27 @@ fn a_fault_within_an_export_fails_the_call_and_leaves_no_upload_behind() {
         assert!(found.next().unwrap().unwrap() == rows[300]);
         s3.inject(move |_| denied);
         assert_has(&found.last().unwrap().unwrap_err().detail, "access is denied");
+    });
+}
+
+#[test]
+fn restores_from_a_silent_bucket_stall_neither_the_replicas_nor_the_closing_of_their_host() {
+    with_s3(|s3| {
+        let (mut hosts, _) = founded();
+        let is_asked = Arc::new(AtomicBool::new(false));
+        let asked = Arc::clone(&is_asked);
+        s3.inject(move |_| {
+            asked.store(true, Ordering::Relaxed);
+            Fault::Silent
+        });
+        let restores = Vec::from_iter((0..8).map(|_| hosts[1].cluster().restore(URL, OnlineRestoreOptions::default())));
+        wait_for("a request", || is_asked.load(Ordering::Relaxed));
+        // The child needs its replica on host 1, which the snapshot pool starts.
+        hosts.abort(3);
+        kv(&hosts[1]).split_at(key(300)).wait().unwrap();
+        kv(&hosts[1]).put(key(301), "1").wait().unwrap();
+        hosts.close(1);
+        let is_closed = |outcome: &Result<_, _>| matches!(outcome, Err(OnlineRestoreError::Closed));
+        assert!(restores.into_iter().map(|restore| restore.wait()).filter(is_closed).count() >= 4);
     });
 }

@@ -6,10 +6,11 @@ use bytes::Bytes;
 use object_store::ObjectStoreExt;
 use object_store::aws::AmazonS3;
 use object_store::path::Path as Key;
+use parking_lot::Mutex;
 use std::sync::OnceLock;
 use std::time::Duration;
 use std::{fmt, io};
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinHandle;
 
 /// They hash and encrypt the parts in flight.
@@ -19,8 +20,9 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Client {
     store: AmazonS3,
-    /// `None` only while this is dropped.
-    runtime: Option<Runtime>,
+    /// `None` once the client is cancelled.
+    runtime: Mutex<Option<Runtime>>,
+    handle: Handle,
     /// The first failure that is not a fault of one object.
     failure: OnceLock<Failure>,
 }
@@ -39,7 +41,12 @@ pub(super) struct Object {
 impl Client {
     pub(super) fn new(store: AmazonS3) -> io::Result<Self> {
         let runtime = Builder::new_multi_thread().worker_threads(THREADS).thread_name("lb-s3").enable_all().build()?;
-        Ok(Self { store, runtime: Some(runtime), failure: OnceLock::new() })
+        Ok(Self {
+            store,
+            handle: runtime.handle().clone(),
+            runtime: Mutex::new(Some(runtime)),
+            failure: OnceLock::new(),
+        })
     }
 
     /// Fails if an earlier request has.
@@ -58,7 +65,7 @@ impl Client {
     where
         F: Future<Output = Result<T, Failure>> + Send + 'static,
     {
-        self.check().map(|()| Request(self.runtime().spawn(request(self.store.clone()))))
+        self.check().map(|()| Request(self.handle.spawn(request(self.store.clone()))))
     }
 
     pub(super) fn wait<T>(&self, mut request: Request<T>) -> io::Result<T> {
@@ -75,12 +82,17 @@ impl Client {
         request: impl FnOnce(AmazonS3) -> F,
     ) -> bool {
         let request = request(self.store.clone());
-        let task = self.runtime().spawn(async { tokio::time::timeout(CLEANUP_TIMEOUT, request).await });
+        let task = self.handle.spawn(async { tokio::time::timeout(CLEANUP_TIMEOUT, request).await });
         matches!(block_on(task), Ok(Ok(true)))
     }
 
-    fn runtime(&self) -> &Runtime {
-        self.runtime.as_ref().expect("the client is not being dropped")
+    /// Fails the running requests, and all later ones.
+    pub(super) fn cancel(&self) {
+        self.failure.get_or_init(|| Failure::other("the call has ended"));
+        // An ordinary drop blocks, and so panics inside another runtime.
+        if let Some(runtime) = self.runtime.lock().take() {
+            runtime.shutdown_background();
+        }
     }
 }
 
@@ -93,10 +105,7 @@ impl fmt::Debug for Client {
 
 impl Drop for Client {
     fn drop(&mut self) {
-        // An ordinary drop blocks, and so panics inside another runtime.
-        if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_background();
-        }
+        self.cancel();
     }
 }
 

@@ -16,12 +16,12 @@ mod lock;
 mod settings;
 mod upload;
 
-use super::directory::{LOCK, MANIFEST};
+use super::directory::{LOCK, MANIFEST, RemoteDisk};
 use client::{Client, read};
 use download::Download;
 use failure::Failure;
 use lock::Lock;
-use longboat_io::{Disk, DiskFile, DiskLock, SharedDisk};
+use longboat_io::{Disk, DiskFile, DiskLock};
 use object_store::ObjectStoreExt;
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path as Key;
@@ -34,7 +34,7 @@ use upload::Upload;
 const NAMES_MAX: usize = 2_000_000;
 
 /// Reads the settings from the environment, and sends no request yet.
-pub(super) fn open(bucket: &str) -> io::Result<SharedDisk> {
+pub(super) fn open(bucket: &str) -> io::Result<Arc<dyn RemoteDisk>> {
     let client = Arc::new(Client::new(settings::store(bucket)?)?);
     Ok(Arc::new(Bucket { client, root: format!("s3://{bucket}").into(), lock: OnceLock::new() }))
 }
@@ -54,6 +54,12 @@ impl Bucket {
 
     fn lock(&self) -> Arc<Lock> {
         Arc::clone(self.lock.get().expect("a backup locks its directory before it changes anything"))
+    }
+}
+
+impl RemoteDisk for Bucket {
+    fn cancel(&self) {
+        self.client.cancel();
     }
 }
 

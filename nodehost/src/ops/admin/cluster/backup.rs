@@ -20,7 +20,8 @@ pub(super) struct Backup {
 }
 
 pub(super) fn backup(host: &NodeHost, args: Backup, reply: &mut Reply) -> Result<Value, Failure> {
-    if BackupLocation::of(&args.dir).map_err(Failure::invalid)? == BackupLocation::Directory {
+    let location = BackupLocation::of(&args.dir).map_err(Failure::invalid)?;
+    if location == BackupLocation::Directory {
         reply.check_backup_dir(&args.dir).map_err(Failure::invalid)?;
     }
     let mut options = BackupOptions::default();
@@ -33,12 +34,13 @@ pub(super) fn backup(host: &NodeHost, args: Backup, reply: &mut Reply) -> Result
         *latest.lock() = Some(progress);
         ControlFlow::Continue(())
     });
-    let report =
-        reply.wait_with(backup, || shown.lock().filter(|at| at.groups_total > 0 || at.stalled_ms > 0).map(describe))?;
+    let progress =
+        || shown.lock().filter(|at| at.groups_total > 0 || at.stalled_ms > 0).map(|at| describe(at, location));
+    let report = reply.wait_with(backup, progress)?;
     Ok(json!({ "manifest": report.manifest, "groups_reused": report.groups_reused, "unreachable": report.unreachable }))
 }
 
-fn describe(at: BackupProgress) -> Progress {
+fn describe(at: BackupProgress, location: BackupLocation) -> Progress {
     let phase = match at.phase {
         crate::BackupPhase::Verify => "verifying",
         crate::BackupPhase::Barrier => "barrier",
@@ -46,6 +48,12 @@ fn describe(at: BackupProgress) -> Progress {
     };
     let note = match at.stalled_ms {
         0 => format!("{} MiB", at.bytes_done >> 20),
+        ms if location == BackupLocation::Bucket && at.groups_total == 0 => {
+            format!(
+                "stalled for {} s: the bucket does not respond, or an earlier backup's lock has yet to expire",
+                ms / 1000
+            )
+        }
         ms => format!("stalled: the backup directory has not responded for {} s", ms / 1000),
     };
     // A client shows no line without a total.

@@ -1,0 +1,80 @@
+//! Reads a backup on a host's snapshot pool, which the host's replicas need too.
+//!
+//! Invariant: a bucket that does not answer holds only a part of the pool, and none of it once its restores have ended.
+
+use super::OnlineRestoreError;
+use crate::Node;
+use crate::backup::{BackupDir, BackupError};
+use longboat_engine::Starter;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+/// The jobs of a host that may wait for buckets. The pool has at least four threads by default.
+const BUCKET_JOBS_MAX: usize = 2;
+const TURN_PAUSE: Duration = Duration::from_millis(20);
+
+type Result<T> = std::result::Result<T, OnlineRestoreError>;
+
+/// Dropping it ends the jobs that wait for its bucket.
+pub(crate) struct BackupReader {
+    node: Arc<Node>,
+    dir: Arc<BackupDir>,
+}
+
+/// The number of a host's jobs that read buckets.
+#[derive(Default)]
+struct BucketJobs(AtomicUsize);
+
+/// One of them.
+struct Turn(Arc<BucketJobs>);
+
+impl BackupReader {
+    /// Locates the backup on the pool, since the client of a bucket reads files as it starts.
+    pub(crate) async fn open(node: Arc<Node>, path: PathBuf) -> Result<Self> {
+        let located = node.placement().on_pool(move |_, starter| Ok(BackupDir::locate(starter.export_disk(), &path)));
+        let dir = Arc::new(located.await?.map_err(BackupError::from)?);
+        Ok(Self { node, dir })
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        self.dir.path()
+    }
+
+    /// Runs `work`, which may block. Fails if the bucket has failed, even if `work` has passed over that.
+    pub(crate) async fn read<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&BackupDir, &Starter) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (dir, turn) =
+            (Arc::clone(&self.dir), if self.dir.is_bucket() { Some(self.take_turn().await?) } else { None });
+        let job = self.node.placement().on_pool(move |_, starter| {
+            let _turn = turn;
+            Ok(work(&dir, starter))
+        });
+        let outcome = job.await?;
+        self.dir.check_available()?;
+        outcome
+    }
+
+    async fn take_turn(&self) -> Result<Turn> {
+        let jobs = self.node.extension_state::<BucketJobs>();
+        while jobs.0.fetch_update(Relaxed, Relaxed, |count| (count < BUCKET_JOBS_MAX).then_some(count + 1)).is_err() {
+            self.node.sleep(TURN_PAUSE).await?;
+        }
+        Ok(Turn(jobs))
+    }
+}
+
+impl Drop for BackupReader {
+    fn drop(&mut self) {
+        self.dir.cancel();
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        self.0.0.fetch_sub(1, Relaxed);
+    }
+}
