@@ -146,7 +146,7 @@ pub(crate) fn run(top: Top) -> Outcome<()> {
     }
 }
 
-/// Sends `Quit` at the end of input too, which means that the terminal is gone.
+/// Sends `Quit` at the end of input too, which means that the terminal has closed.
 fn read_keys(events: &SyncSender<Event>) {
     let quits = |key: &Key| matches!(key, Key::Char('q') | Key::Esc | Key::Ctrl('c'));
     let keys = io::stdin().keys().map_while(Result::ok).take_while(|key| !quits(key));
@@ -155,6 +155,6 @@ fn read_keys(events: &SyncSender<Event>) {
         Key::Char('c' | '\t') => Some(Event::TogglePage),
         _ => None,
     });
-    // The receiver is gone only when the process is exiting.
+    // The receiver is dropped only when the process is exiting.
     let _ = toggles.chain([Event::Quit]).try_for_each(|event| events.send(event));
 }

@@ -1,6 +1,8 @@
-//! The nonce of a split. It is random, but for its highest bit, which says that the parent was in a later life than its first.
+//! The nonce of a split. It is random except for its highest bit, which says that the parent was no longer in its first
+//! incarnation.
 //!
-//! A group has one first life, so the children that lack this bit have different keys, even if their parent is forgotten.
+//! A group has only one first incarnation, so the children that lack this bit have different keys, even if their parent
+//! is forgotten.
 
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::group::GroupShared;

@@ -204,7 +204,8 @@ impl KvHost {
         Some(Box::pin(std::future::ready((0..count).map(|_| Err(failure.clone())).collect())))
     }
 
-    /// Sends a batch once it is known that the group is in a life that may serve. `send` gets the time that is left.
+    /// Sends a batch once it is known that the group is in an incarnation that may serve. `send` gets the time that is
+    /// left.
     fn after_check<T: Send + 'static>(
         &self,
         group: GroupId,

@@ -26,7 +26,8 @@ fn refuse<T>(what: impl Into<String>) -> Result<T, ProtocolError> {
     Err(ProtocolError(what.into()))
 }
 
-/// Takes the next whole command off `input`; `None` when more bytes are needed. The arguments share the input's memory.
+/// Takes the next complete command off `input`; `None` when more bytes are needed. The arguments share the input's
+/// memory.
 ///
 /// A line that does not start with `*` is an inline command: words between blanks.
 ///
@@ -347,7 +348,7 @@ mod tests {
             "*1\r\n$-1\r\n".to_owned(),
             "*1\r\n$9999999999999999999999".to_owned(),
             "*x\r\n".to_owned(),
-            // In pieces it was refused, and whole it was not.
+            // This input used to be refused when it arrived in pieces, but not when it arrived at once.
             "*+2\r\n".to_owned(),
             "*1x".to_owned(),
             "*1\r\n:1\r\n".to_owned(),

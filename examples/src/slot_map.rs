@@ -14,7 +14,7 @@ use std::ops::Range;
 /// The group of the slot map. Initial data groups have lower IDs, and the children of splits higher ones.
 pub const MAP_GROUP: GroupId = GroupId(1_000_000);
 
-/// A map that is gone is replaced by one with the next lower ID, down to this one.
+/// A lost map is replaced by a map with the next lower ID, down to this ID.
 pub const MAP_GROUP_MIN: GroupId = GroupId(MAP_GROUP.0 - 30_000);
 /// The owner of slots whose keys no group has.
 pub const NO_GROUP: GroupId = GroupId(0);
@@ -24,7 +24,8 @@ pub fn is_map(group: GroupId) -> bool {
     (MAP_GROUP_MIN..=MAP_GROUP).contains(&group)
 }
 
-/// The version that a map takes once it has been corrected in this life. No earlier life has reached it.
+/// The version that a map takes once it has been corrected in this incarnation. No earlier incarnation has reached that
+/// version.
 pub fn first_version(map: GroupId, epoch: GroupEpoch) -> u64 {
     (MAP_GROUP.0 - map.0) << 48 | epoch.0.saturating_sub(1) << 32
 }

@@ -49,58 +49,58 @@ impl PowerFs {
     /// Returns the environment that puts a database on this file system.
     #[must_use]
     pub fn env(&self) -> Env {
-        // SAFETY: the handle lives; the environment shares the file system and is freed by its own drop.
+        // SAFETY: the handle is valid; the environment shares the file system and is freed by its own drop.
         unsafe { Env::from_raw(longboat_power_env(self.handle.as_ptr())) }
     }
 
     /// Calls that changed the disk: files made, renamed or removed, writes, syncs of files and directories.
     #[must_use]
     pub fn changes(&self) -> u64 {
-        // SAFETY: the handle lives.
+        // SAFETY: the handle is valid.
         unsafe { longboat_power_changes(self.handle.as_ptr()) }
     }
 
     /// Cuts the power once the total number of changes reaches `changes`. All later changes fail.
     pub fn stop_after(&self, changes: u64) {
-        // SAFETY: the handle lives.
+        // SAFETY: the handle is valid.
         unsafe { longboat_power_stop_after(self.handle.as_ptr(), changes) }
     }
 
     /// Cuts the power now.
     pub fn cut(&self) {
-        // SAFETY: the handle lives.
+        // SAFETY: the handle is valid.
         unsafe { longboat_power_off(self.handle.as_ptr()) }
     }
 
-    /// Whether the power is gone.
+    /// Whether the power is off.
     #[must_use]
     pub fn is_off(&self) -> bool {
-        // SAFETY: the handle lives.
+        // SAFETY: the handle is valid.
         unsafe { longboat_power_is_off(self.handle.as_ptr()) }
     }
 
     /// Fills the disk once the total number of changes reaches `changes`. All later appends fail.
     pub fn fill_after(&self, changes: u64) {
-        // SAFETY: the handle lives.
+        // SAFETY: the handle is valid.
         unsafe { longboat_power_fill_after(self.handle.as_ptr(), changes) }
     }
 
     /// Fills the disk when a compaction next writes.
     pub fn fill_in_compaction(&self) {
-        // SAFETY: the handle lives.
+        // SAFETY: the handle is valid.
         unsafe { longboat_power_fill_in_compaction(self.handle.as_ptr()) }
     }
 
     /// Whether an append has found the disk full.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        // SAFETY: the handle lives.
+        // SAFETY: the handle is valid.
         unsafe { longboat_power_is_full(self.handle.as_ptr()) }
     }
 
     /// Lets appends succeed again.
     pub fn make_room(&self) {
-        // SAFETY: the handle lives.
+        // SAFETY: the handle is valid.
         unsafe { longboat_power_make_room(self.handle.as_ptr()) }
     }
 
@@ -110,7 +110,7 @@ impl PowerFs {
     /// # Panics
     /// If the underlying file system fails.
     pub fn restore(&self, seed: u32) {
-        // SAFETY: the handle lives.
+        // SAFETY: the handle is valid.
         let restored = unsafe { longboat_power_restore(self.handle.as_ptr(), seed) };
         assert!(restored, "cannot restore power: the underlying file system failed");
     }
@@ -124,7 +124,7 @@ impl Default for PowerFs {
 
 impl Drop for PowerFs {
     fn drop(&mut self) {
-        // SAFETY: the handle lives until here; environments that still use the file system share it.
+        // SAFETY: the handle is valid until here; environments that still use the file system share it.
         unsafe { longboat_power_free(self.handle.as_ptr()) }
     }
 }

@@ -293,7 +293,7 @@ fn let_go(job: Box<dyn Job>) {
     }
 }
 
-/// A job's progress stays where it is for as long as the job lives.
+/// A job's progress keeps its address for as long as the job exists.
 fn id_of(progress: &Arc<Progress>) -> usize {
     Arc::as_ptr(progress) as usize
 }

@@ -132,7 +132,7 @@ fn compact(state: &mut GroupState, to: LogPos) -> Result<(), String> {
     }
     state.start = to;
     let first = to.index.next();
-    // The term of the first kept entry begins there now; the terms wholly before it are gone.
+    // The term of the first kept entry begins there now; the terms wholly before it are dropped.
     let keep = state.terms.iter().rposition(|t| t.index <= first).unwrap_or(0);
     state.terms.drain(..keep);
     match state.terms.first_mut() {

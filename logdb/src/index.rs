@@ -53,7 +53,7 @@ pub(crate) struct Group {
     pub(crate) removed: bool,
     /// Whether the group is in `LogIndex::dead_rows`.
     has_dead_rows: bool,
-    /// The entries through this one are gone.
+    /// The entries through this index have been removed.
     pub(crate) start: Index,
     /// The entries after `start` through this one are in the key-value store.
     pub(crate) checkpointed: Index,
@@ -716,7 +716,7 @@ mod tests {
         change(&mut index, Change { commit: Index(15), ..Change::default() });
         assert!(!index.groups[0].pins(1));
         append(&mut index, &mut summaries, 16, 5);
-        // Into the segment before: what was open is gone, and what comes next begins another.
+        // A cut into the previous segment drops the open span, and the next append begins a new span.
         change(&mut index, Change { cut_tail: Some(Index(14)), ..Change::default() });
         assert_eq!(spans(&index), [(1, 1, 13)]);
         append(&mut index, &mut summaries, 14, 7);

@@ -84,7 +84,7 @@ pub enum Record {
     Snapshot(SnapshotRecord),
     /// The replica was removed from its group, or its data was discarded. Only this tombstone remains.
     Removed {
-        /// The replica that is gone.
+        /// The replica that was removed.
         replica: ReplicaId,
     },
     /// Some of the group's durable state is unreadable. Only this tombstone remains. Written by the store during
@@ -98,7 +98,7 @@ pub enum Record {
 }
 
 /// The replica ID of a quarantined group whose real replica ID was lost. No removal matches it, so the group stays
-/// quarantined for the life of the data directory: any ID it restarted under might be the lost one.
+/// quarantined for as long as the data directory exists: any ID it restarted under might be the lost ID.
 pub const REPLICA_NOT_KNOWN: ReplicaId = ReplicaId(u64::MAX);
 
 /// A replica's initial configuration.
@@ -353,7 +353,7 @@ pub trait LogDb: Send + 'static {
 pub struct KeptLog {
     /// The replica that the log belongs to.
     pub replica: ReplicaId,
-    /// The entries through this one are gone.
+    /// The entries through this index have been removed.
     pub start: Index,
     /// The last entry; equals `start` when there is none.
     pub last: Index,

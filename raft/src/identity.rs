@@ -1,11 +1,12 @@
-//! Names one life of a group. An ID alone does not: imports, restores and recoveries begin new lives under the same ID,
-//! and a rollback lets an unrelated group take it.
+//! Names one *incarnation* of a group: its ID, epoch and origin. Identifiers in the code call an incarnation a `life`.
+//! An ID alone is not enough: imports, restores and recoveries begin new incarnations under the same ID, and a rollback
+//! lets an unrelated group take the ID.
 //!
 //! Invariant: records of groups are compared only through [`Relation`].
 
 use crate::{Fingerprint, GroupEpoch, GroupId, History, LogPos, Membership, stable_hash};
 
-/// A group's ID, epoch and origin.
+/// One incarnation of a group: its ID, epoch and origin.
 #[derive(Clone, Copy, Debug)]
 pub struct GroupIdentity {
     /// The ID.
@@ -14,26 +15,27 @@ pub struct GroupIdentity {
     pub history: History,
 }
 
-/// How one life of a group relates to another.
+/// How one incarnation of a group relates to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Relation {
-    /// They have one epoch, and are not known to have different origins.
+    /// The two incarnations have the same epoch, and are not known to have different origins.
     Same,
-    /// It has the later epoch.
+    /// The first incarnation has the later epoch.
     Supersedes,
-    /// It has the earlier epoch.
+    /// The first incarnation has the earlier epoch.
     Superseded,
-    /// They have different IDs, or different origins in one epoch.
+    /// The two incarnations have different IDs, or different origins in the same epoch.
     Unrelated,
 }
 
 impl GroupIdentity {
-    /// The life of `group` that has this history.
+    /// The incarnation of `group` that has this history.
     pub fn new(group: GroupId, history: impl Into<History>) -> Self {
         Self { group, history: history.into() }
     }
 
-    /// The first life of the child that the entry at `split` in this one's log creates with these members.
+    /// The first incarnation of the child that the entry at `split` in this incarnation's log creates with these
+    /// members.
     #[must_use]
     pub fn child(self, child: GroupId, split: LogPos, members: &Membership) -> Self {
         let origin = stable_hash([self.group.0, self.epoch().0, split.term.0, split.index.0]);
@@ -50,7 +52,7 @@ impl GroupIdentity {
         if self.group == other.group { Relation::of(self.history, other.history) } else { Relation::Unrelated }
     }
 
-    /// Whether the deletion of the life `deleted` leaves no place for this one.
+    /// Whether deleting the incarnation `deleted` also ends this incarnation.
     pub fn ends_with(self, deleted: Self) -> bool {
         matches!(self.relation_to(deleted), Relation::Same | Relation::Superseded)
     }

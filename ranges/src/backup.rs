@@ -54,8 +54,9 @@ impl BackupRows {
     /// ranges outside the span.
     ///
     /// # Errors
-    /// [`ErrorKind::UnknownKeySpace`] if a complete backup has no such key space. [`ErrorKind::Failed`] if the backup cannot be
-    /// read, or if some key of the span is in no export, in two, or in one whose range did not serve.
+    /// [`ErrorKind::UnknownKeySpace`] if a complete backup has no such key space. [`ErrorKind::Failed`] if the backup
+    /// cannot be read, or if some key of the span is in no export, in two exports, or in an export whose range did not
+    /// serve.
     pub fn open(backup: impl AsRef<Path>, space: &str, span: impl Into<Span>) -> Result<Self> {
         let dir = BackupDir::at(backup.as_ref()).map_err(failed)?;
         let parts = find_parts(&dir, &dir.read_finished_manifest().map_err(failed)?, space, &span.into())?;

@@ -10,7 +10,8 @@ use std::time::Duration;
 pub(crate) const FIRST_EPOCH: GroupEpoch = GroupEpoch(1);
 /// Precedes every epoch.
 const NO_EPOCH: GroupEpoch = GroupEpoch(0);
-/// A range that passes a check gets a higher tenure than this. Merges alone would take billions to reach it.
+/// A range that passes a check gets a higher tenure (see `Standing::tenure`) than this value. Merges alone would take
+/// billions to reach it.
 pub(crate) const CHECKED_TENURE: u64 = 1 << 32;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +22,7 @@ pub(crate) struct Descriptor {
     pub(crate) standing: Standing,
     /// The application has asked for the boundary at the span's start.
     pub(crate) is_fixed: bool,
-    /// The group that it split off, and the index of that split.
+    /// The group that this range was split off from, and the index of that split.
     pub(crate) parent: Option<(GroupId, Index)>,
 }
 
@@ -30,9 +31,10 @@ pub(crate) struct Descriptor {
 pub(crate) struct Standing {
     pub(crate) state: State,
     pub(crate) epoch: GroupEpoch,
-    /// Ranks the copies of a key after a recovery. It rises when keys return to service or change groups in a merge.
+    /// The *tenure* is a number that ranks the copies of a key after a recovery. It rises when keys return to service
+    /// or change groups in a merge.
     pub(crate) tenure: u64,
-    /// The first key and the tenure of what a Commit has added, until that is known to be final.
+    /// The first key and the tenure of the span that a Commit has added, until the Commit is known to be final.
     pub(crate) annex: Option<(Vec<u8>, u64)>,
     /// The parent's epoch at their split. It is [`NO_EPOCH`] after a revival, since that split leads no watch here any more.
     parent_epoch: GroupEpoch,
@@ -129,8 +131,8 @@ impl Descriptor {
         Self { span: Span::new(start, None), standing, ..Self::FIRST }
     }
 
-    /// Whether some of its keys have returned to service through a check, as after a restore, a recovery or a gap. The
-    /// tenure shows that, because splits and merges pass it on.
+    /// Whether some of the range's keys have returned to service through a check, as after a restore, a recovery or a
+    /// gap. The tenure shows this, because splits and merges pass the tenure on.
     pub(crate) fn has_checked_keys(&self) -> bool {
         self.highest_tenure() > CHECKED_TENURE
     }

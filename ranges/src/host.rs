@@ -159,8 +159,9 @@ impl RangeStore {
         self
     }
 
-    /// Sets how much of its log a range keeps, with the outputs of those commands: between half of this and all of it.
-    /// It keeps more for a replica that is absent or behind, up to the size of the range. Default: 8 MiB. At least 1 KiB.
+    /// Sets how much of its log a range keeps, with the outputs of the logged commands: between half of `bytes` and all
+    /// of `bytes`. A range keeps more for a replica that is absent or behind, up to the size of the range. Default: 8
+    /// MiB. At least 1 KiB.
     pub fn log_bytes(mut self, bytes: u64) -> Self {
         self.limits.log_bytes = bytes;
         self

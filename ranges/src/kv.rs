@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug)]
 pub struct Kv;
 
-/// A write of [`Kv`]. A [watch](Ranges::watch) yields only those that changed something.
+/// A write of [`Kv`]. A [watch](Ranges::watch) yields only the writes that changed something.
 // Logs keep it, so new variants go at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -137,7 +137,8 @@ impl Ranges<Kv> {
         self.write_many_then(deletions, |output| output == KvOutput::Done)
     }
 
-    /// Gives a key `value` if it has the `expected` one, and returns whether it had. `None` stands for a missing key.
+    /// Sets a key to `value` if its current value is `expected`, and returns whether the value matched. `None` stands
+    /// for a missing key.
     pub fn compare_and_set(
         &self,
         key: impl Into<Vec<u8>>,

@@ -27,7 +27,7 @@ const SPACE: &str = "simulated";
 /// Returns a simulation of `M`, through crashes, power losses, partitions, snapshots and splits. It finds a machine that
 /// is not deterministic, that panics, that leaves its span, or whose commands never change a row.
 ///
-/// Ranges split at the keys of generated commands, so draw those from a small set.
+/// Ranges split at the keys of generated commands, so draw the keys from a small set.
 ///
 /// # Panics
 /// A run fails if a generated value cannot be encoded.

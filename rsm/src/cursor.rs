@@ -174,7 +174,7 @@ pub enum Refusal {
     Ahead,
     /// The update names an earlier generation or fence.
     Stale,
-    /// Changes after `after` are gone. The cursor stands at `resume`, or has expired.
+    /// Changes after `after` are no longer available. The cursor stands at `resume`, or has expired.
     Gap {
         /// The position that was asked for.
         after: StreamPosition,
@@ -233,7 +233,7 @@ impl Cursors {
     /// Up to `changes_max` changes after `after`, or after the cursor's position.
     ///
     /// # Errors
-    /// If the cursor is unknown, or the changes are gone.
+    /// If the cursor is unknown, or the changes are no longer available.
     pub fn read(&self, name: &str, after: Option<StreamPosition>, changes_max: usize) -> Result<Page, Refusal> {
         self.0.lock().read(name, after, changes_max)
     }

@@ -1,4 +1,4 @@
-//! Longboat's deterministic simulator: whole hosts on one thread, with fault injection and invariant checks.
+//! Longboat's deterministic simulator: complete hosts on one thread, with fault injection and invariant checks.
 //!
 //! The production step, log writer, apply and snapshot code of several hosts runs in seeded order over a simulated
 //! clock, network and disk. A [`World`] is the state of one simulation run. [`run`] runs one seed, and the

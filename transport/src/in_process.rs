@@ -109,7 +109,7 @@ impl InProcessHub {
 }
 
 impl Net {
-    /// Tells the others that this host, which is no longer in the table, is gone.
+    /// Tells the other hosts that this host, which is no longer in the table, has left.
     fn leave(&self, host: HostId, inbox: &Inbox) {
         let mut arrived = inbox.arrived.lock();
         *arrived = Arrived { closed: true, woken: true, ..Arrived::default() };

@@ -146,7 +146,7 @@ struct ReplyWaker {
 
 impl Wake for ReplyWaker {
     fn wake(self: Arc<Self>) {
-        // The receiver is gone once the process is shutting down.
+        // The receiver has been dropped once the process is shutting down.
         let _ = self.events.send(Event::Woken(self.id));
     }
 }

@@ -94,7 +94,7 @@ impl Driver {
     pub(crate) fn spawn(&mut self, id: u64) -> Result<(), BoxError> {
         let mut process = spawn_self(&[self.scenario, "--child", &id.to_string()], &self.dir)?;
         let (lines, sender) = (process.take_lines(), self.sender.clone());
-        // The receiver is gone once the driver is dropped.
+        // The receiver is dropped together with the driver.
         let reader = std::thread::spawn(move || lines.for_each(|line| drop(sender.send(Line(line)))));
         let peers: Vec<_> = self.hosts.iter().map(|(peer, host)| (*peer, host.address.clone())).collect();
         self.hosts.insert(id, Host { process, reader, address: String::new() });

@@ -88,8 +88,8 @@ impl Contents {
         ownership_faults(self.exports.iter().filter_map(|(group, export)| Some((*group, export.descriptor.as_ref()?))))
     }
 
-    /// The groups without descriptors that are exported beside a later life of an ancestor, which has their keys again. Each
-    /// comes with that ancestor.
+    /// The groups without descriptors that are exported beside a later incarnation of an ancestor, which owns their
+    /// keys again. Each group is paired with that ancestor.
     pub(super) fn undone_splits(&self) -> impl Iterator<Item = (GroupId, GroupId)> {
         let is_undone = |&(link, child): &(SplitParent, GroupId)| {
             let parent = self.exports.get(&link.parent).filter(|it| it.descriptor.is_none() && link.nonce != 0);
@@ -114,8 +114,8 @@ impl Contents {
         }))
     }
 
-    /// An export whose life `is_over`, with that of a restored group which descends from another child of one of its
-    /// ancestors. That ancestor has no export to show that one life of it has made both splits.
+    /// Finds an export whose incarnation `is_over`, and the export of a restored group that descends from another child
+    /// of a common ancestor. That ancestor has no export to show that a single incarnation made both splits.
     pub(super) fn possible_heir(&self, is_over: impl Fn(BackupGroup) -> bool) -> Option<(GroupId, GroupId)> {
         let exports = || self.exports().filter(|export| export.descriptor.is_none());
         let splits = exports().flat_map(|export| export.lineage.descent(export.entry.group));
@@ -144,8 +144,8 @@ impl Contents {
         self.exports.retain(|_, export| !is_retired(export));
     }
 
-    /// Leaves out the ranges without an export whose whole key space the others hold, such as a retired one that has no
-    /// quorum. `factory` names the factory of a range that merges, which has one key space.
+    /// Leaves out the ranges without an export whose entire key space the other ranges hold, such as a retired range
+    /// that has no quorum. `factory` names the factory of a range that merges, which has one key space.
     pub(super) fn remove_covered(&mut self, factory: impl Fn(GroupId) -> Option<String>) {
         let faulty = BTreeSet::from_iter(self.ownership_faults().into_iter().map(|fault| fault.space));
         let mut is_covered = BTreeMap::new();
@@ -179,7 +179,8 @@ impl Contents {
         self.exports.insert(export.entry.group, export);
     }
 
-    /// Makes the children that new exports name known, unless they are gone. Returns those that were not known.
+    /// Adds the children that new exports name, unless `is_gone` holds for them. Returns the children that were not
+    /// known before.
     pub(super) fn add_children(&mut self, is_gone: impl Fn(&Export, SplitChild) -> bool) -> Vec<GroupId> {
         let mut added = Vec::new();
         for export in self.exports.values_mut() {

@@ -127,7 +127,7 @@ impl SeenStores {
     }
 }
 
-/// Why the export of a group's earlier life cannot be kept.
+/// Why the export of a group's earlier incarnation cannot be kept.
 pub(super) fn superseded(group: GroupId) -> String {
     format!("group {group} has been recovered, imported or restored since it began")
 }

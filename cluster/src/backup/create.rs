@@ -213,7 +213,7 @@ impl BackupSource {
             }
             (Some(earlier), Some(cluster)) if cluster.has_operated_since(earlier) => {
                 if manifest.finished_unix_s.is_none() {
-                    // Nothing usable is lost. The exports must be gone before the manifest vouches for them.
+                    // Nothing usable is lost. The exports must be deleted before the manifest vouches for them.
                     dir.sync_exports()?;
                     dir.remove_unlisted(std::iter::empty())?;
                     dir.sync_exports()?;
@@ -277,7 +277,8 @@ impl BackupSource {
         Ok(found)
     }
 
-    /// An ancestor of `group` that runs here in a life from before their split, and so has taken its keys back.
+    /// An ancestor of `group` that runs here in an incarnation from before the split towards `group`, and so has taken
+    /// its keys back.
     fn ancestor_without_split(&self, group: GroupId, lineage: &Lineage) -> Option<GroupId> {
         lineage.descent(group).find_map(|(split, child)| {
             let here = loaded(&self.host, split.parent).filter(|here| !here.witness && here.epoch() > FIRST_EPOCH)?;
@@ -631,8 +632,8 @@ impl Attempt<'_, '_> {
         cluster.manifest(self.contents.exports().map(describe).collect(), merged)
     }
 
-    /// Fails if an exported life is over, and another export may have got its keys by a restore. No lock keeps restores
-    /// away from a host's backup.
+    /// Fails if an exported incarnation has ended, and another export may have got its keys by a restore. No lock keeps
+    /// restores away from a host's backup.
     fn check_lives(&self, survey: &Inventory) -> Result<(), BackupError> {
         if let Some((_, ancestor)) = self.contents.undone_splits().find(|(group, _)| !survey.has(*group)) {
             return Err(self.dir.cannot_resume(superseded(ancestor)));

@@ -1,8 +1,8 @@
 //! The files of a backup: `manifest`, `stores`, and exports in `groups/` or, if they had no read barrier, in `stale/`.
 //!
-//! Invariant: an export gets its final name only when it is whole, and its parent says whether it had a barrier. So the
-//! directory listing is the progress record of an interrupted backup. A bucket cannot rename, so there an export
-//! is whole once it has its last file.
+//! Invariant: an export gets its final name only when it is complete, and its parent says whether it had a barrier. So
+//! the directory listing is the progress record of an interrupted backup. A bucket cannot rename, so there an export is
+//! complete once it has its last file.
 
 #[cfg(feature = "s3")]
 use super::bucket::open as open_bucket;
@@ -209,7 +209,7 @@ impl BackupDir {
         self.disk.sync_dir(&self.path)
     }
 
-    /// Lists the exports that are whole.
+    /// Lists the complete exports.
     pub(super) fn list_exports(&self) -> io::Result<Vec<ExportName>> {
         let mut found = Vec::new();
         for stale in [false, true] {
@@ -239,7 +239,8 @@ impl BackupDir {
         if self.is_bucket() { Ok(()) } else { self.disk.remove_dir_all(&self.incoming(group)) }
     }
 
-    /// Whether a bucket has this export whole. It must not be written again, since a manifest may list it.
+    /// Whether a bucket has a complete copy of this export. The export must not be written again, since a manifest may
+    /// list it.
     pub(super) fn has_uploaded(&self, name: ExportName) -> io::Result<bool> {
         Ok(self.is_bucket() && self.disk.exists(&self.export(name).join(FILES[FILES.len() - 1]))?)
     }

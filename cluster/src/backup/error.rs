@@ -182,7 +182,7 @@ pub enum BackupError {
         list(.0.iter().map(|(ancestor, group)| format!("group {group} descends from group {ancestor}")))
     )]
     SplitOffSkipped(Vec<(GroupId, GroupId)>),
-    /// A host's backup has descendants of two lives of one group, and both would be in the data directory.
+    /// A host's backup has descendants of two incarnations of one group, and both would be in the data directory.
     #[error(
         "groups {} and {} were split off different lives of group {ancestor}, so both may own the same keys; use --groups to \
          restore one of them, into a directory that lacks the other",
@@ -191,7 +191,7 @@ pub enum BackupError {
     SplitOffTwoLives {
         /// The group that was restored or recovered between the splits.
         ancestor: GroupId,
-        /// A descendant of each life.
+        /// A descendant of each incarnation.
         groups: [GroupId; 2],
     },
     /// The backup lacks these keys of a range store, and the data directory has ranges that may have merged since.

@@ -37,7 +37,7 @@ pub(super) struct Sources {
     pub(super) holders: Vec<HostId>,
     /// The hosts whose replicas it has removed or fenced. They can give only a stale export.
     pub(super) excluded: Vec<HostId>,
-    /// The life that the catalog records.
+    /// The incarnation that the catalog records.
     pub(super) life: Option<GroupIdentity>,
 }
 

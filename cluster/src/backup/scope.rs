@@ -77,17 +77,17 @@ impl ClusterScope {
         self.contents.groups.keys().chain(&self.left_out).copied().filter(|group| self.is_live(*group))
     }
 
-    /// Whether the catalog has given the ID of this life to another group.
+    /// Whether the catalog has given the group ID of this incarnation to another group.
     pub(super) fn is_twin(&self, life: GroupIdentity) -> bool {
         self.life(life.group).is_some_and(|recorded| life.relation_to(recorded) == Relation::Unrelated)
     }
 
-    /// The life that the catalog records, unless it was deleted.
+    /// The group's incarnation according to the catalog, unless the group was deleted.
     pub(super) fn life(&self, group: GroupId) -> Option<GroupIdentity> {
         self.record(group).filter(|record| !record.is_deleted()).map(|record| record.identity(group))
     }
 
-    /// Whether the catalog records a deletion that has ended this life.
+    /// Whether the catalog records a deletion that has ended this incarnation.
     pub(super) fn is_deleted(&self, life: GroupIdentity) -> bool {
         let record = self.record(life.group).filter(|record| record.state == GroupState::Deleted);
         record.is_some_and(|record| life.ends_with(record.identity(life.group)))

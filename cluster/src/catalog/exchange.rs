@@ -97,7 +97,8 @@ impl Records {
     }
 }
 
-/// No restore or recovery begins a first epoch, so only the other deletions could end a life that has begun since.
+/// No restore or recovery begins a first epoch, so only the other deletions could end an incarnation that has begun
+/// since.
 fn forget_deletions_of_later_epochs(placement: &PlacementFile) -> io::Result<()> {
     placement.retain_deletions(|group| placement.deleted(group).is_some_and(|it| it.history().epoch() <= FIRST_EPOCH));
     placement.flush()

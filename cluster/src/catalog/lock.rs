@@ -82,8 +82,8 @@ impl CatalogLock {
         })
     }
 
-    /// Records the intent to delete this life, if the lock has been held without a gap, and releases it. Returns whether
-    /// the deletion has begun. Needs feature level 3.
+    /// Records the intent to delete this incarnation, if the lock has been held without a gap, and releases it. Returns
+    /// whether the deletion has begun. Needs feature level 3.
     pub(crate) async fn begin_deletion(self, life: GroupIdentity, timeout: Duration) -> Result<bool> {
         let command = Command::DeleteLocked { group: life.group, history: life.history.0, token: *self.token };
         self.catalog.change(&command, timeout).await

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Where a group is in its life.
+/// The stage of a group's life cycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -66,8 +66,8 @@ impl GroupRecord {
         Self { state: GroupState::Deleted, origin, ..Self::live(None, epoch, None, Vec::new()) }
     }
 
-    /// A gone group whose keys have returned to an ancestor. No life begins in `epoch`, so the group stays missing, and
-    /// a replica that returns is superseded.
+    /// The record of a gone group whose keys have returned to an ancestor. No incarnation begins in `epoch`, so the
+    /// group stays missing, and a replica that returns is superseded.
     pub(crate) fn displaced(epoch: GroupEpoch, parent: Option<GroupId>) -> Self {
         Self::live(None, epoch, parent, Vec::new())
     }
@@ -95,7 +95,7 @@ impl GroupRecord {
         self.state == GroupState::Live || (self.state == GroupState::Creating && self.voters > 0)
     }
 
-    /// Whether the life that it records may exist, and would serve. A split whose outcome is unknown may have happened.
+    /// Whether the recorded incarnation may exist, and would serve. A split whose outcome is unknown may have happened.
     pub(crate) fn claims_keys(&self) -> bool {
         let may_exist = match self.state {
             GroupState::Live => true,
@@ -113,7 +113,7 @@ impl GroupRecord {
         History(self.origin << u16::BITS | self.epoch.0)
     }
 
-    /// The life that it records of `group`.
+    /// The incarnation of `group` that this record describes.
     pub(crate) fn identity(&self, group: GroupId) -> GroupIdentity {
         GroupIdentity::new(group, self.history())
     }

@@ -52,8 +52,9 @@ impl<S: Machine<Output: Codec, Query: Codec, Answer: Codec>> RemoteMachine for S
 
 /// A client for all groups whose state machine is `S`, on any host of the cluster or through a `Connection`.
 ///
-/// It finds each group, follows leader changes and moves, and retries while that is safe. Clones are cheap, can be used
-/// from any thread, and share their routes and sessions. A client does not keep its host or connection open.
+/// A client finds each group, follows leader changes and moves, and retries while a retry is safe. Clones are cheap,
+/// can be used from any thread, and share their routes and sessions. A client does not keep its host or connection
+/// open.
 ///
 /// Requests that are in flight together have no order, except within a batch.
 ///
@@ -80,7 +81,7 @@ impl<S: Machine<Output: Codec, Query: Codec, Answer: Codec>> RemoteMachine for S
 /// | The query has not started after a second, for example behind a slow query | Tries another replica, and waits twice as long there. The first replica never starts it |
 /// | A command in a session has waited for a second at a follower, or at a stalled state machine | Sends it again. The session applies it once |
 ///
-/// A query on a disk that is slow but answers counts as running. One that is still running at the timeout is not
+/// A query on a disk that is slow but answers counts as running. A query that is still running at the timeout is not
 /// interrupted. A replica counts the timeout from the request's arrival, so a query that was long in transit can start
 /// after its caller has timed out.
 ///
@@ -125,9 +126,9 @@ impl<S: RemoteMachine> Client<S> {
     /// Proposes a command with preconditions, for databases that evaluate commands on the leader.
     ///
     /// With `expected_term`, the command is appended only in that term, and otherwise fails with
-    /// [`ClientErrorKind::TermChanged`]. Without `forward`, it never leaves the client's host, and fails with
-    /// [`ClientErrorKind::NotLeader`] unless that leads. It is retried like [`Client::propose`], so check
-    /// [`ClientError::may_have_applied`]: an earlier attempt may have met the preconditions.
+    /// [`ClientErrorKind::TermChanged`]. Without `forward`, the command never leaves the client's host, and fails with
+    /// [`ClientErrorKind::NotLeader`] unless the local replica leads. The command is retried like [`Client::propose`],
+    /// so check [`ClientError::may_have_applied`]: an earlier attempt may have met the preconditions.
     pub fn propose_with(
         &self,
         group: GroupId,
@@ -172,7 +173,8 @@ impl<S: RemoteMachine> Client<S> {
 
     /// Proposes commands in order and without a session, so each is applied at most once.
     ///
-    /// The batch is not atomic: each command succeeds or fails individually. Those that are applied are applied in order.
+    /// The batch is not atomic: each command succeeds or fails individually. The commands that are applied take effect
+    /// in order.
     pub fn propose_batch<'a>(
         &self,
         group: GroupId,
@@ -322,7 +324,7 @@ impl Local {
     }
 }
 
-/// The clients of one host with its client service, or those of an external client.
+/// The clients of one host with its client service, or the clients of an external client.
 pub struct Clients {
     local: Option<Local>,
     rpc: Requester,

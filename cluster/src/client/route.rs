@@ -89,8 +89,9 @@ impl Route {
         self.epoch = self.epoch.max(epoch);
     }
 
-    /// Forgets an epoch from before a loss. A search with it would make the hosts of a new life refuse all their clients.
-    /// The recovery or the rebuild has asked every host, and so has found the replicas that the epoch guarded against.
+    /// Forgets an epoch from before a loss. A search with that epoch would make the hosts of a new incarnation refuse
+    /// all their clients. The recovery or the rebuild has asked every host, and so has found the replicas that the
+    /// epoch guarded against.
     pub(super) fn note_losses(&mut self, losses: Losses) {
         if std::mem::replace(&mut self.losses, losses) != losses {
             self.epoch = GroupEpoch::default();

@@ -63,7 +63,7 @@ impl Router {
 
     /// Gets or creates a route.
     pub(super) fn route(&self, group: GroupId) -> SharedRoute {
-        // The route of a later life keeps its clients away from superseded replicas.
+        // The route of a later incarnation keeps its clients away from superseded replicas.
         self.routes.get_or_add(group, |group, route| {
             let deleted = self.rpc.local().and_then(|host| host.factories.deleted(group));
             deleted.is_some_and(|deleted| deleted.history().epoch() >= route.lock().epoch())

@@ -154,7 +154,8 @@ impl Controller {
         self.busy_interval = pace::busy(self.node.timing(), self.busy_interval, elapsed);
         self.survey_due = match progress.running + progress.remaining + discards.len() {
             _ if is_outage => started,
-            // No probe shows an election, a change of a replica, the removal of a stray or the death of a host that is cut off.
+            // No probe shows an election, a change of a replica, the removal of a stray replica or the death of a host
+            // that is cut off.
             0 if awaits_group => self.now() + self.node.timing().survey_interval.max(self.busy_interval),
             0 => {
                 self.idle_interval =

@@ -1,4 +1,4 @@
-//! What the hosts and the catalog have of each group: its lives, its splits and the epochs that it has used.
+//! What the hosts and the catalog have of each group: its incarnations, its splits and the epochs that it has used.
 
 use super::REQUEST_TIMEOUT;
 use crate::catalog::{Catalog, Contents, GroupRecord, GroupState};
@@ -31,7 +31,7 @@ pub(crate) struct Census {
     merging: Vec<String>,
 }
 
-/// A replica with the state of a life that nothing has ended.
+/// A replica with the state of an incarnation that nothing has ended.
 #[derive(Clone, Copy)]
 pub(crate) struct Holder<'a> {
     pub(crate) host: HostId,
@@ -40,7 +40,7 @@ pub(crate) struct Holder<'a> {
 }
 
 impl Holder<'_> {
-    /// Whether the replica has stopped for good, because its host knows of a later life.
+    /// Whether the replica has stopped permanently, because its host knows of a later incarnation.
     pub(crate) fn has_ended(self) -> bool {
         let ends = |order: &EpochOrder| !order.has_replica() && order.epoch > self.replica.epoch;
         self.replica.state != HostedState::Running && self.trace.order.as_ref().is_some_and(ends)
@@ -157,7 +157,7 @@ impl Census {
         self.catalog.as_ref()?.groups.get(&group)
     }
 
-    /// The group's record, if it is that of this life.
+    /// The group's record, if the record describes this incarnation.
     pub(crate) fn record_of(&self, life: GroupIdentity) -> Option<&GroupRecord> {
         let record = self.record(life.group).filter(|record| !record.is_displaced());
         record.filter(|record| life.relation_to(record.identity(life.group)) == Relation::Same)
@@ -171,7 +171,7 @@ impl Census {
         self.traces(group).filter_map(|(host, trace)| Some(Holder { host, replica: trace.replica.as_ref()?, trace }))
     }
 
-    /// The hosts that have state of any life of the group.
+    /// The hosts that have state of any incarnation of the group.
     pub(crate) fn hosts_with_state(&self, group: GroupId) -> BTreeSet<HostId> {
         self.replicas(group).filter(|holder| has_state(holder.replica)).map(|holder| holder.host).collect()
     }
@@ -183,7 +183,8 @@ impl Census {
         ordered.chain(checked.map(|holder| holder.replica.epoch)).fold(FIRST_EPOCH, GroupEpoch::max)
     }
 
-    /// The group's replicas with state, in its latest epoch that has any. An admitted life goes before any other.
+    /// The group's replicas with state, in its latest epoch that has any. An admitted incarnation takes precedence over
+    /// any other.
     pub(crate) fn holders(&self, group: GroupId) -> Vec<Holder<'_>> {
         let all = self.replicas(group);
         let mut holders = Vec::from_iter(all.filter(|holder| has_state(holder.replica) && self.counts(*holder)));
@@ -192,13 +193,13 @@ impl Census {
         holders
     }
 
-    /// Whether the replica's life has passed the checks of a restore, or needed none. Without a catalog, other lives have
-    /// holders too: they can stand in a group's way, but prove nothing for it.
+    /// Whether the replica's incarnation has passed the checks of a restore, or needed none. Without a catalog, other
+    /// incarnations have holders too: those holders can block a group, but prove nothing in its favour.
     pub(crate) fn is_admitted(&self, Holder { replica, trace, .. }: Holder<'_>) -> bool {
         !trace.is_unchecked || self.record_of(replica.identity()).is_some()
     }
 
-    /// Whether the group exists, but no replica of its present life runs with its state.
+    /// Whether the group exists, but no replica of its present incarnation runs with its state.
     pub(crate) fn is_silent(&self, group: GroupId) -> bool {
         self.exists(group) && !self.current_holders(group).iter().any(|holder| holder.trace.is_loaded)
     }
@@ -215,7 +216,8 @@ impl Census {
         Some(RangeVersion { epoch, generation: self.descriptor(group)?.generation })
     }
 
-    /// The holders that can speak for the group: none if the catalog records a life that has replaced theirs.
+    /// The holders that can speak for the group: none if the catalog records an incarnation that has replaced the
+    /// holders' incarnation.
     pub(crate) fn current_holders(&self, group: GroupId) -> Vec<Holder<'_>> {
         let (mut holders, recorded) = (self.holders(group), self.record(group).map(|record| record.identity(group)));
         let relation = |holder: &Holder<'_>| recorded.map(|recorded| holder.replica.identity().relation_to(recorded));
@@ -223,13 +225,14 @@ impl Census {
         holders
     }
 
-    /// The replicas of this life that know their members.
+    /// The replicas of this incarnation that know their members.
     pub(crate) fn fellows(&self, life: GroupIdentity) -> impl Iterator<Item = Holder<'_>> {
         let members = self.replicas(life.group).filter(|holder| !holder.replica.is_blank());
         members.filter(move |holder| holder.replica.identity().relation_to(life) == Relation::Same)
     }
 
-    /// The replicas of the group's other lives, if the hosts that have answered leave such a life a quorum.
+    /// The replicas of the group's other incarnations, if the hosts that have answered leave such an incarnation a
+    /// quorum.
     pub(crate) fn rivals(&self, life: GroupIdentity) -> Vec<Holder<'_>> {
         let all = self.replicas(life.group).filter(|holder| !holder.has_ended());
         let is_of = |holder: &Holder<'_>, life| holder.replica.identity().relation_to(life) == Relation::Same;
@@ -245,21 +248,22 @@ impl Census {
         others.iter().copied().filter(may_serve).collect()
     }
 
-    /// The hosts with the state of an earlier life that nothing has ended, whether or not that has a quorum.
+    /// The hosts with the state of an earlier incarnation that nothing has ended, whether or not that incarnation has a
+    /// quorum.
     pub(crate) fn predecessors(&self, life: GroupIdentity) -> impl Iterator<Item = HostId> + '_ {
         let earlier = self.replicas(life.group).filter(move |holder| holder.replica.epoch < life.epoch());
         let kept = earlier.filter(|holder| has_state(holder.replica) && !holder.has_ended() && self.counts(*holder));
         kept.filter(|holder| !holder.trace.is_unchecked).map(|holder| holder.host)
     }
 
-    /// The hosts that have not answered, and on which the catalog places another life of the group.
+    /// The hosts that have not answered, and on which the catalog places another incarnation of the group.
     pub(crate) fn silent_rivals(&self, life: GroupIdentity) -> impl Iterator<Item = HostId> + '_ {
         let record = self.record(life.group).filter(|record| !record.is_deleted());
         let other = record.filter(|record| life.relation_to(record.identity(life.group)) != Relation::Same);
         other.into_iter().flat_map(|record| record.hosts.iter().copied()).filter(|host| self.unreachable.contains(host))
     }
 
-    /// Whether the replica's life has begun, and was not deleted. A catalog overrules the records of hosts.
+    /// Whether the replica's incarnation has begun, and was not deleted. A catalog overrules the records of hosts.
     fn counts(&self, holder: Holder<'_>) -> bool {
         let (group, life) = (holder.replica.group, holder.replica.identity());
         if self.catalog.is_none() {

@@ -38,8 +38,9 @@ impl Cluster {
 
     /// Replaces the member `old` by a new one of the same kind on the host `to`, and deletes the old one's data.
     ///
-    /// The new member is added before the old one is removed. The old one may lead, and its host may be down. With
-    /// `after`, the move begins only if the membership's [change ID](longboat_raft::Membership::change_id) still equals it.
+    /// The new member is added before the old member is removed. The old member may lead, and its host may be down.
+    /// With `after`, the move begins only if the membership's [change ID](longboat_raft::Membership::change_id) still
+    /// equals `after`.
     ///
     /// Repeating the call on any host resumes the move, or reports that it is complete. The move of a voter or witness
     /// also completes without a caller. If `to` cannot run a new non-voting or catching-up member, that is removed again.
@@ -120,8 +121,8 @@ impl Cluster {
     /// | `Unreachable` | No answering host has the group, and nothing has changed. |
     /// | `NoFactory`, `Failed` | That host cannot delete its replica. **The deletion may have begun.** Fix the host or remove the replica's data there, and repeat the call. |
     ///
-    /// The hosts repeat an incomplete deletion until the missing ones are reachable or retired. Repeat the call to
-    /// learn when that is done.
+    /// The hosts repeat an incomplete deletion until the missing hosts are reachable or retired. Repeat the call to
+    /// learn when the deletion is complete.
     ///
     /// A replica that is in a split or a membership change gets up to 10 seconds to finish it. The child of a split
     /// outlives its parent, unless no replica of the parent has created it by then.
@@ -141,8 +142,8 @@ impl Cluster {
         self.node.placement().list_replicas(host, after, timeout)
     }
 
-    /// Like `Replica::split`, on any host. Without a local replica of `parent`, it asks a host that has one. If the
-    /// cluster has a catalog, that decides the child's ID.
+    /// Like `Replica::split`, on any host. Without a local replica of `parent`, it asks a host that has such a replica.
+    /// If the cluster has a catalog, the catalog decides the child's ID.
     ///
     /// Resolves to the errors of `Replica::split`, and to [`NotHere`](longboat_rsm::RequestError::NotHere) if all hosts
     /// answer and none runs a replica of `parent`.

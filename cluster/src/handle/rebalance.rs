@@ -54,15 +54,15 @@ impl Cluster {
     }
 
     /// Undoes a [`decommission`](Self::decommission), so that the host takes replicas again. Resolves once the hosts
-    /// that are up have stored that. Replicas that have moved stay where they are.
+    /// that are up have stored the cancellation. Replicas that have moved stay where they are.
     ///
     /// It fails if `host` is unknown, or gossip has retired it. Dropping the result cancels nothing.
     pub fn cancel_decommission(&self, host: HostId) -> PendingRebalance<()> {
         self.on_thread(move |cluster, _| block_on(Surveyor::new(&cluster.node).undo(host)))
     }
 
-    /// Replaces the replicas that `host` has lost with its data directory by new ones on the same host. Start it first,
-    /// with an empty directory, its old ID and its factories.
+    /// Replaces the replicas that `host` has lost with its data directory by new replicas on the same host. Start the
+    /// host first, with an empty directory, its old ID and its factories.
     ///
     /// It reports, is cancelled and resumes like [`rebalance`](Self::rebalance). Groups without a quorum are
     /// [skipped](RebalanceReport::skipped). It fails without a change if `host` is unknown, down or being decommissioned.

@@ -5,14 +5,18 @@
 //! replaced by the answers of all hosts.
 //!
 //! Invariants:
-//! - The catalog learns of an unchecked life only here, so a refused one supersedes nothing in it.
-//! - A life that any of its hosts has refused never supersedes one that may serve, since that has gone on taking writes.
-//!   So it does that only once all of them have it, and have not.
-//! - A life that cannot elect a leader ends no other. It waits while any host has, or may have, the state of one.
-//! - The life that it replaces stops for good before the last check of the keys, so that no split of it comes later.
-//!   On a silent host it cannot. So the last check follows the record of the new life, and a recorded split reads that
-//!   record after its intent: one of the two sees the other.
-//! - A life begins once. A replica that comes after that may be a copy on an emptied disk, so it waits for a leader.
+//! - The catalog learns of an unchecked incarnation only here, so a refused incarnation supersedes nothing in the
+//!   catalog.
+//! - An incarnation that any of its hosts has refused never supersedes an incarnation that may serve, since the latter
+//!   has kept taking writes. So a new incarnation supersedes such an incarnation only once all its hosts have it, and
+//!   none has refused it.
+//! - An incarnation that cannot elect a leader ends no other incarnation. It waits while any host has, or may have, the
+//!   state of another incarnation.
+//! - The replaced incarnation stops permanently before the last check of the keys, so that no split of it comes later.
+//!   On an unreachable host it cannot be stopped. So the last check follows the record of the new incarnation, and a
+//!   recorded split reads that record after its intent: either the check sees the split, or the split sees the record.
+//! - An incarnation begins once. A replica that arrives later may be a copy on an emptied disk, so it waits for a
+//!   leader.
 
 use super::unchecked::{REFUSED, SOURCE_BACKUPS, SOURCES, TOGETHER, UNCHECKED};
 use crate::catalog::{Catalog, Command, GroupRecord};
@@ -54,7 +58,7 @@ const BATCH_GROUPS: usize = 1024;
 pub(crate) struct Refusals {
     /// A check has refused them since their restore.
     refused: Mutex<BTreeSet<GroupId>>,
-    /// The last check has found that they must leave their group to another life for now.
+    /// The groups that, according to the last check, must be left to another incarnation for now.
     held: Mutex<BTreeSet<GroupId>>,
     /// Their last obstacle was another than that too few members have the restore.
     obstructed: Mutex<BTreeSet<GroupId>>,
@@ -148,7 +152,7 @@ impl Obstacle {
 struct Findings {
     /// The groups that may serve, with their records.
     admitted: Vec<(GroupId, GroupRecord)>,
-    /// The records that end the gone descendants whose keys they take back.
+    /// The records that end the gone descendants whose keys the restored groups take back.
     displaced: Vec<(GroupId, GroupRecord)>,
     /// Their ancestors that do not exist.
     ancestors: BTreeSet<GroupId>,
@@ -168,12 +172,12 @@ struct Provenance {
     /// The clusters whose backups they came from.
     sources: BTreeMap<GroupId, ClusterId>,
     backups: Vec<SourceBackup>,
-    /// The groups whose lives it has recorded in the catalog since it started.
+    /// The groups whose incarnations this host has recorded in the catalog since it started.
     recorded: BTreeSet<GroupId>,
 }
 
 impl Provenance {
-    /// Whether the group must replace no life that other hosts have.
+    /// Whether the group must replace no incarnation that other hosts have.
     fn yields(&self, group: GroupId) -> bool {
         self.backups.iter().any(|backup| backup.yields && backup.groups.contains(&group))
     }
@@ -307,13 +311,13 @@ impl Admission {
         crate::client::announce_checked(node.host(), node.hosts(), groups().collect());
         for batch in admitted.chunks(BATCH_GROUPS) {
             let revive = Revive(batch.iter().map(|(group, record)| (*group, record.epoch)).collect());
-            // A host that misses this keeps a record which names only the earlier life.
+            // A host that misses this keeps a record which names only the earlier incarnation.
             node.rpc().call_all(node.hosts(), &revive, REQUEST_TIMEOUT).all().await;
         }
         Ok(())
     }
 
-    /// Checks the groups in a turn, and records the lives that pass. Returns those that may serve.
+    /// Checks the groups in a turn, and records the incarnations that pass. Returns the groups that may serve.
     async fn record(&mut self, catalog: &Catalog) -> Result<Vec<(GroupId, GroupRecord)>, OnlineRestoreError> {
         let lock = turn::take(&self.node, catalog).await?;
         let found = self.judge(Census::take(&self.node, Some(catalog)).await?).await?;
@@ -327,7 +331,8 @@ impl Admission {
         Ok(admitted)
     }
 
-    /// Ends the lives that the admitted groups replace. Returns the groups that pass again, since those could still split.
+    /// Ends the incarnations that the admitted groups replace. Returns the groups that pass again, since the replaced
+    /// incarnations could still split.
     async fn replace(
         &self,
         catalog: Option<&Catalog>,
@@ -370,7 +375,7 @@ impl Admission {
             || (is_alone && now < self.grace_alone)
     }
 
-    /// Whether the hosts that do not answer may have a catalog, or a later life to which a group yields.
+    /// Whether the hosts that do not answer may have a catalog, or a later incarnation to which a group yields.
     fn awaits_hosts(&mut self, census: &Census) -> bool {
         let (waiting, silent) = (self.node.host().registry.unchecked.groups(), &census.unreachable);
         let members = |group: &GroupId| {
@@ -407,7 +412,7 @@ impl Admission {
         self.node.on_pool(move || judge(&node, &census, &provenance)).await
     }
 
-    /// Logs the obstacles that are new, records the refused replicas, and lists them as strays.
+    /// Logs the obstacles that are new, records the refused replicas, and lists them as stray replicas.
     async fn tell(&mut self, obstacles: &BTreeMap<GroupId, Obstacle>) {
         let (mut refused, mut held) = (self.node.refusals.refused.lock().clone(), BTreeSet::new());
         for (&group, obstacle) in obstacles {
@@ -459,7 +464,7 @@ impl Admission {
     }
 }
 
-/// What another life of its group, which may serve, holds against an unchecked replica.
+/// The obstacle to an unchecked replica from another incarnation of its group that may serve.
 fn rivalry(census: &Census, replica: &HostedReplica, was_refused: bool) -> Option<Obstacle> {
     let (life, mut rivals) = (replica.identity(), census.rivals(replica.identity()));
     if census.catalog.is_none() {
@@ -490,19 +495,20 @@ fn rivalry(census: &Census, replica: &HostedReplica, was_refused: bool) -> Optio
         .map(|member| Obstacle::Awaited { live, member })
 }
 
-/// A host that is no member of the replica's life, and has or may have an earlier one. That may have later writes.
+/// A host that is no member of the replica's incarnation, and has or may have an earlier incarnation, which may have
+/// later writes.
 fn outside_predecessor(census: &Census, replica: &HostedReplica) -> Option<HostId> {
     let life = replica.identity();
     let is_outside = |host: &HostId| replica.membership.hosts.values().all(|member| member.host != *host);
     census.predecessors(life).chain(census.silent_rivals(life)).find(is_outside).filter(|_| !has_begun(census, life))
 }
 
-/// Whether some host has admitted this life.
+/// Whether some host has admitted this incarnation.
 fn has_begun(census: &Census, life: GroupIdentity) -> bool {
     census.record_of(life).is_some() || census.fellows(life).any(|fellow| !fellow.trace.is_unchecked)
 }
 
-/// A host of the replica's members that may have refused its life.
+/// A host of the replica's members that may have refused its incarnation.
 fn awaited_member(census: &Census, replica: &HostedReplica) -> Option<HostId> {
     let life = replica.identity();
     let fellows = BTreeMap::from_iter(census.fellows(life).map(|fellow| (fellow.host, fellow.trace)));
@@ -512,8 +518,8 @@ fn awaited_member(census: &Census, replica: &HostedReplica) -> Option<HostId> {
     replica.membership.hosts.values().map(|member| member.host).find(|host| !agrees(host))
 }
 
-/// A host that may have later writes, if the replica's life has not begun and cannot elect a leader. To admit it would
-/// only stop the earlier life, and make a recovery prefer the backup.
+/// A host that may have later writes, if the replica's incarnation has not begun and cannot elect a leader. Admitting
+/// the replica would only stop the earlier incarnation, and make a recovery prefer the backup.
 fn minority(census: &Census, replica: &HostedReplica) -> Option<Obstacle> {
     let (life, members) = (replica.identity(), &replica.membership);
     let has_it = |host: HostId| census.older.contains(&host) || census.fellows(life).any(|fellow| fellow.host == host);
@@ -527,8 +533,8 @@ fn minority(census: &Census, replica: &HostedReplica) -> Option<Obstacle> {
     census.predecessors(life).next().or(silent).map(Obstacle::Minority)
 }
 
-/// What keeps a replica from campaigning if its life may have had a leader. Unless this host `has_recorded` the life, the
-/// replica may come from a repeat of the restore, in place of one that has acknowledged writes.
+/// What keeps a replica from campaigning if its incarnation may have had a leader. Unless this host `has_recorded` the
+/// incarnation, the replica may come from a repeat of the restore, in place of a replica that has acknowledged writes.
 fn earlier_start(census: &Census, own: Holder<'_>, has_recorded: bool) -> Option<Obstacle> {
     let (life, id, members) = (own.replica.identity(), own.replica.replica, &own.replica.membership);
     let counts_on_it =
@@ -548,13 +554,14 @@ fn earlier_start(census: &Census, own: Holder<'_>, has_recorded: bool) -> Option
     silent.filter(|_| !has_recorded && !checked().any(|fellow| counts_on_it(&fellow)))
 }
 
-/// Whether the cluster has, or had, a life of the group other than this one.
+/// Whether the cluster has, or had, an incarnation of the group other than this one.
 fn has_other_life(census: &Census, life: GroupIdentity) -> bool {
     let is_recorded = census.record(life.group).is_some() && census.record_of(life).is_none();
     is_recorded || !census.rivals(life).is_empty()
 }
 
-/// An epoch that rules out this life: by a recovery, by the catalog or, without one, by the records of the hosts.
+/// An epoch that rules out this incarnation: by a recovery, by the catalog or, without one, by the records of the
+/// hosts.
 fn used_epoch(census: &Census, life: GroupIdentity) -> Option<GroupEpoch> {
     if let Some(ordered) = census.ordered_epoch(life.group).filter(|ordered| *ordered >= life.epoch()) {
         return Some(ordered.max(census.last_epoch(life.group)));
@@ -609,7 +616,8 @@ fn judge(node: &Node, census: &Census, provenance: &Provenance) -> Findings {
         }
         records.insert(group, record);
     }
-    // A refused group's earlier life stays in place, so the others are checked again without it.
+    // A refused group's earlier incarnation stays in place, so the other groups are checked again without the refused
+    // group.
     loop {
         let family = Family::new(census, None, backups, &restored);
         let check = |group: &GroupId| {
@@ -637,7 +645,7 @@ fn judge(node: &Node, census: &Census, provenance: &Provenance) -> Findings {
         for (group, obstacle) in blocked {
             restored.remove(&group);
             records.remove(&group);
-            // A relative that cannot answer must not hide that the group is another life's.
+            // A relative that cannot answer must not hide that the group belongs to another incarnation.
             if obstacles.get(&group).is_none_or(|found| !found.is_refusal()) {
                 obstacles.insert(group, obstacle);
             }
@@ -645,7 +653,7 @@ fn judge(node: &Node, census: &Census, provenance: &Provenance) -> Findings {
     }
 }
 
-/// The earlier lives of these groups that may still serve, by host.
+/// The earlier incarnations of these groups that may still serve, by host.
 fn replaced_by(census: &Census, admitted: &[(GroupId, GroupRecord)]) -> BTreeMap<HostId, End> {
     let mut replaced = BTreeMap::<HostId, End>::new();
     for (group, record) in admitted {

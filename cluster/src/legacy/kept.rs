@@ -1,7 +1,7 @@
 //! Checks the replicas that the rollback to a partial backup has kept, because that lacks their groups.
 //!
-//! The rollback brings lost hosts back, and its catalog knows nothing of these groups. So only the other hosts can say that
-//! a recovery or a restore has ended the life of such a replica, or has given its keys back to an ancestor.
+//! The rollback brings lost hosts back, and its catalog knows nothing of these groups. So only the other hosts can say
+//! that a recovery or a restore has ended the incarnation of such a replica, or has given its keys back to an ancestor.
 //!
 //! Invariant: a kept replica does not campaign until every host has answered, is retired or was declared lost.
 
@@ -97,7 +97,8 @@ struct Checked {
     undecided: BTreeSet<GroupId>,
 }
 
-/// Stops the replicas whose lives some host knows to be over. Adds the records of those whose keys an ancestor has.
+/// Stops the replicas whose incarnations some host knows to have ended. Adds the records of the groups whose keys an
+/// ancestor has.
 async fn end_superseded(
     node: &Arc<Node>,
     groups: &BTreeSet<GroupId>,
@@ -139,7 +140,8 @@ fn splits_towards(census: &Census, Holder { replica, trace, .. }: &Holder<'_>) -
     links.flat_map(|links| links.line(replica.group)).collect()
 }
 
-/// Whether a later life of the parent lacks the split, and so has the child's keys. `None` while its replicas may merely lag.
+/// Whether a later incarnation of the parent lacks the split, and so has the child's keys. `None` while its replicas
+/// may merely lag.
 fn is_undone(census: &Census, (child, (parent, index), nonce): Split) -> Option<bool> {
     let has_it = |holder: &Holder<'_>| Some(holder.trace.links.as_ref()?.has_split(child, index, nonce));
     let mut holders = census.holders(parent);

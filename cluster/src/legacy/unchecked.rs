@@ -11,7 +11,8 @@ pub const UNCHECKED: List = List::new("unchecked");
 pub const REFUSED: List = List::new("refused");
 /// Those that came with all their relatives, so that they need not wait for those to start.
 pub const TOGETHER: List = List::new("together");
-/// The groups that the restore of a whole cluster has skipped, until all hosts have said which of their lives are over.
+/// The groups that the restore of a whole cluster has skipped, until all hosts have said which of their incarnations
+/// have ended.
 pub const KEPT: List = List::new("kept");
 /// The cluster whose backup each came from, if the data directory had none to compare it with.
 pub const SOURCES: List<(GroupId, ClusterId)> = List::new("sources");

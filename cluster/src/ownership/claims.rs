@@ -1,9 +1,10 @@
 //! Which recorded groups may own the keys of one that is restored or recovered, by their lineage. Makes no calls.
 //!
-//! A group *claims* its keys while the catalog would let its recorded life serve, whether or not a host has it: a
-//! directory that is gone may return. Restores and recoveries keep this invariant: no two claims share a key. They
-//! displace the gone descendants whose keys they take back, and compare a group with each of its ancestors in turn:
-//! - If a host has the ancestor's present life, its lineage decides.
+//! A group *claims* its keys while the catalog would let its recorded incarnation serve, whether or not a host has it:
+//! a lost data directory may return. Restores and recoveries keep this invariant: no two claims share a key. They
+//! displace the descendants that are gone (no reachable host has their state) and whose keys they take back, and
+//! compare a group with each of its ancestors in turn:
+//! - If a host has the ancestor's present incarnation, its lineage decides.
 //! - Otherwise [`Claims::rival`] does.
 
 use crate::catalog::{GroupRecord, GroupState};
@@ -59,7 +60,7 @@ impl Branches {
 pub(crate) struct Claims {
     /// The epochs of the groups that have one.
     epochs: BTreeMap<GroupId, GroupEpoch>,
-    /// The groups that have had more than one life, with or without a claim.
+    /// The groups that have had more than one incarnation, with or without a claim.
     renewed: BTreeSet<GroupId>,
     all: Branches,
     /// Without those of the children that may never have been split off.
@@ -82,8 +83,9 @@ impl Claims {
         &self.all
     }
 
-    /// A group that may claim keys which `parent` has given to `child`, if no host has the present life of `parent`.
-    /// That is `parent` itself, unless it is in the epoch `with_split`, or a group below a sibling from another life.
+    /// A group that may claim keys which `parent` has given to `child`, if no host has the present incarnation of
+    /// `parent`. The rival is `parent` itself, unless it is in the epoch `with_split`, or a group below a sibling from
+    /// another incarnation.
     pub(crate) fn rival(
         &self,
         parent: GroupId,
@@ -98,7 +100,8 @@ impl Claims {
         self.nearest(parent, child, with_split, is_of_same_life)
     }
 
-    /// Like [`Self::rival`], without assuming that the catalog has seen the life of `parent` which split off `child`.
+    /// Like [`Self::rival`], without assuming that the catalog has seen the incarnation of `parent` which split off
+    /// `child`.
     pub(crate) fn nearest(
         &self,
         parent: GroupId,

@@ -176,14 +176,15 @@ async fn delete(
     Ok(())
 }
 
-/// The life whose deletion a caller has begun. That of a merged range is no repeat, since its rows live on.
+/// The incarnation whose deletion a caller has begun. The deletion of a merged range does not count as a repeat, since
+/// the range's rows still exist.
 async fn begun(catalog: &Catalog, group: GroupId, timeout: Duration) -> Result<Option<GroupIdentity>, ClusterError> {
     let from_group = Query::Intents(group.0.checked_sub(1).map(GroupId));
     let first = catalog.read::<Vec<Unfinished>>(&from_group, timeout).await?.into_iter().next();
     Ok(first.filter(|it| it.group == group && it.intent == Intent::Delete).map(|it| it.record.identity(group)))
 }
 
-/// Returns the range's life, if it has the `expected` version.
+/// Returns the range's incarnation, if it has the `expected` version.
 async fn check(
     catalog: &Catalog,
     group: GroupId,
@@ -206,7 +207,7 @@ async fn check(
     }
 }
 
-/// Asks all hosts until a replica has read the range, or the catalog says that this life of it has ended.
+/// Asks all hosts until a replica has read the range, or the catalog says that this incarnation of the range has ended.
 async fn read(catalog: &Catalog, request: ReadRange, deadline: Time) -> Result<Reading, ClusterError> {
     let (node, rpc, mut turn) = (&catalog.node, catalog.node.rpc(), BRIEF_TIMEOUT);
     while rpc.now() < deadline {

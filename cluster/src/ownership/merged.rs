@@ -17,8 +17,9 @@ pub(crate) const MERGED_LEVEL: u32 = 3;
 const QUERY_GROUPS_MAX: usize = 1024;
 
 impl Node {
-    /// Deletes this life of a group, and spares any later one. The catalog's leader finishes the deletion on the hosts that
-    /// take longer than `timeout`. A host that is down learns of it from the catalog.
+    /// Deletes this incarnation of a group, and spares any later incarnation. The catalog's leader finishes the
+    /// deletion on the hosts that take longer than `timeout`. A host that is down learns of the deletion from the
+    /// catalog.
     ///
     /// # Errors
     /// If the deletion may not have begun.

@@ -431,7 +431,7 @@ impl Changer {
     }
 }
 
-/// The member that makes a host's part of a group whole again.
+/// The member that repairs a host's part of a group.
 fn to_repair(group: &HostedReplica, host: HostId, target: &Inspection) -> Result<Wanted> {
     let m = &group.membership;
     let newest = steps::member_on(m, host, None).ok_or(PlacementError::NoMemberOn(host))?;

@@ -66,7 +66,8 @@ impl Placement {
         })
     }
 
-    /// Asks a host, once, which life of the group it records as deleted. That of a twin of any replica does not count.
+    /// Asks a host, once, which incarnation of the group it records as deleted. The deletion of a twin of any replica
+    /// does not count.
     pub(crate) fn deleted_life(
         self: &Arc<Self>,
         host: HostId,
@@ -81,7 +82,7 @@ impl Placement {
         })
     }
 
-    /// Tells these hosts, once, that a life was deleted.
+    /// Tells these hosts, once, that an incarnation was deleted.
     pub(crate) fn announce_deletion(
         self: &Arc<Self>,
         life: GroupIdentity,
@@ -216,7 +217,7 @@ async fn find(op: &Operation, group: GroupId) -> Result<(DeletedGroup, Remains, 
                 return Ok((DeletedGroup::new(record.history()), Remains::default(), catalog));
             }
         } else if failure.is_none() {
-            // A recovery reports a group as gone if an earlier one has continued it.
+            // A recovery reports a group as gone if an earlier recovery has continued it.
             let recovered = op.placement.host.stores.recoveries.order(group).map(|order| order.used_epoch());
             if recovered.is_some() || is_named_here(&op.placement, group, has_catalog).await? {
                 let deleted = DeletedGroup::new(recovered.unwrap_or(FIRST_EPOCH).into());

@@ -27,7 +27,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// The pause before each attempt to follow up a stray message. It lets a sent invitation or a local split come first.
+/// The pause before each attempt to follow up a message for a group that has no replica here. The pause lets a sent
+/// invitation or a local split come first.
 const STRAY_PAUSE: Duration = Duration::from_millis(500);
 /// The attempts per message. The sender may not repeat it: a leader stops once it is told of a tombstone.
 const STRAY_ATTEMPTS: usize = 20;

@@ -198,8 +198,8 @@ impl Coordinator {
         Ok(!lost.is_empty())
     }
 
-    /// Ends the lives of the absent groups whose keys these orders give back to an ancestor. That comes before the ancestor
-    /// serves, since this call may be interrupted, and their directories may return.
+    /// Ends the incarnations of the absent groups whose keys these orders give back to an ancestor. This happens before
+    /// the ancestor serves, since this call may be interrupted, and the absent groups' directories may return.
     async fn displace(&self, listing: &Listing, orders: &[EpochOrder], steps: &BTreeMap<GroupId, Step>) -> Result<()> {
         let mut records = self.planner(listing).displacements(orders, steps);
         let live = records.iter().filter(|(_, record)| record.state == GroupState::Live);
@@ -454,7 +454,7 @@ impl Coordinator {
                 }
                 let deletions = self.deletions(group, listing.deletions_needed(group, &found)).await?;
                 let mut step = self.planner(listing).step(group, found, stopped, &deletions, &deleted);
-                // Its life has begun only for this recovery, and lacks the writes after its backup.
+                // The group's incarnation has begun only for this recovery, and lacks the writes after its backup.
                 if let Step::Propose(order) = &mut step {
                     order.is_whole &= !self.minorities.contains(&(group, order.host));
                 }
@@ -518,7 +518,7 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Asks each of these hosts which life of the group was deleted.
+    /// Asks each of these hosts which incarnation of the group was deleted.
     async fn deletions(&self, group: GroupId, hosts: Vec<HostId>) -> Result<Vec<GroupIdentity>> {
         let (placement, timeout) = (self.node.placement(), self.node.rpc().until(self.deadline));
         let mut deletions = Vec::new();
@@ -666,8 +666,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Removes the children that seem gone, but were merged. After a restore nothing records that, and only the keys tell:
-    /// a range that is lost leaves some without an owner.
+    /// Removes the children that seem gone, but were merged. After a restore nothing records a merge, and only the keys
+    /// show it: a lost range leaves some keys without an owner.
     async fn omit_merged(&self, listing: &Listing, steps: &mut BTreeMap<GroupId, Step>) -> Result<()> {
         let gone = steps.iter().filter(|(_, step)| matches!(step, Step::Gone));
         let mut doubtful =
@@ -689,8 +689,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Records the gone groups that the catalog has missed, so that they are missing until they are restored or deleted.
-    /// Ends the lives of the `absorbed` ones, whose directories may still return.
+    /// Records the gone groups that the catalog has missed, so that they are missing until they are restored or
+    /// deleted. Ends the incarnations of the `absorbed` groups, whose directories may still return.
     async fn record_gone(
         &self,
         listing: &Listing,
@@ -790,7 +790,7 @@ impl Coordinator {
         let without = |group, outcome, reason| GroupRecovery { group, outcome, host: None, epoch: None, reason };
         let failure = |group| self.failures.get(&group).cloned();
         let has_begun = |group, epoch| listing.newest(group).is_some_and(|newest| newest.epoch >= epoch);
-        // An order says nothing about the life that a later restore has begun.
+        // An order says nothing about the incarnation that a later restore has begun.
         let is_current = |order: &EpochOrder| listing.newest(order.group).is_none_or(|new| new.epoch <= order.epoch);
         let owners = absorbed.iter().filter_map(|order| Some((order.group, order.absorbed_by()?.group)));
         let (owners, mut groups) = (BTreeMap::from_iter(owners), BTreeMap::new());

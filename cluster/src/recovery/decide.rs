@@ -23,7 +23,7 @@ pub struct Survivors<'a> {
 pub struct Choice<'a> {
     /// Its log.
     pub log: &'a ReplicaLog,
-    /// Whether that has every committed entry.
+    /// Whether the log has every committed entry.
     pub is_whole: bool,
 }
 

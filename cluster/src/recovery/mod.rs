@@ -10,17 +10,19 @@
 //!
 //! Invariants:
 //! - An order is carried out only after all survivors have accepted it. A coordinator adopts any order that it meets,
-//!   so a group has one per epoch.
-//! - A deletion excuses only the life that it names, and earlier ones. The new epoch is above the catalog's, and the
-//!   survivor of another life than the catalog's is never whole. Without the catalog, neither is one that has had
-//!   no leader since some host started, or one among a minority of the hosts. Nor, in any case, is one that has missed
-//!   a start of a lost host.
+//!   so a group has one order per epoch.
+//! - A deletion excuses only the incarnation that it names, and earlier incarnations. The new epoch is above the
+//!   catalog's, and a survivor from another incarnation than the catalog's is never reported as *whole*, that is, as
+//!   having every acknowledged write. Without the catalog, neither is a survivor that has had no leader since some host
+//!   started, or a survivor among a minority of the hosts. Nor, in any case, is a survivor that has missed a start of a
+//!   lost host.
 //! - A superseded replica is deleted only after the new epoch has had a leader.
-//! - A recovery never gives a key two owners: a parent whose log lacks the split of an existing child is refused.
-//!   So is one that lacks the split towards a later descendant, or may lack it because nothing records the groups between them.
-//!   So is one whose log has another split into the ID of a child, and a superseded child whose ancestor continues from
-//!   before their split. A gone child whose keys return to its parent is recorded on all survivors, which then refuse to
-//!   restore it alone, and in the catalog, which supersedes a replica of it that returns.
+//! - A recovery never gives a key two owners: a parent whose log lacks the split of an existing child is refused. So is
+//!   a parent that lacks the split towards a later descendant, or may lack it because nothing records the groups
+//!   between them. So is a parent whose log has another split into the ID of a child, and a superseded child whose
+//!   ancestor continues from before their split. A gone child whose keys return to its parent is recorded on all
+//!   survivors, which then refuse to restore it alone, and in the catalog, which supersedes a replica of it that
+//!   returns.
 
 mod coordinator;
 #[doc(hidden)]
@@ -68,9 +70,10 @@ impl RecoverOptions {
         Self { dry_run, ..self }
     }
 
-    /// Also recovers a group that may be the ancestor of a surviving one, which is refused by default if neither the
-    /// catalog nor a survivor knows the groups between them. Likewise a group whose keys have returned to an ancestor
-    /// that is deleted or gone since, and may be a relative's now. **If so, both will own the same keys.**
+    /// Also recovers a group that may be the ancestor of a surviving group. Such a group is refused by default if
+    /// neither the catalog nor a survivor knows the groups between them. The same applies to a group whose keys have
+    /// returned to an ancestor that has since been deleted or is gone, so that a relative may own the keys now. **If
+    /// the risk is real, both groups will own the same keys.**
     #[must_use]
     pub fn accept_overlap(self, accepts_overlap: bool) -> Self {
         Self { accepts_overlap, ..self }

@@ -172,18 +172,18 @@ impl Listing {
         self.records()?.get(&group)
     }
 
-    /// The life that the catalog records, unless it was deleted.
+    /// The group's incarnation according to the catalog, unless the group was deleted.
     fn recorded_life(&self, group: GroupId) -> Option<GroupIdentity> {
         self.record(group).filter(|record| !record.is_deleted()).map(|record| record.identity(group))
     }
 
-    /// The lives of a group that a survivor has, or that the catalog expects.
+    /// The incarnations of a group that a survivor has, or that the catalog expects.
     fn lives(&self, group: GroupId, found: &[(HostId, Inspected)]) -> Vec<GroupIdentity> {
         let logs = found.iter().filter_map(|(_, found)| found.log.as_ref());
         logs.map(|log| identity(group, log)).chain(self.recorded_life(group)).collect()
     }
 
-    /// The hosts that record a deletion which may or may not have ended the group's known lives.
+    /// The hosts that record a deletion which may or may not have ended the group's known incarnations.
     pub(super) fn deletions_needed(&self, group: GroupId, found: &[(HostId, Inspected)]) -> Vec<HostId> {
         let has_life = !self.lives(group, found).is_empty();
         found.iter().filter(|(_, found)| has_life && found.is_deleted).map(|(host, _)| *host).collect()
@@ -199,7 +199,8 @@ impl Listing {
         std::iter::successors(Some(group), |group| self.parents.get(group).copied()).take(self.parents.len() + 1)
     }
 
-    /// A group that is gone and may have split off this one, with a descendant of it that a survivor has.
+    /// A gone group that may have been split off from `group`, paired with a descendant of the gone group that a
+    /// survivor has.
     fn possible_descendant(&self, group: GroupId) -> Option<(GroupId, GroupId)> {
         let is_catalog = self.replicas(group).any(|(_, replica)| replica.machine.as_deref() == Some(FACTORY));
         let is_no_ancestor = |(gone, _): &(GroupId, GroupId)| !is_catalog && self.line(group).all(|own| own != *gone);
@@ -221,8 +222,8 @@ impl Listing {
         self.line(group).zip(self.line(group).skip(1))
     }
 
-    /// An ancestor that a survivor has, and that has begun another life which lacks the split towards the group. A nearer
-    /// one proves nothing, since it may be superseded too.
+    /// An ancestor that a survivor has, and that has begun another incarnation which lacks the split towards the group.
+    /// A nearer ancestor proves nothing, since it may be superseded too.
     fn ancestor_without_split(&self, group: GroupId) -> Option<GroupId> {
         self.descent(group).filter(|(_, ancestor)| self.has_state(*ancestor)).find_map(|(child, ancestor)| {
             let epoch = self.newest(ancestor)?.epoch;
@@ -232,7 +233,8 @@ impl Listing {
         })
     }
 
-    /// A relative that may have got the keys of a displaced group, by a life of an ancestor that no survivor has.
+    /// A relative that may have got the keys of a displaced group, through an incarnation of an ancestor that no
+    /// survivor has.
     fn possible_heir(&self, group: GroupId) -> Option<GroupId> {
         let is_present = |ancestor: GroupId| {
             let epoch = self.newest(ancestor).filter(|_| self.has_state(ancestor)).map(|newest| newest.epoch);
@@ -244,7 +246,7 @@ impl Listing {
                 let has_both = |host| [child, sibling].into_iter().all(|it| self.has_split(ancestor, host, it));
                 self.replicas(ancestor).any(|(host, _)| has_both(host))
             };
-            // Two of them would be recovered together. The life that has displaced the later one is a third.
+            // Two of them would be recovered together. The incarnation that has displaced the later one is a third.
             let has_third_life = self.record(ancestor).is_some_and(|record| record.epoch.0 > FIRST_EPOCH.0 + 1);
             let returned = || self.returned.beside(ancestor, child, is_of_same_life).filter(|_| has_third_life);
             self.claims.rival(ancestor, child, None, is_of_same_life).or_else(returned)
@@ -267,8 +269,8 @@ impl Listing {
         self.spaces.iter().filter(|space| self.records().is_some_and(|all| !all.contains_key(&space.first)))
     }
 
-    /// The record that the catalog lacks of a gone group that a survivor's lineage or key space names. Without it, a backup
-    /// would take the group for deleted.
+    /// The record that the catalog lacks for a gone group that a survivor's lineage or key space names. Without the
+    /// record, a backup would treat the group as deleted.
     pub(super) fn missing_record(&self, gone: GroupId) -> Option<GroupRecord> {
         if let Some(space) = self.unrecorded_spaces().find(|space| space.first == gone) {
             return Some(GroupRecord::live(Some(space.factory.clone()), FIRST_EPOCH, None, Vec::new()));
@@ -293,7 +295,7 @@ impl Listing {
         absent.filter_map(|group| Some((group, self.missing_record(group)?))).collect()
     }
 
-    /// The record that ends the life of the gone group which this order calls absorbed.
+    /// The record that ends the incarnation of the gone group which this order calls absorbed.
     pub(super) fn displaced_record(&self, order: &EpochOrder) -> GroupRecord {
         GroupRecord::displaced(order.epoch, self.parents.get(&order.group).copied())
     }
@@ -375,7 +377,7 @@ impl Listing {
         self.groups().chain(children).chain(ancestors).filter(|group| !serves(*group)).collect()
     }
 
-    /// Whether a member that `observer` knows runs on its host, in the same life and without a fence.
+    /// Whether a member that `observer` knows runs on its host, in the same incarnation and without a fence.
     fn takes_part(&self, observer: &HostedReplica, id: ReplicaId) -> bool {
         let is_it = |(host, replica): (HostId, &HostedReplica)| {
             (replica.replica, Some(host)) == (id, observer.membership.host_of(id))
@@ -452,7 +454,7 @@ impl Listing {
     }
 }
 
-/// Ranks a group's orders. The host that carries one out may find that the replica is not whole.
+/// Ranks a group's orders. The host that carries out an order may find that the replica may lack acknowledged writes.
 fn precedence(order: &EpochOrder) -> (GroupEpoch, bool) {
     (order.epoch, order.has_replica() && !order.is_whole)
 }
@@ -564,7 +566,7 @@ impl Planner<'_> {
         if let Some(reason) = refusal.or_else(|| self.missing_split(group, choice.log)) {
             return Step::Refuse(reason);
         }
-        // The restore of an ancestor has not waited for a life that was superseded.
+        // The restore of an ancestor has not waited for an incarnation that was superseded.
         if !is_current
             && !self.listing.merges(group)
             && let Some(ancestor) = self.listing.ancestor_without_split(group)
@@ -620,7 +622,7 @@ impl Planner<'_> {
         !listing.cut_off.contains(&host) && (has_catalog || (has_followed && !listing.is_minority))
     }
 
-    /// Whether one deletion has ended every known life of the group.
+    /// Whether one deletion has ended every known incarnation of the group.
     pub(super) fn is_deleted(
         &self,
         group: GroupId,
@@ -722,8 +724,9 @@ impl Planner<'_> {
         ))
     }
 
-    /// Refuses a log that lacks the split towards a surviving descendant. Its indexes say nothing: a superseded life may
-    /// have passed the index without the split, and only a whole catalog knows that it is superseded.
+    /// Refuses a log that lacks the split towards a surviving descendant. The log's indexes prove nothing: a superseded
+    /// incarnation may have passed the index without the split, and only a catalog that has lost no writes knows that
+    /// the incarnation is superseded.
     fn missing_split(&self, group: GroupId, log: &ReplicaLog) -> Option<String> {
         // It checks its keys in the new epoch, and yields those of the descendant.
         if self.listing.trace(group, log.host).is_some_and(|own| own.merges) {

@@ -76,7 +76,7 @@ pub struct GroupRecovery {
     pub host: Option<HostId>,
     /// Its new epoch.
     pub epoch: Option<GroupEpoch>,
-    /// Why it is gone or was not recovered, and the remedy.
+    /// Why the group is gone or was not recovered, and the remedy.
     pub reason: Option<String>,
 }
 
@@ -85,13 +85,13 @@ pub struct GroupRecovery {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum RecoveryOutcome {
-    /// It has every acknowledged write.
+    /// The group is *whole*: it has every acknowledged write.
     Whole,
-    /// It has its survivor's whole log, but the lost hosts may have acknowledged later writes.
+    /// The group has its survivor's entire log, but the lost hosts may have acknowledged later writes.
     MayHaveLostWrites,
-    /// No surviving replica has its state.
+    /// The group is *gone*: no surviving replica has its state.
     Gone,
-    /// It has a survivor, but does not serve.
+    /// The group has a surviving replica, but does not serve.
     NotRecovered,
 }
 

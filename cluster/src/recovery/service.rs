@@ -102,7 +102,7 @@ pub(super) struct Inspected {
     pub(super) log: Option<ReplicaLog>,
     /// The replicas that are corrupt or were deleted.
     pub(super) destroyed: BTreeSet<ReplicaId>,
-    /// Some life of the group was deleted.
+    /// Some incarnation of the group was deleted.
     pub(super) is_deleted: bool,
     /// Its latest order, or one that only says that the replica has been superseded.
     pub(super) order: Option<EpochOrder>,

@@ -288,8 +288,8 @@ impl Coordinator {
             .map_or(Ok(()), |group| Err(overtaken(group)))
     }
 
-    /// Has all hosts refuse new groups with the IDs on which the plans rely, and then repeats every check. A group may have
-    /// taken one since the first checks, and even be gone again and have left a child.
+    /// Has all hosts refuse new groups with the IDs on which the plans rely, and then repeats every check. A group may
+    /// have taken such an ID since the first checks, and may even have disappeared again and left a child.
     async fn keep_ids(&self, turn: &Turn, manifest: &Arc<BackupManifest>, plans: &[Planned]) -> Result<()> {
         let imported = Vec::from_iter(plans.iter().filter(|plan| plan.record.is_some()));
         let kept = KeepAncestors(imported.iter().flat_map(|plan| &plan.kept_ids).copied().collect());
@@ -342,7 +342,8 @@ impl Coordinator {
     /// Fails if a recovery has touched these groups or their ancestors since the plan. A recovery takes no lock, since the
     /// catalog may be down. One that begins later finds the restored groups.
     ///
-    /// Also fails if a host is on another directory now, which may have any of the groups that seemed gone.
+    /// Also fails if a host is on another directory now, since that directory may have any of the groups that seemed
+    /// gone.
     async fn check_unchanged(&self, turn: &Turn, plans: &[&Planned]) -> Result<()> {
         let own = plans.iter().map(|plan| (plan.life.group, plan.last_epoch));
         let expected = Vec::from_iter(own.chain(plans.iter().filter_map(|plan| plan.ancestor)));
@@ -357,8 +358,8 @@ impl Coordinator {
             .into());
         }
         let advanced = expected.into_iter().find(|(group, epoch)| census.last_epoch(*group) > *epoch);
-        // The hosts answer at different moments, so a moving group can seem gone. One that is started by hand asks the
-        // catalog for nothing.
+        // The hosts answer at different moments, so a moving group can seem gone. A group that is started by hand asks
+        // the catalog for nothing.
         let has_appeared = |plan: &&&Planned| !census.hosts_with_state(plan.life.group).is_subset(&plan.earlier_hosts);
         let appeared = || plans.iter().find(has_appeared).map(|plan| plan.life.group);
         advanced.map(|(group, _)| group).or_else(appeared).map_or(Ok(()), |group| Err(overtaken(group)))
@@ -455,7 +456,7 @@ fn select(
     if named.is_none() { without_merged(planner, selected, headers) } else { Ok((selected, headers)) }
 }
 
-/// Leaves out the deleted and the gone ranges all of whose keys existing ones have taken over.
+/// Leaves out each deleted or gone range whose keys have all been taken over by existing ranges.
 fn without_merged(
     &Planner { census, manifest, .. }: &Planner<'_>,
     selected: Vec<Selected>,

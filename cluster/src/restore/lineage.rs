@@ -2,12 +2,13 @@
 //!
 //! An *owner* is a group that exists, or is about to be restored. Two owners have no key in common if
 //! - one descends from the other, and the ancestor's state has the split towards it; or
-//! - they descend from different children of one group, and one life of that group has made both splits. Their own states
-//!   [decide that](crate::ownership::forks). Records and backups do only where a state is gone, or lacks the prior splits.
+//! - they descend from different children of one group, and one incarnation of that group has made both splits. Their
+//!   own states [decide that](crate::ownership::forks). Records and backups decide only where a state is lost, or lacks
+//!   the prior splits.
 //!
-//! The existing groups satisfy this among themselves, so a restored one is compared only with its nearest relatives.
-//! A gone group is no owner, but it keeps its [claim](crate::ownership::claims). A restore ends that of a descendant whose keys it
-//! takes, and is refused by any other.
+//! The existing groups satisfy this among themselves, so a restored group is compared only with its nearest relatives.
+//! A gone group, whose state no reachable host has, is no owner, but it keeps its [claim](crate::ownership::claims). A
+//! restore ends the claim of a descendant whose keys it takes, and is refused by any other claim.
 
 use super::OnlineRestoreError;
 use super::source::SourceBackup;
@@ -122,8 +123,8 @@ impl<'a> Family<'a> {
         family
     }
 
-    /// Whether a life of the group has passed these checks, or needed none, and descends from the same splits as the restored
-    /// groups. Those splits then conflict with no existing group.
+    /// Whether an incarnation of the group has passed these checks, or needed none, and descends from the same splits
+    /// as the restored groups. Those splits then conflict with no existing group.
     fn vouches(&self, group: GroupId) -> bool {
         let is_same = |(child, (parent, _), nonce): (GroupId, (GroupId, Index), u32)| {
             self.parents.get(&child).is_some_and(|(known, _)| *known == parent)
@@ -152,7 +153,8 @@ impl<'a> Family<'a> {
                 || is_root(group)
                 || self.census.exists(group))
         };
-        // A restored catalog has forgotten the parents of deleted groups, so a gone group below one could not be displaced.
+        // A restored catalog has forgotten the parents of deleted groups, so a gone group below a deleted group could
+        // not be displaced.
         let owners = [self.claims.branches(), &self.branches]
             .into_iter()
             .flat_map(|all| all.parents().filter(|group| is_untraced(*group)).flat_map(|group| all.of(group)));
@@ -280,7 +282,7 @@ impl<'a> Family<'a> {
     }
 
     /// For each restored group, the records that end the gone descendants whose keys it takes back. Ranges that merge
-    /// need none: they do not serve while the catalog lists a gone one.
+    /// need no such records: they do not serve while the catalog lists a gone range.
     pub(crate) fn displaced(&self) -> BTreeMap<GroupId, Vec<(GroupId, GroupRecord)>> {
         let (census, mut displaced) = (self.census, BTreeMap::<_, Vec<_>>::new());
         let is_owner = |group: GroupId| self.restored.contains_key(&group) || census.exists(group);
@@ -308,7 +310,8 @@ impl<'a> Family<'a> {
         displaced
     }
 
-    /// An existing group that may have split off `last` in an earlier life, if this timeline has never heard of that.
+    /// An existing group that may have split off `last` in an earlier incarnation, if this timeline has never heard of
+    /// that split.
     fn possible_ancestor(&self, last: GroupId, factory: Option<&str>) -> Option<GroupId> {
         let (census, mut exports) = (self.census, self.manifest.iter().flat_map(|manifest| &manifest.groups));
         let is_known = self.roots.contains(&last)
@@ -366,14 +369,14 @@ impl<'a> Family<'a> {
         rivals.find(|owner| may_serve(*owner) || !self.vouched.contains(&child))
     }
 
-    /// An owner below a sibling of `child`, if their absent `parent` may have split them off in different lives.
+    /// An owner below a sibling of `child`, if their absent `parent` may have split them off in different incarnations.
     fn rival(&self, parent: GroupId, child: GroupId) -> Option<GroupId> {
         if self.vouched.contains(&child) {
             return None;
         }
         let mut deleted = self.census.traces(parent).filter_map(|(_, trace)| trace.deleted.as_ref());
         let needs_proof = self.may_be_foreign || deleted.any(|life| !life.nonces.is_empty());
-        // A sibling may come from a life before that of the export, as well as from a later one.
+        // A sibling may come from an incarnation before the exported incarnation, as well as from a later incarnation.
         let mut exported = self.sources.iter().filter_map(|source| source.backup.epochs.get(&parent));
         let is_renewed = self.census.last_epoch(parent) > FIRST_EPOCH || exported.any(|epoch| *epoch > FIRST_EPOCH);
         let is_late = |group| is_renewed || is_of_later_life(self.nonce(group));
@@ -381,7 +384,8 @@ impl<'a> Family<'a> {
             self.sources.iter().any(|source| source.backed_up.contains(&child) && source.elsewhere.contains(&sibling))
         };
         let seems_of_one_life = |sibling| match self.has_timelines() {
-            // Each timeline can have a first life with this ID. No sibling has come from another while `child` has a claim.
+            // Each timeline can have a first incarnation with this ID. No sibling has come from another timeline while
+            // `child` has a claim.
             true => is_beside(sibling) && self.claims.branches().has(parent, child),
             false => is_beside(sibling) || !(is_late(child) || is_late(sibling)),
         };
@@ -392,7 +396,8 @@ impl<'a> Family<'a> {
         })
     }
 
-    /// Whether an owner's state, one backup, or a deleted life of `parent` that a host remembers, has both children.
+    /// Whether an owner's state, one backup, or a deleted incarnation of `parent` that a host remembers, has both
+    /// children.
     fn are_of_one_life(&self, parent: GroupId, children: [GroupId; 2]) -> bool {
         let is_backed_up = |Source { backup, backed_up, .. }: &Source<'_>, child: &GroupId| {
             let exported = backup.nonces.get(child).copied();

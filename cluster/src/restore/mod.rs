@@ -5,13 +5,14 @@
 //!
 //! The calling host of an online restore stores nothing of its own, so repeating the call resumes it. For each batch it
 //!
-//! 1. copies the exports, and has all hosts delete what is left of the groups' earlier lives;
-//! 2. records the new lives in the catalog;
+//! 1. copies the exports, and has all hosts delete what is left of the groups' earlier incarnations;
+//! 2. records the new incarnations in the catalog;
 //! 3. starts each as the only voter, and adds the others.
 //!
 //! Invariants:
 //! - Nothing changes until every check has passed and every export is verified.
-//! - A life is recorded before it serves. Checking and recording it happen in one `turn`, which excludes other restores.
+//! - An incarnation is recorded before it serves. Checking and recording it happen in one `turn`, which excludes other
+//!   restores.
 //! - An epoch has one import: its origin names the importing host, and an attempt that finds no replica takes a new epoch.
 //! - No replica is deleted that may have a write which the cluster still wants.
 
@@ -106,8 +107,8 @@ impl OnlineRestoreOptions {
 }
 
 impl Cluster {
-    /// Brings back gone or deleted groups from the [cluster backup](Self::backup) in `dir` on this host, while all others
-    /// keep serving. **They lack the writes that were acknowledged after the backup.**
+    /// Brings back gone or deleted groups from the [cluster backup](Self::backup) in `dir` on this host, while all
+    /// other groups keep serving. **The restored groups lack the writes that were acknowledged after the backup.**
     ///
     /// Every host must answer, unless it is retired or was declared lost. Each group starts in a new epoch with a voter on
     /// this host, and the call resolves once it has its other voters. If there are too few hosts for that, the report is

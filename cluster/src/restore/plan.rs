@@ -26,7 +26,7 @@ pub(super) struct Planned {
     pub(super) factory: String,
     pub(super) life: GroupIdentity,
     is_range: bool,
-    /// The catalog's record of the new life. `None` if an earlier call has imported it.
+    /// The catalog's record of the new incarnation. `None` if an earlier call has imported it.
     pub(super) record: Option<GroupRecord>,
     /// It is to be imported, and neither the catalog nor a host knows its ID.
     pub(super) is_unrecorded: bool,
@@ -35,17 +35,17 @@ pub(super) struct Planned {
     pub(super) voters_wanted: usize,
     /// The hosts that have answered that they lack the replica of a voter which an earlier call has added.
     pub(super) lost_voters: Vec<HostId>,
-    /// The hosts that had state of an earlier life during the checks.
+    /// The hosts that had state of an earlier incarnation during the checks.
     pub(super) earlier_hosts: BTreeSet<HostId>,
     /// The last epoch that the group was known to have used then.
     pub(super) last_epoch: GroupEpoch,
-    /// What is left of earlier lives.
+    /// What is left of earlier incarnations.
     pub(super) leftovers: Vec<(HostId, ReplicaId, GroupEpoch)>,
     /// The ancestor that has given up the group's keys, and the last epoch that it has used.
     pub(super) ancestor: Option<(GroupId, GroupEpoch)>,
     /// The IDs that no new group may take: its own, and those of its absent ancestors. A range has none.
     pub(super) kept_ids: Vec<GroupId>,
-    /// The records that end the gone descendants whose keys it takes back.
+    /// The records that end the gone descendants whose keys the restored group takes back.
     pub(super) displaced: Vec<(GroupId, GroupRecord)>,
 }
 
@@ -135,7 +135,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Whether the present `group`, or a deleted life of an absent one, has made the `exported` one's split into `child`.
+    /// Whether the present `group`, or a deleted incarnation of `group` if it is absent, has made the `exported`
+    /// group's split into `child`.
     fn has_split(&self, group: GroupId, exported: &Links, child: GroupId) -> bool {
         let census = self.census;
         let (index, nonce) = (exported.children[&child], exported.nonces.get(&child).copied().unwrap_or(0));
@@ -180,7 +181,8 @@ impl Planner<'_> {
         if selected.is_empty() { Err(OnlineRestoreError::NothingToRestore) } else { Ok(selected) }
     }
 
-    /// The groups of the backup that are not `planned`, although no replica of their present life runs with its state.
+    /// The groups of the backup that are not `planned`, although no replica of their present incarnation runs with its
+    /// state.
     pub(super) fn unavailable(&self, planned: &[Planned]) -> Vec<GroupId> {
         let is_planned = |group: &GroupId| planned.binary_search_by_key(group, |plan| plan.life.group).is_ok();
         let is_unavailable = |group: &GroupId| {
@@ -191,7 +193,8 @@ impl Planner<'_> {
         groups.filter(|group| !is_planned(group) && is_unavailable(group)).collect()
     }
 
-    /// The exports whose parents do not exist or have no export, so that only they can say which life of it has split them off.
+    /// The exports whose parents do not exist or have no export, so that only these exports can say which incarnation
+    /// of the parent has split them off.
     fn orphans(&self) -> impl Iterator<Item = &BackupGroup> {
         let described = self.manifest.cluster.iter().flat_map(|cluster| &cluster.groups);
         let is_exported = |group| self.manifest.groups.binary_search_by_key(&group, |export| export.group).is_ok();
@@ -200,8 +203,8 @@ impl Planner<'_> {
         self.manifest.groups.iter().zip(described).filter(move |(_, one)| is_orphan(one)).map(|(export, _)| export)
     }
 
-    /// The replica of the life that an earlier call has begun from this export. Fails with a host of any other life, or of
-    /// one that has lost its quorum since.
+    /// The replica of the incarnation that an earlier call has begun from this export. Fails with a host of any other
+    /// incarnation, or of an incarnation that has lost its quorum since.
     fn earlier_import(&self, export: &BackupGroup) -> std::result::Result<Option<HostedReplica>, HostId> {
         let (group, holders) = (export.group, self.census.holders(export.group));
         let record = self.census.record(group);
@@ -221,7 +224,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Whether the group has a quorum in a life that no restore from this export has begun, as after a recovery.
+    /// Whether the group has a quorum in an incarnation that no restore from this export has begun, as after a
+    /// recovery.
     pub(super) fn is_continued(&self, export: &BackupGroup) -> bool {
         let holders = self.census.current_holders(export.group);
         self.earlier_import(export).is_err() && holders.iter().any(|holder| self.has_quorum(holder.replica))
@@ -232,7 +236,7 @@ impl Planner<'_> {
         !is_blocked(members, |voter| members.host_of(voter).is_some_and(|host| lost.contains(&host)))
     }
 
-    /// The hosts of the replica's voters that have no state of its life.
+    /// The hosts of the replica's voters that have no state of its incarnation.
     fn lost_voters(&self, replica: &HostedReplica) -> Vec<HostId> {
         let has_it = |host: &HostId| self.census.fellows(replica.identity()).any(|fellow| fellow.host == *host);
         let voters = replica.membership.voters.iter().filter_map(|voter| replica.membership.host_of(*voter));
@@ -316,7 +320,7 @@ impl Planner<'_> {
         next.ok_or(OnlineRestoreError::NoEpochLeft(export.group))
     }
 
-    /// The life that `importer` begins from this export.
+    /// The incarnation that `importer` begins from this export.
     fn life(&self, export: &BackupGroup, epoch: GroupEpoch, importer: HostId) -> GroupIdentity {
         let origin =
             stable_hash([self.manifest.id, export.group.0, export.index.0, export.checksum.into(), importer.0]);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 type Result<T> = std::result::Result<T, ClusterError>;
 
-/// Deletes what is left of earlier lives: these replicas, if they are still in these epochs.
+/// Deletes what is left of earlier incarnations: these replicas, if they are still in these epochs.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Clear(pub(crate) Vec<(GroupId, ReplicaId, GroupEpoch)>);
 
@@ -18,7 +18,7 @@ impl Method for Clear {
     type Reply = Result<()>;
 }
 
-/// Forgets the deletions of lives before these epochs, since the groups are back.
+/// Forgets the deletions of incarnations before these epochs, since the groups are back.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Revive(pub(crate) Vec<(GroupId, GroupEpoch)>);
 

@@ -20,7 +20,7 @@ pub struct SourceBackup {
     /// The groups that a host's backup has left to those of other hosts.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) elsewhere: BTreeSet<GroupId>,
-    /// The restore has named neither groups nor new members, so it must replace no life that other hosts have.
+    /// The restore has named neither groups nor new members, so it must replace no incarnation that other hosts have.
     #[serde(default)]
     pub(crate) yields: bool,
 }
@@ -64,7 +64,7 @@ impl SourceBackup {
         }
     }
 
-    /// Says whether its groups must replace no life that other hosts have.
+    /// Says whether its groups must replace no incarnation that other hosts have.
     #[must_use]
     pub fn yielding(self, yields: bool) -> Self {
         Self { yields, ..self }
@@ -85,8 +85,8 @@ impl SourceBackup {
     }
 }
 
-/// The groups that descend from another life of an ancestor than the one in `lineages`, each with that ancestor. A host's
-/// backup can have both.
+/// The groups that descend from another incarnation of an ancestor than the one in `lineages`, each with that ancestor.
+/// A host's backup can have both.
 pub fn disowned(manifest: &BackupManifest, lineages: &BTreeMap<GroupId, Lineage>) -> BTreeMap<GroupId, GroupId> {
     // These may merely lag.
     let stale = BTreeSet::from_iter(manifest.groups.iter().filter(|export| export.stale).map(|export| export.group));

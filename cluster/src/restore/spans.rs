@@ -158,7 +158,7 @@ fn has_gone_back(
             None => was_allocated,
         }
     };
-    // A merge leaves no record of a first life.
+    // A merge leaves no record of a first incarnation.
     let is_lost =
         |record: &GroupRecord| !record.is_deleted() || (record.epoch == FIRST_EPOCH && record.factory.is_some());
     let line = line_of(census, owner);

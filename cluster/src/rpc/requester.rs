@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The events after which a group can be gone without a record, so that its ID begins again in the first epoch.
+/// The events after which a group can disappear without a record, so that its ID begins again in the first epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Losses {
     /// The rebuilds and restores of the catalog.

@@ -1,7 +1,7 @@
 //! Records a split in the catalog: its intent before, and its outcome after.
 //!
-//! Invariant: the parent's record is read after the intent is committed. A restore records its life before its last look
-//! at the intents, so either it waits for this split, or this split is refused.
+//! Invariant: the parent's record is read after the intent is committed. A restore records its incarnation before its
+//! last look at the intents, so either it waits for this split, or this split is refused.
 
 use super::forward::{find_parent, forward, split_group};
 use super::propose::{UnknownOnDrop, split};
@@ -85,8 +85,9 @@ enum Parent {
     Remote(HostId),
 }
 
-/// Finds a replica of the parent, and refuses one whose life the catalog knows to be over. That may serve until its host
-/// has compared it with the catalog, and its child would share keys with the later life.
+/// Finds a replica of the parent, and refuses a replica whose incarnation the catalog knows to have ended. Such a
+/// replica may serve until its host has compared it with the catalog, and its child would share keys with the later
+/// incarnation.
 async fn current_parent(
     node: &Arc<Node>,
     catalog: &Catalog,

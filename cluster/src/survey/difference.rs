@@ -62,7 +62,7 @@ pub(crate) enum Difference {
     Twin(HostId),
     /// The host has a replica that is not a member.
     Outsider(HostId),
-    /// The same, and the catalog has confirmed it.
+    /// The host has a replica that is not a member, and the catalog has confirmed that the replica is stray.
     Stray(HostId),
     /// The same, and the host will delete it, because it was removed and a factory manages it.
     Leftover(HostId),

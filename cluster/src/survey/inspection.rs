@@ -62,7 +62,7 @@ pub(crate) struct Inspection {
 }
 
 impl Inspection {
-    /// The life of the inspected `group` whose deletion the host has recorded.
+    /// The incarnation of the inspected `group` whose deletion the host has recorded.
     pub(crate) fn deleted_life(&self, group: GroupId) -> Option<GroupIdentity> {
         self.deleted.as_ref().map(|deleted| GroupIdentity::new(group, deleted.history()))
     }
@@ -112,7 +112,7 @@ impl Survey {
         self.judge_with(leader, |judged| judged.is_fenced(member))
     }
 
-    /// Judges the life of the group that has this leader.
+    /// Judges the incarnation of the group that has this leader.
     fn judge_with<T>(&self, leader: &HostedReplica, read: impl FnOnce(&Judged<'_>) -> T) -> T {
         let mut sightings = Vec::from_iter(self.sightings());
         sightings.retain(|it| it.is_blank() || Relation::of(it.row.history(), leader.history()) == Relation::Same);

@@ -136,7 +136,7 @@ pub(crate) struct Survey {
     smallest_group: Option<usize>,
     /// The groups that exist according to the catalog, and of which no host that answered has a current replica.
     unseen: BTreeSet<GroupId>,
-    /// The replicas whose offline restore is refused, or waits for another life of the group to end.
+    /// The replicas whose offline restore is refused, or waits for another incarnation of the group to end.
     held_back: BTreeMap<GroupId, Vec<(HostId, StrayReason)>>,
     /// Those of the absent members and of the former members of crowded groups that have a tombstone.
     tombstones: BTreeSet<(GroupId, ReplicaId)>,

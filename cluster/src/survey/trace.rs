@@ -1,4 +1,4 @@
-//! What a host has, or remembers, of each life of a group. Restores and recoveries ask for it in place of rows.
+//! What a host has, or remembers, of each incarnation of a group. Restores and recoveries ask for it in place of rows.
 
 use super::Detail;
 use super::report::{Describe, Report};
@@ -38,13 +38,13 @@ pub(crate) struct Trace {
     pub(crate) seeding: Vec<GroupId>,
     /// The end of the replica's log.
     pub(crate) last: Index,
-    /// A deleted life.
+    /// A deleted incarnation.
     pub(crate) deleted: Option<DeletedLife>,
     /// The latest order of a recovery.
     pub(crate) order: Option<EpochOrder>,
 }
 
-/// What a host remembers of a life that was deleted.
+/// What a host remembers of an incarnation that was deleted.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct DeletedLife {
     pub(crate) history: u64,

@@ -29,16 +29,16 @@ const PAUSE_PER_REPLICA: Duration = Duration::from_micros(100);
 /// The most replicas without a leader whose groups are searched for in one pass, and the longest pause for each.
 const SEARCHES_MAX: usize = 32;
 const SEARCH_DELAY_MAX: Duration = Duration::from_secs(60);
-/// The most strays that a host lists in one reply.
+/// The most stray replicas that a host lists in one reply.
 const LISTED_MAX: usize = 100_000;
 /// The feature level from which all hosts can read [`StrayReason::RestoreRefused`].
 const REFUSED_LEVEL: u32 = 3;
-/// The feature level from which all hosts can read an order that only ends a life.
+/// The feature level from which all hosts can read an order that only ends an incarnation.
 const ENDING_LEVEL: u32 = 3;
 /// The feature level from which all hosts can apply [`Command::MirrorLines`].
 const LINES_LEVEL: u32 = 3;
 
-/// A replica that keeps its data although it does not belong to the cluster.
+/// A *stray* replica: its host still stores its data, although the replica does not belong to the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct StrayReplica {
@@ -50,11 +50,11 @@ pub struct StrayReplica {
     pub replica: ReplicaId,
     /// Its epoch.
     pub epoch: GroupEpoch,
-    /// Why it is a stray.
+    /// Why the replica does not belong to the cluster.
     pub reason: StrayReason,
 }
 
-/// The stray replicas of all hosts, at most 100,000 of each.
+/// The stray replicas of all hosts, at most 100,000 per host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct StrayReport {
@@ -157,7 +157,7 @@ impl Catalog {
         }
     }
 
-    /// Has every host compare its replicas with the catalog and, with `remove`, delete the strays.
+    /// Has every host compare its replicas with the catalog and, with `remove`, delete the stray replicas.
     pub(super) async fn strays(&self, remove: bool, timeout: Duration) -> Result<StrayReport> {
         let (rpc, mut all) = (self.node.rpc(), StrayReport::default());
         let deadline = rpc.after(timeout);
@@ -406,8 +406,8 @@ async fn report(catalog: &Catalog, reports: Vec<(GroupId, GroupRecord)>) -> Resu
     catalog.read(&query, 2 * REQUEST_TIMEOUT).await
 }
 
-/// Keeps the superseded replicas of these groups from serving after a restart. A host of the later life's members is left
-/// out: it may yet import that life, whose epoch must not count as used there.
+/// Keeps the superseded replicas of these groups from serving after a restart. A host of the later incarnation's
+/// members is left out: it may yet import that incarnation, whose epoch must not count as used there.
 async fn end_lives(catalog: &Catalog, groups: Vec<GroupId>) -> Result<()> {
     let (node, mut orders) = (&catalog.node, Vec::new());
     for group in groups {
@@ -435,7 +435,7 @@ async fn end_lives(catalog: &Catalog, groups: Vec<GroupId>) -> Result<()> {
     Ok(())
 }
 
-/// Lists a replica as a stray, and stops it unless it is a clash.
+/// Lists a replica as stray, and stops it unless the reason is a clash.
 async fn set_aside(node: &Arc<Node>, hosted: &HostedReplica, reason: StrayReason) -> Result<()> {
     let (group, replica, epoch) = (hosted.group, hosted.replica, hosted.epoch);
     let running = node.host().group(group).filter(|shared| (shared.replica, shared.epoch()) == (replica, epoch));

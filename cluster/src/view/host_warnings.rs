@@ -22,7 +22,7 @@ pub enum HostWarning {
     CertificateExpired(String),
     /// Its certificate expires soon, at this time.
     CertificateExpiring(String),
-    /// This part of its store is gone.
+    /// This part of its store is missing.
     FilesMissing(String),
     /// A check of its files has not finished in time.
     Unchecked,

@@ -134,7 +134,7 @@ impl<T: Send + 'static> Reply<T> {
 }
 
 impl<T: Send + 'static> Drop for Reply<T> {
-    /// Resolves a request that was abandoned because its replica or host is gone.
+    /// Resolves a request that was abandoned because its replica or host no longer exists.
     fn drop(&mut self) {
         self.resolve(Err(RequestError::Stopped));
     }

@@ -468,8 +468,8 @@ impl GroupShared {
         Ok(pending)
     }
 
-    /// Aborts all queued and running snapshots, including exports and automatic ones. Unless they finish first, they
-    /// stop at the next block with [`RequestError::SnapshotAborted`]. Returns whether there were any.
+    /// Aborts all queued and running snapshots, including exports and automatic snapshots. Unless they finish first,
+    /// they stop at the next block with [`RequestError::SnapshotAborted`]. Returns whether there were any.
     pub fn abort_snapshots(&self) -> bool {
         let waiting = self.inbox.lock().as_mut().and_then(|inbox| inbox.snapshot.take());
         let waited = waiting.is_some();

@@ -1,7 +1,7 @@
 //! Snapshot requests, their options and their outcomes.
 //!
-//! Invariants: a request completes exactly once, even if its replica or host is gone. Aborting it sets a stop flag,
-//! which its job checks at every block.
+//! Invariants: a request completes exactly once, even if its replica or host no longer exists. Aborting it sets a stop
+//! flag, which its job checks at every block.
 
 use crate::group::GroupShared;
 use crate::group::admin::Timeout;
@@ -175,7 +175,7 @@ impl SnapshotRequest {
 }
 
 impl Drop for SnapshotRequest {
-    /// Resolves a request that was abandoned because its replica or host is gone.
+    /// Resolves a request that was abandoned because its replica or host no longer exists.
     fn drop(&mut self) {
         if let Some(results) = self.results.take() {
             results.fail(0, 1, &RequestError::Stopped);

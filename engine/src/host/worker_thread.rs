@@ -219,7 +219,7 @@ impl WorkerThread {
     }
 
     /// Shuts down the poller and step workers of a stalled thread that was not replaced, so that their clients do not
-    /// wait forever. If the thread resumes, it finds them gone.
+    /// wait forever. If the thread resumes, it no longer has these workers.
     pub(crate) fn finish_workers(&self) {
         let workers = self.workers.try_lock().map(|mut workers| std::mem::take(&mut *workers));
         for mut worker in workers.into_iter().flatten() {

@@ -248,7 +248,7 @@ pub enum ApplyItem {
     Stream(Box<SendTicket>),
     /// Replace the state by this snapshot's.
     Recover(Box<SnapshotMeta>),
-    /// The replica is gone.
+    /// The replica no longer exists.
     Close,
 }
 

@@ -30,7 +30,7 @@ enum WakeReason {
     /// Its leader's host is suspected. If that is reachable again before this replica's turn, it stays quiesced; the
     /// next heartbeat sums find any that differ.
     Suspected(HostId),
-    /// Its leader's host has restarted, so the leader is gone.
+    /// The leader's host has restarted, so that replica no longer leads.
     Restarted(HostId),
     /// A member's host is suspected or reachable again. Ready handling tells the core.
     Member,

@@ -12,7 +12,7 @@ use std::thread::{self, JoinHandle, ThreadId};
 
 const STALLED: HostHealth = HostHealth::Degraded(HealthCause::SnapshotsStalled);
 
-/// Blocks each call until the senders of `release` are gone.
+/// Blocks each call until the senders of `release` are dropped.
 #[derive(Clone, Debug)]
 struct Gate {
     /// Has a message while the disk works.

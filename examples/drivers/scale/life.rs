@@ -1,4 +1,4 @@
-//! The stages of a cluster's life up to its backup, and the checks after each.
+//! The stages that a cluster goes through up to its backup, and the checks after each.
 
 use crate::cluster::Cluster;
 use crate::connection::Connection;

@@ -150,7 +150,7 @@ pub fn failures(all: &[Acknowledged]) -> u64 {
     all.iter().map(|client| client.failures).sum()
 }
 
-/// Reads every acknowledged write back, through all hosts at once. Returns how many are gone or changed.
+/// Reads every acknowledged write back, through all hosts at once. Returns how many are missing or changed.
 pub fn count_lost(all: &[Acknowledged], addresses: &[SocketAddr]) -> Result<u64, String> {
     std::thread::scope(|scope| {
         let part = |n: usize| {

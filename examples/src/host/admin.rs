@@ -211,7 +211,7 @@ impl KvHost {
         run: impl FnOnce(&Cluster) -> Result<Said, String> + Send + 'static,
     ) -> Result<Answering, String> {
         let (sender, receiver) = tokio::sync::oneshot::channel();
-        // The client may have gone.
+        // The client may have disconnected.
         self.cluster.spawn(move |cluster| drop(sender.send(run(cluster))))?;
         Ok(Box::pin(async { receiver.await.map_err(|_| "UNKNOWN the command's thread panicked".to_owned())? }))
     }

@@ -174,7 +174,7 @@ impl Claims {
         self.epochs.get(id)
     }
 
-    /// Whether any host may have sent keys to the group in its present life.
+    /// Whether any host may have sent keys to the group in its present incarnation.
     pub(super) fn has_served(&self, id: GroupId, group: &Described) -> bool {
         group.shard.confirmed() >= self.epoch(id) || self.is_settled_life(id)
     }

@@ -12,7 +12,8 @@ use std::time::Duration;
 
 /// The file with the epochs in which the groups agreed with each other: a line `GROUP EPOCH` for each.
 const FILE: &str = "kv-epochs";
-/// The file with the timeline of those epochs, which is zero without it. After a rollback, other lives get the same ones.
+/// The file with the timeline of those epochs, which is zero without it. After a rollback, other incarnations get the
+/// same epochs.
 const TIMELINE: &str = "kv-timeline";
 /// The time to list this host's own replicas.
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);

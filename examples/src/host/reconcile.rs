@@ -2,10 +2,10 @@
 //!
 //! The groups' own state decides, in these steps. In a consistent cluster none of them changes anything.
 //!
-//! 1. Of two groups that own a slot, one that has not served in its present life gives it up to one that has, and
-//!    otherwise the one with the earlier operation.
+//! 1. Of two groups that own a slot, a group that has not served in its present incarnation gives the slot up to a
+//!    group that has. Otherwise the group with the earlier operation gives it up.
 //! 2. A merge whose source is frozen is completed.
-//! 3. The map records what the groups own. If it is gone, a new one does.
+//! 3. The map records what the groups own. If the map is lost, a new map does.
 //! 4. A restored or recovered group takes the map's version as its operation, and records its epoch, so that it wins
 //!    against any group that comes back later. Then it [serves](super::lives).
 //!
@@ -167,7 +167,7 @@ impl Cluster {
         if claims.needs_map() { self.create_next_map(claims).map(|()| true) } else { Ok(false) }
     }
 
-    /// The ID of a group that is gone cannot be used again, so the next map has the one below.
+    /// The ID of a lost group cannot be used again, so the next map has the next lower ID.
     fn create_next_map(&self, claims: &Claims) -> Result<()> {
         claims.require_all()?;
         let mut id = self.map_group();
@@ -323,7 +323,7 @@ impl Cluster {
     }
 
     fn assign_vacant(&self, claims: &Claims, slots: Range<u16>) -> Result<GroupId> {
-        // The source of a merge whose target is gone still has its keys.
+        // The source of a merge whose target is lost still has its keys.
         if let Some((id, source)) = claims.available().find(|(_, group)| group.stored == slots) {
             self.step(id, source.operation() + 1, Reshard::Assign(slots))?;
             return self.reconcile().map(|()| id);

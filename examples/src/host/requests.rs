@@ -72,7 +72,7 @@ pub(super) fn read(cluster: Arc<Cluster>, group: GroupId, queries: Vec<Query>, t
     })
 }
 
-/// Removes the stamps, and replaces the results that may come from a life of the group that was not admitted.
+/// Removes the stamps, and replaces the results that may come from an incarnation of the group that was not admitted.
 async fn check_origin<T: Stamped>(
     cluster: &Cluster,
     sent: &Sent,

@@ -156,7 +156,7 @@ impl Cluster {
         [boundary.left, boundary.right].map(GroupId).into_iter().find(is_lost)
     }
 
-    /// The groups of an operation that another host has finished may have changed again, or be gone.
+    /// The groups of an operation that another host has finished may have changed again, or may no longer exist.
     fn is_finished(&self, id: u64) -> bool {
         self.fetch_slot_map(READ_TIMEOUT).is_ok_and(|map| !map.operations().contains_key(&id))
     }

@@ -1,7 +1,8 @@
-//! Marks results with the state machine that gave them, so that a host can tell which life of a group has answered.
+//! Marks results with the state machine that gave them, so that a host can tell which incarnation of a group has
+//! answered.
 //!
-//! A restored group can have exactly the state of an earlier life, so nothing that is replicated tells the two apart.
-//! Invariant: a stamp is never stored, and all results with one stamp come from one epoch of one group.
+//! A restored group can have exactly the state of an earlier incarnation, so nothing that is replicated tells the two
+//! apart. Invariant: a stamp is never stored, and all results with one stamp come from one epoch of one group.
 
 use super::{Answer, Output};
 use std::hash::{BuildHasher, RandomState};

@@ -37,7 +37,7 @@ impl Input {
         }
     }
 
-    /// Takes the next command, if it is whole.
+    /// Takes the next command, if it is complete.
     pub(crate) fn parse(&mut self) -> Result<Option<Vec<Bytes>>, ProtocolError> {
         loop {
             let command = resp::parse(&mut self.front)?;

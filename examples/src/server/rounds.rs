@@ -24,7 +24,7 @@ const BATCH_TASKS_MAX: usize = 1024;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// How long a command may take in all. Redis clients commonly time out after 5 seconds, and then send it again.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long one attempt may take: then a leader is most likely gone.
+/// How long one attempt may take: after this time, the leader has most likely failed.
 const ATTEMPT_MAX: Duration = Duration::from_secs(2);
 /// The least time for an attempt. A shorter one would make unknown outcomes likely, for its whole batch.
 const ATTEMPT_MIN: Duration = Duration::from_secs(1);

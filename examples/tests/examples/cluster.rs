@@ -256,7 +256,7 @@ fn members_and_leaders_change_by_command_at_any_host() {
     assert!(other.starts_with("-ERR"), "{other}");
     assert_eq!(cluster.settled(3, "GET key"), "value");
 
-    // Removed, it is gone from there, and its id is refused.
+    // Once removed, the replica no longer exists on that host, and its ID is refused.
     cluster.change(2, "LONGBOAT REMOVE 5 4", "not a member");
     // Asked of the very replica: it answers, or has stopped by then.
     let done = |said: &String| said.starts_with("+OK") || said.contains("has no running replica");

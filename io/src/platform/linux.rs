@@ -156,8 +156,8 @@ pub fn set_unacknowledged_timeout(socket: BorrowedFd<'_>, timeout: Duration) -> 
     Ok(rustix::net::sockopt::set_tcp_user_timeout(socket, timeout_ms.unsigned_abs())?)
 }
 
-/// Requests huge pages for this memory, where whole ones fit. Meant for untouched direct I/O buffers: devices transfer
-/// contiguous ranges, and a megabyte of small pages is 256 of them.
+/// Requests huge pages for this memory, where entire huge pages fit. Meant for untouched direct I/O buffers: devices
+/// transfer contiguous ranges, and a megabyte of small pages is 256 of them.
 ///
 /// This is only a hint. It reports no result and does not populate the memory.
 pub fn prefer_huge_pages<T>(memory: &[T]) {

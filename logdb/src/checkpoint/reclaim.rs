@@ -9,7 +9,7 @@ use longboat_io::{Job, JobState};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Runs checkpoint jobs until the segments that were sealed at the time of the request are gone or pinned.
+/// Runs checkpoint jobs until the segments that were sealed at the time of the request are reclaimed or pinned.
 pub(crate) struct Reclaimer {
     shared: Arc<Shared>,
     /// The use number of the active segment at the time of the request.

@@ -127,7 +127,7 @@ impl Source {
     }
 }
 
-/// About how many bytes of the segment the entries of this span are: whole frames, as its footer lists them.
+/// About how many bytes of the segment this span's entries take. Counts entire frames, as the footer lists them.
 fn span_bytes(segment: &Segment, footer: &Bytes, span: &Span) -> u64 {
     let (mut bytes, mut after) = (0, None);
     for frame in gc::items(segment, footer, span.at, span.count).rev() {

@@ -17,8 +17,8 @@ use std::{fmt, io};
 /// `flush` fails the host. Reads should fail with [`io::ErrorKind::InvalidData`] only if the data is lost for good.
 ///
 /// # Durability
-/// After a crash the store must hold a prefix of the batches, each whole, that includes every batch written before the
-/// last successful [`flush`](Self::flush). The journal overwrites its copy of the data once `flush` has returned.
+/// After a crash the store must hold a prefix of the batches, each complete, that includes every batch written before
+/// the last successful [`flush`](Self::flush). The journal overwrites its copy of the data once `flush` has returned.
 pub trait LogBackend: Send + Sync + 'static {
     /// Applies a batch atomically and in order: `Some` stores a value, and `None` deletes the key if it exists. Later
     /// reads see the batch, but it need not be durable yet.

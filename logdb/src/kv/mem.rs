@@ -125,7 +125,7 @@ fn finish(record: &mut [u8]) {
     header[4..].copy_from_slice(&crc32fast::hash(body).to_le_bytes());
 }
 
-/// The body of the record at the start of `b`, if it is whole. Leaves what follows it.
+/// The body of the record at the start of `b`, if it is complete. Leaves the bytes after the record in `b`.
 fn take_record<'a>(b: &mut &'a [u8]) -> Option<&'a [u8]> {
     let mut rest = *b;
     let (len, sum) = (rest.try_get_u32_le().ok()? as usize, rest.try_get_u32_le().ok()?);

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 const COPYING: &str = "rebuild.copying";
 /// A complete copy. The old files are being deleted.
 const COPIED: &str = "rebuild.copied";
-/// The old files are gone, and the copy's files are being moved up.
+/// The old files have been deleted, and the copy's files are being moved up.
 const MOVING: &str = "rebuild.moving";
 
 /// A RocksDB store that survives corrupt log rows, and defers writes while the disk is full.

@@ -106,7 +106,8 @@ impl RocksKv {
             blocks.set_block_size(16 << 10);
             if *name == TABLES[Table::Log as usize] {
                 blocks.set_bloom_filter(FILTER_BITS_PER_KEY, false);
-                // Partitions go through the block cache. Whole filters stay in memory, which then grows with the log.
+                // Partitions go through the block cache. Unpartitioned filters stay in memory, which then grows with
+                // the log.
                 blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
                 blocks.set_partition_filters(true);
             }

@@ -36,7 +36,7 @@ impl From<LogError> for Stopped {
     }
 }
 
-/// What disks say that have stopped: the simulated one, and RocksDB's when its power is gone.
+/// The errors of stopped disks: of the simulated disk, and of RocksDB's disk after a power loss.
 const STOPPED: [&str; 2] = ["the simulated machine has stopped", "the power is gone"];
 
 /// What was read. A machine that has stopped reads nothing; any other failure is the store's.

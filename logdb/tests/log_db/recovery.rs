@@ -199,8 +199,8 @@ fn a_use_that_was_prepared_before_a_crash_is_not_where_the_journal_starts() {
     assert_eq!((groups[0].hard_state, groups[0].last), (hard(6, 6, 6), pos(6, 6)));
 }
 
-/// Two openings write a record of the same shape at the same place, and each crashes while it does. Whatever blocks of
-/// the two the disk has in the end, the next opening sees one of the records whole, or none.
+/// Two incarnations each write a record of the same shape at the same place, and crash during the write. Whichever
+/// blocks of the two records the disk ends up with, the next incarnation sees one complete record, or none.
 #[test]
 fn blocks_that_an_earlier_opening_left_go_with_no_record_of_a_later_one() {
     const BLOCKS: usize = 4;

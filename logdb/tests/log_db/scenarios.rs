@@ -15,7 +15,7 @@ pub(crate) enum Crash {
     Kill,
     /// What was not synced survives in part.
     PowerLoss,
-    /// The process goes, and the power only when the next one has gone on for a while.
+    /// The process is killed, and the power fails only after the next process has run for a while.
     KillAndPowerLossLater,
 }
 

@@ -115,11 +115,11 @@ impl NodeHostBuilder {
         Self { leases: Some(LeasePolicy { nanos, covers: Arc::new(covers) }), ..self }
     }
 
-    /// Keeps the data and journal directories on `file_system`. Always open the host with the same one.
+    /// Keeps the data and journal directories on `file_system`. Always open the host with the same file system.
     ///
-    /// RocksDB does not use it, and creates `kv` in the data directory on the operating system's file system unless a
-    /// [`log_backend`](Self::log_backend) is set. Paths outside the two directories, such as those of exports, backups and
-    /// TLS files, also bypass it.
+    /// RocksDB does not use `file_system`, and creates `kv` in the data directory on the operating system's file system
+    /// unless a [`log_backend`](Self::log_backend) is set. Paths outside the two directories, such as those of exports,
+    /// backups and TLS files, also bypass `file_system`.
     ///
     /// The journal overwrites files in place, so a layer that encrypts or compresses blocks must replace each block
     /// atomically. If a write or a sync of the journal fails, the host stops serving until it is reopened.

@@ -61,9 +61,10 @@ impl NodeHost {
     /// Returns whether every running replica has applied all that its group had committed when the replica started.
     ///
     /// This does not block, and is cheap enough for a readiness probe. It is `false` while replicas are being started,
-    /// until the first is started on a host that has stored ones, while one has failed, is quarantined or could not be
-    /// restarted by its factory, and once the host has failed or is closing. So it is on a strict host without a cluster. A replica that has caught up counts as such even
-    /// if it later lags or loses its leader.
+    /// until the first replica is started on a host that has stored replicas, while a replica has failed, is
+    /// quarantined or could not be restarted by its factory, and once the host has failed or is closing. It is also
+    /// `false` on a strict host without a cluster. A replica that has caught up counts as caught up even if it later
+    /// lags or loses its leader.
     ///
     /// After a restart it also waits for the [managed](crate::Factory) replicas that the host gained while it was down,
     /// such as the children of splits. A member whose factory is missing counts only while the peers show that it is needed.
@@ -121,8 +122,8 @@ impl NodeHost {
     ///
     /// # Errors
     /// Returns the groups that have not caught up, sorted, when `timeout` elapses or the host fails or closes. They
-    /// include those whose replica is missing or was stopped by a failure and, if no replica has been started yet, all
-    /// stored ones.
+    /// include the groups whose replica is missing or was stopped by a failure and, if no replica has been started yet,
+    /// all stored groups.
     pub fn wait_caught_up(&self, timeout: Duration) -> Result<(), Vec<GroupId>> {
         let until = after(timeout);
         while !self.is_caught_up() {

@@ -29,7 +29,7 @@ impl NodeHost {
         self.inner.node.clients().client::<S, S>(name).map_err(invalid)
     }
 
-    /// Lets the clients of other hosts use this host's replicas of type `S`, including those that start later.
+    /// Lets the clients of other hosts use this host's replicas of type `S`, including replicas that start later.
     ///
     /// `name` identifies the type across hosts and builds. Repeating the call has no effect.
     ///

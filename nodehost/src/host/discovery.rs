@@ -29,7 +29,7 @@ pub struct KnownHost {
     /// The host's ID.
     #[serde(with = "crate::config::ids_serde::host")]
     pub host: HostId,
-    /// The address in use. `None` for a retired host, and for one that only a custom transport knows.
+    /// The address in use. `None` for a retired host, and for a host that only a custom transport knows.
     pub address: Option<Address>,
     /// Where that address comes from.
     pub source: Option<AddressSource>,
@@ -184,7 +184,7 @@ pub(crate) fn read_table(file: &PeerFile) -> Result<Table, StoreError> {
 }
 
 impl NodeHost {
-    /// Returns all known hosts, including this one and the retired ones, ordered by ID. Does not block.
+    /// Returns all known hosts, including this host and retired hosts, ordered by ID. Does not block.
     pub fn hosts(&self) -> Vec<KnownHost> {
         let (discovery, local) = (&self.inner.discovery, self.inner.shared.config.host);
         let (table, conflicts) = self.inner.transport.tcp().map(|tcp| tcp.gossiped()).unwrap_or_default();

@@ -39,8 +39,8 @@ pub struct DrainReport {
     /// the other voters.
     #[serde(serialize_with = "group_ids")]
     pub quorum_at_risk: Vec<GroupId>,
-    /// What would keep the host from starting again, now or soon, with the remedies: files that are gone, TLS files that
-    /// do not load, or a certificate that expires soon, or a watch that lags. The texts are for people.
+    /// What would keep the host from starting again, now or soon, with the remedies: missing files, TLS files that do
+    /// not load, a certificate that expires soon, or a watch that lags. The texts are for people.
     pub warnings: Vec<String>,
     /// Whether a restart may lose the host or its data, because of one of the `warnings`.
     pub restart_at_risk: bool,
@@ -62,7 +62,8 @@ fn group_ids<S: Serializer>(groups: &[GroupId], serializer: S) -> Result<S::Ok, 
 }
 
 impl NodeHost {
-    /// Transfers this host's leaders to other hosts, and keeps new ones away until [`undrain`](Self::undrain) or a restart.
+    /// Transfers this host's leaders to other hosts, and keeps new leaders away until [`undrain`](Self::undrain) or a
+    /// restart.
     ///
     /// The host keeps voting, replicating and serving requests. It refuses transfers, even as a group's preferred leader,
     /// and campaigns only if no other replica wins an election.

@@ -195,7 +195,7 @@ impl MachineFactory for Registered {
 /// Validates a host's factories, and converts them for the engine.
 ///
 /// # Errors
-/// Fails if there are too many, or one is invalid.
+/// Fails if there are too many factories, or a factory is invalid.
 pub fn checked(factories: &[Factory]) -> Result<Vec<Arc<dyn MachineFactory>>, ConfigError> {
     within("the number of factories", factories.len() as u64, 0, FACTORIES_MAX)?;
     for (at, Factory { name, kind, delete, command_type, version, .. }) in factories.iter().enumerate() {

@@ -428,7 +428,8 @@ impl NodeHost {
     ///
     /// Either all replicas start or none does, with one exception. If an on-disk state machine cannot open its storage
     /// during a restart or join, its replica stops with [`MachineFailed`](crate::ReplicaEvent::MachineFailed) and the
-    /// others start. If that replica is the only one, or its group is new, the call fails with [`StartError::Machine`].
+    /// others start. If that replica is the only replica in the call, or its group is new, the call fails with
+    /// [`StartError::Machine`].
     ///
     /// # Errors
     /// Returns the error of the first replica that cannot be started.
@@ -569,8 +570,8 @@ impl NodeHost {
         self.inner.shared.group(group).ok_or_else(|| self.inner.shared.not_running(group))
     }
 
-    /// Stops the local replica of `group` and keeps its data. Does not wait for the replica to stop; see
-    /// [`close_replica`](Self::close_replica) for that.
+    /// Stops the local replica of `group` and keeps its data. Does not wait for the replica to stop; to wait, use
+    /// [`close_replica`](Self::close_replica).
     ///
     /// # Errors
     /// Returns [`RequestError::NotHere`] if the group is not running on this host.
@@ -607,7 +608,7 @@ impl NodeHost {
     }
 
     /// Returns the groups that have a stored replica that is not running, including
-    /// [quarantined](HostInfo::quarantined) ones.
+    /// [quarantined](HostInfo::quarantined) replicas.
     pub fn stopped_groups(&self) -> Vec<GroupId> {
         self.stopped_replicas().into_iter().map(|(group, _)| group).collect()
     }
@@ -632,7 +633,8 @@ impl NodeHost {
         self.set_peer(host, address.into());
     }
 
-    /// Removes a peer that no longer has replicas. Its connections are closed, and no new ones are made or accepted.
+    /// Removes a peer that no longer has replicas. Its connections are closed, and no new connections are made or
+    /// accepted.
     ///
     /// With gossip, this removes only the static address; use [`retire_host`](Self::retire_host) to remove the host.
     pub fn remove_peer(&self, host: HostId) {

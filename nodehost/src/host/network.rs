@@ -76,7 +76,7 @@ impl NodeHostBuilder {
     /// - **Never block in `send` or `knows`.** They run on the step workers and the log writer. Bound each queue, and
     ///   return `SendError::Full`.
     /// - Carry frames of up to `TransportInbox::FRAME_BYTES_MAX` bytes (28 MiB and 56 bytes), and check that limit
-    ///   before allocating memory for one.
+    ///   before allocating memory for a frame.
     /// - Reconnect by itself, and call `TransportInbox::disconnected` when a connection breaks.
     ///
     /// Give each `TrafficClass` its own queue and connection, or snapshots will delay heartbeats and cause elections.

@@ -14,7 +14,8 @@ impl NodeHost {
         self
     }
 
-    /// Restarts the stopped replicas that a [`Factory`](crate::Factory) manages, and returns those that fail to start.
+    /// Restarts the stopped replicas that a [`Factory`](crate::Factory) manages, and returns the replicas that fail to
+    /// start.
     ///
     /// Opening the host does this and logs the failures, so call it only to retry. Blocks while logs are read.
     pub fn resume_managed(&self) -> Vec<(GroupId, StartError)> {
@@ -30,7 +31,7 @@ impl NodeHost {
         failures
     }
 
-    /// Sets whether this host refuses new groups and members, as one that is being decommissioned does.
+    /// Sets whether this host refuses new groups and members, as a host that is being decommissioned does.
     ///
     /// The setting is not persisted, and does not affect replicas that are started by hand.
     pub fn refuse_new_replicas(&self, refuse: bool) {

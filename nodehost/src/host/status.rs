@@ -12,7 +12,7 @@ const WORKER_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl NodeHost {
     /// Returns one row for each replica on this host, sorted by group ID, including stopped, failed and quarantined
-    /// ones. This wakes no quiesced group.
+    /// replicas. This wakes no quiesced group.
     ///
     /// Blocks while the step workers summarize their replicas, 1,024 per round, so the rows are not from one instant.
     /// If a worker does not answer for 5 seconds, its replicas have [`Problem::WorkerStalled`](crate::Problem) and only

@@ -209,9 +209,9 @@ impl TlsOptions {
 impl NodeHost {
     /// Changes the TLS mode or files without a restart; `None` turns TLS off. Blocks while the files are read.
     ///
-    /// Connections that the new settings forbid are closed at once. Those that use a previous certificate or protocol
-    /// are replaced one at a time; see [`TlsStatus::reconnecting`]. The change is not persisted, so also update the
-    /// options that the host is opened with.
+    /// Connections that the new settings forbid are closed at once. Connections that use a previous certificate or
+    /// protocol are replaced one at a time; see [`TlsStatus::reconnecting`]. The change is not persisted, so also
+    /// update the options that the host is opened with.
     ///
     /// # Errors
     /// See [`TlsOptions::check`]. After an error the previous settings stay in effect.
@@ -231,7 +231,8 @@ impl NodeHost {
         self.inner.tls.replace(&mut state, Some(options), self.inner.transport.tcp())
     }
 
-    /// Returns why the host cannot load the TLS files that are on disk now, and keeps using the previous ones.
+    /// Returns why the host cannot load the TLS files that are on disk now, and keeps using the previously loaded
+    /// files.
     pub fn tls_reload_error(&self) -> Option<String> {
         self.inner.tls.state.lock().reload_error.clone()
     }

@@ -1,4 +1,4 @@
-//! Stray files in a host's directories, and files that cannot be examined.
+//! Unexpected files in a host's directories, and files that cannot be examined.
 
 use longboat::*;
 use std::fs;

@@ -1,4 +1,4 @@
-//! Whole hosts over loopback TCP and real directories.
+//! Complete hosts over loopback TCP and real directories.
 #![allow(clippy::unwrap_used)]
 
 /// Defines a module for each generic test, which runs it with each kind of a test machine.

@@ -96,7 +96,8 @@ fn replica_whose_only_snapshot_is_corrupt_requests_one_from_the_leader() {
     cluster.close(down);
     flip_a_bit(&cluster.dir(down).join(format!("snapshots/1/{down}/snapshot-{index}/snapshot.bin")));
     cluster.open(down);
-    // Its log is whole and begins behind the snapshot: it goes on from one of the leader's, and answers.
+    // The replica's log is intact and begins behind the snapshot. The replica continues from a snapshot of the leader,
+    // and answers.
     wait_for("an install", || cluster.group(down, 1).info().snapshots_installed > 0);
     assert_eq!(cluster.read(down, 1), (0..100).collect::<Vec<_>>());
     cluster.put(down, 1, 100);

@@ -26,7 +26,7 @@ fn writes_go_on_when_one_of_two_voters_dies() {
     let leader = until("a leader", || witness.leader()).replica.0;
     cluster.abort(3 - leader);
     assert_eq!(cluster.put(leader, GROUP.0, 20), 21);
-    // The same with the leader gone: the witness votes for the other, which has everything.
+    // The same with the leader down: the witness votes for the other full member, which has every entry.
     let (mut cluster, witness) = with_witness(0);
     (0..20).for_each(|v| assert!(cluster.put(v % 2 + 1, GROUP.0, v) > 0));
     let leader = until("a leader", || witness.leader()).replica.0;

@@ -198,7 +198,7 @@ impl Core {
         self.send_early(leader, self.term, body);
     }
 
-    /// Whether entries that this replica acknowledged may be gone.
+    /// Whether entries that this replica acknowledged may have been lost.
     fn has_lost_log(&self) -> bool {
         matches!(self.guard, Guard::LostLog { .. })
     }
@@ -310,7 +310,7 @@ impl Core {
         self.outbox.cold.events.push(crate::Event::MembershipChanged(self.membership.change_id));
     }
 
-    /// Replaces the log by a snapshot. The membership comes from it, never from entries that are gone.
+    /// Replaces the log by a snapshot. The membership comes from the snapshot, never from the discarded entries.
     fn restore(&mut self, meta: SnapshotMeta) {
         let pos = meta.pos;
         sometimes!(meta.membership.is_joint(), "install-of-a-joint-configuration");

@@ -347,7 +347,8 @@ impl Log {
         self.runs.partition_point(|r| r.last() < lo)
     }
 
-    /// The result of [`Log::entries`] if that is one whole run, as it is for a group with one request at a time.
+    /// The result of [`Log::entries`] if that result is exactly one run, as it is for a group with one request at a
+    /// time.
     #[inline(always)]
     pub(crate) fn whole_run(&self, lo: Index, hi: Index, bytes_max: usize) -> Option<&Run> {
         let run = if lo == self.cached_from {

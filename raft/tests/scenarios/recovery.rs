@@ -152,7 +152,8 @@ fn replica_without_a_snapshot_recovers_from_the_leaders() {
     c.elect(2);
 }
 
-/// It restarted with a snapshot at index 4 whose state is gone, recovered from one at index 2, and applied entry 3.
+/// The replica restarted with a snapshot at index 4 whose state is lost, recovered from one at index 2, and applied
+/// entry 3.
 #[test]
 fn no_snapshot_takes_a_restarted_replica_below_what_it_has_applied_since() {
     let mut c = Cluster::elected();
@@ -213,7 +214,7 @@ fn no_snapshot_is_requested_until_it_would_cover_the_needed_index() {
     assert_eq!(c.node(1).snapshots_wanted.len(), 1, "requested a second snapshot while the first is being sent");
 }
 
-/// Replica 3 has no state. It has acknowledged what `lead` proposed, which replica 2 lacks. Replica 1 is gone.
+/// Replica 3 has no state. It has acknowledged what `lead` proposed, which replica 2 lacks. Replica 1 is down.
 fn with_entries_only_on_a_replica_without_state(lead: impl FnOnce(&mut Cluster)) -> Cluster {
     let mut c = guarded(3, Guard::NeedsSnapshot { through: Index::ZERO });
     c.isolate(2);

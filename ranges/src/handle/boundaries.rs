@@ -37,7 +37,8 @@ impl<M: RangeMachine> Ranges<M> {
         })
     }
 
-    /// Makes a fixed boundary an ordinary one, which a merge may remove. It does nothing if `key` is no fixed boundary.
+    /// Turns a fixed boundary into an ordinary boundary, which a merge may remove. It does nothing if `key` is not a
+    /// fixed boundary.
     pub fn release_boundary(&self, key: impl Into<Vec<u8>>) -> Call<()> {
         let (key, this) = (key.into(), self.clone());
         if let Some(call) = self.delegated(|| Task::ReleaseBoundary(key.clone())) {
@@ -56,10 +57,10 @@ impl<M: RangeMachine> Ranges<M> {
     /// Merges the range that starts at `key` into its left neighbour, however busy they are. It does nothing if no range
     /// starts there. Requests for the right one's keys wait for a few round trips.
     ///
-    /// It fails with [`ErrorKind::TooLarge`] if together they exceed [`MERGE_BYTES_MAX`], and with [`ErrorKind::Invalid`] at a
-    /// [fixed](Ranges::release_boundary) boundary, at the end of a watch, or if the left one has fewer replicas.
-    /// It waits for a backup, and until every watch has acknowledged the right one's changes, which takes a pause in
-    /// that one's writes.
+    /// It fails with [`ErrorKind::TooLarge`] if the two ranges together exceed [`MERGE_BYTES_MAX`], and with
+    /// [`ErrorKind::Invalid`] at a [fixed](Ranges::release_boundary) boundary, at the end of a watch, or if the left
+    /// range has fewer replicas. It waits for a backup, and until every watch has acknowledged the right range's
+    /// changes, which requires a pause in the writes to that range.
     pub fn merge_at(&self, key: impl Into<Vec<u8>>) -> Call<()> {
         let (key, this) = (key.into(), self.clone());
         if let Some(call) = self.delegated(|| Task::MergeAt(key.clone())) {

@@ -29,9 +29,9 @@ impl<M: RangeMachine> Ranges<M> {
     /// if the cluster has no group yet. The first time, `hosts` and all other known hosts must answer.
     /// It fails if all ranges of the key space were deleted or lost, or it has another machine.
     ///
-    /// On [strict](longboat::ClusterOptions::strict) hosts it is safe at every start, and times out until the cluster is founded.
-    /// On other hosts it founds the cluster itself, so call it only when you set that up: if all of `hosts` start on empty
-    /// directories and know no other host yet, it founds a second, empty one.
+    /// On [strict](longboat::ClusterOptions::strict) hosts this call is safe at every start, and times out until the
+    /// cluster is founded. On other hosts it founds the cluster itself, so call it only when you set up the cluster: if
+    /// all of `hosts` start on empty directories and know no other host yet, it founds a second, empty cluster.
     pub fn create(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
         let (hosts, this) = (Vec::from_iter(hosts), self.clone());
         if let Some(call) = self.delegated(|| Task::Create(hosts.clone())) {

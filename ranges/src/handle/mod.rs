@@ -30,8 +30,9 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A handle to a key space whose machine is `M`. It works on any host of the cluster, and in an
 /// [external client](Ranges::connect).
 ///
-/// It finds the range of each request, follows splits, merges and moves, and retries while that is safe. Handles are cheap, share
-/// their host's routes, and do not keep it open. A call that starts after another has succeeded takes effect after it.
+/// A handle finds the range of each request, follows splits, merges and moves, and retries while a retry is safe.
+/// Handles are cheap, share their host's routes, and do not keep the host open. A call that starts after another call
+/// has succeeded takes effect after that call.
 pub struct Ranges<M: RangeMachine> {
     pub(crate) router: Arc<Router>,
     pub(crate) client: Client<OnDisk<Replica<M>>>,
@@ -123,7 +124,7 @@ impl<M: RangeMachine> Ranges<M> {
     /// Applies one command in each range of `span`, in ascending order. `command` gets the part that is in that range, and
     /// must stay within it. It runs on the host's threads, and must not block.
     ///
-    /// The commands are not atomic together. After an error, the first ones may have been applied.
+    /// The commands are not atomic together. After an error, the first commands may have been applied.
     pub fn write_across(
         &self,
         span: impl Into<Span>,

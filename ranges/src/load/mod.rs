@@ -1,7 +1,7 @@
 //! Splits busy ranges, and spreads their leaders over the hosts.
 //!
 //! Every replica counts the writes that it applies and the reads that it answers. Once per tick a host tells the others
-//! of its busy replicas' reads, so each knows a range's whole load. The leader's host acts on it.
+//! of its busy replicas' reads, so each knows a range's total load. The leader's host acts on it.
 //!
 //! Invariants: a load is only a hint. A host without requests has no timer, and one without a busy range sends nothing.
 

@@ -39,7 +39,7 @@ pub trait RangeMachine: 'static {
     /// The result of a query.
     type Answer: Serialize + DeserializeOwned + Send + 'static;
 
-    /// Ties a key space to this machine, so that a host or a handle with another one is refused. **Never change it.**
+    /// Ties a key space to this machine, so that a host or a handle with another name is refused. **Never change it.**
     ///
     /// With the key space's name it may have 56 bytes. The empty name is that of [`Kv`](crate::Kv).
     const NAME: &str;

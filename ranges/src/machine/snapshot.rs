@@ -1,6 +1,6 @@
 //! A range's snapshot: its descriptor and its rows, without their prefix. See `docs/internals/ranges.md`.
 //!
-//! Invariant: a snapshot is loaded under a new prefix, so the old state stays whole until one batch replaces it.
+//! Invariant: a snapshot is loaded under a new prefix, so the old state stays intact until one batch replaces it.
 
 use super::{KEY_BYTES_MAX, Space, VALUE_BYTES_MAX};
 use crate::codec::{decode, encode};

@@ -37,7 +37,7 @@ pub(crate) enum Verdict {
     Yield(Vec<u8>),
     Revive,
     Seal,
-    /// It serves, with a higher tenure than this.
+    /// The range serves again, with a tenure above this value.
     ResumeAbove(u64),
     /// Its target is lost, and may have had newer rows of its keys.
     Retire,
@@ -109,7 +109,7 @@ impl Descriptor {
         State::Retired
     }
 
-    /// The new tenure also exceeds that of any Commit that has lost, and that a recovery might still replay.
+    /// The new tenure also exceeds the tenure of any Commit that has lost and that a recovery might still replay.
     fn resume(&mut self, above: u64) -> State {
         self.join_annex();
         self.standing.tenure = self.standing.tenure.max(above) + 2;

@@ -21,9 +21,10 @@ impl<M: RangeMachine> Ranges<M> {
     /// Gives up the rows of lost ranges, so that every key has an owner again. Restore what a backup has first, and never
     /// call this during a restore, or as a matter of routine.
     ///
-    /// A retired range that begins in a gap serves again, with the rows that it had at its merge. The other keys get an empty
-    /// range on `hosts`, which begins at a fixed boundary. Existing ranges keep their keys, and need a quorum. A group that is
-    /// gone must be deleted first. After an error, repeat the call. Then remove and create the watches of those keys.
+    /// A retired range that begins in a gap serves again, with the rows that it had at its merge. The other keys get an
+    /// empty range on `hosts`, which begins at a fixed boundary. Existing ranges keep their keys, and need a quorum. A
+    /// group that a recovery has reported as gone must be deleted first. After an error, repeat the call. Then remove
+    /// and create the watches of those keys.
     pub fn fill_gaps(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
         let (hosts, this) = (Vec::from_iter(hosts), self.clone());
         self.call(Access::Write, async move {

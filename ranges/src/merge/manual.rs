@@ -62,7 +62,7 @@ impl ManualMerge {
         })
     }
 
-    /// Resolves to the state of the step's group afterwards, or to `None` if that is deleted.
+    /// Resolves to the state of the step's group afterwards, or to `None` if the group is deleted.
     pub fn send<M: RangeMachine>(&self, ranges: &Ranges<M>, step: MergeStep) -> Call<Option<RangeState>> {
         let (this, merge, rows) = (ranges.clone(), self.merge.clone(), Arc::clone(&self.rows));
         let (group, command) = match step {

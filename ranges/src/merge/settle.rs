@@ -125,7 +125,7 @@ impl<M: RangeMachine> Settler<M> {
         Ok(())
     }
 
-    /// Deletes the life in which the group was read to be sealed.
+    /// Deletes the incarnation in which the group was read to be sealed.
     async fn delete(&self, group: GroupId, sealed: &Descriptor, lock_timeout: Duration) -> Result<()> {
         let node = self.ranges.router.node();
         let Some(own) = node.host().hosted_replica(group).filter(|own| own.epoch == sealed.standing.epoch) else {

@@ -15,12 +15,13 @@ struct Member<'a> {
     range: &'a Descriptor,
     /// The places of the members whose spans or reservations meet its own.
     rivals: Vec<usize>,
-    /// It was merged, and the checking range before it has gone back to before that.
+    /// The range was merged, and the checking range before it has reverted to a state from before the merge.
     follows_older: bool,
 }
 
 impl Member<'_> {
-    /// Of two with one tenure, the later first key wins: a range starts after each of its ancestors, and has the newer rows.
+    /// Of two ranges with equal tenure, the later first key wins: a range starts after each of its ancestors, and has
+    /// the newer rows.
     fn rank(&self, key: &[u8]) -> (u64, &[u8], GroupId) {
         (self.range.tenure_of(key), self.range.span.start(), self.group)
     }
@@ -140,8 +141,8 @@ impl<'a> View<'a> {
         is_retired && self.is_missed(own) && !self.rivals(own).any(freezes) && !self.loses(own, start)
     }
 
-    /// Whether another range shows a state from before this one retired. If the owner of its keys is only gone, a backup may
-    /// have newer rows.
+    /// Whether another range shows a state from before this range retired. If the owner of its keys is merely gone, a
+    /// backup may have newer rows.
     fn is_missed(&self, own: &Member<'_>) -> bool {
         let is_outranked = |other: &Member<'_>| {
             let shared = own.range.span.intersection(&other.range.span);

@@ -1,4 +1,4 @@
-//! Notices that the files of a store on RocksDB are corrupt or gone.
+//! Notices that the files of a store on RocksDB are corrupt or missing.
 //!
 //! Invariant: corruption is recorded in the store's own directory, so it is reported until that directory is replaced. A
 //! rebuilt replica does not help, because its corrupt file can hold the rows of others.
@@ -80,7 +80,7 @@ impl Files {
     }
 }
 
-/// Whether a file is gone, or has fewer bytes.
+/// Whether a file is missing, or is shorter than `bytes`.
 fn is_shorter(path: &Path, bytes: u64) -> bool {
     fs::metadata(path).map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |file| file.len() < bytes)
 }

@@ -31,8 +31,8 @@ struct Contents {
 pub(super) struct View(Arc<Map>);
 
 impl MemoryStore {
-    /// Simulates a power loss, while the host is closed. `keep` gets the number of unsynced writes, and returns how many
-    /// of the first ones survive.
+    /// Simulates a power loss, while the host is closed. `keep` gets the number of unsynced writes, and returns how
+    /// many of the earliest writes survive.
     pub fn lose_power(&self, keep: impl FnOnce(usize) -> usize) {
         let contents = &mut *self.0.lock();
         let kept = keep(contents.unsynced.len());

@@ -128,7 +128,7 @@ impl<M: RangeMachine> Feed<M> {
 }
 
 impl Source {
-    /// Fails with a gap if the keys have gone to a range without the cursor, which no merge allows.
+    /// Fails with a gap if the keys have moved to a range without the cursor, which no merge allows.
     async fn is_merged<M: RangeMachine>(&self, ranges: &Ranges<M>) -> Result<bool> {
         let (mut owner, range) = ranges.describe(&self.start).await?;
         // An earlier range of these keys has come back. No split leads the watch to it, so it must be reopened.

@@ -15,8 +15,8 @@ use std::collections::BTreeMap;
 pub struct WatchInfo {
     /// Its name.
     pub name: String,
-    /// The keys from the first to the last range that has it. That is the span with which it was created, unless its creation
-    /// or removal has failed half way, or a range at its end was lost.
+    /// The keys from the first to the last range that has the watch. This is the span with which the watch was created,
+    /// unless its creation or removal has failed half way, or a range at its end was lost.
     pub span: Span,
     /// The size of the commands that it has not acknowledged, over all ranges.
     pub lag_bytes: u64,

@@ -28,8 +28,8 @@ use std::time::{Duration, Instant};
 
 /// The commands that have changed a span, from [`Ranges::watch`].
 ///
-/// It is both a blocking [`Iterator`] and a [`futures_core::Stream`]. It yields each command once, and the commands of one key
-/// in order. A watch that is opened again starts after the last [acknowledged](Watch::ack) one.
+/// A watch is both a blocking [`Iterator`] and a [`futures_core::Stream`]. It yields each command once, and the
+/// commands of one key in order. A watch that is opened again starts after the last [acknowledged](Watch::ack) change.
 ///
 /// It continues after [`ErrorKind::Timeout`](crate::ErrorKind::Timeout). After any other error it no longer follows that
 /// range, so open it again.
@@ -52,8 +52,8 @@ pub struct Change<C> {
     /// The position in that group's stream. It rises, and is the same in every delivery.
     pub position: StreamPosition,
     /// The command, which has written rows. `None` says that the range was restored, recovered or brought back from
-    /// retirement, which may have undone commands that were delivered before, and merges. Each such range has one.
-    /// Acknowledge them, and open the watch again.
+    /// retirement, which may have undone commands that were delivered before, and merges. Each such range yields one
+    /// change with `None`. Acknowledge these changes, and open the watch again.
     pub command: Option<C>,
 }
 
@@ -80,8 +80,8 @@ impl<M: RangeMachine> Watch<M> {
 
     /// Acknowledges every change that was yielded. Call it once their effects are durable.
     ///
-    /// It costs a log entry in each range that has advanced, so acknowledge batches. Call it also when the watch is idle:
-    /// a range that has split merges only once that is acknowledged.
+    /// It costs a log entry in each range that has advanced, so acknowledge batches. Call it also when the watch is
+    /// idle: a range that has split merges only once the split is acknowledged.
     pub fn ack(&mut self) -> Call<()> {
         let (mut splits, mut others, ranges) = (Vec::new(), Vec::new(), self.ranges.clone());
         for feed in self.feeds.unacked() {

@@ -28,9 +28,9 @@ enum Ends {
 impl<M: RangeMachine> Ranges<M> {
     /// Opens a watch of the commands that write rows in `span`. The name and the span together identify it.
     ///
-    /// The first call creates it, and it has every command that starts after that call. Until it is
-    /// [removed](Ranges::unwatch), each range keeps up to 32 MiB of unacknowledged commands. Beyond that, the watch fails with
-    /// [`ErrorKind::Gap`]. Run one consumer at a time.
+    /// The first call creates the watch, which yields every command that starts after that call. Until the watch is
+    /// [removed](Ranges::unwatch), each range keeps up to 32 MiB of unacknowledged commands. Beyond that limit, the
+    /// watch fails with [`ErrorKind::Gap`]. Run one consumer at a time.
     ///
     /// A restore, a recovery, [`Ranges::fill_gaps`] or a failed removal can leave ranges without the watch. The call fails
     /// with [`ErrorKind::Gap`] if others still have it. If none has, it creates the watch. Its first change has no command

@@ -47,10 +47,10 @@ use std::sync::Arc;
 ///
 /// ## Overlapping ranges
 ///
-/// A host that lags can get a child's snapshot while its parent still has those keys, or an old snapshot of the parent
-/// when it already has the child. So before `recover`, or a first command, changes anything, compare the new range with
-/// the rows of the other groups. Check and claim it under one lock. Ranges only shrink, so the wider of two overlapping
-/// ranges is the older.
+/// A host that lags can get a child's snapshot while its parent still has the child's keys, or an old snapshot of the
+/// parent when the host already has the child. So before `recover`, or a first command, changes anything, compare the
+/// new range with the rows of the other groups. Check and claim the range under one lock. Ranges only shrink, so the
+/// wider of two overlapping ranges is the older.
 ///
 /// | The new range | Return | Longboat then |
 /// | --- | --- | --- |
@@ -65,7 +65,7 @@ use std::sync::Arc;
 /// - It cannot apply a split of its group, so the child needs a quorum on the other hosts.
 /// - If the leader fails and only this replica has a write, it leads just to pass its log to the other members.
 ///
-/// Create a wider range only after `delete_group` has succeeded for the narrower ones. Otherwise every replica finds
+/// Create a wider range only after `delete_group` has succeeded for the narrower ranges. Otherwise every replica finds
 /// the first command obsolete: `create_group` times out, and the replicas report `state_lost`. Once the keys are free,
 /// restart one of their hosts, which repeats the command.
 ///
@@ -80,8 +80,8 @@ use std::sync::Arc;
 ///
 /// - **Keep it with the data directory.** If only one of the two is replaced, the host serves ranges that lack keys, or
 ///   keeps ranges that no replica owns. If the store is elsewhere, pair the two before the host opens, as
-///   `examples/src/range/pairing.rs` does. `StoreReader::needs_own_storage` tells a restored replica from one that has
-///   lost its state, and `storage_bounds` gives the applied indexes that an intact range can have.
+///   `examples/src/range/pairing.rs` does. `StoreReader::needs_own_storage` tells a restored replica from a replica
+///   that has lost its state, and `storage_bounds` gives the applied indexes that an intact range can have.
 /// - **Delete refusals row by row.** If each `forget_refusals` deletes a range from index 0, those deletions overlap,
 ///   and RocksDB needs quadratic memory for them.
 /// - **Use a specified hash** in `state_hash`. `DefaultHasher` may change with the toolchain, so replicas would seem to
@@ -100,11 +100,12 @@ pub trait DiskMachine: Send + 'static {
     /// A point-in-time view of the state, with a cursor that tracks how much of it has been saved.
     type View: Send + 'static;
 
-    /// Whether its groups take over each other's keys, as those of `longboat-ranges` do. It must never change.
+    /// Whether this machine's groups take over each other's keys, as the groups of `longboat-ranges` do. The value must
+    /// never change.
     ///
     /// Descent then says nothing about who has a key. A group and its cursors remember only its last 64 children, and a
-    /// recovery follows no split through a group that is gone. So each group must check its keys against the other groups
-    /// [in a new epoch](Self::enter_epoch), before it serves them.
+    /// recovery follows no split through a group whose state no surviving replica has. So each group must check its
+    /// keys against the other groups [in a new epoch](Self::enter_epoch), before it serves them.
     const MERGES: bool = false;
 
     /// Opens or creates the storage and returns the index of its last command, or zero if it has none. Called once,
@@ -141,8 +142,8 @@ pub trait DiskMachine: Send + 'static {
 
     /// Makes all applied commands durable.
     ///
-    /// A crash may lose the batches after the last call, but must not keep a batch and lose an earlier one. RocksDB's
-    /// default writes do not ensure that; `docs/guide/state-machines.md` lists the methods that do.
+    /// A crash may lose the batches after the last call, but must not keep a batch and lose an earlier batch. RocksDB's
+    /// default writes do not ensure this order; `docs/guide/state-machines.md` lists the methods that do.
     ///
     /// # Errors
     /// An error stops this replica.
@@ -230,9 +231,9 @@ pub trait DiskMachine: Send + 'static {
     /// Tells the state machine the epoch of the entries that follow. Called whenever it continues from a snapshot, before
     /// any command or lookup. A group without a snapshot is in its first epoch.
     ///
-    /// Another epoch than the one that it has stored means an import, a restore or a recovery, which may have undone
-    /// commands, or applied some that were never committed. It may change its state for that, deterministically. The write
-    /// need not be durable on return.
+    /// An epoch that differs from the machine's stored epoch means an import, a restore or a recovery, which may have
+    /// undone commands, or applied commands that were never committed. The machine may change its state in response,
+    /// deterministically. The write need not be durable on return.
     ///
     /// # Errors
     /// An error stops this replica.

@@ -28,9 +28,9 @@ use std::io;
 /// # Slow calls
 ///
 /// Groups take turns on a thread in slices of 2 ms. A turn can end only between two commands or queries, so other
-/// groups wait for one slow command, or for up to 16 if they follow cheap ones in a batch. An `apply_batch` that
-/// collects all its commands first cannot end early, so Longboat sizes its batches to take about 8 ms plus twice its
-/// fixed cost.
+/// groups wait for one slow command, or for up to 16 slow commands if they follow cheap commands in a batch. An
+/// `apply_batch` that collects all its commands first cannot end early, so Longboat sizes its batches to take about 8
+/// ms plus twice its fixed cost.
 ///
 /// When a call exceeds `apply_stall_ms`, the other groups move to one of four spare threads. If the next call stalls
 /// too, the host gives up its leaders.
@@ -148,7 +148,7 @@ pub trait StateMachine: Send + 'static {
 
     /// Writes the child's whole state, in the format that its [`StateMachine::recover`] reads. Applies wait meanwhile.
     ///
-    /// A replica whose host already has the child skips this call, and one that crashes may repeat it.
+    /// A replica whose host already has the child skips this call, and a replica that crashes may repeat it.
     ///
     /// # Errors
     /// Propagate errors from `out`. Any other error stops this replica before the parent changes.

@@ -263,7 +263,7 @@ impl SnapshotStore {
         self.disk.open(&self.snapshot_dir(group, replica, index).join(FILE_NAME)).map_err(SnapshotError::reading)
     }
 
-    /// Returns the path of a snapshot's file if that is gone, and was not [set aside](Self::set_aside).
+    /// Returns the path of a snapshot's file if the file is missing, and was not [set aside](Self::set_aside).
     pub fn missing_file(&self, group: GroupId, replica: ReplicaId, index: Index) -> Option<PathBuf> {
         let is_gone = |path: &Path| self.disk.exists(path).is_ok_and(|exists| !exists);
         let broken = || self.replica_dir(group, replica).join(format!("{NAME_START}{index}{BROKEN_END}"));
@@ -290,7 +290,7 @@ impl SnapshotStore {
         let mut found = Vec::new();
         for group in self.names(&self.root)?.iter().filter_map(|name| integer(name)).map(GroupId) {
             let replicas = match self.names(&self.group_dir(group)) {
-                // A stray file with a numeric name.
+                // An unexpected file with a numeric name.
                 Err(SnapshotError::Io(error)) if error.kind() == io::ErrorKind::NotADirectory => continue,
                 replicas => replicas?,
             };
@@ -351,7 +351,7 @@ impl SnapshotStore {
                 self.disk.remove_file(&dir.join(name))?;
             }
         }
-        // A directory with stray files stays.
+        // A directory with unexpected files stays.
         for dir in [dir, self.group_dir(group)] {
             if self.disk.exists(&dir)? && self.disk.list(&dir)?.is_empty() {
                 self.disk.remove_dir_all(&dir)?;

@@ -263,7 +263,7 @@ fn a_snapshot_without_state_waits_for_the_storage() {
     let dir = TempDir::new().unwrap();
     let (disk, machine) = with_three_commands();
     save(&store(&dir), &machine, 3, Content::Metadata);
-    // Power loss: the log before 3 is gone.
+    // Power loss: the log before 3 is lost.
     let durable = disk.lock().durable.clone();
     disk.lock().seen = durable;
     let machine = opened(&disk, false);

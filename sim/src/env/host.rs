@@ -237,7 +237,7 @@ impl SimHost {
         };
         sometimes!(self.corrupt == Corruption::Unseen, "corrupt-host-opened");
         self.store = opened.store;
-        // A replica with a durable tombstone is gone, even if its removal was never acknowledged.
+        // A replica with a durable tombstone counts as removed, even if its removal was never acknowledged.
         for state in &opened.groups {
             let gone = |placed: &Placed| state.bootstrap.gone.contains(&placed.replica);
             if self.replicas.get(&state.group).is_some_and(gone) {

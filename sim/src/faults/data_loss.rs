@@ -60,7 +60,7 @@ pub(crate) struct Loss {
     replicas: BTreeMap<GroupId, (ReplicaId, Option<ReplicaId>)>,
     /// The directory was rolled back, which the host must detect.
     put_back: bool,
-    /// The data is gone: the host was wiped, or its quarantined replicas were abandoned.
+    /// The data is lost: the host was wiped, or its quarantined replicas were abandoned.
     wiped: bool,
     /// Only the quarantined replicas are replaced, and the host keeps its directory.
     quarantine_only: bool,

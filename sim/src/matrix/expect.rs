@@ -14,7 +14,7 @@ use std::fmt;
 
 /// The time by which a host that cannot lead must have stepped down, in nanoseconds: many election timeouts.
 const STEP_DOWN_NANOS: u64 = 2 * SECOND;
-/// Unfinished snapshots are gone after this time, in nanoseconds.
+/// Unfinished snapshots have been removed after this time, in nanoseconds.
 const FINISHED_NANOS: u64 = 10 * SECOND;
 
 impl Fault {

@@ -12,8 +12,8 @@
 //!
 //! All of this is in the replicated descriptor. A range's first key never changes.
 //!
-//! - The *version* is the life of the group (its identity, with the epoch) and the generation. Every change of the
-//!   descriptor raises the generation, including that of a fixed boundary.
+//! - The *version* is the incarnation of the group (its identity, with the epoch) and the generation. Every change of
+//!   the descriptor raises the generation, including that of a fixed boundary.
 //! - The *tenure* ranks copies of a key after a recovery. It rises when keys come back into service or change groups in a
 //!   merge. A split copies it. The generation cannot do this job, because a replayed split raises it too.
 //! - The *annex* is the first key and the tenure of what a Commit has added. To *join* it, the range takes the higher of the
@@ -70,24 +70,24 @@
 //! | `Frozen` | Sends Doubt if T has forgotten the merge, and makes the check if T is missing. It never thaws by itself. |
 //! | `Checking` | Repeats the check, and sends its verdict. |
 //! | `Retired`, `Superseded` | Waits for as long as clients retry. Sends Seal once it has seen each of its keys in service, not necessarily at one moment. Makes the check otherwise. |
-//! | `Sealed` | Deletes the group, conditional on the life in which it read that state. |
+//! | `Sealed` | Deletes the group, conditional on the incarnation in which it read that state. |
 //!
 //! # Recovery and restore
 //!
 //! In a new epoch, a range that is not retired or sealed is `Checking` before it serves anything. It forgets its part in a
 //! merge, but keeps its annex. So is every child that the recovery's replay splits off.
 //!
-//! The *check* needs the descriptors of the key space at one moment, which may be long before its verdict is applied. Read
-//! every group that the catalog or a host lists, and the last child of each, until two passes are equal. One such view serves
-//! any number of checks. Only a group that is sealed, deleted or gone may be left out. Hosts may be silent, so a recovery has
-//! the catalog list the survivors' ranges first.
+//! The *check* needs the descriptors of the key space at one moment, which may be long before its verdict is applied.
+//! Read every group that the catalog or a host lists, and the last child of each, until two passes are equal. One such
+//! view serves any number of checks. Only a group that is sealed, deleted or gone (no surviving replica has its state)
+//! may be left out. Hosts may be unreachable, so a recovery has the catalog list the survivors' ranges first.
 //!
-//! A range *loses* a key to another that serves it, or that is `Checking` with a higher tenure for it. The later first key
-//! breaks a tie, and then the higher group ID, so a range outranks its ancestors. A retired range *can revive* if it does not
-//! lose its first key, no frozen range has that key, and it *follows an older range* or outranks a checking range at the first
-//! key that they share. The former means that it is not superseded, and that a checking range ends at its first key and has no
-//! higher generation. Either shows that a group has just gone back to a state from before it retired. If the owner of its keys
-//! is only gone, a backup may have newer rows.
+//! A range *loses* a key to another that serves it, or that is `Checking` with a higher tenure for it. The later first
+//! key breaks a tie, and then the higher group ID, so a range outranks its ancestors. A retired range *can revive* if
+//! it does not lose its first key, no frozen range has that key, and it *follows an older range* or outranks a checking
+//! range at the first key that they share. The former means that it is not superseded, and that a checking range ends
+//! at its first key and has no higher generation. Either shows that a group has just gone back to a state from before
+//! it retired. If the owner of its keys is merely gone, a backup may have newer rows.
 //!
 //! | A range that is | Finds, in this order | Verdict |
 //! | --- | --- | --- |
@@ -104,9 +104,10 @@
 //! | | It follows an older range. | Yield, at its first key |
 //! | | neither | wait |
 //!
-//! So a range announces its claim before it looks for others, and serves only once they have withdrawn theirs. A retired range
-//! revives only during a check, which settles the matter: a later loss brings nothing back. Keys stay without a range only if
-//! a group is gone or has gone back, and no retired range can revive. That *gap* needs an operator.
+//! So a range announces its claim before it looks for others, and serves only once they have withdrawn theirs. A
+//! retired range revives only during a check, which settles the matter: a later loss brings nothing back. Keys stay
+//! without a range only if a group is gone or has reverted to an earlier state, and no retired range can revive. That
+//! *gap* needs an operator.
 //!
 //! # Gaps
 //!
@@ -196,7 +197,8 @@ pub enum Rule {
     WaitForLoser,
     /// A check waits for a retired range that can revive.
     WaitForRevival,
-    /// A range that has gone back waits until its retired right neighbour has revived, or is superseded.
+    /// A range that has reverted to an earlier state waits until its retired right neighbour has revived, or is
+    /// superseded.
     WaitForRetiredNeighbour,
     /// It waits for a frozen right neighbour too: a Retire may be on its way.
     WaitForFrozenNeighbour,
@@ -210,7 +212,7 @@ pub enum Rule {
     ThawRaisesTenure,
     /// So does Resume.
     ResumeRaisesTenure,
-    /// Resume exceeds every tenure in the view: a range that fills a gap cannot know that of the lost one.
+    /// Resume exceeds every tenure in the view: a range that fills a gap cannot know the tenure of the lost range.
     ResumeAboveView,
     /// A range that fills a gap checks before it serves.
     FillerChecks,
@@ -218,9 +220,9 @@ pub enum Rule {
     AnnexHasOwnTenure,
     /// A retired range revives if its target has lost the Commit.
     RetiredRangeRevives,
-    /// It does not if its target is only gone.
+    /// A retired range does not revive if its target is merely gone.
     RevivalNeedsRollback,
-    /// Nor if the target has split its keys off again, and that child is gone.
+    /// A retired range does not revive if its target has split the keys off again, and that child is gone.
     RevivalChecksGeneration,
     /// It checks before it serves.
     RevivedRangeChecks,

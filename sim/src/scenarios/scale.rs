@@ -82,7 +82,7 @@ pub fn a_replaced_leader_gets_no_read_confirmed_by_hosts() {
 pub fn after_a_host_is_lost_a_group_with_a_request_elects_first() {
     let mut world = elected(3000);
     let lost: Vec<GroupId> = leaders(&world).into_iter().filter(|l| l.1 == HostId(1)).map(|l| l.0).collect();
-    // With both peers gone, every campaign keeps its permit until that expires.
+    // With both peers unreachable, every campaign keeps its permit until the permit expires.
     world.stop(HostId(1), false, 600 * SECOND);
     world.around.network.set_cut(HostId(3), HostId(2), true);
     let pre_candidates = |w: &World| count(w, HostId(2), |core| core.role() == Role::PreCandidate);

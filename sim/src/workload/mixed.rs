@@ -42,7 +42,7 @@ pub enum Feature {
     Catalog,
     /// Backups throughout the run, each restored into a new directory.
     Backups,
-    /// The cluster is restored from a backup, and lives on.
+    /// The cluster is restored from a backup, and keeps running.
     Restore,
     /// Hosts are lost for good, and the cluster is recovered.
     Recovery,

@@ -78,7 +78,8 @@ seed_tests! {
     a_replica_whose_vote_is_not_durable_does_not_campaign: [7_200_374],
     /// The simulator gave every key to a witness of the root, and to a replica that never started.
     only_the_first_command_claims_keys_in_a_shared_store: [5_200_180, 5_300_004],
-    /// Two of three initial members started from a stray message, and waited for a snapshot of a group with no commit.
+    /// Two of three initial members started from a message for a group that their hosts did not have, and waited for a
+    /// snapshot of a group with no commit.
     an_interrupted_creation_with_a_first_command_completes: [5_200_085],
     /// Two silent hosts were no quorum of the only reported group, but had another.
     a_backup_without_two_hosts_is_incomplete: [5_400_193],

@@ -109,7 +109,7 @@ impl Upgrade {
         Ok(self.finalize(level, by)?)
     }
 
-    /// Raises the level durably, which takes one write per level in the life of a store.
+    /// Raises the level durably, which takes one write per level over the lifetime of a store.
     pub(crate) fn finalize(&self, level: u32, by: Finalizer) -> io::Result<()> {
         if self.level() >= level {
             return Ok(());

@@ -179,7 +179,7 @@ pub enum HostMessage {
     Quiesced(Side, Vec<QuiescedGroup>),
     /// The groups in such a list whose state differs on the sender, at most [`HOST_ITEMS_MAX`].
     Differing(Vec<GroupId>),
-    /// Replicas that have stopped although their host lives, at most [`HOST_ITEMS_MAX`].
+    /// Replicas that have stopped although their host is running, at most [`HOST_ITEMS_MAX`].
     Gone(Vec<StoppedReplica>),
     /// Whether the sender takes leaders. Needs feature level 1.
     Leadership(LeadershipStatus),

@@ -22,7 +22,7 @@ const LAST_ROWS_MAX: u64 = 8;
 struct Queue {
     /// The number of the next row.
     tail: u64,
-    /// The groups at the last look, and the number that have gone.
+    /// The groups at the last poll, and the number of groups that have disappeared.
     groups: BTreeSet<GroupId>,
     merges: u32,
 }
@@ -105,7 +105,7 @@ impl Bench<'_> {
         Ok(())
     }
 
-    /// Appends and deletes until `merges` ranges have come and gone since the start.
+    /// Appends and deletes until `merges` ranges have been created and merged away since the start.
     fn run_queue(&self, queue: &mut Queue, merges: u32) -> Result<(), BoxError> {
         let kv = &self.handles[0];
         while queue.merges < merges {

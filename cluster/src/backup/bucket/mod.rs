@@ -1,7 +1,7 @@
 //! A prefix in an S3 bucket, as a [`Disk`] with what a backup needs. Its paths are URLs below that of the backup.
 //!
-//! A file is an object. It is written once from its start, and appears whole when it is synced. A directory exists as
-//! long as an object is below it. Nothing can be renamed.
+//! A file is an object. It is written once from its start, and appears atomically when it is synced. A directory exists
+//! as long as an object is below it. Nothing can be renamed.
 //!
 //! Invariants:
 //! - Only the holder of the [lock](lock) changes an object.
@@ -112,7 +112,7 @@ impl Disk for Bucket {
         })
     }
 
-    /// Removes one level of files, the last name first. So an export first loses the file that marks it as whole.
+    /// Removes one level of files, the last name first. So an export first loses the file that marks it as complete.
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
         self.list(path)?.iter().rev().try_for_each(|name| self.remove_file(&path.join(name)))
     }

@@ -1,4 +1,4 @@
-//! Writes an object from its start, in parts if it is large. The object appears, whole, when the file is synced.
+//! Writes an object from its start, in parts if it is large. The object appears atomically when the file is synced.
 
 use super::client::{Client, Request};
 use super::lock::Lock;

@@ -54,7 +54,7 @@ impl Starter {
         let is_witness = base.is_witness(replica) || state.snapshot.as_ref().is_some_and(|s| s.is_of_witness(replica));
         let needs_snapshot = running.as_ref().is_some_and(|shared| shared.witness || shared.machine.is_lost());
         let is_readable = known.is_some() && lineage.is_some() && !is_blank(&state) && !base.voters.is_empty();
-        // The files of the old epoch may be gone once the first snapshot of the new one exists.
+        // The files of the old epoch may have been deleted once the first snapshot of the new epoch exists.
         let is_pending = host.stores.recoveries.pending(group, Some(&state)).is_some_and(|new| !new.is_child);
         let is_intact = is_pending || (is_readable && !is_witness && !needs_snapshot);
         let terms = [&state.start].into_iter().chain(&state.terms).filter(|_| is_intact || known.is_some());

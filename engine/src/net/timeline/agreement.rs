@@ -135,8 +135,8 @@ fn note_members(host: HostId, own: &mut Record, id: TimelineId, alike: &[(HostId
 
 /// The peer whose timeline has replaced that of `host`.
 ///
-/// A restore into empty directories does not know what it replaces, and may be a copy of a cluster that lives on. So its
-/// plan must name the host. If that is on a restored timeline too, it must [give way](gives_way).
+/// A restore into empty directories does not know what it replaces, and may be a copy of a cluster that is still
+/// running. So its plan must name the host. If that host is on a restored timeline too, it must [give way](gives_way).
 pub(super) fn successor<'a>(host: HostId, own: &Statement, heard: &Heard<'a>) -> Option<(HostId, &'a Statement)> {
     let id = own.timeline()?;
     heard.iter().copied().find(|(_, said)| {

@@ -351,7 +351,7 @@ impl Gatekeeper {
             return Some(Change::Record(Record { stage: Stage::Settled(id), ..own.clone() }));
         }
         let random = TimelineId(stable_hash([own.nonce, self.host.config.incarnation]).max(1));
-        // A host that the plan does not name may be gone for good.
+        // A host that the plan does not name may be permanently lost.
         let matters = |(peer, _): &(HostId, _)| own.plan.hosts.contains(peer) || self.peers[peer].is_connected;
         let heard = Vec::from_iter(heard.into_iter().filter(matters));
         Some(agreement::advance(host, own, &heard, proposes, random)).filter(|next| next != own).map(Change::Record)

@@ -211,7 +211,7 @@ impl Replace {
     ///
     /// Invariant: after the reply, the group tolerates the loss of any minority. Before, only the leader may know that
     /// the change is committed. If it and another member failed, the rest would wait for a majority of the old members,
-    /// one of which is gone permanently.
+    /// one of which is permanently lost.
     fn settle(&mut self, replica: &Replica, until: Time, now: Time) {
         let waited = until <= now && !replica.core.will_hear_who_may_go();
         match replica.core.removed_may_go() || waited {

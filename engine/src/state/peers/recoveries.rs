@@ -46,13 +46,14 @@ pub struct EpochOrder {
 }
 
 impl EpochOrder {
-    /// Says that the group's lives before `epoch` are over, and has no replica continue it.
+    /// Says that the group's incarnations before `epoch` have ended, and chooses no replica to continue the group.
     pub fn ending(group: GroupId, epoch: GroupEpoch) -> Self {
         let (lost, children) = Default::default();
         Self { group, epoch, host: HostId::ZERO, replica: ReplicaId::ZERO, is_whole: false, lost, children }
     }
 
-    /// Says that a gone group's keys belong to its ancestor again, whose life `owner` continues from before their split.
+    /// Says that a gone group's keys belong to its ancestor again, whose incarnation `owner` continues from before
+    /// their split.
     pub fn absorbed(group: GroupId, unused: GroupEpoch, owner: GroupIdentity) -> Self {
         Self { children: [(owner.group, owner.epoch())].into(), ..Self::ending(group, unused) }
     }
@@ -244,7 +245,7 @@ impl Recoveries {
             let Some(snapshot) = (state.bootstrap.epoch <= new.epoch).then_some(&state.snapshot) else { return false };
             // A crash may separate the epoch's bootstrap record from that of its snapshot.
             let has_begun = state.bootstrap.epoch == new.epoch && snapshot.is_some();
-            // It has joined under the ID of the chosen replica, whose data is gone.
+            // It has joined under the ID of the chosen replica, whose data is lost.
             let is_empty = !new.is_child
                 && state.bootstrap.epoch < new.epoch
                 && snapshot.is_none()

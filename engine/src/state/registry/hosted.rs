@@ -54,7 +54,7 @@ impl HostedReplica {
         History(self.history)
     }
 
-    /// The life of the group that it belongs to.
+    /// The incarnation of the group that the replica belongs to.
     #[doc(hidden)]
     pub fn identity(&self) -> GroupIdentity {
         GroupIdentity::new(self.group, self.history())
@@ -90,7 +90,7 @@ pub struct ReplicaPage {
 }
 
 impl HostShared {
-    /// The life of the group whose deletion this host has recorded. A later one may exist.
+    /// The incarnation of the group whose deletion this host has recorded. A later incarnation may exist.
     pub fn deleted_life(&self, group: GroupId) -> Option<GroupIdentity> {
         self.factories.deleted(group).map(|deleted| GroupIdentity::new(group, deleted.history()))
     }

@@ -260,7 +260,7 @@ impl PlacementFile {
         state.note(group, has_changed);
     }
 
-    /// Whether some life of the group was deleted.
+    /// Whether some incarnation of the group was deleted.
     pub fn is_deleted(&self, group: GroupId) -> bool {
         let state = self.state.lock();
         state.records.deleted.contains_key(&group) || state.records.merged.is_deleted(group)
@@ -368,7 +368,8 @@ impl PlacementFile {
         state.note(group, has_changed);
     }
 
-    /// Records a restored replica, and its factory if it has one. The deletion of an earlier life stays recorded.
+    /// Records a restored replica, and its factory if it has one. The deletion of an earlier incarnation stays
+    /// recorded.
     pub fn restore(&self, group: GroupId, replica: ReplicaId, factory: Option<String>, witness: bool) {
         self.set_replica(group, factory.map(|machine| Managed { replica, machine, witness, deleting: None }));
     }

@@ -82,7 +82,8 @@ impl WholeCluster {
         let epochs = layout.iter().flat_map(|(group, (epoch, _))| [group.0, epoch.0]);
         let words = [backup, origin, epoch.0, members_digest].into_iter().chain(epochs);
         let digest = stable_hash(words.chain(hosts.iter().map(|host| host.0)));
-        // Hosts that only the backup names may be gone, so those with replicas must be a majority without them.
+        // Hosts that only the backup names may no longer exist, so the hosts with replicas must be a majority without
+        // them.
         let are_outvoted = options.placement == RestorePlacement::SameHosts && 2 * used.len() <= hosts.len();
         let voters = if are_outvoted && !used.is_empty() { used } else { hosts.clone() };
         let plan = RestorePlan { cluster: cluster.id, backup, digest, hosts: voters, flags: super::flags::of(options) };

@@ -54,7 +54,7 @@ impl Overlap<'_> {
         lineages.extend(kept.filter_map(|state| Some((state.group, self.lineage(state)?))));
         let mut splits = self.undone_splits(&lineages);
         if splits.is_empty() {
-            // The restored catalog would not know that the life of such a replica is over.
+            // The restored catalog would not know that the incarnation of such a replica has ended.
             let displaced = self.manifest.skipped.iter().filter(|skipped| skipped.is_displaced());
             let links =
                 displaced.filter_map(|skipped| Some((lineages.get(&skipped.group)?.parent()?.parent, skipped.group)));
@@ -84,7 +84,7 @@ impl Overlap<'_> {
         let has_keys = |link: SplitParent, child| {
             let lacks_split = lineages.get(&link.parent).is_some_and(|parent| !parent.has_split(link, child));
             match self.exports.get(&link.parent) {
-                // Indexes say nothing if another life of the parent has made the split.
+                // Indexes prove nothing if another incarnation of the parent has made the split.
                 Some(export) => export.index < link.index || (link.nonce != 0 && lacks_split),
                 None => lacks_split && self.live(link.parent).is_some_and(|it| it.bootstrap.epoch > FIRST_EPOCH),
             }
@@ -185,8 +185,8 @@ impl Overlap<'_> {
         Ok(())
     }
 
-    /// Refuses descendants of two lives of a group that is not restored, if its export in a host's backup tells them apart.
-    /// One of them may be in the directory already.
+    /// Refuses descendants of two incarnations of a group that is not restored, if its export in a host's backup tells
+    /// them apart. One of the descendants may be in the directory already.
     fn check_siblings(&self) -> Result<(), BackupError> {
         let is_plain = |export: &&BackupGroup| matches!(self.dir.descriptor(export.name()), Ok(None));
         let all = self.manifest.groups.iter().filter(|_| self.manifest.cluster.is_none());
@@ -289,7 +289,8 @@ impl Overlap<'_> {
         if moved.is_empty() { Ok(()) } else { Err(BackupError::MovedSinceBackup(moved)) }
     }
 
-    /// The nearest ancestor of a restored group that this directory keeps, if a later life of it lacks their split.
+    /// The nearest ancestor of a restored group that this directory keeps, if a later incarnation of the ancestor lacks
+    /// the split towards the group.
     fn stored_owner(&self, mut child: GroupId, mut link: Option<SplitParent>) -> Option<GroupId> {
         // Below this level a lineage may lack any split. Imports can make the ancestors form a cycle.
         let mut seen = BTreeSet::new();
@@ -304,7 +305,7 @@ impl Overlap<'_> {
             // The backup need not be intact in what is not restored.
             let exported = export.and_then(|export| Some((export.epoch, self.exported_lineage(export).ok()?)));
             if let Some((state, stored)) = self.live(parent).and_then(|state| Some((state, self.lineage(state)?))) {
-                // A replica of the life that has split may merely lag.
+                // A replica of the incarnation that has split may merely lag.
                 let should_have_it = match &exported {
                     Some((epoch, lineage)) => state.bootstrap.epoch > *epoch && has_split(lineage),
                     None => state.bootstrap.epoch > FIRST_EPOCH && state.last.index >= index,

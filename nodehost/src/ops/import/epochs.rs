@@ -11,7 +11,7 @@ use longboat_io::SharedDisk;
 use longboat_logdb::GroupState;
 use longboat_raft::{GroupEpoch, HostId};
 
-/// What a data directory records of the earlier lives of groups.
+/// What a data directory records of the earlier incarnations of groups.
 pub(crate) struct UsedEpochs<'a> {
     pub(crate) host: HostId,
     pub(crate) placement: &'a PlacementFile,
@@ -38,7 +38,7 @@ impl UsedEpochs<'_> {
     }
 }
 
-/// Whether the replica belongs to a later life of a group that is recorded as deleted.
+/// Whether the replica belongs to a later incarnation of a group that is recorded as deleted.
 pub(crate) fn outlives_deletion(placement: &PlacementFile, state: &GroupState) -> bool {
     let deleted = placement.deleted(state.group).map(|deleted| deleted.history().epoch());
     !state.removed && state.snapshot.is_some() && deleted.is_some_and(|epoch| epoch < state.bootstrap.epoch)

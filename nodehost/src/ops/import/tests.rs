@@ -89,7 +89,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Whether both groups stand at their imports, with files that are whole.
+/// Whether both groups are in their imported states, with intact files.
 fn assert_imported(config: &NodeHostConfig, imported: &[Imported], context: &str) {
     let disk: SharedDisk = Arc::new(RealDisk);
     let Opened { groups, .. } = open_store(config, &disk).expect("opens");
@@ -181,8 +181,8 @@ fn import_simulated(disk: &SimDisk, exports: &[PathBuf], epoch: u64) -> Result<V
     import_into(open_simulated(&process)?, &store, &process, HostId(1), exports.iter().map(import))
 }
 
-/// Groups that stand where an import in this epoch has put them, with files that are whole. Every other one is as it was before, or
-/// was begun and decides nothing.
+/// Counts the groups that are in the state that an import in this epoch gave them, with intact files. Every other group
+/// is unchanged, or its import was begun and decides nothing.
 fn stand(disk: &SimDisk, epoch: u64, before: Option<u64>, context: &str) -> usize {
     let process = disk.process();
     let Opened { groups, .. } = open_simulated(&process).unwrap_or_else(|error| panic!("{context}: {error}"));

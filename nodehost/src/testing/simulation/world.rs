@@ -156,7 +156,7 @@ impl<'a, S: Checkable> World<'a, S> {
         Some(references.has_effect())
     }
 
-    /// Releases the hosts. Errors of state machines that find their disk gone are not failures.
+    /// Releases the hosts. Errors of state machines that find their disk stopped are not failures.
     fn end(&mut self) {
         for node in &mut self.nodes {
             node.storage.disk().discard();
@@ -368,7 +368,7 @@ impl<'a, S: Checkable> World<'a, S> {
     }
 }
 
-/// Drops a host. A destructor may panic because its disk is gone; in a real crash it would not have run.
+/// Drops a host. A destructor may panic because its disk has stopped; in a real crash it would not have run.
 fn release<T>(host: T) {
     drop(catch_unwind(AssertUnwindSafe(|| drop(host))));
 }

@@ -566,7 +566,7 @@ fn an_old_life_whose_host_was_off_during_the_restore_does_not_split_and_stops_fo
     hosts.put::<Counters>(3, G, 70);
     hosts.open(4);
     hosts.connected();
-    // Once the old life has stopped, this splits the new one.
+    // Once the old incarnation has stopped, this splits the new incarnation.
     drop(hosts[4].split_group(G, CHILD, "m", &[50], TIMEOUT).map(|split| split.wait()));
     assert!(!hosts[4].has_replica(CHILD));
     wait_for("the stray", || !hosts[4].cluster().node().stray_replicas().is_empty());

@@ -1,4 +1,4 @@
-//! What is recorded of one life of a group says nothing about another, in backups, restores and recoveries.
+//! What is recorded of one incarnation of a group says nothing about another, in backups, restores and recoveries.
 
 use super::second_faults::finding;
 use crate::recoveries::run_recovery;
@@ -159,7 +159,8 @@ fn a_catalog_that_is_recovered_from_a_lagging_replica_allocates_no_id_twice() {
     let after = allocate(&hosts, 1);
     assert!(after[0] > before[2], "{before:?}, then {after:?}");
 
-    // A forgotten life has allocated this ID and the ones after it, and a host reports only the group that it has.
+    // A forgotten incarnation has allocated this ID and the IDs after it, and a host reports only the group that it
+    // has.
     let reported = GroupId(after[2].0 + (1 << 30));
     hosts[1].start_replica(bootstrap([1]), group_config(reported.0, 1), Counters::default).unwrap();
     recorded(&hosts, reported, |_| true);

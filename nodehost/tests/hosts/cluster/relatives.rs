@@ -1,4 +1,5 @@
-//! A restore or a recovery overlooks no relative that may own its keys, whether that is present, gone or only reserved.
+//! A restore or a recovery overlooks no relative that may own its keys, whether the relative is present, gone or only
+//! reserved.
 
 use super::histories::{
     CHILD, G, THIRD, assert_child_returns_superseded, assert_owned, back_up, delete, is_missing, move_child, only,

@@ -357,7 +357,7 @@ fn parents_and_children_are_restored_only_from_one_side_of_their_split() {
     assert_eq!(span(&hosts, 1, G), (0, 100));
     [CHILD, THIRD].into_iter().for_each(|group| assert_owned(restore(&hosts, 1, &after, only(&[group])), group, G));
 
-    // A later life of the parent has given the same keys to another child.
+    // A later incarnation of the parent has given the same keys to another child.
     let sibling = GroupId(4);
     split(&hosts, 1, G, sibling, 40);
     delete(&hosts, 1, G);

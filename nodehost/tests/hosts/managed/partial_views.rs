@@ -15,7 +15,8 @@ fn incomplete(hosts: &[u64]) -> Result<(), PlacementError> {
     Err(Incomplete(hosts.iter().copied().map(HostId).collect()))
 }
 
-/// Host 2 has a replica that takes hosts 1 and 2 for the members. The group lives on hosts 3 and 4, which are cut off.
+/// Host 2 has a replica that believes hosts 1 and 2 to be the members. The group runs on hosts 3 and 4, which are cut
+/// off.
 fn with_stale_replica() -> Hosts {
     let mut hosts = Hosts::in_memory(4, factories);
     let new = NewGroup::new(GROUP, "list", [HostId(1)]).and_non_voting(HostId(2));

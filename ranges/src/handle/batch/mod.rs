@@ -36,9 +36,9 @@ impl<M: RangeMachine> Ranges<M> {
     /// Applies up to [`BATCH_ITEMS_MAX`] commands, at a fraction of the cost of single calls. Ranges work in parallel.
     ///
     /// **The commands are not atomic together, so check the [`Outcomes`].** Each is applied like a [`Ranges::write`]:
-    /// exactly once if it succeeds, and otherwise at most once. Those that succeed and whose spans overlap take effect in
-    /// their order. After a timeout, the later commands for that range fail without being sent. So do all remaining
-    /// commands once the outputs exceed 256 MiB.
+    /// exactly once if it succeeds, and otherwise at most once. Commands that succeed and whose spans overlap take
+    /// effect in their order. After a timeout, the later commands for that range fail without being sent. So do all
+    /// remaining commands once the outputs exceed 256 MiB.
     ///
     /// The call uses 64 ranges at a time, so it can take the handle's timeout for every 64 that do not answer.
     ///

@@ -1,6 +1,6 @@
 //! Decides what deletions, recoveries and online restores may take from each key. All other keys keep their histories.
 //!
-//! - A key may lose writes only if its range was deleted, had no survivor, or was not reported as whole.
+//! - A key may lose writes only if its range was deleted, had no survivor, or was not reported as `Whole`.
 //! - It keeps those that began after that deletion, or after the loss of the hosts.
 //! - If its range in the backup is then restored, it continues from the backup. A retired range may bring back later writes.
 
@@ -100,7 +100,7 @@ impl<'a> Losses<'a> {
         })
     }
 
-    /// `impaired` are the groups that the recovery has not reported as whole.
+    /// `impaired` are the groups that the recovery has not reported as `Whole`.
     pub(super) fn accept_report(&self, risks: Risks, impaired: &BTreeSet<GroupId>) {
         for (key, (loss, groups)) in risks.into_iter().enumerate() {
             if groups.is_empty() || groups.iter().any(|group| impaired.contains(group)) {

@@ -55,7 +55,7 @@ impl Owners {
         self.replicas.values().flatten().any(|replica| replica.group == group && replica.descriptor().is_some())
     }
 
-    /// Records that the group's present life is deleted or gone.
+    /// Records that the group's present incarnation is deleted or gone.
     pub(super) fn end(&mut self, group: GroupId) {
         if let Some(range) = self.ranges.get_mut(&group) {
             (range.generation, range.state) = (u64::MAX, RangeState::Retired);

@@ -56,7 +56,7 @@ fn receive_on(disk: &SimDisk, index: u64, file: &[u8]) -> Result<(), SnapshotErr
 }
 
 /// Cuts `make` off at every change that it makes to the disk, by a kill or a power loss, on a disk that has a snapshot
-/// at 3 already. Whatever is found afterwards is whole, and what was reported durable is found.
+/// at 3 already. Whatever is found afterwards is intact, and what was reported durable is found.
 fn check_every_step(make: impl Fn(&SimDisk) -> bool, bytes: &[u8]) {
     let (mut found_unreported, mut lost_unreported) = (0, 0);
     for changes in 0.. {

@@ -15,7 +15,7 @@ pub(super) struct Recovery {
     keys: Vec<Promised>,
 }
 
-/// What a key must keep if its group is reported as whole.
+/// What a key must keep if its group is reported as `Whole`.
 #[derive(Clone, Debug)]
 struct Promised {
     /// Its owner when the recovery began.
@@ -124,8 +124,8 @@ impl SplitOracle {
     /// Checks the recovered store, and continues the reference history from it. Changes nothing if it fails.
     ///
     /// `found` has the lists of each group that exists, which were read after `lasts` was taken. `recovered` has the
-    /// children in the lineage of each group in a new epoch. `impaired` are the groups that were reported as not whole, or
-    /// had to be deleted. `is_complete` says whether the catalog could name all groups that are gone.
+    /// children in the lineage of each group in a new epoch. `impaired` are the groups that were not reported as
+    /// `Whole`, or had to be deleted. `is_complete` says whether the catalog could name all groups that are gone.
     pub(crate) fn end_recovery(
         &self,
         (found, lasts): (&Lengths, &[Option<u64>]),

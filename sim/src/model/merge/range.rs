@@ -79,7 +79,7 @@ pub(super) enum Step {
 pub(super) enum Verdict {
     Doubt,
     Retire,
-    /// Serves, with a higher tenure than this.
+    /// The range serves again, with a tenure above this value.
     Resume(u8),
     /// Gives up the keys from this one on.
     Yield(u8),

@@ -110,7 +110,7 @@ impl View<'_> {
         self.follows_older(own) || self.others(own).any(is_outranked)
     }
 
-    /// Whether it was merged, and the checking range before it has gone back to before that.
+    /// Whether the range was merged, and the checking range before it has reverted to a state from before the merge.
     fn follows_older(&self, own: Member<'_>) -> bool {
         let is_older = |other: &Range| {
             other.version.generation <= own.1.version.generation || !self.rules.has(Rule::RevivalChecksGeneration)

@@ -175,7 +175,7 @@ pub(super) enum Action {
     Sync(usize),
     /// A parent replica that could have replayed the log gets a snapshot from the first host.
     SendSnapshot(usize, usize),
-    /// An invitation arrives whose sender may be gone.
+    /// An invitation arrives whose sender may no longer exist.
     LateInvite(usize),
     /// This host proposes the later member.
     AddMember(usize),

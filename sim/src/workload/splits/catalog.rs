@@ -121,7 +121,7 @@ pub(crate) struct Facts {
     pub(super) backups: RefCell<Vec<Rc<SavedBackup>>>,
     /// The keys of the groups that the last restore of the cluster has put in too few zones.
     pub(super) crowded: RefCell<BTreeSet<u8>>,
-    /// The IDs that any life of the catalog has allocated.
+    /// The IDs that any incarnation of the catalog has allocated.
     pub(super) allocated: RefCell<BTreeSet<GroupId>>,
     /// The voters that [`SUBJECT`] must end with, if it must exist. It then has a write.
     subject_voters: Cell<Option<usize>>,

@@ -1,6 +1,6 @@
-//! The liveness check of the sharded store. Once the faults have healed, deleted groups are gone, every other key has
-//! exactly one owner and can be written and read, every member of every group runs with the same state, and no split
-//! still holds back snapshots. In a mixed run, health must agree.
+//! The liveness check of the sharded store. Once the faults have healed, deleted groups no longer exist, every other
+//! key has exactly one owner and can be written and read, every member of every group runs with the same state, and no
+//! split still holds back snapshots. In a mixed run, health must agree.
 
 use super::{Client, Context, MILLI};
 use crate::machines::shard::{KEYS, Length};

@@ -1,6 +1,6 @@
 //! Deletes groups of the sharded store, at any moment or after arranging the most misleading view of one.
 //!
-//! A deleted group's keys are gone. Clients keep writing to them, and the oracle checks that none succeeds.
+//! A deleted group's keys no longer exist. Clients keep writing to them, and the oracle checks that none succeeds.
 
 use super::{Client, Context, MILLI};
 use crate::check::splits::Deletion;
@@ -138,7 +138,7 @@ impl Context {
         }
     }
 
-    /// Checks that the deleted groups are gone. A recorded deletion must get that far without another call.
+    /// Checks that the deleted groups no longer exist. A recorded deletion must get that far without another call.
     pub(super) async fn check_deletions(&self) -> Result<(), String> {
         let caller = self.pick(&self.hosts()).ok_or("no host runs")?.shared.config.host;
         for group in self.oracle.groups() {

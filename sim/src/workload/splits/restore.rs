@@ -1,5 +1,5 @@
-//! Restores the running cluster from a backup, as the runbooks say: on empty disks, or in place if it has a catalog. The
-//! cluster then lives on, and the reference history continues from the backup.
+//! Restores the running cluster from a backup, as the runbooks say: on empty disks, or in place if it has a catalog.
+//! The cluster then keeps running, and the reference history continues from the backup.
 
 use super::backup::Backup;
 use super::catalog::RETRY_NANOS;

@@ -1,8 +1,8 @@
 //! The encodings of the `placement` file. See `docs/internals/log-format.md`.
 //!
-//! Versions 1 and 2 are replaced whole. Version 3 is a sequence of records: all groups, and then the changed ones of each
-//! flush. A record starts at a block boundary and only after the previous one is durable, so only the last can be torn.
-//! Version 4 differs only in that its first record also has the merged groups.
+//! Versions 1 and 2 are rewritten in full. Version 3 is a sequence of records: all groups, and then the changed groups
+//! of each flush. A record starts at a block boundary and only after the previous record is durable, so only the last
+//! can be torn. Version 4 differs only in that its first record also has the merged groups.
 
 use super::{DeletedGroup, Managed, Merged, Records, Remains};
 use longboat_raft::{GroupId, crc};

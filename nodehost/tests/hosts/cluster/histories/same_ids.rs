@@ -55,8 +55,8 @@ fn a_restore_is_refused_while_a_host_runs_on_the_directory_of_another_cluster() 
     assert!(hosts.holders(G).is_empty());
 }
 
-/// `G` is whole again on host 4. Also returns the backup of an abandoned timeline, in whose same epoch it has split off
-/// `CHILD` at 80 and `THIRD` at 50.
+/// `G` is unsplit again on host 4. Also returns the backup of an abandoned timeline, on which `G`, in the same epoch,
+/// has split off `CHILD` at 80 and `THIRD` at 50.
 fn abandon_split() -> (Hosts, TempDir) {
     let mut hosts = start_on(4, &[4]);
     hosts.create(OTHER, "m", &[1, 2, 3]).unwrap();

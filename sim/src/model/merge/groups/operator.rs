@@ -35,7 +35,7 @@ impl Groups {
                 state.may_need_revival = true;
             }
         }
-        // A source that forgets its freeze has gone back too.
+        // A source that forgets its freeze has reverted to an earlier state too.
         let is_frozen = matches!(range.state, RangeState::Frozen { .. });
         let is_whole = matches!(tail, Tail::Empty) && state.ranges[group] == Some(range) && !is_frozen;
         range.begin_epoch(state.epoch + 1, self.rules);

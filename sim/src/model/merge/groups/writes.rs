@@ -39,7 +39,7 @@ impl State {
             let mut rivals = self.ranges.iter().flatten().filter(|it| it.state != RangeState::Sealed && it.has(key));
             !is_active(range) && rivals.any(|other| is_active(other) || other.tenure_of(key) > range.tenure_of(key))
         };
-        // A range that returns during `fill_gaps` may have no higher tenure than the empty one.
+        // A range that returns during `fill_gaps` may have no higher tenure than the empty range.
         let given_up = if self.is_filling() { self.given_up } else { 0 };
         let is_given_up =
             |range: &Range, key: u8| given_up & (1 << key) != 0 && !is_active(range) && range.tenure_of(key) == 0;

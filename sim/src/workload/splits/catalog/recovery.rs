@@ -13,7 +13,7 @@ use longboat_raft::{GroupId, HostId};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The groups that a recovery has reported as not whole, or that the operator has had to delete.
+/// The groups that a recovery has not reported as `Whole`, or that the operator has had to delete.
 type Impaired = RefCell<BTreeSet<GroupId>>;
 
 impl Context {
@@ -68,8 +68,8 @@ impl Context {
         lost
     }
 
-    /// Recovers at two hosts at once, and lets a lost host return. Gone groups are deleted, except that those which a backup
-    /// has are passed to `restore`. Returns the groups that were reported as not whole, or had to be deleted.
+    /// Recovers at two hosts at once, and lets a lost host return. Gone groups are deleted, unless a backup has them:
+    /// then they are passed to `restore`. Returns the groups that were not reported as `Whole`, or had to be deleted.
     pub async fn recover_from(
         &self,
         lost: &BTreeSet<HostId>,
@@ -119,8 +119,9 @@ impl Context {
         if self.has(Feature::Repeats) { self.draw_hosts(lost.len() as u64) } else { lost }
     }
 
-    /// Whether a lost host runs on a store that no survivor had seen, and whose groups cannot have told them of it: they
-    /// are restored and name no store, or are lost whole without a catalog. Nothing tells that store from a new one.
+    /// Whether a lost host runs on a store that no survivor had seen, and whose groups cannot have told them of it:
+    /// they are restored and name no store, or are lost entirely without a catalog. Nothing tells that store from a new
+    /// store.
     fn is_like_new(&self, host: HostId, lost: &BTreeSet<HostId>) -> bool {
         let Some(RunningHost { shared, .. }) = self.host(host) else { return false };
         let ban = (host, shared.incarnations.store());
