@@ -1,9 +1,11 @@
-//! The reference pages that follow from the code. `UPDATE_DOCS=1` rewrites the generated one.
+//! The reference pages that follow from the code. `UPDATE_DOCS=1` rewrites them.
 
-use crate::{json_of, run};
+mod findings;
+mod settings;
+
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use testkit::{assert_has, temp_dir};
+use testkit::assert_has;
 
 const PREAMBLE: &str = "# Commands and flags
 
@@ -39,29 +41,33 @@ fn describe(command: &[String], page: &mut String) {
 
 #[test]
 fn the_page_of_commands_is_the_help_of_each() {
-    let (mut page, path) = (PREAMBLE.to_owned(), reference().join("commands.md"));
+    let mut page = PREAMBLE.to_owned();
     describe(&[], &mut page);
     assert_has(&page, "## `longboat cluster backup`");
-    if std::env::var_os("UPDATE_DOCS").is_some() {
-        std::fs::write(&path, &page).unwrap();
-    }
-    assert!(std::fs::read_to_string(&path).unwrap() == page, "run this test with UPDATE_DOCS=1");
+    compare("commands.md", &page);
 }
 
-#[test]
-fn every_setting_is_in_the_reference() {
-    let pages = std::fs::read_dir(reference()).unwrap().map(|entry| std::fs::read_to_string(entry.unwrap().path()));
-    let (manual, dir): (String, _) = (pages.map(Result::unwrap).collect(), temp_dir());
-    let file = dir.path().join("host.toml");
-    std::fs::write(&file, "[host]\nhost_id = 1\ndata_dir = 'data'\n").unwrap();
-    let settings = json_of(&run(&["config", "check", "--json", file.to_str().unwrap()]));
-    let tables = settings.as_object().unwrap().iter().filter_map(|(name, table)| Some((name, table.as_object()?)));
-    let names = Vec::from_iter(tables.flat_map(|(table, fields)| fields.keys().map(move |field| (table, field))));
-    assert!(names.len() > 60, "{names:?}");
-    let is_missing = |(table, field): &&(&String, &String)| {
-        ![format!("`{field}`"), format!("`{table}.{field}`"), format!("\n{field} = ")]
-            .iter()
-            .any(|it| manual.contains(it))
-    };
-    assert_eq!(Vec::from_iter(names.iter().filter(is_missing)), Vec::<&(_, _)>::new());
+/// Checks that a file of the reference holds `page`, or writes it if `UPDATE_DOCS` is set.
+fn compare(file: &str, page: &str) {
+    let path = reference().join(file);
+    if std::env::var_os("UPDATE_DOCS").is_some() {
+        std::fs::write(&path, page).unwrap();
+    }
+    assert!(std::fs::read_to_string(&path).unwrap() == page, "{file} is out of date: run this test with UPDATE_DOCS=1");
+}
+
+/// Replaces each link of a doc comment by its text, because only rustdoc can resolve the targets.
+fn without_links(doc: &str) -> String {
+    let mut chars = doc.chars().peekable();
+    let mut text = String::new();
+    let mut in_code = false;
+    while let Some(next) = chars.next() {
+        in_code ^= next == '`';
+        if in_code || !"[]".contains(next) {
+            text.push(next);
+        } else if next == ']' && chars.peek() == Some(&'(') {
+            chars.find(|skipped| *skipped == ')');
+        }
+    }
+    text
 }

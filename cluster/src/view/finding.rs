@@ -1,4 +1,4 @@
-//! The kinds of findings, and their severity.
+//! The kinds of findings, and their severity. A test copies their doc comments to `docs/reference/findings.md`.
 
 use longboat_engine::named_enum;
 use longboat_raft::{GroupId, HostId};
@@ -18,89 +18,126 @@ named_enum! {
 named_enum! {
     /// A kind of finding.
     FindingKind {
-        /// Groups are [missing](super::Condition::Missing).
+        /// Groups are [missing](super::Condition::Missing): the catalog lists them, but no host that answered has them.
+        /// Check `data_dir` on their hosts before you restore or delete them. A group is also missing if all its
+        /// replicas belong to an offline restore that was refused.
         Missing = "missing",
-        /// Groups have [no quorum](super::Condition::NoQuorum).
+        /// Groups have [no quorum](super::Condition::NoQuorum), and do not serve.
         NoQuorum = "no_quorum",
-        /// Groups have [no leader](super::Condition::NoLeader).
+        /// Groups have [no leader](super::Condition::NoLeader), and do not serve.
         NoLeader = "no_leader",
-        /// Two different groups have one ID, or hosts belong to different clusters.
+        /// Hosts belong to two clusters and refuse each other, two different groups have one ID, or a group may have
+        /// been created again while a former member has its earlier writes.
         Clash = "clash",
         /// The catalog did not answer.
         CatalogUnavailable = "catalog_unavailable",
         /// A host has stopped serving.
         HostFailed = "host_failed",
-        /// A host did not answer.
+        /// A host did not answer. A finding without a host means that the host you asked has never reached a seed other
+        /// than itself. `longboat cluster init` there waits 5 s for a seed and then refuses, unless the host is one of
+        /// its own seeds.
         HostDown = "host_down",
         /// A host answers, but is [unfit](longboat_engine::HostHealth::Unfit).
         HostUnfit = "host_unfit",
         /// A host runs a release that cannot report, so its replicas are unknown.
         HostOutdated = "host_outdated",
-        /// Groups are [under-replicated](super::Condition::UnderReplicated).
+        /// Groups are [under-replicated](super::Condition::UnderReplicated): each lacks a member.
         UnderReplicated = "under_replicated",
-        /// Groups are [impaired](super::Condition::Impaired).
+        /// Groups are [impaired](super::Condition::Impaired): a replica is stalled, has lost its state or has a full
+        /// disk.
         Impaired = "impaired",
-        /// A host keeps replicas that are no longer members.
+        /// A host keeps replicas that are no longer members, or that belong to an unfinished offline restore. Follow
+        /// the printed remedy. Keep a replica while its group has no leader or a member lacks its state: it may be the
+        /// only copy.
         StaleReplica = "stale_replica",
-        /// Logs keep growing.
+        /// Logs are longer than their settings explain. The remedy depends on the cause.
         LogNotCompacted = "log_not_compacted",
-        /// A host was too busy to examine all its replicas, and reported only their roles and members.
+        /// A host was too busy to examine all its replicas, and reported only their roles and members. Or it has not
+        /// finished checking its data and TLS files. Repeat the command with a longer `--timeout`.
         HostSlow = "host_slow",
-        /// A host is [degraded](longboat_engine::HostHealth::Degraded) by its disk or a worker, and takes no leaders.
+        /// A host is [degraded](longboat_engine::HostHealth::Degraded), and takes no leaders. Follow the printed
+        /// remedy.
         HostDegraded = "host_degraded",
-        /// A host is being decommissioned.
+        /// A host is being decommissioned. Follow the printed remedy.
         HostLeaving = "host_leaving",
-        /// A host is being drained.
+        /// A host is being drained. Follow the printed remedy.
         HostDraining = "host_draining",
-        /// A recovery has declared a host lost, and it is not retired yet.
+        /// A recovery has declared a host lost, and it is not retired yet. Follow the printed remedy.
         HostLost = "host_lost",
-        /// A host has missed a restore, has got another one, or waits for a majority of the restored hosts.
+        /// A host has missed a restore, has received a different restore, or waits for a majority of the restored
+        /// hosts.
         Timeline = "timeline",
-        /// The cluster has no catalog, and so no controller.
+        /// The cluster has no catalog, and so no controller. Nothing is repaired, and a group whose hosts are all down
+        /// is not seen. Run `longboat cluster init`.
         NoCatalog = "no_catalog",
-        /// The TLS files of hosts do not load, so those could not start again.
+        /// The TLS files of hosts do not load, so those hosts could not start again. Correct the files, and run
+        /// `longboat cert reload`.
         TlsFiles = "tls_files",
-        /// The TLS certificates of hosts expire within 14 days, and are in the last quarter of their lifetime.
+        /// The certificates or CAs of hosts expire within 14 days, and are in the last quarter of their lifetime. Renew
+        /// them.
         CertificateExpiry = "certificate_expiry",
-        /// Keys of a key space have no owner, or two. See [`Cluster::ranges`](crate::Cluster::ranges). Or a group
-        /// serves beside an ancestor that continues from before their split.
+        /// Keys of a [key space](crate::Cluster::ranges) have no owner, or two. Or a group serves beside an ancestor
+        /// that continues from before their split.
         KeyOwnership = "key_ownership",
         /// Groups have lost their spread over the zones, so that the failure of one zone would stop them.
         SpreadLost = "spread_lost",
-        /// Groups could be spread over the zones more evenly.
+        /// A voter could move to a zone that has fewer of its group's voters. Run `longboat rebalance`, unless the
+        /// group is meant to stay.
         ZoneCrowded = "zone_crowded",
-        /// Groups have more voters than the policy asks for, or the catalog can grow.
+        /// Groups have more voters than the policy asks for, or the catalog is to grow or shrink. Wait for the
+        /// controller.
         VoterCount = "voter_count",
-        /// The controller's last move to a host has failed.
+        /// The controller's last move to a host has failed. Fix the error that the cause quotes, and restart the host.
         TargetFails = "target_fails",
-        /// A host keeps restarting.
+        /// A host has restarted three times within the repair delay. Fix what its log names.
         HostCrashing = "host_crashing",
-        /// A new machine claims a host's ID, and awaits approval.
+        /// Within the last minute, a new machine has claimed the ID of a host that was down. While the old machine
+        /// runs, only the logs show the refusal. Run `longboat cluster replace HOST`, with `--address` for a static
+        /// peer, or give the machine another ID.
         ReplacementPending = "replacement_pending",
-        /// Two hosts answer, but cannot reach each other.
+        /// Two hosts answer, but cannot reach each other. The cause names TLS, the address or the missing peer. No
+        /// replica is moved to a host that is cut off from a member.
         LinkBroken = "link_broken",
-        /// Ranges have stayed [frozen](longboat_rsm::RangeState::Frozen) or [checking](longboat_rsm::RangeState::Checking),
-        /// so no group serves their keys.
+        /// Ranges have stayed [frozen](longboat_rsm::RangeState::Frozen),
+        /// [checking](longboat_rsm::RangeState::Checking), or retired without a successor, so requests for their keys
+        /// wait.
         RangePaused = "range_paused",
-        /// A creation, a deletion or a change of members has begun, and may be stuck.
+        /// A creation or deletion is under way, a new member has not caught up yet, or a joint configuration waits for
+        /// the application. Wait, and follow the printed remedy if the finding stays.
         Unfinished = "unfinished",
-        /// The failure of one of three zones or more would stop groups, and no other zone has a free host.
+        /// One zone has half of the voters of a group that spans three zones or has lost one, so its failure would stop
+        /// the group. No other zone has a free host that takes the group. Give the named host the factory, or add a
+        /// host in another zone. Then run `longboat rebalance`.
         ZoneMajority = "zone_majority",
-        /// The files of running hosts were deleted or moved, so those would lose their data when they stop.
+        /// Files were deleted, emptied or moved under a running host, so **it loses data when it stops**. If they were
+        /// renamed within their volume, rename them back: a copy misses the later writes. Otherwise back up the cluster
+        /// before any host stops.
+        ///
+        /// The check covers the `store` and `placement` files, the journal, the log store's RocksDB, each running
+        /// replica's newest snapshot, and a range store's RocksDB and marker.
         FilesMissing = "files_missing",
-        /// Hosts have corrupt snapshots, or corrupt files in their range stores.
+        /// RocksDB has found corruption in a host's range store. Replace that store, because a rebuilt replica leaves
+        /// the corrupt file in it.
+        ///
+        /// Or the length, header or footer of a replica's newest snapshot is wrong. Write to the group, and run
+        /// `longboat compact GROUP` on that host. Each check opens the next 256 snapshots of a host.
         StoreCorrupt = "store_corrupt",
-        /// Some hosts have a zone, and others have none.
+        /// Only some hosts have a zone. The others count as one more zone, wherever they are. Set their
+        /// `discovery.zone`, restart them, and run `longboat rebalance`.
         ZoneMissing = "zone_missing",
-        /// Watches or cursors have expired.
+        /// A watch or cursor has expired, so its consumer has missed changes. Remove it, create it again, and read the
+        /// state again.
         WatchExpired = "watch_expired",
-        /// Watches or cursors are about to expire, or their changes take too much of a host's memory.
+        /// A watch or cursor is halfway to its expiry, or their changes take too much of a host's memory. Start its
+        /// consumer, or remove it.
         WatchLag = "watch_lag",
-        /// This host is strict, and has neither founded nor joined a cluster.
+        /// The host that you asked is strict and empty, and has neither founded nor joined a cluster. Check that the
+        /// volumes are mounted, and start the other hosts.
         NoCluster = "no_cluster",
-        /// Some hosts are strict, and others are not.
+        /// Only some hosts are strict. Make the others strict.
         StrictMismatch = "strict_mismatch",
-        /// Hosts have come back on an empty or another data directory, and no operator has confirmed that.
+        /// A host came back on an empty or a different data directory, and no operator has confirmed that. Its replicas
+        /// are rebuilt there. Check its volume before any host restarts.
         HostRebuilt = "host_rebuilt",
     }
 }

@@ -1,4 +1,4 @@
-//! The problems that a replica can have, and their remedies. `docs/reference/findings.md` lists them.
+//! The problems that a replica can have, and their remedies. A test copies them to `docs/reference/findings.md`.
 
 use super::{named_enum, optional_number};
 use longboat_raft::{HostId, ReplicaId};
@@ -7,43 +7,51 @@ use serde::Serialize;
 named_enum! {
     /// A kind of problem. The more serious of two compares as less.
     Problem {
-        /// The host's log store failed, and all its replicas have stopped.
+        /// The host's log store failed, the host was declared lost, or its data directory is an older copy or has
+        /// missed a restore or a rebuild. All its replicas have stopped, and report this before any problem of their
+        /// own.
         HostFailed = "host_failed",
         /// The replica cannot run, because its durable state is corrupt or it found an invariant violation.
+        /// **Remove its data only if the group has a leader.**
         Quarantined = "quarantined",
-        /// The replica stopped because its state machine returned an error or panicked.
+        /// The replica stopped because its state machine returned an error or panicked. The cause quotes the error.
         MachineFailed = "machine_failed",
         /// The replica stopped because it was created from other members or another export than its peers.
         OriginMismatch = "origin_mismatch",
-        /// The replica stopped because an import moved the group to a later epoch without it.
+        /// The replica stopped because an import, a restore or a recovery moved the group to a later epoch without it.
+        /// **Remove its data only if the new members serve.**
         Superseded = "superseded",
-        /// The replica's step worker did not answer in time, so only its last published state is reported.
+        /// The replica's step worker did not answer `group_summaries` for 5 s, so only its last published state is
+        /// reported, without lag and quiescence. `status` waits for the worker.
         WorkerStalled = "worker_stalled",
-        /// Too few voters are available to elect a leader or commit an entry.
+        /// Too few voters are available to elect a leader or commit an entry. The cause lists each missing voter, and
+        /// why it is missing.
         NoQuorum = "no_quorum",
-        /// The replica was started to join, and no leader has contacted it.
+        /// The replica was started with `Join`, and no leader has contacted it.
         NotJoined = "not_joined",
         /// The replica knows no leader, although a quorum seems to be available.
         NoLeader = "no_leader",
-        /// A call of the replica's state machine has not returned, or is deferred until another group gives up its keys.
+        /// A call of the replica's state machine has exceeded `apply_stall_ms` or `snapshot_stall_ms`, or is deferred
+        /// until another group gives up its keys.
         MachineStalled = "machine_stalled",
-        /// The replica has no usable snapshot or log to recover from, and waits for a leader's snapshot.
+        /// The replica's snapshot or first command is obsolete, or a snapshot or committed entry is corrupt or missing.
+        /// The replica waits for a leader's snapshot.
         StateLost = "state_lost",
-        /// The host's free disk space is below its reserve.
+        /// The host's free disk space is below `disk_reserve_bytes`.
         DiskFull = "disk_full",
         /// No address is known for a member's host.
         NoAddress = "no_address",
         /// A member's host has lost the data directory that held it.
         MemberFenced = "member_fenced",
-        /// A member was added, but never started.
+        /// A member was added, but has never answered this leader, although its host is reachable.
         MemberNotStarted = "member_not_started",
         /// A member is not running, although its host is reachable.
         MemberStopped = "member_stopped",
-        /// A member or its host does not respond.
+        /// A member or its host does not respond. The cause quotes the last connection error.
         MemberUnreachable = "member_unreachable",
         /// A witness has let the leader commit entries that no other voter stores.
         SingleCopy = "single_copy",
-        /// The log keeps growing, because it is not compacted.
+        /// The log is longer than its settings explain.
         LogNotCompacted = "log_not_compacted",
     }
 }

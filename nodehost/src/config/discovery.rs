@@ -27,18 +27,22 @@ const SEEDS_MAX: usize = 64;
 #[non_exhaustive]
 pub struct DiscoveryOptions {
     /// Static peers like [`NodeHostConfig::peers`], but also by DNS name. A host must not be in both. Default: empty.
+    /// Host IDs and ports must not be 0.
     #[serde(with = "crate::config::ids_serde::peers")]
     pub peers: BTreeMap<HostId, Address>,
     /// Whether to exchange addresses, zones and metadata with other hosts. Needs TLS or `insecure`. Default: `false`.
     pub gossip: bool,
-    /// The addresses of some hosts that gossip, which may include this one. Default: empty. At most 64.
+    /// The addresses of some hosts that gossip, which may include this one. Every address of a name is asked. Needs
+    /// `gossip`. Default: empty. At most 64, none with port 0 or a wildcard address.
     pub seeds: Vec<Address>,
-    /// The address at which peers reach this host. Default: `None`, which means the address that it listens on.
+    /// The address at which peers reach this host. Default: `None`, which means the address that it listens on. With
+    /// `gossip`, it must be set if the host listens on `0.0.0.0` or `[::]`. Must not have port 0 or a wildcard address.
     pub advertised_address: Option<Address>,
-    /// The host's failure domain. Default: `None`. Range: 1 to 64 bytes, without control characters.
+    /// The host's failure domain, for rebalancing and the application. Default: `None`. Range: 1 to 64 bytes, without
+    /// control characters.
     pub zone: Option<String>,
-    /// The application's data about this host. Default: empty. At most 32 entries and 1,024 bytes of keys and values,
-    /// without control characters.
+    /// The application's data about this host. [`set_host_metadata`](crate::NodeHost::set_host_metadata) replaces it at
+    /// runtime. Default: empty. At most 32 entries and 1,024 bytes of keys and values, without control characters.
     pub metadata: BTreeMap<String, String>,
     /// The time between two rounds of gossip. Default: 1,000 ms. Range: 10 to 60,000 ms.
     pub gossip_interval_ms: u64,

@@ -1,4 +1,7 @@
 //! Host and replica configuration: defaults and validation.
+//!
+//! A test generates `docs/reference/settings.md` from the doc comments of the fields. Each must say `Required.`, or
+//! state its value after `Default:`.
 
 pub(crate) mod discovery;
 pub(crate) mod duration;
@@ -68,26 +71,30 @@ pub struct NodeHostConfig {
     pub data_dir: PathBuf,
     /// A separate directory for the journal (the write-ahead log). Default: `None`, which keeps it under `data_dir`.
     pub journal_dir: Option<PathBuf>,
-    /// This host's ID, which is permanently bound to the data directory. Required; must not be 0.
+    /// This host's ID, which is permanently bound to the data directory. Must not be 0. Required.
     #[serde(with = "crate::config::ids_serde::host")]
     pub host_id: HostId,
     /// The cluster's ID. Connections from hosts with a different value are rejected. Default: 0. Any value is valid.
     pub deployment_id: u64,
     /// The address on which to accept connections from peers. Port 0 picks a free port. Default: `127.0.0.1:0`.
     pub listen_address: SocketAddr,
-    /// The addresses of the other hosts. Use [`set_peer_address`](crate::NodeHost::set_peer_address) to change them at
-    /// runtime, and [`DiscoveryOptions`](crate::DiscoveryOptions) for DNS names and gossip.
-    /// Default: empty. Host IDs and ports must not be 0.
+    /// The IP addresses of the other hosts. In a file they may also be DNS names. Use
+    /// [`set_peer_address`](crate::NodeHost::set_peer_address) to change them at runtime, and
+    /// [`DiscoveryOptions`](crate::DiscoveryOptions) for DNS names and gossip. Default: empty. Host IDs and ports must
+    /// not be 0.
     #[serde(with = "crate::config::ids_serde::peers")]
     pub peers: BTreeMap<HostId, SocketAddr>,
-    /// The number of workers that run Raft. Default: 0, meaning one per 4 cores and at least one. Maximum: 256.
+    /// The number of workers that run Raft. They also run the requests of a [`Client`](crate::Client), even on a host
+    /// without replicas. Default: 0, meaning one per 4 cores and at least one. Maximum: 256.
     pub step_workers: usize,
     /// The number of workers that apply entries. Default: 0, meaning one per 4 cores and at least one. Maximum: 256.
     pub apply_workers: usize,
     /// The number of threads that save, recover and stream snapshots.
     /// Default: 0, meaning `snapshot_saves_max + 1` and at least 4. Maximum: 256.
     pub snapshot_workers: usize,
-    /// How workers are assigned to threads. Default: [`Threads::Auto`].
+    /// How workers are assigned to threads. With `compact`, one thread polls the sockets, steps groups and applies
+    /// entries. With `separate`, each worker has its own thread. `auto` chooses `compact` below 4 cores.
+    /// Default: [`auto`](Threads::Auto).
     pub threads: Threads,
     /// The maximum size of one proposal.
     /// Default: 4 MiB. Range: 1 byte to a quarter of `journal_segment_bytes`, and at most 15 MiB.
@@ -95,13 +102,16 @@ pub struct NodeHostConfig {
     /// The maximum number of queued proposals per group. Further proposals fail with
     /// [`Busy`](crate::RequestError::Busy). Default: 65,536. Range: 1 to 2^30.
     pub queue_entries_max: usize,
-    /// The maximum total size of queued proposals per group. Default: 64 MiB. Range: `payload_bytes_max` to 1 TiB.
+    /// The maximum total size of queued proposals per group. Further proposals fail with
+    /// [`Busy`](crate::RequestError::Busy). Default: 64 MiB. Range: `payload_bytes_max` to 1 TiB.
     pub queue_bytes_max: usize,
-    /// The maximum number of queued reads per group. Default: 65,536. Range: 1 to 2^30.
+    /// The maximum number of queued reads per group. Further reads fail with [`Busy`](crate::RequestError::Busy).
+    /// Default: 65,536. Range: 1 to 2^30.
     pub queue_reads_max: usize,
     /// The size of one journal segment. Default: 64 MiB. Range: 1 MiB to 1 GiB, in multiples of 4,096 bytes.
     pub journal_segment_bytes: u64,
-    /// A soft limit on the size of the journal. Default: 1 GiB. Range: twice `journal_segment_bytes` to 1 TiB.
+    /// A soft limit on the size of the journal. Proposals pause at three times this size. Default: 1 GiB. Range: twice
+    /// `journal_segment_bytes` to 1 TiB.
     pub journal_bytes_max: u64,
     /// The size of each replica's cache of durable, applied entries that a lagging follower still needs. All caches
     /// together are limited to an eighth of `log_memory_bytes_max`.
@@ -110,11 +120,11 @@ pub struct NodeHostConfig {
     /// The memory limit for the log entries of all replicas on the host. Above it, proposals fail with
     /// [`Busy`](crate::RequestError::Busy). Above twice the limit, remote leaders are told to stop sending entries.
     ///
-    /// Queued proposals count too, but make only the groups without a leader or with a long queue refuse more, until they
-    /// alone take twice the limit.
+    /// Queued proposals count too, but make only the groups without a leader or with a long queue refuse more, until
+    /// they alone take twice the limit.
     ///
-    /// Default: 1 GiB, or an eighth of the memory limit of the process's cgroup if that is less, but at least 16 MiB.
-    /// Range: 1 MiB to 1 TiB.
+    /// Default: 1 GiB, or an eighth of the process's memory limit if that is less, but at least 16 MiB. Range: 1 MiB to
+    /// 1 TiB.
     pub log_memory_bytes_max: u64,
     /// The space to keep free on the log's disk. Below it, proposals fail with
     /// [`DiskFull`](crate::RequestError::DiskFull). Below half of it, entries from remote leaders are rejected too.
@@ -125,8 +135,8 @@ pub struct NodeHostConfig {
     /// reserve, so a full disk fails the host.
     pub disk_reserve_bytes: u64,
     /// The maximum number of concurrent automatic snapshots. Those that free the most log run first. Requested
-    /// snapshots and exports queue separately, for 32 groups at a time or this number if it is larger.
-    /// Default: 4. Range: 1 to 1,024.
+    /// snapshots, and exports to one directory, queue separately, for 32 groups at a time or this number if it is
+    /// larger. Default: 4. Range: 1 to 1,024.
     pub snapshot_saves_max: usize,
     /// The maximum number of concurrent outgoing snapshot transfers. Default: 8. Range: 1 to 1,024.
     pub snapshot_sends_max: usize,
@@ -292,10 +302,12 @@ impl NodeHostConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct GroupConfig {
-    /// The group's ID. Required; must not be 0.
+    /// The group's ID. Must not be 0. Required. The `[group]` table of a file is a template for all groups, and omits
+    /// it.
     #[serde(with = "crate::config::ids_serde::group")]
     pub group: GroupId,
-    /// The local replica's ID, which must never be reused within the group. Required; must not be 0.
+    /// The local replica's ID, which must never be reused within the group. Must not be 0. Required. The `[group]`
+    /// table of a file is a template for all groups, and omits it.
     #[serde(with = "crate::config::ids_serde::replica")]
     pub replica: ReplicaId,
     /// The minimum election timeout. Each actual timeout is random, between this value and twice this value.
@@ -314,10 +326,12 @@ pub struct GroupConfig {
     /// The number of applied entries between automatic snapshots. No maximum.
     /// Default: 0, which disables them: **the log then grows without bound** unless you request snapshots.
     pub snapshot_entries: u64,
-    /// The compression of snapshots, on disk and in transit. Default: [`Compression::None`].
+    /// The compression of snapshots, on disk and in transit: `none`, `lz4` or `zstd`.
+    /// Default: [`none`](Compression::None).
     #[serde(with = "crate::config::ids_serde::compression")]
     pub snapshot_compression: Compression,
-    /// The compression of commands proposed at this replica, in the log and in transit. Default: [`Compression::None`].
+    /// The compression of commands proposed at this replica, in the log and in transit: `none`, `lz4` or `zstd`.
+    /// Default: [`none`](Compression::None).
     ///
     /// Members may use different settings. Commands that do not shrink are stored uncompressed. Compression costs CPU
     /// time at the proposer and at every replica that applies the command.
@@ -337,12 +351,13 @@ pub struct GroupConfig {
     pub pre_vote: bool,
     /// Whether a leader steps down when it loses contact with a quorum (Raft thesis, section 6.2). Default: `true`.
     pub check_quorum: bool,
-    /// How long a group must be idle before it quiesces. A quiesced replica sends no messages and frees its buffers.
-    /// Use the same value for all members: one that never quiesces keeps the others active.
-    /// Default: 5,000 ms. Range: `heartbeat_interval_ms` to 86,400,000 ms (one day), or 0 to never quiesce.
+    /// How long a group must be idle before it quiesces. A quiesced replica makes its commit index durable, sends no
+    /// messages and frees its buffers. Use the same value for all members: one that never quiesces keeps the others
+    /// active. Default: 5,000 ms. Range: `heartbeat_interval_ms` to 86,400,000 ms (one day), or 0 to never quiesce.
     pub quiesce_after_ms: u64,
-    /// The replica that should lead whenever it can; see
-    /// [`set_preferred_leader`](crate::Replica::set_preferred_leader). Default: 0, meaning no preference.
+    /// The replica that should lead whenever it is caught up; see
+    /// [`set_preferred_leader`](crate::Replica::set_preferred_leader). Use the same value for all members. Default: 0,
+    /// meaning no preference.
     #[serde(with = "crate::config::ids_serde::replica")]
     pub preferred_leader: ReplicaId,
     /// The maximum number of client sessions in the group. Above it, the least recently used session is evicted, so set

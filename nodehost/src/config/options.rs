@@ -87,12 +87,13 @@ impl HostOptions {
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct AdminOptions {
-    /// Whether to create the socket. Default: `false`.
+    /// Whether to create the Unix socket `admin.sock` in the data directory. Default: `false`.
     pub enabled: bool,
-    /// The number of concurrent requests, each on its own thread. More are rejected. Default: 16. Range: 1 to 1,024.
+    /// The number of concurrent requests, each on its own thread. Further requests are rejected. Default: 16. Range: 1
+    /// to 1,024.
     pub connections_max: usize,
-    /// The time that a client has to send its request, and to read each line of the response.
-    /// Default: 10,000 ms. Range: 10 to 600,000 ms.
+    /// The time that a client has to send its request, and to read each line of the response. After that the connection
+    /// is closed. Default: 10,000 ms. Range: 10 to 600,000 ms.
     pub io_timeout_ms: u64,
 }
 
@@ -110,12 +111,15 @@ impl Default for AdminOptions {
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct EndpointOptions {
-    /// The address of the listener. It needs [`AdminOptions::enabled`]. Default: `None`, for no listener.
+    /// The address of the listener. It needs [`admin.enabled`](AdminOptions::enabled), and either TLS in any mode or
+    /// `insecure`. Default: `None`, for no listener.
     pub listen_address: Option<SocketAddr>,
-    /// Whether to accept plaintext. **Anyone who reaches the endpoint can then destroy the cluster.** Default: `false`.
+    /// Whether to accept plaintext too, and to allow an endpoint without TLS. **Anyone who reaches the endpoint can
+    /// then destroy the cluster.** Default: `false`.
     pub insecure: bool,
-    /// The address at which external clients reach this endpoint. Default: `None`, which means the address that it listens
-    /// on. If that has no IP address of its own, clients use its port at the name or IP address by which peers know the host.
+    /// The address at which external clients reach this endpoint. Default: `None`, which means the address that it
+    /// listens on. If that has no IP address of its own, clients use its port at the name or IP address by which peers
+    /// know the host. Must not have port 0 or a wildcard address.
     pub advertised_address: Option<Address>,
     /// The most connections of external clients. Further ones are refused, as are those beyond a quarter of the process's
     /// limit on open files. Default: 4,096. Range: 0 to 1,000,000.
@@ -158,12 +162,13 @@ impl EndpointOptions {
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct ClusterOptions {
-    /// Whether an empty host waits for its cluster, instead of beginning groups anew. Recommended on all hosts. Default: `false`.
+    /// Whether an empty host waits for its cluster, instead of beginning groups anew. Recommended on all hosts.
+    /// Default: `false`.
     ///
     /// Only [`InitOptions::new_cluster`](crate::InitOptions::new_cluster) and
-    /// [`Cluster::init_from_backup`](crate::Cluster::init_from_backup) then found a cluster, and only its catalog begins
-    /// groups. So the host refuses to bootstrap a group, [`Replica::split`](crate::Replica::split), imports and offline
-    /// restores. An existing cluster needs a catalog and a finalized upgrade first.
+    /// [`Cluster::init_from_backup`](crate::Cluster::init_from_backup) then found a cluster, and only its catalog
+    /// begins groups. So the host refuses to bootstrap a group, [`Replica::split`](crate::Replica::split), imports and
+    /// offline restores. An existing cluster needs a catalog and a finalized upgrade first.
     pub strict: bool,
 }
 
@@ -191,14 +196,16 @@ impl Default for AdmissionOptions {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct TlsOptions {
-    /// The certificates of the CAs to trust. The system's CAs are never used.
+    /// The certificates of the CAs to trust. The system's CAs are never used. Required. Without TLS settings, the host
+    /// uses plaintext.
     pub ca_file: PathBuf,
     /// This host's certificate, followed by any intermediate certificates. It must have the host's
-    /// [`certificate_name`](crate::certificate_name).
+    /// [`certificate_name`](crate::certificate_name). Required.
     pub certificate_file: PathBuf,
-    /// The certificate's private key, without a passphrase.
+    /// The certificate's private key, without a passphrase. Required.
     pub key_file: PathBuf,
-    /// Default: [`TlsMode::Require`]. The other modes are steps of a migration from plaintext.
+    /// Which connections use TLS: `require`, `accept` or `dial`. The last two are steps of a migration from plaintext.
+    /// Default: [`require`](TlsMode::Require).
     #[serde(default)]
     pub mode: TlsMode,
     /// How often the host reads the files. It loads changed ones once two reads agree and they are valid together. With
@@ -248,16 +255,16 @@ impl TlsOptions {
 pub struct MetricsOptions {
     /// The address of the listener, which has neither TLS nor authentication. Default: `None`, for no listener.
     pub listen_address: Option<SocketAddr>,
-    /// Whether to record latencies, applied entries and request failures. The other metrics cost nothing per request,
-    /// and are always available. Default: `true`.
+    /// Whether to record latencies, applied entries and request failures. With `false`, their metrics are not listed.
+    /// The other metrics cost nothing per request, and are always available. Default: `true`.
     pub record_requests: bool,
-    /// The latency from which a recorded request is logged as slow, with the time of each stage. Default: 250 ms. Range:
-    /// to 3,600,000 ms, or 0 for none.
+    /// The latency from which a recorded request is logged as slow, with the time of each stage. Default: 250 ms.
+    /// Maximum: 3,600,000 ms. 0 disables it.
     pub slow_request_ms: u64,
     /// The listener's open connections. One more replaces the oldest. Default: 32. Range: 4 to 1,024.
     pub connections_max: usize,
-    /// The time in which a client must send its request and read the response. Default: 10,000 ms. Range: 10 to
-    /// 600,000 ms.
+    /// The time from accepting a connection to closing it, in which the client must send its request and read the
+    /// response. Default: 10,000 ms. Range: 10 to 600,000 ms.
     pub request_timeout_ms: u64,
 }
 
@@ -294,9 +301,8 @@ pub struct TransportOptions {
     pub bulk_queue_bytes_max: usize,
     /// The send queue for snapshot chunks, per peer. Default: 4 MiB. Range: 1 MiB to 64 GiB.
     pub snapshot_queue_bytes_max: usize,
-    /// The queue of received entries, per step worker. Control messages may use as much again.
-    /// Default: 64 MiB, or 1/16 of the memory limit of the process's cgroup if that is less, but at least 16 MiB.
-    /// Range: 1 MiB to 64 GiB.
+    /// The queue of received entries, per step worker. Control messages may use as much again. Default: 64 MiB, or 1/16
+    /// of the process's memory limit if that is less, but at least 16 MiB. Range: 1 MiB to 64 GiB.
     pub receive_queue_bytes_max: usize,
     /// The time allowed for connecting and completing the handshake. Default: 5,000 ms. Range: 10 to 600,000 ms.
     pub handshake_timeout_ms: u64,
@@ -337,9 +343,8 @@ impl Default for JournalOptions {
 pub struct RocksDbOptions {
     /// The cache of blocks, which serves followers that are far behind. Default: 8 MiB. Range: 1 MiB to 64 GiB.
     pub block_cache_bytes: usize,
-    /// The memory for rows that are not yet flushed. Twice as much may be in use during a flush.
-    /// Default: 40 MiB, or 1/32 of the memory limit of the process's cgroup if that is less, but at least 8 MiB.
-    /// Range: 1 MiB to 64 GiB.
+    /// The memory for rows that are not yet flushed. Twice as much may be in use during a flush. Default: 40 MiB, or
+    /// 1/32 of the process's memory limit if that is less, but at least 8 MiB. Range: 1 MiB to 64 GiB.
     pub write_buffer_bytes: usize,
     /// The maximum number of open files. Default: 256. Range: 32 to 2^20.
     pub open_files_max: u32,
@@ -365,8 +370,9 @@ impl RocksDbOptions {
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct LeadershipOptions {
-    /// Whether this host exchanges leaders with the other hosts that set this, until they lead about equally many groups.
-    /// Groups with a [preferred leader](crate::GroupConfig::preferred_leader) are counted but not moved. Default: `false`.
+    /// Whether this host exchanges leaders with the other hosts that set this, until they lead about equally many
+    /// groups. Groups with a [preferred leader](crate::GroupConfig::preferred_leader) are counted but not moved. The
+    /// range store turns it on. Default: `false`.
     ///
     /// In each round, a host gives some of its leaders to every fit peer that leads fewer groups. Balancing moves
     /// neither replicas nor the catalog's leader, and may undo a `transfer_leader`. A group does not quiesce while the

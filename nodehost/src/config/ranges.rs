@@ -4,31 +4,42 @@ use crate::config::{ConfigError, memory_limit, within};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
-/// The settings of a `RangeStore` of `longboat-ranges`, whose methods describe them. One that is set here replaces the value
-/// from the program. A host without that store ignores them.
+/// The settings of a `RangeStore` of `longboat-ranges`. One that is set here replaces the value from the program. The
+/// defaults below are the store's, and apply if neither sets a value. A host without that store ignores them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct RangeOptions {
-    /// The size above which a range splits. At least 1 KiB.
+    /// A range splits near its middle once its keys and values exceed this size, by at most about an eighth.
+    /// Default: 256 MiB. Range: 1 KiB to 1 PiB.
     pub split_bytes: Option<u64>,
-    /// The requests per second above which a range splits, or 0 for no such limit. At most 1,000,000,000.
+    /// The requests per second above which a range splits, or 0 for no such limit. Default: 2,500. Maximum:
+    /// 1,000,000,000.
     pub split_requests_per_second: Option<u64>,
-    /// The size up to which two ranges merge by themselves. At most 2 MiB.
+    /// The size up to which two ranges merge automatically, limited to a quarter of `split_bytes`. 0 leaves merges to
+    /// `merge_at`. Default: 2 MiB. Maximum: 2 MiB.
     pub merge_bytes: Option<u64>,
-    /// How long a range must be nearly idle before it merges. From 10 ms to a day.
+    /// How long a range must be nearly idle before it merges, and how long it then stays retired. Choose more than the
+    /// timeout of writes. Default: 30,000 ms. Range: 10 to 86,400,000 ms (one day).
     pub merge_delay_ms: Option<u64>,
-    /// How much of its log a range keeps. At least 1 KiB.
+    /// A range keeps between half and all of this much log, including the commands' outputs. For a replica that is
+    /// absent or behind, the other replicas keep up to the size of the range, while four times the disk reserve is
+    /// free. Beyond that, the replica is sent the range. Default: 8 MiB. Range: 1 KiB to 1 PiB.
     pub log_bytes: Option<u64>,
-    /// The size of RocksDB's block cache. From 1 MiB to 1 TiB.
+    /// The size of RocksDB's block cache, which also holds its indexes and filters. Default: 256 MiB, or a sixth of the
+    /// process's memory limit if that is less, but at least 16 MiB. Range: 1 MiB to 1 TiB.
     pub cache_bytes: Option<u64>,
-    /// Whether RocksDB compresses new tables with LZ4.
+    /// Whether RocksDB compresses new tables with LZ4, once feature level 4 is finalized. Existing tables change as
+    /// later compactions rewrite them. Default: `true`.
     pub compression: Option<bool>,
-    /// An option string for RocksDB.
+    /// An option string for RocksDB, such as `write_buffer_size=128M;max_background_jobs=4`. Only options for memory,
+    /// files, compaction and compression are accepted. Validation checks the names and sizes, and RocksDB checks the
+    /// other values when the host opens. It needs version 0.25 of the `rocksdb` crate. Default: `None`.
     pub rocksdb_options: Option<String>,
-    /// Where RocksDB is.
+    /// The directory of RocksDB. Must not be empty. Default: `ranges` in the data directory.
     pub directory: Option<PathBuf>,
-    /// Whether the store turns on [`LeadershipOptions::balance`](crate::LeadershipOptions::balance).
+    /// Whether the store turns on [`leadership.balance`](crate::LeadershipOptions::balance), and spreads the leaders of
+    /// busy ranges by their load. Default: `true`.
     pub balance_leaders: Option<bool>,
 }
 
@@ -58,8 +69,9 @@ impl RangeOptions {
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct StreamOptions {
-    /// The most that all replicas on the host keep together. Beyond it, **the cursors with the most lag expire** on all hosts.
-    /// It is checked four times a second, and needs feature level 4. Default: 0, for no limit. Range: 1 MiB to 1 TiB.
+    /// The maximum size of the changes that watches and cursors have not acknowledged, over all replicas on the host.
+    /// Beyond it, **the cursors with the most lag expire** on all hosts. It is checked four times a second, and needs
+    /// feature level 4. Default: 0, for no limit. Range: 1 MiB to 1 TiB.
     pub backlog_bytes_max: u64,
 }
 

@@ -1,4 +1,4 @@
-//! The name, help text and value of each metric of the engine. A test compares the names with `docs/reference/metrics.md`.
+//! The name, help text and value of each metric of the engine.
 
 use super::Activity;
 use super::hottest::{NAMED_GROUPS, Rates};
@@ -49,29 +49,44 @@ impl Sample<'_> {
 
     fn host(&self, out: &mut Exposition) {
         let info = &self.info;
-        out.gauge("host_info", "The host's ID and Longboat version.")
+        out.gauge("host_info", "Always 1. The labels are the host's ID and Longboat version.")
             .series(&[("host", &info.host.to_string()), ("version", env!("CARGO_PKG_VERSION"))], 1.0);
         out.gauge("host_failed", "Whether the host has stopped serving.").value(info.failed.is_some().into());
         out.gauge("host_draining", "Whether the host is draining.").value(self.is_draining.into());
-        out.gauge("host_health", "The host's health, and its cause.").series(&labels(self.shared.own_health()), 1.0);
+        out.gauge(
+            "host_health",
+            "Always 1. The labels are the host's health and its cause, which is `none` if it is fit.",
+        )
+        .series(&labels(self.shared.own_health()), 1.0);
         out.gauge("upgrade_finalized", "Whether feature level 1 is finalized.").value(info.upgrade_finalized.into());
         out.gauge("feature_level", "The feature level of the host's build.").value(crate::FEATURE_LEVEL.into());
-        out.gauge("finalized_level", "The level below which builds are refused.").value(info.finalized_level.into());
-        out.gauge("external_clients", "The external clients that are connected.").value(self.external_clients as u64);
-        out.counter("events_dropped_total", "Events that a slow listener missed.").value(info.events_dropped);
+        out.gauge("finalized_level", "The feature level below which the host refuses other builds.")
+            .value(info.finalized_level.into());
+        out.gauge("external_clients", "The external clients that are connected to the endpoint.")
+            .value(self.external_clients as u64);
+        out.counter("events_dropped_total", "Events that a slow event listener missed.").value(info.events_dropped);
     }
 
     fn requests(&self, out: &mut Exposition) {
         let Activity { proposals, reads, fsyncs, applies, applied_entries, .. } = Activity::of(self.shared);
-        out.histogram("proposal_duration_seconds", "Time from submitting a proposal to its result.", &proposals);
-        out.histogram("read_duration_seconds", "Time from submitting a linearizable read to its answer.", &reads);
-        out.histogram("fsync_duration_seconds", "Time to write and sync a batch of the log.", &fsyncs);
+        out.histogram(
+            "proposal_duration_seconds",
+            "Time from submitting a command on this host until it is applied here.",
+            &proposals,
+        );
+        out.histogram("read_duration_seconds", "Time from `read` or `read_index` until the answer, per query.", &reads);
+        out.histogram("fsync_duration_seconds", "Time to encode, write and sync a batch of the log.", &fsyncs);
         out.histogram("apply_duration_seconds", "Time for a state machine to apply a batch of entries.", &applies);
-        out.counter("applied_entries_total", "Entries applied by all replicas.").value(applied_entries);
+        out.counter(
+            "applied_entries_total",
+            "Entries applied by all replicas, including replays and Raft's own entries.",
+        )
+        .value(applied_entries);
         let slow = |operation| self.shared.metrics.slow_requests(operation);
-        out.counter("slow_requests_total", "Requests that took metrics.slow_request_ms or longer.")
+        out.counter("slow_requests_total", "Each `proposal` and `read` that took `metrics.slow_request_ms` or longer.")
             .by("operation", [("proposal", slow(Operation::Proposal)), ("read", slow(Operation::Read))]);
-        let mut failures = out.counter("request_failures_total", "Requests that were refused or failed.");
+        let mut failures =
+            out.counter("request_failures_total", "Each `proposal` and `read` that was refused or failed.");
         for (operation, name) in [(Operation::Proposal, "proposal"), (Operation::Read, "read")] {
             for &cause in FailureCause::ALL {
                 let count = self.shared.metrics.failures(operation, cause);
@@ -94,30 +109,43 @@ impl Sample<'_> {
                 unapplied += behind;
             }
         }
-        out.gauge("replicas", "Local replicas by role.")
+        out.gauge("replicas", "Local replicas by role, including `stopped`.")
             .by("role", ReplicaRole::ALL.iter().map(|role| role.name()).zip(roles));
         out.gauge("replica_problems", "Local replicas by their most serious problem.")
             .by("problem", Problem::ALL.iter().map(|problem| problem.name()).zip(problems));
         out.gauge("quiesced_replicas", "Local replicas that are quiesced.").value(self.info.silent);
-        out.gauge("leaderless_groups", "Groups whose local replica runs and knows no leader.").value(leaderless);
-        out.gauge("under_replicated_groups", "Groups led here with a voter that is unavailable or needs a snapshot.")
-            .value(under_replicated);
+        out.gauge(
+            "leaderless_groups",
+            "Groups whose local replica runs and knows no leader. Each host of a group counts it.",
+        )
+        .value(leaderless);
+        out.gauge(
+            "under_replicated_groups",
+            "Groups led here with a voter that is unavailable, needs a snapshot, or is stuck for 10 s.",
+        )
+        .value(under_replicated);
         out.gauge("follower_lag_max_entries", "The largest lag of a follower behind a local leader.")
             .value(follower_lag);
         out.gauge("apply_lag_max_entries", "The most committed entries that one replica has yet to apply.")
             .value(apply_lag);
         out.gauge("unapplied_entries", "Committed entries that all replicas have yet to apply.").value(unapplied);
-        out.gauge("stalled_state_machines", "State machine calls that have exceeded their stall threshold.")
-            .value(self.info.stalled.len() as u64);
-        out.counter("replica_failures_total", "Replicas stopped by a failure.")
-            .by("cause", [("invariant", self.info.violations), ("state_machine", self.info.machine_failures)]);
+        out.gauge(
+            "stalled_state_machines",
+            "State machine calls that have exceeded `apply_stall_ms` or `snapshot_stall_ms`.",
+        )
+        .value(self.info.stalled.len() as u64);
+        out.counter(
+            "replica_failures_total",
+            "Replicas stopped by an `invariant` violation or by their `state_machine`.",
+        )
+        .by("cause", [("invariant", self.info.violations), ("state_machine", self.info.machine_failures)]);
     }
 
     /// An empty list has one series without labels, so that its metric always exists.
     fn named_groups(&self, out: &mut Exposition) {
         let metrics = [
-            ("hottest_group_commits_per_second", "Ten of the groups that commit the most entries."),
-            ("hottest_group_reads_per_second", "Ten of the groups that answer the most reads."),
+            ("hottest_group_commits_per_second", "Ten of the groups that commit the most entries here."),
+            ("hottest_group_reads_per_second", "Ten of the groups that answer the most reads of any kind here."),
         ];
         for ((name, help), rates) in metrics.into_iter().zip(&self.hottest) {
             let mut hottest = out.gauge(name, help);
@@ -129,7 +157,7 @@ impl Sample<'_> {
         let rows = self.groups.iter().filter(|row| admin::is_unhealthy(row));
         let rows = admin::first(rows, NAMED_GROUPS, |row| (row.problem.is_none(), row.problem, row.group));
         let mut unhealthy =
-            out.gauge("unhealthy_group", "The ten groups whose local replicas have the worst problems.");
+            out.gauge("unhealthy_group", "1 for each of the ten local replicas with the most serious problems.");
         for row in &rows {
             let condition = if row.leaderless { "leaderless" } else { "under_replicated" };
             let problem = row.problem.map_or(condition, Problem::name);
@@ -156,11 +184,12 @@ impl Sample<'_> {
                 reads += inbox.reads.as_ref().map_or(0, |chunk| chunk.reads.len() as u64);
             });
         }
-        out.gauge("queued_requests", "Requests that wait for a step worker to take them.")
+        out.gauge("queued_requests", "Each `proposal` and `read` that a step worker has not taken yet.")
             .by("operation", [("proposal", proposals), ("read", reads)]);
         out.gauge("receive_queue_bytes", "Received frames that wait for a step worker.")
             .value(shared.mailboxes.all_step().iter().map(|worker| worker.frame_bytes()).sum());
-        out.gauge("unsynced_bytes", "Log writes that are not yet durable.").value(shared.budgets.unsynced_bytes());
+        out.gauge("unsynced_bytes", "Log writes that are not yet durable. Proposals pause at 64 MiB.")
+            .value(shared.budgets.unsynced_bytes());
         out.gauge("log_memory_bytes", "Log entries and queued proposals held in memory.")
             .value(self.info.log_memory_bytes);
         out.gauge("log_memory_limit_bytes", "The log memory above which proposals are refused.")
@@ -169,7 +198,7 @@ impl Sample<'_> {
 
     fn snapshots(&self, out: &mut Exposition) {
         let count = |event| self.shared.metrics.events(event);
-        out.counter("snapshots_total", "Snapshots that were saved, sent to a follower or installed from a leader.").by(
+        out.counter("snapshots_total", "Each completed `save`, `send` and `install` of a snapshot.").by(
             "operation",
             [
                 ("save", count(Counted::SnapshotSaved)),
@@ -177,27 +206,28 @@ impl Sample<'_> {
                 ("install", count(Counted::SnapshotInstalled)),
             ],
         );
-        out.counter("snapshot_failures_total", "Snapshots that could not be saved or sent.").by(
+        out.counter("snapshot_failures_total", "Each failed `save` (or export) and `send` of a snapshot.").by(
             "operation",
             [("save", count(Counted::SnapshotSaveFailed)), ("send", count(Counted::SnapshotSendFailed))],
         );
         let transfers = self.shared.transfers.list();
         let active = |direction| transfers.iter().filter(|transfer| transfer.direction == direction).count() as u64;
-        out.gauge("snapshot_transfers", "Snapshot transfers in progress.")
+        out.gauge("snapshot_transfers", "Snapshot transfers in progress: `send` and `receive`.")
             .by("direction", [("send", active(Direction::Sending)), ("receive", active(Direction::Receiving))]);
     }
 
     fn disk(&self, out: &mut Exposition) {
         let (shared, log) = (self.shared, &self.info.log);
         if let Some(free) = shared.budgets.disk_free_bytes() {
-            out.gauge("disk_free_bytes", "Free space on the log's file system.").value(free);
+            out.gauge("disk_free_bytes", "The free space of the data or the journal directory, whichever is less.")
+                .value(free);
         }
         out.gauge("disk_reserve_bytes", "The free space below which proposals are refused.")
             .value(shared.config.disk_reserve_bytes);
-        out.gauge("log_bytes", "The size of the retained log.").value(log.log_bytes);
-        out.gauge("journal_bytes", "The size of the journal's segments.")
+        out.gauge("log_bytes", "The size of the live journal and of the retained log outside it.").value(log.log_bytes);
+        out.gauge("journal_bytes", "The size of the journal's `live` and `archived` segments.")
             .by("state", [("live", log.live_bytes), ("archived", log.archived_file_bytes)]);
-        out.gauge("journal_pressure_ratio", "The size of the live segments relative to the journal's limit.")
+        out.gauge("journal_pressure_ratio", "Live segments relative to `journal_bytes_max`. Proposals pause at 3.")
             .series(&[], f64::from(log.pressure_percent) / 100.0);
         out.counter("journal_written_bytes_total", "Bytes written to the journal.").value(log.journal_bytes_written);
         out.counter("appended_entries_total", "Entries appended to the log.").value(log.entries);
@@ -210,9 +240,9 @@ impl Sample<'_> {
     fn peers(&self, out: &mut Exposition) {
         let mut sharing = self.shared.peers.all();
         sharing.retain(|peer| peer.shares.load(Relaxed) > 0);
-        out.gauge("peer_up", "Whether a peer that shares groups with this host is not suspected.")
+        out.gauge("peer_up", "1 for a peer that shares groups with this host, or 0 while it is suspected.")
             .by("peer", sharing.iter().map(|peer| (peer.host, u64::from(!peer.suspected.load(Relaxed)))));
-        let mut health = out.gauge("peer_health", "A peer's health as this host knows it, and its cause.");
+        let mut health = out.gauge("peer_health", "Always 1. The labels are the peer's health as this host knows it.");
         for peer in &sharing {
             let [cause, state] = labels(self.shared.health_of(peer.host));
             health.series(&[cause, ("peer", &peer.host.to_string()), state], 1.0);
@@ -229,12 +259,19 @@ impl Sample<'_> {
 
     fn network(&self, out: &mut Exposition) {
         let (info, stats, counters) = (&self.info, &self.info.transport, &self.shared.counters);
-        out.counter("network_bytes_total", "Bytes exchanged with all peers, without frame headers.")
-            .by("direction", [("send", stats.bytes_sent), ("receive", stats.bytes_received)]);
+        out.counter(
+            "network_bytes_total",
+            "Bytes exchanged with all peers, without frame headers: `send` and `receive`.",
+        )
+        .by("direction", [("send", stats.bytes_sent), ("receive", stats.bytes_received)]);
         out.counter("connections_total", "Connections that were established.").value(stats.connected);
         out.counter("connection_errors_total", "Connections closed after a failed handshake or an invalid frame.")
             .value(stats.closed_bad);
-        out.counter("dropped_frames_total", "Frames that were dropped.").by(
+        out.counter(
+            "dropped_frames_total",
+            "Dropped frames: `send_queue_full`, `receive_queue_full`, `unreachable`, `rollback_check` or `malformed`.",
+        )
+        .by(
             "cause",
             [
                 ("send_queue_full", stats.dropped_full),
@@ -244,7 +281,11 @@ impl Sample<'_> {
                 ("malformed", info.bad_frames),
             ],
         );
-        out.counter("dropped_messages_total", "Received Raft messages that were ignored.").by(
+        out.counter(
+            "dropped_messages_total",
+            "Ignored Raft messages: for an `unknown_replica`, from a `fenced` one, or of another `epoch` or origin.",
+        )
+        .by(
             "cause",
             [("unknown_replica", info.dropped_unknown), ("fenced", info.dropped_fenced), ("epoch", info.dropped_epoch)],
         );
@@ -254,9 +295,12 @@ impl Sample<'_> {
                 "When the host's certificate or one of its CAs expires.",
             )
             .value(tls.expires.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
-            out.gauge("tls_certificate_renewal_timestamp_seconds", "When one of those should have been renewed.")
-                .value(tls.renewal_due.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
-            out.gauge("tls_plaintext_connections", "Established connections without TLS.")
+            out.gauge(
+                "tls_certificate_renewal_timestamp_seconds",
+                "When to renew a certificate: 14 days before it expires, or a quarter of its lifetime if that is less.",
+            )
+            .value(tls.renewal_due.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
+            out.gauge("tls_plaintext_connections", "Established connections without TLS, during a migration.")
                 .value(tls.plaintext_connections as u64);
         }
     }

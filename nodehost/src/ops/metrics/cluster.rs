@@ -1,4 +1,4 @@
-//! The name, help text and value of each metric of the range store, the change streams and the whole cluster.
+//! The name, help text and value of each metric of the range store, the change streams and the cluster.
 
 use super::text::Exposition;
 use crate::RangeState;
@@ -18,21 +18,23 @@ pub(super) fn add(node: &Arc<Node>, out: &mut Exposition) {
         health(&findings, out);
     }
     if let Some(at) = node.monitor().last_backup_s() {
-        out.gauge("last_backup_timestamp_seconds", "When this process last completed a cluster backup.").value(at);
+        out.gauge("last_backup_timestamp_seconds", "When this process last finished a complete cluster backup.")
+            .value(at);
     }
 }
 
 fn store(stats: StoreStats, live_bytes: u64, out: &mut Exposition) {
     out.gauge("store_live_bytes", "The estimated size of the keys and values of the local ranges.").value(live_bytes);
-    out.gauge("store_table_bytes", "The size of the range store's tables on disk.").value(stats.table_bytes);
+    out.gauge("store_table_bytes", "The size of the range store's tables on disk, with deleted and replaced rows.")
+        .value(stats.table_bytes);
     out.gauge("store_compaction_debt_bytes", "What the range store's compactions have yet to rewrite.")
         .value(stats.compaction_debt_bytes);
     out.gauge("store_throttled", "Whether the range store stops or throttles writes.").value(stats.is_throttled.into());
-    out.counter("store_stall_seconds_total", "Time for which the range store has stopped or throttled writes.")
+    out.counter("store_stall_seconds_total", "Time that finished writes have waited for a throttled range store.")
         .series(&[], stats.stall_micros as f64 / 1e6);
-    out.gauge("store_memory_bytes", "The range store's block cache and memtables.")
+    out.gauge("store_memory_bytes", "The range store's block `cache` and `memtables`.")
         .by("part", [("cache", stats.cache_bytes), ("memtables", stats.memtable_bytes)]);
-    out.counter("store_cache_lookups_total", "Lookups in the range store's block cache.")
+    out.counter("store_cache_lookups_total", "Each `hit` and `miss` of the range store's block cache.")
         .by("result", [("hit", stats.cache_hits), ("miss", stats.cache_misses)]);
 }
 
@@ -53,7 +55,7 @@ fn ranges(node: &Node, out: &mut Exposition) {
 
 fn streams(backlogs: &Backlogs, out: &mut Exposition) {
     let (live, expired) = backlogs.counts();
-    out.gauge("cursors", "The cursors of local replicas. A watch has one in each of its ranges.")
+    out.gauge("cursors", "The `live` and `expired` cursors of local replicas. A watch has one per range.")
         .by("state", [("live", live), ("expired", expired)]);
     out.gauge("cursor_backlog_bytes", "Changes in memory that cursors have not acknowledged.").value(backlogs.bytes);
     out.gauge("cursor_lag_max_ratio", "The highest lag of a cursor, relative to the lag at which it expires.")
@@ -63,7 +65,7 @@ fn streams(backlogs: &Backlogs, out: &mut Exposition) {
 fn health(findings: &[FindingKind], out: &mut Exposition) {
     let is_healthy = findings.iter().all(|kind| kind.severity() != Severity::Error);
     out.gauge("cluster_healthy", "Whether the last health check of the cluster has passed.").value(is_healthy.into());
-    let mut family = out.gauge("cluster_findings", "The findings of that check by kind.");
+    let mut family = out.gauge("cluster_findings", "The findings of the last health check of the cluster.");
     for kind in FindingKind::ALL {
         let count = findings.iter().filter(|found| *found == kind).count();
         family.series(&[("kind", kind.name()), ("severity", kind.severity().name())], count as f64);

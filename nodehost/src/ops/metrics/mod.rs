@@ -1,5 +1,5 @@
 //! A host's metrics: their collection, their Prometheus text and the HTTP listener.
-//! `docs/reference/metrics.md` lists them.
+//! A test generates the tables of `docs/reference/metrics.md` from their help texts.
 //!
 //! Invariants: the number of series depends on the number of peers, not on that of groups: at most thirty are named.
 //! A scrape wakes no group but the catalog's.

@@ -1,5 +1,7 @@
 //! The metrics, alert rules and dashboard, checked by `promtool` and a Prometheus server on loopback.
 
+mod reference;
+
 use super::{get, listening};
 use longboat::*;
 use longboat_cluster::monitor::StoreStats;
@@ -18,7 +20,6 @@ use testkit::*;
 const ALERTS: &str = include_str!("../../../../monitoring/alerts.yml");
 const ALERT_TESTS: &str = include_str!("../../../../monitoring/alerts.test.yml");
 const DASHBOARD: &str = include_str!("../../../../monitoring/dashboard.json");
-const MANUAL: &str = include_str!("../../../../docs/reference/metrics.md");
 const MISSING: &str = "Prometheus is missing; run scripts/setup.sh prometheus";
 
 /// The program that `scripts/setup.sh` unpacked, or else the one on the path.
@@ -140,7 +141,8 @@ fn the_text_passes_promtool_and_has_the_documented_metrics() {
     // Only the catalog's leader reports the cluster's health.
     let text = text
         + &until("a health check", || hosts.iter().map(NodeHost::metrics).find(|it| it.contains("cluster_healthy")));
-    assert_eq!(names(MANUAL), names(&text));
+    let page = reference::compare(&text);
+    assert_eq!(names(&page), names(&text));
     assert_eq!(names(ALERTS).difference(&names(&text)).next(), None);
 }
 
