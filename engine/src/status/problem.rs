@@ -12,14 +12,12 @@ named_enum! {
         /// own.
         HostFailed = "host_failed",
         /// The replica cannot run, because its durable state is corrupt or it found an invariant violation.
-        /// **Remove its data only if the group has a leader.**
         Quarantined = "quarantined",
         /// The replica stopped because its state machine returned an error or panicked. The cause quotes the error.
         MachineFailed = "machine_failed",
         /// The replica stopped because it was created from other members or another export than its peers.
         OriginMismatch = "origin_mismatch",
         /// The replica stopped because an import, a restore or a recovery moved the group to a later epoch without it.
-        /// **Remove its data only if the new members serve.**
         Superseded = "superseded",
         /// The replica's step worker did not answer `group_summaries` for 5 s, so only its last published state is
         /// reported, without lag and quiescence. `status` waits for the worker.
@@ -90,8 +88,8 @@ impl Problem {
                  `longboat store verify`, repair the cause and start it again"
             }
             Self::Quarantined => {
-                "keep a copy of the data for a bug report; then run `longboat remove-data GROUP --yes` on its host, and \
-                 `longboat repair HOST`"
+                "keep a copy of the data for a bug report; then, only if the group has a leader, run \
+                 `longboat remove-data GROUP --yes` on this replica's host, and `longboat repair HOST`"
             }
             Self::MachineFailed => {
                 "read the error in `longboat group GROUP` on its host; fix the state machine or its storage, such as a \
@@ -102,7 +100,8 @@ impl Problem {
                  replica; otherwise run `longboat remove-data GROUP --yes` on its host, and `longboat repair HOST`"
             }
             Self::Superseded => {
-                "use the group's new members, and run `longboat remove-data GROUP --yes` on this replica's host"
+                "use the group's new members; only if they serve, run `longboat remove-data GROUP --yes` on this \
+                 replica's host"
             }
             Self::WorkerStalled => {
                 "look for stalled state machines with `longboat status`, and restart the host if they do not resume"
