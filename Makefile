@@ -74,7 +74,7 @@ fmt: ## format the Rust and Python code
 	@scripts/lint.sh format
 
 # Built with -p on purpose: a workspace build enables the simulator's coverage counters in the engine.
-bench: setup ## measure this machine, then run every load scenario: about ten minutes
+bench: setup ## measure this machine, then run every load scenario: about a quarter of an hour
 	@cargo run --locked --release -p longboat-bench -- all
 
 bench-report: setup ## the same, written to docs/bench with plots; each plotted load runs three times

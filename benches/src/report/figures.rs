@@ -13,49 +13,75 @@ struct Figure {
     source: &'static str,
     /// The field on the horizontal axis, its label and its scale.
     axis: (&'static str, &'static str, Scale),
-    /// The name of a run's line. The runs of a line differ only in the field on the axis.
-    line: fn(&Value) -> Option<String>,
+    lines: Lines,
     shows: fn(&Value) -> bool,
 }
+
+/// Which lines a run adds a point to.
+enum Lines {
+    /// The line of this name. The runs of a line differ only in the field on the axis.
+    Named(fn(&Value) -> Option<String>),
+    /// One for each of [`YCSB_PHASES`].
+    Ycsb,
+}
+
+/// The name of a phase's line, and the fields of its rate and its p99.
+pub const YCSB_PHASES: [(&str, [&str; 2]); 4] = [
+    ("Load", ["load_per_s", "load_p99_us"]),
+    ("Half reads (A)", ["a_per_s", "a_p99_us"]),
+    ("Only reads (C)", ["c_per_s", "c_p99_us"]),
+    ("Short scans (E)", ["e_per_s", "e_p99_us"]),
+];
+
+/// The fields of the rate and the p99 of any other run.
+pub const WRITES: [&str; 2] = ["proposals_per_s", "p99_us"];
 
 const FIGURES: &[Figure] = &[
     Figure {
         file: "clients-groups.svg",
-        title: "256 independent clients, writes of 128 bytes",
+        title: "A counter in memory: 256 clients write 128 bytes",
         source: "latest.json",
         axis: ("groups", "Groups", Scale::Log),
-        line: system,
+        lines: Lines::Named(system),
         shows: |run| run["arguments"].as_str().is_some_and(|text| text.starts_with("clients --groups")),
     },
     Figure {
         file: "clients-load.svg",
-        title: "Open loop on 1,000 groups, writes of 128 bytes",
+        title: "A counter in memory: an open loop writes 128 bytes to 1,000 groups",
         source: "latest.json",
         axis: ("rate", "Offered writes per second", Scale::Linear),
-        line: system,
+        lines: Lines::Named(system),
         shows: |run| run["arguments"].as_str().is_some_and(|text| text.starts_with("clients --rate")),
     },
     Figure {
         file: "latest.svg",
-        title: "Batch calls, writes of 16 bytes",
+        title: "A counter in memory: batch calls write 16 bytes",
         source: "latest.json",
         axis: ("inflight", "Writes in flight per group", Scale::Log),
-        line: |run| {
+        lines: Lines::Named(|run| {
             run["groups"].as_u64().map(|n| format!("{} group{}", plot::with_commas(n), if n == 1 { "" } else { "s" }))
-        },
+        }),
         shows: |run| run["scenario"] == "throughput" && run["payload"] == 16 && run["reads_per_s"] == 0.0,
     },
     Figure {
         file: "compare.svg",
-        title: "1,000 groups on three hosts that share two cores, synced writes of 128 bytes",
+        title: "A counter in memory: synced writes of 128 bytes to 1,000 groups",
         source: "compare.json",
         axis: ("clients", "Independent clients", Scale::Log),
-        line: system,
+        lines: Lines::Named(system),
         shows: |run| {
             let is_plain = run["groups"] == 1000 && run["hosts"] == 3 && run["reads"] == 0;
             let is_counter = ["variant", "range_store"].iter().all(|name| run[name].as_str().is_none_or(str::is_empty));
             is_plain && is_counter && run["clients"].as_u64() > Some(0)
         },
+    },
+    Figure {
+        file: "range-store.svg",
+        title: "The range store on RocksDB: YCSB on 400,000 rows of 1 KB",
+        source: "latest.json",
+        axis: ("clients", "Independent clients", Scale::Log),
+        lines: Lines::Ycsb,
+        shows: |run| run["arguments"].as_str().is_some_and(|text| text.starts_with("ycsb ")),
     },
 ];
 
@@ -88,11 +114,16 @@ pub fn is_plotted(source: &str, run: &Value) -> bool {
 
 impl Figure {
     fn points(&self, runs: &[Value]) -> Vec<Point> {
-        let point = |run: &Value| {
-            let (line, x) = ((self.line)(run)?, run[self.axis.0].as_f64()?);
-            Some(Point { line, x, per_s: spread(run, "proposals_per_s", 1.0)?, p99_ms: spread(run, "p99_us", 1e3)? })
+        let lines = |run: &Value| match self.lines {
+            Lines::Named(name) => Vec::from_iter(name(run).map(|name| (name, WRITES))),
+            Lines::Ycsb => YCSB_PHASES.map(|(name, fields)| (name.to_owned(), fields)).to_vec(),
         };
-        runs.iter().filter(|run| (self.shows)(run)).filter_map(point).collect()
+        let point = |run: &Value, (line, [rate, p99]): (String, [&str; 2])| {
+            let x = run[self.axis.0].as_f64()?;
+            Some(Point { line, x, per_s: spread(run, rate, 1.0)?, p99_ms: spread(run, p99, 1e3)? })
+        };
+        let shown = runs.iter().filter(|run| (self.shows)(run));
+        shown.flat_map(|run| lines(run).into_iter().filter_map(|line| point(run, line))).collect()
     }
 }
 
@@ -121,6 +152,15 @@ mod tests {
         let points = FIGURES[2].points(&[(48, 256), (48, 2048), (1000, 16), (1, 1)].map(run));
         let seen: Vec<_> = points.iter().map(|point| (&*point.line, point.x)).collect();
         assert_eq!(seen, [("48 groups", 256.0), ("48 groups", 2048.0), ("1,000 groups", 16.0), ("1 group", 1.0)]);
+    }
+
+    #[test]
+    fn each_phase_of_ycsb_has_its_own_line_over_the_clients() {
+        let run = json!({ "arguments": "ycsb --clients 64", "clients": 64, "load_per_s": 10.0, "load_p99_us": 2000.0,
+            "c_per_s": 30.0, "c_p99_us": 1000.0 });
+        let points = FIGURES[4].points(&[run]);
+        let seen = Vec::from_iter(points.iter().map(|it| (&*it.line, it.x, it.per_s.median, it.p99_ms.median)));
+        assert_eq!(seen, [("Load", 64.0, 10.0, 2.0), ("Only reads (C)", 64.0, 30.0, 1.0)]);
     }
 
     #[test]

@@ -12,7 +12,7 @@ pub struct Point {
     pub line: String,
     /// The value on the horizontal axis.
     pub x: f64,
-    /// Completed writes per second.
+    /// Completed requests per second.
     pub per_s: Spread,
     /// 99th percentile of latency, in milliseconds.
     pub p99_ms: Spread,
@@ -63,7 +63,7 @@ struct Panel {
 pub fn throughput_and_p99(title: &str, x_axis: (&str, Scale), points: &[Point]) -> Result<String, BoxError> {
     let first = points.first().ok_or("no results to plot")?;
     let has_legend = points.iter().any(|point| point.line != first.line);
-    let rate = Panel { title: "Writes per second", scale: Scale::Linear, value: |point| &point.per_s, has_legend };
+    let rate = Panel { title: "Requests per second", scale: Scale::Linear, value: |point| &point.per_s, has_legend };
     let latency =
         Panel { title: "p99 latency in ms", scale: Scale::Log, value: |point| &point.p99_ms, has_legend: false };
     let mut text = String::new();

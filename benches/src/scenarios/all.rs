@@ -2,7 +2,7 @@
 
 use crate::BoxError;
 use crate::report::figures;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -11,6 +11,9 @@ use std::time::Instant;
 /// Every run: a title, and the arguments.
 const RUNS: &[(&str, &str)] = &[
     ("the machine", "probe"),
+    ("the range store, 64 clients", "ycsb --clients 64 --workloads a,c,e --duration 5"),
+    ("the range store, 256 clients", "ycsb --clients 256 --workloads a,c,e --duration 5"),
+    ("the range store, 1,000 clients", "ycsb --clients 1000 --workloads a,c,e --duration 5"),
     ("256 clients, 1 group", "clients --groups 1 --duration 6"),
     ("256 clients, 100 groups", "clients --groups 100 --duration 6"),
     ("256 clients, 1,000 groups", "clients --groups 1000 --duration 6"),
@@ -31,11 +34,11 @@ const RUNS: &[(&str, &str)] = &[
     ("failover, 10,000 groups", "failover --groups 10000"),
     ("failover, 100,000 groups", "failover --groups 100000"),
     ("gray: a witness and a crash in a burst", "gray --case witness --duration 8"),
-    ("gray: a hung disk", "gray --case hung-disk --duration 8"),
+    ("gray: a stalled disk", "gray --case hung-disk --duration 8"),
     ("gray: a stuck worker", "gray --case stuck-worker --duration 8"),
     ("gray: a slow disk", "gray --case slow-disk"),
     ("gray: 5,000 groups lose their quorum", "gray --case lost-quorums --duration 8"),
-    ("gray: creating groups beside a silent host", "gray --case silent-host --duration 8"),
+    ("gray: creating groups beside an unreachable host", "gray --case silent-host --duration 8"),
     ("gray: a client is cut from the leaders", "gray --case partial-partition"),
     ("gray: a follower loads a snapshot for 15 s", "gray --case slow-load"),
     ("gray: a decommission with a slow target", "gray --case slow-target"),
@@ -74,6 +77,12 @@ const RUNS: &[(&str, &str)] = &[
 const COLUMNS: &[(&str, &str)] = &[
     ("proposals_per_s", "proposals/s"),
     ("reads_per_s", "reads/s"),
+    ("load_per_s", "load, puts/s"),
+    ("a_per_s", "A, requests/s"),
+    ("c_per_s", "C, requests/s"),
+    ("e_per_s", "E, requests/s"),
+    ("a_p99_us", "p99 of A, us"),
+    ("c_p99_us", "p99 of C, us"),
     ("worse_per_s", "degraded proposals/s"),
     ("throughput_ratio", "ratio"),
     ("p99_ratio", "ratio of p99"),
@@ -200,11 +209,15 @@ fn median(reports: &[Map<String, Value>]) -> Map<String, Value> {
         sorted[(sorted.len() - 1) / 2]
     };
     let mut report = middle("proposals_per_s").clone();
-    for field in ["p50_us", "p99_us", "p999_us", "max_us"] {
+    let phases = figures::YCSB_PHASES.iter().flat_map(|(_, fields)| *fields);
+    let plotted = figures::WRITES.into_iter().chain(phases);
+    for field in plotted.clone().chain(["p50_us", "p999_us", "max_us"]) {
         report.extend(middle(field).get(field).map(|value| (field.to_owned(), value.clone())));
     }
-    let runs = reports.iter().map(|run| json!({ "proposals_per_s": run["proposals_per_s"], "p99_us": run["p99_us"] }));
-    report.insert("runs".to_owned(), runs.collect());
+    let figures_of = |run: &Map<String, Value>| -> Value {
+        plotted.clone().filter_map(|field| Some((field, run.get(field)?.clone()))).collect()
+    };
+    report.insert("runs".to_owned(), reports.iter().map(figures_of).collect());
     report
 }
 
@@ -257,7 +270,8 @@ fn table(outcomes: &[Outcome]) -> String {
 
 fn markdown(outcomes: &[Outcome]) -> String {
     let mut out = String::from(
-        "# The last report\n\nUnless noted, three hosts in one process over loopback TCP, fsync on. Written by `make bench-report`.\n\n\
+        "# Benchmark report\n\n`make bench-report` writes this page. Except for the range store's, the loads run on a counter \
+         in memory. [Performance](../reference/performance.md) describes the machine and the loads.\n\n\
          | run | arguments | result |\n| --- | --- | --- |\n",
     );
     for outcome in outcomes {
@@ -270,6 +284,7 @@ fn markdown(outcomes: &[Outcome]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     fn outcome(arguments: &'static str, json: &str) -> Outcome {
         Outcome { title: "t", arguments, report: serde_json::from_str(json).expect("an object") }

@@ -77,7 +77,7 @@ pub enum Workload {
     F,
 }
 
-/// The results, by name. A name begins with its phase, and ends with its unit.
+/// The number of `clients`, and the results by name. A name begins with its phase, and ends with its unit.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct YcsbReport(BTreeMap<String, f64>);
 
@@ -118,6 +118,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<YcsbReport, BoxError> {
     let database = Database::open(options.store, dir.path())?;
     let clients = Arc::new(Clients::new(options, database.connections()?));
     let (mut report, written) = (YcsbReport::default(), process::written_bytes());
+    report.0.insert("clients".to_owned(), options.clients.into());
     report.measure("load", &clients, Phase::Load)?;
     settle();
     let user_bytes = (options.rows * (rows::key(0).len() as u64 + u64::from(options.payload))) as f64;
