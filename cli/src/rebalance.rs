@@ -106,7 +106,7 @@ pub(crate) fn run(command: Command) -> Outcome<bool> {
         Command::Decommission { host, undo: true, run, .. } => {
             let request = json!({ "command": "undo_decommission", "host": host });
             let result = crate::admin::request(&run.target.client()?, &request, run.timeout.min(SILENCE_MAX), drop)?;
-            let text = format!("host {host} is not being decommissioned; `longboat rebalance` gives it replicas");
+            let text = format!("host {host} stays in the cluster; `longboat rebalance` gives it replicas");
             Out::with(|out| if run.json { out.json(&result) } else { out.line(text) }).map(|()| true)
         }
         Command::Repair { host, accept_data_loss, run } => {

@@ -186,8 +186,9 @@ impl fmt::Display for ControllerWait {
             }
             Self::FailedReplicas { count, groups, remaining_s: None } => write!(
                 f,
-                "replicas of group {} have failed or are impaired, and are kept, because two are alike, one has found an \
-                 invariant violation, or repair is off; `longboat cluster health` has the remedy",
+                "replicas of group {} have failed or are impaired, and are not replaced, because two of them have the \
+                 same problem, a replica has found an invariant violation, or repair is off; follow the remedy of \
+                 that group's finding",
                 list_first(groups, *count)
             ),
             Self::Spread { count, groups } => write!(

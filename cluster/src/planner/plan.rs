@@ -134,8 +134,8 @@ pub enum SkipReason {
     NoQuorum,
     /// Every host that could take a replica already has one.
     #[error(
-        "too few hosts are up, have its machine type and reach its members; add a host, ask for fewer replicas, or \
-         resolve what `longboat cluster health` finds"
+        "too few hosts can take a replica: each must be up, run the group's machine type and reach its members; add a \
+         host, ask for fewer replicas, or resolve what `longboat cluster health` finds"
     )]
     TooFewHosts,
     /// The group would span fewer zones than [`PlanOptions::min_zones`].

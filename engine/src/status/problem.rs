@@ -120,8 +120,8 @@ impl Problem {
             Self::MachineStalled => "find out what blocks the state machine, and restart the process if it persists",
             Self::StateLost => {
                 "none while a leader can send a snapshot; if every replica has logged that its state is obsolete, delete \
-                 the other group that has its keys and restart one host; otherwise run `longboat restore` with a backup, \
-                 or for a range `cluster delete-group` and `cluster restore`"
+                 the other group that has its keys and restart one host; otherwise run `longboat cluster \
+                 delete-group` and `cluster restore`, or without a catalog or a factory `longboat restore`"
             }
             Self::DiskFull => "add disk space, or run `longboat compact GROUP` for the groups with long logs",
             Self::NoAddress => {

@@ -13,8 +13,8 @@ pub struct RangeOptions {
     /// A range splits near its middle once its keys and values exceed this size, by at most about an eighth.
     /// Default: 256 MiB. Range: 1 KiB to 1 PiB.
     pub split_bytes: Option<u64>,
-    /// The requests per second above which a range splits, or 0 for no such limit. Default: 2,500. Maximum:
-    /// 1,000,000,000.
+    /// The requests per second above which a range of `Kv`, or of a machine with `SPLITS_BY_LOAD`, may split. 0
+    /// means no such limit. Default: 2,500. Maximum: 1,000,000,000.
     pub split_requests_per_second: Option<u64>,
     /// The size up to which two ranges merge automatically, limited to a quarter of `split_bytes`. 0 leaves merges to
     /// `merge_at`. Default: 2 MiB. Maximum: 2 MiB.

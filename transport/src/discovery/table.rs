@@ -57,7 +57,9 @@ pub(crate) struct Evidence {
 pub(crate) enum Rejection {
     #[error("it is retired; start it with a new host ID and an empty directory")]
     Retired,
-    #[error("its ID belongs to another store at another address; correct the host ID, or approve the new store")]
+    #[error(
+        "its ID belongs to another store at another address; check its `data_dir` and ID, or approve the new store"
+    )]
     NewStore,
     #[error("another process with its ID is still connected at its previous address")]
     StillConnected,

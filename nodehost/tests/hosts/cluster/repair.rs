@@ -629,7 +629,7 @@ fn replicas_that_fail_alike_keep_their_data() {
     hosts.create(group, "list", &[1, 2, 3, 4, 5]).unwrap();
     fail(&hosts, group, &[4, 5]);
     repair_after(&hosts, Some(1));
-    waits(&hosts, "replicas of group 9 have failed or are impaired, and are kept");
+    waits(&hosts, "replicas of group 9 have failed or are impaired, and are not replaced");
     assert_eq!((voters(&hosts, group), hosts.holders(group)), (Some(vec![1, 2, 3, 4, 5]), vec![1, 2, 3, 4, 5]));
 }
 
