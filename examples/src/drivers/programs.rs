@@ -19,7 +19,7 @@ pub fn longboat(dir: &Path, arguments: &str) -> Result<String> {
     longboat_with(dir, &Vec::from_iter(arguments.split(' ').map(OsStr::new)))
 }
 
-/// Like [`longboat`], for arguments that may contain spaces.
+/// Like [`longboat()`], for arguments that may contain spaces.
 pub fn longboat_with(dir: &Path, arguments: &[&OsStr]) -> Result<String> {
     let mut command = Command::new(sibling("longboat")?);
     let output = command.args(arguments).current_dir(dir).stdin(Stdio::null()).output()?;
