@@ -139,8 +139,9 @@ impl Layout {
         if let Goal::Decommission(host) | Goal::Repair(host) = goal {
             let known = self.hosts.get(&host).ok_or(PlanError::UnknownHost(host))?;
             match goal {
-                Goal::Repair(_) if known.leaving => return Err(PlanError::HostLeaving(host)),
+                // First, because a host that is declared lost counts as leaving until it starts empty.
                 Goal::Repair(_) if !known.up => return Err(PlanError::HostDown(host)),
+                Goal::Repair(_) if known.leaving => return Err(PlanError::HostLeaving(host)),
                 _ => {}
             }
         }

@@ -303,6 +303,15 @@ fn a_repair_replaces_lost_replicas_in_place_and_lists_groups_without_a_quorum() 
 }
 
 #[test]
+fn a_repair_of_a_lost_host_asks_to_start_it_and_not_to_finish_a_decommission() {
+    let mut layout = with_groups(hosts(&[""; 4]), 3, &[1, 2, 3]);
+    host(&mut layout, 3).leaving = true;
+    assert_eq!(layout.plan_repair(HostId(3)), Err(PlanError::HostLeaving(HostId(3))));
+    host(&mut layout, 3).up = false;
+    assert_eq!(layout.plan_repair(HostId(3)), Err(PlanError::HostDown(HostId(3))));
+}
+
+#[test]
 fn groups_with_a_member_on_a_host_that_is_down_are_not_balanced() {
     let mut layout = with_groups(hosts(&[""; 4]), 4, &[1, 2, 3]);
     host(&mut layout, 3).up = false;
