@@ -31,6 +31,8 @@ pub(super) struct Draft<'a> {
     failed_on: &'a [HostId],
     /// It needs more hosts than it can get.
     is_short: bool,
+    /// It is not moved for balance. The controller learns how many voters a group lacks only once it has a leader.
+    awaits_leader: bool,
     /// Its further moves go only to hosts that have been stable.
     is_cautious: bool,
     /// It crowds a zone rather than take a host that is unsound or has failed it. The controller spreads it again later.
@@ -85,6 +87,7 @@ impl<'a> Draft<'a> {
             ailing: &[],
             failed_on: &[],
             is_short: false,
+            awaits_leader: false,
             is_cautious: false,
             may_crowd: false,
             ignores_links: false,
@@ -106,6 +109,7 @@ impl<'a> Draft<'a> {
             strays: &group.strays,
             ailing: &group.ailing,
             failed_on: &group.failed_on,
+            awaits_leader: goal == Goal::Maintain && group.is_leaderless,
             may_crowd: matches!(goal, Goal::Maintain | Goal::Catalog),
             ..Self::new(id, machine_type.unwrap_or(""), Size::of(group))
         };
@@ -372,7 +376,8 @@ impl<'a> Draft<'a> {
     /// Returns the seat that balancing may take from `host`, and whether it has a step anyway.
     pub(super) fn movable_on(&self, host: HostIndex) -> Option<(usize, bool)> {
         let (at, seat) = self.seats.iter().enumerate().find(|(_, seat)| seat.host == host)?;
-        (seat.is_moving() || (seat.kind == ReplicaKind::Voter && self.is_healthy())).then_some((at, seat.is_moving()))
+        let can_balance = seat.kind == ReplicaKind::Voter && self.is_healthy() && !self.awaits_leader;
+        (seat.is_moving() || can_balance).then_some((at, seat.is_moving()))
     }
 
     pub(super) fn hosts(&self) -> impl Iterator<Item = HostIndex> + '_ {

@@ -152,3 +152,21 @@ impl Layout {
         Ok(hosts)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_controller_balances_no_group_without_a_leader() {
+        let moves = |is_leaderless| {
+            let group = GroupLayout { is_leaderless, ..GroupLayout::new("m", [HostId(1)]) };
+            let layout = Layout {
+                hosts: (1..=3).map(|id| (HostId(id), HostLayout::new(["m"]))).collect(),
+                groups: (1..=3).map(|id| (GroupId(id), group.clone())).collect(),
+            };
+            layout.plan_for(Goal::Maintain, &PlanOptions::default()).unwrap().steps.len()
+        };
+        assert_eq!((moves(false), moves(true)), (2, 0));
+    }
+}

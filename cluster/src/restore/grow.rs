@@ -7,7 +7,7 @@ use crate::error::PlacementError;
 use crate::placement::{Basis, GroupLocation};
 use crate::{ClusterError, Node};
 use longboat_engine::HostedState;
-use longboat_raft::{HostId, ReplicaKind, Time};
+use longboat_raft::{GroupId, HostId, ReplicaKind, Time};
 use std::time::Duration;
 
 /// How long a step is awaited before the group is looked at again. That does not cancel it.
@@ -19,14 +19,13 @@ const FAILURES_MAX: usize = 3;
 pub(super) async fn grow(node: &Node, plan: &Planned, deadline: Time) -> Result<Vec<HostId>, ClusterError> {
     let mut failures = 0;
     while node.rpc().now() < deadline {
-        let own = node.host().hosted_replica(plan.life.group);
-        if own.is_some_and(|own| own.state != HostedState::Running && own.membership.voters.iter().eq([&own.replica])) {
-            let reason = format!("the only voter of group {} has stopped; see the host's log", plan.life.group);
-            return Err(ClusterError::Failed { host: node.rpc().id(), reason });
-        }
         match step(node, plan).await {
             Ok(Some(voters)) => return Ok(voters),
             Ok(None) => failures = 0,
+            Err(_) if has_stopped_alone(node, plan.life.group) => {
+                let reason = format!("the only voter of group {} has stopped; see the host's log", plan.life.group);
+                return Err(ClusterError::Failed { host: node.rpc().id(), reason });
+            }
             Err(error) if failures == FAILURES_MAX => return Err(error.into()),
             Err(_) => {
                 failures += 1;
@@ -35,6 +34,13 @@ pub(super) async fn grow(node: &Node, plan: &Planned, deadline: Time) -> Result<
         }
     }
     Err(ClusterError::Timeout(format!("group {} still lacks voters", plan.life.group)))
+}
+
+/// Whether the local replica has stopped, and knows no other voter. That alone is no failure: a replica that was moved
+/// away looks the same until it is deleted.
+fn has_stopped_alone(node: &Node, group: GroupId) -> bool {
+    let own = node.host().hosted_replica(group);
+    own.is_some_and(|own| own.state != HostedState::Running && own.membership.voters.iter().eq([&own.replica]))
 }
 
 async fn step(node: &Node, plan: &Planned) -> Result<Option<Vec<HostId>>, PlacementError> {

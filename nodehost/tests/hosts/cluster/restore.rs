@@ -305,6 +305,18 @@ fn a_repeat_during_a_move_adds_no_voter() {
 }
 
 #[test]
+fn a_stopped_import_whose_group_serves_elsewhere_is_not_taken_for_its_only_voter() {
+    let hosts = start_with::<Filed<Counters>>(3, true, &[1, 2, 3]);
+    let dir = back_up(&hosts);
+    delete(&hosts, 1, G);
+    restore(&hosts, 1, &dir, only(&[G])).unwrap();
+    // Like a replica that was just moved away, it has only the membership of its import.
+    stop(&hosts, 1, G);
+    let group = &restore(&hosts, 1, &dir, only(&[G])).unwrap().groups[0];
+    assert_eq!((group.outcome, group.voters.len()), (Resumed, 3));
+}
+
+#[test]
 fn an_import_whose_state_machine_fails_is_not_reported_as_restored() {
     let mut hosts = start_with::<Filed<Counters>>(2, true, &[1]);
     let dir = back_up(&hosts);
