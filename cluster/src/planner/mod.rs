@@ -165,7 +165,7 @@ mod tests {
                 hosts: (1..=3).map(|id| (HostId(id), HostLayout::new(["m"]))).collect(),
                 groups: (1..=3).map(|id| (GroupId(id), group.clone())).collect(),
             };
-            layout.plan_for(Goal::Maintain, &PlanOptions::default()).unwrap().steps.len()
+            layout.plan_for(Goal::Maintain, &PlanOptions::default()).expect("a plan").steps.len()
         };
         assert_eq!((moves(false), moves(true)), (2, 0));
     }
