@@ -18,7 +18,7 @@ pub enum StartError {
     AlreadyStarted(GroupId),
     /// The replica has stopped, but its state machine is stalled in a call and holds its storage until that returns.
     #[error("group {0} has stopped, but its stalled state machine still holds its storage; retry when it resumes")]
-    MachineHangs(GroupId),
+    MachineStalled(GroupId),
     /// The data of the group's previous replica is being removed. Afterwards the group can start under a new replica
     /// ID.
     #[error("the data of group {0} is being removed from this host; retry afterwards with a new replica ID")]
@@ -35,7 +35,7 @@ pub enum StartError {
     NotRestored(GroupId),
     /// The directory holds another replica of the group.
     #[error("replica ID mismatch: group {group} is replica {found} in this data directory, not {asked}")]
-    OtherReplica {
+    ReplicaMismatch {
         /// The group.
         group: GroupId,
         /// The configured replica.
@@ -53,7 +53,7 @@ pub enum StartError {
     },
     /// A witness was started with a state machine, or a full replica was started as a witness.
     #[error("replica kind mismatch: replica {replica} of group {group} has kind {kind:?} in the membership")]
-    OtherKind {
+    KindMismatch {
         /// The group.
         group: GroupId,
         /// The replica.
@@ -114,7 +114,7 @@ pub enum StartError {
     },
     /// The replica's stored state violates an invariant.
     #[error("invariant violation in the stored state of group {group}: {source}")]
-    Contradiction {
+    InvariantViolation {
         /// The group.
         group: GroupId,
         /// The violation.
@@ -129,7 +129,7 @@ pub enum StartError {
     #[error(
         "replica {replica} of group {group} is quarantined: journal record {record} is corrupt; remove its data and replace it under a new replica ID"
     )]
-    Rotten {
+    Corrupt {
         /// The group.
         group: GroupId,
         /// The quarantined replica.
@@ -137,12 +137,12 @@ pub enum StartError {
         /// The corrupt journal record.
         record: u64,
     },
-    /// Like [`StartError::Rotten`], but the replica ID may be lost too, so the group cannot use this data directory
+    /// Like [`StartError::Corrupt`], but the replica ID may be lost too, so the group cannot use this data directory
     /// again.
     #[error(
         "group {group} is quarantined: journal record {record} is corrupt and the replica ID is unknown; replace the replica on another host"
     )]
-    RottenUnknown {
+    CorruptUnknown {
         /// The group.
         group: GroupId,
         /// The corrupt journal record.

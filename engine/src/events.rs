@@ -28,7 +28,7 @@ pub enum HostEvent {
     /// Nothing was received from a peer within the timeout. Its replicas are presumed to be down.
     HostSuspected(HostId),
     /// A suspected peer is reachable again.
-    HostReturned(HostId),
+    HostReachable(HostId),
     /// A connection to or from a peer was made. Not repeated for its further connections, unless one was lost or failed.
     #[non_exhaustive]
     ConnectionEstablished {
@@ -64,7 +64,7 @@ pub enum HostEvent {
     /// and the directory cannot be opened again. Remove it and replace its replicas.
     RolledBack {
         /// The peer that reported the rollback.
-        told_by: HostId,
+        reported_by: HostId,
     },
     /// The log store failed or one of the host's threads panicked, and the host has stopped serving.
     ///
@@ -165,7 +165,7 @@ pub enum ReplicaEvent {
     /// The replica was quarantined when the host opened: part of its durable state is corrupt, so it may have lost
     /// votes or acknowledged entries. Replace it under a new ID. The event's replica ID is zero if that may be lost
     /// too.
-    Rotten {
+    Corrupt {
         /// The corrupt journal record.
         record: u64,
     },
@@ -184,18 +184,18 @@ pub enum ReplicaEvent {
     MachineStalled {
         /// Whether the stall is isolated: the worker's other groups continue on a spare thread. If no spare is left,
         /// they wait.
-        others_go_on: bool,
+        isolated: bool,
     },
     /// The stalled state machine resumed.
-    MachineReturned,
+    MachineResumed,
     /// The state machine has stalled while saving, recovering or streaming a snapshot, and blocks its thread.
     SnapshotStalled {
         /// Whether the stall is isolated: other snapshot jobs continue on a spare thread. If no spare is left, the pool
         /// is one thread short.
-        others_go_on: bool,
+        isolated: bool,
     },
     /// The state machine resumed its stalled snapshot operation.
-    SnapshotReturned,
+    SnapshotResumed,
     /// A corrupt snapshot was set aside. The state was recovered from an older snapshot and the log.
     SnapshotDamaged {
         /// The index of the corrupt snapshot.
@@ -226,7 +226,7 @@ pub enum ReplicaEvent {
     /// The replica cannot continue without a snapshot, and is requesting one from the leader.
     SnapshotNeeded,
     /// A snapshot transfer to or from the replica made progress.
-    SnapshotProgress(TransferInfo),
+    SnapshotProgress(SnapshotTransfer),
     /// An outgoing snapshot transfer began. [`SnapshotSent`](Self::SnapshotSent) reports its end.
     #[non_exhaustive]
     SnapshotSendStarted {
@@ -282,7 +282,7 @@ pub enum Direction {
 
 /// A snapshot transfer in progress between this host and a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct TransferInfo {
+pub struct SnapshotTransfer {
     /// The group.
     pub group: GroupId,
     /// Whether this host sends or receives.
@@ -373,13 +373,13 @@ mod tests {
         queue.emit(HostEvent::HostSuspected(HostId(1)));
         queue.listen();
         for n in 0..EVENTS_MAX as u64 + 3 {
-            queue.emit(HostEvent::HostReturned(HostId(n)));
+            queue.emit(HostEvent::HostReachable(HostId(n)));
         }
         assert_eq!(queue.dropped(), 3, "events without a listener do not count as dropped");
         queue.emit(HostEvent::LogFailed("the disk".to_owned()));
         queue.close();
         for n in 0..EVENTS_MAX as u64 {
-            assert_eq!(queue.next(), Some(HostEvent::HostReturned(HostId(n))));
+            assert_eq!(queue.next(), Some(HostEvent::HostReachable(HostId(n))));
         }
         assert_eq!(queue.next(), Some(HostEvent::LogFailed("the disk".to_owned())), "a fatal event is never dropped");
         assert_eq!(queue.next(), None);

@@ -46,7 +46,7 @@ pub use group::GroupShared;
 pub use group::admin::{AdminRequest, Changed, Replacement, Reply, Transferred};
 pub use group::log::{Compacted, EntryLimits, LogEntries, LogEntry, LogHold, LogInfo, LogPin, LogRequest};
 pub use group::snapshot::{SnapshotOptions, SnapshotOutcome, SnapshotRequest};
-pub use group::verify::{NotCompared, Verdict};
+pub use group::verify::{ConsistencyReport, NotCompared};
 pub use host::recovery::ReplicaLog;
 pub use host::start::{Start, StartSpec, Starter};
 pub use host::stored::{QuarantinedReplica, StoredReplica};

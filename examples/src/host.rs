@@ -167,7 +167,7 @@ impl KvHost {
         for (group, error) in host.resume_managed() {
             match error {
                 // Other groups are unaffected.
-                StartError::Rotten { .. } | StartError::RottenUnknown { .. } => {
+                StartError::Corrupt { .. } | StartError::CorruptUnknown { .. } => {
                     tracing::error!(%group, %error, "skipping a corrupt replica; replace it under a new ID");
                 }
                 StartError::Removed { .. } | StartError::AlreadyStarted(_) | StartError::BeingRemoved(_) => {}

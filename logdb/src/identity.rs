@@ -87,7 +87,7 @@ pub(crate) fn read(disk: &SharedDisk, dir: &Path, host: HostId) -> Result<Option
     }
     let (found, store) = (HostId(b.get_u64_le()), StoreId(b.get_u128_le()));
     if found != host {
-        return Err(OpenError::OtherHost { expected: host, found });
+        return Err(OpenError::HostMismatch { expected: host, found });
     }
     // The file may be visible but not durable, if the previous process died between rename and sync.
     disk.sync_dir(dir)?;

@@ -211,7 +211,7 @@ pub enum OpenError {
     Locked(PathBuf),
     /// The host ID stored in the directory does not match the configured one.
     #[error("data directory belongs to host {found}, this is host {expected}")]
-    OtherHost {
+    HostMismatch {
         /// The configured host.
         expected: HostId,
         /// The directory's owner.
@@ -277,7 +277,7 @@ pub struct LogStats {
     /// Bytes of retained log.
     pub log_bytes: u64,
     /// Entries that checkpoints copied into the key-value store.
-    pub settled_entries: u64,
+    pub checkpointed_entries: u64,
     /// Journal segments available for reuse.
     pub free_segments: u64,
     /// Segments that were used before being zero-filled. Syncs to them take several times as long.

@@ -175,7 +175,7 @@ impl LogDb for SharedLog {
             segments,
             live_bytes: self.shared.live_bytes(),
             log_bytes: live + self.shared.row_bytes.load(Ordering::Relaxed) + archive.live_bytes,
-            settled_entries: self.shared.checkpointed_entries.load(Ordering::Relaxed),
+            checkpointed_entries: self.shared.checkpointed_entries.load(Ordering::Relaxed),
             free_segments,
             unfilled_segments: written.unfilled,
             archived_segments: archive.segments,

@@ -96,7 +96,6 @@
 //! | Monitoring | [`NodeHost::metrics`], [`Listeners`], [`NodeHost::info`], [`Replica::verify`] |
 
 #![forbid(unsafe_code)]
-#![allow(unexpected_cfgs, reason = "scripts/rustdoc-json.sh sets `api_check`, and no narrower scope covers `cfg_attr`")]
 
 mod config;
 mod external;
@@ -135,10 +134,6 @@ pub mod driven {
 #[cfg(feature = "plant")]
 #[doc(hidden)]
 pub use longboat_raft::plant;
-
-// Each of these types has two public names, and both are stable.
-#[doc(no_inline)]
-pub use self::{InitialMembers as FirstMembers, RetryError as GaveUp, Verdict as ConsistencyReport};
 
 /// Returns the deadline `timeout` from now, capped so that `Duration::MAX` does not overflow.
 pub(crate) fn after(timeout: std::time::Duration) -> std::time::Instant {

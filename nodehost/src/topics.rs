@@ -468,11 +468,11 @@ pub mod monitoring {
     pub use crate::host::{HostInfo, StalledMachine};
     pub use crate::ops::admin::{AdminClient, AdminError};
     pub use crate::ops::metrics::{Activity, Latencies};
-    pub use longboat_engine::events::{Direction, TransferInfo};
+    pub use longboat_engine::events::{Direction, SnapshotTransfer};
     pub use longboat_engine::status::timeline::{TimelineId, TimelineProblem, TimelineState, TimelineStatus};
     pub use longboat_engine::{
-        Diagnosis, FollowerState, FollowerStatus, GroupSummary, HealthCause, HostEvent, HostHealth, NotCompared,
-        Problem, ReplicaEvent, ReplicaRole, ReplicaStatus, Verdict,
+        ConsistencyReport, Diagnosis, FollowerState, FollowerStatus, GroupSummary, HealthCause, HostEvent, HostHealth,
+        NotCompared, Problem, ReplicaEvent, ReplicaRole, ReplicaStatus,
     };
     pub use longboat_logdb::LogStats;
     pub use longboat_raft::Violation;
@@ -494,7 +494,7 @@ pub mod monitoring {
 /// | `InitialMembers` | a list of `MemberInfo` | a replica or host ID that is zero or listed twice |
 /// | `ClientSession`, `Series` | its counters; a number | inconsistent counters, a window of more than 64 commands, series 0 |
 /// | `Member`, `MemberInfo`, `ReplicaKind`, `Leader`, `LogPos`, `SnapshotMeta` | their fields | |
-/// | `HostInfo`, `GroupInfo`, `ReplicaInfo`, `StoredReplica`, `LogInfo`, `TransferInfo`, `TlsStatus`, `Verdict` and their parts | their fields | |
+/// | `HostInfo`, `GroupInfo`, `ReplicaInfo`, `StoredReplica`, `LogInfo`, `SnapshotTransfer`, `TlsStatus`, `ConsistencyReport` and their parts | their fields | |
 ///
 /// Status types gain fields in later releases. Exchange them in a self-describing format such as JSON, and keep them
 /// out of commands and snapshots.

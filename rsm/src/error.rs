@@ -174,10 +174,10 @@ pub enum RequestError {
     },
     /// The group has no replica on this host, or its replica is not running.
     #[error("group {0} has no running replica on this host")]
-    NotHere(GroupId),
+    GroupNotFound(GroupId),
     /// The replica was started with a different state machine type than the one requested.
     #[error("state machine type mismatch: group {group} was not started with {asked}")]
-    OtherMachine {
+    MachineMismatch {
         /// The group.
         group: GroupId,
         /// The name of the requested type.
@@ -262,7 +262,7 @@ pub enum RequestError {
     /// The replica has stopped, but a stalled state machine call still holds its storage. Retry once the host's
     /// statistics or events show that the call has returned, or restart the process.
     #[error("the stopped replica of group {0} has a stalled state machine call holding its storage; retry later")]
-    MachineHangs(GroupId),
+    MachineStalled(GroupId),
     /// The operation requires the group's replica to be stopped first.
     #[error("group {0} has a running replica on this host: stop it first")]
     StillRunning(GroupId),

@@ -177,7 +177,7 @@ fn is_transient(error: &RequestError) -> bool {
             | RequestError::OutcomeUnknown
             | RequestError::Stopped
             | RequestError::NotFinalized { waiting_for: Some(_) }
-            | RequestError::NotHere(_)
+            | RequestError::GroupNotFound(_)
             | RequestError::HostFailed(_)
             | RequestError::MachineFailed { .. }
             | RequestError::StateLost

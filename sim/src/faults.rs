@@ -265,11 +265,11 @@ impl World {
                 let cut = duration / 2 + self.plan.rng.below(duration / 2 + 1);
                 self.isolate(host, now.plus_nanos(cut)) | stalls
             }
-            FaultKind::LittleRoom => {
+            FaultKind::LowDiskSpace => {
                 let percent = self.plan.rng.between(20, 120);
                 self.fill_disk(host, percent, now.plus_nanos(duration))
             }
-            FaultKind::NoRoom => self.fill_disk(host, 0, now.plus_nanos(duration)),
+            FaultKind::NoDiskSpace => self.fill_disk(host, 0, now.plus_nanos(duration)),
             FaultKind::NoHandles => {
                 let more = self.plan.rng.below(HANDLES_LEFT_MAX + 1) as usize;
                 self.limit(host, Some(more), now.plus_nanos(duration))

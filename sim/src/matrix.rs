@@ -57,9 +57,9 @@ pub enum Fault {
     /// A sync fails.
     FailedSync,
     /// The disk is nearly full for three seconds.
-    LittleRoom,
+    LowDiskSpace,
     /// The disk is full for three seconds.
-    NoRoom,
+    NoDiskSpace,
     /// The process cannot open additional files for three seconds.
     NoHandles,
     /// The file system is read-only for three seconds.
@@ -218,11 +218,11 @@ fn inject(world: &mut World, fault: Fault, target: HostId) -> Time {
             assert!(world.describe_loss().is_some(), "no peer has seen a newer state than the copy");
         }
         Fault::FailedSync => world.hosts[at].fail_sync(),
-        Fault::LittleRoom => {
+        Fault::LowDiskSpace => {
             let left = world.around.swarm.disk_reserve_bytes() * LITTLE_PERCENT / 100;
             world.hosts[at].fill_disk(left);
         }
-        Fault::NoRoom => world.hosts[at].fill_disk(0),
+        Fault::NoDiskSpace => world.hosts[at].fill_disk(0),
         Fault::NoHandles | Fault::ReadOnly => {
             let host = &mut world.hosts[at];
             if fault == Fault::ReadOnly { host.make_read_only(now) } else { host.limit_handles(0, now) }
@@ -280,7 +280,7 @@ fn run_with_fault(world: &mut World, expected: &Expected, until: Time) {
         if fault == Fault::Resets {
             others(target).for_each(|other| world.around.network.reset(target, other));
         }
-        if fault == Fault::NoRoom && until.nanos_since(expected.begun) <= LIMITED_NANOS {
+        if fault == Fault::NoDiskSpace && until.nanos_since(expected.begun) <= LIMITED_NANOS {
             // Also fill the space that the host has freed.
             world.hosts[target.0 as usize - 1].fill_disk(0);
         }

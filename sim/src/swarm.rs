@@ -48,9 +48,9 @@ pub enum FaultKind {
     /// A thread is not scheduled for a while.
     Pause,
     /// A host's disk is nearly full for a while.
-    LittleRoom,
+    LowDiskSpace,
     /// A host's disk is temporarily full, so allocations fail.
-    NoRoom,
+    NoDiskSpace,
     /// A host's clock jumps forward by up to a minute.
     ClockForward,
     /// A host's clock is set back: it stands still until it has caught up.
@@ -109,8 +109,8 @@ impl FaultKind {
         Self::Stall,
         Self::StallLeader,
         Self::Pause,
-        Self::LittleRoom,
-        Self::NoRoom,
+        Self::LowDiskSpace,
+        Self::NoDiskSpace,
         Self::ClockForward,
         Self::ClockBack,
         Self::Suspend,
@@ -338,7 +338,11 @@ impl Swarm {
     /// Adds full or nearly full disks to some runs.
     pub fn draw_room(&mut self, rng: &mut Rng) {
         if rng.chance(300) {
-            self.faults.extend([*rng.pick(&[FaultKind::LittleRoom, FaultKind::LittleRoom, FaultKind::NoRoom])]);
+            self.faults.extend([*rng.pick(&[
+                FaultKind::LowDiskSpace,
+                FaultKind::LowDiskSpace,
+                FaultKind::NoDiskSpace,
+            ])]);
         }
     }
 

@@ -237,7 +237,7 @@ impl<S: Machine> Cluster<S> {
             let info = host.info();
             sum.frames_sent += info.transport.frames_sent;
             sum.bytes_sent += info.transport.bytes_sent;
-            sum.silent += info.silent;
+            sum.silent += info.quiesced;
             sum.wakes += info.thread_wakes;
         }
         sum

@@ -20,7 +20,7 @@ fn init_is_repeatable_and_cleanup_deletes_only_when_told_to() {
     assert_has(&text(&dir, "cluster cleanup"), "no stray replicas");
 
     hosts.abort(3);
-    hosts[1].remove_replica(GroupId(1), ReplicaId(3), None, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().remove_replica(GroupId(1), ReplicaId(3), None, TIMEOUT).wait().unwrap();
     hosts.open(3);
     wait_for("the stray", || String::from_utf8_lossy(&on(&dir, "cluster cleanup").stdout).contains("removed"));
     assert_has(&refusal(&dir, "cluster cleanup"), "--yes");

@@ -108,7 +108,7 @@ fn a_dry_run_fails_and_names_the_groups_if_two_of_three_hosts_are_dead() {
 fn a_dead_host_that_may_hide_a_group_is_retired_only_with_a_flag() {
     let mut hosts = no_hosts();
     (1..=2).for_each(|id| open_empty(&mut hosts, id));
-    hosts[1].create_group(NewGroup::new(GroupId(1), "sum", [HostId(2)]), TIMEOUT).wait().unwrap();
+    hosts[1].cluster().create_group(NewGroup::new(GroupId(1), "sum", [HostId(2)]), TIMEOUT).wait().unwrap();
     hosts.abort(2);
     assert_has(&refusal(hosts.dir(1), "decommission 2 --dry-run"), "--accept-data-loss");
     assert_has(&text(hosts.dir(1), "decommission 2 --accept-data-loss"), "host 2 is retired");

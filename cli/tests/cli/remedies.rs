@@ -440,7 +440,8 @@ fn the_catalog_regains_its_quorum() {
 fn an_interrupted_decommission_is_undone_or_finished() {
     let hosts = start(4);
     for more in [" --undo", ""] {
-        let outcome = hosts[1].decommission(HostId(3), &RebalanceOptions::default(), |_| ControlFlow::Break(()));
+        let outcome =
+            hosts[1].cluster().decommission(HostId(3), &RebalanceOptions::default(), |_| ControlFlow::Break(())).wait();
         assert_eq!(outcome, Err(RebalanceError::Cancelled));
         follow(hosts.dir(1), &finding(hosts.dir(1), "host_leaving", "host 3"), more);
         await_clean(hosts.dir(1));
@@ -515,7 +516,7 @@ fn a_group_that_serves_is_judged_although_its_creation_is_stuck() {
 fn a_moved_replica_that_cannot_start_is_named_and_no_recovery_is_advised() {
     let mut hosts = start_unattended(4, |_| {});
     hosts.create(GroupId(2), "sum", &[4]).unwrap();
-    hosts[1].move_replica(GroupId(2), ReplicaId(1), HostId(3), None, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().move_replica(GroupId(2), ReplicaId(1), HostId(3), None, TIMEOUT).wait().unwrap();
     hosts.put::<Sum>(3, GroupId(2), 7);
     (3..=4).for_each(|id| hosts.abort(id));
     hosts.open_with(3, without_storage);

@@ -147,7 +147,7 @@ fn checkpointed_entries_are_read_and_their_corruption_starts_no_rebuild() {
         if let Ok(SnapshotOutcome::Saved { .. }) = saved {
             let _ = groups[0].request_compaction(Some(groups[0].info().snapshot_index), TIMEOUT).unwrap().wait();
         }
-        host.info().log.settled_entries > 0
+        host.info().log.checkpointed_entries > 0
     });
     host.close(TIMEOUT).unwrap();
     assert_eq!(problems(dir), [""; 0]);

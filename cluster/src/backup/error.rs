@@ -129,7 +129,7 @@ pub enum BackupError {
         "{0} marks an interrupted restore of another backup or with other options; repeat that restore, or use an \
          empty data directory"
     )]
-    OtherRestore(PathBuf),
+    RestoreMismatch(PathBuf),
     /// The data directory cannot be opened or written, or it rejects a group.
     #[error("cannot restore to {}: {source}", data_dir.display())]
     Import {
@@ -145,7 +145,7 @@ pub enum BackupError {
     #[error(
         "the backup is of cluster {backup}, but this host belongs to cluster {found}; use another backup directory, or restore that cluster on hosts of its own"
     )]
-    OtherCluster {
+    ClusterMismatch {
         /// The cluster in the backup.
         backup: ClusterId,
         /// The host's cluster.
@@ -206,7 +206,7 @@ pub enum BackupError {
          restore into an empty one",
         list(.0.iter())
     )]
-    OtherTimeline(Vec<GroupId>),
+    TimelineMismatch(Vec<GroupId>),
     /// The data directory names no cluster, and its replicas of these groups are not those that the backup knows.
     #[error(
         "this data directory was no part of the backup's cluster, and has other groups with these IDs: {}; check the backup \

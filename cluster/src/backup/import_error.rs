@@ -6,7 +6,7 @@ use longboat_raft::{GroupEpoch, GroupId, HostId, ReplicaId};
 use longboat_rsm::snapshot::SnapshotError;
 use std::path::PathBuf;
 
-/// The error returned by `import_snapshots`. See [`CutShort`](Self::CutShort) for partial imports.
+/// The error returned by `import_snapshots`. See [`Interrupted`](Self::Interrupted) for partial imports.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ImportError {
@@ -96,7 +96,7 @@ pub enum ImportError {
     /// A write failure interrupted the import after all exports were verified. Each group may be imported, unchanged or
     /// empty. Repeat the same call before opening the host.
     #[error("import interrupted: {0}; repeat the same import before opening the host")]
-    CutShort(#[source] Box<ImportError>),
+    Interrupted(#[source] Box<ImportError>),
     /// The data directory is that of a strict host.
     #[error(
         "the directory is that of a strict host; restore groups with `longboat cluster restore`, or a whole cluster with \

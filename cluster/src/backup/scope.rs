@@ -177,10 +177,10 @@ async fn read(
 /// Checks that `manifest` is a backup of the cluster with this ID.
 ///
 /// # Errors
-/// [`BackupError::OtherCluster`] if it is one of another cluster.
+/// [`BackupError::ClusterMismatch`] if it is one of another cluster.
 pub fn check_cluster(manifest: &BackupManifest, found: ClusterId) -> Result<(), BackupError> {
     match manifest.cluster.as_ref().map(|cluster| ClusterId(cluster.id)).filter(|backup| *backup != found) {
-        Some(backup) => Err(BackupError::OtherCluster { backup, found }),
+        Some(backup) => Err(BackupError::ClusterMismatch { backup, found }),
         None => Ok(()),
     }
 }

@@ -195,7 +195,9 @@ impl Failure {
         let cause = match error {
             E::Busy | E::Dropped | E::NotApplied { .. } => Cause::Busy,
             E::Timeout { .. } => Cause::Timeout,
-            E::DiskFull { .. } | E::NoLeader | E::OutcomeUnknown | E::Stopped | E::NotHere(_) => Cause::Unavailable,
+            E::DiskFull { .. } | E::NoLeader | E::OutcomeUnknown | E::Stopped | E::GroupNotFound(_) => {
+                Cause::Unavailable
+            }
             E::HostFailed(_) | E::MachineFailed { .. } | E::StateLost => Cause::Unavailable,
             E::Removed | E::Superseded | E::OriginMismatch => Cause::Unavailable,
             E::TooMany { .. } | E::PayloadTooLarge { .. } => Cause::TooLarge,

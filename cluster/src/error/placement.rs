@@ -129,7 +129,7 @@ pub enum PlacementError {
     CatalogUnavailable(String),
     /// An import, a restore or a recovery has started another epoch of the group than the request is for.
     #[error("the group's leader is in epoch {found}, not {expected}; read the membership again")]
-    OtherEpoch {
+    EpochMismatch {
         /// The epoch that the request was derived from, or began in.
         expected: GroupEpoch,
         /// The leader's epoch.

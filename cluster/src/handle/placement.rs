@@ -145,7 +145,7 @@ impl Cluster {
     /// Like `Replica::split`, on any host. Without a local replica of `parent`, it asks a host that has such a replica.
     /// If the cluster has a catalog, the catalog decides the child's ID.
     ///
-    /// Resolves to the errors of `Replica::split`, and to [`NotHere`](longboat_rsm::RequestError::NotHere) if all hosts
+    /// Resolves to the errors of `Replica::split`, and to [`GroupNotFound`](longboat_rsm::RequestError::GroupNotFound) if all hosts
     /// answer and none runs a replica of `parent`.
     pub fn split_group(
         &self,

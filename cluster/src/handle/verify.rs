@@ -6,7 +6,7 @@ use crate::rpc::Method;
 use crate::survey::{Copies, Detail};
 use crate::view::{Condition, Coverage, GroupView, MemberCondition, MemberView, examine};
 use crate::{Cluster, ClusterError, Node, PendingCluster};
-use longboat_engine::{NotCompared, Verdict, named_enum};
+use longboat_engine::{ConsistencyReport, NotCompared, named_enum};
 use longboat_raft::{GroupId, HostId, Index, ReplicaId, ReplicaKind};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -117,7 +117,7 @@ struct Check {
 impl Method for Check {
     const ID: u8 = 46;
     /// The report, and the hosts of the members.
-    type Reply = Result<(Verdict, BTreeMap<ReplicaId, HostId>), String>;
+    type Reply = Result<(ConsistencyReport, BTreeMap<ReplicaId, HostId>), String>;
 }
 
 pub(crate) fn serve(node: &Node) {
@@ -260,7 +260,7 @@ fn unchecked(group: GroupId, cause: String) -> UnverifiedGroup {
     }
 }
 
-fn judge(view: &GroupView, verdict: &Verdict, hosts: &BTreeMap<ReplicaId, HostId>) -> Checked {
+fn judge(view: &GroupView, verdict: &ConsistencyReport, hosts: &BTreeMap<ReplicaId, HostId>) -> Checked {
     let name = |id: &ReplicaId| hosts.get(id).map_or_else(|| format!("replica {id}"), |host| format!("host {host}"));
     let missing: Vec<_> = verdict.not_compared.iter().filter(|(_, why)| **why != NotCompared::Witness).collect();
     let members = verdict.hashes.len() + missing.len();

@@ -103,7 +103,7 @@ enum Obstacle {
          backup, `--onto` or `--zones`, move their data directories away and keep them, and repeat the right restore \
          there"
     )]
-    OtherRestore(HostId),
+    RestoreMismatch(HostId),
     #[error(
         "the restore was refused, and the group may have continued on host {0}; to keep that, run `longboat cluster \
          cleanup --yes`, or start this host on an empty directory if it has only lost its disk; to give that up, delete \
@@ -130,7 +130,7 @@ enum Obstacle {
     #[error(
         "the backup is of cluster {0}, and this cluster has its own group with that ID; run `longboat cluster cleanup --yes`"
     )]
-    OtherCluster(ClusterId),
+    ClusterMismatch(ClusterId),
     #[error(transparent)]
     Keys(OnlineRestoreError),
 }
@@ -476,7 +476,7 @@ fn rivalry(census: &Census, replica: &HostedReplica, was_refused: bool) -> Optio
         rivals.extend(census.holders(life.group).into_iter().filter(has_used_epoch));
     }
     if let Some(rival) = rivals.iter().find(|rival| rival.replica.epoch == replica.epoch) {
-        return Some(Obstacle::OtherRestore(rival.host));
+        return Some(Obstacle::RestoreMismatch(rival.host));
     }
     let continued = rivals.iter().filter(|rival| !rival.trace.is_unchecked).max_by_key(|rival| rival.replica.epoch);
     if let Some(later) = continued.filter(|rival| rival.replica.epoch > replica.epoch) {
@@ -588,7 +588,7 @@ fn judge(node: &Node, census: &Census, provenance: &Provenance) -> Findings {
         let own = census.replicas(group).find(|own| own.host == host.config.host && own.trace.is_unchecked);
         let Some(own @ Holder { replica, trace, .. }) = own else { continue };
         let foreign = sources.get(&group).copied().filter(|source| cluster.is_some_and(|own| own != *source));
-        let obstacle = (foreign.filter(|_| has_other_life(census, replica.identity())).map(Obstacle::OtherCluster))
+        let obstacle = (foreign.filter(|_| has_other_life(census, replica.identity())).map(Obstacle::ClusterMismatch))
             .or_else(|| used_epoch(census, replica.identity()).map(Obstacle::EpochUsed))
             .or_else(|| earlier_start(census, own, recorded.contains(&group)))
             .or_else(|| {

@@ -144,7 +144,7 @@ impl Operation {
         let leader = self.find_leader(group).await?.1.leader;
         let m = &leader.membership;
         if leader.epoch != epoch {
-            return Err(PlacementError::OtherEpoch { expected: epoch, found: leader.epoch });
+            return Err(PlacementError::EpochMismatch { expected: epoch, found: leader.epoch });
         } else if leader.replica == replica || m.is_joint() {
             return Err(PlacementError::NoLeader(group));
         }

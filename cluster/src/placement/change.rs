@@ -192,7 +192,7 @@ impl Changer {
     async fn find_leader(&mut self) -> Result<(HostId, View)> {
         let (leader, view) = self.op.find_leader(self.group).await?;
         let (expected, found) = (*self.epoch.get_or_insert(view.leader.epoch), view.leader.epoch);
-        if found == expected { Ok((leader, view)) } else { Err(PlacementError::OtherEpoch { expected, found }) }
+        if found == expected { Ok((leader, view)) } else { Err(PlacementError::EpochMismatch { expected, found }) }
     }
 
     /// Gives the host `to` a member. Without `wanted`, that replaces the member which it has lost.

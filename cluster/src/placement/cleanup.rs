@@ -421,7 +421,7 @@ impl Placement {
             None => Ok(()),
         };
         match removed {
-            Ok(()) | Err(RequestError::NotHere(_)) => {}
+            Ok(()) | Err(RequestError::GroupNotFound(_)) => {}
             Err(RequestError::Stopped) => return Err(PlacementError::Closed),
             Err(error) => return Err(self.failed(error)),
         }

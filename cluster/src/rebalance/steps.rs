@@ -81,8 +81,8 @@ pub(crate) fn begin_step(
 
 /// Whether a step has failed because somebody else changes the cluster too.
 pub(crate) fn is_conflict(error: &PlacementError) -> bool {
-    use PlacementError::{Cancelled, MembershipChanged, MoveInProgress, NotAMember, OtherEpoch};
-    matches!(error, MembershipChanged { .. } | OtherEpoch { .. } | MoveInProgress { .. } | NotAMember(_) | Cancelled)
+    use PlacementError::{Cancelled, EpochMismatch, MembershipChanged, MoveInProgress, NotAMember};
+    matches!(error, MembershipChanged { .. } | EpochMismatch { .. } | MoveInProgress { .. } | NotAMember(_) | Cancelled)
 }
 
 /// Whether a step's failure is due to its target, so that another host may do.

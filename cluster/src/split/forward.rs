@@ -17,7 +17,7 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Splits `child` off `parent` through a replica on any host.
 ///
 /// # Errors
-/// As [`split`]. Resolves to [`RequestError::NotHere`] if every host denies having such a replica.
+/// As [`split`]. Resolves to [`RequestError::GroupNotFound`] if every host denies having such a replica.
 pub fn split_group(
     rpc: &Rpc,
     (parent, child): (GroupId, GroupId),
@@ -75,7 +75,7 @@ pub(super) async fn find_parent(rpc: &Rpc, parent: GroupId, timeout: Duration) -
         };
         match locate(rpc, ask, judge).await {
             Located::Found(to) => return Ok(to),
-            Located::Absent => return Err(RequestError::NotHere(parent)),
+            Located::Absent => return Err(RequestError::GroupNotFound(parent)),
             Located::Unavailable if may_answer && rpc.now() < end => {}
             Located::Unavailable => return Err(RequestError::SplitRefused(SplitError::Unreachable(unreachable))),
         }

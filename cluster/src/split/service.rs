@@ -32,12 +32,12 @@ fn answer(host: &HostShared, call: Call, request: Request) {
             host.splits.release(parent, child);
             Ok(())
         }
-        Call::Find { parent } => splittable(host, parent).map(drop).ok_or(RequestError::NotHere(parent)),
-        Call::Removed { child } => host.has_tombstone(child).then_some(()).ok_or(RequestError::NotHere(child)),
+        Call::Find { parent } => splittable(host, parent).map(drop).ok_or(RequestError::GroupNotFound(parent)),
+        Call::Removed { child } => host.has_tombstone(child).then_some(()).ok_or(RequestError::GroupNotFound(child)),
         Call::Split(SplitRequest { parent, child, machine_type, argument }) => {
             // Leaves time for the answer to arrive.
             let timeout = request.remaining() / 10 * 9;
-            let local = splittable(host, parent).ok_or(RequestError::NotHere(parent));
+            let local = splittable(host, parent).ok_or(RequestError::GroupNotFound(parent));
             let pending = local.and_then(|local| split(&local, child, &machine_type, &argument, timeout));
             return host.calls.spawn(async move {
                 let result = async { pending?.await }.await;

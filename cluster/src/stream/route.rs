@@ -58,7 +58,7 @@ struct Pass {
 impl Pass {
     fn note(&mut self, response: &Response) {
         match response {
-            Response::NotHere => self.denials += 1,
+            Response::GroupNotFound => self.denials += 1,
             Response::Deleted(remains) => {
                 self.denials += 1;
                 self.remains.get_or_insert_default().merge_from(remains.clone());

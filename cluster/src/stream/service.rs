@@ -67,7 +67,7 @@ fn absence(host: &HostShared, group: GroupId) -> Response {
     }
     let merged = || host.factories.catalog()?.is_only_merged(group).then(Remains::default);
     let remains = host.factories.remains(group).and_then(|bytes| Remains::decode(&bytes));
-    remains.or_else(merged).map_or(Response::NotHere, Response::Deleted)
+    remains.or_else(merged).map_or(Response::GroupNotFound, Response::Deleted)
 }
 
 async fn respond(shared: &GroupShared, request: Request, deadline: Time) -> Result<Response, RequestError> {

@@ -13,7 +13,7 @@ pub(crate) const CHECKS_MAX: usize = 16;
 
 /// A consistency report: the result of comparing the state of a group's replicas.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Verdict {
+pub struct ConsistencyReport {
     /// The index at which the replicas were compared.
     pub index: Index,
     /// The state hash of each compared replica.
@@ -22,7 +22,7 @@ pub struct Verdict {
     pub not_compared: BTreeMap<ReplicaId, NotCompared>,
 }
 
-impl Verdict {
+impl ConsistencyReport {
     /// Whether all compared replicas have the same state. If not, a state machine is nondeterministic or its memory or
     /// disk is corrupt: replace the replica that differs.
     ///
@@ -40,7 +40,7 @@ impl Verdict {
 #[non_exhaustive]
 pub enum NotCompared {
     /// The member did not respond in time: it is stopped or unreachable.
-    Silent,
+    Unreachable,
     /// The member had applied only through this index when it last responded.
     Behind(Index),
     /// The member's state machine does not provide a hash.
@@ -57,7 +57,7 @@ impl GroupShared {
     ///
     /// # Errors
     /// As [`GroupShared::enqueue`]. On a witness, which cannot propose, it fails like a read.
-    pub fn enqueue_check(&self, deadline: Time) -> Result<Pending<Verdict>, RequestError> {
+    pub fn enqueue_check(&self, deadline: Time) -> Result<Pending<ConsistencyReport>, RequestError> {
         self.check_open()?;
         if self.witness {
             return Err(RequestError::LookupFailed("a witness has no state".to_owned()));

@@ -446,6 +446,6 @@ pub(super) fn prepare_child(
 fn is_disk_full(error: &SnapshotError) -> bool {
     match error {
         SnapshotError::Io(error) => error.kind() == ErrorKind::StorageFull,
-        other => matches!(other, SnapshotError::NoRoom),
+        other => matches!(other, SnapshotError::NoDiskSpace),
     }
 }

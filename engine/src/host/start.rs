@@ -263,7 +263,9 @@ impl Starter {
     /// Fails if a replica of the group may be using its storage. The jobs of a quarantined one may still be running.
     fn check_not_loaded(&self, group: GroupId) -> Result<(), StartError> {
         match self.host.group(group) {
-            Some(shared) if shared.is_closed() && self.host.is_stalled(&shared) => Err(StartError::MachineHangs(group)),
+            Some(shared) if shared.is_closed() && self.host.is_stalled(&shared) => {
+                Err(StartError::MachineStalled(group))
+            }
             Some(_) => Err(StartError::AlreadyStarted(group)),
             None if self.host.registry.is_quarantined(group) => Err(StartError::Quarantined(group)),
             None => Ok(()),
@@ -352,7 +354,7 @@ impl Starter {
             begun.map_err(|reason| StartError::Machine { group, reason })?;
         }
         if state.bootstrap.replica != id {
-            return Err(StartError::OtherReplica { group, asked: id, found: state.bootstrap.replica });
+            return Err(StartError::ReplicaMismatch { group, asked: id, found: state.bootstrap.replica });
         }
         let snapshot = state.snapshot.as_ref().map(|s| s.meta.clone());
         let applied = snapshot.as_ref().map_or(Index::ZERO, |s| s.pos.index);
@@ -381,7 +383,7 @@ impl Starter {
         let seed = mix(self.host.config.seed, group.0, id.0);
         let core_config = self.core_config(&config, seed);
         let mut core = Core::new(core_config, restored, self.host.clock.now())
-            .map_err(|source| StartError::Contradiction { group, source })?;
+            .map_err(|source| StartError::InvariantViolation { group, source })?;
         let shared_config = self.host.interner.config(core.shared_config());
         core.share(&membership, &shared_config);
         core.start_early(election_spread(group));
@@ -505,7 +507,7 @@ impl Starter {
     /// Removes all stored data of a stopped or stopping replica.
     ///
     /// # Errors
-    /// [`RequestError::StillRunning`] if it is running, [`RequestError::NotHere`] if it has no data, and
+    /// [`RequestError::StillRunning`] if it is running, [`RequestError::GroupNotFound`] if it has no data, and
     /// [`RequestError::ReplicaNotKnown`] if it is quarantined and its ID is unknown.
     pub fn remove_data(&self, group: GroupId) -> Result<Pending<()>, RequestError> {
         let (pending, reply) = Reply::new(NEVER);
@@ -546,7 +548,7 @@ fn check_kind(config: &ReplicaConfig, membership: &Membership) -> Result<(), Sta
     let (group, replica) = (config.group, config.replica);
     match membership.kind(replica) {
         Some(kind) if (kind == ReplicaKind::Witness) != config.witness => {
-            Err(StartError::OtherKind { group, replica, kind })
+            Err(StartError::KindMismatch { group, replica, kind })
         }
         _ => Ok(()),
     }

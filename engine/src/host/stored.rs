@@ -45,8 +45,8 @@ impl QuarantinedReplica {
     pub fn refusal(self) -> StartError {
         let Self { group, replica, record } = self;
         match replica {
-            Some(replica) => StartError::Rotten { group, replica, record },
-            None => StartError::RottenUnknown { group, record },
+            Some(replica) => StartError::Corrupt { group, replica, record },
+            None => StartError::CorruptUnknown { group, record },
         }
     }
 }
@@ -63,7 +63,7 @@ impl Starter {
     pub fn emit_quarantined(&self) {
         for quarantined in self.quarantined() {
             let QuarantinedReplica { group, replica, record } = quarantined;
-            let what = ReplicaEvent::Rotten { record };
+            let what = ReplicaEvent::Corrupt { record };
             self.host.events.emit(HostEvent::Replica { group, replica: replica.unwrap_or_default(), what });
         }
     }

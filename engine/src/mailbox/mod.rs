@@ -94,8 +94,8 @@ pub enum Command {
     Barrier(Arc<AtomicBool>),
     /// A stopped replica's state machine has closed its storage.
     StorageClosed(Arc<GroupShared>),
-    /// A state machine of this group has stalled.
-    MachineHangs(GroupId),
+    /// A state machine of this group has stalled, so no request may wait for its replica to stop.
+    RefuseStopWaiters(GroupId),
     /// An apply call of this replica has stalled (true) or resumed (false).
     MachineStalled(Arc<GroupShared>, bool),
     /// An event from the failure detector.

@@ -9,7 +9,7 @@
 
 use crate::group::admin::Reply;
 use crate::group::client::typed;
-use crate::group::verify::{CHECKS_MAX, NotCompared, Verdict};
+use crate::group::verify::{CHECKS_MAX, ConsistencyReport, NotCompared};
 use crate::replica::Replica;
 use crate::util::NEVER;
 use longboat_raft::{Body, CheckAnswer, Index, Membership, Message, ReplicaId, Run, Term, Time, sometimes};
@@ -28,7 +28,7 @@ pub(crate) struct Comparison {
     /// The time of the next poll, and the delay after it.
     again: Time,
     pause: u64,
-    reply: Reply<Verdict>,
+    reply: Reply<ConsistencyReport>,
 }
 
 impl Comparison {
@@ -37,7 +37,7 @@ impl Comparison {
         self.answers.get(&replica).is_some_and(|a| !behind(a))
     }
 
-    fn verdict(&self, members: &Membership) -> Verdict {
+    fn report(&self, members: &Membership) -> ConsistencyReport {
         let (mut hashes, mut not_compared) = (BTreeMap::new(), BTreeMap::new());
         for id in members.replicas() {
             let why = match self.answers.get(&id) {
@@ -49,11 +49,11 @@ impl Comparison {
                 Some(CheckAnswer::NoHash) => NotCompared::NoHash,
                 Some(&CheckAnswer::Behind(applied)) => NotCompared::Behind(applied),
                 Some(CheckAnswer::Skipped) => NotCompared::Skipped,
-                None => NotCompared::Silent,
+                None => NotCompared::Unreachable,
             };
             not_compared.insert(id, why);
         }
-        Verdict { index: self.index, hashes, not_compared }
+        ConsistencyReport { index: self.index, hashes, not_compared }
     }
 }
 
@@ -101,9 +101,9 @@ impl Replica {
             let open = members.replicas().filter(|id| !members.is_witness(*id) && !c.is_settled(*id));
             let open: Vec<ReplicaId> = open.collect();
             if open.is_empty() || c.reply.deadline <= now {
-                let verdict = c.verdict(members);
-                sometimes!(verdict.not_compared.is_empty(), "all-replicas-compared");
-                c.reply.resolve(Ok(verdict));
+                let report = c.report(members);
+                sometimes!(report.not_compared.is_empty(), "all-replicas-compared");
+                c.reply.resolve(Ok(report));
                 return false;
             }
             if c.again <= now {

@@ -11,7 +11,7 @@
 //!   turns.
 
 use crate::config::{SNAPSHOT_BUFFER_BYTES, SNAPSHOT_WINDOW_BYTES};
-use crate::events::{Direction, ReplicaEvent, TransferInfo};
+use crate::events::{Direction, ReplicaEvent, SnapshotTransfer};
 use crate::group::GroupShared;
 use crate::mailbox::Command;
 use crate::snapshot::send::STALL_NANOS;
@@ -315,7 +315,7 @@ impl SnapshotIo {
         drop(streams);
         let total = (chunk.total > 0).then_some(chunk.total);
         let (group, direction) = (chunk.group, Direction::Receiving);
-        let info = TransferInfo { group, direction, peer: chunk.from, host: from, index, bytes: 0, total };
+        let info = SnapshotTransfer { group, direction, peer: chunk.from, host: from, index, bytes: 0, total };
         self.spawner.spawn(Box::new(ReceiveJob {
             io: Arc::clone(self),
             underway: TransferProgress::begin(&shared, info),
@@ -449,7 +449,7 @@ impl ReceiveJob {
         };
         if self.io.free_bytes() < floor.needed(file.received(), size).saturating_add(promised) {
             self.io.record_shortage(self.key.group, size);
-            return Err(SnapshotError::NoRoom);
+            return Err(SnapshotError::NoDiskSpace);
         }
         file.append(chunk.offset, &chunk.data)?;
         self.moved = now;
@@ -506,7 +506,10 @@ impl Job for ReceiveJob {
             Err(error) => {
                 let index = self.stream.meta.pos.index;
                 tracing::warn!(group = %self.key.group, replica = %self.shared.replica, %index, from = %self.from, %error, "snapshot transfer refused");
-                self.end(Reply { outcome: ChunkOutcome::Refused, no_space: matches!(error, SnapshotError::NoRoom) })
+                self.end(Reply {
+                    outcome: ChunkOutcome::Refused,
+                    no_space: matches!(error, SnapshotError::NoDiskSpace),
+                })
             }
         }
     }

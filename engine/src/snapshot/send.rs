@@ -12,7 +12,7 @@
 //! - However a transfer ends, the leader's core is notified once.
 
 use crate::config::{SNAPSHOT_BUFFER_BYTES, SNAPSHOT_WINDOW_BYTES};
-use crate::events::{Direction, TransferInfo};
+use crate::events::{Direction, SnapshotTransfer};
 use crate::mailbox::{Command, MachineJob};
 use crate::snapshot::SnapshotIo;
 use crate::snapshot::space::Shortages;
@@ -277,7 +277,8 @@ impl SendJob {
         io.sends.answers.lock().insert(stream_id, Arc::clone(&answers));
         tracing::info!(%group, replica = %ticket.shared.replica, %to, %index, live = stop.is_some(), "snapshot transfer started");
         let (direction, now) = (Direction::Sending, io.host.clock.now());
-        let info = TransferInfo { group, direction, peer: to, host: ticket.host, index, bytes: 0, total: ticket.bytes };
+        let info =
+            SnapshotTransfer { group, direction, peer: to, host: ticket.host, index, bytes: 0, total: ticket.bytes };
         let underway = TransferProgress::begin(&ticket.shared, info);
         let progress = match &source {
             Source::Live(live) => Some(Arc::clone(live.progress())),

@@ -57,7 +57,7 @@ pub struct StalledMachine {
     pub since: Time,
     /// Whether the stall is isolated: the worker's other groups continue on a spare thread. If no spare is left, they
     /// wait.
-    pub others_go_on: bool,
+    pub isolated: bool,
     /// It stalled while saving, recovering or streaming, which affects only other snapshot jobs.
     pub in_snapshot: bool,
 }
@@ -121,25 +121,25 @@ impl Stalls {
 
     /// Reports a stall, and claims a spare thread for the worker's other groups if one is left.
     fn takes_spare(&self, host: &HostShared, stalled: &Stalled, since: Time) -> bool {
-        let others_go_on = self.stalled.lock().iter().filter(|s| s.1.others_go_on).count() < APPLY_SPARES_MAX;
-        self.report(host, stalled.call.who, since, others_go_on);
-        others_go_on
+        let isolated = self.stalled.lock().iter().filter(|s| s.1.isolated).count() < APPLY_SPARES_MAX;
+        self.report(host, stalled.call.who, since, isolated);
+        isolated
     }
 
-    fn report(&self, host: &HostShared, who: ReplicaKey, since: Time, others_go_on: bool) {
+    fn report(&self, host: &HostShared, who: ReplicaKey, since: Time, isolated: bool) {
         let ReplicaKey { group, replica, .. } = who;
         let mut all = self.stalled.lock();
         let known = all.iter_mut().find(|s| s.0 == who).map(|s| &mut s.1);
-        if known.as_ref().is_some_and(|known| known.others_go_on == others_go_on) {
+        if known.as_ref().is_some_and(|known| known.isolated == isolated) {
             return;
         }
         match known {
-            Some(known) => known.others_go_on = others_go_on,
-            None => all.push((who, StalledMachine { group, replica, since, others_go_on, in_snapshot: false })),
+            Some(known) => known.isolated = isolated,
+            None => all.push((who, StalledMachine { group, replica, since, isolated, in_snapshot: false })),
         }
         drop(all);
-        tracing::warn!(%group, %replica, others_go_on, "state machine stalled");
-        host.events.emit(HostEvent::Replica { group, replica, what: ReplicaEvent::MachineStalled { others_go_on } });
+        tracing::warn!(%group, %replica, isolated, "state machine stalled");
+        host.events.emit(HostEvent::Replica { group, replica, what: ReplicaEvent::MachineStalled { isolated } });
         host.notify_stalled(group);
         host.machine_stalled(who, true);
     }
@@ -157,7 +157,7 @@ impl Stalls {
         if before {
             tracing::info!(%group, %replica, "state machine resumed");
             host.machine_stalled(who, false);
-            host.events.emit(HostEvent::Replica { group, replica, what: ReplicaEvent::MachineReturned });
+            host.events.emit(HostEvent::Replica { group, replica, what: ReplicaEvent::MachineResumed });
         }
     }
 
@@ -170,7 +170,7 @@ impl Stalls {
 
     /// Whether the call's worker waits for it, for lack of a spare.
     fn is_waited_for(&self, who: ReplicaKey) -> bool {
-        self.stalled.lock().iter().any(|s| s.0 == who && !s.1.others_go_on)
+        self.stalled.lock().iter().any(|s| s.0 == who && !s.1.isolated)
     }
 }
 
@@ -182,7 +182,7 @@ impl HostShared {
 
     /// Notifies the group's worker, so that no request waits for a stalled replica to stop.
     pub(crate) fn notify_stalled(&self, group: GroupId) {
-        self.command(GroupShared::worker_for(self, group), Command::MachineHangs(group));
+        self.command(GroupShared::worker_for(self, group), Command::RefuseStopWaiters(group));
     }
 
     /// Tells the replica whether its applies are stalled, so that another member can lead meanwhile.

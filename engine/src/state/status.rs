@@ -49,7 +49,7 @@ impl HostShared {
     /// Requests the status of the group's replica, whether it runs or not.
     ///
     /// # Errors
-    /// [`RequestError::NotHere`] if there is none. See also [`GroupShared::status`].
+    /// [`RequestError::GroupNotFound`] if there is none. See also [`GroupShared::status`].
     pub fn group_status(&self, group: GroupId) -> Result<Pending<ReplicaStatus>, RequestError> {
         let (running, stored) = self.registry.find(group);
         if let Some(shared) = running {
@@ -58,14 +58,15 @@ impl HostShared {
         let stored = || stored.filter(|state| !state.removed).as_ref().map(ReplicaStatus::stored);
         let status = self.registry.failure(group).map(|failure| failure.status).or_else(stored);
         let (pending, mut reply) = Reply::new(NEVER);
-        reply.resolve(Ok(status.ok_or(RequestError::NotHere(group))?.with_host_failure(self.lifecycle.failure())));
+        reply
+            .resolve(Ok(status.ok_or(RequestError::GroupNotFound(group))?.with_host_failure(self.lifecycle.failure())));
         Ok(pending)
     }
 
     /// The error for a request to a group that does not run here, which names a failed state machine.
     pub fn not_running(&self, group: GroupId) -> RequestError {
         let error = self.registry.failure(group).map(|failure| failure.error);
-        error.filter(|e| matches!(e, RequestError::MachineFailed { .. })).unwrap_or(RequestError::NotHere(group))
+        error.filter(|e| matches!(e, RequestError::MachineFailed { .. })).unwrap_or(RequestError::GroupNotFound(group))
     }
 
     /// Summarizes every replica but the catalog's, by group. A worker has `timeout` for each page, or is not asked if that is

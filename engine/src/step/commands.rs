@@ -66,7 +66,7 @@ impl StepWorker {
             }
             Command::Barrier(durable) => self.cx.pipeline.after_durable(AfterDurable::Barrier(durable)),
             Command::StorageClosed(shared) => self.teardown.storage_closed(&mut self.cx, &shared),
-            Command::MachineHangs(group) => self.teardown.refuse_if_stalled(&self.host, group),
+            Command::RefuseStopWaiters(group) => self.teardown.refuse_if_stalled(&self.host, group),
             Command::MachineStalled(shared, stalled) => {
                 self.with_replica(&shared, |replica, _| replica.core.set_machine_stalled(now, stalled))
             }

@@ -97,7 +97,7 @@ impl Teardown {
             .is_some_and(|shared| shared.machine.kind() == MachineKind::OnDisk && host.is_stalled(&shared))
         {
             for mut reply in self.removals.remove(&group).unwrap_or_default() {
-                reply.resolve(Err(RequestError::MachineHangs(group)));
+                reply.resolve(Err(RequestError::MachineStalled(group)));
             }
         }
     }

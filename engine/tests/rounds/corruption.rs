@@ -31,7 +31,7 @@ fn a_quarantined_replica_is_not_started() {
     // The group starts neither with the same replica id nor with another.
     for id in [1, 2] {
         let refused = single.start(id, voters(3)).expect_err("a quarantined group must not start");
-        assert!(matches!(refused, StartError::Rotten { replica: ReplicaId(1), record: 7, .. }), "{refused}");
+        assert!(matches!(refused, StartError::Corrupt { replica: ReplicaId(1), record: 7, .. }), "{refused}");
     }
     assert!(single.host.starter.remove_data(GROUP).is_ok(), "a quarantined replica must be removable");
 }
@@ -40,7 +40,7 @@ fn a_quarantined_replica_is_not_started() {
 fn unknown_replica_is_not_removed() {
     let single = quarantined(REPLICA_NOT_KNOWN);
     let refused = single.start(1, voters(3)).expect_err("the quarantined replica may have had this id");
-    assert!(matches!(refused, StartError::RottenUnknown { record: 7, .. }), "{refused}");
+    assert!(matches!(refused, StartError::CorruptUnknown { record: 7, .. }), "{refused}");
     let refused =
         single.host.starter.remove_data(GROUP).map(|_| ()).expect_err("the replica id for the tombstone is unknown");
     assert_eq!(refused, RequestError::ReplicaNotKnown(GROUP));
@@ -161,7 +161,7 @@ fn a_quarantined_replica_whose_tail_is_corrupt_does_not_pin_the_journal() {
     let refused = SingleHost::open_set(dir.path(), small_journal(1))
         .start(1, voters(3))
         .expect_err("the replica has lost an entry");
-    assert!(matches!(refused, StartError::Rotten { replica: ReplicaId(1), .. }), "{refused}");
+    assert!(matches!(refused, StartError::Corrupt { replica: ReplicaId(1), .. }), "{refused}");
 }
 
 #[test]

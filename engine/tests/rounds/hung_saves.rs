@@ -77,7 +77,7 @@ impl Fixture {
         single.host.snapshots.check_stalls(single.clock.now());
         let stalled = single.host.shared.snapshot_stalls.list();
         assert!(stalled.iter().all(|s| s.in_snapshot));
-        stalled.iter().map(|s: &StalledMachine| (s.group.0, s.others_go_on)).collect()
+        stalled.iter().map(|s: &StalledMachine| (s.group.0, s.isolated)).collect()
     }
 
     fn saved(&self, group: usize) -> Vec<Index> {
@@ -97,7 +97,7 @@ impl Fixture {
     fn reported(&self) -> Vec<(u64, ReplicaEvent)> {
         replica_events(&self.single.lock().host.shared)
             .map(|(group, what)| (group.0, what))
-            .filter(|(_, e)| matches!(e, ReplicaEvent::SnapshotStalled { .. } | ReplicaEvent::SnapshotReturned))
+            .filter(|(_, e)| matches!(e, ReplicaEvent::SnapshotStalled { .. } | ReplicaEvent::SnapshotResumed))
             .collect()
     }
 }
@@ -136,8 +136,8 @@ fn stalled_save_releases_its_permit() {
     fixture.settle();
     assert!(fixture.log_begins_at(0) >= 20, "the stalled save must complete when it resumes");
     assert_eq!((fixture.check_stalls(0), fixture.running()), (vec![], 0), "the permit must be released exactly once");
-    let stalled = |others_go_on| (1, ReplicaEvent::SnapshotStalled { others_go_on });
-    assert_eq!(fixture.reported(), [stalled(false), stalled(true), (1, ReplicaEvent::SnapshotReturned)]);
+    let stalled = |isolated| (1, ReplicaEvent::SnapshotStalled { isolated });
+    assert_eq!(fixture.reported(), [stalled(false), stalled(true), (1, ReplicaEvent::SnapshotResumed)]);
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn resumed_save_can_stall_again() {
     });
     fixture.put(0, 20);
     fixture.settle();
-    let once = [(1, ReplicaEvent::SnapshotStalled { others_go_on: true }), (1, ReplicaEvent::SnapshotReturned)];
+    let once = [(1, ReplicaEvent::SnapshotStalled { isolated: true }), (1, ReplicaEvent::SnapshotResumed)];
     assert_eq!(fixture.reported(), [&once[..], &once[..], &once[..]].concat());
 }
 

@@ -77,7 +77,7 @@ impl Fixture {
         let now = three.clock.now();
         let host = &three.one(1).host;
         host.snapshots.check_stalls(now);
-        host.shared.snapshot_stalls.list().iter().map(|s| (s.group, s.others_go_on)).collect()
+        host.shared.snapshot_stalls.list().iter().map(|s| (s.group, s.isolated)).collect()
     }
 
     /// Advances time to the stall timeout, and checks that the stall is reported exactly then.
@@ -135,7 +135,7 @@ fn stalled_stream_releases_its_permits() {
     assert_eq!(one.storage.lock().live_max, 1);
     let reported = events(&one.host.shared);
     let reported = |what| reported.contains(&HostEvent::Replica { group: GROUP, replica: ReplicaId(1), what });
-    assert!(reported(ReplicaEvent::SnapshotStalled { others_go_on: true }) && reported(ReplicaEvent::SnapshotReturned));
+    assert!(reported(ReplicaEvent::SnapshotStalled { isolated: true }) && reported(ReplicaEvent::SnapshotResumed));
 }
 
 #[test]
@@ -154,11 +154,11 @@ fn stopped_replica_with_a_stalled_view_blocks_no_other() {
         );
         fixture.wait_for_stall_report();
         fixture.pass(5);
-        assert_eq!(outcome(removal), Err(RequestError::MachineHangs(GROUP)));
-        assert!(matches!(start(), StartError::MachineHangs(GROUP)));
+        assert_eq!(outcome(removal), Err(RequestError::MachineStalled(GROUP)));
+        assert!(matches!(start(), StartError::MachineStalled(GROUP)));
         let removal = again.remove_data(GROUP).expect("the replica is stopping");
         fixture.pass(5);
-        assert_eq!(outcome(removal), Err(RequestError::MachineHangs(GROUP)));
+        assert_eq!(outcome(removal), Err(RequestError::MachineStalled(GROUP)));
     });
     fixture.until("the replica to stop", |three| three.one(1).host.shared.group(GROUP).is_none());
     let removal = starter.remove_data(GROUP).expect("the replica has stopped");

@@ -109,7 +109,7 @@ fn repeated_removal_resolves_with_the_first() {
     for removal in [before, twice, later] {
         outcome(removal).expect("removed");
     }
-    assert!(matches!(single.host.starter.remove_data(GROUP), Err(RequestError::NotHere(GROUP))));
+    assert!(matches!(single.host.starter.remove_data(GROUP), Err(RequestError::GroupNotFound(GROUP))));
     assert_eq!(Arc::strong_count(&shared), 1, "a reference to the removed replica was leaked");
 }
 

@@ -117,13 +117,13 @@ impl Fixture {
     }
 
     fn stalled(&self) -> Vec<(GroupId, bool)> {
-        self.single.lock().host.shared.stalls.list().iter().map(|s| (s.group, s.others_go_on)).collect()
+        self.single.lock().host.shared.stalls.list().iter().map(|s| (s.group, s.isolated)).collect()
     }
 
     /// The stall and resume events reported so far.
     fn reported(&self) -> Vec<(GroupId, ReplicaEvent)> {
         replica_events(&self.single.lock().host.shared)
-            .filter(|(_, e)| matches!(e, ReplicaEvent::MachineStalled { .. } | ReplicaEvent::MachineReturned))
+            .filter(|(_, e)| matches!(e, ReplicaEvent::MachineStalled { .. } | ReplicaEvent::MachineResumed))
             .collect()
     }
 }
@@ -167,8 +167,8 @@ fn stalled_call_blocks_only_its_own_group() {
         assert_eq!(fixture.values(group), [1, 2, 3]);
     }
     let reported = fixture.reported();
-    assert_eq!(reported[0], (GROUP, ReplicaEvent::MachineStalled { others_go_on: true }));
-    assert_eq!(reported[1..], [(GROUP, ReplicaEvent::MachineReturned)]);
+    assert_eq!(reported[0], (GROUP, ReplicaEvent::MachineStalled { isolated: true }));
+    assert_eq!(reported[1..], [(GROUP, ReplicaEvent::MachineResumed)]);
 }
 
 #[test]
@@ -228,8 +228,8 @@ fn fifth_stall_blocks_other_groups_and_is_reported() {
     let replaced: Vec<_> = spares.iter().map(ApplyWorker::is_replaced).collect();
     assert_eq!(replaced, [false, true, true, true], "only the last spare must remain the worker");
     let reported = fixture.reported();
-    assert_eq!(reported.iter().filter(|t| t.1 == ReplicaEvent::MachineReturned).count(), 5);
-    assert!(reported.contains(&(GroupId(5), ReplicaEvent::MachineStalled { others_go_on: false })));
+    assert_eq!(reported.iter().filter(|t| t.1 == ReplicaEvent::MachineResumed).count(), 5);
+    assert!(reported.contains(&(GroupId(5), ReplicaEvent::MachineStalled { isolated: false })));
 }
 
 /// After the stalled call, the group's next item is a save that needs the state machine exclusively. The replaced

@@ -297,7 +297,7 @@ fn a_host_that_was_rolled_back_serves_no_more() {
     assert!(!single.host.shared.lifecycle.has_failed());
     single.host.shared.events.listen();
     assert_eq!(ask(&mut single, own, place + 1), Some(false), "confirmed a position that it never reached");
-    assert!(events(&single.host.shared).contains(&HostEvent::RolledBack { told_by: HostId(2) }));
+    assert!(events(&single.host.shared).contains(&HostEvent::RolledBack { reported_by: HostId(2) }));
     assert!(single.host.shared.lifecycle.has_failed(), "the rolled-back host kept running");
     drop(single);
     assert!(SingleHost::try_open(dir.path()).is_none(), "the rolled-back directory was reopened");

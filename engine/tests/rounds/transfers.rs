@@ -6,7 +6,7 @@ use crate::list::List;
 use crate::single_host::{GROUP, MILLI, SingleHost, outcome, replica_events};
 use crate::three_hosts::{Frame, ThreeHosts, member};
 use bytes::Bytes;
-use longboat_engine::events::{Direction, TransferInfo};
+use longboat_engine::events::{Direction, SnapshotTransfer};
 use longboat_engine::mailbox::{ApplyItem, ApplyTask, Command};
 use longboat_engine::{AdminRequest, Compacted, LogHold, LogInfo, LogRequest, ReplicaEvent, SnapshotOptions};
 use longboat_io::Clock;
@@ -497,7 +497,7 @@ fn transfer_reports_its_progress() {
     three.one(2).host.shared.events.listen();
     three.until("a transfer in progress", |three| {
         let [sent, received] = [1, 2].map(|id| three.one(id).host.shared.transfers.list());
-        let in_progress = |list: &[TransferInfo]| list.iter().any(|t| t.bytes > 0 && t.total.is_none());
+        let in_progress = |list: &[SnapshotTransfer]| list.iter().any(|t| t.bytes > 0 && t.total.is_none());
         in_progress(&sent) && in_progress(&received)
     });
     three.until_values(2, 0..4500);

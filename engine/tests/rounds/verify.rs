@@ -4,7 +4,7 @@ use crate::disk_list::{DiskList, hash_of};
 use crate::fixtures::submit;
 use crate::single_host::{MILLI, SingleHost, outcome, voters};
 use crate::three_hosts::ThreeHosts;
-use longboat_engine::{NotCompared, ReplicaConfig, Verdict};
+use longboat_engine::{ConsistencyReport, NotCompared, ReplicaConfig};
 use longboat_io::Clock;
 use longboat_raft::{Body, CheckAnswer, ReplicaId};
 use longboat_rsm::{OnDisk, Pending};
@@ -16,13 +16,13 @@ use std::time::Duration;
 const ALL: [ReplicaId; 3] = [ReplicaId(1), ReplicaId(2), ReplicaId(3)];
 
 /// Starts a consistency check on host `id`, with this timeout.
-fn compare(three: &mut ThreeHosts, id: u64, millis: u64) -> Pending<Verdict> {
+fn compare(three: &mut ThreeHosts, id: u64, millis: u64) -> Pending<ConsistencyReport> {
     let deadline = three.clock.now().plus_nanos(millis * MILLI);
     three.one(id).shared.enqueue_check(deadline).expect("taken")
 }
 
-fn hashes(verdict: &Verdict) -> Vec<(ReplicaId, u64)> {
-    verdict.hashes.iter().map(|(id, hash)| (*id, *hash)).collect()
+fn hashes(report: &ConsistencyReport) -> Vec<(ReplicaId, u64)> {
+    report.hashes.iter().map(|(id, hash)| (*id, *hash)).collect()
 }
 
 /// Three voters that have applied 0..100. Also returns the leader and one follower.
@@ -48,9 +48,9 @@ fn replicas_are_compared_at_the_check_index_despite_later_writes() {
             drop(submit::<OnDisk<DiskList>>(&shared, [value], deadline));
             three.pass(1);
         }
-        let verdict = three.wait(pending).expect("the check is committed");
-        assert_eq!(hashes(&verdict), ALL.map(|id| (id, hash_of(&before))), "asked on {asked}");
-        assert!(verdict.is_equal() && verdict.not_compared.is_empty(), "{verdict:?}");
+        let report = three.wait(pending).expect("the check is committed");
+        assert_eq!(hashes(&report), ALL.map(|id| (id, hash_of(&before))), "asked on {asked}");
+        assert!(report.is_equal() && report.not_compared.is_empty(), "{report:?}");
         (1..=3).for_each(|id| three.until_values(id, 0..first + 100));
     }
 }
@@ -60,10 +60,10 @@ fn a_replica_that_differs_is_named() {
     let (mut three, ..) = filled();
     three.one(2).storage.lock().values[7] += 1;
     let pending = compare(&mut three, 1, 5000);
-    let verdict = three.wait(pending).expect("the check is committed");
-    assert!(!verdict.is_equal() && verdict.not_compared.is_empty(), "{verdict:?}");
-    assert_eq!(verdict.hashes[&ReplicaId(1)], verdict.hashes[&ReplicaId(3)]);
-    assert_ne!(verdict.hashes[&ReplicaId(1)], verdict.hashes[&ReplicaId(2)]);
+    let report = three.wait(pending).expect("the check is committed");
+    assert!(!report.is_equal() && report.not_compared.is_empty(), "{report:?}");
+    assert_eq!(report.hashes[&ReplicaId(1)], report.hashes[&ReplicaId(3)]);
+    assert_ne!(report.hashes[&ReplicaId(1)], report.hashes[&ReplicaId(2)]);
 }
 
 #[test]
@@ -80,9 +80,9 @@ fn storage_that_is_ahead_of_a_check_is_not_compared() {
     three.restart(third, |storage| storage);
     three.pass(50);
     three.wires.open();
-    let verdict = three.wait(pending).expect("the check is committed");
-    assert_eq!(verdict.not_compared, BTreeMap::from([(ReplicaId(third), NotCompared::Skipped)]));
-    assert!(verdict.is_equal() && verdict.hashes.len() == 2, "{verdict:?}");
+    let report = three.wait(pending).expect("the check is committed");
+    assert_eq!(report.not_compared, BTreeMap::from([(ReplicaId(third), NotCompared::Skipped)]));
+    assert!(report.is_equal() && report.hashes.len() == 2, "{report:?}");
 }
 
 #[test]
@@ -93,9 +93,9 @@ fn a_replica_that_lags_is_compared_once_it_has_caught_up() {
     three.pass(100);
     let pending = pending.wait_timeout(Duration::ZERO).expect_err("the lagging replica has not been compared yet");
     three.wires.open();
-    let verdict = three.wait(pending).expect("the check is committed");
-    assert_eq!(hashes(&verdict).len(), 3, "{verdict:?}");
-    assert!(verdict.is_equal());
+    let report = three.wait(pending).expect("the check is committed");
+    assert_eq!(hashes(&report).len(), 3, "{report:?}");
+    assert!(report.is_equal());
 }
 
 #[test]
@@ -109,14 +109,15 @@ fn partial_report_is_returned_at_the_deadline() {
     let before = three.clock.now();
     three.until("the check to be committed", |three| three.one(leader).shared.published.commit() > applied);
     three.kill(down);
-    let verdict = three.wait(pending).expect("the check is committed");
+    let report = three.wait(pending).expect("the check is committed");
     assert!(
         three.clock.now().nanos_since(before) >= 490 * MILLI,
         "the check must wait for the missing replicas until its deadline"
     );
-    let why = BTreeMap::from([(ReplicaId(lags), NotCompared::Behind(applied)), (ReplicaId(down), NotCompared::Silent)]);
-    assert_eq!(verdict.not_compared, why);
-    assert_eq!(hashes(&verdict), [(ReplicaId(leader), hash_of(&(0..100).collect::<Vec<_>>()))]);
+    let why =
+        BTreeMap::from([(ReplicaId(lags), NotCompared::Behind(applied)), (ReplicaId(down), NotCompared::Unreachable)]);
+    assert_eq!(report.not_compared, why);
+    assert_eq!(hashes(&report), [(ReplicaId(leader), hash_of(&(0..100).collect::<Vec<_>>()))]);
 }
 
 #[test]
@@ -130,9 +131,9 @@ fn replica_that_skipped_the_check_by_snapshot_reports_it() {
         three.save(id).expect("saved");
     }
     three.wires.open();
-    let verdict = three.wait(pending).expect("the check is committed");
-    assert_eq!(verdict.not_compared, BTreeMap::from([(ReplicaId(third), NotCompared::Skipped)]));
-    assert!(verdict.is_equal() && verdict.hashes.len() == 2, "{verdict:?}");
+    let report = three.wait(pending).expect("the check is committed");
+    assert_eq!(report.not_compared, BTreeMap::from([(ReplicaId(third), NotCompared::Skipped)]));
+    assert!(report.is_equal() && report.hashes.len() == 2, "{report:?}");
     three.until_values(third, 0..200);
 }
 
@@ -146,8 +147,8 @@ fn lost_queries_and_responses_are_retried() {
         (!lost || seen > 6).then_some(frame)
     });
     let pending = compare(&mut three, leader, 5000);
-    let verdict = three.wait(pending).expect("the check is committed");
-    assert!(verdict.is_equal() && verdict.hashes.len() == 3, "{verdict:?}");
+    let report = three.wait(pending).expect("the check is committed");
+    assert!(report.is_equal() && report.hashes.len() == 3, "{report:?}");
 }
 
 #[test]

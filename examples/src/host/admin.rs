@@ -109,7 +109,7 @@ impl KvHost {
             Admin::Forget { group } => {
                 let pending = match self.host.remove_data(GroupId(group)) {
                     // A removed replica deletes its own data.
-                    Err(RequestError::NotHere(group)) => {
+                    Err(RequestError::GroupNotFound(group)) => {
                         let state = self.state_of(group, timeout);
                         return Ok(Box::pin(async move { state.await.map(|_| Said::Line("OK".to_owned())) }));
                     }
@@ -270,7 +270,7 @@ fn failed(error: &RequestError) -> String {
             | TransferError::Unhealthy(_),
         ) => "TRYAGAIN",
         RequestError::TransferFailed(TransferError::TimedOut) => "UNKNOWN",
-        RequestError::ConfigRefused(_) | RequestError::TransferFailed(_) | RequestError::NotHere(_) => "ERR",
+        RequestError::ConfigRefused(_) | RequestError::TransferFailed(_) | RequestError::GroupNotFound(_) => "ERR",
         error if error.may_have_applied() => "UNKNOWN",
         _ => "TRYAGAIN",
     };
@@ -346,7 +346,7 @@ mod tests {
         assert!(transfer(TransferError::TooFarBehind { matched: Index(1), last: Index(9) }).starts_with("TRYAGAIN "));
         assert!(transfer(TransferError::TimedOut).starts_with("UNKNOWN "), "it may win yet");
         assert!(transfer(TransferError::NotAVoter(r)).starts_with("ERR "));
-        assert!(failed(&RequestError::NotHere(GroupId(1))).starts_with("ERR "));
+        assert!(failed(&RequestError::GroupNotFound(GroupId(1))).starts_with("ERR "));
         assert!(failed(&RequestError::NoLeader).starts_with("TRYAGAIN "));
         assert!(failed(&RequestError::OutcomeUnknown).starts_with("UNKNOWN "));
     }

@@ -297,7 +297,7 @@ impl Startup {
                 // It has moved away, or an invitation came first.
                 Ok(())
                 | Err(StartError::Removed { .. } | StartError::BeingRemoved(_) | StartError::AlreadyStarted(_)) => {}
-                Err(error @ (StartError::Rotten { .. } | StartError::RottenUnknown { .. })) => {
+                Err(error @ (StartError::Corrupt { .. } | StartError::CorruptUnknown { .. })) => {
                     tracing::error!(%error, "skipping a corrupt replica; replace it under a new ID");
                 }
                 Err(error) => return Err(error),

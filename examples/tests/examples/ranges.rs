@@ -49,7 +49,7 @@ fn open(count: u64, fails: impl Fn(ReplicaId) -> bool + Clone + Send + Sync + 's
 /// Hosts of which the first three have the parent, with the keys "a" and "z".
 fn start(count: u64) -> Hosts {
     let hosts = open(count, |_| false);
-    hosts[1].create_group(new_group(END), TIMEOUT).wait().unwrap();
+    hosts[1].cluster().create_group(new_group(END), TIMEOUT).wait().unwrap();
     ["a", "z"].into_iter().for_each(|key| assert_eq!(put(&hosts, PARENT, key, "old"), Reply::Done));
     hosts
 }
@@ -79,7 +79,7 @@ fn split(hosts: &Hosts) {
 }
 
 fn split_at(hosts: &Hosts, child: GroupId, key: &[u8]) {
-    until("the split", || match hosts[1].split_group(PARENT, child, "range", key, TIMEOUT).unwrap().wait() {
+    until("the split", || match hosts[1].cluster().split_group(PARENT, child, "range", key, TIMEOUT).wait() {
         Err(RequestError::SplitRefused(why)) if why.is_transient() => None,
         done => Some(done.unwrap()),
     });
@@ -98,7 +98,7 @@ fn a_split_in_place_survives_a_restart_and_its_child_moves_as_files() {
         hosts.restart(id);
         assert_eq!(get(&hosts, id, PARENT, "z"), Reply::Moved(Some(("m".to_owned(), CHILD))));
     }
-    hosts[1].move_replica(CHILD, ReplicaId(3), HostId(4), None, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().move_replica(CHILD, ReplicaId(3), HostId(4), None, TIMEOUT).wait().unwrap();
     assert_eq!(get(&hosts, 4, CHILD, "y"), value(&large));
     assert_eq!(get(&hosts, 3, PARENT, "a"), value("old"));
     let verify = || hosts[4].replica(CHILD).unwrap().verify(TIMEOUT).ok()?.wait().ok();
@@ -149,8 +149,8 @@ fn a_child_waits_for_a_stopped_parent_and_counts_towards_its_quorum_meanwhile() 
 fn a_parent_comes_to_a_host_that_has_its_child_and_leaves_again() {
     let hosts = start(4);
     split(&hosts);
-    hosts[1].add_replica(CHILD, HostId(4), ReplicaKind::NonVoting, None, TIMEOUT).wait().unwrap();
-    hosts[1].move_replica(PARENT, ReplicaId(3), HostId(4), None, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().add_replica(CHILD, HostId(4), ReplicaKind::NonVoting, None, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().move_replica(PARENT, ReplicaId(3), HostId(4), None, TIMEOUT).wait().unwrap();
     assert_eq!(get(&hosts, 4, PARENT, "a"), value("old"));
     assert_eq!([3, 4].map(|id| get(&hosts, id, CHILD, "z")), [value("old"), value("old")]);
 }
@@ -173,9 +173,12 @@ fn a_snapshot_from_before_a_split_is_obsolete_beside_the_child() {
 #[test]
 fn a_creation_is_repeatable_only_with_the_same_first_command() {
     let hosts = start(3);
-    hosts[2].create_group(new_group(END), TIMEOUT).wait().unwrap();
-    assert!(matches!(hosts[2].create_group(new_group("q"), TIMEOUT).wait(), Err(PlacementError::GroupExists { .. })));
-    let too_large = hosts[2].create_group(new_group(&"q".repeat(64 << 10)), TIMEOUT).wait();
+    hosts[2].cluster().create_group(new_group(END), TIMEOUT).wait().unwrap();
+    assert!(matches!(
+        hosts[2].cluster().create_group(new_group("q"), TIMEOUT).wait(),
+        Err(PlacementError::GroupExists { .. })
+    ));
+    let too_large = hosts[2].cluster().create_group(new_group(&"q".repeat(64 << 10)), TIMEOUT).wait();
     assert!(matches!(too_large, Err(PlacementError::Invalid(_))));
     assert_eq!(get(&hosts, 3, PARENT, "z"), value("old"));
 }
@@ -184,7 +187,10 @@ fn a_creation_is_repeatable_only_with_the_same_first_command() {
 fn a_creation_that_started_one_member_completes_with_its_first_command() {
     let failed = Arc::new([AtomicBool::new(true), AtomicBool::new(false), AtomicBool::new(false)]);
     let hosts = open(3, move |replica| !failed[replica.0 as usize - 1].swap(true, Ordering::SeqCst));
-    assert!(matches!(hosts[1].create_group(new_group(END), TIMEOUT).wait(), Err(PlacementError::Failed { .. })));
+    assert!(matches!(
+        hosts[1].cluster().create_group(new_group(END), TIMEOUT).wait(),
+        Err(PlacementError::Failed { .. })
+    ));
     assert_eq!(put(&hosts, PARENT, "a", "new"), Reply::Done);
     assert_eq!([1, 2, 3].map(|id| get(&hosts, id, PARENT, "a")), [value("new"), value("new"), value("new")]);
 }

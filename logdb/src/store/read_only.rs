@@ -47,7 +47,7 @@ impl ReadOnlyLog {
         let disk: SharedDisk = Arc::new(ReadOnlyDisk);
         // No store belongs to host 0, so the mismatch names the owner.
         let host = match identity::read(&disk, dir, HostId::ZERO) {
-            Err(OpenError::OtherHost { found, .. }) => found,
+            Err(OpenError::HostMismatch { found, .. }) => found,
             other => return other.map(|_| None),
         };
         let config =

@@ -43,7 +43,7 @@ fn archived() -> (SimHost, Box<dyn LogDb>) {
     let (mut host, mut log) = SimHost::new(1).keeping().start();
     fill(&mut host, &mut *log, 1, 60);
     let stats = log.stats();
-    assert!(stats.archived_segments >= 5 && stats.settled_entries == 0, "{stats:?}");
+    assert!(stats.archived_segments >= 5 && stats.checkpointed_entries == 0, "{stats:?}");
     (host, log)
 }
 
@@ -72,7 +72,7 @@ fn archived_entries_are_read_in_place() {
         let (mut log, _, _) = host.open().expect("opens");
         fill(&mut *host, &mut *log, 1, 60);
         let stats = log.stats();
-        assert!(stats.archived_segments >= 5 && stats.settled_entries == 0, "{stats:?}");
+        assert!(stats.archived_segments >= 5 && stats.checkpointed_entries == 0, "{stats:?}");
         assert!(stats.pressure_percent <= 75, "archived segments are not the journal's: {stats:?}");
         for _ in 0..2 {
             let reader = log.reader();
@@ -150,7 +150,7 @@ fn remnants_of_several_rows(entries: u64) -> (SimHost, Box<dyn LogDb>) {
         housekeep(&mut *log);
     }
     let stats = log.stats();
-    assert!(stats.archived_segments >= 4 && stats.settled_entries == 0, "{stats:?}");
+    assert!(stats.archived_segments >= 4 && stats.checkpointed_entries == 0, "{stats:?}");
     (host, log)
 }
 
@@ -402,7 +402,7 @@ fn unreadable_entry_keeps_its_segment_and_does_not_fail_the_checkpoint() {
     corrupt_small_entry(&host);
     fill(&mut host, &mut *log, 11, 60);
     let stats = log.stats();
-    assert!(stats.archived_segments == 1 && stats.settled_entries > 40, "{stats:?}");
+    assert!(stats.archived_segments == 1 && stats.checkpointed_entries > 40, "{stats:?}");
     for _ in 0..2 {
         assert!(matches!(read(&*log.reader(), 2, 3, 3, 1), Err(ReadError::Damaged(_))));
         assert_eq!(read(&*log.reader(), 2, 1, 2, 1).expect("whole"), entries(2, 1, 2, small));
@@ -420,7 +420,7 @@ fn small_spans_become_rows_and_large_ones_stay() {
         let (mut log, _, _) = host.open().expect("opens");
         fill(&mut host, &mut *log, 1, 60);
         let stats = log.stats();
-        assert_eq!((stats.archived_segments > 0, stats.settled_entries > 0), (archives, !archives), "{stats:?}");
+        assert_eq!((stats.archived_segments > 0, stats.checkpointed_entries > 0), (archives, !archives), "{stats:?}");
     }
 }
 

@@ -452,7 +452,7 @@ fn corrupt_rocksdb_data_is_never_used() {
         write(&mut host, &mut *log, vec![append(1, hard(1, 2, i), i, &[&payload(i)])]);
         housekeep(&mut *log);
     }
-    assert!(log.stats().settled_entries > 20, "{:?}", log.stats());
+    assert!(log.stats().checkpointed_entries > 20, "{:?}", log.stats());
     drop(log);
     let (log, _, before) = host.open().expect("whole");
     drop(log);

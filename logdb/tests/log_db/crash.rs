@@ -173,11 +173,11 @@ fn failure_to_remove_a_surplus_file_is_not_fatal() {
     while log.stats().pressure_percent > 50 {
         let mut job = log.background_job().expect("a pass is due");
         loop {
-            let fork = log.stats().settled_entries;
+            let fork = log.stats().checkpointed_entries;
             host.disk.clear_faults();
             host.disk.inject(SimOp::Metadata, names, io::ErrorKind::Other);
             let state = job.step(1 << 20);
-            failed += u64::from(host.disk.has_faulted() && log.stats().settled_entries > fork);
+            failed += u64::from(host.disk.has_faulted() && log.stats().checkpointed_entries > fork);
             if state == longboat_io::JobState::Done {
                 break;
             }

@@ -191,7 +191,7 @@ fn a_use_that_was_prepared_before_a_crash_is_not_where_the_journal_starts() {
     // Longer than the file with that use.
     write(&mut host, &mut *log, vec![append(1, hard(6, 6, 6), 6, &[&[1; 90_000]])]);
     while housekeep(&mut *log) {}
-    assert!(log.stats().settled_entries > 0);
+    assert!(log.stats().checkpointed_entries > 0);
     drop(log);
     host.disk.kill();
     assert!(uses(&host.disk).iter().any(|(number, _, written)| *number == 3 && !written), "what was prepared is there");

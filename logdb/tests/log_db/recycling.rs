@@ -22,7 +22,7 @@ fn votes_survive_any_number_of_recyclings() {
     let stats = log.stats();
     assert!(stats.journal_bytes_written > 20 * SEGMENT_BYTES, "{stats:?}");
     assert!(stats.segments + stats.free_segments <= 5, "files are used again: {stats:?}");
-    assert_eq!(stats.settled_entries, 0, "what is compacted in time is never written twice");
+    assert_eq!(stats.checkpointed_entries, 0, "what is compacted in time is never written twice");
     let (_log, groups) = host.reopen_after_power_loss(log);
     assert_eq!(groups[0].hard_state, hard(42, 7, 0));
     assert_eq!(groups[0].bootstrap.replica.0, 11);
@@ -79,7 +79,7 @@ fn committed_entries_survive_their_segments() {
         }
         let mut next = 1;
         churn(&mut *host, &mut *log, &mut next, 200);
-        assert!(log.stats().settled_entries >= 40, "{:?}", log.stats());
+        assert!(log.stats().checkpointed_entries >= 40, "{:?}", log.stats());
         let wanted: Vec<Seen> = (1..=40u64).map(|i| (1 + i / 10, i, i.to_le_bytes().to_vec())).collect();
         assert_eq!(read(&*log.reader(), 1, 1, 40, 100).expect("settled"), wanted);
         // Later entries are in segments, and a read goes over both.
@@ -154,7 +154,7 @@ fn many_steps_go_round_the_journal_and_agree_with_the_model() {
         let mut settled = 0;
         for step in seeded_steps(seed, 1500) {
             if let Some(log) = &driver.log {
-                settled += u64::from(log.stats().settled_entries > 0);
+                settled += u64::from(log.stats().checkpointed_entries > 0);
             }
             driver.step(&step).expect("nothing fails");
         }
@@ -212,7 +212,7 @@ fn a_job_that_is_dropped_half_way_leaves_nothing_behind() {
             break;
         }
     }
-    assert!(log.stats().settled_entries > 0);
+    assert!(log.stats().checkpointed_entries > 0);
     assert_eq!(read(&*log.reader(), 1, 1, 20, 1000).expect("kept").len(), 20);
     let (log, groups) = reopen(&mut host, log);
     assert_eq!(read_all(&*log.reader(), &groups[0]).len(), 20);
@@ -220,7 +220,7 @@ fn a_job_that_is_dropped_half_way_leaves_nothing_behind() {
 
 #[test]
 fn readers_on_other_threads_see_whole_entries_while_segments_are_used_again() {
-    read_beside(RealHost::new(longboat_logdb::KeyValue::RocksDb), |stats| stats.settled_entries > 500);
+    read_beside(RealHost::new(longboat_logdb::KeyValue::RocksDb), |stats| stats.checkpointed_entries > 500);
 }
 
 #[test]

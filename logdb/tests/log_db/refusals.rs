@@ -48,7 +48,7 @@ fn an_identity_of_another_kind_version_or_host_is_refused() {
     let store = Path::new("/host/store");
     let other = SharedLogConfig { host_id: HostId(8), ..host.config.clone() };
     let e = SharedLog::open(disk.process(), other).map(|_| ()).expect_err("another host");
-    assert!(matches!(e, OpenError::OtherHost { expected: HostId(8), found: HOST }), "{e}");
+    assert!(matches!(e, OpenError::HostMismatch { expected: HostId(8), found: HOST }), "{e}");
     for (byte, is_format) in [(0, true), (8, true), (12, false), (20, false), (39, false)] {
         flip(&disk, store, byte);
         let e = refused(&mut host);
@@ -355,7 +355,7 @@ fn a_log_with_a_hole_is_refused() {
     let before = log.stats().segments;
     while housekeep(&mut *log) {}
     let stats = log.stats();
-    assert!(stats.segments < before && stats.settled_entries == 0, "{stats:?}");
+    assert!(stats.segments < before && stats.checkpointed_entries == 0, "{stats:?}");
     drop(log);
     host.disk.kill();
     let active = segments(&host.disk).pop().expect("a segment in use");

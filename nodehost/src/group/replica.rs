@@ -2,7 +2,8 @@
 
 use crate::group::members::{self, ConfigChange, MemberInfo};
 use longboat_engine::{
-    AdminRequest, Changed, GroupShared, Operation, Replacement, SnapshotOptions, SnapshotOutcome, Transferred, Verdict,
+    AdminRequest, Changed, ConsistencyReport, GroupShared, Operation, Replacement, SnapshotOptions, SnapshotOutcome,
+    Transferred,
 };
 use longboat_raft::{self as raft, ChangeError, GroupId, HostId, Index, Membership, ReplicaId, Term};
 use longboat_rsm::{Pending, RequestError};
@@ -132,7 +133,7 @@ impl Replica {
     ///
     /// This appends an entry at which each replica calls its state machine's `state_hash`, and does so again if it
     /// replays the entry after a restart. Resolves when all members have reported, or at the timeout with a partial
-    /// report whose [`not_compared`](Verdict::not_compared) lists the remaining members and the reasons.
+    /// report whose [`not_compared`](ConsistencyReport::not_compared) lists the remaining members and the reasons.
     ///
     /// All hosts must run a version that supports this entry type. An older host accepts no entries after it.
     ///
@@ -140,7 +141,7 @@ impl Replica {
     /// Returns [`RequestError::Busy`] if the queue is full, or [`RequestError::LookupFailed`] on a witness. Also fails
     /// if the replica is not accepting requests. Resolves to [`RequestError::Timeout`] if the entry is not committed in
     /// time.
-    pub fn verify(&self, timeout: Duration) -> Result<Pending<Verdict>, RequestError> {
+    pub fn verify(&self, timeout: Duration) -> Result<Pending<ConsistencyReport>, RequestError> {
         self.shared.enqueue_check(self.shared.deadline_after(timeout))
     }
 

@@ -15,12 +15,12 @@ impl NodeHost {
     /// [`Pending::wait_timeout`] to bound the wait, and never wait inside a state machine.
     ///
     /// # Errors
-    /// Returns [`RequestError::NotHere`] if the group is not running on this host. Resolves to
-    /// [`RequestError::MachineCloseFailed`] if the close fails, or to [`RequestError::MachineHangs`] if the host closes
+    /// Returns [`RequestError::GroupNotFound`] if the group is not running on this host. Resolves to
+    /// [`RequestError::MachineCloseFailed`] if the close fails, or to [`RequestError::MachineStalled`] if the host closes
     /// while the state machine is stalled.
     pub fn close_replica(&self, group: GroupId) -> Result<Pending<()>, RequestError> {
         let shared = self.shared(group)?;
-        let starter = self.starter().ok_or(RequestError::NotHere(group))?;
+        let starter = self.starter().ok_or(RequestError::GroupNotFound(group))?;
         let closed = shared.machine_closed();
         starter.stop_incarnation(shared);
         Ok(closed)

@@ -56,7 +56,7 @@ pub trait SystemEventListener: Send + Sync + 'static {
     fn event(&self, event: &HostEvent);
 }
 
-/// The event listeners passed to [`NodeHost::open_with`](crate::NodeHost::open_with). The default has none.
+/// The event listeners passed to [`NodeHostBuilder::listeners`](crate::NodeHostBuilder::listeners). The default has none.
 #[derive(Clone, Default)]
 pub struct Listeners {
     /// Receives leader and membership changes.
@@ -82,7 +82,7 @@ impl Listeners {
         let host = Arc::downgrade(shared);
         shared.peers.listen(Box::new(move |peer, suspected| {
             if let Some(host) = host.upgrade() {
-                let event = if suspected { HostEvent::HostSuspected(peer) } else { HostEvent::HostReturned(peer) };
+                let event = if suspected { HostEvent::HostSuspected(peer) } else { HostEvent::HostReachable(peer) };
                 host.events.emit(event);
             }
         }));

@@ -18,7 +18,6 @@ mod metrics;
 mod network;
 mod placement;
 mod rebalance;
-mod shims;
 mod status;
 mod stopping;
 mod storage;
@@ -45,7 +44,7 @@ use crate::host::events::Listeners;
 use longboat_cluster::legacy::Introduction;
 use longboat_cluster::timing::Timing;
 use longboat_cluster::{Cluster, Node};
-use longboat_engine::events::TransferInfo;
+use longboat_engine::events::SnapshotTransfer;
 use longboat_engine::log::inbox::WriterInbox;
 use longboat_engine::{
     CloseError, GroupShared, Host, HostParts, HostShared, Incarnations, PeerFile, PeerStores, PlacementFile,
@@ -142,11 +141,11 @@ pub struct StalledMachine {
     /// The local replica's ID.
     pub replica: ReplicaId,
     /// The time elapsed in the call so far.
-    pub lasts: Duration,
+    pub elapsed: Duration,
     /// Whether the stall is isolated: the worker's other groups continue on a spare thread. If `false`, all spare
     /// threads are in use and those groups are blocked.
-    pub others_go_on: bool,
-    /// Whether the call saves, recovers or sends a snapshot. If so, `others_go_on` refers to other snapshot jobs.
+    pub isolated: bool,
+    /// Whether the call saves, recovers or sends a snapshot. If so, `isolated` refers to other snapshot jobs.
     pub in_snapshot: bool,
 }
 
@@ -168,7 +167,7 @@ pub struct HostInfo {
     /// The number of running replicas that are leaders.
     pub leaders: usize,
     /// The number of quiesced replicas, which use no CPU time.
-    pub silent: u64,
+    pub quiesced: u64,
     /// Peers that have been unreachable for longer than [`NodeHostConfig::suspect_after_ms`].
     pub suspected_hosts: Vec<HostId>,
     /// Log store statistics.
@@ -264,14 +263,6 @@ impl NodeHost {
     /// host, is in use, is corrupt or has an unsupported format.
     pub fn open(config: NodeHostConfig) -> Result<Self, OpenError> {
         Self::builder(config).open()
-    }
-
-    /// Opens a host that reports events to `listeners`.
-    ///
-    /// # Errors
-    /// See [`NodeHost::open`].
-    pub fn open_with(config: NodeHostConfig, listeners: Listeners) -> Result<Self, OpenError> {
-        Self::builder(config).listeners(listeners).open()
     }
 
     /// Opens a host with validated settings.
@@ -549,7 +540,7 @@ impl NodeHost {
     ///
     /// # Errors
     /// Returns [`RequestError::MachineFailed`] if the replica has stopped because its state machine failed, or
-    /// [`RequestError::NotHere`] if the group is not running on this host for another reason.
+    /// [`RequestError::GroupNotFound`] if the group is not running on this host for another reason.
     pub fn replica(&self, group: GroupId) -> Result<Replica, RequestError> {
         Ok(Replica { shared: self.shared(group)? })
     }
@@ -557,11 +548,11 @@ impl NodeHost {
     /// Returns a typed handle to the local replica of `group`.
     ///
     /// # Errors
-    /// Returns [`RequestError::OtherMachine`] if its state machine is not an `S`. See also [`NodeHost::replica`].
+    /// Returns [`RequestError::MachineMismatch`] if its state machine is not an `S`. See also [`NodeHost::replica`].
     pub fn group<S: Machine>(&self, group: GroupId) -> Result<Group<S>, RequestError> {
         let shared = self.shared(group)?;
         if !shared.machine.is::<S>() {
-            return Err(RequestError::OtherMachine { group, asked: std::any::type_name::<S>() });
+            return Err(RequestError::MachineMismatch { group, asked: std::any::type_name::<S>() });
         }
         Ok(Group::new(shared))
     }
@@ -574,12 +565,12 @@ impl NodeHost {
     /// [`close_replica`](Self::close_replica).
     ///
     /// # Errors
-    /// Returns [`RequestError::NotHere`] if the group is not running on this host.
+    /// Returns [`RequestError::GroupNotFound`] if the group is not running on this host.
     pub fn stop_replica(&self, group: GroupId) -> Result<(), RequestError> {
         if !self.is_catalog(group) && self.inner.starter().is_some_and(|s| s.stop(group)) {
             Ok(())
         } else {
-            Err(RequestError::NotHere(group))
+            Err(RequestError::GroupNotFound(group))
         }
     }
 
@@ -594,8 +585,8 @@ impl NodeHost {
     /// removed, for up to 30 seconds until it stops. A call from a state machine's `apply` does not wait.
     ///
     /// # Errors
-    /// Returns [`RequestError::StillRunning`] if the replica is neither stopping nor removed, or [`RequestError::NotHere`]
-    /// if the host has no data for it. Resolves to [`RequestError::MachineHangs`] if a stalled on-disk state machine
+    /// Returns [`RequestError::StillRunning`] if the replica is neither stopping nor removed, or [`RequestError::GroupNotFound`]
+    /// if the host has no data for it. Resolves to [`RequestError::MachineStalled`] if a stalled on-disk state machine
     /// still holds its storage; retry after the stalled call returns. Resolves to [`RequestError::Busy`] while a quarantined
     /// replica is still unloading.
     pub fn remove_data(&self, group: GroupId) -> Result<Pending<()>, RequestError> {
@@ -662,7 +653,7 @@ impl NodeHost {
     }
 
     /// Returns the incoming and outgoing snapshot transfers in progress, oldest first.
-    pub fn snapshot_transfers(&self) -> Vec<TransferInfo> {
+    pub fn snapshot_transfers(&self) -> Vec<SnapshotTransfer> {
         self.inner.shared.transfers.list()
     }
 
@@ -677,7 +668,7 @@ impl NodeHost {
             upgrade_finalized: self.finalized_level() >= 1,
             finalized_level: self.finalized_level(),
             groups: groups.len(),
-            silent: shared.peers.quiesced.load(Ordering::Relaxed),
+            quiesced: shared.peers.quiesced.load(Ordering::Relaxed),
             suspected_hosts: shared.peers.suspected(),
             leaders: groups.iter().filter(|g| g.leader().is_some_and(|l| l.1 == g.replica)).count(),
             log: self.inner.writer.stats(),
@@ -704,8 +695,8 @@ impl NodeHost {
         let public = |s: longboat_engine::StalledMachine| StalledMachine {
             group: s.group,
             replica: s.replica,
-            lasts: Duration::from_nanos(now.nanos_since(s.since)),
-            others_go_on: s.others_go_on,
+            elapsed: Duration::from_nanos(now.nanos_since(s.since)),
+            isolated: s.isolated,
             in_snapshot: s.in_snapshot,
         };
         shared.stalls.list().into_iter().chain(shared.snapshot_stalls.list()).map(public).collect()

@@ -25,7 +25,7 @@ impl NodeHost {
     /// Like [`Replica::status`], but also finds a replica that is stopped, failed or quarantined.
     ///
     /// # Errors
-    /// Returns [`RequestError::NotHere`] if the host has no data of `group`. See also [`Replica::status`].
+    /// Returns [`RequestError::GroupNotFound`] if the host has no data of `group`. See also [`Replica::status`].
     pub fn group_status(&self, group: GroupId) -> Result<Pending<ReplicaStatus>, RequestError> {
         self.inner.shared.group_status(group)
     }

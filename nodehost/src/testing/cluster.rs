@@ -393,7 +393,7 @@ impl<S: Machine> Cluster<S> {
         loop {
             if self.replicas(group).all(|(_, replica)| replica.shared.refusal().is_some()) {
                 let refusal = self.replicas(group).find_map(|(_, replica)| replica.shared.refusal());
-                return Err(refusal.unwrap_or(RequestError::NotHere(group)).into());
+                return Err(refusal.unwrap_or(RequestError::GroupNotFound(group)).into());
             }
             let claimants = self.replicas(group).filter(|(_, replica)| replica.is_leader());
             if let Some((host, replica)) = claimants.max_by_key(|(_, replica)| replica.info().term)

@@ -430,7 +430,7 @@ fn round_trip(groups: u64, target: &TempDir) {
     assert!(matches!(NodeHost::open(own.clone()), Err(OpenError::RestoreInterrupted(_))));
     let mut subset = options.clone();
     subset.groups = Some([GroupId(1)].into());
-    assert!(matches!(restore_backup(&own, &backup, subset, proceed), Err(BackupError::OtherRestore(_))));
+    assert!(matches!(restore_backup(&own, &backup, subset, proceed), Err(BackupError::RestoreMismatch(_))));
     let begun = Instant::now();
     let restored = restore_backup(&own, &backup, options, proceed).unwrap().restored;
     timed("resumed restore", begun);

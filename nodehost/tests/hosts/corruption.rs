@@ -25,7 +25,7 @@ fn group_with_journal_corruption_is_quarantined_and_replaced_while_others_contin
         assert_eq!((quarantined[0].group, quarantined[0].replica), (GroupId(2), Some(ReplicaId(3))));
         assert!(crate::status::await_problem(host, GroupId(2), Problem::Quarantined).cause.contains("corrupt"));
         let corrupt = |event| match event {
-            HostEvent::Replica { group, replica, what: ReplicaEvent::Rotten { .. } } => Some((group, replica)),
+            HostEvent::Replica { group, replica, what: ReplicaEvent::Corrupt { .. } } => Some((group, replica)),
             _ => None,
         };
         assert_eq!(until("the event", || events.all().into_iter().find_map(corrupt)), (GroupId(2), ReplicaId(3)));
@@ -35,11 +35,11 @@ fn group_with_journal_corruption_is_quarantined_and_replaced_while_others_contin
     let template = GroupConfig { group: GroupId::ZERO, replica: ReplicaId::ZERO, ..cluster.config(3, 1) };
     let resumed = cluster.host(3).resume_all(&template, |_, _| List::default());
     assert_eq!(resumed.groups.iter().map(|g| g.id().0).collect::<Vec<_>>(), [1, 3]);
-    assert!(matches!(resumed.failed[..], [(GroupId(2), StartError::Rotten { .. })]), "{resumed:?}");
+    assert!(matches!(resumed.failed[..], [(GroupId(2), StartError::Corrupt { .. })]), "{resumed:?}");
     wait_for("the others to catch up", || cluster.host(3).wait_caught_up(Duration::ZERO) == Err(vec![GroupId(2)]));
     assert!(!cluster.host(3).is_caught_up());
     let again = cluster.join(3, 2, 4).expect_err("what is quarantined has to go first");
-    assert!(matches!(again, StartError::Rotten { .. }), "{again}");
+    assert!(matches!(again, StartError::Corrupt { .. }), "{again}");
     // The group goes on without it, and then with another one in its place.
     assert!(cluster.put(1, 2, 20) > 20);
     cluster.host(3).remove_data(GroupId(2)).expect("taken").wait().expect("removed");

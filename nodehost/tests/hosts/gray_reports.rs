@@ -65,7 +65,7 @@ impl Gray {
     }
 
     fn wait_for_quiescence(&self) {
-        wait_for("quiescence", || self.hosts.iter().all(|host| host.info().silent as usize == host.replicas().len()));
+        wait_for("quiescence", || self.hosts.iter().all(|host| host.info().quiesced as usize == host.replicas().len()));
     }
 
     /// Writes to a group, and compacts the log of the replicas on `ids`, so that the others need a snapshot.
@@ -107,7 +107,7 @@ fn quiesced_group_elects_after_its_leader_loses_one_follower_and_then_the_other(
     gray.wait_for_quiescence();
     gray.keep_links(&[(1, 3), (2, 3)]);
     write(&gray.group(3, 1), 5);
-    wait_for("quiescence", || gray.hosts[3].info().silent == 1);
+    wait_for("quiescence", || gray.hosts[3].info().quiesced == 1);
     gray.keep_links(&[(2, 3)]);
     assert!(read(&gray.group(2, 1)) >= 5);
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use testkit::*;
 
-fn new_members() -> FirstMembers {
+fn new_members() -> InitialMembers {
     voters([1, 4, 5])
 }
 
@@ -56,7 +56,7 @@ fn groups_without_a_quorum_resume_from_an_import_and_refuse_old_replicas() {
     cluster.open(2);
     for g in 1..=2 {
         let stopped = || cluster.host(2).replica(GroupId(g)).err();
-        assert_eq!(until("a superseded replica to stop", stopped), RequestError::NotHere(GroupId(g)));
+        assert_eq!(until("a superseded replica to stop", stopped), RequestError::GroupNotFound(GroupId(g)));
         crate::status::await_problem(cluster.host(2), GroupId(g), Problem::Superseded);
         let after: Vec<u64> = expected(g).into_iter().chain([5000 + g]).collect();
         assert_eq!(cluster.read(new[0], g), after);
@@ -111,7 +111,7 @@ fn imports_that_make_no_sense_are_refused_and_change_nothing() {
     let dir = export(&cluster.group(1, 1), target.path());
     let other = export(&cluster.group(1, 2), target.path());
     let config = cluster.hosts.config(1);
-    let import = |members: FirstMembers| Import::new(&dir, ReplicaId(1), members);
+    let import = |members: InitialMembers| Import::new(&dir, ReplicaId(1), members);
     let try_it = |imports: Vec<Import>| import_snapshots(&config, imports).expect_err("refused");
     assert!(matches!(try_it(vec![import(new_members())]), ImportError::Log(_)), "the directory is in use");
     cluster.close_all();
@@ -119,7 +119,7 @@ fn imports_that_make_no_sense_are_refused_and_change_nothing() {
     assert!(matches!(try_it(vec![import(elsewhere)]), ImportError::NotAMember { .. }));
     let moved = new_members().and_voter(ReplicaId(2), HostId(7));
     assert!(matches!(try_it(vec![import(moved)]), ImportError::Members { .. }));
-    let witnesses = FirstMembers::default().and_witness(ReplicaId(1), HostId(1));
+    let witnesses = InitialMembers::default().and_witness(ReplicaId(1), HostId(1));
     assert!(matches!(try_it(vec![import(witnesses)]), ImportError::Members { .. }));
     assert!(matches!(try_it(vec![import(new_members()); 2]), ImportError::Twice(GroupId(1))));
     let early = import(new_members()).in_epoch(GroupEpoch(1));

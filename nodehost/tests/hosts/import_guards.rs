@@ -47,7 +47,7 @@ impl Stopped {
         export(&list, dir)
     }
 
-    fn import(&self, group: usize, members: FirstMembers) -> Import {
+    fn import(&self, group: usize, members: InitialMembers) -> Import {
         Import::new(&self.exports[group - 1], ReplicaId(1), members)
     }
 

@@ -81,7 +81,7 @@ fn groups_are_exported_together() {
         let Ok(SnapshotOutcome::Exported { dir, .. }) = outcome else { panic!("{outcome:?}") };
         assert_eq!(inspect_snapshot(dir).expect("whole").group, *group);
     }
-    assert_eq!(outcomes[3], (GroupId(4), Err(RequestError::NotHere(GroupId(4)))));
+    assert_eq!(outcomes[3], (GroupId(4), Err(RequestError::GroupNotFound(GroupId(4)))));
 }
 
 #[test]

@@ -26,7 +26,10 @@ struct Single {
 impl Single {
     fn open(threads: Threads) -> Self {
         let (dir, events) = (temp_dir(), Events::default());
-        let host = NodeHost::open_with(NodeHostConfig { threads, ..host_config(&dir, 1) }, events.listeners()).unwrap();
+        let host = NodeHost::builder(NodeHostConfig { threads, ..host_config(&dir, 1) })
+            .listeners(events.listeners())
+            .open()
+            .unwrap();
         Self { host, events, exports: temp_dir(), _dir: dir }
     }
 
@@ -202,7 +205,7 @@ fn a_state_machine_that_outlasts_its_host_is_closed_by_its_last_call() {
     probe.wait_for(Call::Lookup, 1);
     let closed = single.host.close_replica(GroupId(1)).unwrap();
     assert!(single.host.close(Duration::ZERO).is_err());
-    assert_eq!((closed.wait(), probe.count(Call::Close)), (Err(RequestError::MachineHangs(GroupId(1))), 0));
+    assert_eq!((closed.wait(), probe.count(Call::Close)), (Err(RequestError::MachineStalled(GroupId(1))), 0));
     probe.release();
     assert_eq!(read.join().unwrap(), Ok(7));
     probe.wait_for(Call::Close, 1);
@@ -215,5 +218,5 @@ fn storage_that_was_opened_for_a_refused_start_is_closed() {
     let refused = single.host.start_replica(ReplicaStart::Restart, group_config(1, 1), || Filed::<Sum>::probed(&probe));
     assert!(matches!(refused, Err(StartError::NotFound(_))), "{refused:?}");
     assert_eq!(probe.calls(), [Call::Close]);
-    assert_eq!(single.host.close_replica(GroupId(1)).err(), Some(RequestError::NotHere(GroupId(1))));
+    assert_eq!(single.host.close_replica(GroupId(1)).err(), Some(RequestError::GroupNotFound(GroupId(1))));
 }

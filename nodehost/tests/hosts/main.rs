@@ -24,7 +24,6 @@ macro_rules! for_each_kind {
 }
 
 mod admission;
-mod aliases;
 mod backup;
 mod btrfs;
 mod change_streams;

@@ -40,11 +40,11 @@ fn has_storage(hosts: &Hosts, id: u64, group: GroupId) -> bool {
 }
 
 fn move_to(hosts: &Hosts, group: GroupId, old: u64, to: u64) -> Result<ReplicaChange, PlacementError> {
-    hosts.iter().next_back().unwrap().move_replica(group, ReplicaId(old), HostId(to), None, TIMEOUT).wait()
+    hosts.iter().next_back().unwrap().cluster().move_replica(group, ReplicaId(old), HostId(to), None, TIMEOUT).wait()
 }
 
 fn membership(hosts: &Hosts, group: GroupId) -> Membership {
-    hosts.iter().next().unwrap().locate_group(group, TIMEOUT).wait().unwrap().membership
+    hosts.iter().next().unwrap().cluster().locate_group(group, TIMEOUT).wait().unwrap().membership
 }
 
 /// Appends a value unless an earlier attempt did.
@@ -85,7 +85,7 @@ fn whole_cycle<S: Values>(machine: &str) -> Hosts {
     (1..=3).for_each(|id| assert_eq!(hosts.read::<S>(id, GROUP), [7, 8]));
 
     for _ in 0..2 {
-        assert_eq!(hosts[5].delete_group(GROUP, TIMEOUT).wait(), Ok(()));
+        assert_eq!(hosts[5].cluster().delete_group(GROUP, TIMEOUT).wait(), Ok(()));
     }
     assert!(hosts.holders(GROUP).is_empty() && (1..=5).all(|id| !has_storage(&hosts, id, GROUP)));
     hosts
@@ -97,7 +97,7 @@ fn an_in_memory_group_is_created_moved_resumed_and_deleted() {
     (1..=5).for_each(|id| hosts.abort(id));
     hosts.open(5);
     assert_eq!(hosts.create(GROUP, "list", &[5]), Err(PlacementError::GroupDeleted(GROUP)));
-    assert_eq!(hosts[5].locate_group(GROUP, TIMEOUT).wait(), Err(PlacementError::GroupDeleted(GROUP)));
+    assert_eq!(hosts[5].cluster().locate_group(GROUP, TIMEOUT).wait(), Err(PlacementError::GroupDeleted(GROUP)));
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn an_on_disk_group_is_created_moved_resumed_and_deleted() {
 fn witnesses_and_non_voting_members_keep_their_kind() {
     let mut hosts = Hosts::start(5, factories);
     let new = NewGroup::new(GROUP, "list", [HostId(1), HostId(2)]).and_witness(HostId(3)).and_non_voting(HostId(4));
-    hosts[5].create_group(new, TIMEOUT).wait().unwrap();
+    hosts[5].cluster().create_group(new, TIMEOUT).wait().unwrap();
     append::<List>(&hosts, 1, GROUP, 7);
     let witness = move_to(&hosts, GROUP, 3, 5).unwrap();
     assert_eq!(witness.membership.kind(witness.replica), Some(ReplicaKind::Witness));
@@ -137,11 +137,11 @@ fn a_group_grows_from_one_member_and_shrinks_again() {
     hosts.create(GROUP, "list", &[1]).unwrap();
     append::<List>(&hosts, 1, GROUP, 7);
     for (host, kind) in [(2, ReplicaKind::Voter), (2, ReplicaKind::Voter), (3, ReplicaKind::Witness)] {
-        let added = hosts[3].add_replica(GROUP, HostId(host), kind, None, TIMEOUT).wait().unwrap();
+        let added = hosts[3].cluster().add_replica(GROUP, HostId(host), kind, None, TIMEOUT).wait().unwrap();
         assert_eq!((added.replica, added.membership.kind(added.replica)), (ReplicaId(host), Some(kind)));
     }
     for replica in [3, 1] {
-        assert!(!hosts[3].remove_replica(GROUP, ReplicaId(replica), None, TIMEOUT).wait().unwrap().data_left);
+        assert!(!hosts[3].cluster().remove_replica(GROUP, ReplicaId(replica), None, TIMEOUT).wait().unwrap().data_left);
     }
     assert_eq!((hosts.holders(GROUP), hosts.read::<List>(2, GROUP)), (vec![2], vec![7]));
     move_to(&hosts, GROUP, 2, 1).unwrap();
@@ -166,9 +166,9 @@ fn groups_that_were_started_by_hand_move_once_a_factory_adopts_them() {
     assert!(!move_to(&hosts, ADOPTED, 1, 4).unwrap().data_left);
     assert_eq!((hosts.holders(ADOPTED), hosts.read::<List>(4, ADOPTED)), (vec![2, 3, 4], vec![7]));
 
-    let refused = hosts[4].delete_group(GROUP, TIMEOUT).wait();
+    let refused = hosts[4].cluster().delete_group(GROUP, TIMEOUT).wait();
     assert_eq!(refused, Err(PlacementError::NoFactory { host: HostId(1), machine: None }));
-    hosts[4].delete_group(ADOPTED, TIMEOUT).wait().unwrap();
+    hosts[4].cluster().delete_group(ADOPTED, TIMEOUT).wait().unwrap();
     assert_eq!((hosts.holders(GROUP), hosts.holders(ADOPTED)), (vec![1, 2, 3], vec![]));
 }
 
@@ -207,14 +207,14 @@ fn a_host_that_lost_its_disk_is_repaired_in_place() {
     let with_witness = GroupId(2);
     let intact = hosts.create(GROUP, "file", &[1, 2, 3]).unwrap().membership;
     let new = NewGroup::new(with_witness, "list", [HostId(1), HostId(2)]).and_witness(HostId(3));
-    hosts[1].create_group(new, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().create_group(new, TIMEOUT).wait().unwrap();
     append::<Filed<List>>(&hosts, 1, GROUP, 7);
-    assert_eq!(hosts[1].repair_replica(GROUP, HostId(3), TIMEOUT).wait().unwrap().membership, intact);
+    assert_eq!(hosts[1].cluster().repair_replica(GROUP, HostId(3), TIMEOUT).wait().unwrap().membership, intact);
 
     hosts.wipe(3);
     hosts.open(3);
     // At once, while host 1 may still know only the lost store.
-    for repair in [GROUP, with_witness].map(|group| hosts[1].repair_replica(group, HostId(3), TIMEOUT)) {
+    for repair in [GROUP, with_witness].map(|group| hosts[1].cluster().repair_replica(group, HostId(3), TIMEOUT)) {
         let ReplicaChange { replica, membership, .. } = repair.wait().unwrap();
         assert_eq!((replica, membership.hosts[&replica].store), (ReplicaId(4), hosts[3].info().store));
     }
@@ -235,7 +235,7 @@ fn a_replica_whose_data_was_removed_is_not_invited_again_but_can_be_repaired() {
     assert!(!has_storage(&hosts, 3, GROUP));
     let tombstone = PlacementError::Tombstone { host: HostId(3), replica: ReplicaId(3) };
     assert_eq!(hosts.create(GROUP, "file", &[1, 2, 3]), Err(tombstone));
-    assert_eq!(hosts[2].repair_replica(GROUP, HostId(3), TIMEOUT).wait().unwrap().replica, ReplicaId(4));
+    assert_eq!(hosts[2].cluster().repair_replica(GROUP, HostId(3), TIMEOUT).wait().unwrap().replica, ReplicaId(4));
     assert_eq!(hosts.read::<Filed<List>>(3, GROUP), [7]);
 }
 
@@ -252,14 +252,14 @@ fn a_host_that_was_down_deletes_what_was_moved_or_deleted_meanwhile() {
     for (old, to) in [(1, 5), (2, 1)] {
         move_to(&hosts, GROUP, old, to).unwrap();
     }
-    let incomplete = hosts[5].delete_group(deleted, TIMEOUT).wait();
+    let incomplete = hosts[5].cluster().delete_group(deleted, TIMEOUT).wait();
     assert_eq!(incomplete, Err(PlacementError::Incomplete(vec![HostId(3)])));
 
     hosts.open(3);
     for group in [GROUP, deleted] {
         wait_for("the deletion", || !hosts[3].has_replica(group) && !has_storage(&hosts, 3, group));
     }
-    assert_eq!(hosts[5].delete_group(deleted, TIMEOUT).wait(), Ok(()));
+    assert_eq!(hosts[5].cluster().delete_group(deleted, TIMEOUT).wait(), Ok(()));
     assert_eq!(hosts.read::<Filed<List>>(1, GROUP), [7]);
 }
 
@@ -290,7 +290,7 @@ fn a_failing_factory_is_reported_and_each_operation_resumes() {
     assert_eq!(hosts.read::<Filed<List>>(3, GROUP), [7]);
 
     set_broken(&hosts, 3, true);
-    failed_on(hosts[1].delete_group(GROUP, TIMEOUT).wait().unwrap_err(), 3);
+    failed_on(hosts[1].cluster().delete_group(GROUP, TIMEOUT).wait().unwrap_err(), 3);
     assert!(has_storage(&hosts, 3, GROUP));
     hosts.abort(3);
     set_broken(&hosts, 3, false);
@@ -302,7 +302,7 @@ fn a_failing_factory_is_reported_and_each_operation_resumes() {
 fn concurrent_creations_of_one_group_agree() {
     let hosts = Hosts::start(3, factories);
     let new = NewGroup::new(GROUP, "list", (1..=3).map(HostId));
-    let creations = [1, 2, 3].map(|id| hosts[id].create_group(new.clone(), TIMEOUT));
+    let creations = [1, 2, 3].map(|id| hosts[id].cluster().create_group(new.clone(), TIMEOUT));
     let memberships = creations.map(|creation| creation.wait().unwrap().membership);
     assert!(memberships.iter().all(|created| *created == membership(&hosts, GROUP)));
 }
@@ -317,7 +317,8 @@ fn any_host_is_listed_page_by_page() {
     hosts[1].start_replicas(groups.iter().map(alone)).unwrap();
     hosts[1].close_replica(groups[299]).unwrap().wait().unwrap();
 
-    let list = |host, after| until("a page", || hosts[2].list_replicas(HostId(host), after, TIMEOUT).wait().ok());
+    let list =
+        |host, after| until("a page", || hosts[2].cluster().list_replicas(HostId(host), after, TIMEOUT).wait().ok());
     let first = list(1, None);
     let second = list(1, first.next);
     assert_eq!((first.replicas.len(), second.next, first.store), (256, None, hosts[1].info().store));
@@ -339,7 +340,7 @@ fn replace_replica_at_the_leaving_replica_succeeds() {
             let config = group_config(group.0, id);
             hosts[id].start_replica(start, config, List::default).unwrap();
         }
-        let leader = hosts[4].locate_group(group, TIMEOUT).wait().unwrap().leader.0;
+        let leader = hosts[4].cluster().locate_group(group, TIMEOUT).wait().unwrap().leader.0;
         let old = if at_leader { leader } else { leader % 3 + 1 };
         let leaving = hosts[old].replica(group).unwrap();
         let changed =
@@ -357,15 +358,15 @@ fn closing_a_host_ends_its_operations_and_frees_its_directory() {
     hosts.abort(2);
     wait_for("the leader's loss", || hosts[1].replica(GROUP).unwrap().leader().is_none());
     // If even the local replica does not answer in time, the error names the host that is down.
-    let locate = || hosts[1].locate_group(GROUP, Duration::from_millis(200)).wait();
+    let locate = || hosts[1].cluster().locate_group(GROUP, Duration::from_millis(200)).wait();
     let timed_out =
         until("a local answer", || Some(locate()).filter(|r| *r != Err(PlacementError::Unreachable(HostId(2)))));
     assert!(matches!(timed_out, Err(PlacementError::Timeout(_))), "{timed_out:?}");
 
-    let (waiting, closed) = (hosts[1].locate_group(GROUP, Duration::MAX), hosts[1].clone());
+    let (waiting, closed) = (hosts[1].cluster().locate_group(GROUP, Duration::MAX), hosts[1].clone());
     hosts.abort(1);
     assert_eq!(waiting.wait(), Err(PlacementError::Closed));
-    assert_eq!(closed.delete_group(GROUP, TIMEOUT).wait(), Err(PlacementError::Closed));
+    assert_eq!(closed.cluster().delete_group(GROUP, TIMEOUT).wait(), Err(PlacementError::Closed));
     hosts.open(1);
     assert!(hosts[1].replica(GROUP).is_ok());
 }

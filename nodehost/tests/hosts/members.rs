@@ -73,7 +73,7 @@ fn a_member_lives_from_its_addition_to_the_deletion_of_its_data() {
     assert!(cluster.host(new).stopped_groups().is_empty());
     assert!(!cluster.dir(new).join("snapshots").join("1").exists());
     let again = cluster.host(new).remove_data(GroupId(1)).map(drop);
-    assert_eq!(again, Err(RequestError::NotHere(GroupId(1))));
+    assert_eq!(again, Err(RequestError::GroupNotFound(GroupId(1))));
 
     // Its id is refused for ever: by the group, and here, over a restart of the host.
     assert_eq!(refused(follower.add_voter(ReplicaId(4), HostId(4), TIMEOUT)), ChangeError::Removed(ReplicaId(4)));

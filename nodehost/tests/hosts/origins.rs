@@ -21,7 +21,12 @@ impl Node {
 
     fn open(id: u64, dir: TempDir) -> Self {
         let events = Events::default();
-        Self { id, host: NodeHost::open_with(host_config(&dir, id), events.listeners()).unwrap(), events, dir }
+        Self {
+            id,
+            host: NodeHost::builder(host_config(&dir, id)).listeners(events.listeners()).open().unwrap(),
+            events,
+            dir,
+        }
     }
 
     /// Restarts the host without peers.
@@ -106,7 +111,7 @@ fn only_the_third_stops(restore: Restore, odd: &[u64], members: &InitialMembers)
         assert_eq!(read(group), [1, 9]);
     }
     // A quiesced group sends no messages.
-    wait_for("quiescence", || one.host.info().silent + two.host.info().silent == 2);
+    wait_for("quiescence", || one.host.info().quiesced + two.host.info().quiesced == 2);
     let three = three.reopen();
     let c = three.start(ReplicaStart::Restart);
     until("intact data", || c.stale_read(()).ok().filter(|values| values == odd));

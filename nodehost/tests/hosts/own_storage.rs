@@ -42,7 +42,7 @@ fn append(builder: NodeHostBuilder, value: u64) -> Vec<u64> {
 
 /// Writes one journal record per value until a checkpoint has moved entries to the back end.
 fn fill(host: &NodeHost, mut put: impl FnMut(u64)) -> Vec<u64> {
-    (0..).take_while(|_| host.info().log.settled_entries == 0).inspect(|&value| put(value)).take(20_000).collect()
+    (0..).take_while(|_| host.info().log.checkpointed_entries == 0).inspect(|&value| put(value)).take(20_000).collect()
 }
 
 #[track_caller]
@@ -74,7 +74,7 @@ fn a_cluster_in_memory_survives_a_power_loss() {
     open(&mut cluster, &fs, 3);
     assert_eq!(cluster.read(3, 2), snapshotted);
     let logged = fill(cluster.host(1), |value| assert!(cluster.put(1, 1, value) > 0));
-    assert!(cluster.host(1).info().log.settled_entries > 0);
+    assert!(cluster.host(1).info().log.checkpointed_entries > 0);
     snapshotted.push(50);
     cluster.put(2, 2, 50);
 
@@ -95,7 +95,7 @@ fn a_custom_back_end_replaces_rocksdb_on_the_real_disk() {
     let host = custom().open().unwrap();
     let group = start_alone(&host, 1, List::default());
     let mut values = fill(&host, |value| assert!(group.propose(value, TIMEOUT).unwrap().wait().is_ok()));
-    assert!(host.info().log.settled_entries > 0);
+    assert!(host.info().log.checkpointed_entries > 0);
     host.close(TIMEOUT).unwrap();
 
     // The stored keys are those of docs/internals/log-format.md.

@@ -63,7 +63,7 @@ fn groups_are_refused_with_their_id() {
     let restart = host.start_replica(ReplicaStart::Restart, group(9, 1), List::default).map(|_| ());
     assert!(said(restart).contains("group 9"));
     let error = host.group::<List>(GroupId(5)).map(|_| ()).expect_err("not here");
-    assert_eq!(error, RequestError::NotHere(GroupId(5)));
+    assert_eq!(error, RequestError::GroupNotFound(GroupId(5)));
 }
 
 #[test]

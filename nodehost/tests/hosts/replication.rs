@@ -116,7 +116,7 @@ fn restarted_replica_resumes_its_state() {
         }
         host.stop_replica(GroupId(1)).unwrap();
         wait_for("a stopped replica", || host.stopped_groups().contains(&GroupId(1)));
-        assert!(matches!(host.stop_replica(GroupId(1)), Err(RequestError::NotHere(_))));
+        assert!(matches!(host.stop_replica(GroupId(1)), Err(RequestError::GroupNotFound(_))));
         cluster.start_replica(1, 1).expect("restarts");
         assert_eq!(cluster.read(1, 1), (0..(round + 1) * 10).collect::<Vec<_>>());
     }

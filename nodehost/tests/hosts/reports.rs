@@ -58,7 +58,7 @@ fn learner_catches_up_from_an_idle_leader_with_an_empty_log() {
     let mut cluster = Groups::start(0, 0);
     cluster.close(2);
     compact(&voter_with_learner(&cluster));
-    wait_for("quiescence", || cluster.host(1).info().silent == 1);
+    wait_for("quiescence", || cluster.host(1).info().quiesced == 1);
     cluster.hosts.open(2);
     let learner = cluster.join(2, 1, 2).unwrap();
     assert_eq!(cluster.read(2, 1), [5]);
@@ -72,7 +72,7 @@ fn learner_that_forgot_its_idle_leader_forwards_its_own_promotion() {
     voter_with_learner(&cluster);
     cluster.join(2, 1, 2).unwrap();
     assert_eq!(cluster.read(2, 1), [5]);
-    wait_for("quiescence", || cluster.host(1).info().silent == 1);
+    wait_for("quiescence", || cluster.host(1).info().quiesced == 1);
     cluster.reopen_empty(2);
     let learner = cluster.start_replica(2, 1).unwrap();
     let promoted = change(&learner, ConfigChange::new().add_voter(ReplicaId(2), HostId(2))).unwrap();

@@ -45,7 +45,7 @@ fn lead_all(hosts: &Groups, id: u64) {
 }
 
 fn await_quiescence(hosts: &Groups) {
-    wait_for("all groups to quiesce", || (1..=3).all(|id| hosts[id].info().silent == hosts.count));
+    wait_for("all groups to quiesce", || (1..=3).all(|id| hosts[id].info().quiesced == hosts.count));
 }
 
 fn all_groups(hosts: &Groups) -> Vec<GroupId> {
@@ -320,7 +320,7 @@ fn a_balanced_cluster_quiesces() {
     // Time for several plans on each host.
     std::thread::sleep(Duration::from_millis(8 * BALANCE_INTERVAL_MS));
     assert_eq!(term_sum(&hosts, 1), terms);
-    assert!((1..=3).all(|i| hosts.host(i).info().silent == 31));
+    assert!((1..=3).all(|i| hosts.host(i).info().quiesced == 31));
 }
 
 #[test]

@@ -264,7 +264,7 @@ fn a_witness_is_invited_and_completes_the_quorum() {
 fn a_host_without_a_replica_splits_through_another() {
     let mut shards = with_counts::<Counters>();
     let outside = shards.add_host();
-    assert_eq!(shards.split(outside, GroupId(9), CHILD, 50), Err(RequestError::NotHere(GroupId(9))));
+    assert_eq!(shards.split(outside, GroupId(9), CHILD, 50), Err(RequestError::GroupNotFound(GroupId(9))));
     let refusal = SplitError::Machine(SplitRefusal::rejected("outside the range"));
     assert_eq!(shards.split(outside, PARENT, CHILD, 0), Err(RequestError::SplitRefused(refusal)));
     assert_eq!(shards.split(outside, PARENT, CHILD, 50).unwrap().child, CHILD);
@@ -276,7 +276,7 @@ fn a_parent_whose_hosts_are_down_is_not_reported_as_absent() {
     let mut shards = with_counts::<Counters>();
     let outside = shards.add_host();
     (1..=3).for_each(|i| shards.abort(i));
-    let split = shards.host(outside).split_group(PARENT, CHILD, TYPE, &[50], Duration::from_secs(2)).unwrap().wait();
+    let split = shards.host(outside).cluster().split_group(PARENT, CHILD, TYPE, &[50], Duration::from_secs(2)).wait();
     assert!(matches!(split, Err(RequestError::SplitRefused(SplitError::Unreachable(_)))), "{split:?}");
 }
 
@@ -332,8 +332,8 @@ fn an_on_disk_group_keeps_no_copy_of_its_state_after_a_split_or_a_move() {
     hosts.finalized();
     hosts.create(PARENT, TYPE, &[1, 2, 3]).unwrap();
     assert_eq!(hosts.put::<Stored>(1, PARENT, 70), 1);
-    until("the split", || hosts[1].split_group(PARENT, CHILD, TYPE, &[50], TIMEOUT).ok()?.wait().ok());
-    until("the move", || hosts[1].move_replica(CHILD, ReplicaId(3), HostId(4), None, TIMEOUT).wait().ok());
+    until("the split", || hosts[1].cluster().split_group(PARENT, CHILD, TYPE, &[50], TIMEOUT).wait().ok());
+    until("the move", || hosts[1].cluster().move_replica(CHILD, ReplicaId(3), HostId(4), None, TIMEOUT).wait().ok());
     for id in [1, 2, 4] {
         let dir = hosts.dir(id).join(format!("snapshots/{CHILD}/{id}"));
         wait_for("a snapshot that replaces the first", || {

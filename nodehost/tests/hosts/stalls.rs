@@ -15,7 +15,7 @@ const NEW: u64 = GROUPS + 1;
 const OPENED: u64 = GROUPS + 2;
 
 fn stalled<M: Summing>(many: &ManyGroups<M>) -> Vec<(u64, bool)> {
-    many.host.info().stalled.iter().map(|s| (s.group.0, s.others_go_on)).collect()
+    many.host.info().stalled.iter().map(|s| (s.group.0, s.isolated)).collect()
 }
 
 /// All groups but those that tests begin with, so that all of these stand alike.
@@ -118,8 +118,8 @@ fn when_five_state_machines_hang_the_others_wait_until_one_returns() {
         many.probe(group).hang(Call::Apply);
         hanging.push(many.group(group).propose(1, TIMEOUT).unwrap());
         many.probe(group).wait_until_held();
-        let others_go_on = group < 5;
-        wait_for("event", || events.of(group).contains(&ReplicaEvent::MachineStalled { others_go_on }));
+        let isolated = group < 5;
+        wait_for("event", || events.of(group).contains(&ReplicaEvent::MachineStalled { isolated }));
         // On a busy machine an ordinary call can count as stalled for a moment.
         wait_for("the stalls", || stalled(&many) == Vec::from_iter((1..=group).map(|g| (g, g < 5))));
     }
@@ -135,13 +135,13 @@ fn when_five_state_machines_hang_the_others_wait_until_one_returns() {
     assert_eq!(hanging.remove(1).wait(), Ok(2));
     assert_eq!(first.wait(), Ok(2));
     assert!(others.into_iter().all(|p| p.wait() == Ok(2)));
-    wait_for("the freed spare", || events.of(5).contains(&ReplicaEvent::MachineStalled { others_go_on: true }));
+    wait_for("the freed spare", || events.of(5).contains(&ReplicaEvent::MachineStalled { isolated: true }));
     for group in [1, 3, 4, 5] {
         many.probe(group).release();
     }
     assert!(hanging.into_iter().all(|p| p.wait() == Ok(2)));
     wait_for("end of all stalls", || stalled(&many).is_empty());
-    wait_for("event", || (1..=5).all(|g| events.of(g).contains(&ReplicaEvent::MachineReturned)));
+    wait_for("event", || (1..=5).all(|g| events.of(g).contains(&ReplicaEvent::MachineResumed)));
     many.close();
 }
 
@@ -210,8 +210,8 @@ fn others_are_saved_while_state_machines_hang_in_their_saves() {
         many.probe(group).hang(Call::Save);
         hanging.push(ask(group));
         many.probe(group).wait_until_held();
-        let others_go_on = group <= 4;
-        wait_for("event", || events.of(group).contains(&ReplicaEvent::SnapshotStalled { others_go_on }));
+        let isolated = group <= 4;
+        wait_for("event", || events.of(group).contains(&ReplicaEvent::SnapshotStalled { isolated }));
         if group == 4 {
             let saving: Vec<_> = (10..60).map(ask).collect();
             assert!(saving.into_iter().all(|s| matches!(s.wait(), Ok(SnapshotOutcome::Saved { .. }))));
@@ -239,7 +239,7 @@ fn others_are_saved_while_state_machines_hang_in_their_saves() {
     (2..=8).for_each(|group| many.probe(group).release());
     assert!(hanging.into_iter().all(|s| matches!(s.wait(), Ok(SnapshotOutcome::Saved { .. }))));
     wait_for("end of all stalls", || stalled(&many).is_empty());
-    wait_for("event", || (1..=8).all(|g| events.of(g).contains(&ReplicaEvent::SnapshotReturned)));
+    wait_for("event", || (1..=8).all(|g| events.of(g).contains(&ReplicaEvent::SnapshotResumed)));
     many.close();
 }
 
@@ -294,7 +294,7 @@ fn a_state_machine_that_hangs_while_it_is_sent_holds_up_no_other_group() {
         many.probe(group).hang(Call::Save);
         let follower = join(group);
         many.probe(group).wait_until_held();
-        let stalled = ReplicaEvent::SnapshotStalled { others_go_on: true };
+        let stalled = ReplicaEvent::SnapshotStalled { isolated: true };
         wait_for("event", || events.of(group).contains(&stalled));
         follower
     };
@@ -312,10 +312,10 @@ fn a_state_machine_that_hangs_while_it_is_sent_holds_up_no_other_group() {
     let _follower = hangs(3);
     many.host.stop_replica(GroupId(3)).expect("it runs");
     let removed = many.host.remove_data(GroupId(3)).expect("it is stopping").wait();
-    assert_eq!(removed, Err(RequestError::MachineHangs(GroupId(3))));
+    assert_eq!(removed, Err(RequestError::MachineStalled(GroupId(3))));
     let machine = || Filed::<Sum>::probed(many.probe(3));
     let again = many.host.start_replica(ReplicaStart::Restart, group_config(3, 1), machine);
-    assert!(matches!(again, Err(StartError::MachineHangs(GroupId(3)))), "{again:?}");
+    assert!(matches!(again, Err(StartError::MachineStalled(GroupId(3)))), "{again:?}");
     let error = many.host.close(Duration::from_millis(300)).expect_err("it hangs");
     assert!(matches!(error, CloseError::Machine { group: GroupId(3), replica: ReplicaId(1) }), "{error}");
     many.probe(3).release();

@@ -8,10 +8,10 @@ use testkit::*;
 
 const GROUP: u64 = 1;
 
-fn verify(cluster: &Groups, host: u64) -> Verdict {
+fn verify(cluster: &Groups, host: u64) -> ConsistencyReport {
     let replica = cluster.host(host).replica(GroupId(GROUP)).unwrap();
     until("a check that is committed", || match replica.verify(TIMEOUT).unwrap().wait() {
-        Ok(verdict) => Some(verdict),
+        Ok(report) => Some(report),
         Err(error) if !error.may_have_applied() => None,
         Err(error) => panic!("{error}"),
     })
@@ -33,10 +33,10 @@ fn replicas_are_compared_on_all_hosts_while_the_group_is_written_to() {
         }
         let mut last = Index::ZERO;
         for round in 0..30 {
-            let verdict = verify(&cluster, round % 3 + 1);
-            assert!(verdict.is_equal() && verdict.index > last, "{verdict:?} after {last}");
-            assert_eq!((verdict.hashes.len(), verdict.not_compared.len()), (3, 0), "{verdict:?}");
-            last = verdict.index;
+            let report = verify(&cluster, round % 3 + 1);
+            assert!(report.is_equal() && report.index > last, "{report:?} after {last}");
+            assert_eq!((report.hashes.len(), report.not_compared.len()), (3, 0), "{report:?}");
+            last = report.index;
         }
         over.store(true, Ordering::Relaxed);
     });
@@ -52,10 +52,10 @@ fn a_replica_that_differs_is_named_and_one_that_started_anew_compares_again() {
     cluster.put(2, GROUP, 20);
     cluster.hosts.open(3);
     cluster[3].start_replica(ReplicaStart::Restart, cluster.config(3, GROUP), List::with_wrong_hash).unwrap();
-    for verdict in [asked.wait().expect("committed"), verify(&cluster, 3)] {
-        assert!(!verdict.is_equal() && verdict.not_compared.is_empty(), "{verdict:?}");
-        let [one, two, three] = [1, 2, 3].map(|id| verdict.hashes[&ReplicaId(id)]);
-        assert!(one == two && one != three, "{verdict:?}");
+    for report in [asked.wait().expect("committed"), verify(&cluster, 3)] {
+        assert!(!report.is_equal() && report.not_compared.is_empty(), "{report:?}");
+        let [one, two, three] = [1, 2, 3].map(|id| report.hashes[&ReplicaId(id)]);
+        assert!(one == two && one != three, "{report:?}");
     }
 }
 
@@ -66,9 +66,9 @@ fn a_verdict_comes_at_its_deadline_without_a_host_that_is_down() {
     let leader = cluster.leader(GROUP);
     let down = nth_after(leader, 1);
     cluster.abort(down);
-    let verdict = until("a check that is committed in time", || {
+    let report = until("a check that is committed in time", || {
         cluster.group(leader, GROUP).verify(Duration::from_secs(1)).unwrap().wait().ok().filter(|v| v.hashes.len() == 2)
     });
-    assert!(verdict.is_equal(), "{verdict:?}");
-    assert_eq!(verdict.not_compared, BTreeMap::from([(ReplicaId(down), NotCompared::Silent)]));
+    assert!(report.is_equal(), "{report:?}");
+    assert_eq!(report.not_compared, BTreeMap::from([(ReplicaId(down), NotCompared::Unreachable)]));
 }

@@ -48,12 +48,12 @@ fn a_witness_never_leads_and_answers_nothing() {
         let error = asked.transfer_leader(ReplicaId(3), TIMEOUT).unwrap().wait().expect_err("refused");
         assert_eq!(error, RequestError::TransferFailed(TransferError::Witness(ReplicaId(3))));
     }
-    assert!(matches!(cluster.host(3).group::<List>(GROUP), Err(RequestError::OtherMachine { .. })));
+    assert!(matches!(cluster.host(3).group::<List>(GROUP), Err(RequestError::MachineMismatch { .. })));
     let error = witness.request_snapshot(SnapshotOptions::default(), TIMEOUT).map(drop).expect_err("refused");
     assert_eq!(error, RequestError::SnapshotRefused(SnapshotRefusal::Witness));
     let error = cluster.host(3).start_replica(start(), cluster.config(3, GROUP.0 + 1), List::default).map(drop);
     let error = error.expect_err("a witness is started as one");
-    assert!(matches!(error, StartError::OtherKind { kind: ReplicaKind::Witness, .. }), "{error}");
+    assert!(matches!(error, StartError::KindMismatch { kind: ReplicaKind::Witness, .. }), "{error}");
 }
 
 #[test]
@@ -63,9 +63,9 @@ fn witness_is_not_compared_and_refuses_requests() {
     assert!(matches!(witness.verify(TIMEOUT), Err(RequestError::LookupFailed(_))));
     for at in 1..=2 {
         let asked = cluster.host(at).replica(GROUP).unwrap();
-        let verdict = until("a verdict", || asked.verify(TIMEOUT).unwrap().wait().ok());
-        assert!(verdict.is_equal() && verdict.hashes.len() == 2, "{verdict:?}");
-        assert_eq!(verdict.not_compared, [(ReplicaId(3), NotCompared::Witness)].into());
+        let report = until("a report", || asked.verify(TIMEOUT).unwrap().wait().ok());
+        assert!(report.is_equal() && report.hashes.len() == 2, "{report:?}");
+        assert_eq!(report.not_compared, [(ReplicaId(3), NotCompared::Witness)].into());
     }
 }
 

@@ -44,7 +44,7 @@ enum Reply {
         detail: String,
     },
     /// The host does not have the key space with this machine.
-    NotHere,
+    GroupNotFound,
 }
 
 impl Method for Request {
@@ -77,7 +77,7 @@ async fn try_hosts(router: &Router, request: &Request, deadline: &Deadline<'_>) 
                 let kind = if kind == ErrorKind::Closed { ErrorKind::Timeout } else { kind };
                 return Err(Error::new(kind, detail).after_effects(may_have_applied));
             }
-            Ok(Reply::NotHere) | Err(CallError::NoService) => {}
+            Ok(Reply::GroupNotFound) | Err(CallError::NoService) => {}
             Err(error @ CallError::TooLarge { .. }) => return Err(Error::new(ErrorKind::TooLarge, error)),
             Err(error) => {
                 let detail = rpc.isolation().unwrap_or_else(|| format!("host {host}: {error}"));
@@ -137,7 +137,7 @@ pub(crate) fn serve(node: &Node, spaces: Vec<(String, String, Runner)>) {
             let outcome = match (runner, task) {
                 (Some(run), task) => run(node, space, task, timeout).await,
                 (None, Task::CheckExists) => check_exists(&node, &space, timeout).await,
-                (None, _) => return Reply::NotHere,
+                (None, _) => return Reply::GroupNotFound,
             };
             let failed = |Error { kind, may_have_applied, detail }| Reply::Failed { kind, may_have_applied, detail };
             outcome.map_or_else(failed, |()| Reply::Done)

@@ -47,7 +47,7 @@ pub enum Response {
     /// The group refused the request.
     Refused(Refusal),
     /// The host has no replica with state.
-    NotHere,
+    GroupNotFound,
     /// The host has a replica that is not running, or is a witness.
     Inactive,
     /// The host has no replica, and knows that the group was deleted.
@@ -173,7 +173,7 @@ impl Response {
                 pb::Response { position: Some(after.into()), resume: resume.map(Into::into), ..of(6) }
             }
             Self::Refused(Refusal::Stale) => of(10),
-            Self::NotHere => of(7),
+            Self::GroupNotFound => of(7),
             Self::Inactive => pb::Response { flag: true, ..of(7) },
             Self::Deleted(remains) => pb::Response { remains: Some(remains), ..of(7) },
             Self::NotFinalized => of(8),
@@ -208,7 +208,7 @@ impl Response {
             5 => Self::Refused(Refusal::Ahead),
             6 => Self::Refused(Refusal::Gap { after: position?.into(), resume: resume.map(Into::into) }),
             7 if flag => Self::Inactive,
-            7 => remains.map_or(Self::NotHere, Self::Deleted),
+            7 => remains.map_or(Self::GroupNotFound, Self::Deleted),
             8 => Self::NotFinalized,
             9 => Self::Unavailable { reason, may_have_applied: flag },
             10 => Self::Refused(Refusal::Stale),

@@ -71,7 +71,7 @@ pub enum SnapshotError {
     Stateless,
     /// The disk is nearly full. The remaining space is reserved for the log, which the host needs to make progress.
     #[error("not enough disk space for a snapshot (the rest is reserved for the log); free some space")]
-    NoRoom,
+    NoDiskSpace,
     /// The operation was cancelled.
     #[error("the snapshot operation was cancelled")]
     Stopped,

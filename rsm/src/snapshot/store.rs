@@ -103,7 +103,7 @@ impl SnapshotStore {
 
     /// Whether more may be written.
     pub(crate) fn check_space(&self) -> Result<(), SnapshotError> {
-        if self.no_room.load(Ordering::Relaxed) { Err(SnapshotError::NoRoom) } else { Ok(()) }
+        if self.no_room.load(Ordering::Relaxed) { Err(SnapshotError::NoDiskSpace) } else { Ok(()) }
     }
 
     /// Begins a snapshot file. Once `stop` is set, its writes fail from the next block on.

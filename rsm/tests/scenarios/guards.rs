@@ -328,7 +328,7 @@ fn a_full_disk_takes_small_snapshots_and_no_large_ones() {
         let _ = writer.write_all(&noise(bytes));
         writer.finish().map(drop)
     };
-    assert!(matches!(save(5, 4 << 20), Err(SnapshotError::NoRoom)));
+    assert!(matches!(save(5, 4 << 20), Err(SnapshotError::NoDiskSpace)));
     assert_eq!(save(6, 500_000).map_err(|error| error.to_string()), Ok(()));
 }
 

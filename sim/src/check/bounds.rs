@@ -6,7 +6,7 @@
 
 use crate::env::host::{Incarnation, SimHost};
 use crate::swarm::Swarm;
-use longboat_engine::events::{Direction, TransferInfo};
+use longboat_engine::events::{Direction, SnapshotTransfer};
 use longboat_io::SharedDisk;
 use longboat_logdb::LogDb;
 use longboat_raft::{Core, GroupId, ReplicaId};
@@ -69,7 +69,7 @@ impl SimHost {
         };
         let transfers = shared.transfers.list();
         // A job that waits for a thread holds nothing yet, and stays listed even if its successor has ended.
-        let has_begun = |t: &&TransferInfo| t.bytes > 0 || !incarnation.has_waiting_jobs();
+        let has_begun = |t: &&SnapshotTransfer| t.bytes > 0 || !incarnation.has_waiting_jobs();
         let receiving = transfers.iter().filter(|t| t.direction == Direction::Receiving).filter(has_begun);
         // Count groups: a transfer superseded by a newer one of the same group ends only in its next step.
         let receiving = receiving.map(|t| t.group).collect::<BTreeSet<_>>().len() as u64;

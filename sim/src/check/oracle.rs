@@ -30,7 +30,7 @@ use crate::workload::sessions::Table;
 use bytes::Bytes;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::replica::Replica;
-use longboat_engine::{GroupShared, Verdict};
+use longboat_engine::{ConsistencyReport, GroupShared};
 use longboat_logdb::{GroupState, Seq, Update};
 use longboat_raft::{
     EntryKind, GroupEpoch, GroupId, HardState, HostId, Index, LogPos, Membership, ReplicaId, Run, Term,
@@ -650,7 +650,7 @@ impl Oracle {
     }
 
     /// Checks the hashes in a consistency report.
-    pub fn compared(&self, group: GroupId, verdict: &Verdict) {
+    pub fn compared(&self, group: GroupId, verdict: &ConsistencyReport) {
         self.with(group, |g| {
             let at = (verdict.index.0 as usize).checked_sub(1);
             let known = at.and_then(|at| g.committed.get(at)).and_then(|entry| entry.state);

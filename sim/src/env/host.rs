@@ -337,7 +337,7 @@ impl SimHost {
                     self.unreadable.insert(group);
                 }
                 // The rolled-back directory holds a replica that has since been replaced, which reveals the rollback.
-                Err(StartError::OtherReplica { .. }) if self.is_put_back => {
+                Err(StartError::ReplicaMismatch { .. }) if self.is_put_back => {
                     return self.refuse("host-refused-as-an-older-copy");
                 }
                 Err(error) => {

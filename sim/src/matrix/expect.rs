@@ -20,7 +20,7 @@ const FINISHED_NANOS: u64 = 10 * SECOND;
 impl Fault {
     /// Whether the fault temporarily limits the host's disk space or access.
     pub(super) fn is_limit(self) -> bool {
-        matches!(self, Self::LittleRoom | Self::NoRoom | Self::NoHandles | Self::ReadOnly)
+        matches!(self, Self::LowDiskSpace | Self::NoDiskSpace | Self::NoHandles | Self::ReadOnly)
     }
 
     /// Whether this is a network fault.
@@ -35,8 +35,8 @@ impl Fault {
             Self::Kill | Self::TornTail | Self::Wiped | Self::PutBack | Self::ReadOnly => true,
             Self::Stall | Self::Suspended | Self::CutOff | Self::Unheard | Self::Deaf | Self::RotSnapshot => true,
             // A host that restarts quickly may be elected again.
-            Self::Corruption | Self::FailedSync | Self::NoRoom | Self::NoHandles => false,
-            Self::LittleRoom | Self::ClockForward | Self::ClockBack => false,
+            Self::Corruption | Self::FailedSync | Self::NoDiskSpace | Self::NoHandles => false,
+            Self::LowDiskSpace | Self::ClockForward | Self::ClockBack => false,
             Self::Flapping | Self::SlowLink | Self::Resets => false,
             // The replica may be elected again after its restart.
             Self::MachineError | Self::MachinePanic => false,
@@ -50,7 +50,7 @@ impl Fault {
             // The host restarts with a different directory, or fails to start.
             Self::Corruption | Self::Wiped | Self::PutBack => None,
             // The outcome depends on which disk operations the host attempts.
-            Self::NoRoom | Self::NoHandles => None,
+            Self::NoDiskSpace | Self::NoHandles => None,
             _ => Some(false),
         }
     }
@@ -62,7 +62,7 @@ impl Fault {
             Self::FailedSync | Self::Stall | Self::NoHandles | Self::ReadOnly => Woken::None,
             Self::SlowLink => Woken::None,
             // The host transfers its leaders.
-            Self::LittleRoom | Self::NoRoom => Woken::Leaders,
+            Self::LowDiskSpace | Self::NoDiskSpace => Woken::Leaders,
             // Peers hear nothing from the host for longer than this check runs.
             Self::Kill | Self::TornTail | Self::Suspended | Self::CutOff | Self::Unheard => Woken::Leaders,
             // The host may come back, or suspect all of its peers.
@@ -215,7 +215,7 @@ impl Expected {
 
     /// The checks just before a disk limit is lifted.
     pub(super) fn while_limited(&self, world: &World) {
-        let refuses = matches!(self.fault, Fault::LittleRoom | Fault::NoRoom);
+        let refuses = matches!(self.fault, Fault::LowDiskSpace | Fault::NoDiskSpace);
         for group in groups(world) {
             assert!(world.clients.has_progressed(group), "group {group} makes no progress: {self}");
         }
@@ -224,11 +224,11 @@ impl Expected {
             assert!(host.disk.has_faulted(), "the disk refused nothing: {self}");
             return;
         }
-        if self.fault == Fault::NoRoom {
+        if self.fault == Fault::NoDiskSpace {
             let free = host.disk.process().free_bytes("/".as_ref());
             assert!(matches!(free, Ok(0)), "{free:?} bytes are free: {self}");
         }
-        if self.fault == Fault::NoRoom && incarnation(world, self.target) != self.incarnation {
+        if self.fault == Fault::NoDiskSpace && incarnation(world, self.target) != self.incarnation {
             return;
         }
         self.leads_nobody(world);

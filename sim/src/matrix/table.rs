@@ -49,7 +49,7 @@ pub struct Row {
 fn inject(kind: Fault, fault: &'static str, module: &str, host: &str) -> Row {
     let cell = |at: usize| {
         let group = match (PLACES[at], kind) {
-            ("leader", Fault::LittleRoom | Fault::NoRoom) => "another replica leads and commits",
+            ("leader", Fault::LowDiskSpace | Fault::NoDiskSpace) => "another replica leads and commits",
             ("leader", kind) if kind.unseats() => "another replica leads and commits",
             _ => GROUPS[at],
         };
@@ -185,13 +185,13 @@ fn store_rows() -> Vec<Row> {
             "a_failed_sync::saving",
         ),
         inject(
-            Fault::LittleRoom,
+            Fault::LowDiskSpace,
             "nearly full disk",
             "a_nearly_full_disk",
             "refuses commands, and accepts them again without a restart once space is free",
         ),
         inject(
-            Fault::NoRoom,
+            Fault::NoDiskSpace,
             "full disk (ENOSPC)",
             "a_full_disk",
             "refuses commands, or stops if it cannot continue without space, and accepts commands once space is free",

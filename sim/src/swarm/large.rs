@@ -159,7 +159,7 @@ impl Swarm {
         self.large = (0, 0);
         self.ballast = self.ballast.min(1000);
         self.operations.every_nanos *= 10;
-        self.faults.retain(|kind| *kind != FaultKind::NoRoom || rng.chance(500));
+        self.faults.retain(|kind| *kind != FaultKind::NoDiskSpace || rng.chance(500));
         if self.faults.is_empty() {
             self.faults.push(FaultKind::Kill);
         }

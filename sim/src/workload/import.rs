@@ -16,7 +16,7 @@ use crate::env::placement::Placed;
 use crate::swarm::Swarm;
 use crate::world::World;
 use longboat::driven::import_into;
-use longboat::{FirstMembers, Import};
+use longboat::{Import, InitialMembers};
 use longboat_engine::SnapshotOptions;
 use longboat_engine::SnapshotOutcome;
 use longboat_io::sim::SimDisk;
@@ -315,7 +315,7 @@ fn import_once(disk: &SimDisk, host: HostId, plan: &Plan, world: &Swarm, seed: u
     let process = disk.process();
     let opened = SharedLog::open(Arc::clone(&process), world.store(host, seed)).map_err(|e| e.to_string())?;
     let store = SnapshotStore::new(Arc::clone(&process), "/data/snapshots".into());
-    let members = FirstMembers::voters(plan.members.iter().map(|(host, replica)| (*replica, *host)));
+    let members = InitialMembers::voters(plan.members.iter().map(|(host, replica)| (*replica, *host)));
     let import = Import::new(&plan.dir, plan.members[&host], members);
     import_into(opened, &store, &process, host, [import]).map_err(|e| e.to_string())?;
     disk.kill();

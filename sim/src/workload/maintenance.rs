@@ -12,8 +12,8 @@ use crate::machines::on_disk;
 use crate::workload::client::{Asked, Clients};
 use crate::world::World;
 use longboat_engine::{
-    AdminRequest, Compacted, EntryLimits, GroupShared, LogEntries, LogPin, LogRequest, SnapshotOptions,
-    SnapshotOutcome, Verdict,
+    AdminRequest, Compacted, ConsistencyReport, EntryLimits, GroupShared, LogEntries, LogPin, LogRequest,
+    SnapshotOptions, SnapshotOutcome,
 };
 use longboat_io::{Clock, SharedDisk};
 use longboat_raft::Rng;
@@ -39,7 +39,7 @@ pub enum Kept {
     /// A compaction.
     Compact(Pending<Compacted>),
     /// A comparison of the group's replicas.
-    Verify(Pending<Verdict>),
+    Verify(Pending<ConsistencyReport>),
     /// A pin.
     Pin {
         /// The replica.

@@ -185,7 +185,7 @@ impl Swarm {
         self.draw_surroundings(rng);
         self.draw_errors(rng);
         self.faults.extend(
-            [FaultKind::Midway, FaultKind::Close, FaultKind::LittleRoom].into_iter().filter(|_| rng.chance(200)),
+            [FaultKind::Midway, FaultKind::Close, FaultKind::LowDiskSpace].into_iter().filter(|_| rng.chance(200)),
         );
         self.faults.retain(|kind| !EXCLUDED_FAULTS.contains(kind));
         if features.has(Feature::GrayFaults) {

@@ -169,8 +169,8 @@ impl Swarm {
         self.faults.push(*rng.pick(&[
             FaultKind::Midway,
             FaultKind::PowerLoss,
-            FaultKind::LittleRoom,
-            FaultKind::NoRoom,
+            FaultKind::LowDiskSpace,
+            FaultKind::NoDiskSpace,
         ]));
         let kind = *rng.pick(&[MachineKind::Exclusive, MachineKind::Concurrent, MachineKind::OnDisk]);
         let (ballast, syncs) = (*rng.pick(&[0, 40_000]), rng.chance(500));

@@ -65,8 +65,8 @@ matrix_tests! {
     a_wiped_directory: Wiped at leader, follower, quiesced, saving, changing;
     a_directory_put_back: PutBack at leader, follower, quiesced, saving, changing;
     a_failed_sync: FailedSync at leader, follower, joining, quiesced, saving, changing;
-    a_nearly_full_disk: LittleRoom at leader, follower, joining, quiesced, saving, changing;
-    a_full_disk: NoRoom at leader, follower, joining, quiesced, saving, changing;
+    a_nearly_full_disk: LowDiskSpace at leader, follower, joining, quiesced, saving, changing;
+    a_full_disk: NoDiskSpace at leader, follower, joining, quiesced, saving, changing;
     too_many_open_files: NoHandles at leader, follower, joining, quiesced, saving, changing;
     a_read_only_disk: ReadOnly at leader, follower, joining, quiesced, saving, changing;
     a_hanging_sync: Stall at leader, follower, joining, quiesced, saving, changing;

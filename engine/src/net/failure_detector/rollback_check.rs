@@ -120,7 +120,7 @@ impl FailureDetector {
         let StorePosition { incarnation: asked, place, .. } = heard;
         HostMessage::RollbackReply { asked, place, incarnation, follows }.send(&*self.transport, from);
         if !follows && !self.host.lifecycle.has_failed() {
-            self.host.events.emit(HostEvent::RolledBack { told_by: from });
+            self.host.events.emit(HostEvent::RolledBack { reported_by: from });
             self.host.fail(
                 "a peer has seen a later state of this store: the data directory is an older copy, or the host has \
                  run on one; move it away and keep it, and replace its replicas",

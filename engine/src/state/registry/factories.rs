@@ -354,7 +354,7 @@ impl HostShared {
         let running = running.map(|shared| shared.replica);
         let stopped = stored.filter(|s| !s.removed).map(|s| s.bootstrap.replica);
         if let Some(found) = running.or(stopped).filter(|found| *found != replica) {
-            return Err(StartError::OtherReplica { group, asked: replica, found });
+            return Err(StartError::ReplicaMismatch { group, asked: replica, found });
         }
         if running.is_some() {
             return Err(StartError::AlreadyStarted(group));

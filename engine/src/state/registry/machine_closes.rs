@@ -99,7 +99,7 @@ impl MachineCloses {
     pub(crate) fn abandon(&self) {
         let unclosed = std::mem::take(&mut self.0.lock().unclosed);
         for ((group, _), entry) in unclosed {
-            entry.waiters.into_iter().for_each(|mut waiter| waiter.resolve(Err(RequestError::MachineHangs(group))));
+            entry.waiters.into_iter().for_each(|mut waiter| waiter.resolve(Err(RequestError::MachineStalled(group))));
         }
     }
 }

@@ -345,7 +345,7 @@ impl ReplicaRegistry {
         }
         let state = stopped.get(&group);
         if running.is_none() && state.is_none() && !self.is_quarantined(group) {
-            return Err(RequestError::NotHere(group));
+            return Err(RequestError::GroupNotFound(group));
         }
         if state.is_some_and(|s| s.quarantined.is_some() && s.bootstrap.replica == REPLICA_NOT_KNOWN) {
             return Err(RequestError::ReplicaNotKnown(group));
@@ -371,7 +371,7 @@ impl ReplicaRegistry {
             } else if self.is_quarantined(group) {
                 RequestError::Busy
             } else {
-                RequestError::NotHere(group)
+                RequestError::GroupNotFound(group)
             }));
             return None;
         };

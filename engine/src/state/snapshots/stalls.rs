@@ -62,7 +62,7 @@ impl WatchedCall {
         seen.ended = ended;
         if seen.told.take().is_some() {
             tracing::info!(group = %self.who.group, replica = %self.who.replica, "state machine resumed its snapshot operation");
-            self.emit(host, ReplicaEvent::SnapshotReturned);
+            self.emit(host, ReplicaEvent::SnapshotResumed);
         }
     }
 
@@ -84,17 +84,17 @@ impl WatchedCall {
 
     /// Handles a stall.
     fn stalled(&self, host: &HostShared, spawner: &dyn Spawner) {
-        let others_go_on = match spawner.replace(&self.progress) {
+        let isolated = match spawner.replace(&self.progress) {
             Replaced::Ended => return,
             Replaced::Yes => true,
             Replaced::NoSpare => false,
         };
         let mut seen = self.seen.lock();
-        if seen.ended || seen.told.replace(others_go_on) == Some(others_go_on) {
+        if seen.ended || seen.told.replace(isolated) == Some(isolated) {
             return;
         }
-        tracing::warn!(group = %self.who.group, replica = %self.who.replica, others_go_on, "state machine stalled in a snapshot operation");
-        self.emit(host, ReplicaEvent::SnapshotStalled { others_go_on });
+        tracing::warn!(group = %self.who.group, replica = %self.who.replica, isolated, "state machine stalled in a snapshot operation");
+        self.emit(host, ReplicaEvent::SnapshotStalled { isolated });
         drop(seen);
         host.notify_stalled(self.who.group);
         match &self.place {
@@ -115,8 +115,8 @@ impl SnapshotStalls {
     pub fn list(&self) -> Vec<StalledMachine> {
         let stalled = |call: &Arc<WatchedCall>| {
             let seen = call.seen.lock();
-            let (ReplicaKey { group, replica, .. }, since, others_go_on) = (call.who, seen.at?.1, seen.told?);
-            Some(StalledMachine { group, replica, since, others_go_on, in_snapshot: true })
+            let (ReplicaKey { group, replica, .. }, since, isolated) = (call.who, seen.at?.1, seen.told?);
+            Some(StalledMachine { group, replica, since, isolated, in_snapshot: true })
         };
         self.0.lock().iter().filter_map(stalled).collect()
     }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a transfer is listed from its first chunk until it ends in any way.
 
-use crate::events::{ReplicaEvent, TransferInfo};
+use crate::events::{ReplicaEvent, SnapshotTransfer};
 use crate::group::GroupShared;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ const PROGRESS_EVENT_BYTES: u64 = 16 << 20;
 
 #[derive(Debug)]
 struct Entry {
-    info: TransferInfo,
+    info: SnapshotTransfer,
     bytes: Arc<AtomicU64>,
 }
 
@@ -27,9 +27,9 @@ pub struct Transfers {
 
 impl Transfers {
     /// The transfers in progress, oldest first.
-    pub fn list(&self) -> Vec<TransferInfo> {
+    pub fn list(&self) -> Vec<SnapshotTransfer> {
         let table = self.table.lock();
-        table.values().map(|e| TransferInfo { bytes: e.bytes.load(Ordering::Relaxed), ..e.info }).collect()
+        table.values().map(|e| SnapshotTransfer { bytes: e.bytes.load(Ordering::Relaxed), ..e.info }).collect()
     }
 }
 
@@ -38,13 +38,13 @@ impl Transfers {
 pub(crate) struct TransferProgress {
     shared: Arc<GroupShared>,
     number: u64,
-    info: TransferInfo,
+    info: SnapshotTransfer,
     bytes: Arc<AtomicU64>,
     told: u64,
 }
 
 impl TransferProgress {
-    pub(crate) fn begin(shared: &Arc<GroupShared>, info: TransferInfo) -> Self {
+    pub(crate) fn begin(shared: &Arc<GroupShared>, info: SnapshotTransfer) -> Self {
         let transfers = &shared.host.transfers;
         let number = transfers.next.fetch_add(1, Ordering::Relaxed);
         let bytes = Arc::new(AtomicU64::new(0));
@@ -57,7 +57,7 @@ impl TransferProgress {
         self.bytes.store(bytes, Ordering::Relaxed);
         if bytes >= self.told + PROGRESS_EVENT_BYTES {
             self.told = bytes;
-            let info = TransferInfo { bytes, ..self.info };
+            let info = SnapshotTransfer { bytes, ..self.info };
             self.shared.emit(|| ReplicaEvent::SnapshotProgress(info));
         }
     }

@@ -48,7 +48,9 @@ pub(super) fn execute(host: &NodeHost, request: Request, line: &[u8], reply: &mu
         }
         Request::RemoveData { group, timeout_ms } => {
             let removed = match host.remove_data(GroupId(group)) {
-                Err(RequestError::NotHere(_)) => return Err(format!("this host has no data of group {group}").into()),
+                Err(RequestError::GroupNotFound(_)) => {
+                    return Err(format!("this host has no data of group {group}").into());
+                }
                 removal => removal?.wait_timeout(timeout_ms.millis()),
             };
             removed.map_err(|_| format!("the data of group {group} is still being removed"))??;

@@ -1,7 +1,7 @@
 //! The result of the `status` request. Its fields are a stable interface: add, but never rename or remove.
 
 use super::cluster::describe_range;
-use crate::{Direction, GroupSummary, HostInfo, NodeHost, RangeState, ReplicaRole, StalledMachine, TransferInfo};
+use crate::{Direction, GroupSummary, HostInfo, NodeHost, RangeState, ReplicaRole, SnapshotTransfer, StalledMachine};
 use longboat_cluster::fenced::FenceReports;
 use longboat_transport::LinkFault;
 use serde_json::{Value, json};
@@ -40,7 +40,7 @@ pub(crate) fn of(host: &NodeHost, info: &HostInfo, groups: &[GroupSummary]) -> V
         "tls": tls(host),
         "groups": info.groups,
         "leaders": info.leaders,
-        "quiesced": info.silent,
+        "quiesced": info.quiesced,
         "stopped": groups.iter().filter(|row| row.role == ReplicaRole::Stopped).count(),
         "unhealthy": groups.iter().filter(|row| is_unhealthy(row)).count(),
         "no_quorum": groups.iter().filter(|row| row.problem == Some(crate::Problem::NoQuorum)).count(),
@@ -140,7 +140,7 @@ fn kind_of(fault: &LinkFault) -> &'static str {
     }
 }
 
-fn transfer(transfer: &TransferInfo) -> Value {
+fn transfer(transfer: &SnapshotTransfer) -> Value {
     json!({
         "group": transfer.group.0,
         "direction": if transfer.direction == Direction::Sending { "sending" } else { "receiving" },
@@ -152,5 +152,5 @@ fn transfer(transfer: &TransferInfo) -> Value {
 }
 
 fn stall(stall: &StalledMachine) -> Value {
-    json!({ "group": stall.group.0, "elapsed_ms": stall.lasts.as_millis() as u64, "in_snapshot": stall.in_snapshot })
+    json!({ "group": stall.group.0, "elapsed_ms": stall.elapsed.as_millis() as u64, "in_snapshot": stall.in_snapshot })
 }

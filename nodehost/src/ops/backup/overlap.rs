@@ -125,7 +125,7 @@ impl Overlap<'_> {
         let kept = Vec::from_iter(kept.map(|state| state.group));
         let has_taken_it = |timeline| self.manifest.cluster.as_ref().is_some_and(|cluster| cluster.is_of(timeline));
         let is_own = kept.is_empty() || peers.timeline.continues(self.manifest.id, has_taken_it);
-        if is_own { Ok(()) } else { Err(BackupError::OtherTimeline(kept)) }
+        if is_own { Ok(()) } else { Err(BackupError::TimelineMismatch(kept)) }
     }
 
     /// Refuses to remove a group whose keys no restored ancestor has.

@@ -418,7 +418,7 @@ impl Restore<'_> {
             None => (None, FEATURE_LEVEL, BTreeMap::new(), None),
         };
         if let Some(other) = found_marker.as_ref().filter(|found| **found != marker) {
-            return Err(BackupError::OtherRestore(other.clone()));
+            return Err(BackupError::RestoreMismatch(other.clone()));
         }
         let (file, is_resumed) = (self.file(), found_marker.is_some());
         let (placement, peers) = (PlacementFile::open(file.clone())?, PeerStores::open(file.clone())?);

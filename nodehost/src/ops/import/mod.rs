@@ -241,7 +241,7 @@ pub fn import_into(
     }
     // Every export is verified and staged. Stored state changes from here on.
     for plans in planned.chunks_mut(BATCH_GROUPS) {
-        write(&mut log, plans).map_err(|error| ImportError::CutShort(Box::new(error)))?;
+        write(&mut log, plans).map_err(|error| ImportError::Interrupted(Box::new(error)))?;
     }
     log.close()?;
     for p in &planned {

@@ -113,7 +113,7 @@ impl Sample<'_> {
             .by("role", ReplicaRole::ALL.iter().map(|role| role.name()).zip(roles));
         out.gauge("replica_problems", "Local replicas by their most serious problem.")
             .by("problem", Problem::ALL.iter().map(|problem| problem.name()).zip(problems));
-        out.gauge("quiesced_replicas", "Local replicas that are quiesced.").value(self.info.silent);
+        out.gauge("quiesced_replicas", "Local replicas that are quiesced.").value(self.info.quiesced);
         out.gauge(
             "leaderless_groups",
             "Groups whose local replica runs and knows no leader. Each host of a group counts it.",

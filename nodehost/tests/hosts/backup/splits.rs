@@ -49,7 +49,7 @@ fn halves() -> Vec<(Range<u64>, Vec<u64>)> {
 
 /// Moves host `i`'s replica of a group to host `to`.
 fn move_away(shards: &Shards<Counters>, group: GroupId, i: u64, to: u64) {
-    shards.host(i).move_replica(group, ReplicaId(i), HostId(to), None, TIMEOUT).wait().unwrap();
+    shards.host(i).cluster().move_replica(group, ReplicaId(i), HostId(to), None, TIMEOUT).wait().unwrap();
     wait_for("the removal", || !shards.host(i).has_replica(group));
 }
 
@@ -121,7 +121,7 @@ fn a_grandchild_is_not_restored_beside_an_earlier_restore_of_its_deleted_ancesto
     shards.split(1, PARENT, CHILD, 50).unwrap();
     shards.split(1, CHILD, GRANDCHILD, 60).unwrap();
     for group in [CHILD, PARENT] {
-        shards.host(1).delete_group(group, TIMEOUT).wait().unwrap();
+        shards.host(1).cluster().delete_group(group, TIMEOUT).wait().unwrap();
     }
     let later = back_up(shards.host(1));
     restore_backup(&host_config(&dir, 9), &earlier, on_host_9(), proceed).unwrap();
@@ -133,7 +133,7 @@ fn a_deleted_child_is_not_missed_but_its_descendants_are() {
     let mut shards = with_counts();
     shards.split(1, PARENT, CHILD, 50).unwrap();
     shards.split(1, CHILD, GRANDCHILD, 60).unwrap();
-    shards.host(1).delete_group(CHILD, TIMEOUT).wait().unwrap();
+    shards.host(1).cluster().delete_group(CHILD, TIMEOUT).wait().unwrap();
     let backup = back_up(shards.host(1));
     assert_eq!(owners(&backup), [(0..50, vec![10]), (60..KEYS, vec![70])]);
 
@@ -190,12 +190,12 @@ fn a_restore_in_place_succeeds_once_the_child_and_its_descendants_are_deleted() 
     let backup = back_up(shards.host(1));
     shards.split(1, PARENT, CHILD, 50).unwrap();
     shards.split(1, CHILD, GRANDCHILD, 60).unwrap();
-    shards.host(1).delete_group(CHILD, TIMEOUT).wait().unwrap();
+    shards.host(1).cluster().delete_group(CHILD, TIMEOUT).wait().unwrap();
     shards.close(1);
     assert_refused(restore_in_place(&shards, 1, &backup), GRANDCHILD);
 
     shards.open(1);
-    shards.host(1).delete_group(GRANDCHILD, TIMEOUT).wait().unwrap();
+    shards.host(1).cluster().delete_group(GRANDCHILD, TIMEOUT).wait().unwrap();
     (1..=3).for_each(|i| shards.close(i));
     (1..=3).for_each(|i| drop(restore_in_place(&shards, i, &backup).unwrap()));
     (1..=3).for_each(|i| shards.open(i));

@@ -97,7 +97,7 @@ fn deleted_child_is_reported() {
     let cursor = shards.host(1).cursor(PARENT, "mirror").unwrap();
     cursor.create(CursorOptions::default(), TIMEOUT).wait().unwrap();
     until("a split", || shards.split(1, PARENT, GroupId(2), 50).ok());
-    shards.host(1).delete_group(GroupId(2), TIMEOUT).wait().unwrap();
+    shards.host(1).cluster().delete_group(GroupId(2), TIMEOUT).wait().unwrap();
 
     let mut stream = cursor.changes::<u64>(std::time::Duration::from_secs(1)).follow_splits();
     let mut next =
@@ -134,7 +134,7 @@ fn descendants_of_deleted_children_are_followed() {
     shards.crash_all();
     for group in [2, 3].map(GroupId) {
         (1..=3).for_each(|i| drop(shards.read(i, group)));
-        shards.host(1).delete_group(group, TIMEOUT).wait().unwrap();
+        shards.host(1).cluster().delete_group(group, TIMEOUT).wait().unwrap();
     }
     // The group may still change its leader after the crash.
     RetryingClient::<Counters>::new([shards.host(1).clone()], GroupId(4)).execute(&90, TIMEOUT).unwrap();
@@ -153,7 +153,7 @@ fn a_child_that_is_deleted_with_unconsumed_changes_is_reported_and_its_descendan
     let cursor = consumed_chain(&shards);
     until("a split", || shards.split(1, GroupId(2), GroupId(5), 50).ok());
     shards.increment(1, GroupId(5), 55);
-    shards.host(1).delete_group(GroupId(2), TIMEOUT).wait().unwrap();
+    shards.host(1).cluster().delete_group(GroupId(2), TIMEOUT).wait().unwrap();
     let mut stream = cursor.changes(TIMEOUT / 10).follow_splits();
     assert_eq!(next_item(&mut stream), Err(StreamError::UnknownGroup(GroupId(2))));
     assert_eq!(next_item(&mut stream), Ok((5, ChangeKind::Command(55))));
@@ -168,7 +168,7 @@ fn a_child_that_is_deleted_under_a_stream_is_reported_once() {
     shards.increment(1, GroupId(2), 45);
     assert_eq!(next_item(&mut stream), Ok((2, ChangeKind::Command(45))));
     stream.ack().wait().unwrap();
-    shards.host(1).delete_group(GroupId(2), TIMEOUT).wait().unwrap();
+    shards.host(1).cluster().delete_group(GroupId(2), TIMEOUT).wait().unwrap();
     assert_eq!(next_item(&mut stream), Err(StreamError::UnknownGroup(GroupId(2))));
     shards.increment(1, GroupId(4), 90);
     assert_eq!(next_item(&mut stream), Ok((4, ChangeKind::Command(90))));

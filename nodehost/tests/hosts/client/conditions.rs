@@ -63,7 +63,7 @@ fn a_command_is_appended_only_in_its_expected_term() {
 fn a_command_that_must_not_be_forwarded_needs_the_clients_host_to_lead() {
     let hosts = Hosts::in_memory(3, |setup| setup.factory::<Sum>("sum"));
     let group = NewGroup::new(GROUP, "sum", [HostId(1)]).and_non_voting(HostId(2));
-    hosts[1].create_group(group, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().create_group(group, TIMEOUT).wait().unwrap();
     let (client, here) = (clients::<Sum>(&hosts), ProposeOptions { forward: false, ..ProposeOptions::default() });
     for id in [2, 3] {
         assert_eq!(failure(client(id).propose_with(GROUP, &5, here, TIMEOUT)), (ClientErrorKind::NotLeader, false));
@@ -122,7 +122,7 @@ fn a_barrier_outlasts_quiescing_but_not_a_restart() {
     let group = hosts.group::<Sum>(1, GROUP);
     until("a read", || group.bounded_read((), HOUR, TIMEOUT).unwrap().wait().ok());
     until("a read index", || group.read_index(TIMEOUT).unwrap().wait().ok());
-    wait_for("quiescing", || hosts[1].info().silent == 1);
+    wait_for("quiescing", || hosts[1].info().quiesced == 1);
     hosts.partition(&[1]);
     (0..2).for_each(|_| assert_eq!(group.bounded_read((), HOUR, TIMEOUT).unwrap().wait(), Ok(0)));
     hosts.restart(1);
@@ -178,7 +178,7 @@ fn a_host_of_an_older_release_is_sent_no_condition() {
         assert!(!error.may_have_applied);
 
         // An upgraded member forwards the command to the older leader.
-        hosts[3].add_replica(GROUP, HostId(2), ReplicaKind::NonVoting, None, TIMEOUT).wait().unwrap();
+        hosts[3].cluster().add_replica(GROUP, HostId(2), ReplicaKind::NonVoting, None, TIMEOUT).wait().unwrap();
         propose_in_term(&hosts, &client);
     });
     assert!(!was_sent.load(Ordering::SeqCst));

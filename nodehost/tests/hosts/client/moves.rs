@@ -32,7 +32,7 @@ fn no_outcome_is_unknown(choose: fn([u64; 2]) -> u64) {
                 Ok::<(), ClientError>(())
             };
             let writers = Vec::from_iter((0..WRITERS).map(|_| scope.spawn(write)));
-            let moved = hosts[to].move_replica(GROUP, old, HostId(to), None, TIMEOUT).wait();
+            let moved = hosts[to].cluster().move_replica(GROUP, old, HostId(to), None, TIMEOUT).wait();
             is_moved.store(true, Ordering::SeqCst);
             writers.into_iter().for_each(|writer| writer.join().unwrap().unwrap());
             moved.unwrap();
@@ -59,7 +59,7 @@ fn a_client_passes_over_its_own_follower_while_that_is_being_replaced() {
     let follower = nth_after(hosts.leader(GROUP), 1);
     let old = hosts[follower].replica(GROUP).unwrap();
     hosts.probe(4).hold(Call::Recover);
-    let moving = hosts[4].move_replica(GROUP, old.info().replica, HostId(4), None, TIMEOUT);
+    let moving = hosts[4].cluster().move_replica(GROUP, old.info().replica, HostId(4), None, TIMEOUT);
     wait_for("the replacement", || !old.membership().promotions.is_empty());
     hosts.probe(follower).hold(Call::Apply);
     let outcomes = clients[follower as usize - 1].propose_batch(GROUP, &[7, 8], TIMEOUT).wait();
@@ -80,7 +80,7 @@ fn a_removed_replica_waits_for_its_slow_state_machine() {
     hosts.probe(follower).hold(Call::Apply);
     let output = hosts.group::<Bag>(follower, GROUP).propose(7, TIMEOUT).unwrap();
     wait_for("the commit", || hosts.group::<Bag>(other, GROUP).stale_read(7).is_ok_and(|count| count == 1));
-    let removal = hosts[leader].remove_replica(GROUP, ReplicaId(follower), None, TIMEOUT);
+    let removal = hosts[leader].cluster().remove_replica(GROUP, ReplicaId(follower), None, TIMEOUT);
     wait_for("the removal", || !hosts[other].replica(GROUP).unwrap().membership().contains(ReplicaId(follower)));
     // Longer than a removed replica waits for its leader, and than its host waits for the notice.
     std::thread::sleep(Duration::from_secs(2));

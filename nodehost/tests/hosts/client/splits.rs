@@ -50,7 +50,7 @@ fn commands_are_applied_once_across_a_split_and_a_crash_and_a_deleted_group_is_u
     cluster.open(4);
     let host = cluster[4].clone();
     let client = host.client::<Parity>("parity").unwrap();
-    let create = || host.create_group(NewGroup::new(PARENT, "parity", (1..=3).map(HostId)), TIMEOUT).wait();
+    let create = || host.cluster().create_group(NewGroup::new(PARENT, "parity", (1..=3).map(HostId)), TIMEOUT).wait();
     let leader = until("the group", || create().ok());
     let leader = leader.membership.host_of(leader.leader).unwrap().0;
     until("finalization", || cluster.host(leader).finalize_upgrade().ok());
@@ -83,6 +83,6 @@ fn commands_are_applied_once_across_a_split_and_a_crash_and_a_deleted_group_is_u
     assert_eq!(client.read(CHILD, &1, TIMEOUT).wait(), Ok(total));
 
     open(&mut cluster, leader);
-    until("the deletion", || host.delete_group(CHILD, TIMEOUT).wait().ok());
+    until("the deletion", || host.cluster().delete_group(CHILD, TIMEOUT).wait().ok());
     assert_eq!(client.propose(CHILD, &1, TIMEOUT).wait().unwrap_err().kind, ClientErrorKind::UnknownGroup);
 }

@@ -48,7 +48,7 @@ fn use_host<M: TestMachine<Query = (), Answer = u64>>(hosts: &Hosts) -> Vec<Box<
     snapshot(&running);
     vec![
         Box::new(client.read(STOPPED, &(), TIMEOUT)),
-        Box::new(host.locate_group(STOPPED, TIMEOUT)),
+        Box::new(host.cluster().locate_group(STOPPED, TIMEOUT)),
         Box::new(host.cluster().catalog(TIMEOUT)),
         Box::new(running.propose(2, TIMEOUT).unwrap()),
         Box::new((running, stopped, client, cursor, changes, host.cluster())),

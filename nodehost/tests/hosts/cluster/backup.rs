@@ -70,13 +70,13 @@ fn live_groups(hosts: &Hosts, id: u64) -> Vec<u64> {
 }
 
 fn split(host: &NodeHost, parent: u64, child: u64, key: u8) {
-    host.split_group(GroupId(parent), GroupId(child), "counters", &[key], TIMEOUT).unwrap().wait().unwrap();
+    host.cluster().split_group(GroupId(parent), GroupId(child), "counters", &[key], TIMEOUT).wait().unwrap();
 }
 
 #[test]
 fn a_backup_of_five_hosts_restores_on_four_and_on_six_with_its_catalog() {
     let (hosts, dir) = (cluster(5, 6), temp_dir());
-    hosts[1].delete_group(GroupId(6), TIMEOUT).wait().unwrap();
+    hosts[1].cluster().delete_group(GroupId(6), TIMEOUT).wait().unwrap();
     hosts[1].cluster().set_policy(PolicyChange::default().repair_after(None), TIMEOUT).wait().unwrap();
     assert_eq!(back_up(&hosts, 1, dir.path()).manifest.groups.len(), 5);
     assert!(verify_backup(&dir, proceed).unwrap().corrupt.is_empty());
@@ -105,8 +105,8 @@ fn a_restore_in_place_undoes_moves_splits_and_deletions() {
     _ = back_up(&hosts, 4, dir.path());
     hosts.put::<Sum>(1, GroupId(1), 100);
     let old = hosts.group::<Sum>(1, GroupId(1)).members().into_iter().find(|m| m.host == HostId(1)).unwrap();
-    hosts[1].move_replica(GroupId(1), old.replica, HostId(4), None, TIMEOUT).wait().unwrap();
-    hosts[1].delete_group(GroupId(2), TIMEOUT).wait().unwrap();
+    hosts[1].cluster().move_replica(GroupId(1), old.replica, HostId(4), None, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().delete_group(GroupId(2), TIMEOUT).wait().unwrap();
     split(&hosts[1], 10, 11, 50);
     wait_for("the child on all hosts", || hosts.holders(GroupId(11)).len() == 3);
     hosts.close_all();
@@ -149,7 +149,7 @@ fn a_restore_in_place_that_changes_a_replica_id_deletes_the_former_storage_first
     hosts.put::<Filed<List>>(1, group, 7);
     _ = back_up(&hosts, 1, dir.path());
     for (old, to) in [(1, 2), (2, 1)] {
-        hosts[1].move_replica(group, ReplicaId(old), HostId(to), None, TIMEOUT).wait().unwrap();
+        hosts[1].cluster().move_replica(group, ReplicaId(old), HostId(to), None, TIMEOUT).wait().unwrap();
     }
     hosts.put::<Filed<List>>(1, group, 8);
     hosts.close_all();
@@ -185,9 +185,9 @@ fn every_key_is_in_one_export_although_groups_split_and_move_under_load() {
             if at.phase == BackupPhase::Export {
                 split(&host, 10, 11, 60);
                 split(&host, 11, 12, 65);
-                let members = host.locate_group(GroupId(1), TIMEOUT).wait().unwrap().membership;
+                let members = host.cluster().locate_group(GroupId(1), TIMEOUT).wait().unwrap().membership;
                 let old = members.replicas().find(|id| members.host_of(*id) == Some(HostId(2))).unwrap();
-                host.move_replica(GroupId(1), old, HostId(4), None, TIMEOUT).wait().unwrap();
+                host.cluster().move_replica(GroupId(1), old, HostId(4), None, TIMEOUT).wait().unwrap();
             }
         }
         proceed(at)
@@ -297,7 +297,7 @@ fn too_few_hosts_and_another_cluster_are_refused_without_a_change() {
     let (hosts, mut other, dir) = (cluster(3, 1), cluster(1, 1), temp_dir());
     cancel_after_one_export(&hosts, dir.path());
     let resumed = other[1].cluster().backup(&dir, BackupOptions::default(), proceed).wait();
-    assert!(matches!(resumed, Err(BackupError::OtherCluster { .. })), "{resumed:?}");
+    assert!(matches!(resumed, Err(BackupError::ClusterMismatch { .. })), "{resumed:?}");
     _ = back_up(&hosts, 2, dir.path());
 
     let empty = temp_dir();
@@ -312,7 +312,7 @@ fn too_few_hosts_and_another_cluster_are_refused_without_a_change() {
     other.put::<Sum>(1, GroupId(1), 10);
     other.close(1);
     let refused = restore_backup(&other.config(1), &dir, RestoreOptions::default(), proceed);
-    assert!(matches!(refused, Err(BackupError::OtherCluster { .. })), "{refused:?}");
+    assert!(matches!(refused, Err(BackupError::ClusterMismatch { .. })), "{refused:?}");
     other.open(1);
     assert_eq!(sum(&other, 1), 11);
 
@@ -375,7 +375,7 @@ fn a_restore_in_place_that_crashes_again_and_again_keeps_the_host_closed_and_fin
     let (mut hosts, dir) = (cluster(1, 2), temp_dir());
     _ = back_up(&hosts, 1, dir.path());
     hosts.put::<Sum>(1, GroupId(1), 100);
-    hosts[1].delete_group(GroupId(2), TIMEOUT).wait().unwrap();
+    hosts[1].cluster().delete_group(GroupId(2), TIMEOUT).wait().unwrap();
     hosts.create(GroupId(3), "sum", &[1]).unwrap();
     hosts.close(1);
     let (mut options, mut refusals) = (RestoreOptions::default(), 0);
@@ -455,7 +455,8 @@ fn a_cluster_is_not_restored_with_members_on_retired_hosts() {
     hosts.create(GroupId(1), "sum", &[1, 2, 4]).unwrap();
     let dir = temp_dir();
     _ = back_up(&hosts, 1, dir.path());
-    let report = hosts[1].decommission(HostId(4), &RebalanceOptions::default(), |_| ControlFlow::Continue(()));
+    let report =
+        hosts[1].cluster().decommission(HostId(4), &RebalanceOptions::default(), |_| ControlFlow::Continue(())).wait();
     assert!(report.unwrap().complete);
     hosts.close(1);
     let refused = restore_backup(&hosts.config(1), &dir, RestoreOptions::default(), proceed);

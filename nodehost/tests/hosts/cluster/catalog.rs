@@ -49,7 +49,7 @@ fn init_takes_in_existing_groups_is_repeatable_and_stays_out_of_listings() {
     let mut hosts = start(3);
     hosts.create(GroupId(5), "sum", &[1, 2, 3]).expect("creates");
     hosts.create(GroupId(9), "sum", &[2]).expect("creates");
-    hosts[1].delete_group(GroupId(9), TIMEOUT).wait().expect("deletes");
+    hosts[1].cluster().delete_group(GroupId(9), TIMEOUT).wait().expect("deletes");
     by_hand(&hosts[3], 7, 1, &[3]);
     assert_eq!(hosts[1].cluster().policy(TIMEOUT).wait(), Err(ClusterError::NoCatalog));
 
@@ -69,11 +69,14 @@ fn init_takes_in_existing_groups_is_repeatable_and_stays_out_of_listings() {
 
     let (host, catalog) = (&hosts[1], first.record.group);
     assert_eq!((host.replicas().len(), host.info().groups), (1, 1));
-    let page = host.list_replicas(HostId(1), None, TIMEOUT).wait().expect("lists");
+    let page = host.cluster().list_replicas(HostId(1), None, TIMEOUT).wait().expect("lists");
     assert_eq!((page.replicas.len(), page.machines.len()), (1, 2));
-    assert!(matches!(host.delete_group(catalog, TIMEOUT).wait(), Err(PlacementError::Invalid(_))));
-    assert!(matches!(host.create_group(new_group(catalog.0, &[1]), TIMEOUT).wait(), Err(PlacementError::Invalid(_))));
-    assert!(host.split_group(catalog, GroupId(50), "sum", &[], TIMEOUT).is_err());
+    assert!(matches!(host.cluster().delete_group(catalog, TIMEOUT).wait(), Err(PlacementError::Invalid(_))));
+    assert!(matches!(
+        host.cluster().create_group(new_group(catalog.0, &[1]), TIMEOUT).wait(),
+        Err(PlacementError::Invalid(_))
+    ));
+    assert!(host.cluster().split_group(catalog, GroupId(50), "sum", &[], TIMEOUT).wait().is_err());
     let joined = host.start_replica(ReplicaStart::Join, group_config(catalog.0, 9), Sum::default);
     assert!(matches!(joined, Err(StartError::Config(_))));
 }
@@ -85,7 +88,7 @@ fn the_ids_from_which_a_catalog_draws_are_the_applications_before_and_after_init
     hosts.finalized();
     put(&by_hand(&hosts[1], manual.0, 1, &[1]), 5);
     hosts.create(parent, "counters", &[1, 2, 3]).expect("creates");
-    hosts[1].split_group(parent, child, "counters", &[50], TIMEOUT).expect("begins").wait().expect("splits");
+    hosts[1].cluster().split_group(parent, child, "counters", &[50], TIMEOUT).wait().expect("splits");
     assert_eq!(hosts.put::<Counters>(1, child, 60), 1);
     let listed = |hosts: &Hosts| Vec::from_iter(hosts[1].replicas().iter().map(|replica| replica.group));
     assert_eq!(listed(&hosts), [manual, parent, child]);
@@ -94,7 +97,7 @@ fn the_ids_from_which_a_catalog_draws_are_the_applications_before_and_after_init
     hosts.restart(1);
     assert_eq!((hosts[1].stopped_groups(), listed(&hosts)), (vec![manual], vec![manual, parent, child]));
     assert_eq!(read(&by_hand(&hosts[1], manual.0, 1, &[1])), 5);
-    hosts[1].delete_group(child, TIMEOUT).wait().expect("deletes");
+    hosts[1].cluster().delete_group(child, TIMEOUT).wait().expect("deletes");
     assert_eq!((state(&hosts[2], manual.0), listed(&hosts)), (Some(GroupState::Live), vec![manual, parent]));
 }
 
@@ -110,7 +113,7 @@ fn a_host_records_no_deletion_while_it_writes_its_record() {
     disk.hang();
     let initialization = hosts[1].cluster().init(InitOptions::default());
     wait_for("the write", || hosts.dir(second).join("cluster.tmp").exists());
-    let deletion = hosts[1].delete_group(group, TIMEOUT).wait();
+    let deletion = hosts[1].cluster().delete_group(group, TIMEOUT).wait();
     let is_recorded = hosts[second].cluster().node().host().factories.is_deleted(group);
     disk.recover();
     assert_eq!((deletion, is_recorded), (Ok(()), false));
@@ -157,7 +160,7 @@ fn init_resumes_after_its_caller_is_wiped() {
 fn one_of_two_concurrent_creations_wins_and_the_other_leaves_nothing() {
     let hosts = initialized(3);
     for group in 1..=10 {
-        let calls = [1, 2].map(|id| hosts[id].create_group(new_group(group, &[id]), TIMEOUT));
+        let calls = [1, 2].map(|id| hosts[id].cluster().create_group(new_group(group, &[id]), TIMEOUT));
         let (winner, lost) = match calls.map(PendingPlacement::wait) {
             [Ok(_), Err(error)] => (1, error),
             [Err(error), Ok(_)] => (2, error),
@@ -166,7 +169,7 @@ fn one_of_two_concurrent_creations_wins_and_the_other_leaves_nothing() {
         assert!(matches!(lost, PlacementError::GroupExists { .. }), "{lost}");
         assert_eq!((hosts.holders(GroupId(group)), state(&hosts[3], group)), (vec![winner], Some(GroupState::Live)));
     }
-    for call in [1, 2, 3].map(|id| hosts[id].create_group(new_group(11, &[1, 2, 3]), TIMEOUT)) {
+    for call in [1, 2, 3].map(|id| hosts[id].cluster().create_group(new_group(11, &[1, 2, 3]), TIMEOUT)) {
         call.wait().expect("equal calls all succeed");
     }
 }
@@ -177,9 +180,9 @@ fn a_group_that_lost_its_data_is_not_created_again_even_by_a_new_host() {
     hosts.create(GroupId(1), "sum", &[3]).expect("creates");
     hosts.wipe(3);
     hosts.open(3);
-    let again = hosts[3].create_group(new_group(1, &[3]).unreachable_hosts_max(0), TIMEOUT).wait();
+    let again = hosts[3].cluster().create_group(new_group(1, &[3]).unreachable_hosts_max(0), TIMEOUT).wait();
     assert!(matches!(again, Err(PlacementError::GroupExists { .. })), "{again:?}");
-    hosts[3].delete_group(GroupId(1), TIMEOUT).wait().expect("deletes");
+    hosts[3].cluster().delete_group(GroupId(1), TIMEOUT).wait().expect("deletes");
     assert_eq!(state(&hosts[1], 1), Some(GroupState::Deleted));
 }
 
@@ -195,7 +198,10 @@ fn the_leader_finishes_a_creation_that_its_caller_left() {
         }));
     });
     init(&hosts, 1);
-    assert!(matches!(hosts[1].create_group(new_group(1, &[2, 3]), TIMEOUT).wait(), Err(PlacementError::Failed { .. })));
+    assert!(matches!(
+        hosts[1].cluster().create_group(new_group(1, &[2, 3]), TIMEOUT).wait(),
+        Err(PlacementError::Failed { .. })
+    ));
     assert_eq!(state(&hosts[2], 1), Some(GroupState::Creating));
     hosts.abort(1);
     broken.store(false, std::sync::atomic::Ordering::SeqCst);
@@ -207,7 +213,8 @@ fn the_leader_finishes_a_creation_that_its_caller_left() {
 fn a_split_is_recorded_and_a_refused_one_frees_its_id() {
     let hosts = initialized(3);
     hosts.create(GroupId(1), "counters", &[1, 2, 3]).expect("creates");
-    let split = |child, factory| hosts[2].split_group(GroupId(1), GroupId(child), factory, &[50], TIMEOUT)?.wait();
+    let split =
+        |child, factory| hosts[2].cluster().split_group(GroupId(1), GroupId(child), factory, &[50], TIMEOUT).wait();
     assert!(matches!(split(2, "missing"), Err(RequestError::SplitRefused(SplitError::NoFactory { .. }))));
     assert_eq!(state(&hosts[1], 2), None);
     split(2, "counters").expect("splits");
@@ -229,9 +236,9 @@ fn without_the_catalogs_quorum_data_is_served_and_operations_change_nothing() {
     hosts.restart(1);
     assert_eq!(hosts.put::<Counters>(1, GroupId(1), 7), 1);
     let (host, timeout) = (&hosts[1], 4 * BRIEF);
-    let created = host.create_group(new_group(2, &[1]).unreachable_hosts_max(2), timeout);
-    let deleted = host.delete_group(GroupId(1), timeout);
-    let split = host.split_group(GroupId(1), GroupId(3), "counters", &[50], timeout).expect("is valid");
+    let created = host.cluster().create_group(new_group(2, &[1]).unreachable_hosts_max(2), timeout);
+    let deleted = host.cluster().delete_group(GroupId(1), timeout);
+    let split = host.cluster().split_group(GroupId(1), GroupId(3), "counters", &[50], timeout);
     let policy = host.cluster().set_policy(PolicyChange::default().balance(true), timeout);
     assert!(matches!(created.wait(), Err(PlacementError::CatalogUnavailable(_))));
     assert!(matches!(deleted.wait(), Err(PlacementError::CatalogUnavailable(_))));
@@ -298,7 +305,7 @@ fn a_deletion_finishes_when_the_only_host_of_the_group_returns() {
     hosts.create(GroupId(1), "sum", &[3]).expect("creates");
     hosts.abort(3);
     assert!(hosts[1].cluster().policy(TIMEOUT).wait().is_ok());
-    let deleted = hosts[1].delete_group(GroupId(1), TIMEOUT).wait();
+    let deleted = hosts[1].cluster().delete_group(GroupId(1), TIMEOUT).wait();
     assert_eq!(
         (deleted, state(&hosts[1], 1)),
         (Err(PlacementError::Incomplete(vec![HostId(3)])), Some(GroupState::Deleting))
@@ -317,7 +324,7 @@ fn strays_keep_their_data_until_they_are_removed_and_a_clash_is_only_reported() 
     assert_eq!(strays(&hosts[1]), []);
     by_hand(&hosts[2], 1, 1, &[2]);
     hosts.abort(3);
-    hosts[1].remove_replica(GroupId(2), ReplicaId(3), None, TIMEOUT).wait().expect("removes");
+    hosts[1].cluster().remove_replica(GroupId(2), ReplicaId(3), None, TIMEOUT).wait().expect("removes");
     hosts.open(3);
     let expected = [(2, 1, StrayReason::Clash), (3, 2, StrayReason::Removed)];
     wait_for("the strays", || strays(&hosts[1]) == expected);
@@ -334,7 +341,9 @@ fn of_two_decommissions_where_only_one_host_can_go_one_succeeds() {
     let results = std::thread::scope(|scope| {
         let calls = [(1, 3), (2, 4)].map(|(at, leaving)| {
             let (host, options) = (hosts[at].clone(), RebalanceOptions::default());
-            scope.spawn(move || host.decommission(HostId(leaving), &options, |_| ControlFlow::Continue(())))
+            scope.spawn(move || {
+                host.cluster().decommission(HostId(leaving), &options, |_| ControlFlow::Continue(())).wait()
+            })
         });
         calls.map(|call| call.join().expect("no panic"))
     });
@@ -345,7 +354,7 @@ fn of_two_decommissions_where_only_one_host_can_go_one_succeeds() {
     };
     let summary = hosts[1].cluster().catalog(TIMEOUT).wait().expect("reads").summary;
     assert_eq!([gone, stays].map(|id| summary.hosts[&id].state), [HostStanding::Retired, HostStanding::Active]);
-    let members = hosts[1].locate_group(summary.record.group, TIMEOUT).wait().expect("locates").membership;
+    let members = hosts[1].cluster().locate_group(summary.record.group, TIMEOUT).wait().expect("locates").membership;
     assert_eq!(BTreeSet::from_iter(members.hosts.values().map(|m| m.host)), [HostId(1), HostId(2), stays].into());
 }
 
@@ -436,7 +445,7 @@ fn an_import_supersedes_old_replicas_and_brings_a_deleted_group_back() {
         hosts.put::<Sum>(1, group, 5);
         export(&hosts[1].replica(group).expect("runs"), dir.path())
     });
-    hosts[1].delete_group(GroupId(2), TIMEOUT).wait().expect("deletes");
+    hosts[1].cluster().delete_group(GroupId(2), TIMEOUT).wait().expect("deletes");
     exports.iter().for_each(|export| import(&mut hosts, 2, export));
     wait_for("the stop", || hosts[1].stopped_groups() == [GroupId(1)]);
     assert_eq!(strays(&hosts[3]), [(1, 1, StrayReason::Superseded)]);
@@ -513,10 +522,10 @@ fn a_step_that_was_planned_for_a_new_epoch_leaves_the_superseded_one_alone() {
     // Both epochs have a leader, and host 1 finds its own.
     let mut options = RebalanceOptions::default();
     (options.plan.replicas, options.stall_timeout) = (Some(2), 4 * BRIEF);
-    assert!(hosts[1].rebalance(&options, |_| ControlFlow::Continue(())).is_err());
+    assert!(hosts[1].cluster().rebalance(&options, |_| ControlFlow::Continue(())).wait().is_err());
     let basis = longboat_cluster::placement::Basis { epoch: Some(GroupEpoch(2)), change_id: None };
     let step = hosts[1].cluster().node().placement().add_replica(group, HostId(3), ReplicaKind::Voter, basis, TIMEOUT);
-    assert_eq!(step.wait(), Err(PlacementError::OtherEpoch { expected: GroupEpoch(2), found: GroupEpoch(1) }));
+    assert_eq!(step.wait(), Err(PlacementError::EpochMismatch { expected: GroupEpoch(2), found: GroupEpoch(1) }));
     assert_eq!((hosts.holders(group), hosts.group::<Sum>(1, group).members().len()), (vec![1, 2], 1));
 }
 

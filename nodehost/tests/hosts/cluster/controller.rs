@@ -45,7 +45,8 @@ fn waits(hosts: &Hosts, text: &str) {
 
 /// The hosts of a group's voters, if it has no other members.
 fn voters(hosts: &Hosts, group: GroupId) -> Option<Vec<u64>> {
-    let location = hosts[1].locate_group(group, TIMEOUT).wait().ok().filter(|location| location.fenced.is_empty())?;
+    let location =
+        hosts[1].cluster().locate_group(group, TIMEOUT).wait().ok().filter(|location| location.fenced.is_empty())?;
     let mut voters: Vec<_> = location.membership.hosts.values().map(|member| member.host.0).collect();
     voters.sort_unstable();
     (voters.len() == location.membership.voters.len()).then_some(voters)
@@ -164,14 +165,15 @@ fn a_rebalance_that_the_controller_would_undo_is_refused() {
     let (hosts, mut options) = (start(3), RebalanceOptions::default());
     set(&hosts, PolicyChange::default().replicas(Some(3)));
     options.plan.replicas = Some(1);
-    let refused = hosts[2].rebalance(&options, |_| ControlFlow::Continue(()));
+    let refused = hosts[2].cluster().rebalance(&options, |_| ControlFlow::Continue(())).wait();
     assert!(matches!(refused, Err(RebalanceError::AgainstPolicy { asked: 1, policy: 3, .. })), "{refused:?}");
     assert_eq!(voters(&hosts, GROUPS[0]), Some(vec![1, 2, 3]));
 }
 
 /// Begins the decommission of a host, and cancels the call before any move.
 fn interrupt_decommission(hosts: &Hosts, id: u64) {
-    let outcome = hosts[1].decommission(HostId(id), &RebalanceOptions::default(), |_| ControlFlow::Break(()));
+    let outcome =
+        hosts[1].cluster().decommission(HostId(id), &RebalanceOptions::default(), |_| ControlFlow::Break(())).wait();
     assert_eq!(outcome, Err(RebalanceError::Cancelled));
 }
 
@@ -180,7 +182,7 @@ fn standing(hosts: &Hosts, id: u64) -> HostStanding {
 }
 
 fn await_kept(hosts: &Hosts, id: u64) {
-    let is_leaving = || hosts[1].cluster_layout().unwrap().hosts[&HostId(id)].leaving;
+    let is_leaving = || hosts[1].cluster().layout().wait().unwrap().hosts[&HostId(id)].leaving;
     wait_for("the host stays", || standing(hosts, id) == HostStanding::Active && !is_leaving());
     await_catalog(hosts, |voters| voters.len() == 3);
 }
@@ -190,7 +192,8 @@ fn an_interrupted_decommission_keeps_its_spare_host_and_is_finished_after_the_de
     let hosts = start(4);
     interrupt_decommission(&hosts, 3);
     waits(&hosts, "the decommission of host 3 was interrupted, and is taken over in");
-    let refused = hosts[1].decommission(HostId(4), &RebalanceOptions::default(), |_| ControlFlow::Continue(()));
+    let refused =
+        hosts[1].cluster().decommission(HostId(4), &RebalanceOptions::default(), |_| ControlFlow::Continue(())).wait();
     assert!(matches!(refused, Err(RebalanceError::Plan(_))), "{refused:?}");
     assert_eq!([3, 4].map(|id| standing(&hosts, id)), [HostStanding::Leaving, HostStanding::Active]);
     assert_eq!(voters(&hosts, GROUPS[0]), Some(vec![1, 2, 3]));
@@ -209,7 +212,10 @@ fn an_interrupted_decommission_that_cannot_finish_is_undone() {
     hosts.create(GroupId(9), "list", &[1, 2, 3, 4]).unwrap();
     // Only this call may shrink group 9.
     options.plan.replicas = Some(3);
-    assert_eq!(hosts[1].decommission(HostId(3), &options, |_| ControlFlow::Break(())), Err(RebalanceError::Cancelled));
+    assert_eq!(
+        hosts[1].cluster().decommission(HostId(3), &options, |_| ControlFlow::Break(())).wait(),
+        Err(RebalanceError::Cancelled)
+    );
     set(&hosts, repair_after(1));
     await_kept(&hosts, 3);
     await_groups_on(&hosts, &[1, 2, 3]);

@@ -27,7 +27,7 @@ fn a_fenced_host_is_not_ready_until_it_is_repaired() {
         assert_ne!(answer, "200 ok");
         answer == "503 fenced"
     });
-    hosts[1].repair(HostId(3), &RebalanceOptions::default(), |_| ControlFlow::Continue(())).unwrap();
+    hosts[1].cluster().repair(HostId(3), &RebalanceOptions::default(), |_| ControlFlow::Continue(())).wait().unwrap();
     wait_for("readiness", || readiness(&hosts[3]) == "200 ok");
 }
 
@@ -255,7 +255,11 @@ fn with_group_begun_anew(count: u64) -> Hosts {
 
 #[track_caller]
 fn assert_disputed(host: &NodeHost, repaired: u64) {
-    let report = host.repair(HostId(repaired), &RebalanceOptions::default(), |_| ControlFlow::Continue(())).unwrap();
+    let report = host
+        .cluster()
+        .repair(HostId(repaired), &RebalanceOptions::default(), |_| ControlFlow::Continue(()))
+        .wait()
+        .unwrap();
     assert!(!report.complete, "{report:?}");
     assert_has(&report.obstacle.unwrap(), "host 1 ignores members that serve group 1");
 }
@@ -534,6 +538,6 @@ fn the_repair_of_one_intact_host_does_not_overlook_another_that_is_down() {
     hosts.abort(1);
     let mut options = RebalanceOptions::default();
     options.accept_data_loss = true;
-    let report = hosts[3].repair(HostId(2), &options, |_| ControlFlow::Continue(())).unwrap();
+    let report = hosts[3].cluster().repair(HostId(2), &options, |_| ControlFlow::Continue(())).wait().unwrap();
     assert_has(&report.obstacle.unwrap(), "host 1 ignores members that serve group 1");
 }

@@ -93,7 +93,7 @@ fn in_place() -> RestoreOptions {
 }
 
 pub(super) fn delete(hosts: &Hosts, group: GroupId) {
-    until("the deletion", || hosts[1].delete_group(group, TIMEOUT).wait().ok());
+    until("the deletion", || hosts[1].cluster().delete_group(group, TIMEOUT).wait().ok());
 }
 
 fn split(hosts: &Hosts, parent: GroupId, child: GroupId, key: u8) {
@@ -105,7 +105,7 @@ fn split(hosts: &Hosts, parent: GroupId, child: GroupId, key: u8) {
 }
 
 fn delete_whole(hosts: &Hosts, group: GroupId) {
-    until("the deletion", || hosts[1].delete_group(group, TIMEOUT).wait().ok());
+    until("the deletion", || hosts[1].cluster().delete_group(group, TIMEOUT).wait().ok());
     wait_for("its data to go", || hosts.holders(group).is_empty());
 }
 
@@ -284,8 +284,10 @@ fn a_restore_does_not_replace_a_group_that_was_created_since_its_checks() {
         }
     });
     pause.wait();
-    let created =
-        hosts[1].create_group(NewGroup::new(OTHER, "m", [HostId(1)]).unreachable_hosts_max(1), TIMEOUT).wait();
+    let created = hosts[1]
+        .cluster()
+        .create_group(NewGroup::new(OTHER, "m", [HostId(1)]).unreachable_hosts_max(1), TIMEOUT)
+        .wait();
     pause.wait();
     let restored = restoring.wait();
     assert!(created.is_err() || restored.is_err(), "{restored:?}");
@@ -337,7 +339,7 @@ fn without_a_catalog_a_whole_backup_of_a_host_does_not_serve_beside_a_later_chil
     let (mut hosts, dir) = (prepare(Hosts::in_memory(2, setup), false, &[1]), temp_dir());
     drop(hosts[1].backup(&dir, BackupOptions::default(), proceed).unwrap());
     split(&hosts, G, CHILD, 50);
-    until("the move", || hosts[1].move_replica(CHILD, ReplicaId(1), HostId(2), None, TIMEOUT).wait().ok());
+    until("the move", || hosts[1].cluster().move_replica(CHILD, ReplicaId(1), HostId(2), None, TIMEOUT).wait().ok());
     hosts.wipe(1);
     let mut options = RestoreOptions::default();
     options.allow_partial = true;
@@ -371,7 +373,7 @@ fn a_lagging_replica_of_the_catalog_admits_no_parent_beside_its_child() {
         split().map(drop).or(hosts[4].has_replica(CHILD).then_some(()))
     });
     let replica = until("the child", || hosts[4].cluster().node().host().hosted_replica(CHILD)).replica;
-    until("the move", || hosts[4].move_replica(CHILD, replica, HostId(2), None, TIMEOUT).wait().ok());
+    until("the move", || hosts[4].cluster().move_replica(CHILD, replica, HostId(2), None, TIMEOUT).wait().ok());
     open_without_the_catalog(&mut hosts, &dir);
     assert_refused(&hosts, 1, G);
 }
@@ -504,7 +506,9 @@ fn a_host_whose_groups_a_decommission_has_given_up_does_not_serve_them_again() {
     let (mut hosts, mut options) = (start(4, &[4]), RebalanceOptions::default());
     hosts.abort(4);
     options.accept_data_loss = true;
-    until("the decommission", || hosts[1].decommission(HostId(4), &options, |_| ControlFlow::Continue(())).ok());
+    until("the decommission", || {
+        hosts[1].cluster().decommission(HostId(4), &options, |_| ControlFlow::Continue(())).wait().ok()
+    });
     assert!(hosts.iter().all(|host| host.cluster().node().host().is_banned(HostId(4))));
 }
 
@@ -517,7 +521,7 @@ fn assert_waits(hosts: &Hosts, id: u64) {
 
 pub(super) fn move_child(hosts: &Hosts, from: u64, to: u64) {
     let replica = until("the child", || hosts[from].cluster().node().host().hosted_replica(CHILD)).replica;
-    until("the move", || hosts[from].move_replica(CHILD, replica, HostId(to), None, TIMEOUT).wait().ok());
+    until("the move", || hosts[from].cluster().move_replica(CHILD, replica, HostId(to), None, TIMEOUT).wait().ok());
     wait_for("the old replica's deletion", || !hosts[from].has_replica(CHILD));
 }
 
@@ -544,8 +548,8 @@ fn a_restored_parent_waits_for_a_host_that_has_crashed_before_it_reported_the_ch
     let mut hosts = start(4, &[4]);
     let dir = back_up(&hosts);
     wait_for("the split", || {
-        let split = hosts[4].split_group(G, CHILD, "m", &[50], TIMEOUT);
-        split.is_ok_and(|split| split.wait().is_ok()) || hosts[4].has_replica(CHILD)
+        let split = hosts[4].cluster().split_group(G, CHILD, "m", &[50], TIMEOUT);
+        split.wait().is_ok() || hosts[4].has_replica(CHILD)
     });
     hosts.read::<Counters>(4, CHILD);
     hosts.abort(4);
@@ -567,7 +571,7 @@ fn an_old_life_whose_host_was_off_during_the_restore_does_not_split_and_stops_fo
     hosts.open(4);
     hosts.connected();
     // Once the old incarnation has stopped, this splits the new incarnation.
-    drop(hosts[4].split_group(G, CHILD, "m", &[50], TIMEOUT).map(|split| split.wait()));
+    drop(hosts[4].cluster().split_group(G, CHILD, "m", &[50], TIMEOUT).wait());
     assert!(!hosts[4].has_replica(CHILD));
     wait_for("the stray", || !hosts[4].cluster().node().stray_replicas().is_empty());
     hosts.partition(&[4]);
@@ -695,7 +699,7 @@ fn a_member_that_awaited_its_promotion_is_not_restored() {
     (1..=3).for_each(|id| hosts.wipe(id));
     (1..=3).for_each(|id| drop(restore_backup(&hosts.config(id), &dir, options.clone(), proceed).unwrap()));
     (1..=3).for_each(|id| hosts.open(id));
-    let voters = || Some(hosts[1].locate_group(G, TIMEOUT).wait().ok()?.membership.voters.len());
+    let voters = || Some(hosts[1].cluster().locate_group(G, TIMEOUT).wait().ok()?.membership.voters.len());
     wait_for("three voters", || voters() == Some(3));
 }
 

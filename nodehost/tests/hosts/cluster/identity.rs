@@ -97,7 +97,7 @@ fn allocate(hosts: &Hosts, id: u64) -> Vec<GroupId> {
 }
 
 fn delete(hosts: &Hosts, group: GroupId) {
-    until("the deletion", || hosts[1].delete_group(group, TIMEOUT).wait().ok());
+    until("the deletion", || hosts[1].cluster().delete_group(group, TIMEOUT).wait().ok());
 }
 
 /// Waits until the catalog has a record of which `is_it` holds, and every running replica of the catalog has applied it.
@@ -355,7 +355,7 @@ fn a_parent_whose_log_has_another_split_with_the_childs_id_is_refused() {
     for _ in 0..2 {
         assert_eq!(outcomes(&recover(&hosts, old, &others)), [(G, NotRecovered), (OTHER, MayHaveLostWrites)]);
     }
-    hosts[old].delete_group(OTHER, TIMEOUT).wait().unwrap();
+    hosts[old].cluster().delete_group(OTHER, TIMEOUT).wait().unwrap();
     assert_eq!(outcomes(&recover(&hosts, old, &others)), [(G, MayHaveLostWrites)]);
     assert_eq!(hosts.read::<Counters>(old, G), Shard { counts: [(70, 1)].into(), ..Shard::default() });
 }
@@ -393,7 +393,7 @@ fn a_gone_child_is_not_restored_beside_a_parent_that_was_recovered_from_before_i
         stop(&hosts, 3, G);
         split(&hosts, 1, 50);
         assert_eq!(count_of(&hosts, 3, OTHER), 1);
-        until("the removal", || hosts[1].remove_replica(OTHER, ReplicaId(3), None, TIMEOUT).wait().ok());
+        until("the removal", || hosts[1].cluster().remove_replica(OTHER, ReplicaId(3), None, TIMEOUT).wait().ok());
         wait_for("the child's data to go", || !hosts[3].has_replica(OTHER));
         let dir = back_up(&hosts);
         if has_catalog {
@@ -427,7 +427,7 @@ fn a_parent_is_not_rolled_back_beside_a_restored_child_that_has_moved() {
     delete(&hosts, OTHER);
     bring_back(&mut hosts, &after, OTHER, &[1]);
     hosts.connected();
-    until("the move", || hosts[1].move_replica(OTHER, ReplicaId(101), HostId(2), None, TIMEOUT).wait().ok());
+    until("the move", || hosts[1].cluster().move_replica(OTHER, ReplicaId(101), HostId(2), None, TIMEOUT).wait().ok());
     wait_for("the child's data to go", || !hosts[1].has_replica(OTHER));
     hosts.close(1);
     assert_overlaps(restore(&hosts, 1, &before, only(G, &[1])));
@@ -439,7 +439,7 @@ fn a_child_that_was_restored_with_its_parent_can_later_be_restored_alone() {
     stop(&hosts, 3, G);
     split(&hosts, 1, 50);
     assert_eq!(count_of(&hosts, 3, OTHER), 1);
-    until("the removal", || hosts[1].remove_replica(OTHER, ReplicaId(3), None, TIMEOUT).wait().ok());
+    until("the removal", || hosts[1].cluster().remove_replica(OTHER, ReplicaId(3), None, TIMEOUT).wait().ok());
     wait_for("the child's data to go", || !hosts[3].has_replica(OTHER));
     let dir = back_up(&hosts);
     recorded(&hosts, OTHER, |record| record.parent == Some(G));
@@ -458,7 +458,7 @@ fn a_child_that_was_restored_with_its_parent_can_later_be_restored_alone() {
         let report = hosts[3].cluster().backup(&dir, BackupOptions::default(), proceed).wait().ok()?;
         report.manifest.is_complete().then_some(dir)
     });
-    until("the deletion", || hosts[3].delete_group(OTHER, TIMEOUT).wait().ok());
+    until("the deletion", || hosts[3].cluster().delete_group(OTHER, TIMEOUT).wait().ok());
     hosts.close_all();
     let mut alone = only(OTHER, &[]);
     alone.placement =
@@ -535,12 +535,15 @@ fn without_a_catalog_a_gone_child_is_deleted_at_its_parents_host() {
     let mut hosts = start(2, false, &[1]);
     split(&hosts, 1, 50);
     let child = hosts.group::<Counters>(1, OTHER).info().replica;
-    hosts[1].move_replica(OTHER, child, HostId(2), None, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().move_replica(OTHER, child, HostId(2), None, TIMEOUT).wait().unwrap();
     hosts.abort(2);
     assert_eq!(outcomes(&recover(&hosts, 1, &[2])), [(OTHER, Gone)]);
-    hosts[1].delete_group(OTHER, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().delete_group(OTHER, TIMEOUT).wait().unwrap();
     assert_eq!(outcomes(&recover(&hosts, 1, &[2])), []);
-    assert_eq!(hosts[1].delete_group(GroupId(9), TIMEOUT).wait(), Err(PlacementError::UnknownGroup(GroupId(9))));
+    assert_eq!(
+        hosts[1].cluster().delete_group(GroupId(9), TIMEOUT).wait(),
+        Err(PlacementError::UnknownGroup(GroupId(9)))
+    );
 }
 
 /// Empties these hosts, and restores a host's backup on them. Leaves them closed.
@@ -622,7 +625,9 @@ fn a_member_that_was_added_after_the_second_restore_ignores_the_earlier_deletion
     let mut hosts = restored_again(3);
     let new = hosts.add_host();
     hosts.connected();
-    until("the new member", || hosts[1].add_replica(G, HostId(new), ReplicaKind::Voter, None, TIMEOUT).wait().ok());
+    until("the new member", || {
+        hosts[1].cluster().add_replica(G, HostId(new), ReplicaKind::Voter, None, TIMEOUT).wait().ok()
+    });
     assert_eq!(count_of(&hosts, new, G), 2);
     hosts.close_all();
     [3, new].into_iter().for_each(|id| hosts.open(id));
@@ -657,7 +662,7 @@ fn the_deletion_of_a_restored_group_reaches_a_member_that_was_off_after_a_repair
     (1..=3).for_each(|id| assert_eq!(count_of(&hosts, id, G), 1));
     hosts.close(3);
     wait_for("the deletion's start", || {
-        hosts[1].delete_group(G, Duration::from_secs(2)).wait().unwrap_err();
+        hosts[1].cluster().delete_group(G, Duration::from_secs(2)).wait().unwrap_err();
         hosts.holders(G).is_empty()
     });
     hosts.open(3);

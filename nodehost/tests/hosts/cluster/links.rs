@@ -225,7 +225,7 @@ fn a_drain_counts_a_member_that_is_about_to_be_the_only_voter() {
     hosts.create(GROUP, "list", &[1]).unwrap();
     hosts.put::<List>(1, GROUP, 42);
     hosts.probe(2).hang(Call::Recover);
-    drop(hosts[1].move_replica(GROUP, ReplicaId(1), HostId(2), None, TIMEOUT));
+    drop(hosts[1].cluster().move_replica(GROUP, ReplicaId(1), HostId(2), None, TIMEOUT));
     hosts.probe(2).wait_until_held();
     let report = hosts[2].drain(Duration::ZERO);
     hosts.probe(2).release();

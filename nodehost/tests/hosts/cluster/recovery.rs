@@ -94,7 +94,7 @@ where
 
     hosts.restart(survivor);
     let new = hosts.add_host();
-    hosts[survivor].add_replica(G, HostId(new), ReplicaKind::Voter, None, TIMEOUT).wait().unwrap();
+    hosts[survivor].cluster().add_replica(G, HostId(new), ReplicaKind::Voter, None, TIMEOUT).wait().unwrap();
     assert_eq!(hosts.read::<M>(new, G), [1, 2, 3, 4]);
     let mut stream = cursor(&hosts, new).changes::<u64>(TIMEOUT);
     let mut next = || stream.next_timeout(TIMEOUT).unwrap().unwrap();
@@ -223,7 +223,7 @@ fn parent_that_lacks_the_split_towards_a_surviving_grandchild_is_refused() {
         let record = || hosts[1].cluster().group_record(child, TIMEOUT).wait().unwrap();
         wait_for("the record of its parent", || record().is_some_and(|record| record.parent == Some(parent)));
     }
-    until("the removal", || hosts[1].remove_replica(OTHER, ReplicaId(3), None, TIMEOUT).wait().ok());
+    until("the removal", || hosts[1].cluster().remove_replica(OTHER, ReplicaId(3), None, TIMEOUT).wait().ok());
     wait_for("the child's data to go", || !hosts[3].has_replica(OTHER));
     [1, 2].into_iter().for_each(|id| hosts.abort(id));
     let report = recover(&hosts, 3, &[1, 2]);
@@ -242,7 +242,7 @@ fn without_a_catalog_a_possible_ancestor_of_a_surviving_group_is_refused_unless_
         split(&hosts, parent, child, key);
         assert_eq!(hosts.read::<Counters>(3, child).from, u64::from(key));
     }
-    until("the removal", || hosts[1].remove_replica(OTHER, ReplicaId(3), None, TIMEOUT).wait().ok());
+    until("the removal", || hosts[1].cluster().remove_replica(OTHER, ReplicaId(3), None, TIMEOUT).wait().ok());
     wait_for("the child's data to go", || !hosts[3].has_replica(OTHER));
     [1, 2].into_iter().for_each(|id| hosts.abort(id));
     let report = recover(&hosts, 3, &[1, 2]);
@@ -259,7 +259,7 @@ fn two_coordinators_agree_and_leave_healthy_groups_alone() {
     hosts.create(G, "m", &[1, 2, 3, 4]).unwrap();
     hosts.create(healthy, "m", &[1, 2, 3]).unwrap();
     let new = NewGroup::new(witnessed, "m", [HostId(3), HostId(4)]).and_witness(HostId(1));
-    hosts[1].create_group(new, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().create_group(new, TIMEOUT).wait().unwrap();
     assert!(hosts.read::<List>(1, G).is_empty());
     hosts[1].stop_replica(G).unwrap();
     wait_for("the stop", || hosts[1].replica(G).is_err());
@@ -275,7 +275,7 @@ fn two_coordinators_agree_and_leave_healthy_groups_alone() {
     }
     assert_eq!(hosts.read::<List>(2, G), written);
     assert_eq!(hosts.holders(G), [2], "the superseded replica is deleted");
-    hosts[2].add_replica(G, HostId(1), ReplicaKind::Voter, None, TIMEOUT).wait().unwrap();
+    hosts[2].cluster().add_replica(G, HostId(1), ReplicaKind::Voter, None, TIMEOUT).wait().unwrap();
     assert_eq!(hosts.read::<List>(1, G), written);
     until("a read by the old handle", || untouched.read((), TIMEOUT).ok()?.wait().ok());
 }
@@ -363,7 +363,7 @@ fn lost_host_that_returns_is_told_and_stays_stopped() {
     drop(hosts.take(2).abort());
     hosts.wipe(2);
     hosts.open(2);
-    hosts[1].add_replica(G, HostId(2), ReplicaKind::Voter, None, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().add_replica(G, HostId(2), ReplicaKind::Voter, None, TIMEOUT).wait().unwrap();
     assert_eq!(hosts.read::<List>(2, G), [1], "an empty store may use the ID");
 }
 
@@ -456,7 +456,7 @@ fn catalog_is_recovered_and_names_the_groups_that_are_gone() {
 
     let new = [hosts.add_host(), hosts.add_host()];
     hosts.connected();
-    hosts[1].create_group(NewGroup::new(GroupId(9), "m", new.map(HostId)), TIMEOUT).wait().unwrap();
+    hosts[1].cluster().create_group(NewGroup::new(GroupId(9), "m", new.map(HostId)), TIMEOUT).wait().unwrap();
     wait_for("the controller to grow the group", || hosts.holders(G).len() == 3);
     new.into_iter().for_each(|id| assert_eq!(hosts.read::<List>(id, G), [7]));
 }
@@ -468,7 +468,10 @@ fn lost_host_is_decommissioned_from_the_healthy_groups() {
     hosts.put::<List>(1, G, 7);
     hosts.abort(3);
     assert_eq!((recover(&hosts, 1, &[3]).healthy, hosts.read::<List>(1, G)), (1, vec![7]));
-    let moved = hosts[1].decommission(HostId(3), &RebalanceOptions::default(), |_| std::ops::ControlFlow::Continue(()));
+    let moved = hosts[1]
+        .cluster()
+        .decommission(HostId(3), &RebalanceOptions::default(), |_| std::ops::ControlFlow::Continue(()))
+        .wait();
     assert!(hosts[4].has_replica(G), "{moved:?}");
 }
 
@@ -501,7 +504,7 @@ fn lost_hosts_are_known_to_new_ones_and_block_nothing() {
         wait_for("the bans", || hosts[new].cluster().node().host().banned_hosts().len() == 2);
     }
     hosts.connected();
-    hosts[4].delete_group(OTHER, TIMEOUT).wait().unwrap();
+    hosts[4].cluster().delete_group(OTHER, TIMEOUT).wait().unwrap();
     let found = health(&hosts, 5, &[HostLost, HostLost]);
     assert!(found.healthy && found.coverage.unanswered.is_empty(), "{found:?}");
     assert_eq!(hosts.holders(G), [1, 4, 5]);
@@ -510,7 +513,14 @@ fn lost_hosts_are_known_to_new_ones_and_block_nothing() {
     let manifest = hosts[4].cluster().backup(&dir, BackupOptions::default(), move |_| proceed).wait().unwrap().manifest;
     assert!(manifest.is_complete(), "{manifest:?}");
     assert_eq!(manifest.cluster.unwrap().hosts, [1, 4, 5].map(HostId));
-    assert!(hosts[5].decommission(HostId(2), &RebalanceOptions::default(), |_| proceed).unwrap().complete);
+    assert!(
+        hosts[5]
+            .cluster()
+            .decommission(HostId(2), &RebalanceOptions::default(), move |_| proceed)
+            .wait()
+            .unwrap()
+            .complete
+    );
 
     hosts.wipe(3);
     hosts.open(3);
@@ -543,7 +553,7 @@ fn child_of_a_recovered_group_regains_its_voters_after_the_parent_is_deleted() {
     wait_for("the new epoch's record", || record(G).is_some_and(|record| record.epoch == GroupEpoch(2)));
     split(&hosts, G, OTHER, 50);
     wait_for("the child's record", || record(OTHER).is_some_and(|record| record.voters == 3));
-    hosts[1].delete_group(G, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().delete_group(G, TIMEOUT).wait().unwrap();
     (4..=5).for_each(|id| hosts.open(id));
     wait_for("three replicas", || hosts.holders(OTHER) == [1, 4, 5]);
 }
@@ -642,14 +652,14 @@ fn a_hosts_backup_is_incomplete_without_the_only_voter_of_a_recovered_group() {
 fn a_hosts_backup_is_incomplete_without_the_host_of_an_exported_groups_parent() {
     let mut hosts = start::<Counters>(3);
     hosts.create(G, "m", &[2]).unwrap();
-    hosts[2].split_group(G, OTHER, "m", &[50], TIMEOUT).unwrap().wait().unwrap();
+    hosts[2].cluster().split_group(G, OTHER, "m", &[50], TIMEOUT).wait().unwrap();
     [1, 3].into_iter().for_each(|id| add_voter(&hosts, OTHER, id));
     hosts.close(2);
     assert_eq!(hiding_hosts(&hosts), [HostId(2)]);
 }
 
 fn add_voter(hosts: &Hosts, group: GroupId, on: u64) {
-    hosts[1].add_replica(group, HostId(on), ReplicaKind::Voter, None, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().add_replica(group, HostId(on), ReplicaKind::Voter, None, TIMEOUT).wait().unwrap();
 }
 
 #[test]
@@ -673,7 +683,7 @@ fn a_child_regains_its_voters_if_only_the_catalog_shows_that_its_parent_has() {
     split(&hosts, G, OTHER, 50);
     let first = hosts[1].replica(G).unwrap().info().replica;
     [2, 3, 4].into_iter().for_each(|id| add_voter(&hosts, G, id));
-    hosts[2].remove_replica(G, first, None, TIMEOUT).wait().unwrap();
+    hosts[2].cluster().remove_replica(G, first, None, TIMEOUT).wait().unwrap();
     wait_for("the removal", || hosts[1].cluster().node().host().hosted_replica(G).is_none());
     hosts.close(1);
     until("the catalog", || hosts[2].cluster().init(InitOptions::default().rebuild([HostId(1)])).wait().ok());
@@ -706,7 +716,7 @@ fn a_split_just_after_a_recovery_records_the_voters_that_the_child_must_regain()
     hosts.create(G, "m", &[1, 2]).unwrap();
     hosts.abort(2);
     recover(&hosts, 1, &[2]);
-    until("the split", || hosts[1].split_group(G, OTHER, "m", &[50], TIMEOUT).ok()?.wait().ok());
+    until("the split", || hosts[1].cluster().split_group(G, OTHER, "m", &[50], TIMEOUT).wait().ok());
     assert_eq!(hosts[1].cluster().catalog(TIMEOUT).wait().unwrap().groups[&OTHER].voters, 2);
 }
 
@@ -717,15 +727,15 @@ fn a_group_on_a_lost_host_that_is_back_is_not_unknown_to_a_host_that_has_not_met
     hosts.finalized();
     hosts.abort(3);
     recover(&hosts, 1, &[3]);
-    let unknown = || hosts[2].locate_group(G, TIMEOUT).wait().err() == Some(PlacementError::UnknownGroup(G));
+    let unknown = || hosts[2].cluster().locate_group(G, TIMEOUT).wait().err() == Some(PlacementError::UnknownGroup(G));
     wait_for("the denial", unknown);
     hosts.network().intercept(|from, to, _| [[2, 3], [3, 2]].contains(&[from, to]));
     hosts.wipe(3);
     hosts.open(3);
     let new = NewGroup::new(G, "m", [HostId(3)]).unreachable_hosts_max(1);
-    until("the creation", || hosts[3].create_group(new.clone(), TIMEOUT).wait().ok());
-    until("the search", || hosts[1].locate_group(G, TIMEOUT).wait().ok());
-    let error = hosts[2].locate_group(G, std::time::Duration::from_secs(2)).wait().unwrap_err();
+    until("the creation", || hosts[3].cluster().create_group(new.clone(), TIMEOUT).wait().ok());
+    until("the search", || hosts[1].cluster().locate_group(G, TIMEOUT).wait().ok());
+    let error = hosts[2].cluster().locate_group(G, std::time::Duration::from_secs(2)).wait().unwrap_err();
     assert_ne!(error, PlacementError::UnknownGroup(G));
 }
 
@@ -735,7 +745,7 @@ fn a_new_host_records_its_first_split_in_the_catalog() {
     hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
     hosts.create(G, "m", &[1]).unwrap();
     let new = hosts.add_host();
-    until("the split", || hosts[new].split_group(G, OTHER, "m", &[50], TIMEOUT).unwrap().wait().ok());
+    until("the split", || hosts[new].cluster().split_group(G, OTHER, "m", &[50], TIMEOUT).wait().ok());
     let groups = hosts[1].cluster().catalog(TIMEOUT).wait().unwrap().groups;
     assert!(groups.contains_key(&OTHER), "{groups:?}");
 }
@@ -750,6 +760,6 @@ fn a_recovered_group_that_is_then_gone_can_be_deleted_without_a_catalog() {
     let report = recover(&hosts, 1, &[2]);
     assert_eq!(outcomes(&report), [(G, Gone)]);
     assert!(report.groups[0].reason.as_ref().unwrap().contains("(at host 1)"), "{report:?}");
-    hosts[1].delete_group(G, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().delete_group(G, TIMEOUT).wait().unwrap();
     assert_eq!(outcomes(&recover(&hosts, 1, &[2])), []);
 }

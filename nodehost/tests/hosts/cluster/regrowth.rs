@@ -45,9 +45,11 @@ fn a_child_regrows_after_its_parent_has_left_its_host() {
     split(&hosts, PARENT, child, 50);
     let first = hosts[1].replica(PARENT).unwrap().info().replica;
     for id in 2..=4 {
-        until("a voter", || hosts[1].add_replica(PARENT, HostId(id), ReplicaKind::Voter, None, TIMEOUT).wait().ok());
+        until("a voter", || {
+            hosts[1].cluster().add_replica(PARENT, HostId(id), ReplicaKind::Voter, None, TIMEOUT).wait().ok()
+        });
     }
-    until("the removal", || hosts[2].remove_replica(PARENT, first, None, TIMEOUT).wait().ok());
+    until("the removal", || hosts[2].cluster().remove_replica(PARENT, first, None, TIMEOUT).wait().ok());
     wait_for("its data to go", || !hosts[1].has_replica(PARENT));
     assert_regrow(&hosts, &[child]);
 }

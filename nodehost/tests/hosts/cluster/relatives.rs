@@ -262,7 +262,7 @@ fn rebuild(hosts: &mut Hosts) {
 
 fn give_up(hosts: &Hosts, group: GroupId) {
     wait_for("the finding", || is_missing(hosts, 2, group));
-    until("the deletion", || hosts[2].delete_group(group, TIMEOUT).wait().ok());
+    until("the deletion", || hosts[2].cluster().delete_group(group, TIMEOUT).wait().ok());
     wait_for("the finding to go", || !is_missing(hosts, 2, group));
 }
 
@@ -272,7 +272,7 @@ fn ancestors_that_are_gone_with_the_catalog_are_missing_after_the_rebuild() {
     split(&hosts, 1, G, CHILD, 50);
     split(&hosts, 1, CHILD, THIRD, 80);
     let replica = hosts[1].cluster().node().host().hosted_replica(THIRD).unwrap().replica;
-    until("the move", || hosts[1].move_replica(THIRD, replica, HostId(2), None, TIMEOUT).wait().ok());
+    until("the move", || hosts[1].cluster().move_replica(THIRD, replica, HostId(2), None, TIMEOUT).wait().ok());
     rebuild(&mut hosts);
     assert!(!recover(&hosts, 2, &[1]).is_complete());
     [G, CHILD].into_iter().for_each(|group| give_up(&hosts, group));
@@ -316,6 +316,6 @@ fn without_a_catalog_health_reports_a_child_that_has_returned_beside_its_restore
         findings.iter().any(|finding| finding.kind == FindingKind::KeyOwnership && finding.groups == [G, CHILD])
     };
     wait_for("the finding", is_reported);
-    until("the deletion", || hosts[2].delete_group(CHILD, TIMEOUT).wait().ok());
+    until("the deletion", || hosts[2].cluster().delete_group(CHILD, TIMEOUT).wait().ok());
     wait_for("the finding to go", || !is_reported());
 }

@@ -82,7 +82,7 @@ fn catalog(hosts: &Hosts) -> GroupId {
 /// The hosts of a group's voters, if it has no other members.
 fn voters(hosts: &Hosts, group: GroupId) -> Option<Vec<u64>> {
     std::thread::sleep(POLL);
-    let members = hosts[1].locate_group(group, TIMEOUT).wait().ok()?.membership;
+    let members = hosts[1].cluster().locate_group(group, TIMEOUT).wait().ok()?.membership;
     let mut voters: Vec<_> = members.hosts.values().map(|member| member.host.0).collect();
     voters.sort_unstable();
     (voters.len() == members.voters.len()).then_some(voters)
@@ -138,7 +138,7 @@ fn fail_replica(hosts: &Hosts, id: u64) {
 }
 
 fn decommission(hosts: &Hosts, id: u64, options: &RebalanceOptions) -> Result<RebalanceReport, RebalanceError> {
-    hosts[1].decommission(HostId(id), options, |_| ControlFlow::Continue(()))
+    hosts[1].cluster().decommission(HostId(id), options, |_| ControlFlow::Continue(())).wait()
 }
 
 #[test]
@@ -207,7 +207,11 @@ fn start_with_small_spare() -> Hosts {
 fn moves_that_make_no_progress_are_reported_and_go_to_another_spare() {
     let mut hosts = start_with_small_spare();
     wait_for("the new member", || {
-        hosts[1].move_replica(GROUPS[0], ReplicaId(2), HostId(4), None, Duration::from_secs(1)).wait().unwrap_err();
+        hosts[1]
+            .cluster()
+            .move_replica(GROUPS[0], ReplicaId(2), HostId(4), None, Duration::from_secs(1))
+            .wait()
+            .unwrap_err();
         hosts[4].has_replica(GROUPS[0])
     });
     let found = finding(&hosts[1], "unfinished");
@@ -255,7 +259,7 @@ fn growth_zone_by_zone_spreads_the_catalog_and_only_reports_the_other_groups() {
     assert_eq!((&found.groups[..], found.severity), (&GROUPS[..], Severity::Warning));
     assert_has(&found.remedy, "`longboat rebalance`");
     assert_eq!(voters(&hosts, GROUPS[0]), Some(vec![1, 2, 3]));
-    hosts[1].rebalance(&RebalanceOptions::default(), |_| ControlFlow::Continue(())).unwrap();
+    hosts[1].cluster().rebalance(&RebalanceOptions::default(), |_| ControlFlow::Continue(())).wait().unwrap();
     await_clean(&hosts);
 }
 
@@ -263,7 +267,7 @@ fn growth_zone_by_zone_spreads_the_catalog_and_only_reports_the_other_groups() {
 fn a_group_that_is_moved_within_its_one_zone_has_lost_no_spread() {
     let hosts = start(5, in_zones("aaaab"));
     repair_after(&hosts, Some(1));
-    hosts[1].move_replica(GROUPS[0], ReplicaId(3), HostId(4), None, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().move_replica(GROUPS[0], ReplicaId(3), HostId(4), None, TIMEOUT).wait().unwrap();
     assert_eq!(finding(&hosts[1], "zone_crowded").groups, GROUPS);
     wait_for("an idle controller", || health(&hosts[1]).controller.is_some_and(|status| status.is_idle()));
     assert_eq!(voters(&hosts, GROUPS[0]), Some(vec![1, 2, 4]));
@@ -312,7 +316,8 @@ fn a_decommission_that_cannot_finish_hides_no_lost_spread() {
     });
     hosts.connected();
     wait_for("the interruption", || {
-        let outcome = hosts[1].decommission(HostId(4), &RebalanceOptions::default(), |_| ControlFlow::Break(()));
+        let outcome =
+            hosts[1].cluster().decommission(HostId(4), &RebalanceOptions::default(), |_| ControlFlow::Break(())).wait();
         matches!(outcome, Err(RebalanceError::Cancelled))
     });
     assert_eq!(finding(&hosts[1], "host_leaving").hosts, [HostId(4)]);
@@ -321,7 +326,7 @@ fn a_decommission_that_cannot_finish_hides_no_lost_spread() {
 
 fn rebalance_until_clean(hosts: &Hosts) {
     wait_for("no finding", || {
-        drop(hosts[1].rebalance(&RebalanceOptions::default(), |_| ControlFlow::Continue(())));
+        drop(hosts[1].cluster().rebalance(&RebalanceOptions::default(), |_| ControlFlow::Continue(())).wait());
         health(&hosts[1]).findings.is_empty()
     });
 }
@@ -501,7 +506,7 @@ fn a_deleted_group_is_unknown_although_another_host_is_down() {
         }
         hosts.create(GroupId(1), "sum", &[1, 2, 3]).unwrap();
         hosts.create(GroupId(2), "sum", &[4]).unwrap();
-        hosts[1].delete_group(GroupId(1), TIMEOUT).wait().unwrap();
+        hosts[1].cluster().delete_group(GroupId(1), TIMEOUT).wait().unwrap();
         hosts.abort(4);
         let client = hosts[1].client::<Sum>("sum").unwrap();
         assert_eq!(client.propose(GroupId(1), &1, TIMEOUT / 2).wait().unwrap_err().kind, ClientErrorKind::UnknownGroup);
@@ -655,7 +660,7 @@ fn a_group_is_not_spread_back_to_the_host_on_which_it_has_failed_until_that_rest
     await_on(&hosts, &GROUPS[..1], &[1, 2, 4]);
     waits(&hosts, "over the zones again");
     std::thread::sleep(Duration::from_secs(3));
-    assert_eq!(hosts[1].locate_group(GROUPS[0], TIMEOUT).wait().unwrap().membership.removed.len(), 1);
+    assert_eq!(hosts[1].cluster().locate_group(GROUPS[0], TIMEOUT).wait().unwrap().membership.removed.len(), 1);
     hosts.probe(3).clear();
     hosts.restart(3);
     await_clean(&hosts);
@@ -790,7 +795,8 @@ fn the_repair_of_a_host_waits_for_its_member_of_the_catalog() {
     hosts.wipe(3);
     hosts.open(3);
     hosts.connected();
-    let repair = || hosts[1].repair(HostId(3), &RebalanceOptions::default(), |_| ControlFlow::Continue(()));
+    let repair =
+        || hosts[1].cluster().repair(HostId(3), &RebalanceOptions::default(), |_| ControlFlow::Continue(())).wait();
     wait_for("the repair", || repair().is_ok_and(|report| report.complete));
     assert!(hosts[3].has_replica(group));
 }
@@ -801,7 +807,8 @@ fn a_repair_is_incomplete_while_the_hosts_member_of_the_catalog_does_not_run() {
     let group = catalog(&hosts);
     await_on(&hosts, &[group], &[1, 2, 3]);
     hosts[3].cluster().node().host().group(group).unwrap().machine_failed("no storage".to_owned());
-    let repair = || hosts[1].repair(HostId(3), &RebalanceOptions::default(), |_| ControlFlow::Continue(()));
+    let repair =
+        || hosts[1].cluster().repair(HostId(3), &RebalanceOptions::default(), |_| ControlFlow::Continue(())).wait();
     wait_for("the report", || repair().is_ok_and(|report| !report.complete && report.unhealthy == [group]));
 }
 
@@ -825,7 +832,7 @@ fn a_deleted_replica_whose_factory_is_gone_does_not_keep_its_host_from_catching_
     hosts.create(group, "old", &[1, 2, 3]).unwrap();
     hosts.close(3);
     wait_for("the deletion", || {
-        drop(hosts[1].delete_group(group, Duration::from_secs(1)).wait());
+        drop(hosts[1].cluster().delete_group(group, Duration::from_secs(1)).wait());
         !hosts[1].has_replica(group)
     });
     hosts.open_with(3, |s| s.factories.truncate(1));

@@ -29,9 +29,13 @@ fn assert_fenced_until_repaired(hosts: &Hosts) {
     assert_has(&fenced.to_string(), "longboat repair 3");
     assert_eq!(hosts[1].cluster().fenced(), None);
 
-    let report = hosts[1].repair(HostId(3), &RebalanceOptions::default(), |_| ControlFlow::Continue(())).unwrap();
+    let report = hosts[1]
+        .cluster()
+        .repair(HostId(3), &RebalanceOptions::default(), |_| ControlFlow::Continue(()))
+        .wait()
+        .unwrap();
     assert!(report.complete, "{report:?}");
-    let membership = hosts[1].locate_group(GROUP, TIMEOUT).wait().unwrap().membership;
+    let membership = hosts[1].cluster().locate_group(GROUP, TIMEOUT).wait().unwrap().membership;
     assert_eq!((membership.voters.len(), membership.contains(ReplicaId(3))), (3, false));
     assert!(hosts.read::<List>(3, GROUP).contains(&7));
     wait_for("the fence has ended", || hosts[3].cluster().fenced().is_none());
@@ -96,7 +100,7 @@ fn a_new_machine_at_a_new_address_takes_over_a_host_id() {
             hosts.push(host);
         }
         wait_for("the hosts know each other", || hosts.iter().all(|host| host.hosts().len() == 3));
-        hosts[0].create_group(NewGroup::new(GROUP, "list", [1, 2, 3].map(HostId)), TIMEOUT).wait().unwrap();
+        hosts[0].cluster().create_group(NewGroup::new(GROUP, "list", [1, 2, 3].map(HostId)), TIMEOUT).wait().unwrap();
         put(&hosts[0].group::<List>(GROUP).unwrap(), 7);
 
         hosts.pop().unwrap().abort().unwrap();
@@ -107,7 +111,11 @@ fn a_new_machine_at_a_new_address_takes_over_a_host_id() {
         // With gossip, only host 1 has been contacted by the new machine.
         let address = (!gossip).then(|| new.local_address().into());
         hosts[1].cluster().replace_host(HostId(3), address, TIMEOUT).wait().unwrap();
-        let report = hosts[1].repair(HostId(3), &RebalanceOptions::default(), |_| ControlFlow::Continue(())).unwrap();
+        let report = hosts[1]
+            .cluster()
+            .repair(HostId(3), &RebalanceOptions::default(), |_| ControlFlow::Continue(()))
+            .wait()
+            .unwrap();
         assert!(report.complete, "{report:?}");
         assert!(read(&new.group::<List>(GROUP).unwrap()).contains(&7));
     }
@@ -119,7 +127,7 @@ fn reported_sizes_decide_which_replicas_move() {
     (1..=5).for_each(|id| drop(hosts.create(GroupId(id), "list", &[1]).unwrap()));
     (1..=5).for_each(|id| hosts[1].cluster().report_size(GroupId(id), if id == 1 { u64::MAX } else { u64::MAX / 4 }));
     hosts[2].cluster().report_size(GroupId(2), u64::MAX);
-    let mut layout = hosts[2].cluster_layout().unwrap();
+    let mut layout = hosts[2].cluster().layout().wait().unwrap();
     assert_eq!(layout.groups[&GroupId(2)].size, Some(u64::MAX / 4), "a host without the group reports nothing");
 
     let plan = layout.plan(&planner::PlanOptions::default()).unwrap();

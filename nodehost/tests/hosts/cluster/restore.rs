@@ -92,7 +92,7 @@ fn close_and_restore(hosts: &mut Hosts, id: u64, dir: &TempDir, options: Restore
 }
 
 fn delete(hosts: &Hosts, at: u64, group: GroupId) {
-    until("the deletion", || hosts[at].delete_group(group, TIMEOUT).wait().ok());
+    until("the deletion", || hosts[at].cluster().delete_group(group, TIMEOUT).wait().ok());
 }
 
 fn split(hosts: &Hosts, id: u64, parent: GroupId, child: GroupId, key: u8) {
@@ -163,7 +163,7 @@ fn stop(hosts: &Hosts, id: u64, group: GroupId) {
 /// Removes the group's replica from host 3, which must not take it back.
 fn keep_off_host_3(hosts: &Hosts, group: GroupId) {
     hosts[3].refuse_new_replicas(true);
-    until("the removal", || hosts[1].remove_replica(group, ReplicaId(3), None, TIMEOUT).wait().ok());
+    until("the removal", || hosts[1].cluster().remove_replica(group, ReplicaId(3), None, TIMEOUT).wait().ok());
     wait_for("the data to go", || !hosts[3].has_replica(group));
     hosts[3].refuse_new_replicas(false);
 }
@@ -202,7 +202,7 @@ fn a_deleted_group_comes_back_with_its_voters<M: TestMachine<Query = (), Answer 
 fn a_gone_group_replaces_its_witness_and_regains_its_voters() {
     let mut hosts = start(5, &[1]);
     let new = NewGroup::new(CHILD, "m", [4, 5].map(HostId)).and_witness(HostId(1));
-    hosts[1].create_group(new, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().create_group(new, TIMEOUT).wait().unwrap();
     hosts.put::<Counters>(4, CHILD, 5);
     let dir = back_up(&hosts);
     [4, 5].into_iter().for_each(|id| hosts.abort(id));
@@ -230,7 +230,7 @@ fn bad_input_is_refused_and_changes_nothing() {
             error => format!("{error:?}"),
         }
     };
-    assert_has(&refusal(&hosts, 1, &foreign, &[G]), "OtherCluster");
+    assert_has(&refusal(&hosts, 1, &foreign, &[G]), "ClusterMismatch");
     assert_has(&refusal(&hosts, 1, &of_host, &[G]), "NotClusterBackup");
     assert_has(&refusal(&hosts, 1, &temp_dir(), &[G]), "Io");
     assert_has(&refusal(&hosts, 1, &dir, &[]), "Invalid");
@@ -294,7 +294,8 @@ fn a_repeat_during_a_move_adds_no_voter() {
     let voters = restore(&hosts, 1, &dir, only(&[G])).unwrap().groups[0].voters.clone();
     let free = (1..=4).find(|id| !voters.contains(&HostId(*id))).unwrap();
     hosts.probe(free).hold(Call::Recover);
-    let moving = hosts[1].move_replica(G, hosts[1].replica(G).unwrap().info().replica, HostId(free), None, TIMEOUT);
+    let moving =
+        hosts[1].cluster().move_replica(G, hosts[1].replica(G).unwrap().info().replica, HostId(free), None, TIMEOUT);
     hosts.probe(free).wait_until_held();
     for dry_run in [true, false] {
         let group = &restore(&hosts, 1, &dir, only(&[G]).dry_run(dry_run)).unwrap().groups[0];
@@ -338,10 +339,10 @@ fn an_import_whose_state_machine_fails_is_not_reported_as_restored() {
 fn more_groups_than_a_batch_are_restored_with_progress() {
     let hosts = start(1, &[1]);
     let groups = Vec::from_iter((1..=70).map(GroupId));
-    let create = |group: &GroupId| hosts[1].create_group(NewGroup::new(*group, "m", [HostId(1)]), TIMEOUT);
+    let create = |group: &GroupId| hosts[1].cluster().create_group(NewGroup::new(*group, "m", [HostId(1)]), TIMEOUT);
     Vec::from_iter(groups[1..].iter().map(create)).into_iter().for_each(|created| drop(created.wait().unwrap()));
     let dir = back_up(&hosts);
-    let deletions = Vec::from_iter(groups.iter().map(|group| hosts[1].delete_group(*group, TIMEOUT)));
+    let deletions = Vec::from_iter(groups.iter().map(|group| hosts[1].cluster().delete_group(*group, TIMEOUT)));
     deletions.into_iter().for_each(|deleted| deleted.wait().unwrap());
     let (sender, seen) = std::sync::mpsc::channel();
     let report = hosts[1].cluster().restore_with_progress(&dir, only(&groups), move |at| _ = sender.send(at)).wait();
@@ -406,7 +407,7 @@ fn a_superseded_stray_does_not_vouch_for_a_child() {
     delete(&hosts, 1, CHILD);
     restore_offline(&mut hosts, &before, G, &[2]);
     split(&hosts, 2, G, THIRD, 40);
-    until("the move", || hosts[2].move_replica(THIRD, ReplicaId(102), HostId(3), None, TIMEOUT).wait().ok());
+    until("the move", || hosts[2].cluster().move_replica(THIRD, ReplicaId(102), HostId(3), None, TIMEOUT).wait().ok());
     reconcile(&hosts, 1);
     hosts.abort(2);
     recover(&hosts, 1, &[2]);
@@ -532,7 +533,7 @@ fn a_group_that_moves_while_the_hosts_answer_is_not_taken_for_gone() {
     let hosts = start(5, &[4]);
     hosts.create(CHILD, "m", &[1]).unwrap();
     let dir = back_up(&hosts);
-    until("the deletion", || hosts[1].delete_group(CHILD, TIMEOUT).wait().ok());
+    until("the deletion", || hosts[1].cluster().delete_group(CHILD, TIMEOUT).wait().ok());
     assert_eq!(hosts.put::<Counters>(4, G, 70), 2);
     // Host 5 answers before the move, and host 4 after it.
     let held = Arc::new(Mutex::new(Some(Vec::new())));
@@ -542,7 +543,7 @@ fn a_group_that_moves_while_the_hosts_answer_is_not_taken_for_gone() {
     });
     let restoring = hosts[1].cluster().restore(&dir, OnlineRestoreOptions::default().timeout(TIMEOUT));
     std::thread::sleep(Duration::from_millis(200));
-    until("the move", || hosts[4].move_replica(G, ReplicaId(1), HostId(5), None, TIMEOUT).wait().ok());
+    until("the move", || hosts[4].cluster().move_replica(G, ReplicaId(1), HostId(5), None, TIMEOUT).wait().ok());
     wait_for("the old replica's deletion", || !hosts[4].has_replica(G));
     let frames = held.lock().take().unwrap();
     frames.into_iter().for_each(|frame| hosts.network().deliver(1, 4, frame));
@@ -555,7 +556,7 @@ fn a_group_that_moves_while_the_hosts_answer_is_not_taken_for_gone() {
 fn a_repeat_counts_no_voter_whose_host_was_wiped() {
     let mut hosts = start(5, &[3, 4, 5]);
     let dir = back_up(&hosts);
-    until("the deletion", || hosts[1].delete_group(G, TIMEOUT).wait().ok());
+    until("the deletion", || hosts[1].cluster().delete_group(G, TIMEOUT).wait().ok());
     assert!(restore(&hosts, 3, &dir, only(&[G])).unwrap().is_complete());
     hosts[1].cluster().set_policy(PolicyChange::default().repair_after(None), TIMEOUT).wait().unwrap();
     let mut repeat_without = |id| {

@@ -57,7 +57,7 @@ pub(super) fn finding(host: &NodeHost, kind: FindingKind, cause: &str) -> Findin
 fn decommission(host: &NodeHost, id: u64) -> Result<RebalanceReport, RebalanceError> {
     let mut options = RebalanceOptions::default();
     options.plan.balance = false;
-    host.decommission(HostId(id), &options, |_| ControlFlow::Continue(()))
+    host.cluster().decommission(HostId(id), &options, |_| ControlFlow::Continue(())).wait()
 }
 
 fn backup(host: &NodeHost) -> BackupManifest {
@@ -77,7 +77,7 @@ fn repair(hosts: &Hosts) {
 /// The hosts of a group's voters, if it has no other members and none is fenced.
 fn voters(hosts: &Hosts, group: GroupId) -> Option<Vec<u64>> {
     sleep(POLL);
-    let GroupLocation { membership, fenced, .. } = hosts[1].locate_group(group, TIMEOUT).wait().ok()?;
+    let GroupLocation { membership, fenced, .. } = hosts[1].cluster().locate_group(group, TIMEOUT).wait().ok()?;
     let mut on = Vec::from_iter(membership.hosts.values().map(|member| member.host.0));
     on.sort_unstable();
     (on.len() == membership.voters.len() && fenced.is_empty()).then_some(on)
@@ -152,7 +152,7 @@ fn a_fenced_voter_is_kept_until_the_others_have_applied_everything() {
     hosts.open(3);
     await_fence(&hosts);
     hosts.put::<List>(1, GROUP, 41);
-    let leader = hosts[1].locate_group(GROUP, TIMEOUT).wait().unwrap().leader.0;
+    let leader = hosts[1].cluster().locate_group(GROUP, TIMEOUT).wait().unwrap().leader.0;
     let follower = 3 - leader;
     hosts.read::<List>(follower, GROUP);
     hosts.probe(follower).hang(Call::Apply);
@@ -222,7 +222,7 @@ fn a_dead_voter_is_replaced_while_the_host_of_another_keeps_crashing() {
         }
         // The pauses grow, so that a move fits into one on any machine.
         sleep(Duration::from_millis(1000 + 200 * restarts));
-        let members = hosts[1].locate_group(GROUP, TIMEOUT).wait().map(|at| at.membership.hosts);
+        let members = hosts[1].cluster().locate_group(GROUP, TIMEOUT).wait().map(|at| at.membership.hosts);
         members.is_ok_and(|members| members.values().all(|member| member.host != HostId(4)))
     });
 }
@@ -301,7 +301,7 @@ fn a_replica_is_not_deleted_for_a_majority_that_has_begun_anew() {
     hosts.open(1);
     hosts.connected();
     // This asks host 1 to delete the replica.
-    drop(hosts[2].remove_replica(GROUP, ReplicaId(1), None, Duration::from_secs(10)).wait());
+    drop(hosts[2].cluster().remove_replica(GROUP, ReplicaId(1), None, Duration::from_secs(10)).wait());
     assert!(hosts[1].has_replica(GROUP));
 
     let found = finding(&hosts[2], FindingKind::Clash, "only copy of the earlier writes");
@@ -426,7 +426,7 @@ fn no_member_is_removed_in_favour_of_one_that_ignores_the_rest() {
         [2, 3].into_iter().filter(|_| is_wrong).for_each(|id| hosts.abort(id));
     }
     hosts.put::<List>(2, GROUP, 42);
-    let refused = hosts[2].remove_replica(GROUP, ReplicaId(3), None, TIMEOUT).wait();
+    let refused = hosts[2].cluster().remove_replica(GROUP, ReplicaId(3), None, TIMEOUT).wait();
     assert_eq!(refused, Err(PlacementError::WouldLoseQuorum));
 }
 
@@ -474,7 +474,11 @@ fn strand_move(hosts: &Hosts, from: u64, to: u64) {
         Err(MachineError::user("planned"))
     });
     wait_for("the new member", || {
-        hosts[1].move_replica(GROUP, ReplicaId(from), HostId(to), None, Duration::from_secs(1)).wait().unwrap_err();
+        hosts[1]
+            .cluster()
+            .move_replica(GROUP, ReplicaId(from), HostId(to), None, Duration::from_secs(1))
+            .wait()
+            .unwrap_err();
         hosts[to].has_replica(GROUP)
     });
     may_fail.store(true, Ordering::SeqCst);
@@ -509,7 +513,11 @@ fn a_move_that_does_not_end_holds_up_no_other_hosts_repair() {
     hosts.put::<List>(1, GROUP, 42);
     hosts.probe(7).hang(Call::Recover);
     wait_for("the new member", || {
-        hosts[1].move_replica(GROUP, ReplicaId(3), HostId(7), None, Duration::from_secs(1)).wait().unwrap_err();
+        hosts[1]
+            .cluster()
+            .move_replica(GROUP, ReplicaId(3), HostId(7), None, Duration::from_secs(1))
+            .wait()
+            .unwrap_err();
         hosts[7].has_replica(GROUP)
     });
     hosts[7].refuse_new_replicas(true);
@@ -590,7 +598,11 @@ fn a_dead_host_is_not_retired_with_a_group_of_which_only_a_blank_replica_is_left
         hosts.put::<List>(3, GROUP, 42);
         hosts.probe(3).hang(Call::Save);
         wait_for("the new member", || {
-            hosts[1].move_replica(GROUP, ReplicaId(1), HostId(4), None, Duration::from_secs(1)).wait().unwrap_err();
+            hosts[1]
+                .cluster()
+                .move_replica(GROUP, ReplicaId(1), HostId(4), None, Duration::from_secs(1))
+                .wait()
+                .unwrap_err();
             hosts[4].has_replica(GROUP)
         });
         // The snapshot must not get through before the host is down.
@@ -610,7 +622,7 @@ fn a_host_with_a_stopped_twin_is_not_retired_without_a_catalog() {
     hosts.finalized();
     hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
     // The twin must not be taken for the group with the newest members.
-    until("a change", || hosts[1].remove_replica(GROUP, ReplicaId(3), None, TIMEOUT).wait().ok());
+    until("a change", || hosts[1].cluster().remove_replica(GROUP, ReplicaId(3), None, TIMEOUT).wait().ok());
     let machine = hosts.machine::<List>(4, GROUP);
     hosts[4].start_replica(bootstrap([4]), group_config(GROUP.0, 4), || machine).unwrap();
     hosts.put::<List>(4, GROUP, 42);
@@ -658,7 +670,7 @@ fn a_group_that_shrinks_keeps_the_voters_that_work() {
     let mut options = RebalanceOptions::default();
     (options.plan.replicas, options.dry_run) = (Some(3), true);
     wait_for("a plan without the stalled voter", || {
-        let report = hosts[2].rebalance(&options, |_| ControlFlow::Continue(())).unwrap();
+        let report = hosts[2].cluster().rebalance(&options, |_| ControlFlow::Continue(())).wait().unwrap();
         report.steps.iter().any(|step| step.to_string() == "remove replica 1 of group 9 from host 1")
     });
     hosts.probe(1).release();
@@ -676,7 +688,7 @@ fn the_remedy_for_a_group_that_has_lost_its_single_copy_works() {
     hosts.open(2);
     assert_has(&finding(&hosts[2], FindingKind::NoLeader, "host 1").remedy, "`longboat cluster recover --lost 1`");
     let recover = || hosts[2].cluster().recover(RecoverOptions::new([HostId(1)])).wait();
-    wait_for("the recovery", || recover().is_ok() && hosts[2].locate_group(GROUP, POLL).wait().is_ok());
+    wait_for("the recovery", || recover().is_ok() && hosts[2].cluster().locate_group(GROUP, POLL).wait().is_ok());
     assert_eq!(hosts.read::<List>(2, GROUP).first(), Some(&1));
 }
 
@@ -703,7 +715,8 @@ fn moves_that_wait_for_a_hung_spare_hold_up_no_other_host() {
     }
     hosts.probe(6).hang(Call::Recover);
     hosts.abort(5);
-    let begin = |id| hosts[1].move_replica(GroupId(id), ReplicaId(3), HostId(6), None, Duration::from_secs(2));
+    let begin =
+        |id| hosts[1].cluster().move_replica(GroupId(id), ReplicaId(3), HostId(6), None, Duration::from_secs(2));
     wait_for("the moves", || {
         Vec::from_iter((1..=places).map(begin)).into_iter().for_each(|moved| drop(moved.wait()));
         (1..=places).any(|id| hosts[6].has_replica(GroupId(id)))

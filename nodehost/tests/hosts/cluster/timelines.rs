@@ -131,12 +131,12 @@ fn assert_serves_nothing(hosts: &Hosts, id: u64, group: GroupId) {
 
 fn create(hosts: &Hosts, group: GroupId, on: &[u64]) {
     let new = NewGroup::new(group, "sum", on.iter().copied().map(HostId)).unreachable_hosts_max(1);
-    until("the creation", || hosts[1].create_group(new.clone(), TIMEOUT).wait().ok());
+    until("the creation", || hosts[1].cluster().create_group(new.clone(), TIMEOUT).wait().ok());
 }
 
 fn create_and_delete(hosts: &Hosts, group: GroupId) {
     create(hosts, group, &[1, 2, 3]);
-    until("the deletion", || hosts[1].delete_group(group, TIMEOUT).wait().ok());
+    until("the deletion", || hosts[1].cluster().delete_group(group, TIMEOUT).wait().ok());
 }
 
 #[test]

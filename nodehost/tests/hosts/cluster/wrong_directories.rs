@@ -59,7 +59,7 @@ fn the_first_host_to_return_from_a_wrong_directory_keeps_the_only_copy() {
         });
         // The controller would take this step after a survey that came too early.
         wait_for("the refusal", || {
-            let error = hosts[5].move_replica(GROUP, replica, HostId(4), None, TIMEOUT).wait().unwrap_err();
+            let error = hosts[5].cluster().move_replica(GROUP, replica, HostId(4), None, TIMEOUT).wait().unwrap_err();
             error.to_string().contains("only copy")
         });
 
@@ -70,7 +70,7 @@ fn the_first_host_to_return_from_a_wrong_directory_keeps_the_only_copy() {
         wait_for("the recovery", || {
             hosts[4].cluster().recover(RecoverOptions::new([])).wait().is_ok_and(|report| report.is_complete())
         });
-        let leader = until("a leader", || hosts[4].locate_group(GROUP, TIMEOUT).wait().ok());
+        let leader = until("a leader", || hosts[4].cluster().locate_group(GROUP, TIMEOUT).wait().ok());
         let on = leader.membership.host_of(leader.leader).unwrap();
         assert!(hosts.read::<List>(on.0, GROUP).contains(&42));
     }
@@ -108,7 +108,8 @@ fn the_only_copy_is_reported_and_kept_although_it_fails_to_start_and_is_removed(
         let (mut hosts, replica) = begin_anew(wrong.path(), is_bootstrapped);
         hosts.open_with(4, broken);
         finding(&hosts[5], FindingKind::UnderReplicated, "host 4 ignores");
-        let removed = until("the removal", || hosts[5].remove_replica(GROUP, replica, None, TIMEOUT).wait().ok());
+        let removed =
+            until("the removal", || hosts[5].cluster().remove_replica(GROUP, replica, None, TIMEOUT).wait().ok());
         assert!(removed.data_left && hosts[4].has_replica(GROUP));
         finding(&hosts[5], FindingKind::Clash, "only copy of the earlier writes");
     }
@@ -371,7 +372,7 @@ fn the_record_of_a_twin_does_not_hide_that_the_real_group_needs_a_recovery() {
 #[test]
 fn the_record_of_a_twin_does_not_keep_the_real_group_off_its_host() {
     let hosts = with_record_of_twin();
-    until("the move", || hosts[1].move_replica(GROUP, ReplicaId(3), HostId(4), None, TIMEOUT).wait().ok());
+    until("the move", || hosts[1].cluster().move_replica(GROUP, ReplicaId(3), HostId(4), None, TIMEOUT).wait().ok());
     assert_eq!(hosts.read::<List>(4, GROUP).first(), Some(&42));
 }
 
@@ -398,7 +399,7 @@ fn a_repair_keeps_the_only_copy_after_the_other_members_of_its_twin_have_moved()
     for old in [2, 3] {
         let new = HostId(hosts.add_host());
         hosts.connected();
-        until("the move", || hosts[2].move_replica(GROUP, ReplicaId(old), new, None, TIMEOUT).wait().ok());
+        until("the move", || hosts[2].cluster().move_replica(GROUP, ReplicaId(old), new, None, TIMEOUT).wait().ok());
     }
     hosts.restart(1);
     hosts.connected();

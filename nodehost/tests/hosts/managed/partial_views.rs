@@ -4,7 +4,7 @@ use super::*;
 use PlacementError::*;
 
 fn delete(hosts: &Hosts, id: u64) -> Result<(), PlacementError> {
-    hosts[id].delete_group(GROUP, TIMEOUT).wait()
+    hosts[id].cluster().delete_group(GROUP, TIMEOUT).wait()
 }
 
 fn await_holders(hosts: &Hosts, ids: &[u64]) {
@@ -20,7 +20,7 @@ fn incomplete(hosts: &[u64]) -> Result<(), PlacementError> {
 fn with_stale_replica() -> Hosts {
     let mut hosts = Hosts::in_memory(4, factories);
     let new = NewGroup::new(GROUP, "list", [HostId(1)]).and_non_voting(HostId(2));
-    hosts[1].create_group(new, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().create_group(new, TIMEOUT).wait().unwrap();
     append::<List>(&hosts, 2, GROUP, 7);
     hosts.abort(2);
     for (old, to) in [(2, 4), (1, 3)] {
@@ -55,12 +55,12 @@ fn a_deleted_group_stops_although_it_is_idle_when_the_partition_heals() {
     let hosts = Hosts::in_memory(3, factories);
     hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
     append::<List>(&hosts, 1, GROUP, 7);
-    let await_quiescence = |last: u64| wait_for("quiescence", || (1..=last).all(|id| hosts[id].info().silent == 1));
+    let await_quiescence = |last: u64| wait_for("quiescence", || (1..=last).all(|id| hosts[id].info().quiesced == 1));
     await_quiescence(3);
     // Frames are dropped without an error, as by a failed switch.
     hosts.network().intercept(|from, to, _| from == 3 || to == 3);
     // The hosts that hang must not use up the time before host 3 is told.
-    let attempt = || Some(hosts[3].delete_group(GROUP, Duration::from_secs(4)).wait());
+    let attempt = || Some(hosts[3].cluster().delete_group(GROUP, Duration::from_secs(4)).wait());
     let deleted = until("a recorded deletion", || attempt().filter(|outcome| !matches!(outcome, Err(Timeout(_)))));
     assert!(matches!(&deleted, Err(Incomplete(hosts)) if hosts.starts_with(&[HostId(1), HostId(2)])), "{deleted:?}");
     await_holders(&hosts, &[1, 2]);
@@ -102,18 +102,18 @@ fn a_group_on_unreachable_hosts_is_neither_unknown_nor_created_again() {
     hosts.abort(3);
     hosts.abort(4);
     let (host, new) = (&hosts[1], |group| NewGroup::new(GroupId(group), "list", [HostId(1), HostId(2)]));
-    let created = host.create_group(new(GROUP.0), TIMEOUT);
-    let (located, deleted) = (host.locate_group(GROUP, TIMEOUT), host.delete_group(GROUP, TIMEOUT));
+    let created = host.cluster().create_group(new(GROUP.0), TIMEOUT);
+    let (located, deleted) = (host.cluster().locate_group(GROUP, TIMEOUT), host.cluster().delete_group(GROUP, TIMEOUT));
     for error in [created.wait().err(), located.wait().err(), deleted.wait().err()] {
         assert!(matches!(error, Some(Unreachable(HostId(3 | 4)))), "{error:?}");
     }
     assert!(hosts.holders(GROUP).is_empty());
-    host.create_group(new(2).unreachable_hosts_max(2), TIMEOUT).wait().unwrap();
+    host.cluster().create_group(new(2).unreachable_hosts_max(2), TIMEOUT).wait().unwrap();
 
     // One host cannot hide a group of two.
     hosts.open(3);
-    hosts[1].create_group(new(3), TIMEOUT).wait().unwrap();
-    let strict = hosts[1].create_group(new(4).unreachable_hosts_max(0), TIMEOUT).wait();
+    hosts[1].cluster().create_group(new(3), TIMEOUT).wait().unwrap();
+    let strict = hosts[1].cluster().create_group(new(4).unreachable_hosts_max(0), TIMEOUT).wait();
     assert_eq!(strict, Err(Unreachable(HostId(4))));
 }
 
@@ -122,7 +122,7 @@ fn of_two_creations_on_different_hosts_at_most_one_succeeds() {
     let hosts = Hosts::start(2, factories);
     hosts.create(GroupId(99), "list", &[1, 2]).unwrap();
     for group in (1..=8).map(GroupId) {
-        let create = |id| hosts[id].create_group(NewGroup::new(group, "list", [HostId(id)]), TIMEOUT);
+        let create = |id| hosts[id].cluster().create_group(NewGroup::new(group, "list", [HostId(id)]), TIMEOUT);
         let errors: Vec<_> = [1, 2].map(create).into_iter().filter_map(|pending| pending.wait().err()).collect();
         assert!(!errors.is_empty() && errors.iter().all(|error| matches!(error, GroupExists { .. })), "{errors:?}");
     }

@@ -19,7 +19,7 @@ fn a_refused_creation_starts_no_replica() {
         NewGroup::new(GROUP, "list", [HostId(1)]).and_witness(HostId(2)).and_witness(HostId(3)),
     ];
     for new in invalid {
-        assert!(matches!(hosts[1].create_group(new.clone(), TIMEOUT).wait(), Err(Invalid(_))), "{new:?}");
+        assert!(matches!(hosts[1].cluster().create_group(new.clone(), TIMEOUT).wait(), Err(Invalid(_))), "{new:?}");
     }
     let no_factory = |host, name: &str| NoFactory { host: HostId(host), machine: Some(name.to_owned()) };
     for (machine, last, error) in [
@@ -46,11 +46,14 @@ fn a_refused_change_leaves_the_membership_as_it_was() {
     open_without_factories(&mut hosts, 5);
     let (before, unknown) = (hosts.create(GROUP, "list", &[1, 2, 3]).unwrap().membership, GroupId(2));
     assert_eq!(move_to(&hosts, unknown, 1, 4), Err(UnknownGroup(unknown)));
-    assert_eq!(hosts[1].delete_group(unknown, TIMEOUT).wait(), Err(UnknownGroup(unknown)));
-    assert_eq!(hosts[1].repair_replica(GROUP, HostId(4), TIMEOUT).wait(), Err(NoMemberOn(HostId(4))));
-    assert_eq!(hosts[1].remove_replica(GROUP, ReplicaId(9), None, TIMEOUT).wait(), Err(NotAMember(ReplicaId(9))));
-    assert_eq!(hosts[1].list_replicas(HostId(9), None, TIMEOUT).wait(), Err(UnknownHost(HostId(9))));
-    let stale = hosts[1].move_replica(GROUP, ReplicaId(1), HostId(4), Some(Index(5)), TIMEOUT).wait();
+    assert_eq!(hosts[1].cluster().delete_group(unknown, TIMEOUT).wait(), Err(UnknownGroup(unknown)));
+    assert_eq!(hosts[1].cluster().repair_replica(GROUP, HostId(4), TIMEOUT).wait(), Err(NoMemberOn(HostId(4))));
+    assert_eq!(
+        hosts[1].cluster().remove_replica(GROUP, ReplicaId(9), None, TIMEOUT).wait(),
+        Err(NotAMember(ReplicaId(9)))
+    );
+    assert_eq!(hosts[1].cluster().list_replicas(HostId(9), None, TIMEOUT).wait(), Err(UnknownHost(HostId(9))));
+    let stale = hosts[1].cluster().move_replica(GROUP, ReplicaId(1), HostId(4), Some(Index(5)), TIMEOUT).wait();
     assert_eq!(stale, Err(MembershipChanged { expected: Index(5), current: Index(0) }));
 
     hosts[4].refuse_new_replicas(true);
@@ -69,7 +72,7 @@ fn a_refused_change_leaves_the_membership_as_it_was() {
     hosts[4].start_replica(ReplicaStart::Join, config, List::default).unwrap();
     assert_eq!(move_to(&hosts, GROUP, 1, 4), Err(HostOccupied { host: HostId(4), replica: ReplicaId(77) }));
     hosts.abort(3);
-    assert_eq!(hosts[1].remove_replica(GROUP, ReplicaId(2), None, TIMEOUT).wait(), Err(WouldLoseQuorum));
+    assert_eq!(hosts[1].cluster().remove_replica(GROUP, ReplicaId(2), None, TIMEOUT).wait(), Err(WouldLoseQuorum));
     assert_eq!(membership(&hosts, GROUP), before);
 }
 
@@ -81,9 +84,9 @@ fn a_pending_move_blocks_others_until_it_is_cancelled() {
     let stuck = ConfigChange::new().add_and_promote(ReplicaId(4), HostId(4));
     hosts[1].replica(GROUP).unwrap().change_membership(stuck, TIMEOUT).unwrap().wait().unwrap();
     assert_eq!(move_to(&hosts, GROUP, 1, 5), Err(MoveInProgress { replica: ReplicaId(4), host: HostId(4) }));
-    let cancelled = hosts[5].remove_replica(GROUP, ReplicaId(4), None, TIMEOUT).wait().unwrap();
+    let cancelled = hosts[5].cluster().remove_replica(GROUP, ReplicaId(4), None, TIMEOUT).wait().unwrap();
     let after = Some(cancelled.membership.change_id);
-    let moved = hosts[5].move_replica(GROUP, ReplicaId(1), HostId(5), after, TIMEOUT).wait().unwrap();
+    let moved = hosts[5].cluster().move_replica(GROUP, ReplicaId(1), HostId(5), after, TIMEOUT).wait().unwrap();
     assert_eq!(hosts_of(&moved.membership), [2, 3, 5]);
 }
 

@@ -34,7 +34,7 @@ fn a_group_without_snapshot_files_is_moved_backed_up_and_split() {
     hosts.create(PARENT, TYPE, &[1, 2, 3]).unwrap();
     hosts.put::<M>(1, PARENT, 10);
     compact(&hosts, &[1, 2, 3]);
-    hosts[1].move_replica(PARENT, ReplicaId(3), HostId(4), None, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().move_replica(PARENT, ReplicaId(3), HostId(4), None, TIMEOUT).wait().unwrap();
     // The file that host 4 has received is deleted too.
     let count = compact(&hosts, &[1, 2, 4]);
     hosts.restart(4);
@@ -50,7 +50,7 @@ fn a_group_without_snapshot_files_is_moved_backed_up_and_split() {
     assert_eq!(counts(&restored, id, PARENT), [(10, 1), (70, count)]);
 
     until("the split", || {
-        let split = || hosts[1].split_group(PARENT, CHILD, TYPE, &[50], TIMEOUT).ok()?.wait().ok();
+        let split = || hosts[1].cluster().split_group(PARENT, CHILD, TYPE, &[50], TIMEOUT).wait().ok();
         split().map(drop).or(hosts[1].has_replica(CHILD).then_some(()))
     });
     for id in [1, 2, 4] {

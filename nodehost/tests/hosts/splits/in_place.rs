@@ -24,7 +24,7 @@ fn open(count: u64) -> (Hosts, Vec<Store>) {
 
 fn create(hosts: &Hosts, voters: u64) -> PendingPlacement<GroupLocation> {
     let new = NewGroup::new(PARENT, TYPE, (1..=voters).map(HostId)).first_command::<Keys>(&own(0..100));
-    hosts[1].create_group(new, TIMEOUT)
+    hosts[1].cluster().create_group(new, TIMEOUT)
 }
 
 /// Hosts of which the first `voters` have the parent, with the keys 10 and 70.
@@ -44,7 +44,7 @@ fn write(hosts: &Hosts, id: u64, group: GroupId, key: u64) {
 
 fn split(hosts: &Hosts) {
     until("the split", || {
-        let done = hosts[1].split_group(PARENT, CHILD, TYPE, &[50], TIMEOUT).ok()?.wait();
+        let done = hosts[1].cluster().split_group(PARENT, CHILD, TYPE, &[50], TIMEOUT).wait();
         (done.is_ok() || hosts[1].has_replica(CHILD)).then_some(())
     });
 }
@@ -75,7 +75,7 @@ fn lead(hosts: &Hosts, id: u64) {
 }
 
 fn move_replica(hosts: &Hosts, group: GroupId, from: u64, to: u64) -> PendingPlacement<ReplicaChange> {
-    hosts[1].move_replica(group, ReplicaId(from), HostId(to), None, TIMEOUT)
+    hosts[1].cluster().move_replica(group, ReplicaId(from), HostId(to), None, TIMEOUT)
 }
 
 /// Host 3 finds the child's snapshots obsolete, and has acknowledged key 80 in place of host 2. Host 1 is lost.
@@ -170,7 +170,7 @@ fn choose_beside_a_lagging_parent() {
     lead(&hosts, 2);
     hosts[1].stop_replica(PARENT).unwrap();
     wait_for("the stop", || hosts[1].replica(PARENT).is_err());
-    hosts[2].split_group(PARENT, CHILD, TYPE, &[50], TIMEOUT).unwrap().wait().unwrap();
+    hosts[2].cluster().split_group(PARENT, CHILD, TYPE, &[50], TIMEOUT).wait().unwrap();
     stores[1].wait_until_disturbed(CHILD, Call::Recover, 2);
     write(&hosts, 2, CHILD, 80);
     lose_three_of_five(&mut hosts, CHILD);
@@ -228,7 +228,7 @@ fn a_recovery_splits_in_place() {
 fn a_recovery_finishes_an_interrupted_split_in_place() {
     let (mut hosts, stores) = start(2, 2);
     [1, 2].into_iter().for_each(|id| stores[id].disturb(PARENT, Call::Sync, Fault::Fails));
-    let _split = hosts[hosts.leader(PARENT)].split_group(PARENT, CHILD, TYPE, &[50], TIMEOUT).unwrap();
+    let _split = hosts[hosts.leader(PARENT)].cluster().split_group(PARENT, CHILD, TYPE, &[50], TIMEOUT);
     let survivor = until("a split in the storage", || (1..=2).find(|id| stores[*id as usize].groups().len() == 2));
     stores[survivor as usize].wait_until_disturbed(PARENT, Call::Sync, 1);
     hosts.abort(3 - survivor);
@@ -246,7 +246,7 @@ fn a_recovered_parent_keeps_the_keys_of_an_uncommitted_split_whose_child_was_del
     let (survivor, lost) = lose_a_voter_in_mid_split(&mut hosts);
     hosts.probe(survivor).fail(Call::ApplySplit);
     assert_eq!(recover(&hosts, survivor, lost)[0], (PARENT, RecoveryOutcome::NotRecovered));
-    hosts[survivor].delete_group(CHILD, TIMEOUT).wait().unwrap();
+    hosts[survivor].cluster().delete_group(CHILD, TIMEOUT).wait().unwrap();
     hosts.probe(survivor).clear();
     assert_eq!(recover(&hosts, survivor, lost), [(PARENT, Whole)]);
     assert_eq!(hosts.put::<Filed<Counters>>(survivor, PARENT, 70), 2);
@@ -263,7 +263,7 @@ fn a_parent_is_not_whole_if_the_child_of_its_split_in_place_was_recovered_and_de
     hosts.abort(lost);
     stores[survivor as usize].disturb(PARENT, Call::Apply, Fault::Fails);
     assert_eq!(recover(&hosts, survivor, lost), [(PARENT, RecoveryOutcome::NotRecovered), (CHILD, MayHaveLostWrites)]);
-    hosts[survivor].delete_group(CHILD, TIMEOUT).wait().unwrap();
+    hosts[survivor].cluster().delete_group(CHILD, TIMEOUT).wait().unwrap();
     stores[survivor as usize].heal();
     for _ in 0..2 {
         assert_eq!(recover(&hosts, survivor, lost), [(PARENT, MayHaveLostWrites)]);
@@ -395,7 +395,7 @@ fn a_rollback_deletes_the_storage_of_an_unstarted_child() {
     lead(&hosts, 1);
     // No host starts the child, so none invites another.
     (1..=3).for_each(|id| stores[id].disturb(PARENT, Call::Sync, Fault::Fails));
-    drop(hosts[1].split_group(PARENT, CHILD, TYPE, &[50], TIMEOUT).unwrap());
+    drop(hosts[1].cluster().split_group(PARENT, CHILD, TYPE, &[50], TIMEOUT));
     wait_for("a split in place", || stores.iter().any(|store| store.groups().contains(&CHILD)));
     hosts.close_all();
     for id in 1..=3 {
@@ -430,7 +430,7 @@ fn causes(hosts: &Hosts) -> String {
 fn health_reports_a_replica_whose_recovery_is_deferred() {
     let (hosts, stores) = start(3, 2);
     stores[3].occupy(Some(0..200));
-    let _adding = hosts[1].add_replica(PARENT, HostId(3), ReplicaKind::NonVoting, None, TIMEOUT);
+    let _adding = hosts[1].cluster().add_replica(PARENT, HostId(3), ReplicaKind::NonVoting, None, TIMEOUT);
     stores[3].wait_until_disturbed(PARENT, Call::Recover, 2);
     assert_has(&causes(&hosts), "host 3 reports");
     let status = hosts[3].replica(PARENT).unwrap().status().unwrap().wait().unwrap();
@@ -489,11 +489,11 @@ fn the_only_voter_with_state_is_not_removed() {
     [2, 3].into_iter().for_each(|id| stores[id].occupy(Some(50..60)));
     create(&hosts, 3).wait().unwrap();
     write(&hosts, 1, PARENT, 10);
-    hosts[1].remove_replica(PARENT, ReplicaId(1), None, Duration::from_secs(2)).wait().unwrap_err();
+    hosts[1].cluster().remove_replica(PARENT, ReplicaId(1), None, Duration::from_secs(2)).wait().unwrap_err();
     assert_eq!(hosts.read::<Keys>(1, PARENT), [10]);
     assert_eq!(hosts[1].replica(PARENT).unwrap().membership().voters.len(), 3);
 
     [2, 3].into_iter().for_each(|id| stores[id].occupy(None));
-    hosts[1].remove_replica(PARENT, ReplicaId(1), None, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().remove_replica(PARENT, ReplicaId(1), None, TIMEOUT).wait().unwrap();
     assert_eq!(hosts.read::<Keys>(3, PARENT), [10]);
 }

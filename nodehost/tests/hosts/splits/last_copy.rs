@@ -40,7 +40,7 @@ fn start() -> (Hosts, Vec<Store>) {
 
 fn create(hosts: &Hosts) {
     let new = NewGroup::new(GROUP, "keys", (1..=3).map(HostId)).first_command::<Keys>(&own(0..100));
-    hosts[1].create_group(new, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().create_group(new, TIMEOUT).wait().unwrap();
 }
 
 impl Scene {
@@ -131,7 +131,9 @@ fn survives(occupied: Range<u8>, change: impl Fn(&Scene, ReplicaId)) {
 
 #[test]
 fn remove_replica_waits_for_another_voter_to_have_the_state() {
-    survives(OBSOLETES, |scene, id| drop(scene.hosts[id.0].remove_replica(GROUP, id, None, 5 * ELECTION).wait()));
+    survives(OBSOLETES, |scene, id| {
+        drop(scene.hosts[id.0].cluster().remove_replica(GROUP, id, None, 5 * ELECTION).wait())
+    });
 }
 
 #[test]
@@ -293,7 +295,7 @@ fn a_restart_repeats_a_claim_that_all_found_obsolete() {
     let (mut hosts, stores) = start();
     (1..=3).for_each(|id| stores[id].occupy(Some(OBSOLETES)));
     let new = NewGroup::new(GROUP, "keys", (1..=3).map(HostId)).first_command::<Keys>(&own(0..100));
-    let creation = hosts[1].create_group(new, TIMEOUT);
+    let creation = hosts[1].cluster().create_group(new, TIMEOUT);
     for id in 1..=3 {
         let status = || hosts[id].replica(GROUP).ok()?.status().ok()?.wait().ok();
         let diagnosis =

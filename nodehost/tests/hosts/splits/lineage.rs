@@ -49,7 +49,7 @@ pub(super) fn replicas_know_their_children_after_replays_and_snapshots<M: Kind>(
     assert!(shards.group(3, PARENT).info().snapshots_installed > 0);
     // From the local snapshots, also of a deleted child.
     shards.read(3, CHILD);
-    shards.host(1).delete_group(CHILD, TIMEOUT).wait().unwrap();
+    shards.host(1).cluster().delete_group(CHILD, TIMEOUT).wait().unwrap();
     shards.crash_all();
     (1..=3).for_each(|i| assert_eq!(children(&shards, i, PARENT), expected));
     shards.close(1);

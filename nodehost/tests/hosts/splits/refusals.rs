@@ -135,6 +135,7 @@ fn a_split_needs_a_finalized_upgrade_and_a_lone_replica_then_splits() {
 fn a_child_cannot_be_created_as_a_new_group() {
     let shards = with_counts::<Counters>();
     shards.split(1, PARENT, CHILD, 50).unwrap();
-    let created = shards.host(1).create_group(NewGroup::new(CHILD, TYPE, [1, 2, 3].map(HostId)), TIMEOUT).wait();
+    let created =
+        shards.host(1).cluster().create_group(NewGroup::new(CHILD, TYPE, [1, 2, 3].map(HostId)), TIMEOUT).wait();
     assert!(matches!(created, Err(PlacementError::GroupExists { group: CHILD, .. })), "{created:?}");
 }

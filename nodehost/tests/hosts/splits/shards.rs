@@ -72,7 +72,7 @@ impl<M: Kind> Shards<M> {
     }
 
     pub(crate) fn split(&self, id: u64, parent: GroupId, child: GroupId, at: u8) -> Result<SplitDone, RequestError> {
-        self[id].split_group(parent, child, TYPE, &[at], TIMEOUT)?.wait()
+        self[id].cluster().split_group(parent, child, TYPE, &[at], TIMEOUT).wait()
     }
 
     /// Saves a snapshot of all that the replica has applied, and compacts its log.

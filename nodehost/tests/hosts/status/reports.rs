@@ -35,7 +35,7 @@ fn status_wakes_no_quiesced_group_and_host_heartbeats_count_as_contact() {
         while since.elapsed() < Duration::from_secs(2) {
             for node in &nodes {
                 let rows = node.host.group_summaries();
-                (node.status().quiesced && rows[0].quiesced && node.host.info().silent == 1).then_some(())?;
+                (node.status().quiesced && rows[0].quiesced && node.host.info().quiesced == 1).then_some(())?;
             }
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -69,7 +69,7 @@ fn roles_of_members_and_stopped_replicas_are_reported() {
     assert_eq!(a.host.group_summaries(), [a.status().summary]);
     a.host.remove_data(GROUP).unwrap().wait().unwrap();
     assert_eq!(a.host.group_summaries(), []);
-    assert_eq!(a.host.group_status(GROUP).err(), Some(RequestError::NotHere(GROUP)));
+    assert_eq!(a.host.group_status(GROUP).err(), Some(RequestError::GroupNotFound(GROUP)));
 }
 
 #[test]

@@ -86,7 +86,7 @@ fn mistakes_and_a_lost_quorum_are_errors() {
     let mut cluster = Cluster::builder(2).timeout(Duration::from_millis(100)).start(machine).unwrap();
     assert!(matches!(cluster.restart(HostId(1)), Err(ClusterError::Running(HostId(1)))));
     assert!(matches!(cluster.partition([HostId(1), HostId(3)]), Err(ClusterError::UnknownHost(HostId(3)))));
-    assert!(matches!(cluster.leader(GroupId(2)), Err(ClusterError::Request(RequestError::NotHere(GroupId(2))))));
+    assert!(matches!(cluster.leader(GroupId(2)), Err(ClusterError::Request(RequestError::GroupNotFound(GroupId(2))))));
     cluster.crash(HostId(1)).unwrap();
     assert!(matches!(cluster.crash(HostId(1)), Err(ClusterError::Down(HostId(1)))));
     assert!(matches!(cluster.propose(GROUP, Postcard(Command::Close(1))), Err(ClusterError::NoLeader(GROUP))));

@@ -292,7 +292,7 @@ fn state_is_equal_at_an_equal_index() {
         move |t: &mut Fixture| {
             states(5)(t);
             let hashes = [(ReplicaId(1), 5), (ReplicaId(2), hash)].into();
-            t.oracle.compared(GROUP, &Verdict { index: Index(1), hashes, not_compared: BTreeMap::new() });
+            t.oracle.compared(GROUP, &ConsistencyReport { index: Index(1), hashes, not_compared: BTreeMap::new() });
         }
     };
     is_fine(compared(5));

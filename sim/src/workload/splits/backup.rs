@@ -177,7 +177,7 @@ impl Context {
                         outcome,
                         Err(BackupError::SplitOffSkipped(_)
                             | BackupError::PartialRanges(_)
-                            | BackupError::OtherTimeline(_))
+                            | BackupError::TimelineMismatch(_))
                     )
                 {
                     return Err(format!("host {id} refuses the restore of its cluster: {outcome:?}").into());

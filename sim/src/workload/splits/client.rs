@@ -145,7 +145,7 @@ impl Client {
         call: Option<SessionCall>,
         command: Append,
     ) -> Result<u64, RequestError> {
-        let replica = self.context.any_replica(group).ok_or(RequestError::NotHere(group))?;
+        let replica = self.context.any_replica(group).ok_or(RequestError::GroupNotFound(group))?;
         let deadline = replica.deadline_after(self.context.timeout());
         let (completion, slots) = match call {
             Some(call) => replica.enqueue_in_session::<ShardMachine>(call, &command, deadline)?,

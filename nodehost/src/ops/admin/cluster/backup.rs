@@ -70,7 +70,7 @@ impl From<BackupError> for Failure {
             BackupError::InUse(_) => "in_use",
             BackupError::AlreadyFinished(_) => "already_finished",
             BackupError::CannotResume { .. } => "cannot_resume",
-            BackupError::OtherCluster { .. } => "other_cluster",
+            BackupError::ClusterMismatch { .. } => "other_cluster",
             BackupError::HostStopped => "closed",
             _ => "backup",
         };

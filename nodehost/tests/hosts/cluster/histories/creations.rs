@@ -75,7 +75,7 @@ fn split_without_meeting_host_3() -> (Hosts, ReplicaId) {
 fn a_grandchilds_member_without_a_named_store_starts_although_that_of_the_child_never_has() {
     let (mut hosts, absent) = split_without_meeting_host_3();
     split_on(&hosts, 1, CHILD, THIRD, 60);
-    until("the removal", || hosts[1].remove_replica(CHILD, absent, None, TIMEOUT).wait().ok());
+    until("the removal", || hosts[1].cluster().remove_replica(CHILD, absent, None, TIMEOUT).wait().ok());
     hosts.read::<Counters>(2, THIRD);
     stop(&hosts, 2, THIRD);
     hosts.open(3);
@@ -89,7 +89,7 @@ fn a_childs_member_without_a_named_store_starts_after_its_parents_replica_is_rem
     (1..=2).for_each(|id| stop(&hosts, id, CHILD));
     hosts.open(3);
     hosts.read::<Counters>(3, G);
-    until("the removal", || hosts[1].remove_replica(G, absent, None, TIMEOUT).wait().ok());
+    until("the removal", || hosts[1].cluster().remove_replica(G, absent, None, TIMEOUT).wait().ok());
     wait_for("the parent's data to go", || !hosts[3].has_replica(G));
     assert!(!hosts[3].has_replica(CHILD));
     hosts.restart(1);

@@ -209,7 +209,7 @@ fn back_up_apart(hosts: &mut Hosts) -> [(u64, TempDir); 2] {
     hosts.open(2);
     hosts.connected();
     let own = hosts.group::<Counters>(1, THIRD).replica();
-    hosts[1].move_replica(THIRD, own, HostId(2), None, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().move_replica(THIRD, own, HostId(2), None, TIMEOUT).wait().unwrap();
     wait_for("the removal", || !hosts[1].has_replica(THIRD));
     let backups = [1, 2].map(|id| (id, temp_dir()));
     for (id, dir) in &backups {
@@ -299,7 +299,9 @@ fn errors(hosts: &Hosts) -> Vec<(FindingKind, Vec<GroupId>)> {
 fn grow(hosts: &Hosts, voters: usize) {
     let mut options = RebalanceOptions::default();
     options.plan.replicas = Some(voters);
-    wait_for("the voters", || hosts[1].rebalance(&options, |_| ControlFlow::Continue(())).is_ok_and(|it| it.complete));
+    wait_for("the voters", || {
+        hosts[1].cluster().rebalance(&options, |_| ControlFlow::Continue(())).wait().is_ok_and(|it| it.complete)
+    });
 }
 
 #[test]

@@ -181,7 +181,7 @@ fn a_kept_quorum_serves_once_the_silent_host_is_declared_lost() {
 #[test]
 fn an_empty_replica_does_not_carry_out_the_order_of_a_deleted_one() {
     let mut hosts = roll_back_after_recovery(|hosts| {
-        until("the deletion", || hosts[3].delete_group(CHILD, TIMEOUT).wait().ok());
+        until("the deletion", || hosts[3].cluster().delete_group(CHILD, TIMEOUT).wait().ok());
         wait_for("its data to go", || !hosts[3].has_replica(CHILD));
     });
     (1..=3).for_each(|id| hosts.open(id));
@@ -204,7 +204,7 @@ fn a_replica_that_has_missed_a_restore_is_not_kept_by_a_later_one() {
     let partial = back_up_without(&hosts, G);
     hosts.close_all();
     let refusal = restore_in_place(&hosts, 3, &partial).unwrap_err();
-    assert!(matches!(&refusal, BackupError::OtherTimeline(groups) if groups[..] == [G]), "{refusal}");
+    assert!(matches!(&refusal, BackupError::TimelineMismatch(groups) if groups[..] == [G]), "{refusal}");
     [1, 2, 1].into_iter().for_each(|id| drop(restore_in_place(&hosts, id, &partial).unwrap()));
 }
 

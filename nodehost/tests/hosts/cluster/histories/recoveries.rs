@@ -8,7 +8,7 @@ fn a_restore_and_a_recovery_do_not_overlook_a_restored_host_that_has_yet_to_star
     let mut hosts = start(3, &[1]);
     let before = back_up(&hosts);
     split(&hosts, G, CHILD, 50);
-    until("the move", || hosts[1].move_replica(CHILD, ReplicaId(1), HostId(3), None, TIMEOUT).wait().ok());
+    until("the move", || hosts[1].cluster().move_replica(CHILD, ReplicaId(1), HostId(3), None, TIMEOUT).wait().ok());
     reconcile(&hosts);
     let after = back_up(&hosts);
     (1..=3).for_each(|id| hosts.wipe(id));
@@ -164,7 +164,7 @@ fn a_new_host_does_not_take_a_host_with_a_reused_id_for_lost() {
     hosts.network().intercept(|from, to, _| (from.min(to), from.max(to)) == (3, 4));
     hosts.wipe(3);
     hosts.open(3);
-    until("the group", || hosts[1].create_group(NewGroup::new(CHILD, "m", [HostId(3)]), TIMEOUT).wait().ok());
+    until("the group", || hosts[1].cluster().create_group(NewGroup::new(CHILD, "m", [HostId(3)]), TIMEOUT).wait().ok());
     let dir = back_up(&hosts);
     let store = Some(hosts[3].info().store);
     let recorded =
@@ -187,7 +187,7 @@ fn a_superseded_parent_whose_log_is_past_the_split_is_not_recovered_beside_the_c
         hosts.put::<Counters>(2, G, 70);
         split_at(&hosts, 2, G, CHILD);
         let replica = until("the child", || hosts[2].cluster().node().host().hosted_replica(CHILD)).replica;
-        until("the move", || hosts[2].move_replica(CHILD, replica, HostId(4), None, TIMEOUT).wait().ok());
+        until("the move", || hosts[2].cluster().move_replica(CHILD, replica, HostId(4), None, TIMEOUT).wait().ok());
         [2, 3].into_iter().for_each(|id| hosts.abort(id));
         hosts.open(1);
         [2, 3].into_iter().for_each(|id| add_absent_peer(&hosts[1], id));
@@ -218,11 +218,11 @@ fn a_recovery_does_not_create_a_child_whose_deletion_the_survivor_has_missed() {
     split_at(&hosts, 4, G, CHILD);
     hosts.read::<Counters>(4, CHILD);
     let own = until("the child", || hosts[4].cluster().node().host().hosted_replica(CHILD)).replica;
-    until("the move", || hosts[5].move_replica(CHILD, own, HostId(3), None, TIMEOUT).wait().ok());
+    until("the move", || hosts[5].cluster().move_replica(CHILD, own, HostId(3), None, TIMEOUT).wait().ok());
     reconcile(&hosts);
     hosts.close(4);
     until("the deletion", || {
-        drop(hosts[1].delete_group(CHILD, Duration::from_secs(2)).wait());
+        drop(hosts[1].cluster().delete_group(CHILD, Duration::from_secs(2)).wait());
         let record = hosts[1].cluster().group_record(CHILD, TIMEOUT).wait().ok()??;
         (record.is_deleted() && !hosts[3].has_replica(CHILD)).then_some(())
     });
@@ -326,7 +326,7 @@ fn a_gone_child_does_not_return_beside_a_recovered_parent_that_has_its_keys() {
     stop(&hosts, 1, G);
     split_at(&hosts, 4, G, CHILD);
     hosts.read::<Counters>(1, CHILD);
-    until("the removal", || hosts[4].remove_replica(CHILD, ReplicaId(1), None, TIMEOUT).wait().ok());
+    until("the removal", || hosts[4].cluster().remove_replica(CHILD, ReplicaId(1), None, TIMEOUT).wait().ok());
     wait_for("the child's data to go", || !hosts[1].has_replica(CHILD));
     reconcile(&hosts);
     hosts.close(5);
@@ -354,7 +354,7 @@ fn a_child_that_is_gone_with_the_catalog_is_missing_after_the_rebuild() {
     assert_eq!(outcome(&recover(&hosts, 2, &[1]), CHILD), Some(RecoveryOutcome::Gone));
     hosts[2].cluster().init(InitOptions::default().rebuild([HostId(1)]).timeout(TIMEOUT)).wait().unwrap();
     wait_for("the finding", || is_missing(&hosts, 2, CHILD));
-    until("the deletion", || hosts[2].delete_group(CHILD, TIMEOUT).wait().ok());
+    until("the deletion", || hosts[2].cluster().delete_group(CHILD, TIMEOUT).wait().ok());
     wait_for("the finding to go", || !is_missing(&hosts, 2, CHILD));
 }
 
@@ -435,7 +435,7 @@ fn a_gone_child_is_ended_before_its_parent_serves_its_keys_again() {
     let mut hosts = prepare(start_beside_catalog(5), false, &[1, 4, 5]);
     stop(&hosts, 1, G);
     split_on(&hosts, 4, G, CHILD, 50);
-    until("the removal", || hosts[4].remove_replica(CHILD, ReplicaId(1), None, TIMEOUT).wait().ok());
+    until("the removal", || hosts[4].cluster().remove_replica(CHILD, ReplicaId(1), None, TIMEOUT).wait().ok());
     wait_for("its data to go", || !hosts[1].has_replica(CHILD));
     await_reports(&hosts);
     let _wrong = misdirect(&mut hosts, &[4, 5]);

@@ -170,7 +170,7 @@ fn a_slow_repair_goes_on_if_the_failed_replica_cannot_be_rebuilt_in_place() {
     std::thread::sleep(Duration::from_secs(6));
     hosts.probe(4).release();
     await_on(&hosts, &[GROUP], &[1, 2, 4]);
-    assert_eq!(hosts[1].locate_group(GROUP, TIMEOUT).wait().unwrap().membership.removed.len(), 1);
+    assert_eq!(hosts[1].cluster().locate_group(GROUP, TIMEOUT).wait().unwrap().membership.removed.len(), 1);
 }
 
 #[test]
@@ -193,7 +193,7 @@ fn the_repair_of_a_non_voting_member_leaves_nothing_for_the_next_controller_to_k
     repair_after(&hosts, Some(1));
     hosts.abort(4);
     hosts.probe(5).wait_until_held();
-    let members = hosts[1].locate_group(GROUP, TIMEOUT).wait().unwrap().membership;
+    let members = hosts[1].cluster().locate_group(GROUP, TIMEOUT).wait().unwrap().membership;
     hosts.probe(5).release();
     assert_eq!(Vec::from_iter(members.hosts.values().map(|member| member.host.0)), [1, 2, 3, 5]);
 }
@@ -209,7 +209,7 @@ fn a_rebuild_in_place_may_take_longer_than_a_survey() {
     std::thread::sleep(Duration::from_secs(4));
     hosts.probe(3).release();
     await_clean(&hosts);
-    assert_eq!(hosts[1].locate_group(GROUP, TIMEOUT).wait().unwrap().membership.removed.len(), 1);
+    assert_eq!(hosts[1].cluster().locate_group(GROUP, TIMEOUT).wait().unwrap().membership.removed.len(), 1);
 }
 
 #[test]
