@@ -14,14 +14,14 @@ use std::path::Path;
 const MAGIC: [u8; 8] = *b"LONGBOAT";
 /// The version at feature level 0. Finalizing a level adds it, so that builds below that level refuse the store.
 const VERSION: u32 = 3;
+/// The lowest level of an open store. Opening raises an older store to it.
+const LEVEL_MIN: u32 = 4;
 /// This build's feature level.
-const LEVEL: u32 = 4;
+const LEVEL: u32 = 5;
 const VERSION_MAX: u32 = VERSION + LEVEL;
-/// The low bits of the ID of a store that was created at feature level 1 or later. An older store's are random.
-const LEVEL_1_TAG: u32 = 0x4C42_0001;
-/// The same for level 2. It includes level 1's tag, so that builds of that level see a new store.
-const LEVEL_2_TAG: u64 = 0x4C42_0002 << 32 | LEVEL_1_TAG as u64;
-/// The length of the [`tag`] of level 3 and later levels. The other 40 bits of an ID are random.
+/// The lowest bits of a [`tag`].
+const TAG_MAGIC: u64 = 0x4C42_0002_4C42_0001;
+/// The length of a [`tag`]. The other 40 bits of an ID are random.
 const TAG_BITS: u32 = 88;
 pub(crate) const FILE: &str = "store";
 const FILE_NEXT: &str = "store.next";
@@ -35,24 +35,23 @@ pub(crate) const LOCK: &str = "LOCK";
 /// Where file systems put what they repaired. A directory may be the root of one.
 pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
-/// The feature level of the build that created a store.
+/// The feature level of the build that created a store. A store of any level that this build does not know counts as
+/// one of the lowest, so its cluster does not finalize by itself.
 pub fn created_level(store: StoreId) -> u32 {
-    let early_level = u32::from(store.0 as u32 == LEVEL_1_TAG) + u32::from(store.0 as u64 == LEVEL_2_TAG);
-    (3..=LEVEL).find(|level| store.0 % (1 << TAG_BITS) == tag(*level)).unwrap_or(early_level)
+    (LEVEL_MIN..=LEVEL).find(|level| store.0 % (1 << TAG_BITS) == tag(*level)).unwrap_or(LEVEL_MIN)
 }
 
-/// The low bits of the ID of a store that was created at `level`, from 3 on. These levels share a field, because longer tags
-/// would leave too few random bits. An older build takes such a store for one of level 2, and so leaves finalization to others.
+/// The low bits of the ID of a store that was created at `level`.
 fn tag(level: u32) -> u128 {
-    u128::from(0x4C_0000 + level) << 64 | u128::from(LEVEL_2_TAG)
+    u128::from(0x4C_0000 + level) << 64 | u128::from(TAG_MAGIC)
 }
 
-/// The feature level that the store in `dir` has finalized.
+/// The feature level that the store in `dir` has finalized, or that it gets when it next opens.
 ///
 /// # Errors
 /// Fails if the store's identity is unreadable or belongs to another host.
 pub fn finalized_level(disk: &SharedDisk, dir: &Path, host: HostId) -> Result<u32, OpenError> {
-    Ok(read(disk, dir, host)?.map_or(0, |(_, version)| version - VERSION))
+    Ok(read(disk, dir, host)?.map_or(0, |(_, version)| version - VERSION).max(LEVEL_MIN))
 }
 
 /// Durably sets the finalized level of the store in `dir`, which must be open.
@@ -60,8 +59,19 @@ pub fn finalized_level(disk: &SharedDisk, dir: &Path, host: HostId) -> Result<u3
 /// # Errors
 /// After a failure or a crash, the store has either level.
 pub fn finalize(disk: &SharedDisk, dir: &Path, host: HostId, store: StoreId, level: u32) -> io::Result<()> {
-    assert!(level <= LEVEL, "feature level {level} has no store version");
+    assert!((LEVEL_MIN..=LEVEL).contains(&level), "feature level {level} has no store version");
     write_version(disk, dir, host, store, VERSION + level)
+}
+
+/// Durably raises a store below [`LEVEL_MIN`] to that level, so that the builds which cannot read what this build
+/// writes refuse the store. The formats of the lower levels stay readable, so nothing else changes.
+pub(crate) fn migrate(disk: &SharedDisk, dir: &Path, host: HostId) -> Result<(), OpenError> {
+    if let Some((store, version)) = read(disk, dir, host)?.filter(|(_, version)| *version < VERSION + LEVEL_MIN) {
+        write(disk, dir, host, store)?;
+        let from = version - VERSION;
+        tracing::info!(from, to = LEVEL_MIN, "raised the store's feature level; releases before 0.1.4 now refuse it");
+    }
+    Ok(())
 }
 
 /// The directory's store and its version; `None` when it has no identity yet.
@@ -96,7 +106,7 @@ pub(crate) fn read(disk: &SharedDisk, dir: &Path, host: HostId) -> Result<Option
 
 /// Gives the directory its identity, durably.
 pub(crate) fn write(disk: &SharedDisk, dir: &Path, host: HostId, store: StoreId) -> io::Result<()> {
-    write_version(disk, dir, host, store, VERSION)
+    write_version(disk, dir, host, store, VERSION + LEVEL_MIN)
 }
 
 fn write_version(disk: &SharedDisk, dir: &Path, host: HostId, store: StoreId, version: u32) -> io::Result<()> {

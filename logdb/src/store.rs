@@ -43,7 +43,7 @@ pub struct SharedLog {
 }
 
 impl SharedLog {
-    /// Opens a host's store, or creates one in an empty directory.
+    /// Opens a host's store, or creates one in an empty directory. Raises an older store to feature level 4.
     ///
     /// # Errors
     /// The directory is locked, foreign, corrupt or inaccessible. Its contents are then unchanged.
@@ -74,7 +74,10 @@ impl SharedLog {
             )));
         }
         pairing::complete(&config, &*kv)?;
-        recover_store(disk, &config, ids, store, kv, locks)
+        let opened = recover_store(Arc::clone(&disk), &config, ids, store, kv, locks)?;
+        // Last, so that the release which wrote a refused store can still examine it.
+        identity::migrate(&disk, dir, config.host_id)?;
+        Ok(opened)
     }
 
     fn check(&mut self) -> Result<(), LogError> {

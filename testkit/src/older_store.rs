@@ -5,8 +5,8 @@ use longboat_io::{RealDisk, SharedDisk};
 use longboat_logdb::{LogDb, SharedLog, SharedLogConfig};
 use std::sync::Arc;
 
-/// Creates a store as a build of feature level 0 would, and finalizes `level` in it.
-pub fn older_store(config: &NodeHostConfig, level: u32) {
+/// Creates a store that counts as one of an older build.
+pub fn older_store(config: &NodeHostConfig) {
     let (disk, host): (SharedDisk, _) = (Arc::new(RealDisk), config.host_id);
     // A seeded store ID has no tag of a feature level.
     let log = SharedLogConfig {
@@ -15,8 +15,7 @@ pub fn older_store(config: &NodeHostConfig, level: u32) {
         journal_bytes_max: config.journal_bytes_max,
         ..SharedLogConfig::new(&config.data_dir, host)
     };
-    let mut opened = SharedLog::open(Arc::clone(&disk), log).unwrap();
-    assert_eq!(longboat_logdb::created_level(opened.store), 0);
-    longboat_logdb::finalize(&disk, &config.data_dir, host, opened.store, level).unwrap();
+    let mut opened = SharedLog::open(disk, log).unwrap();
+    assert_eq!(longboat_logdb::created_level(opened.store), 4);
     opened.log.close().unwrap();
 }

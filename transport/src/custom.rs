@@ -20,7 +20,7 @@ use crate::tcp::upgrade::{Finalizer, Upgrade};
 use crate::wire::FRAME_BYTES_LIMIT;
 use crate::{FEATURE_LEVEL, FrameSink, Lane, LinkFault, Registry, Sent, Transport, TransportStats, UpgradeError};
 use bytes::Bytes;
-use envelope::{CLUSTER_LEVEL, Envelope};
+use envelope::Envelope;
 use longboat_raft::{HostId, StoreId};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -110,6 +110,8 @@ pub struct Adapter {
     screen: Screen,
     /// The known hosts whose last frame was that of another cluster.
     foreign: Mutex<BTreeMap<HostId, (Foreign, StoreId, Instant)>>,
+    /// The known hosts whose last frame was that of a build below the finalized level.
+    outdated: Mutex<BTreeSet<HostId>>,
 }
 
 struct Peer {
@@ -141,8 +143,8 @@ impl Adapter {
     ) -> io::Result<Self> {
         let inbox = TransportInbox::new(local, queue_bytes_max);
         custom.start(inbox.clone())?;
-        let (upgrade, peers, screen, foreign) = Default::default();
-        Ok(Self { custom, local, registry, inbox, upgrade, peers, screen, foreign })
+        let (upgrade, peers, screen, foreign, outdated) = Default::default();
+        Ok(Self { custom, local, registry, inbox, upgrade, peers, screen, foreign, outdated })
     }
 
     /// See [`crate::TcpTransport::attach_store`].
@@ -177,8 +179,15 @@ impl Adapter {
     /// Passes a frame to the sink. Returns whether it was accepted and had a body.
     fn receive(&self, envelope: Envelope, body: Bytes, sink: &mut dyn FrameSink) -> bool {
         let Envelope { from, lane, finalized, level, cluster, .. } = envelope;
-        if !self.custom.knows(from.host) || level < self.upgrade.level() {
+        if !self.custom.knows(from.host) {
             bump(&self.inbox.counters().closed_bad);
+            return false;
+        }
+        if let Err(why) = self.upgrade.check_build(from.host, level) {
+            bump(&self.inbox.counters().closed_bad);
+            if self.outdated.lock().insert(from.host) {
+                tracing::warn!(host = from.host.0, %why, "dropping the frames of a peer");
+            }
             return false;
         }
         if let Err(why) = self.screen.check_cluster(self.local.host, from.host, cluster) {
@@ -198,6 +207,7 @@ impl Adapter {
             Sender::Superseded => return false,
             Sender::New => {
                 self.foreign.lock().remove(&from.host);
+                self.outdated.lock().remove(&from.host);
                 bump(&self.inbox.counters().connected);
                 sink.connected(from.host, from.store, from.incarnation);
                 // The peer must learn this host's store even if no replica here answers it.
@@ -222,7 +232,7 @@ impl Transport for Adapter {
             Lane::Snapshot => TrafficClass::Snapshot,
         };
         let finalized = self.upgrade.level();
-        let cluster = self.screen.own().filter(|_| finalized >= CLUSTER_LEVEL).map(|own| own.cluster);
+        let cluster = self.screen.own().map(|own| own.cluster);
         let envelope = Envelope { from: self.local, to, lane, finalized, level: FEATURE_LEVEL, cluster };
         let sent = match len {
             _ if to == self.local.host || self.inbox.is_closed() => Err(SendError::Unreachable),
@@ -294,13 +304,7 @@ impl Transport for Adapter {
         for &host in hosts.iter().filter(|host| self.peer_level(**host).is_none()) {
             self.send(host, PROBE_LANE, &[]);
         }
-        // Custom transports begin at level 1.
-        self.upgrade.finalize_with(
-            level,
-            by,
-            &hosts,
-            |host| if level == 1 { Some(1) } else { self.peer_level(host) },
-        )?;
+        self.upgrade.finalize_with(level, by, &hosts, |host| self.peer_level(host))?;
         hosts.into_iter().for_each(|host| self.connect(host));
         Ok(())
     }

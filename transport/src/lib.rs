@@ -28,7 +28,7 @@ pub use in_process::{InProcessHub, InProcessTransport};
 pub use plants::PLANTS;
 pub use registry::{Registry, StaticRegistry};
 pub use tcp::{BindError, Finalizer, LinkFault, TcpConfig, TcpTransport, UpgradeError};
-pub use wire::FEATURE_LEVEL;
+pub use wire::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
 
 /// The room for a [notice](FrameSink::notice_for) in a handshake.
 pub const NOTICE_BYTES_MAX: usize = 448;

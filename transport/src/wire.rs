@@ -12,7 +12,6 @@
 mod build;
 mod call;
 mod chunk;
-mod downgrade;
 mod host;
 mod meta;
 mod read;
@@ -23,7 +22,6 @@ pub use call::{CALL_BYTES_MAX, CallId, CallKind, CallRecord};
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) use chunk::make_sum;
 pub use chunk::{Chunk, ChunkOutcome, ChunkStatus, SnapshotFrame};
-pub(crate) use downgrade::to_level_zero;
 pub use host::{
     DIGEST_BUCKETS, Digest, HOST_ITEMS_MAX, HostHeartbeat, HostMessage, OriginNotice, QuiescedGroup, QuiescedSum,
     ReadCheck, Side, Starts, StoppedReplica,
@@ -37,7 +35,10 @@ use longboat_raft::{DecodeError, RunError};
 pub const WIRE_VERSION: u8 = 1;
 
 /// The additions to [`WIRE_VERSION`] that this build understands. A peer is sent only those of its own level.
-pub const FEATURE_LEVEL: u32 = 4;
+pub const FEATURE_LEVEL: u32 = 5;
+
+/// The level of release 0.1.4. Every host has finalized at least this level, and so refuses the builds below it.
+pub const FEATURE_LEVEL_MIN: u32 = 4;
 
 /// A [`FrameBuilder`] is full at this many bytes. Large enough that a round is one frame, small enough that the frames
 /// of one connection interleave with those of others at the receiver.

@@ -41,10 +41,10 @@ fn upgrade_finalize_needs_every_known_host() {
     let mute = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     host.set_peer_address(HostId(9), mute.local_addr().unwrap());
     wait_for("refusal", || refusal(dir, "upgrade finalize").contains("host 9 is not connected"));
-    assert_eq!(json(dir, "status")["upgrade_finalized"], false);
+    assert_eq!(json(dir, "status")["finalized_level"], 4);
     host.remove_peer(HostId(9));
     wait_for("finalization", || on(dir, "upgrade finalize").status.success());
-    assert!(host.info().upgrade_finalized);
+    assert_eq!(host.finalized_level(), FEATURE_LEVEL);
     let level = format!("finalized at level {FEATURE_LEVEL}");
     assert!(text(dir, "upgrade finalize").contains(&level) && text(dir, "status").contains(&level));
     host.close(TIMEOUT).unwrap();

@@ -7,18 +7,17 @@
 //!
 //! Invariant: a store that has accepted the proposal of a rebuilt catalog has reported its groups before that is established.
 
-use super::founding::{Origin, STRICT_LEVEL};
+use super::founding::Origin;
 use crate::catalog::exchange::{Description, Exchange};
 use crate::catalog::state::Command;
 use crate::catalog::{Catalog, FACTORY, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
 use crate::error::PlacementError;
-use crate::identity::{ClusterId, ClusterRecord, Departures, LEVEL, Proposal, Stored};
+use crate::identity::{ClusterId, ClusterRecord, Departures, Proposal, Stored};
 use crate::rpc::{FanOut, Method};
 use crate::{ClusterError, Node};
 use longboat_engine::config::CATALOG_GROUPS;
 use longboat_raft::{GroupId, HostId, StoreId, Time};
-use longboat_rsm::RequestError;
-use longboat_transport::LinkFault;
+use longboat_transport::{FEATURE_LEVEL, LinkFault};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -187,12 +186,8 @@ impl Init {
         let hosts = self.describe().await?;
         let established = latest_established(&hosts)?;
         self.check_origin(&hosts).await?;
-        let level = if self.options.origin.is_new() { STRICT_LEVEL } else { LEVEL };
-        match self.node.placement().on_pool(move |placement, _| Ok(placement.host().require_level(level))).await? {
-            Ok(()) => {}
-            Err(RequestError::NotFinalized { waiting_for: Some(host) }) => return Err(ClusterError::Unreachable(host)),
-            Err(_) => return Err(ClusterError::NotFinalized),
-        }
+        // A new cluster of one host shares no group, so nothing else finalizes its level. An upgraded cluster refuses.
+        let _ = self.node.placement().on_pool(|placement, _| Ok(placement.host().require_level(FEATURE_LEVEL))).await?;
         let (record, created) = match self.usable(established).await? {
             Some(record) => (record, false),
             None => (self.propose(&hosts, established).await?, true),

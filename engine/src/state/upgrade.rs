@@ -6,12 +6,12 @@
 use super::HostShared;
 use longboat_raft::HostId;
 use longboat_rsm::RequestError;
-use longboat_transport::{FEATURE_LEVEL, Finalizer, UpgradeError};
+use longboat_transport::{FEATURE_LEVEL, FEATURE_LEVEL_MIN, Finalizer, UpgradeError};
 
 impl HostShared {
-    /// The feature level whose formats may be stored and sent. Zero once the host has closed.
+    /// The feature level whose formats may be stored and sent. The lowest level once the host has closed.
     pub fn finalized_level(&self) -> u32 {
-        self.transport.upgrade().map_or(0, |transport| transport.finalized_level())
+        self.transport.upgrade().map_or(FEATURE_LEVEL_MIN, |transport| transport.finalized_level())
     }
 
     /// The feature level of a peer's build, or `None` if it is not connected.

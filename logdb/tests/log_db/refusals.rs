@@ -60,6 +60,30 @@ fn an_identity_of_another_kind_version_or_host_is_refused() {
 }
 
 #[test]
+fn an_older_store_is_raised_to_level_4_and_keeps_its_entries_wherever_the_power_fails() {
+    let store = Path::new("/host/store");
+    let (written, ..) = three_records();
+    for old_version in 3..7 {
+        for changes in 0.. {
+            let mut host = written.fork();
+            host.disk.damage(store, |bytes| bytes[8] = old_version).expect("there");
+            assert_eq!(longboat_logdb::finalized_level(&host.disk.process(), Path::new("/host"), HOST).ok(), Some(4));
+            host.disk.reseed(changes);
+            host.disk.stop_after(changes);
+            let has_opened = host.open().is_ok();
+            host.disk.power_loss();
+            let version = |host: &SimHost| host.disk.contents(store).expect("there")[8];
+            assert!(version(&host) == 7 || (!has_opened && version(&host) == old_version), "{changes} changes");
+            let (_log, _, groups) = host.open().expect("opens");
+            assert_eq!((version(&host), groups[0].last.index.0), (7, 3), "{changes} changes");
+            if has_opened {
+                break;
+            }
+        }
+    }
+}
+
+#[test]
 fn a_second_host_on_the_same_directory_is_refused() {
     for mut host in [Box::new(SimHost::new(1)) as Box<dyn Host>, Box::new(RealHost::new(KeyValue::Memory))] {
         let first = host.open().expect("opens");

@@ -8,7 +8,7 @@ use longboat_transport::Finalizer;
 pub const FEATURE_LEVEL: u32 = longboat_transport::FEATURE_LEVEL;
 
 /// The version and the feature level of this build, as `--version` prints them.
-pub const BUILD_VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (feature level 4)");
+pub const BUILD_VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (feature level 5)");
 
 impl NodeHost {
     /// Ends a rolling upgrade by finalizing [`FEATURE_LEVEL`]. **Afterwards no host can be rolled back to a build of a
@@ -32,14 +32,11 @@ impl NodeHost {
         self.inner.transport.finalized_level()
     }
 
-    /// Checks that feature level 1 is finalized, so that release 0.1.0 cannot be in the cluster. A new cluster
-    /// finalizes that level on the spot, even if its hosts share no group; that blocks on the disk once.
+    /// Succeeds on every open host, because splits and cursors need no finalization.
     ///
     /// # Errors
-    /// Returns [`RequestError::NotFinalized`] if a host is not connected, or [`finalize_upgrade`](Self::finalize_upgrade)
-    /// must be called first.
+    /// Returns [`RequestError::Stopped`] if the host is closed.
     pub fn require_finalized(&self) -> Result<(), RequestError> {
-        let _directory_lock = self.starter().ok_or(RequestError::Stopped)?;
-        self.inner.shared.require_exact_level(1)
+        self.starter().map(drop).ok_or(RequestError::Stopped)
     }
 }

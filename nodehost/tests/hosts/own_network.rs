@@ -187,7 +187,7 @@ fn a_transport_of_the_application_carries_entries_and_snapshots_and_keeps_fencin
     let hosts = [1, 2, 3].map(|id| open(id, id as usize - 1));
     let groups = [1, 2, 3].map(|id| start(&hosts[id as usize - 1], bootstrap(1..=3), id));
     groups.iter().for_each(|group| write(group, 1));
-    wait_for("finalization", || hosts.iter().all(|host| host.info().upgrade_finalized));
+    wait_for("finalization", || hosts.iter().all(|host| host.finalized_level() == FEATURE_LEVEL));
     wait_for("list of hosts", || hosts[0].hosts().iter().filter(|host| host.connected).count() == 3);
     assert!(groups[0].add_voter(ReplicaId(9), HostId(9), TIMEOUT).and_then(Pending::wait).is_err());
 

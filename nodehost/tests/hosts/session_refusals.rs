@@ -1,10 +1,8 @@
 //! Retries of commands that an on-disk state machine has refused, after a restart has lost their outputs.
 
-use crate::recoveries::run_recovery;
 use longboat::*;
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
-use std::path::Path;
 use std::sync::{Arc, Mutex};
 use testkit::*;
 
@@ -120,33 +118,4 @@ fn a_retry_learns_of_the_refusal_after_restarts_and_compactions() {
         group(&hosts).request_snapshot(compact, TIMEOUT).unwrap().wait().unwrap();
     }
     assert_eq!(hosts.read::<OnDisk<Evens>>(1, GROUP), 2);
-}
-
-fn files_under(path: &Path) -> Vec<Vec<u8>> {
-    match std::fs::read_dir(path) {
-        Ok(entries) => entries.flat_map(|entry| files_under(&entry.unwrap().path())).collect(),
-        Err(_) => vec![std::fs::read(path).unwrap()],
-    }
-}
-
-#[test]
-fn a_recovery_at_level_2_stores_no_refusal() {
-    let mut hosts = open(0);
-    for id in [hosts.add_closed(), hosts.add_closed()] {
-        older_store(&hosts.config(id), 2);
-        hosts.open(id);
-    }
-    hosts.create(GROUP, "evens", &[1, 2]).unwrap();
-    let group = hosts.group::<OnDisk<Evens>>(1, GROUP);
-    let mut session = until("a session", || group.register_session(TIMEOUT).ok()?.wait().ok());
-    let series = session.begin().unwrap();
-    until("the command", || group.propose_in(&session, series, 3, TIMEOUT).ok()?.wait().ok());
-    hosts.abort(2);
-    run_recovery(&hosts[1], RecoverOptions::new([HostId(2)]).timeout(TIMEOUT)).unwrap();
-    assert_eq!(hosts[1].finalized_level(), 2);
-    hosts.close(1);
-    let snapshots = files_under(&hosts.dir(1).join("snapshots")).concat();
-    // A session table begins with its version and its number of sessions.
-    let has_table = |version| snapshots.windows(8).any(|bytes| bytes == [version, 0, 0, 0, 1, 0, 0, 0]);
-    assert_eq!([5, 6].map(has_table), [true, false]);
 }

@@ -9,7 +9,7 @@ fn store_version(cluster: &Groups, i: u64) -> u8 {
 
 fn expect_finalized(cluster: &Groups, i: u64) {
     wait_for("finalization", || cluster.host(i).finalized_level() == FEATURE_LEVEL);
-    assert_eq!(store_version(cluster, i), 7);
+    assert_eq!(store_version(cluster, i), 8);
 }
 
 #[test]
@@ -18,7 +18,7 @@ fn a_new_cluster_finalizes_by_itself_and_stays_finalized() {
     (1..=3).for_each(|i| expect_finalized(&cluster, i));
     (1..=3).for_each(|i| cluster.close(i));
     cluster.open(1);
-    assert!(cluster.host(1).info().upgrade_finalized);
+    assert_eq!(cluster.host(1).info().finalized_level, FEATURE_LEVEL);
     cluster.host(1).finalize_upgrade().expect("repeating it needs no peer");
 }
 
@@ -29,7 +29,7 @@ fn finalization_needs_every_known_host_and_reaches_them_all() {
     let mute = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     host.set_peer_address(HostId(9), mute.local_addr().unwrap());
     wait_for("refusal", || matches!(host.finalize_upgrade().unwrap_err(), UpgradeError::Unreachable(HostId(9))));
-    assert_eq!([1, 2, 3].map(|i| store_version(&cluster, i)), [3; 3]);
+    assert_eq!([1, 2, 3].map(|i| store_version(&cluster, i)), [7; 3]);
     host.remove_peer(HostId(9));
     until("finalization", || host.finalize_upgrade().ok());
     (1..=3).for_each(|i| expect_finalized(&cluster, i));
@@ -55,21 +55,34 @@ fn a_host_reads_no_frame_of_a_finalized_peer_until_its_own_store_is_finalized() 
     await_closes(3);
     let before = blocked.info().transport;
     await_closes(1);
-    assert_eq!((blocked.info().transport.frames_received, store_version(&cluster, 2)), (before.frames_received, 3));
+    assert_eq!((blocked.info().transport.frames_received, store_version(&cluster, 2)), (before.frames_received, 7));
     std::fs::remove_dir(&obstacle).unwrap();
     until("frame", || announce().filter(|()| blocked.info().transport.frames_received > before.frames_received));
-    assert_eq!(store_version(&cluster, 2), 7);
+    assert_eq!(store_version(&cluster, 2), 8);
 }
 
 #[test]
-fn require_finalized_finalizes_only_level_one() {
-    // A new host that has not met its cluster yet must not shut out hosts of level 1.
-    let cluster = Groups::start(0, 0);
-    until("finalization", || cluster.host(1).require_finalized().ok());
-    let info = cluster.host(1).info();
-    assert_eq!((info.upgrade_finalized, info.finalized_level, store_version(&cluster, 1)), (true, 1, 4));
-    until("finalization", || cluster.host(1).finalize_upgrade().ok());
-    (1..=3).for_each(|i| expect_finalized(&cluster, i));
+fn an_upgraded_cluster_has_every_feature_of_level_4_and_leaves_finalization_to_the_operator() {
+    let mut hosts = Hosts::in_memory(0, |setup| setup.factory::<Sum>("sum"));
+    let (old, new) = (hosts.add_closed(), hosts.add_closed());
+    older_store(&hosts.config(old));
+    hosts.open(old);
+    hosts.open(new);
+    hosts.create(GroupId(1), "sum", &[old, new]).unwrap();
+    hosts[new].require_finalized().unwrap();
+    hosts[new].cluster().init(InitOptions::default()).wait().unwrap();
+    hosts[new].cursor(GroupId(1), "feed").unwrap().create(CursorOptions::default(), TIMEOUT).wait().unwrap();
+    assert_eq!([old, new].map(|id| hosts[id].finalized_level()), [4, 4]);
+    until("finalization", || hosts[old].finalize_upgrade().ok());
+    wait_for("the other host", || hosts[new].finalized_level() == FEATURE_LEVEL);
+}
+
+#[test]
+fn a_new_cluster_of_one_host_finalizes_when_it_is_initialized() {
+    let hosts = Hosts::in_memory(1, |_| {});
+    assert_eq!(hosts[1].finalized_level(), 4);
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    assert_eq!(hosts[1].finalized_level(), FEATURE_LEVEL);
 }
 
 #[test]

@@ -106,22 +106,6 @@ fn a_watch_yields_each_item_that_changed_something_at_a_position_of_its_own() {
 }
 
 #[test]
-fn items_go_one_by_one_until_the_upgrade_is_finalized() {
-    let hosts = start_upgraded(store());
-    let kv = create::<Kv>(&hosts, "kv", 3);
-    assert_items_see_earlier_ones_and_fail_alone(&kv);
-    let entries_of_batch = || {
-        let before = entries(&hosts, "k");
-        kv.put_many(rows(0..200, 10)).wait().unwrap().all().unwrap();
-        assert!(kv.get_many((0..200).map(key)).wait().unwrap().all().unwrap().iter().all(Option::is_some));
-        entries(&hosts, "k") - before
-    };
-    assert!(entries_of_batch() >= 200);
-    until("the finalization", || hosts[1].finalize_upgrade().ok());
-    assert!(entries_of_batch() < 50);
-}
-
-#[test]
 fn a_batch_has_limits() {
     let (hosts, _stores) = start_in_memory(1, store());
     let kv = create::<Kv>(&hosts, "kv", 1);

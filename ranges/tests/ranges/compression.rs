@@ -1,10 +1,10 @@
-//! Tables are compressed once no host can go back to a release without LZ4.
+//! Tables are compressed, unless the application opts out.
 
 use crate::support::*;
 use longboat_ranges::Kv;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use testkit::{Hosts, until};
+use testkit::Hosts;
 
 const ROWS: usize = 200;
 const VALUE_BYTES: usize = 10_000;
@@ -23,18 +23,6 @@ fn table_bytes_after_writes(hosts: &mut Hosts, first: usize) -> u64 {
 }
 
 #[test]
-fn tables_are_compressed_only_after_the_upgrade_is_finalized() {
-    let mut hosts = start_upgraded(store());
-    create::<Kv>(&hosts, "kv", 1);
-    let plain = table_bytes_after_writes(&mut hosts, 0);
-    assert!(plain > BYTES && !hosts.dir(1).join("ranges/COMPRESSED").exists(), "{plain}");
-
-    until("the finalization", || hosts[1].finalize_upgrade().ok());
-    let all = table_bytes_after_writes(&mut hosts, ROWS);
-    assert!(all < plain + BYTES / 4, "{plain} and then {all}");
-}
-
-#[test]
 fn an_application_can_opt_out_and_still_reads_its_compressed_tables() {
     for plain in [store().compression(false), store().rocksdb_options("compression=kNoCompression")] {
         let has_opted_out = Arc::new(AtomicBool::new(false));
@@ -42,6 +30,7 @@ fn an_application_can_opt_out_and_still_reads_its_compressed_tables() {
         let mut hosts = start(1, move |_| if shared.load(Ordering::SeqCst) { plain.clone() } else { store() });
         create::<Kv>(&hosts, "kv", 1);
         assert!(table_bytes_after_writes(&mut hosts, 0) < BYTES / 4);
+        assert!(hosts.dir(1).join("ranges/COMPRESSED").exists());
 
         has_opted_out.store(true, Ordering::SeqCst);
         assert!(table_bytes_after_writes(&mut hosts, ROWS) > BYTES);

@@ -95,21 +95,6 @@ fn a_range_does_not_merge_into_one_with_fewer_replicas() {
 }
 
 #[test]
-fn merges_wait_for_feature_level_3() {
-    let mut hosts = start(0, |_| store().merge_delay(SOON));
-    let id = hosts.add_closed();
-    testkit::older_store(&hosts.config(id), 2);
-    hosts.open(id);
-    let kv = create::<Kv>(&hosts, "kv", 1);
-    divide(&kv, "m");
-    assert_has(&kv.merge_at("m").wait().unwrap_err().detail, "longboat upgrade finalize");
-    std::thread::sleep(3 * SOON);
-    assert_eq!((hosts[1].finalized_level(), starts(&kv).len()), (2, 2));
-    hosts[1].finalize_upgrade().unwrap();
-    wait_for("the merge", || starts(&kv).len() == 1);
-}
-
-#[test]
 fn a_merge_neither_overtakes_a_waiting_backup_nor_runs_beside_it() {
     let (hosts, dir) = (start(1, |_| manual_store(NEVER)), temp_dir());
     let (kv, cluster) = (create::<Kv>(&hosts, "kv", 1), hosts[1].cluster());

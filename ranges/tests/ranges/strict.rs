@@ -205,19 +205,15 @@ fn no_cluster_is_founded_beside_a_host_with_replicas() {
 }
 
 #[test]
-fn a_cluster_becomes_strict_host_by_host_once_its_upgrade_is_finalized() {
+fn a_cluster_becomes_strict_host_by_host() {
     let mut hosts = Hosts::start(0, strict);
     for _ in 1..=3 {
         let id = hosts.add_closed();
-        older_store(&hosts.config(id), 3);
+        older_store(&hosts.config(id));
         hosts.open_with(id, lenient);
     }
     create_everywhere(&hosts);
     let rows = fill(&kv(&hosts[1]), 0..10, 10);
-    hosts.close(1);
-    assert_has(&hosts.try_open_with(1, |_| {}).unwrap_err().to_string(), "upgrade finalize");
-    hosts.open_with(1, lenient);
-    hosts.finalized();
 
     for id in 1..=3 {
         hosts.close(id);

@@ -76,18 +76,6 @@ pub(crate) fn start_in_memory(count: u64, store: RangeStore) -> (Hosts, Arc<[Mem
     (start(count, move |id| store.clone().in_memory(&shared[id as usize])), stores)
 }
 
-/// Starts three hosts that have yet to finalize feature level 4.
-pub(crate) fn start_upgraded(store: RangeStore) -> Hosts {
-    let mut hosts = start(0, move |_| store.clone());
-    for _ in 0..3 {
-        let id = hosts.add_closed();
-        testkit::older_store(&hosts.config(id), 3);
-        hosts.open(id);
-    }
-    hosts.connected();
-    hosts
-}
-
 pub(crate) fn handle<M: RangeMachine>(host: &NodeHost, name: &str) -> Ranges<M> {
     Ranges::new(host, name).unwrap().with_timeout(TIMEOUT)
 }

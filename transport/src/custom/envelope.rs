@@ -9,9 +9,8 @@ use longboat_raft::{HostId, StoreId};
 pub(super) const ENVELOPE_BYTES: usize = 56;
 pub(super) const ENVELOPE_BYTES_MAX: usize = ENVELOPE_BYTES + size_of::<u128>();
 const VERSION: u8 = 1;
-/// The version that ends with the sender's cluster, and the finalized level that it needs.
+/// The version that ends with the sender's cluster.
 const CLUSTER_VERSION: u8 = 2;
-pub(super) const CLUSTER_LEVEL: u32 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Envelope {
@@ -20,9 +19,9 @@ pub(super) struct Envelope {
     pub(super) lane: Lane,
     /// The sender's finalized level.
     pub(super) finalized: u32,
-    /// The feature level of the sender's build. Level 1 writes 0 in its place, and ignores it.
+    /// The feature level of the sender's build.
     pub(super) level: u32,
-    /// The sender's cluster, if it has one and may state it.
+    /// The sender's cluster, if it has one.
     pub(super) cluster: Option<u128>,
 }
 

@@ -100,12 +100,12 @@ mod tests {
 
     #[test]
     fn the_frame_type_carries_the_finalized_level() {
-        for (level, frame_type) in [(0, 1), (1, 2), (2, 3), (3, 4), (4, 5)] {
+        for (level, frame_type) in [(0, 1), (1, 2), (2, 3), (3, 4), (4, 5), (5, 6)] {
             let header = FrameHeader::encode(1, level, b"x", 1);
             assert_eq!((header[2], FrameHeader::decode(&header, 1).map(|h| h.finalized)), (frame_type, Ok(level)));
         }
         let later = FrameHeader::encode(1, FEATURE_LEVEL + 1, b"x", 1);
-        assert_eq!(FrameHeader::decode(&later, 1), Err(FrameError::Type(6)));
+        assert_eq!(FrameHeader::decode(&later, 1), Err(FrameError::Type(7)));
     }
 
     #[test]

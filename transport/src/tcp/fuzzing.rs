@@ -142,7 +142,7 @@ pub fn frames(data: &[u8]) -> Vec<Incoming> {
         incarnation: 1,
         lane,
         version: WIRE_VERSION,
-        level: 0,
+        level: crate::FEATURE_LEVEL,
         gossips: false,
         cluster: None,
     };

@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! - Gossip is sent and accepted only on a connection whose two sides have both offered it, and they offer it only over
-//!   TLS unless it is configured as insecure. So an older build receives none.
+//!   TLS unless it is configured as insecure.
 //! - Gossip frames never reach the [`FrameSink`], which would count them as signs of life.
 //! - The state's lock is taken before the directory's, and is never held together with a lane's.
 

@@ -9,7 +9,8 @@ use crate::discovery::Record;
 use crate::discovery::table::Rejection;
 use crate::tcp::TcpConfig;
 use crate::tcp::gossip::Gossip;
-use crate::wire::{FEATURE_LEVEL, WIRE_VERSION};
+use crate::tcp::upgrade::OutdatedPeer;
+use crate::wire::{FEATURE_LEVEL, FEATURE_LEVEL_MIN, WIRE_VERSION};
 use bytes::{Buf, BytesMut};
 use longboat_raft::{HostId, StoreId};
 use prost::Message as _;
@@ -128,11 +129,11 @@ pub(super) enum HelloError {
         "two processes are host {host}: another one is connected, this one has store {store}; each host needs an id of its own"
     )]
     Duplicate { host: HostId, store: StoreId },
-    #[error("host {0} runs an older build, and the cluster's upgrade is finalized; upgrade that host")]
-    OlderBuild(HostId),
+    #[error(transparent)]
+    Outdated(#[from] OutdatedPeer),
     #[error("host {host} is refused: {why}")]
     Rejected { host: HostId, why: Rejection },
-    #[error("host {0} does not gossip; it needs this build, discovery.gossip, and TLS or discovery.insecure")]
+    #[error("host {0} does not gossip; it needs discovery.gossip, and TLS or discovery.insecure")]
     NoGossip(HostId),
     #[error(transparent)]
     Foreign(#[from] Foreign),
@@ -204,7 +205,7 @@ impl Hello {
         !self.advertised_address.is_empty()
     }
 
-    /// Whether this answer refuses the local host because it is retired. Released builds say so only in these words.
+    /// Whether this answer refuses the local host because it is retired. Release 0.1.4 says so only in these words.
     pub(super) fn reports_retirement(&self, config: &TcpConfig) -> bool {
         self.refusal.starts_with(&format!("host {} is refused: it is retired", config.host_id))
     }
@@ -311,6 +312,9 @@ impl Hello {
         }
         if self.expected_host_id != config.host_id.0 {
             return Err(HelloError::Host { expected: self.expected_host_id, found: config.host_id.0 });
+        }
+        if self.feature_level < FEATURE_LEVEL_MIN {
+            return Err(OutdatedPeer { host: self.host(), level: self.feature_level }.into());
         }
         let lane = *Lane::ALL.get(self.lane as usize).ok_or(HelloError::Lane(self.lane))?;
         Ok(Greeting {
@@ -430,6 +434,7 @@ mod tests {
         assert_eq!(refused(|h| h.host_id = 2), HelloError::UnknownHost(HostId(2)));
         assert_eq!(refused(|h| h.host_id = 0), HelloError::UnknownHost(HostId(0)));
         assert_eq!(refused(|h| h.lane = 3), HelloError::Lane(3));
+        assert_eq!(refused(|h| h.feature_level = 3), OutdatedPeer { host: HostId(1), level: 3 }.into());
         let newer = refused(|h| (h.lowest_version, h.highest_version) = (200, 201));
         assert_eq!(newer, HelloError::Version { theirs_lowest: 200, theirs_highest: 201 });
         let refusal = Hello::answer(&two, &good, Some(&newer));

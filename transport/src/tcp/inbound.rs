@@ -4,7 +4,7 @@ use super::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader};
 use super::hello::{Greeting, Hello, HelloError};
 use super::receive::{ReceiveBuffer, Received};
 use super::sockets::Connection;
-use super::stall::{RECEIPT_BYTES, RECEIPT_LEVEL, RENEWAL_REQUEST};
+use super::stall::{RECEIPT_BYTES, RENEWAL_REQUEST};
 use super::tls::{self, Credentials, Refusal, Session};
 use super::token;
 use super::upgrade::{Finalizer, Upgrade};
@@ -180,7 +180,7 @@ impl Inbound {
     /// Reports the bytes read so far to the peer. Returns whether a receipt is still owed.
     pub(super) fn send_receipt(&mut self, now: Instant, interval: Duration) -> Result<bool, CloseReason> {
         let read = self.delivered + self.buffer.bytes.len() as u64;
-        if read == self.receipt || !matches!(self.phase, Phase::Open(peer) if peer.level >= RECEIPT_LEVEL) {
+        if read == self.receipt || !matches!(self.phase, Phase::Open(_)) {
             return Ok(false);
         }
         if self.next_receipt.is_some_and(|at| now < at) {

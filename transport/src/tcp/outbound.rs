@@ -13,7 +13,7 @@ use super::faults::{Contact, Failure};
 use super::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use super::hello::{Greeting, HELLO_BYTES_MAX, HELLO_ENVELOPE_BYTES, Hello, HelloError, Process};
 use super::sockets::{Connection, EventFlags};
-use super::stall::{Action, RECEIPT_BYTES, RECEIPT_LEVEL, RENEWAL_REQUEST, StallDetector};
+use super::stall::{Action, RECEIPT_BYTES, RENEWAL_REQUEST, StallDetector};
 use super::tls::{Direction, Refusal, Session};
 use super::{Shared, token};
 use crate::counters::bump;
@@ -221,8 +221,8 @@ impl Outbound {
 
     /// Like [`Outbound::send`], with the small frames `before` in the same write.
     pub(super) fn send_after(&mut self, shared: &Shared, mut before: &[Bytes], parts: &[Bytes], len: usize) -> Sent {
-        // Otherwise each frame may need to be queued, rewritten or dropped.
-        let is_direct = self.queue.is_empty() && matches!(&self.link, Link::Up { greeting, .. } if greeting.level > 0);
+        // Otherwise each frame may need to be queued or dropped.
+        let is_direct = self.queue.is_empty() && matches!(self.link, Link::Up { .. });
         if !is_direct {
             for frame in std::mem::take(&mut before) {
                 self.send(shared, std::slice::from_ref(frame), frame.len());
@@ -250,12 +250,10 @@ impl Outbound {
             bump(&shared.counters.dropped_full);
             return Sent::Full;
         }
-        // Decided per connection, because the peer may have been rolled back since the frame was built.
+        // Decided per connection, because the peer may have restarted since the frame was built.
         if shared.gossip.get().is_some() && !greeting.gossips && is_gossip(&parts[0]) {
             return Sent::Unreachable;
         }
-        let downgraded = (greeting.level == 0).then(|| crate::wire::to_level_zero(parts));
-        let Some(parts) = downgraded.as_ref().map_or(Some(parts), Option::as_deref) else { return Sent::Unreachable };
         let finalized = shared.upgrade.level();
         if greeting.level < finalized {
             return Sent::Unreachable;
@@ -370,7 +368,7 @@ impl Outbound {
 
     fn check(&mut self) -> Action {
         match &self.link {
-            Link::Up { greeting, .. } if greeting.level >= RECEIPT_LEVEL => self.stall.check(false),
+            Link::Up { .. } => self.stall.check(false),
             Link::Greeting { .. } => self.stall.check(true),
             _ => Action::None,
         }
@@ -478,9 +476,6 @@ impl Outbound {
                 let Link::Greeting { socket, deadline } = std::mem::replace(&mut self.link, Link::Idle) else {
                     unreachable!("state checked by caller");
                 };
-                if greeting.level < RECEIPT_LEVEL {
-                    socket.shorten_timeout();
-                }
                 self.stall.reset();
                 self.link = Link::Up { socket, greeting, since: now };
                 self.failure = None;

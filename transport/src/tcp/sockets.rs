@@ -39,9 +39,6 @@ pub trait Connection: Debug + Send + Sync {
     /// Returns the result of connecting. Call this after the first readiness event.
     fn established(&self) -> io::Result<()>;
 
-    /// Makes the system give up sooner on an unresponsive peer, for a connection without receipts. Optional.
-    fn shorten_timeout(&self) {}
-
     /// Writes without blocking and returns the byte count, which may be zero. Fails if the connection is broken.
     /// After a short write, the next one must start with the bytes that were left.
     fn write(&self, buffers: &[IoSlice<'_>]) -> Result<usize, Errno>;

@@ -9,8 +9,6 @@
 
 use std::time::Duration;
 
-/// The feature level from which peers exchange receipts.
-pub(super) const RECEIPT_LEVEL: u32 = 1;
 pub(super) const RECEIPT_BYTES: usize = 8;
 /// Sent over TLS in place of a receipt, to ask for a new connection. No real receipt is zero.
 pub(super) const RENEWAL_REQUEST: u64 = 0;

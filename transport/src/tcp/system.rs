@@ -20,8 +20,6 @@ use std::time::{Duration, Instant};
 /// reset, and by default the kernel would retry for a quarter of an hour. The limit also applies while a slow peer's
 /// receive window is closed, so it is generous; receipts detect a dead connection sooner.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// The same for a peer that sends no receipts.
-const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
 const KEEPALIVE_PROBES: u32 = 3;
 /// Connections that may wait to be accepted.
 const BACKLOG: i32 = 1024;
@@ -134,11 +132,6 @@ impl Connection for SystemSocket {
         }
     }
 
-    fn shorten_timeout(&self) {
-        // On failure the longer timeout still applies.
-        let _ = set_timeout(&self.socket, SHORT_TIMEOUT);
-    }
-
     fn write(&self, buffers: &[IoSlice<'_>]) -> Result<usize, Errno> {
         let send = || sendmsg(&self.socket, buffers, &mut SendAncillaryBuffer::default(), platform::SEND_FLAGS);
         let is_full = |sent: &_| is_short(*sent, buffers.iter().map(|buffer| buffer.len()).sum());
@@ -186,13 +179,9 @@ fn is_short(result: Result<usize, Errno>, bytes: usize) -> bool {
 /// Sets the options shared by inbound and outbound connections.
 fn set_options(socket: &Socket) -> io::Result<()> {
     socket.set_tcp_nodelay(true)?;
-    set_timeout(socket, TIMEOUT)
-}
-
-/// On Linux the timeout overrides the keepalive count (see tcp(7)), so the probes are timed to end when it expires.
-fn set_timeout(socket: &Socket, timeout: Duration) -> io::Result<()> {
-    platform::set_unacknowledged_timeout(socket.as_fd(), timeout)?;
-    let interval = timeout / (KEEPALIVE_PROBES + 2);
+    platform::set_unacknowledged_timeout(socket.as_fd(), TIMEOUT)?;
+    // On Linux the timeout overrides the keepalive count (see tcp(7)), so the probes are timed to end when it expires.
+    let interval = TIMEOUT / (KEEPALIVE_PROBES + 2);
     let keepalive = TcpKeepalive::new().with_time(2 * interval).with_interval(interval);
     socket.set_tcp_keepalive(&keepalive.with_retries(KEEPALIVE_PROBES))
 }
@@ -291,11 +280,8 @@ mod tests {
         let connection = System::new()?.adopt(Socket::new(Domain::IPV4, Type::STREAM, None)?);
         let socket = &connection.socket;
         set_options(socket)?;
-        for timeout in [TIMEOUT, SHORT_TIMEOUT] {
-            let probing = socket.tcp_keepalive_interval()? * socket.tcp_keepalive_retries()?;
-            assert_eq!(socket.tcp_keepalive_time()? + probing, timeout);
-            connection.shorten_timeout();
-        }
+        let probing = socket.tcp_keepalive_interval()? * socket.tcp_keepalive_retries()?;
+        assert_eq!(socket.tcp_keepalive_time()? + probing, TIMEOUT);
         Ok(())
     }
 

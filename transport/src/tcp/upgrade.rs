@@ -7,7 +7,7 @@
 use super::TcpTransport;
 use super::hello::{Greeting, HelloError};
 use crate::wire::HostMessage;
-use crate::{Lane, Transport};
+use crate::{FEATURE_LEVEL_MIN, Lane, Transport};
 use longboat_raft::HostId;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -40,6 +40,17 @@ pub enum UpgradeError {
     Closed,
 }
 
+/// A peer whose build is below the finalized level.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("host {host} runs {}; upgrade that host", match *.level < FEATURE_LEVEL_MIN {
+    true => "a release before 0.1.4, which cannot work with this build",
+    false => "an older build, and the cluster's upgrade is finalized",
+})]
+pub(crate) struct OutdatedPeer {
+    pub(super) host: HostId,
+    pub(super) level: u32,
+}
+
 type Persist = Box<dyn Fn(u32) -> io::Result<()> + Send>;
 
 /// Which thread finalizes.
@@ -59,11 +70,16 @@ pub(crate) struct Upgrade {
     writer: Mutex<Option<JoinHandle<()>>>,
 }
 
-#[derive(Default)]
 struct StoredLevel {
     level: AtomicU32,
     /// `None` for a transport without a store. The lock serializes writes.
     persist: Mutex<Option<Persist>>,
+}
+
+impl Default for StoredLevel {
+    fn default() -> Self {
+        Self { level: AtomicU32::new(FEATURE_LEVEL_MIN), persist: Mutex::default() }
+    }
 }
 
 impl StoredLevel {
@@ -90,7 +106,13 @@ impl Upgrade {
 
     /// Refuses a peer whose build is below the finalized level.
     pub(super) fn admit(&self, peer: Greeting) -> Result<Greeting, HelloError> {
-        if peer.level < self.level() { Err(HelloError::OlderBuild(peer.host)) } else { Ok(peer) }
+        self.check_build(peer.host, peer.level)?;
+        Ok(peer)
+    }
+
+    /// Fails if `level`, that of the build of `host`, is below the finalized level.
+    pub(crate) fn check_build(&self, host: HostId, level: u32) -> Result<(), OutdatedPeer> {
+        if level < self.level() { Err(OutdatedPeer { host, level }) } else { Ok(()) }
     }
 
     /// Finalizes `level` if all `hosts` are connected at that level or above.
@@ -160,14 +182,14 @@ mod tests {
     #[test]
     fn a_hung_write_releases_the_poller_and_raises_the_level_only_when_it_ends() {
         let (upgrade, (release, hung)) = (Upgrade::default(), mpsc::channel());
-        upgrade.attach(0, Box::new(move |_| hung.recv().map_err(io::Error::other)));
+        upgrade.attach(4, Box::new(move |_| hung.recv().map_err(io::Error::other)));
         for _ in 0..2 {
-            let outcome = upgrade.finalize(1, Finalizer::Poller).map_err(|error| error.kind());
-            assert_eq!((outcome, upgrade.level()), (Err(io::ErrorKind::TimedOut), 0));
+            let outcome = upgrade.finalize(5, Finalizer::Poller).map_err(|error| error.kind());
+            assert_eq!((outcome, upgrade.level()), (Err(io::ErrorKind::TimedOut), 4));
         }
         release.send(()).expect("the write waits");
         drop(release);
         upgrade.writer.lock().take().expect("it was given up on").join().expect("it does not panic");
-        assert_eq!(upgrade.level(), 1);
+        assert_eq!(upgrade.level(), 5);
     }
 }

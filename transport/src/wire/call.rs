@@ -132,9 +132,4 @@ mod tests {
             assert_eq!(CallRecord::decode(&frame.slice(..length)).is_ok(), boundaries.contains(&length), "{length}");
         }
     }
-
-    #[test]
-    fn a_level_zero_peer_receives_no_calls() {
-        assert!(to_level_zero(&[CallRecord::encode(&records())]).is_none());
-    }
 }

@@ -30,9 +30,9 @@ pub struct HostHeartbeat {
     pub interval_nanos: u64,
     /// How long the sender's log writer has had a write outstanding, in nanoseconds; 0 without one.
     pub writing_nanos: u64,
-    /// The latency of the sender's recent log syncs, in nanoseconds; 0 if unknown, as from builds below feature level 2.
+    /// The latency of the sender's recent log syncs, in nanoseconds; 0 if unknown.
     pub sync_nanos: u64,
-    /// The sender suspects the receiver, so the link works in this direction only. Never set below feature level 2.
+    /// The sender suspects the receiver, so the link works in this direction only.
     pub suspects_receiver: bool,
     /// Replicas that the sender has started since its own start.
     pub starts: u64,
@@ -135,11 +135,11 @@ pub struct LeadershipStatus {
     pub incarnation: u64,
     /// How long the status holds unless it is repeated, in nanoseconds.
     pub valid_nanos: u64,
-    /// The sender takes no leaders. Below feature level 2 this means that it is draining.
+    /// The sender takes no leaders.
     pub draining: bool,
     /// The number of groups that the sender leads, if it takes part in balancing.
     pub leaders: Option<u32>,
-    /// The engine's code for the sender's health; 0 for a fit host, and from builds below feature level 2.
+    /// The engine's code for the sender's health; 0 for a fit host.
     pub health: u8,
     /// The sender's stalled step workers.
     pub stalled: StalledWorkers,
@@ -181,9 +181,9 @@ pub enum HostMessage {
     Differing(Vec<GroupId>),
     /// Replicas that have stopped although their host is running, at most [`HOST_ITEMS_MAX`].
     Gone(Vec<StoppedReplica>),
-    /// Whether the sender takes leaders. Needs feature level 1.
+    /// Whether the sender takes leaders.
     Leadership(LeadershipStatus),
-    /// Origins to compare, at most [`HOST_ITEMS_MAX`]. Needs feature level 1.
+    /// Origins to compare, at most [`HOST_ITEMS_MAX`].
     Origins(Vec<OriginNotice>),
     /// Asks which followers on the receiver are delegated to the sender. Sent only to a host that has accepted delegation.
     ReadCheck(ReadCheck),
@@ -222,8 +222,6 @@ const ORIGINS: u8 = 8;
 const READ_CHECK: u8 = 9;
 const READ_REPLY: u8 = 10;
 const LEADERSHIP: u8 = 16;
-/// Later kinds are not sent to a peer at feature level 0.
-pub(super) const LEVEL_ZERO_KIND_MAX: u8 = ANSWERED;
 
 const HEARTBEAT_BYTES: usize = 72;
 const DIGEST_BYTES: usize = 2 * DIGEST_BUCKETS * 8;
@@ -267,7 +265,6 @@ impl HostMessage {
         let mut out = BytesMut::with_capacity(BODY_HEADER_BYTES + count.max(1) * item_bytes);
         out.put_slice(&[BODY_HOST, WIRE_VERSION, kind, side]);
         out.put_u32_le(count as u32);
-        // Builds below feature level 2 ignore this field.
         out.put_u64_le(match self {
             Self::Heartbeat(beat) => beat.sync_nanos,
             Self::Leadership(status) => status.stalled.mask,
@@ -541,13 +538,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leadership_status_is_not_sent_to_an_old_build() {
-        let frame = HostMessage::Leadership(LeadershipStatus::default()).encode();
-        assert!(to_level_zero(&[frame]).is_none());
-    }
-
-    #[test]
-    fn health_uses_only_bits_that_older_builds_ignore() {
+    fn health_has_its_documented_bits() {
         let words = |words: &[u64]| words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<u8>>();
         let stalled = StalledWorkers { workers: 4, mask: 2, millis: 9 };
         let status =

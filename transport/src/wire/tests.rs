@@ -206,16 +206,6 @@ proptest! {
         prop_assert_eq!(some, Ok(expected));
     }
 
-    #[test]
-    fn level_zero_gets_everything_but_origins(mut sent in vec(any_incoming(), 1..12), mut chunk in any_chunk()) {
-        let mut builder = FrameBuilder::new();
-        sent.iter().for_each(|m| builder.push(m.group, m.history, &m.message));
-        let downgraded = [builder.finish(), chunk.encode()].map(|parts| whole(&to_level_zero(&parts).expect("sent")));
-        sent.iter_mut().for_each(|m| m.history = m.history.epoch().into());
-        chunk.history = chunk.history.epoch().into();
-        prop_assert_eq!(downgraded, [frame_of(&sent), whole(&chunk.encode())]);
-        prop_assert_eq!(to_level_zero(&[HostMessage::Origins(Vec::new()).encode()]), None);
-    }
 
     #[test]
     fn chunks_and_statuses_come_back_equal(chunk in any_chunk(), outcome in 0usize..4) {

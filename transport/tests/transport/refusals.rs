@@ -40,6 +40,7 @@ fn each_mismatch_of_a_handshake_is_refused_with_a_reason() {
         ("registry", RawHello { host_id: 2, ..good.clone() }),
         ("version", RawHello { lowest_version: 7, highest_version: 9, ..good.clone() }),
         ("version", RawHello { lowest_version: 0, highest_version: 0, ..good.clone() }),
+        ("a release before 0.1.4", RawHello { feature_level: 3, ..good.clone() }),
         ("lane", RawHello { lane: 3, ..good.clone() }),
     ];
     for (reason, hello) in mismatches {

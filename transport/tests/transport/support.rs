@@ -157,6 +157,8 @@ pub(crate) struct RawHello {
     pub(crate) expected_host_id: u64,
     #[prost(string, tag = "10")]
     pub(crate) refusal: String,
+    #[prost(uint32, tag = "11")]
+    pub(crate) feature_level: u32,
 }
 
 impl RawHello {
@@ -170,6 +172,7 @@ impl RawHello {
             store_id_low: 1000 + from,
             incarnation: 1,
             expected_host_id: to,
+            feature_level: 4,
             ..Self::default()
         }
     }

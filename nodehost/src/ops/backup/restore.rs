@@ -527,7 +527,6 @@ impl Restore<'_> {
         }
         let remaining = Vec::from_iter(exports.iter().zip(groups).filter(|(_, plan)| !plan.done().was_done));
         if let Some(whole) = whole {
-            longboat_logdb::finalize(&self.disk, data_dir, self.config.host_id, store, level)?;
             if is_new {
                 peers.recoveries.lift_bans(&whole.hosts)?;
                 if let Some(record) = read_intact_record(&file)? {

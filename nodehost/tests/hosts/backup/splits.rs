@@ -17,16 +17,6 @@ fn with_counts() -> Shards<Counters> {
     shards
 }
 
-/// The same at feature level 1, where snapshots name no children. An absent member prevents the next finalization.
-fn with_counts_at_level_1() -> Shards<Counters> {
-    let shards = Shards::without_groups(500);
-    (1..=3).for_each(|i| until("finalization", || shards.host(i).require_finalized().ok()));
-    (1..=3).for_each(|i| add_absent_peer(shards.host(i), 8));
-    shards.bootstrap(bootstrap(1..=3).and_non_voting(ReplicaId(8), HostId(8)), 1..=3);
-    assert_eq!([10, 70].map(|key| shards.increment(1, PARENT, key)), [1, 1]);
-    shards
-}
-
 fn on_host_9() -> RestoreOptions {
     let mut options = RestoreOptions::default();
     options.placement = RestorePlacement::Members(voters([9]));
@@ -220,30 +210,4 @@ fn a_parent_and_a_child_from_either_side_of_their_split_are_not_restored_togethe
         assert_refused(second, CHILD);
         steps.reverse();
     }
-}
-
-#[test]
-fn a_split_without_lineage_is_found_by_asking_the_hosts_and_refuses_a_restore_in_place() {
-    let (mut shards, backup, mut split) = (with_counts_at_level_1(), temp_dir(), None);
-    let before = back_up(shards.host(1));
-    let report = shards.host(1).backup(&backup, patient(), |at| {
-        if (at.phase, at.groups_done) == (BackupPhase::Export, 1) {
-            split.get_or_insert_with(|| shards.split(1, PARENT, CHILD, 50).unwrap());
-        }
-        proceed(at)
-    });
-    let report = report.unwrap();
-    assert!(report.manifest.is_complete() && report.unreachable.contains(&HostId(8)), "{report:?}");
-    assert_eq!(owners(&backup), halves());
-    // A cluster that is rolled back can restore it.
-    assert!(std::fs::read(backup.path().join("manifest")).unwrap().starts_with(b"longboat-backup 1 "));
-
-    shards.compact(1, PARENT);
-    assert_eq!(shards.host(1).finalized_level(), 1);
-    shards.close(1);
-    let refused = restore_in_place(&shards, 1, &before);
-    assert!(matches!(&refused, Err(BackupError::UnknownGroups(groups)) if *groups == [CHILD]), "{refused:?}");
-    let mut options = RestoreOptions::default();
-    options.allow_unknown_groups = true;
-    restore_backup(&shards.config(1), &before, options, proceed).unwrap();
 }

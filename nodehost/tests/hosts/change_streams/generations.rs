@@ -4,7 +4,6 @@ use longboat::bytes::Bytes;
 use longboat::*;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::time::Duration;
 use testkit::*;
 
 const NAME: &str = "stalled-feed";
@@ -27,14 +26,7 @@ struct Stalling {
 
 impl Stalling {
     fn start() -> Self {
-        Self::start_on(|_| {})
-    }
-
-    fn start_on(prepare_store: fn(&NodeHostConfig)) -> Self {
-        let hosts = Hosts::in_memory(4, move |host| {
-            prepare_store(&host.config);
-            host.is_introduced = false;
-        });
+        let hosts = Hosts::in_memory(4, |host| host.is_introduced = false);
         let link = Arc::<Mutex<Link>>::default();
         let cluster = Self { hosts, link: Arc::clone(&link) };
         cluster.hosts.network().intercept(move |from, to, frame| {
@@ -88,21 +80,6 @@ fn a_late_delete_spares_the_new_cursor() {
     put(&cluster.group(), 2);
     let page = cursor.read(None, 10, TIMEOUT).wait();
     assert_eq!(page.map(kinds), Ok(vec![ChangeKind::Command(1), ChangeKind::Command(2)]));
-}
-
-#[test]
-fn without_generations_a_delete_that_may_still_arrive_reports_no_success() {
-    let cluster = Stalling::start_on(|config| older_store(config, 1));
-    let cursor = cluster.cursor();
-    cursor.create(CursorOptions::default(), TIMEOUT).wait().unwrap();
-    cluster.link.lock().is_armed = true;
-    until("a stalled request", || {
-        let deleted = cursor.delete(Duration::from_secs(3)).wait();
-        assert!(matches!(deleted, Err(StreamError::Timeout { .. })), "{deleted:?}");
-        cluster.link.lock().stalled.is_some().then_some(())
-    });
-    cluster.release();
-    assert_eq!(cluster.hosts[1].cursors(GROUP, TIMEOUT).wait(), Ok(Vec::new()));
 }
 
 #[test]

@@ -2,8 +2,6 @@
 
 use super::{GROUP, OUTSIDE, failure};
 use longboat::*;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use testkit::*;
 
@@ -128,58 +126,4 @@ fn a_barrier_outlasts_quiescing_but_not_a_restart() {
     hosts.restart(1);
     assert_eq!(group.bounded_read((), HOUR, TIMEOUT).map(drop), Err(RequestError::Stopped));
     assert!(hosts.group::<Sum>(1, GROUP).bounded_read((), HOUR, BRIEF).unwrap().wait().is_err());
-}
-
-/// A custom transport's frame, as a build of feature level 1 would send it.
-fn of_level_one(frame: &[u8]) -> bytes::Bytes {
-    let mut frame = frame.to_vec();
-    frame[7] = 0;
-    let shift = |crc: u32, _| (crc >> 1) ^ (0xEDB8_8320 * (crc & 1));
-    let crc = !frame[4..].iter().fold(!0, |crc, byte| (0..8).fold(crc ^ u32::from(*byte), shift));
-    frame[..4].copy_from_slice(&crc.to_le_bytes());
-    frame.into()
-}
-
-/// Host 1 presents itself as release 0.1.1.
-#[test]
-fn a_host_of_an_older_release_is_sent_no_condition() {
-    let mut hosts = Hosts::in_memory(0, |setup| {
-        setup.factory::<Sum>("sum");
-        older_store(&setup.config, 1);
-    });
-    let ((send, frames), was_sent) = (crossbeam_channel::unbounded(), Arc::new(AtomicBool::new(false)));
-    let sent = Arc::clone(&was_sent);
-    hosts.network().intercept(move |from, to, frame| {
-        let has_condition = frame.windows(5).any(|bytes| matches!(bytes, [0x13 | 0x14, 3, b's', b'u', b'm']));
-        sent.fetch_or(to == 1 && has_condition, Ordering::SeqCst);
-        from == 1 && send.send((to, of_level_one(frame))).is_ok()
-    });
-    (1..=3).for_each(|id| hosts.open(id));
-    std::thread::scope(|scope| {
-        let network = hosts.network();
-        scope.spawn(move || frames.iter().for_each(|(to, frame)| network.deliver(1, to, frame)));
-        // Ends that thread, also after a panic.
-        struct Stop<'a>(&'a Network);
-        impl Drop for Stop<'_> {
-            fn drop(&mut self) {
-                self.0.intercept(|_, _, _| true);
-            }
-        }
-        let _stop = Stop(network);
-
-        hosts.create(GROUP, "sum", &[1]).unwrap();
-        let client = clients::<Sum>(&hosts)(3);
-        assert_eq!(client.propose(GROUP, &7, TIMEOUT).wait(), Ok(7));
-        assert_eq!(client.bounded_read(GROUP, &(), HOUR, TIMEOUT).wait(), Ok(7));
-        let options = in_term(leader(&hosts).term);
-        let refusal = || client.propose_with(GROUP, &5, options, BRIEF).wait().unwrap_err();
-        let error = until("a refusal", || Some(refusal()).filter(|error| error.kind == ClientErrorKind::NotServed));
-        assert_has(&error.to_string(), "host 1: its release cannot check an expected term");
-        assert!(!error.may_have_applied);
-
-        // An upgraded member forwards the command to the older leader.
-        hosts[3].cluster().add_replica(GROUP, HostId(2), ReplicaKind::NonVoting, None, TIMEOUT).wait().unwrap();
-        propose_in_term(&hosts, &client);
-    });
-    assert!(!was_sent.load(Ordering::SeqCst));
 }

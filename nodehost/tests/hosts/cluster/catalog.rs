@@ -460,21 +460,6 @@ fn an_import_supersedes_old_replicas_and_brings_a_deleted_group_back() {
 }
 
 #[test]
-fn an_upgraded_cluster_initializes_once_it_is_finalized() {
-    let mut hosts = start(0);
-    for id in [hosts.add_closed(), hosts.add_closed()] {
-        older_store(&hosts.config(id), 1);
-        hosts.open(id);
-    }
-    hosts.create(GroupId(1), "sum", &[1, 2]).expect("creates");
-    assert_eq!(hosts[1].cluster().init(InitOptions::default()).wait(), Err(ClusterError::NotFinalized));
-    assert!(!hosts.dir(1).join("cluster").exists());
-    hosts[2].finalize_upgrade().expect("finalizes");
-    let report = init(&hosts, 1);
-    assert_eq!((report.groups, report.voters.len()), (1, 1));
-}
-
-#[test]
 fn a_repeated_init_needs_only_the_catalogs_quorum_and_repairs_a_wiped_voter() {
     let mut hosts = initialized(3);
     hosts.wipe(3);

@@ -629,25 +629,27 @@ fn a_forgotten_host_does_not_retire_a_restored_one() {
     assert!(hosts[1].hosts().iter().all(|known| !known.retired && known.metadata.is_empty()));
 }
 
-/// Hosts that have yet to finalize level 3.
-fn in_mid_upgrade(count: u64) -> (Hosts, TempDir) {
-    let mut hosts = Hosts::in_memory(0, setup);
-    for id in 1..=count {
-        hosts.wipe(id);
-        older_store(&hosts.config(id), 2);
-        hosts.open(id);
-    }
-    backed_up(hosts, &[1, 2, 3])
+/// Rewrites the `timeline` file of a restored host as the restores below feature level 3 wrote it: on timeline zero.
+fn without_timeline(hosts: &Hosts, id: u64) {
+    let path = hosts.dir(id).join("timeline");
+    let file = std::fs::read(&path).unwrap();
+    let (start, rest): ((longboat_engine::RestorePlan, u64), _) = postcard::take_from_bytes(&file[12..]).unwrap();
+    // A stage without a vote, and no hosts that have joined.
+    let earlier = rest.strip_prefix(&[0; 5]).unwrap();
+    let settled = ([1u8, 0], vec![(id, start.1)]);
+    let body = [&postcard::to_extend(&(start, settled), Vec::new()).unwrap(), earlier].concat();
+    let checksum = longboat_raft::crc::crc32c(0, &body).to_le_bytes();
+    std::fs::write(path, [&file[..8], &checksum, &body].concat()).unwrap();
 }
 
 #[test]
-fn a_rollback_in_mid_upgrade_starts_no_timeline_and_a_forgotten_host_forgets_its_deletions() {
-    let (mut hosts, dir) = in_mid_upgrade(5);
+fn after_a_rollback_without_a_timeline_a_forgotten_host_forgets_its_deletions() {
+    let (mut hosts, dir) = backed_up(Hosts::in_memory(5, setup), &[1, 2, 3]);
     for (ids, options) in [(&[1, 2, 3, 4, 5][..], in_place()), (&[1, 2, 3, 4], in_epoch(3))] {
         create_and_delete(&hosts, OTHER);
         hosts.close_all();
         restore(&hosts, ids, &dir, &options);
-        assert!(!restore_backup(&hosts.config(1), &dir, options, proceed).unwrap().starts_timeline);
+        ids.iter().for_each(|id| without_timeline(&hosts, *id));
         open(&mut hosts, ids);
         assert_eq!(hosts[4].cluster().record(), hosts[1].cluster().record());
         assert_eq!((agreed(&hosts, ids), hosts.read::<Sum>(1, G)), (TimelineId::ZERO, 1));
@@ -660,37 +662,39 @@ fn a_rollback_in_mid_upgrade_starts_no_timeline_and_a_forgotten_host_forgets_its
     });
     assert_eq!(hosts[1].cluster().group_record(OTHER, TIMEOUT).wait().unwrap().unwrap().state, GroupState::Live);
     assert_eq!(hosts.read::<Sum>(1, OTHER), 7);
-    assert!(hosts.iter().all(|host| host.finalized_level() == 2));
 }
 
 #[test]
-fn a_new_disk_joins_a_rollback_in_mid_upgrade() {
-    let (mut hosts, dir) = in_mid_upgrade(3);
+fn a_new_disk_joins_a_rollback_without_a_timeline() {
+    let (mut hosts, dir) = backed_up(Hosts::in_memory(3, setup), &[1, 2, 3]);
     hosts.close_all();
     restore(&hosts, &[1, 2], &dir, &in_place());
+    (1..=2).for_each(|id| without_timeline(&hosts, id));
     restore_empty(&mut hosts, &[3], &dir, &in_place());
     open(&mut hosts, &[3, 1]);
     assert_eq!((agreed(&hosts, &[1, 3]), hosts.put::<Sum>(3, G, 1)), (TimelineId::ZERO, 2));
 }
 
 #[test]
-fn an_old_disk_joins_two_new_ones_in_a_rollback_in_mid_upgrade() {
-    let (mut hosts, dir) = in_mid_upgrade(3);
+fn a_disk_that_was_restored_without_a_timeline_joins_two_new_disks() {
+    let (mut hosts, dir) = backed_up(Hosts::in_memory(3, setup), &[1, 2, 3]);
     hosts.close_all();
     restore(&hosts, &[3], &dir, &in_place());
+    without_timeline(&hosts, 3);
     restore_empty(&mut hosts, &[1, 2], &dir, &in_place());
     open(&mut hosts, &[1, 2]);
     hosts.put::<Sum>(1, G, 1);
     hosts.open(3);
     assert_ne!(agreed(&hosts, &[1, 2, 3]), TimelineId::ZERO);
-    assert_eq!((hosts.put::<Sum>(3, G, 1), hosts[3].finalized_level()), (3, FEATURE_LEVEL));
+    assert_eq!(hosts.put::<Sum>(3, G, 1), 3);
 }
 
 #[test]
 fn an_old_disk_does_not_join_a_second_restore_of_its_backup() {
-    let (mut hosts, dir) = in_mid_upgrade(3);
+    let (mut hosts, dir) = backed_up(Hosts::in_memory(3, setup), &[1, 2, 3]);
     hosts.close_all();
     restore(&hosts, &[1, 2, 3], &dir, &in_place());
+    (1..=3).for_each(|id| without_timeline(&hosts, id));
     open(&mut hosts, &[1, 2, 3]);
     hosts.put::<Sum>(3, G, 100);
     healthy(&hosts);

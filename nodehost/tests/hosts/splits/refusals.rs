@@ -2,7 +2,6 @@
 use super::shards::{CHILD, PARENT, Shards, TYPE, config};
 use super::with_counts;
 use longboat::*;
-use std::time::Duration;
 use testkit::*;
 
 fn refusal(result: Result<Pending<SplitDone>, RequestError>) -> SplitError {
@@ -118,15 +117,10 @@ fn a_fenced_member_is_refused() {
 }
 
 #[test]
-fn a_split_needs_a_finalized_upgrade_and_a_lone_replica_then_splits() {
+fn a_lone_replica_splits() {
     let shards = Shards::<Counters>::without_groups(500);
-    let (host, mute) = (shards.host(1), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-    host.set_peer_address(HostId(9), mute.local_addr().unwrap());
-    let parent = shards.start_replica(1, PARENT, bootstrap([1]));
-    let error = parent.split(CHILD, TYPE, &[50], Duration::from_millis(200)).and_then(Pending::wait).unwrap_err();
-    assert!(matches!(error, RequestError::NotFinalized { .. }), "{error}");
+    shards.start_replica(1, PARENT, bootstrap([1]));
     shards.expect(1, PARENT, 0..KEYS, &[]);
-    host.remove_peer(HostId(9));
     shards.split(1, PARENT, CHILD, 50).unwrap();
     shards.expect(1, CHILD, 50..KEYS, &[]);
 }

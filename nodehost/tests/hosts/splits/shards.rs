@@ -35,10 +35,10 @@ impl<M: Kind> Shards<M> {
         Self(Hosts::start(3, move |host| host.factory_with::<M>(TYPE, change)), PhantomData)
     }
 
-    /// Starts the parent by hand, and waits until the new cluster is finalized.
+    /// Starts the parent by hand, and waits until the hosts are connected.
     pub(crate) fn bootstrap(&self, start: ReplicaStart, hosts: std::ops::RangeInclusive<u64>) {
         hosts.for_each(|id| drop(self.start_replica(id, PARENT, start.clone())));
-        wait_for("finalization", || (1..=3).all(|id| self[id].info().upgrade_finalized));
+        self.connected();
     }
 
     pub(crate) fn start_replica(&self, id: u64, group: GroupId, start: ReplicaStart) -> Group<M> {

@@ -243,7 +243,7 @@ impl Context {
 
     pub(super) async fn suffer(self, mishap: Option<Mishap>) {
         if mishap == Some(Mishap::WipedInitiator) {
-            self.wait_until(|| self.host(VICTIM).is_some_and(|host| host.shared.finalized_level() >= 2)).await;
+            self.wait_until(|| self.host(VICTIM).is_some()).await;
             drop(self.host(VICTIM).map(|host| host.cluster().init(InitOptions::default())));
             let mean_nanos = self.rng().magnitude(2, 200) * MILLI;
             self.pause(mean_nanos).await;

@@ -13,7 +13,6 @@ use longboat::{BackupError, GroupEpoch, ImportError, RestoreOptions, RestorePlac
 use longboat_io::sim::SimDisk;
 use longboat_logdb::{GroupState, SharedLog};
 use longboat_raft::HostId;
-use longboat_transport::FEATURE_LEVEL;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -184,9 +183,6 @@ impl Context {
             let restore = || -> Result<_, Box<dyn std::error::Error>> {
                 check_prompt(&disk)?;
                 backup.write_to(&disk)?;
-                // A real store is marked with its feature level, and so keeps lineage and timelines. A seeded one is not.
-                let store = SharedLog::open(disk.process(), log.clone())?.store;
-                longboat_logdb::finalize(&disk.process(), &log.data_dir, host, store, FEATURE_LEVEL)?;
                 match backup.restore(&disk, &log, options) {
                     Ok(()) => Ok(SharedLog::open(disk.process(), log.clone())?.groups),
                     Err(BackupError::NothingToRestore(_)) if !is_listed => Ok(Vec::new()),

@@ -203,10 +203,6 @@ impl Connection for Session {
         self.socket.established()
     }
 
-    fn shorten_timeout(&self) {
-        self.socket.shorten_timeout();
-    }
-
     fn write(&self, buffers: &[IoSlice<'_>]) -> Result<usize, Errno> {
         let mut state = self.state.lock();
         let mut buffers = SmallVec::<[IoSlice<'_>; 16]>::from_slice(buffers);

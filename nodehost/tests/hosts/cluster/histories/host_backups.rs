@@ -484,14 +484,13 @@ fn a_child_is_restored_beside_a_later_sibling_of_their_forgotten_parent() {
 }
 
 #[test]
-fn a_restored_host_keeps_its_lineages_before_it_has_finalized() {
+fn a_restored_host_keeps_its_lineages() {
     let mut hosts = prepare(Hosts::in_memory(1, setup), false, &[1]);
     split(&hosts, G, CHILD, 60);
     let first = back_up_host(&hosts);
     restore_on_empty_disk(&mut hosts, 1, &first);
     hosts.open(1);
     let second = back_up_host(&hosts);
-    assert_eq!(hosts[1].finalized_level(), 0);
     let export = inspect_backup(&second).unwrap().groups[1].export_dir(second.path());
     assert_eq!(inspect_snapshot(&export).unwrap().parent.map(|link| link.parent), Some(G));
 }
