@@ -5,9 +5,10 @@ use crate::parser::Parser;
 use crate::session::Session;
 use bytes::BytesMut;
 use longboat_examples::resp::ProtocolError;
-use longboat_examples::server::is_reserved;
+use rustix::process::{Resource, getrlimit};
 use std::io;
-use std::os::fd::AsRawFd;
+use std::net::SocketAddr;
+use std::os::fd::{AsRawFd, RawFd};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -18,8 +19,23 @@ static CONNECTIONS: Semaphore = Semaphore::const_new(512);
 static BACKLOG: Semaphore = Semaphore::const_new(256 << 20);
 /// Only commands that were read together can run together.
 const READ_BYTES: usize = 256 << 10;
+/// The standard library allows 128, and a client that finds no room tries again only after a second.
+const PENDING_CONNECTIONS_MAX: i32 = 4096;
 /// The backoff after a failed `accept`.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Listens at `address`, with room for a burst of connections.
+pub(crate) fn listen(address: SocketAddr) -> io::Result<std::net::TcpListener> {
+    let listener = std::net::TcpListener::bind(address)?;
+    rustix::net::listen(&listener, PENDING_CONNECTIONS_MAX)?;
+    Ok(listener)
+}
+
+/// Whether a descriptor is in the last eighth of the process's limit, which is left to the host. The system assigns the
+/// lowest free descriptor first.
+fn is_reserved(descriptor: RawFd) -> bool {
+    getrlimit(Resource::Nofile).current.is_some_and(|limit| descriptor as u64 >= limit - limit / 8)
+}
 
 pub(crate) async fn accept(listener: TcpListener, store: &'static Store) {
     loop {

@@ -14,7 +14,6 @@ use longboat::{
     ConfigFile, ConnectError, ConnectOptions, Connection, HostEvent, HostId, Listeners, NodeHost, SystemEventListener,
     TlsOptions,
 };
-use longboat_examples::server::listen;
 use longboat_ranges::{Kv, RangeStore, Ranges};
 use replicas::Replicas;
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -133,7 +132,7 @@ fn connect(options: &Options) -> std::result::Result<Connection, ConnectError> {
 
 /// Serves clients until the runtime is dropped.
 fn serve(options: &Options, kv: Ranges<Kv>, replicas: Option<Replicas>) -> Result<Runtime> {
-    let listener = listen(options.listen);
+    let listener = connection::listen(options.listen);
     let listener = listener.map_err(|error| format!("cannot listen on {}: {error}", options.listen))?;
     listener.set_nonblocking(true)?;
     let runtime = Runtime::new()?;
