@@ -1,88 +1,67 @@
-//! Finalization and origin fingerprints in clusters that mix the two binaries.
+//! Finalization in a cluster that mixes the two builds.
 
-use super::cluster::Cluster;
-use super::{FINALIZE, HOSTS, Result, ask, counter, expect_level, retry};
+use crate::RELEASED_LEVEL;
+use crate::cluster::{Builds, Cluster};
+use longboat::FEATURE_LEVEL;
 use std::fs;
+use testkit::process::{Result, retry};
 
-pub(super) fn run(old: &str, new: &str, old_level: u32) -> Result {
-    finalize(old, new, old_level)?;
-    // A group that level 0 created has no fingerprint. One that it only ran has kept it.
-    [old, new].into_iter().try_for_each(|creator| extend_peers(creator, old, new))
-}
+const FINALIZE: &str = "upgrade finalize";
 
-fn finalize(old: &str, new: &str, old_level: u32) -> Result {
-    let mut cluster = Cluster::new()?;
-    [old, new, new].into_iter().enumerate().try_for_each(|(host, binary)| cluster.start(host, binary, HOSTS))?;
-    cluster.write_and_read(1, 0)?;
-    cluster.expect_error(1, &FINALIZE, "host 1 runs an older build")?;
-    (0..HOSTS).try_for_each(|host| expect_level(cluster.dir.path(), host, old_level))?;
-    if old_level == 0 {
-        for command in ["LONGBOAT SPLIT 7", "LONGBOAT MERGE 8192", "LONGBOAT CURSOR CREATE 1 name"] {
-            cluster.expect_error(1, &command.split(' ').collect::<Vec<_>>(), "needs a finalized upgrade")?;
-        }
-    }
-    cluster.processes.kill([0]);
-    cluster.expect_error(1, &FINALIZE, "host 1 is not connected")?;
-    println!("new hosts work with an old one, which blocks finalization whether it is up or down");
+pub(crate) fn run(Builds { old, new }: &Builds) -> Result {
+    let mut cluster = Cluster::of_test_hosts(RELEASED_LEVEL, &[])?;
+    cluster.start_all(&[new, new, old])?;
+    cluster.write_and_read(1, 2)?;
+    cluster.expect_output(new, FINALIZE, "host 3 runs an older build")?;
+    cluster.processes.kill([2]);
+    cluster.expect_output(new, FINALIZE, "host 3 is not connected")?;
+    cluster.expect_levels(RELEASED_LEVEL)?;
+    println!("new hosts work with an old host, which blocks finalization whether it is up or down");
 
-    cluster.start(0, new, HOSTS)?;
+    cluster.start(2, new)?;
     cluster.write_and_read(0, 2)?;
-    fs::write(cluster.data(2).join("store.next"), b"LONGBOAT\x04")?;
-    cluster.start(2, old, HOSTS)?;
+    let next = cluster.data(2).join("store.next");
+    fs::write(&next, b"LONGBOAT\x08")?;
+    cluster.start(2, old)?;
     cluster.write_and_read(2, 1)?;
     println!("a host rolls back after all were upgraded, with the leftover of a crash during finalization");
 
     // A directory in place of the temporary file keeps the third host from finalizing with the others.
-    let obstacle = cluster.data(2).join("store.next");
-    fs::remove_file(&obstacle).and_then(|()| fs::create_dir(&obstacle))?;
-    cluster.start(2, new, HOSTS)?;
-    retry("finalization", || ask(cluster.resp(0), &FINALIZE))?;
-    cluster.start(0, old, HOSTS)?;
-    retry("the old binary to refuse the store", || {
-        Ok(cluster.processes.take_exited(0)?.filter(|s| !s.success()).ok_or("it has not failed")?)
+    fs::remove_file(&next).and_then(|()| fs::create_dir(&next))?;
+    cluster.start(2, new)?;
+    cluster.send(0, "LONGBOAT FINALIZE")?;
+    cluster.start(0, old)?;
+    retry("the old build to refuse the store", || {
+        Ok(cluster.processes.take_exited(0)?.filter(|status| !status.success()).ok_or("it has not failed")?)
     })?;
-    cluster.start(0, new, HOSTS)?;
-    cluster.expect_finalized(1)?;
-    println!("finalization survives a crash and spreads, and the old binary refuses the store");
+    cluster.start(0, new)?;
+    cluster.expect_level(1, FEATURE_LEVEL)?;
+    println!("finalization survives a crash and spreads, and the old build refuses the store");
 
-    cluster.start(2, old, HOSTS)?;
-    cluster.expect_refused(2)?;
-    cluster.processes.kill([2]);
+    cluster.start(2, old)?;
+    expect_third_refused(&mut cluster)?;
     let aside = cluster.dir.path().join("aside");
-    fs::remove_dir(&obstacle).and_then(|()| fs::rename(cluster.data(2), &aside))?;
-    cluster.start(2, old, HOSTS)?;
-    cluster.expect_refused(2)?;
-    println!("the old binary is refused, both rolled back during finalization and wiped");
+    fs::remove_dir(&next).and_then(|()| fs::rename(cluster.data(2), &aside))?;
+    cluster.start(2, old)?;
+    expect_third_refused(&mut cluster)?;
+    println!("the old build is refused, both rolled back during finalization and wiped");
 
-    cluster.processes.kill([2]);
     fs::remove_dir_all(cluster.data(2)).and_then(|()| fs::rename(&aside, cluster.data(2)))?;
-    cluster.start(2, new, HOSTS)?;
+    cluster.start(2, new)?;
     cluster.write_and_read(0, 2)?;
-    cluster.expect_finalized(2)?;
-    println!("the refused host returns on the new binary, unfenced");
-
-    for (command, slot) in [("SPLIT", "2048"), ("MERGE", "8192")] {
-        retry(command, || ask(cluster.resp(1), &["LONGBOAT", command, slot]))?;
-    }
-    (0..HOSTS).try_for_each(|host| cluster.read(host))?;
-    println!("groups that the old binary ran split and merge");
+    cluster.expect_level(2, FEATURE_LEVEL)?;
+    println!("the refused host returns with the new build, unfenced");
     Ok(())
 }
 
-fn extend_peers(creator: &str, old: &str, new: &str) -> Result {
-    let mut cluster = Cluster::new()?;
-    for binary in [creator, old] {
-        cluster.start(0, binary, 1)?;
-        cluster.write_and_read(0, 0)?;
+/// Checks that the third host's handshakes fail, and that it gets none of the entries that the others commit. Kills it.
+fn expect_third_refused(cluster: &mut Cluster) -> Result {
+    cluster.await_counter(2, "frames_refused", 4)?;
+    cluster.write_and_read(0, 1)?;
+    let entries = cluster.counter(2, "log_entries")?;
+    cluster.processes.kill([2]);
+    match entries {
+        0 => Ok(()),
+        count => Err(format!("the old build received {count} entries after finalization").into()),
     }
-    (0..HOSTS).try_for_each(|host| cluster.start(host, new, HOSTS))?;
-    for host in 1..HOSTS {
-        retry("the empty replicas to stop", || match counter(cluster.resp(host), "groups")? {
-            0 => Ok(()),
-            count => Err(format!("{count} are running").into()),
-        })?;
-    }
-    (0..HOSTS).try_for_each(|host| cluster.read(host))?;
-    println!("extending the peers of a host that ran the old binary loses no key, and stops the new hosts' replicas");
-    Ok(())
 }

@@ -1,98 +1,77 @@
-//! Upgrades three `range_redis` processes under load, rolls one back on the way, and then makes them strict one at a time.
+//! Upgrades three `range_redis` processes under load, and rolls one back on the way. One front end of the old build
+//! serves throughout, and a front end of the new build from the start.
 //!
-//! In each step a host is killed, misses more of one range than its log keeps, and restarts with the other binary. It then
-//! drives a split and a merge. Every acknowledged write is read through every host, and the replicas are compared.
+//! In each step a host is killed, misses more of one range than its log keeps, and restarts with the other build. It
+//! then drives a split and a merge, and the replicas are compared.
 
-use super::{HOSTS, Load, Result, Servers, ask, expect_level, free_addresses, longboat, retry};
+use crate::cluster::{Build, Builds, Cluster, ask};
+use crate::load::Load;
+use crate::{HOSTS, RELEASED_LEVEL};
+use longboat::FEATURE_LEVEL;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
+use testkit::process::{Process, Result, free_addresses, retry};
 
 /// Together these values exceed a range's default `log_bytes`.
 const LARGE_VALUES: usize = 40;
 const LARGE_BYTES: usize = 400_000;
-/// Keeps the keys few enough to read them all after each step.
-const WRITE_PAUSE: Duration = Duration::from_millis(20);
 
-pub(super) fn run(old: &str, new: &str, old_level: u32) -> Result {
-    let temporary = tempfile::tempdir()?;
-    let dir = temporary.path();
-    let addresses = free_addresses(2 * HOSTS)?;
-    let (raft, resp) = addresses.split_at(HOSTS);
-    let load = Load { pause: WRITE_PAUSE, ..Load::default() };
-    let verify = |level| -> Result<usize> {
-        (0..HOSTS).try_for_each(|host| expect_level(dir, host, level))?;
-        retry("equal replicas", || longboat(new, dir, "cluster verify"))?;
-        load.verify(resp)
-    };
-    load.run_during(resp, || {
-        let mut processes = Servers::default();
-        for (host, address) in resp.iter().enumerate() {
-            processes.start(host, &mut server(old, dir, host, raft, *address, false)?, None)?;
-        }
+/// `level` is the finalized level of the old cluster.
+pub(crate) fn run(builds: &Builds, level: u32) -> Result {
+    let Builds { old, new } = builds;
+    let mut cluster = Cluster::new(level, vec!["range_redis", "--create", "1,2,3", "--timeout-ms", "10000"])?;
+    let fronts = free_addresses(2)?;
+    let _front_ends = [front_end(&cluster, old, fronts[0])?, front_end(&cluster, new, fronts[1])?];
+    Load::during([&cluster.resp[..], &fronts].concat(), |load| {
+        cluster.start_all(&[old; HOSTS])?;
         load.wait_for_writes(None)?;
+        cluster.expect_levels(level)?;
         // The clients' keys begin with digits. Their ranges stay small enough to merge.
-        retry("a split", || ask(resp[0], &["SPLIT", "large"]))?;
-        for (step, (host, binary)) in [(0, new), (1, new), (0, old), (2, new), (0, new)].into_iter().enumerate() {
-            processes.kill([host]);
+        cluster.send(0, "SPLIT large")?;
+        for (step, (host, build)) in builds.steps().into_iter().enumerate() {
+            cluster.processes.kill([host]);
             let value = step.to_string().repeat(LARGE_BYTES);
             for number in 0..LARGE_VALUES {
-                retry("a large write", || {
-                    ask(resp[(host + 1) % HOSTS], &["SET", &format!("large{}", number % 8), &value])
-                })?;
+                let key = format!("large{}", number % 8);
+                retry("a large write", || ask(cluster.resp[(host + 1) % HOSTS], &["SET", &key, &value]))?;
             }
             load.wait_for_writes(Some(host))?;
-            processes.start(host, &mut server(binary, dir, host, raft, resp[host], false)?, None)?;
-            let boundary = (step + 2).to_string();
-            for command in [["SPLIT", &boundary], ["SPLIT", "9"], ["MERGE", "9"]] {
-                retry(command[0], || ask(resp[host], &command))?;
+            cluster.start(host, build)?;
+            // From level 4 on, this batch is one entry.
+            for command in [&format!("SPLIT {}", step + 2), "SPLIT 9", "MERGE 9", "MSET a 1 b 2 c 3"] {
+                cluster.send(host, command)?;
             }
-            let version = if binary == old { "old" } else { "new" };
-            let writes = verify(old_level)?;
-            println!("host {} runs the {version} binary: all {writes} acknowledged writes are on every host", host + 1);
+            cluster.expect_levels(RELEASED_LEVEL)?;
+            cluster.administer(new, "cluster verify")?;
+            load.verify(&format!("host {} runs the {} build", host + 1, build.name))?;
         }
-        retry("finalization", || longboat(new, dir, "upgrade finalize"))?;
-        let writes = verify(longboat::FEATURE_LEVEL)?;
-        retry("a healthy cluster", || longboat(new, dir, "cluster health"))?;
-        println!("the upgrade is finalized: all {writes} acknowledged writes are on every host");
-        for (host, address) in resp.iter().enumerate() {
-            processes.kill([host]);
-            processes.start(host, &mut server(new, dir, host, raft, *address, true)?, None)?;
-            load.wait_for_writes(None)?;
-            let writes = verify(longboat::FEATURE_LEVEL)?;
-            let health = retry("a healthy cluster", || longboat(new, dir, "cluster health"))?;
-            if health.contains("are strict") != (host + 1 < HOSTS) {
-                return Err(format!("with {} strict hosts, health says: {health}", host + 1).into());
-            }
-            println!("host {} is strict: all {writes} acknowledged writes are on every host", host + 1);
-        }
-        Ok(())
+
+        cluster.administer(new, "upgrade finalize")?;
+        cluster.expect_levels(FEATURE_LEVEL)?;
+        cluster.administer(new, "cluster verify")?;
+        cluster.administer(new, "cluster health")?;
+        load.verify("the upgrade is finalized")?;
+        if level < RELEASED_LEVEL { make_strict(&mut cluster, new, load) } else { Ok(()) }
     })
 }
 
-/// Writes a host's configuration, and returns the command that runs it.
-fn server(
-    binary: &str,
-    dir: &Path,
-    host: usize,
-    raft: &[SocketAddr],
-    resp: SocketAddr,
-    is_strict: bool,
-) -> Result<Command> {
-    let id = host + 1;
-    let mut config = format!("[host]\nhost_id = {id}\ndata_dir = '{id}'\nlisten_address = '{}'\n", raft[host]);
-    config += "[admin]\nenabled = true\n[host.peers]\n";
-    for (address, peer) in raft.iter().zip(1..).filter(|(_, peer)| *peer != id) {
-        config += &format!("{peer} = '{address}'\n");
+fn front_end(cluster: &Cluster, build: &Build, address: SocketAddr) -> Result<Process> {
+    let endpoints = Vec::from_iter(cluster.endpoints.iter().map(SocketAddr::to_string)).join(",");
+    let mut command = Command::new(build.dir.join("range_redis"));
+    command.args(["--endpoints", &endpoints, "--listen", &address.to_string(), "--timeout-ms", "10000"]);
+    Ok(Process::server(command.env("RUST_LOG", "error"), None)?)
+}
+
+fn make_strict(cluster: &mut Cluster, new: &Build, load: &Load) -> Result {
+    cluster.settings += "[cluster]\nstrict = true\n";
+    for host in 0..HOSTS {
+        cluster.start(host, new)?;
+        load.verify(&format!("host {} is strict", host + 1))?;
+        cluster.administer(new, "cluster verify")?;
+        let health = cluster.administer(new, "cluster health")?;
+        if health.contains("are strict") != (host + 1 < HOSTS) {
+            return Err(format!("with {} strict hosts, health says: {health}", host + 1).into());
+        }
     }
-    if is_strict {
-        config += "[cluster]\nstrict = true\n";
-    }
-    let file = format!("{id}.toml");
-    std::fs::write(dir.join(&file), config)?;
-    let mut command = Command::new(std::path::absolute(binary)?);
-    command.args(["--config", &file, "--listen", &resp.to_string(), "--create", "1,2,3", "--timeout-ms", "10000"]);
-    command.current_dir(dir).env("RUST_LOG", "error");
-    Ok(command)
+    Ok(())
 }

@@ -1,0 +1,60 @@
+//! Upgrades three `test_host` processes under load, and rolls one back on the way.
+//!
+//! Each step kills a host, keeps it down until it needs snapshots, restarts it with the other build and makes it the
+//! leader of every initial group. So votes, appends, forwarded requests and snapshots cross builds in both directions.
+//! The restarted host then splits a group.
+
+use crate::cluster::{Builds, Cluster};
+use crate::load::Load;
+use crate::{HOSTS, RELEASED_LEVEL};
+use longboat::FEATURE_LEVEL;
+use testkit::process::Result;
+
+const GROUPS: usize = 4;
+
+/// `level` is the finalized level of the old cluster, which is 0 or that of the release.
+pub(crate) fn run(builds: &Builds, level: u32, flags: &[&'static str]) -> Result {
+    let Builds { old, new } = builds;
+    let mut cluster = Cluster::of_test_hosts(level, flags)?;
+    Load::during(cluster.resp.clone(), |load| {
+        cluster.start_all(&[old; HOSTS])?;
+        load.wait_for_writes(None)?;
+        cluster.expect_levels(level)?;
+        if level == RELEASED_LEVEL {
+            cluster.send(0, "LONGBOAT CURSOR CREATE 1 feed")?;
+            cluster.administer(old, "cluster init")?;
+        }
+        for (step, (host, build)) in builds.steps().into_iter().enumerate() {
+            let id = host + 1;
+            cluster.processes.kill([host]);
+            load.wait_for_writes(Some(host))?;
+            cluster.start(host, build)?;
+            cluster.await_counter(host, "snapshots_installed", 1)?;
+            for group in 1..=GROUPS {
+                cluster.send(host, &format!("LONGBOAT TRANSFER {group} {id}"))?;
+            }
+            cluster.send(host, &format!("LONGBOAT SPLIT {}", 3_500 - 500 * step))?;
+            // The first new host brings an unfinalized cluster to the release's level, and no further.
+            cluster.expect_levels(RELEASED_LEVEL)?;
+            verify(&cluster, load, &format!("host {id} runs the {} build", build.name))?;
+        }
+
+        cluster.administer(new, "cluster init")?;
+        cluster.expect_output(new, "cluster init --json", &format!("\"groups\":{}", GROUPS + builds.steps().len()))?;
+        cluster.expect_levels(RELEASED_LEVEL)?;
+        cluster.administer(new, "upgrade finalize")?;
+        cluster.expect_levels(FEATURE_LEVEL)?;
+        cluster.send(1, "LONGBOAT SPLIT 10000")?;
+        cluster.administer(new, "cluster health")?;
+        cluster.administer(new, "cluster backup --to backup")?;
+        verify(&cluster, load, "the upgrade is finalized")
+    })
+}
+
+fn verify(cluster: &Cluster, load: &Load, event: &str) -> Result {
+    load.verify(event)?;
+    (0..HOSTS).try_for_each(|host| match cluster.counter(host, "frames_refused")? {
+        0 => Ok(()),
+        count => Err(format!("host {} refused {count} frames from its peers", host + 1).into()),
+    })
+}
