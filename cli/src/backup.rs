@@ -60,7 +60,6 @@ impl Limits {
     pub(crate) fn request(&self, host: &RunningHost, dir: String) -> Outcome<(PathBuf, Value)> {
         if let Some(data_dir) = host.data_dir() {
             let is_in = |outer: &Path| std::path::absolute(outer).is_ok_and(|outer| Path::new(&dir).starts_with(outer));
-            // Hosts before release 0.1.4 do not check this themselves.
             if let Some(own) = ["exports", "snapshots"].map(|name| data_dir.join(name)).iter().find(|own| is_in(own)) {
                 return Err(format!("the host deletes what it does not need in {own:?}; use another directory").into());
             } else if is_in(data_dir) {
@@ -141,8 +140,7 @@ pub(crate) fn report(
 ) -> Outcome<bool> {
     let manifest: BackupManifest = serde_json::from_value(result["manifest"].take())?;
     let reused = result["groups_reused"].as_u64().unwrap_or(0);
-    // An older host does not report them.
-    let silent: Vec<HostId> = serde_json::from_value(result["unreachable"].take()).unwrap_or_default();
+    let silent: Vec<HostId> = serde_json::from_value(result["unreachable"].take())?;
     let may_lack_writes = manifest.groups.iter().any(|group| group.stale) || !manifest.unreachable.is_empty();
     let is_fixable =
         manifest.skipped.iter().any(|group| !group.cause.needs_other_host()) || (may_lack_writes && !allow_stale);

@@ -195,9 +195,8 @@ pub(crate) fn run(command: Live) -> Outcome<bool> {
         }
         Live::Upgrade(Upgrade::Finalize(host)) => {
             let done = host.show(&json!({ "command": "finalize_upgrade" }), |out, done| {
-                let level =
-                    done["finalized_level"].as_u64().map(|level| format!(" at level {level}")).unwrap_or_default();
-                out.line(format!("host {}: upgrade finalized{level}; the other hosts follow", cell(&done["host"])))?;
+                let (host, level) = (cell(&done["host"]), &done["finalized_level"]);
+                out.line(format!("host {host}: upgrade finalized at level {level}; the other hosts follow"))?;
                 let mut factories = done["factories"].as_object().into_iter().flatten();
                 factories
                     .try_for_each(|(name, version)| out.line(format!("factory {name}: version {version} finalized")))
@@ -205,8 +204,7 @@ pub(crate) fn run(command: Live) -> Outcome<bool> {
             if let Some(reason) = done["factories_unchecked"].as_str() {
                 note(format_args!("warning: a host may have factories that are not finalized: {reason}"));
             }
-            // A build that reports no level is older than any that does.
-            if done["finalized_level"].as_u64().is_none_or(|level| level < u64::from(FEATURE_LEVEL)) {
+            if done["finalized_level"].as_u64() < Some(FEATURE_LEVEL.into()) {
                 note(format_args!(
                     "warning: host {} runs an older build, so level {FEATURE_LEVEL} is not finalized; upgrade every \
                      host, then run this command again",

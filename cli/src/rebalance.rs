@@ -117,7 +117,6 @@ pub(crate) fn run(command: Command) -> Outcome<bool> {
 
 fn request_for(command: &str, host: u64, accept_data_loss: bool) -> Value {
     let mut request = json!({ "command": command, "host": host });
-    // A host of release 0.1.1 refuses the field.
     if accept_data_loss {
         request["options"]["accept_data_loss"] = true.into();
     }

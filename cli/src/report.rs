@@ -17,8 +17,8 @@ const LISTED_MAX: usize = 20;
 pub(crate) fn status(out: &mut Out, status: &Value) -> Outcome<()> {
     let log = &status["log"];
     out.line(format!("host {} at {}: {}", status["host"], cell(&status["address"]), state(status)))?;
-    let level = status["feature_level"].as_u64().map(|level| format!(" (feature level {level})")).unwrap_or_default();
-    out.field("version", format!("{}{level}, upgrade {}", cell(&status["version"]), upgrade(status)))?;
+    let level = &status["feature_level"];
+    out.field("version", format!("{} (feature level {level}), upgrade {}", cell(&status["version"]), upgrade(status)))?;
     out.field("store", cell(&status["store"]))?;
     timeline(out, &status["timeline"])?;
     if let Ok(health) = serde_json::from_value::<HostHealth>(status["health"].clone()) {
@@ -85,7 +85,7 @@ pub(crate) fn key(key: &Value) -> String {
     if key.is_string() { format!("\"{}\"", cell(key)) } else { cell(&Value::Null) }
 }
 
-/// Prints nothing for a cluster that was never restored, or an older host.
+/// Prints nothing for a cluster that was never restored.
 fn timeline(out: &mut Out, timeline: &Value) -> Outcome<()> {
     let Ok(timeline) = serde_json::from_value::<TimelineStatus>(timeline.clone()) else { return Ok(()) };
     if let Some(id) = timeline.id.filter(|id| *id != TimelineId::ZERO) {
@@ -94,15 +94,12 @@ fn timeline(out: &mut Out, timeline: &Value) -> Outcome<()> {
     timeline.refused.iter().try_for_each(|problem| out.field("refused", problem.to_string()))
 }
 
-/// Describes the finalized level. An older host reports only whether it has one.
+/// Describes the finalized level.
 fn upgrade(status: &Value) -> String {
-    match (status["finalized_level"].as_u64(), status["feature_level"].as_u64()) {
-        (Some(level @ 1..), Some(newest)) if level < newest => {
-            format!("finalized at level {level}; level {newest} waits for `longboat upgrade finalize`")
-        }
-        (Some(level @ 1..), _) => format!("finalized at level {level}"),
-        _ if status["upgrade_finalized"] == true => "finalized".to_owned(),
-        _ => "not finalized".to_owned(),
+    let (level, newest) = (&status["finalized_level"], &status["feature_level"]);
+    match level.as_u64() < newest.as_u64() {
+        true => format!("finalized at level {level}; level {newest} waits for `longboat upgrade finalize`"),
+        false => format!("finalized at level {level}"),
     }
 }
 
@@ -264,9 +261,8 @@ mod tests {
 
     #[test]
     fn a_level_below_the_builds_is_shown_as_waiting() {
-        let at = |level: u32| upgrade(&json!({ "finalized_level": level, "feature_level": 2 }));
-        assert_eq!([at(0), at(2)], ["not finalized", "finalized at level 2"]);
-        assert_eq!(at(1), "finalized at level 1; level 2 waits for `longboat upgrade finalize`");
-        assert_eq!(upgrade(&json!({ "upgrade_finalized": true })), "finalized");
+        let at = |level: u32| upgrade(&json!({ "finalized_level": level, "feature_level": 5 }));
+        assert_eq!(at(5), "finalized at level 5");
+        assert_eq!(at(4), "finalized at level 4; level 5 waits for `longboat upgrade finalize`");
     }
 }

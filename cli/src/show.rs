@@ -127,22 +127,12 @@ pub(crate) fn imported_fields(imported: &Imported) -> Value {
         "index": index.0,
         "epoch": epoch.0,
         "was_done": was_done,
-        "lineage_dropped": imported.lineage_dropped,
-        "prevents_rollback": imported.prevents_rollback,
     })
 }
 
 /// Reports an imported replica.
 pub(crate) fn imported(out: &mut Out, imported: &Imported, json: bool) -> Outcome<()> {
     let Imported { group, replica, index, epoch, was_done, .. } = imported;
-    if imported.lineage_dropped {
-        note(format_args!("warning: the upgrade is not finalized, so group {group} forgets its parent and children"));
-    }
-    if imported.prevents_rollback {
-        note(format_args!(
-            "warning: group {group} has cursors, which release 0.1.0 cannot read; do not roll this host back"
-        ));
-    }
     if json {
         return out.json(&imported_fields(imported));
     }

@@ -94,8 +94,8 @@ fn inspect(host: &Stopped, only: Option<GroupId>) -> Outcome<()> {
             return out.json(&json!({
                 "host": info.host.0,
                 "store": info.store.to_string(),
-                "upgrade_finalized": info.upgrade_finalized,
-            "finalized_level": info.finalized_level,
+                "upgrade_finalized": true,
+                "finalized_level": info.finalized_level,
                 "checkpoint_record": info.checkpoint_record,
                 "last_record": info.last_record,
                 "torn_tail": info.torn_tail,
@@ -106,10 +106,7 @@ fn inspect(host: &Stopped, only: Option<GroupId>) -> Outcome<()> {
         }
         out.line(format!("{}: host {}", host.data_dir.display(), info.host))?;
         out.field("store", info.store)?;
-        match info.finalized_level {
-            0 => out.field("upgrade", "not finalized")?,
-            level => out.field("upgrade", format!("finalized at level {level}"))?,
-        }
+        out.field("upgrade", format!("finalized at level {}", info.finalized_level))?;
         let torn = if info.torn_tail { ", then an incomplete write that the host will discard" } else { "" };
         out.field(
             "journal",

@@ -20,7 +20,7 @@
 //! 10. [`fenced`]: tells a host that its peers ignore its replicas. [`rebalance`]: carries out the planner's steps.
 //!     [`controller`]: does so without an operator. [`restart`]: whether a host can stop. [`upkeep`]: creates the catalog,
 //!     and keeps it and the hosts in agreement. [`view`]: the cluster's health. [`monitor`]: the sources of metrics.
-//! 11. [`legacy`]: checks offline restores, and translates the reports of older releases.
+//! 11. [`legacy`]: checks offline restores.
 //! 12. [`Node`] and [`Cluster`] assemble these.
 #![forbid(unsafe_code)]
 

@@ -71,12 +71,8 @@ async fn returned_hosts(rpc: &Requester) -> BTreeSet<HostId> {
         return returned;
     }
     for known in rpc.call_all(rpc.hosts(), &KnownHosts, KNOWN_HOSTS_TIMEOUT).all().await.into_values() {
-        match known {
-            Ok(known) => returned.extend(known.intersection(&lost)),
-            Err(error) if error.is_transient() => return lost,
-            // An older release does not know the request.
-            Err(_) => {}
-        }
+        let Ok(known) = known else { return lost };
+        returned.extend(known.intersection(&lost));
     }
     returned
 }

@@ -88,7 +88,6 @@ impl Node {
         });
         crate::handle::verify::serve(&node);
         crate::survey::serve(&node);
-        crate::legacy::released::serve(&node);
         crate::locate::serve(&node);
         crate::ownership::serve(&node);
         crate::recovery::serve(&node);

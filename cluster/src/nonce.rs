@@ -6,15 +6,12 @@
 
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::group::GroupShared;
-use longboat_rsm::lineage::{Lineage, NONCE_LEVEL};
+use longboat_rsm::lineage::Lineage;
 
 const LATER_LIFE: u32 = 1 << 31;
 
-/// Zero, if the feature level has no nonces.
+/// Never zero, which stands for a split without a nonce.
 pub(crate) fn draw(parent: &GroupShared) -> u32 {
-    if parent.host.finalized_level() < NONCE_LEVEL {
-        return 0;
-    }
     let random = (parent.host.nonce() as u32 & !LATER_LIFE).max(1);
     if parent.epoch() > FIRST_EPOCH { random | LATER_LIFE } else { random }
 }

@@ -1,6 +1,6 @@
 //! The hosts that this one knows, and typed calls to them.
 //!
-//! The five older services have encodings of their own, which are released. Every other request is a [`Method`].
+//! Five services have encodings of their own. Every other request is a [`Method`].
 
 mod requester;
 
@@ -36,7 +36,8 @@ pub trait Call {
 
 /// A request that is sent as its ID and then postcard. [`Node::serve`](crate::Node::serve) sets its handler.
 pub trait Method: Serialize + DeserializeOwned + Send + 'static {
-    /// Its number on the wire. A request or reply that changes needs a new one.
+    /// Its number on the wire. A request or reply that changes needs a new one. Never reuse a number: earlier
+    /// releases had 40, 80, 81, 103 and 120.
     const ID: u8;
     /// Whether external clients may send it. Its handler must not rely on [`Context::from`] then.
     const IS_FOR_CLIENTS: bool = false;

@@ -11,7 +11,6 @@ use longboat_engine::PeerFile;
 use longboat_engine::calls::CallError;
 use longboat_engine::state::registry::factories::FIRST_VERSION;
 use longboat_raft::{GroupId, HostId, Time};
-use longboat_rsm::RequestError;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,8 +22,6 @@ const FILE: &str = "versions";
 const MAGIC: &str = "longboat-versions";
 const FORMAT: u32 = 1;
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// The feature level that the file needs, since older builds would ignore it.
-const LEVEL: u32 = 3;
 /// How often, and for how long each time, a host tries to pass its table to another. A new connection starts over.
 const SPREAD_ATTEMPTS: u32 = 5;
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -218,7 +215,6 @@ impl Cluster {
     /// a lower one.** Resolves to the versions above 1, by the names of their factories. Repeating the call is harmless.
     ///
     /// Every known host must answer. All that have a factory, or a replica of one of its groups, must have the same version of it.
-    /// If there is anything to finalize, the [upgrade](crate::ClusterError::NotFinalized) of Longboat itself must be finalized.
     pub fn finalize_factories(&self, timeout: Duration) -> PendingCluster<BTreeMap<String, u32>> {
         let finalized = finalize(Arc::clone(&self.node), None, timeout);
         self.node.run(async move {
@@ -272,11 +268,6 @@ async fn finalize(node: Arc<Node>, only: Option<String>, timeout: Duration) -> R
     if is_finalized {
         return Ok(Finalized { versions: targets, unasked: None });
     }
-    let host = Arc::clone(node.host());
-    node.on_pool(move || host.require_level(LEVEL)).await?.map_err(|error| match error {
-        RequestError::NotFinalized { waiting_for: Some(host) } => ClusterError::Unreachable(host),
-        _ => ClusterError::NotFinalized,
-    })?;
     raise_all(&node, &hosts, &targets, deadline).await?;
     Ok(Finalized { versions: targets, unasked: None })
 }

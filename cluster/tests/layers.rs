@@ -22,12 +22,6 @@ const LAYERS: &[&[&str]] = &[
     &["handle", "node"],
 ];
 
-/// The imports that still point upwards, as the importing and the imported module. This list may only shrink.
-const EXCEPTIONS: &[(&str, &str)] = &[
-    // A host of an older release gets an older request.
-    ("survey", "legacy"),
-];
-
 /// Each operation gets its host's `Node`, and adds its methods to `Cluster`. These modules use neither.
 const WITHOUT_NODE: &[&str] = &["error", "pending", "rpc", "planner", "identity", "client", "external"];
 
@@ -73,14 +67,14 @@ fn collect(module: &str, depth: usize, path: &Path, found: &mut BTreeSet<(String
 }
 
 #[test]
-fn only_the_listed_imports_point_upwards() {
+fn no_import_points_upwards() {
     let (src, mut found) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), BTreeSet::new());
     for path in fs::read_dir(src).unwrap().map(|entry| entry.unwrap().path()).filter(|path| !path.ends_with("lib.rs")) {
         let module = path.file_stem().unwrap().to_str().unwrap();
         assert!(rank(module).is_some(), "add {module} to LAYERS and to lib.rs");
         collect(module, 1, &path, &mut found);
     }
-    assert_eq!(Vec::from_iter(found.iter().map(|(from, to)| (&**from, &**to))), EXCEPTIONS);
+    assert_eq!(found, BTreeSet::new());
 }
 
 #[test]

@@ -54,7 +54,6 @@ pub use host::stored_lineage::stored_lineage;
 pub use host::threads::{ThreadLayout, Threads};
 pub use host::worker_thread::is_worker_thread;
 pub use host::{Host, HostParts, Notifiers};
-pub use net::timeline::TIMELINE_LEVEL;
 pub use plants::PLANTS;
 pub use snapshot::gc::mark_replaced;
 pub use state::HostShared;

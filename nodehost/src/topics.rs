@@ -176,8 +176,7 @@ pub mod replicas {
 ///
 /// # Managing a session yourself
 ///
-/// 1. `register_session` returns a `ClientSession`. Its ID is random, so a session that a restore has undone expires
-///    (from feature level 3 on).
+/// 1. `register_session` returns a `ClientSession`. Its ID is random, so a session that a restore has undone expires.
 /// 2. `session.begin()` numbers a command, counting from 1. Up to 64 may be open at once; their order in the log is
 ///    unspecified.
 /// 3. `propose_in` sends the command, and tells the group which earlier results the client has received. Retry with the
@@ -211,8 +210,7 @@ pub mod replicas {
 /// # On-disk state machines
 ///
 /// A `DiskMachine` can use sessions without a change to its storage: Longboat keeps the session table in its own
-/// snapshots, and rebuilds it from the log after a restart. Each snapshot of such a group calls `sync`. These sessions
-/// need feature level 2.
+/// snapshots, and rebuilds it from the log after a restart. Each snapshot of such a group calls `sync`.
 ///
 /// A restart loses the outputs of the commands since the last snapshot, unless you implement `stored_output`. A retry
 /// of such a command is not applied again. It fails instead:
@@ -221,8 +219,6 @@ pub mod replicas {
 /// | --- | --- | --- |
 /// | `OutputUnavailable` | The command was applied | Do not send it again |
 /// | `CommandRefused` | `was_refused` reports that the state machine refused it, so it had no effect | Send it again as a new command |
-///
-/// Snapshots record refusals only from feature level 3 on, so finalize an upgrade before you rely on `CommandRefused`.
 pub mod sessions {
     pub use crate::group::retrying::{RetryError, RetryingClient};
     pub use crate::group::session::PendingSession;
@@ -282,14 +278,14 @@ pub mod clusters {
 ///
 /// A group's *lineage* is its parent, and the ID and index of each of its children, even deleted ones. Read it with
 /// `Replica::children`, with `StoreReader::children` on a stopped host, or with `inspect_snapshot` from an export. A
-/// range of the range store lists only its last 64 children, and any list may lack the splits from before an upgrade
-/// was finalized.
+/// range of the range store lists only its last 64 children, and any list may lack the splits that a cluster made
+/// below feature level 2.
 ///
 /// An imported or restored group keeps its lineage. A witness has none, nor has a group that starts with
 /// `ReplicaStart::from_snapshot`.
 ///
-/// From feature level 3 on, the lineage also identifies up to 32 earlier ancestors and 256 of their splits. Restores
-/// and `cluster health` use it to tell whether two groups' keys differ.
+/// The lineage also identifies up to 32 earlier ancestors and 256 of their splits. Restores and `cluster health` use
+/// it to tell whether two groups' keys differ.
 ///
 /// # Limits
 ///

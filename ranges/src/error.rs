@@ -109,8 +109,7 @@ impl Error {
         let kind = match &error {
             RequestError::SplitRefused(
                 SplitError::Invalid(_) | SplitError::NoFactory { .. } | SplitError::Fenced(_),
-            )
-            | RequestError::NotFinalized { waiting_for: None } => ErrorKind::Failed,
+            ) => ErrorKind::Failed,
             _ => ErrorKind::Timeout,
         };
         Self::new(kind, &error).after_effects(error.may_have_applied())

@@ -5,7 +5,6 @@ use crate::load::{self, Meters};
 use crate::machine::message::Entry;
 use crate::machine::{Limits, MERGE_BYTES_MAX, RangeMachine, Replica, Space, check_names, factory_name};
 use crate::split::Splitter;
-use crate::store::compression::COMPRESSION_LEVEL;
 use crate::store::memory::MemoryStore;
 use crate::store::pairing::{Marker, Pairing};
 use crate::store::rocks::Rocks;
@@ -174,8 +173,8 @@ impl RangeStore {
         self
     }
 
-    /// Sets whether RocksDB compresses new tables with LZ4, once feature level 4 is finalized. Default: `true`. Existing tables
-    /// change when they are next compacted. A `compression` in [`rocksdb_options`](Self::rocksdb_options) takes precedence.
+    /// Sets whether RocksDB compresses new tables with LZ4. Default: `true`. Existing tables change when they are next
+    /// compacted. A `compression` in [`rocksdb_options`](Self::rocksdb_options) takes precedence.
     pub fn compression(mut self, compresses: bool) -> Self {
         self.tuning.compresses = compresses;
         self
@@ -268,11 +267,8 @@ impl RangeStore {
             let (store, marker_path) = (dir.clone(), marker.path().to_owned());
             let files = Arc::<damage::Files>::default();
             let (tuning, measured) = (self.tuning.clone(), Arc::clone(&files));
-            let (writes, weak) = (host.store_writes(), Arc::downgrade(host));
-            let is_finalized =
-                Box::new(move || weak.upgrade().is_some_and(|host| host.finalized_level() >= COMPRESSION_LEVEL));
             let rocks =
-                Rocks::open(&dir, options, tuning, Arc::clone(&garbage), Arc::clone(&files), writes, is_finalized)?;
+                Rocks::open(&dir, options, tuning, Arc::clone(&garbage), Arc::clone(&files), host.store_writes())?;
             node.monitor().watch_store(move || measured.stats());
             let opened = OpenDirectory::new(dir.clone());
             node.add_file_check(Arc::new(move || {

@@ -14,7 +14,7 @@ mod tests;
 pub mod wire;
 
 pub use encoding::check_tables;
-pub(crate) use encoding::{imported_tables, join_tables, split_tables, without_refusals};
+pub(crate) use encoding::{imported_tables, join_tables, split_tables};
 
 use crate::machine::MachineError;
 use crate::split::SplitEntry;
@@ -77,7 +77,7 @@ pub struct CursorInfo {
     /// The children of the splits that the cursor has acknowledged. Each inherited the cursor.
     pub children: Vec<GroupId>,
     /// Tells the cursor from a deleted one of the same name, whose generation is lower. It is the position at which the
-    /// cursor was created, or zero if it was inherited, imported, or created below feature level 2.
+    /// cursor was created, or zero if it was inherited, imported, or created by [`Update::Create`].
     pub generation: StreamPosition,
 }
 
@@ -129,7 +129,8 @@ pub struct Page {
 /// An update of a cursor, replicated as a control entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Update {
-    /// Creates the cursor at the entry's position. An existing cursor only takes the new bound.
+    /// Creates the cursor at the entry's position. An existing cursor only takes the new bound. Only older
+    /// releases propose this and [`Update::Delete`].
     Create {
         /// The lag above which the cursor expires.
         lag_bytes_max: u64,
@@ -138,7 +139,7 @@ pub enum Update {
     Ack(StreamPosition),
     /// Deletes the cursor.
     Delete,
-    /// Like [`Update::Create`], but gives a new cursor a generation. Needs feature level 2.
+    /// Like [`Update::Create`], but gives a new cursor a generation.
     ///
     /// An attempt that arrives after its call has returned could bring back a deleted cursor. A retry therefore moves
     /// the table's *fence* to its own position, which makes the attempts that were prepared before it stale.
@@ -157,9 +158,9 @@ pub enum Update {
         /// The new position.
         through: StreamPosition,
     },
-    /// Like [`Update::Delete`], unless the cursor has a later generation than this. Needs feature level 2.
+    /// Like [`Update::Delete`], unless the cursor has a later generation than this.
     DeleteGeneration(StreamPosition),
-    /// Discards the changes of a cursor that is still at this position, as if it had exceeded its bound. Needs feature level 4.
+    /// Discards the changes of a cursor that is still at this position, as if it had exceeded its bound.
     Expire(StreamPosition),
 }
 

@@ -7,8 +7,6 @@ use crate::machine::MachineError;
 use bytes::{Buf, BufMut};
 use serde::{Deserialize, Serialize};
 
-/// The feature level from which a snapshot may have a descriptor.
-pub const DESCRIPTOR_LEVEL: u32 = 3;
 /// The first bytes of a session section that starts with a descriptor.
 const VERSION: [u8; 4] = 7u32.to_le_bytes();
 

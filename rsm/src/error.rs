@@ -338,7 +338,7 @@ pub enum RequestError {
     /// The snapshot was aborted on request, and its partial files were removed.
     #[error("the snapshot was aborted")]
     SnapshotAborted,
-    /// The request needs a format that older builds cannot read, and the cluster's upgrade is not finalized. Nothing was
+    /// The request needs a feature level, or a version of its factory, that the cluster has not finalized. Nothing was
     /// changed.
     #[error("the request needs a finalized upgrade; {}", finalization_remedy(*.waiting_for))]
     NotFinalized {

@@ -1,8 +1,7 @@
 //! The splits that link a group to its parent and its children, and the group's lease setting, which is stored with them.
 //!
-//! Like the cursors, the lineage is replicated state that snapshots include: it precedes their session section. Builds
-//! below feature level 2 cannot read it, so the engine omits it until that level is finalized, and a lineage may lack
-//! the splits that were applied before then.
+//! Like the cursors, the lineage is replicated state that snapshots include: it precedes their session section. It may
+//! lack the splits that a cluster made below feature level 2, which stored none.
 //!
 //! Invariant: children are sorted by the index of their split. A child stays listed after its deletion, unless the group
 //! merges and has split often since.
@@ -19,10 +18,6 @@ use bytes::{Buf, BufMut};
 use longboat_raft::{GroupId, Index, LEASE_NANOS_MAX};
 use std::sync::Arc;
 
-/// The feature level from which a lineage may be stored.
-pub const LINEAGE_LEVEL: u32 = 2;
-/// The feature level from which a split has a nonce.
-pub const NONCE_LEVEL: u32 = 3;
 /// The number of children at which a group refuses to split again. They take 1.25 MiB in each snapshot.
 pub const CHILDREN_MAX: usize = 65_536;
 /// The most ancestors that a group remembers beyond its parent.
@@ -178,17 +173,6 @@ impl Lineage {
         if let Some(links) = self.0.as_mut().filter(|links| links.children.len() > count).map(Arc::make_mut) {
             links.children.drain(..links.children.len() - count);
         }
-    }
-
-    /// What a store of this feature level can hold of it.
-    pub(crate) fn at_level(mut self, level: u32) -> Self {
-        if let Some(links) = self.0.as_mut().filter(|_| level < NONCE_LEVEL).map(Arc::make_mut) {
-            links.earlier.clear();
-            links.prior_splits.clear();
-            links.parent.iter_mut().for_each(|link| link.nonce = 0);
-            links.children.iter_mut().for_each(|link| link.nonce = 0);
-        }
-        self
     }
 
     fn find(&self, index: Index) -> Result<usize, usize> {

@@ -25,8 +25,6 @@ pub const SESSIONS_LIMIT: u32 = 65_536;
 pub const SESSION_WINDOW: usize = 64;
 /// The maximum size of a group's cached results. Above it, the least recently used sessions are evicted.
 pub const SESSION_RESULT_BYTES_MAX: u64 = 64 << 20;
-/// The feature level from which a table may be stored with refusals, and a client may be told of one.
-pub const REFUSALS_LEVEL: u32 = 3;
 
 /// The result of registering or closing a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -281,12 +279,6 @@ impl SessionTable {
         let kept = result.map_or(Kept::without_result(is_refused), Kept::Result);
         table.result_bytes += kept.bytes().len() as u64;
         table.result_bytes -= session.keep(series, kept);
-    }
-
-    /// Keeps refusals without a result like other commands without one, as builds below [`REFUSALS_LEVEL`] do.
-    pub(crate) fn forget_refusals(&mut self) {
-        let all = self.sessions.values_mut().flat_map(|session| &mut session.results).map(|(_, kept)| kept);
-        all.filter(|kept| **kept == Kept::Refused).for_each(|kept| *kept = Kept::Applied);
     }
 
     /// The sessions, from the least recently used one on.

@@ -76,22 +76,12 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
         remedy(&error, is_onto).map_or_else(|| error.to_string(), |flag| format!("{error} ({flag})"))
     })?;
     super::warn_of_gaps(&report.manifest);
-    for Imported { group, .. } in report.restored.iter().filter(|imported| imported.prevents_rollback) {
-        text::note(format_args!("warning: group {group} has cursors; do not roll this host back to release 0.1.0"));
-    }
     for Imported { group, epoch: chosen, .. } in report.restored.iter().filter(|_| epoch.is_none()) {
         let exports = &report.manifest.groups;
         if exports.binary_search_by_key(group, |export| export.group).is_ok_and(|at| chosen.0 > exports[at].epoch.0 + 1)
         {
             text::note(format_args!("warning: group {group} gets epoch {chosen}, above that of its deletion"));
         }
-    }
-    if !report.hosts.is_empty() && !report.starts_timeline {
-        text::note(format_args!(
-            "warning: the upgrade is not finalized, so a host that misses this restore is not refused and can bring back \
-             later groups, deletions and writes; restore or empty every host before you start any, and use the same \
-             flags on each, or two copies of a group can serve"
-        ));
     }
     let (restored, earlier) = (report.restored.len(), report.restored.iter().filter(|group| group.was_done).count());
     Out::with(|out| {
@@ -103,7 +93,6 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
             fields["removed"] = report.removed.iter().map(|group| group.0).collect();
             fields["moved_away"] = report.moved_away.iter().map(|group| group.0).collect();
             fields["hosts"] = report.hosts.iter().map(|host| host.0).collect();
-            fields["starts_timeline"] = report.starts_timeline.into();
             fields["new_directory"] = is_new.into();
             fields["dry_run"] = restore.dry_run.into();
             return out.json(&fields);

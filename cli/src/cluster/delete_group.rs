@@ -29,7 +29,6 @@ impl DeleteGroup {
             host.confirm(&format!("Delete group {group} and all its data for good?"))?;
         }
         let mut args = json!({ "group": group, "timeout_ms": self.timeout.as_millis() as u64 });
-        // Older hosts refuse the field.
         if let Some(version) = self.if_version {
             args["if_version"] = version.into();
         }

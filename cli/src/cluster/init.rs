@@ -37,11 +37,7 @@ impl Init {
             return init_from(host, from, self.timeout.unwrap_or(RESTORE_TIMEOUT));
         }
         let timeout_ms = self.timeout.unwrap_or(TIMEOUT).as_millis() as u64;
-        let mut args = json!({ "rebuild": self.rebuild, "lost": self.lost, "timeout_ms": timeout_ms });
-        // An older host refuses the field.
-        if self.new {
-            args["new"] = true.into();
-        }
+        let args = json!({ "new": self.new, "rebuild": self.rebuild, "lost": self.lost, "timeout_ms": timeout_ms });
         let report = host.request("init", args)?;
         host.print(&report, |out| {
             out.line(match (self.new, report["created"] == true) {

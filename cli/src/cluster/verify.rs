@@ -22,7 +22,7 @@ const OUTCOMES: [(&str, &str); 3] = [
     (
         "no_hash",
         "see whether `longboat cluster health` reports a corrupt store; otherwise upgrade the hosts that run an older \
-         release or application; if none does, have the state machine implement state_hash",
+         application; if none does, have the state machine implement state_hash",
     ),
     ("incomplete", "see `longboat cluster health`, and try again, perhaps with a longer --timeout"),
 ];

@@ -18,8 +18,8 @@ use super::remote::{Sources, nowhere};
 use super::scope::{ClusterScope, check_cluster};
 use super::wait::{TICK, Waiter, check_running, deadline};
 use super::{
-    BackupError, BackupGroup, BackupLocation, BackupManifest, BackupPhase, BackupProgress, LINEAGE_LEVEL, SkipCause,
-    SkippedGroup, barrier,
+    BackupError, BackupGroup, BackupLocation, BackupManifest, BackupPhase, BackupProgress, SkipCause, SkippedGroup,
+    barrier,
 };
 use crate::catalog::GroupRecord;
 use crate::identity::ClusterId;
@@ -180,7 +180,7 @@ impl BackupSource {
     /// Claims the directory with an unfinished manifest, or returns the manifest of the backup to resume. That one stays
     /// in place, so that an incomplete backup remains usable if this attempt fails.
     fn begin(&self, dir: &BackupDir, cluster: Option<&ClusterScope>) -> Result<BackupManifest, BackupError> {
-        // A host's backup has no other field that could show its timeline, and older releases refuse new fields.
+        // A host's backup has no other field that could show its timeline, and release 0.1.4 refuses new fields.
         let timeline = self.host.timeline_status().id.filter(|id| cluster.is_none() && id.bits() != 0);
         let new = BackupManifest {
             id: timeline.map_or(self.new_id, |timeline| timeline.bits().wrapping_add(self.new_id >> 32)),
@@ -192,7 +192,7 @@ impl BackupSource {
             skipped: Vec::new(),
             unreachable: Vec::new(),
             ownership_faults: Vec::new(),
-            lineage: self.host.finalized_level() >= LINEAGE_LEVEL,
+            lineage: true,
             cluster: cluster.map(|cluster| cluster.manifest(Vec::new(), BTreeSet::new())),
         };
         if !dir.has_manifest()? {
@@ -351,7 +351,6 @@ impl Attempt<'_, '_> {
         self.waiter.reporter.expect(BackupPhase::Barrier, host.registry.running().len());
         let (mut tried, mut passes) = (BTreeSet::new(), 0);
         loop {
-            let has_lineage = host.finalized_level() >= LINEAGE_LEVEL;
             let survey =
                 Inventory::run(source, self.cluster.as_ref(), self.options.barrier_timeout, &mut self.waiter).await?;
             // Every export precedes this survey, so a child that it lacks is not yet to come.
@@ -370,11 +369,8 @@ impl Attempt<'_, '_> {
             let gone: Vec<_> = self.contents.lacking().filter(is_gone).collect();
             let is_accepted = self.accept(&survey, &added, &gone, &mut tried).await?;
             self.export_known(&survey, &mut tried).await?;
-            // No group splits before the first finalization.
-            let names_all_children = has_lineage || host.finalized_level() == 0;
             let is_placed = |group| self.explain(&survey, group).cause != SkipCause::Missing;
-            if !is_accepted || (names_all_children && survey.is_conclusive() && self.contents.lacking().all(is_placed))
-            {
+            if !is_accepted || (survey.is_conclusive() && self.contents.lacking().all(is_placed)) {
                 return Ok(survey);
             }
             passes += 1;

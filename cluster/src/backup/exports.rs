@@ -127,13 +127,8 @@ impl<'a> Exporter<'a> {
             let removal = self.dir.remove_export(name).map_or_else(|error| format!("; {error}"), |()| String::new());
             return Err(failed(format!("the export ends at index {index}, before the barrier at {barrier}{removal}")));
         }
-        let mut export = Export::read(self.dir, name)
-            .map_err(|error| failed(format!("cannot read back {}: {error}", self.dir.export(name).display())))?;
-        // Below feature level 2 the file names no children, but the replica remembers some.
-        if let Site::Local(replica) = &task.site {
-            export.children.extend(replica.lineage().children().iter().filter(|split| split.index <= index));
-        }
-        Ok(export)
+        Export::read(self.dir, name)
+            .map_err(|error| failed(format!("cannot read back {}: {error}", self.dir.export(name).display())))
     }
 }
 

@@ -10,7 +10,6 @@ use crate::ownership::{KeySpace, OwnershipFault};
 use crate::survey::{Consult, Copies, Difference, Scope, Sighting, Survey};
 use crate::timing::CALL_TIMEOUT;
 use longboat_engine::ReplicaRole;
-use longboat_engine::calls::CallError;
 use longboat_raft::quorum::is_blocked;
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, Index, Membership, Relation, ReplicaId, stable_hash};
 use std::cmp::Reverse;
@@ -151,8 +150,7 @@ impl Inventory {
             let survey = waiter.one(Survey::take(&node, &scope)).await?.map_err(|_| BackupError::HostStopped)?;
             let hiding = Some(survey.hiding(Copies::Quorum)).filter(|hosts| !hosts.is_empty());
             let hiding = hiding.unwrap_or_else(|| survey.unconfirmed());
-            let may_answer = |host| !matches!(survey.reports[host], Err(CallError::OlderBuild));
-            if !hiding.iter().any(may_answer) || host.clock.now() >= retry_until {
+            if hiding.is_empty() || host.clock.now() >= retry_until {
                 break (survey, hiding);
             }
             drop(waiter.one(host.calls.sleep(TICK)).await?);

@@ -42,7 +42,7 @@ pub struct BackupManifest {
     /// exported in the middle of a merge. A host's backup lists only the overlaps that lineages show.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ownership_faults: Vec<String>,
-    /// Whether the backup began at feature level 2, so that snapshots name the child of every later split.
+    /// Whether snapshots name the child of every split after the backup began. False below feature level 2.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[doc(hidden)]
     pub lineage: bool,
@@ -204,7 +204,7 @@ impl SkipCause {
 }
 
 impl SkippedGroup {
-    /// Part of the format, since release 0.1.2 refuses a new cause.
+    /// Part of the format: readers recognize such a group by this text.
     pub(crate) const DISPLACED: &str =
         "a restore or a recovery may have returned its keys to an ancestor; see `longboat cluster health`";
 
@@ -258,7 +258,7 @@ impl BackupManifest {
 
     pub(crate) fn encode(&self) -> Result<Vec<u8>, String> {
         self.validate()?;
-        // Release 0.1.2 refuses a new field, and makes no use of these hosts.
+        // The format stores `regrows_to` as that many hosts with the ID zero.
         let mut stored = self.clone();
         for group in stored.cluster.iter_mut().flat_map(|cluster| &mut cluster.groups) {
             group.hosts.extend(std::iter::repeat_n(HostId::ZERO, group.regrows_to.unwrap_or(0)));

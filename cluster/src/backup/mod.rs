@@ -44,5 +44,3 @@ pub use verify::{BackupVerification, inspect_backup, verify_backup};
 
 /// The directory, within a data directory, of the exports that are in transit.
 pub const SPOOL_DIR: &str = "exports";
-
-use longboat_rsm::lineage::LINEAGE_LEVEL;

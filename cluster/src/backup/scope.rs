@@ -23,8 +23,6 @@ const TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// The origin that is recorded for a merged range, whose own is forgotten. Unlike zero it matches no replica, so the
 /// record deletes none.
 const MERGED_ORIGIN: u64 = 1;
-/// The feature level from which a manifest has the versions of the factories.
-const VERSIONS_LEVEL: u32 = 4;
 
 /// The cluster, during one attempt at its backup.
 pub(super) struct ClusterScope {
@@ -131,7 +129,7 @@ impl ClusterScope {
     fn versions(&self) -> BTreeMap<String, u32> {
         let host = self.node.host();
         let finalized = host.factories.versions().into_iter().map(|(name, (_, finalized))| (name, finalized));
-        finalized.filter(|(_, version)| *version > FIRST_VERSION && host.finalized_level() >= VERSIONS_LEVEL).collect()
+        finalized.filter(|(_, version)| *version > FIRST_VERSION).collect()
     }
 
     /// Describes the cluster of which `groups` were exported. They are sorted. The `merged` ranges count as deleted,

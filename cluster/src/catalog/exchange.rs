@@ -6,13 +6,14 @@
 //! - A host with ranges takes the record of a rebuilt catalog only if it has taken part in the rebuild, or may rejoin.
 //! - A host that joins a missed rebuild unasked forgets its deletions of later epochs, which may have been used again.
 //! - No deletion is recorded while the record changes.
-//! - Below feature level 3 a restore starts no timeline. A host that has missed one forgets its deletions, which the
-//!   restore may have undone, before it takes the new record. It tells another host of a deletion only after the two have compared their records.
+//! - A restore below feature level 3 started no timeline. A host that has missed one forgets its deletions, which the
+//!   restore may have undone, before it takes the new record. It tells another host of a deletion only after the two
+//!   have compared their records.
 //! - A host that joins a cluster after its initialization forgets its deletions too. The catalog has all of the cluster's
 //!   own, and another one may name a group that was created alike on other directories.
 
 use super::{BRIEF_TIMEOUT, Catalog, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
-use crate::identity::{ClusterRecord, LEVEL, Stored};
+use crate::identity::{ClusterRecord, Stored};
 use crate::rpc::Method;
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
@@ -141,8 +142,6 @@ async fn accept(node: &Arc<Node>, from: HostId, offered: Stored) -> Result<()> {
     let own = node.local().records.stored();
     if own.merged(offered) == own {
         return Ok(());
-    } else if node.host().finalized_level() < LEVEL {
-        return Err(ClusterError::NotFinalized);
     } else if !offered.bind(node.host()) {
         return Err(ClusterError::Unreachable(node.rpc().id()));
     }
@@ -264,7 +263,7 @@ impl Node {
         hosts: BTreeSet<HostId>,
         timeout: Duration,
     ) -> Result<Option<Catalog>> {
-        if self.catalog.get().is_some() && self.catalog_record().is_none() && self.host().finalized_level() >= LEVEL {
+        if self.catalog.get().is_some() && self.catalog_record().is_none() {
             self.compare_records(hosts, timeout.min(BRIEF_TIMEOUT)).await?;
         }
         Ok(self.catalog().ok())

@@ -83,7 +83,7 @@ impl CatalogLock {
     }
 
     /// Records the intent to delete this incarnation, if the lock has been held without a gap, and releases it. Returns
-    /// whether the deletion has begun. Needs feature level 3.
+    /// whether the deletion has begun.
     pub(crate) async fn begin_deletion(self, life: GroupIdentity, timeout: Duration) -> Result<bool> {
         let command = Command::DeleteLocked { group: life.group, history: life.history.0, token: *self.token };
         self.catalog.change(&command, timeout).await

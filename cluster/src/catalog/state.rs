@@ -45,6 +45,7 @@ static MERGED: GroupRecord = GroupRecord {
 /// An operation that has begun.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Intent {
+    /// A creation. Only older releases propose this and `CreateWith`.
     Create(Vec<(HostId, ReplicaKind)>),
     /// `token` names the only call that has tried this split, if there was just one.
     Split {
@@ -54,9 +55,9 @@ pub(crate) enum Intent {
     Delete,
     /// A creation with a first command.
     CreateWith(Vec<(HostId, ReplicaKind)>, Vec<u8>),
-    /// A deletion after which only the group's ID is kept. Needs feature level 3.
+    /// A deletion after which only the group's ID is kept.
     DeleteMerged,
-    /// A creation with the store of each member, and any first command. Needs feature level 3.
+    /// A creation with the store of each member, and any first command.
     CreateOn(Vec<(HostId, ReplicaKind)>, BTreeMap<HostId, StoreId>, Option<Vec<u8>>),
 }
 
@@ -100,18 +101,18 @@ pub(crate) enum Command {
     Renew(u64),
     /// Leaves the queue, unless the token was renewed after this index.
     Unlock(u64, Index),
-    /// Takes in the merged groups that a host knows, since a rebuild or a recovery may have lost them. Needs feature level 3.
+    /// Takes in the merged groups that a host knows, since a rebuild or a recovery may have lost them.
     MirrorMerged(MergedGroups),
-    /// Like `Mirror`, and has the small descendants of recovered groups regrow. Needs feature level 3.
+    /// Like `Mirror`, and has the small descendants of recovered groups regrow.
     MirrorLines(Vec<(GroupId, GroupRecord)>),
     /// Begins the deletion of the group with this history, if `token` holds the lock. A `bool`: whether it has begun, now
-    /// or before. Needs feature level 3.
+    /// or before.
     DeleteLocked {
         group: GroupId,
         history: u64,
         token: u64,
     },
-    /// Allocates no ID below this one. Needs feature level 4.
+    /// Allocates no ID below this one.
     SkipIds(GroupId),
 }
 
@@ -128,7 +129,7 @@ pub(crate) enum Query {
     Intents(Option<GroupId>),
     /// A `Vec<Comparison>`, in the same order.
     Compare(Vec<(GroupId, GroupRecord)>),
-    /// A [`MergedGroups`]: those of these groups of which only the ID is kept. Needs feature level 3.
+    /// A [`MergedGroups`]: those of these groups of which only the ID is kept.
     Merged(Vec<GroupId>),
 }
 

@@ -31,8 +31,7 @@ pub enum ClientErrorKind {
     UnknownGroup,
     /// The group runs another type of state machine than the client's.
     WrongMachine,
-    /// The deadline passed, and the last host that was asked has a replica but does not serve its type to clients, or
-    /// runs a release that cannot check the expected term.
+    /// The deadline passed, and the last host that was asked has a replica but does not serve its type to clients.
     NotServed,
     /// The deadline passed.
     Timeout,
@@ -104,9 +103,9 @@ pub enum Cause {
     Failed = 10,
     /// The group is not in the expected term. Sent only for a request that has one.
     TermChanged = 11,
-    /// An earlier attempt was applied to an on-disk state machine. Its sessions need feature level 2.
+    /// An earlier attempt was applied to an on-disk state machine.
     OutputUnavailable = 12,
-    /// An on-disk state machine refused an earlier attempt. Sent only to hosts of feature level 3.
+    /// An on-disk state machine refused an earlier attempt.
     CommandRefused = 13,
     /// The replica's range has retired. Sent only for a request that asks for this refusal.
     Retired = 14,

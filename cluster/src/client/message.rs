@@ -30,13 +30,7 @@ const UNLESS_RETIRED: u8 = 0x40;
 const EXTENDED: u8 = 0x80;
 /// Bytes of an extension.
 const EXTENSION_BYTES: usize = 4;
-/// The feature level from which a host reads extensions.
-pub(super) const EXTENSION_LEVEL: u32 = 4;
 const MARKS: u8 = DELETION | UNLESS_RETIRED;
-/// The feature level from which a host reads those marks.
-pub(super) const MARKS_LEVEL: u32 = 3;
-/// The feature level from which a host reads conditions.
-pub(super) const CONDITION_LEVEL: u32 = 2;
 
 /// Encoded commands or queries.
 pub type Items = SmallVec<[Bytes; 1]>;

@@ -195,12 +195,6 @@ impl Operation {
                 found => found?,
             };
             let Some(target) = target else { continue };
-            let condition = self.request.condition.map_or(Ok(None), |c| c.sent_to(self.path.rpc(), target));
-            let condition = condition.map_err(|mut failure| {
-                self.path.route.lock().failed(target, now);
-                failure.at(target);
-                failure
-            })?;
             if confirmed_by != Some(target)
                 && let Some(needs) = self.path.unconfirmed(target, &self.request)
             {
@@ -215,7 +209,7 @@ impl Operation {
                 }
             }
             let (epoch, session) = (self.path.route.lock().epoch(), self.lease.as_ref().map(HeldLease::session));
-            let mut request = Request { epoch, session, condition, ..self.request.clone() };
+            let mut request = Request { epoch, session, ..self.request.clone() };
             let timeout = self.times.plan_attempt(now, &mut request, self.attempt_timeout);
             let reply = self.path.send(target, request, timeout, self.times.left(now)).await;
             self.trace.note_attempt(target, self.path.now().nanos_since(now));

@@ -1,7 +1,7 @@
 //! Chooses the host for each attempt, and searches for groups and registers sessions on behalf of all requests.
 
 use super::Local;
-use super::message::{Action, Cause, EXTENSION_LEVEL, Failure, Reply, Request};
+use super::message::{Action, Cause, Failure, Reply, Request};
 use super::route::{HeldLease, Route, SharedRoute};
 use super::route_cache::RouteCache;
 use super::server::{decode, leader_host};
@@ -257,7 +257,7 @@ impl Path {
     }
 
     /// Returns a reply with one outcome per result, or with one failure.
-    async fn ask(&self, target: HostId, mut request: Request, timeout: Duration, limit: Duration) -> Reply {
+    async fn ask(&self, target: HostId, request: Request, timeout: Duration, limit: Duration) -> Reply {
         let Router { name, local, rpc, .. } = &*self.router;
         let mut reply = if let Some(Local { server, .. }) = local.as_ref().filter(|_| rpc.local_id() == Some(target)) {
             server.execute(name, request, timeout).await
@@ -265,9 +265,6 @@ impl Path {
             let results = request.items.len().max(1);
             let is_complete = |reply: &Reply| reply.outcomes.len() == results || matches!(reply.outcomes[..], [Err(_)]);
             let malformed = || Failure { may_have_applied: true, ..Failure::new(Cause::Failed, "malformed reply") };
-            if rpc.peer_level(target) < Some(EXTENSION_LEVEL) {
-                request.extension_ms = 0;
-            }
             let payload = request.encode(name);
             match rpc.calls().call_attempt(target, Service::Client, Some(self.group), payload, timeout, limit).await {
                 Ok(reply) => Reply::decode(&reply).filter(is_complete).unwrap_or_else(|| Reply::failure(malformed())),

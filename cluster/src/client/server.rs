@@ -16,7 +16,6 @@ use longboat_engine::group::machine::MachineHandle;
 use longboat_engine::state::HostShared;
 use longboat_engine::state::metrics::{Operation, RequestTimes};
 use longboat_raft::HostId;
-use longboat_rsm::session::REFUSALS_LEVEL;
 use longboat_rsm::{Codec, Payload, Pending, PendingBatch, RequestError, SessionAnswer};
 use parking_lot::RwLock;
 use smallvec::SmallVec;
@@ -97,7 +96,6 @@ impl Server {
         };
         match admit() {
             Ok((replica, machine, mut request)) => {
-                let host = Arc::clone(&self.host);
                 self.host.calls.spawn_for(request.group, async move {
                     let call = match request.action {
                         Action::Locate | Action::Register | Action::Close => Some(call),
@@ -111,13 +109,7 @@ impl Server {
                         // A running lookup must not end before its call, or the caller would start it on another replica.
                         request.extension_ms = request.extension_ms.saturating_add(margin.as_millis() as u32 + 1);
                     }
-                    let mut reply = run(replica, machine, request, remaining - margin).await;
-                    if let [Err(Failure { cause: cause @ Cause::CommandRefused, .. })] = &mut reply.outcomes[..]
-                        && !call.is_external()
-                        && host.peer_level(call.from()) < Some(REFUSALS_LEVEL)
-                    {
-                        *cause = Cause::Failed;
-                    }
+                    let reply = run(replica, machine, request, remaining - margin).await;
                     call.reply(reply.encode());
                 });
             }

@@ -1,7 +1,6 @@
 //! Keeps a command that is not finalized from reaching another host. An older build there could not recognize it.
 
 use super::message::{Action, Cause, Failure, Request};
-use crate::ClusterError;
 use crate::rpc::Requester;
 use crate::versions::{AskGroupVersion, GroupVersion};
 use longboat_engine::state::registry::factories::Factories;
@@ -118,7 +117,6 @@ impl Needs {
             }
             Ok(GroupVersion::Unmanaged) => self.adopter.is_none() && !self.is_declared,
             Ok(GroupVersion::NoReplica) => return Err(Failure::new(Cause::Unavailable, "it runs no replica")),
-            Err(error) if ClusterError::of_call(host, error) == ClusterError::OlderBuild(host) => false,
             Err(error) => return Err(Failure { may_have_applied: false, ..Failure::of_call(error) }),
         };
         let refusal = || Failure::new(Cause::Failed, RequestError::NotFinalized { waiting_for: None });

@@ -240,20 +240,9 @@ impl Method for GetStatus {
     type Reply = Option<(ControllerStatus, Vec<Trouble>)>;
 }
 
-/// Release 0.1.2's form of [`GetStatus`]. It knows no waits after [`ControllerWait::Decommission`].
-#[derive(Serialize, Deserialize)]
-struct GetOlderStatus;
-
-impl Method for GetOlderStatus {
-    const ID: u8 = 80;
-    type Reply = Option<ControllerStatus>;
-}
-
 async fn status_of(node: &Node, host: HostId, timeout: Duration) -> Result<Option<ControllerStatus>, CallError> {
-    match node.rpc().ask(host, &GetStatus, timeout).await {
-        Err(CallError::NoService) => node.rpc().ask(host, &GetOlderStatus, timeout).await,
-        reply => Ok(reply?.map(|(status, troubles)| ControllerStatus { troubles, ..status })),
-    }
+    let reply = node.rpc().ask(host, &GetStatus, timeout).await?;
+    Ok(reply.map(|(status, troubles)| ControllerStatus { troubles, ..status }))
 }
 
 fn own_status(node: &Arc<Node>) -> Option<ControllerStatus> {
@@ -266,13 +255,5 @@ pub(super) fn serve(node: &Arc<Node>) {
         let mut status = own_status(&node)?;
         let troubles = std::mem::take(&mut status.troubles);
         Some((status, troubles))
-    });
-    node.serve(|node, GetOlderStatus, _| async move {
-        let mut status = own_status(&node)?;
-        let is_new =
-            |wait: &mut _| matches!(wait, ControllerWait::FailedReplicas { .. } | ControllerWait::Spread { .. });
-        let new = status.waiting.extract_if(.., is_new).last();
-        status.problem = status.problem.or(new.map(|wait| wait.to_string()));
-        Some(status)
     });
 }

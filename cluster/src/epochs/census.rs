@@ -6,7 +6,6 @@ use crate::identity::Departures;
 use crate::ownership::RangeVersion;
 use crate::survey::{Consult, Detail, Links, Report, Scope, Selection, Survey, Trace};
 use crate::{ClusterError, Node};
-use longboat_engine::calls::CallError;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::{EpochOrder, HostedReplica, HostedState, TimelineId};
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, History, HostId, Relation};
@@ -19,9 +18,8 @@ pub(crate) struct Census {
     pub(crate) catalog: Option<Contents>,
     /// The hosts that have answered.
     pub(crate) offers: BTreeMap<HostId, Report>,
-    /// The hosts that have not, and those whose build lacks the request.
+    /// The hosts that have not.
     pub(crate) unreachable: BTreeSet<HostId>,
-    pub(crate) older: BTreeSet<HostId>,
     pub(crate) departures: Departures,
     pub(crate) timeline: TimelineId,
     traces: BTreeMap<GroupId, BTreeMap<HostId, Trace>>,
@@ -97,7 +95,6 @@ impl Census {
                     census.offers.insert(host, report);
                 }
                 Err(error) if host == node.rpc().id() => return Err(ClusterError::of_call(host, error)),
-                Err(CallError::OlderBuild | CallError::NoService) => drop(census.older.insert(host)),
                 Err(_) => drop(census.unreachable.insert(host)),
             }
         }
@@ -114,9 +111,7 @@ impl Census {
 
     /// Fails unless every host has answered.
     pub(crate) fn complete(self) -> Result<Self, ClusterError> {
-        if let Some(host) = self.older.first() {
-            Err(ClusterError::OlderBuild(*host))
-        } else if self.unreachable.is_empty() {
+        if self.unreachable.is_empty() {
             Ok(self)
         } else {
             Err(ClusterError::HostsUnreachable { hosts: Vec::from_iter(self.unreachable) })

@@ -1,4 +1,4 @@
-//! A file of a data directory that lists groups. Older builds ignore it.
+//! A file of a data directory that lists groups.
 
 use crate::envelope::{self, FILE_BYTES_MAX};
 use longboat_engine::PeerFile;

@@ -30,7 +30,7 @@ pub enum ClusterError {
     /// A host runs a build that lacks the operation.
     #[error("host {0} runs an older build; upgrade it")]
     OlderBuild(HostId),
-    /// The operation needs feature level 2.
+    /// The operation needs a feature level that the cluster has not finalized.
     #[error("the upgrade is not finalized; upgrade all hosts, then run `longboat upgrade finalize`")]
     NotFinalized,
     /// A host could not do its part.
@@ -135,7 +135,7 @@ impl ClusterError {
     pub fn of_call(host: HostId, error: CallError) -> Self {
         match error {
             CallError::Closed => Self::Closed,
-            CallError::OlderBuild | CallError::NoService => Self::OlderBuild(host),
+            CallError::NoService => Self::OlderBuild(host),
             error if error.is_transient() => Self::Unreachable(host),
             error => Self::Failed { host, reason: error.to_string() },
         }

@@ -142,7 +142,7 @@ impl PlacementError {
     pub(crate) fn of_call(host: HostId, error: CallError) -> Self {
         match error {
             CallError::Unreachable | CallError::Disconnected => Self::Unreachable(host),
-            CallError::OlderBuild | CallError::NoService => Self::OlderBuild(host),
+            CallError::NoService => Self::OlderBuild(host),
             CallError::Closed => Self::Closed,
             error if error.is_transient() => Self::Busy(host),
             error => Self::Failed { host, reason: error.to_string() },

@@ -5,9 +5,7 @@
 
 use crate::Node;
 use crate::rpc::{Method, Rpc};
-use crate::survey::Inspect;
 use crate::timing::CALL_TIMEOUT;
-use longboat_engine::calls::CallError;
 use longboat_engine::{HostShared, HostedReplica, HostedState};
 use longboat_raft::{GroupId, GroupIdentity, History, HostId, Relation, ReplicaId};
 use serde::{Deserialize, Serialize};
@@ -16,8 +14,6 @@ use std::sync::Arc;
 
 /// The most items in each list of a request or an answer: at most 3 MB.
 pub(super) const ITEMS_MAX: usize = 100_000;
-/// The most concurrent calls to a host of release 0.1.2.
-const INSPECTIONS_MAX: usize = 64;
 
 /// A fenced member on the calling host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -96,27 +92,7 @@ impl Answer {
 impl CheckFences {
     /// Returns `None` if the peer did not answer.
     pub(super) async fn ask(self, rpc: &Rpc, peer: HostId) -> Option<Answer> {
-        match rpc.ask(peer, &self, CALL_TIMEOUT).await {
-            Err(CallError::NoService | CallError::OlderBuild) => self.ask_older_release(rpc, peer).await,
-            reply => reply.ok()?,
-        }
-    }
-
-    /// Release 0.1.2 names only groups, so their replicas are fetched and judged here. Earlier ones report no fence.
-    async fn ask_older_release(self, rpc: &Rpc, peer: HostId) -> Option<Answer> {
-        let mut answer = Answer::default();
-        let listed = match rpc.ask(peer, &ListFenced, CALL_TIMEOUT).await {
-            Err(CallError::NoService | CallError::OlderBuild) => return Some(answer),
-            reply => reply.ok()??,
-        };
-        for groups in Vec::from_iter(self.with_known(listed)).chunks(INSPECTIONS_MAX) {
-            let calls = Vec::from_iter(groups.iter().map(|group| rpc.ask(peer, &Inspect::of(*group), CALL_TIMEOUT)));
-            for (&group, call) in groups.iter().zip(calls) {
-                let found = call.await.ok()?.ok()?;
-                self.add(&mut answer, found.replica.as_ref(), found.deleted_life(group), rpc.id());
-            }
-        }
-        Some(answer)
+        rpc.ask(peer, &self, CALL_TIMEOUT).await.ok()?
     }
 
     /// Returns `None` if this host closes.
@@ -157,20 +133,6 @@ impl CheckFences {
     }
 }
 
-/// Release 0.1.2's request for the groups that have a fenced member on the calling host.
-#[derive(Serialize, Deserialize)]
-struct ListFenced;
-
-impl Method for ListFenced {
-    const ID: u8 = 81;
-    /// `None` if the host cannot tell yet, or closes.
-    type Reply = Option<BTreeSet<GroupId>>;
-}
-
 pub(super) fn serve(node: &Arc<Node>) {
     node.serve(|node, request: CheckFences, call| async move { request.answer(&node, call.from).await });
-    node.serve(|node, ListFenced, call| async move {
-        let answer = CheckFences { only: None, known: BTreeSet::new() }.answer(&node, call.from).await;
-        Some(answer.filter(Answer::is_conclusive)?.fenced.into_iter().map(|fence| fence.group).collect())
-    });
 }

@@ -221,7 +221,7 @@ fn is_degraded(view: &GroupView) -> bool {
     members_with_state(view).any(|member| member.condition != MemberCondition::Running)
 }
 
-/// Asks the leader's host, and then the others: it may run an older release, or have lost its replica.
+/// Asks the leader's host, and then the others: it may have lost its replica.
 async fn check(node: Arc<Node>, view: GroupView, timeout: Duration) -> Result<Checked, ClusterError> {
     let (group, mut failure) = (view.group, view.causes.join("; "));
     let running = members_with_state(&view).filter(|member| member.condition == MemberCondition::Running);

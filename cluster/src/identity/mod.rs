@@ -5,4 +5,4 @@ mod record;
 
 pub(crate) use departures::Departures;
 pub use record::{ClusterId, ClusterRecord, read_record, write_record};
-pub(crate) use record::{LEVEL, Proposal, Stored};
+pub(crate) use record::{Proposal, Stored};

@@ -13,8 +13,6 @@ use std::{fmt, io};
 const FILE: &str = "cluster";
 const MAGIC: &[u8; 8] = b"LBCLUST1";
 const FILE_BYTES_MAX: u64 = 4096;
-/// The feature level of the file, and of the catalog.
-pub(crate) const LEVEL: u32 = 2;
 /// The epochs that an online restore leaves to each earlier generation.
 const EPOCHS_PER_GENERATION: u64 = 1000;
 /// The limit for all of them together. The result fits in a signed 16-bit number.

@@ -368,7 +368,7 @@ impl Admission {
 
     /// Whether a census without a catalog is worth repeating.
     fn may_learn_more(&self, census: &Census) -> bool {
-        let (now, is_alone) = (self.node.rpc().now(), census.offers.len() + census.older.len() == 1);
+        let (now, is_alone) = (self.node.rpc().now(), census.offers.len() == 1);
         // A host may have connected since this one asked for the catalog.
         census.has_catalog()
             || (!census.unreachable.is_empty() && now < self.grace)
@@ -384,7 +384,7 @@ impl Admission {
                 replicas.flat_map(|own| own.replica.membership.hosts.values().map(|member| member.host)),
             )
         };
-        let answers = census.offers.len() + census.older.len();
+        let answers = census.offers.len();
         let is_mostly_silent = silent.len() >= answers;
         // A cluster backup shows that there was a catalog. Only a minority that is part of this restore is excused, so that a
         // separate copy can start without it.
@@ -512,9 +512,7 @@ fn has_begun(census: &Census, life: GroupIdentity) -> bool {
 fn awaited_member(census: &Census, replica: &HostedReplica) -> Option<HostId> {
     let life = replica.identity();
     let fellows = BTreeMap::from_iter(census.fellows(life).map(|fellow| (fellow.host, fellow.trace)));
-    // An older build makes no checks.
-    let agrees =
-        |host: &HostId| census.older.contains(host) || fellows.get(host).is_some_and(|trace| !trace.is_refused);
+    let agrees = |host: &HostId| fellows.get(host).is_some_and(|trace| !trace.is_refused);
     replica.membership.hosts.values().map(|member| member.host).find(|host| !agrees(host))
 }
 
@@ -522,14 +520,14 @@ fn awaited_member(census: &Census, replica: &HostedReplica) -> Option<HostId> {
 /// the replica would only stop the earlier incarnation, and make a recovery prefer the backup.
 fn minority(census: &Census, replica: &HostedReplica) -> Option<Obstacle> {
     let (life, members) = (replica.identity(), &replica.membership);
-    let has_it = |host: HostId| census.older.contains(&host) || census.fellows(life).any(|fellow| fellow.host == host);
+    let has_it = |host: HostId| census.fellows(life).any(|fellow| fellow.host == host);
     if has_begun(census, life) || !is_blocked(members, |id| !members.host_of(id).is_some_and(has_it)) {
         return None;
     }
     // The members' hosts may not be among the peers yet.
     let is_silent = |host: &HostId| !census.offers.contains_key(host) && !census.departures.has_left(*host);
-    let hosts = members.hosts.values().map(|member| member.host).chain(census.unreachable.iter().copied());
-    let silent = hosts.filter(|host| !census.older.contains(host)).find(is_silent);
+    let mut hosts = members.hosts.values().map(|member| member.host).chain(census.unreachable.iter().copied());
+    let silent = hosts.find(is_silent);
     census.predecessors(life).next().or(silent).map(Obstacle::Minority)
 }
 

@@ -1,4 +1,4 @@
-//! The lists of a data directory about the groups that were restored there offline. Older builds ignore them.
+//! The lists of a data directory about the groups that were restored there offline.
 
 use crate::epochs::{ANCESTORS, List};
 use crate::identity::ClusterId;

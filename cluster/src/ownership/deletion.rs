@@ -4,7 +4,7 @@
 //! under that lock. The driver of a merge holds it as an operation, and goes on only if it has kept it until its target was
 //! reserved, and no deletion of either range is recorded. So one of the two sees the other, however slow either is.
 
-use super::{KeySpace, MERGED_LEVEL, RangeView, Ranges, view};
+use super::{KeySpace, RangeView, Ranges, view};
 use crate::catalog::state::{Query, Unfinished};
 use crate::catalog::{BRIEF_TIMEOUT, Catalog, Command, GroupRecord, Intent, LockKind, REQUEST_TIMEOUT};
 use crate::read_barrier;
@@ -99,7 +99,7 @@ impl Cluster {
     /// Deletes a range like [`delete_group`](Self::delete_group), but only if it still has the [version](RangeView::version)
     /// that the caller saw. So it deletes no keys that the range has taken over in a merge since.
     ///
-    /// It needs a finalized upgrade and the quorums of the catalog and of the range, and is refused while the range takes
+    /// It needs the quorums of the catalog and of the range, and is refused while the range takes
     /// over its neighbour. It resolves to [`ClusterError::RangeChanged`] if the version differs, or if the range is
     /// deleted already. A repeat waits for a deletion that has begun.
     pub fn delete_range(&self, group: GroupId, version: RangeVersion, timeout: Duration) -> PendingCluster<()> {
@@ -158,9 +158,6 @@ async fn delete(
 ) -> Result<(), ClusterError> {
     let (node, deadline) = (&catalog.node, catalog.node.rpc().after(timeout));
     let left = || node.rpc().until(deadline);
-    if node.host().finalized_level() < MERGED_LEVEL {
-        return Err(ClusterError::NotFinalized);
-    }
     let life = match begun(catalog, group, left()).await?.filter(|life| life.epoch() == expected.epoch) {
         Some(life) => life,
         None => {

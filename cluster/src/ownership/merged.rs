@@ -11,8 +11,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The feature level from which the catalog knows [`Intent::DeleteMerged`].
-pub(crate) const MERGED_LEVEL: u32 = 3;
 /// The most IDs in a query.
 const QUERY_GROUPS_MAX: usize = 1024;
 
@@ -25,9 +23,6 @@ impl Node {
     /// If the deletion may not have begun.
     pub async fn delete_merged(self: &Arc<Self>, life: GroupIdentity, timeout: Duration) -> Result<(), ClusterError> {
         let (catalog, GroupIdentity { group, history }) = (self.catalog()?, life);
-        if self.host().finalized_level() < MERGED_LEVEL {
-            return Err(ClusterError::NotFinalized);
-        }
         let record = GroupRecord::new(GroupState::Deleting, None, history);
         if catalog.begin(group, record, Intent::DeleteMerged, timeout).await?.is_some() {
             return Ok(());
@@ -63,9 +58,6 @@ impl Catalog {
         mut ranges: Vec<GroupId>,
         read: impl Fn(Vec<GroupId>) -> F,
     ) -> Result<(), ClusterError> {
-        if self.node.host().finalized_level() < MERGED_LEVEL {
-            return Ok(());
-        }
         ranges.retain(|group| !records.contains_key(group));
         for batch in ranges.chunks(QUERY_GROUPS_MAX) {
             let merged = read(batch.to_vec()).await?;

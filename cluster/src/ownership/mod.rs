@@ -19,7 +19,6 @@ pub(crate) use deletion::serve;
 pub use deletion::{FoundRange, RangeVersion};
 pub(crate) use faults::gaps;
 pub use faults::{OwnershipFault, ownership_faults};
-pub(crate) use merged::MERGED_LEVEL;
 pub use spaces::KeySpace;
 
 use crate::survey::{Consult, Copies, Detail, Range, Scope, Sighting, Survey};

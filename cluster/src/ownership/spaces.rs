@@ -56,7 +56,7 @@ impl KeySpace {
         let (hosts, mut spaces) = (Vec::from_iter(hosts.map(|(host, _)| host)), BTreeSet::new());
         for (host, answer) in node.rpc().call_all(hosts, &ListSpaces, timeout).all().await {
             match answer {
-                Err(CallError::NoService | CallError::OlderBuild) => {}
+                Err(CallError::NoService) => {}
                 answer => spaces.extend(answer.map_err(|error| (host, error))?),
             }
         }

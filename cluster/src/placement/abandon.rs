@@ -26,7 +26,7 @@ pub(crate) struct Abandoned {
 
 /// The other voters that must hold everything.
 #[derive(Clone, Copy)]
-pub(super) enum Holders {
+enum Holders {
     /// Enough for a replica that can never take part again.
     Quorum,
     All,
@@ -42,7 +42,7 @@ pub(super) enum IfDisplaced {
 
 impl IfDisplaced {
     /// Checks that the replica on `host` may be deleted, in a group that has the members `serving`.
-    pub(super) fn check(self, host: HostId, own: &HostedReplica, serving: &Membership) -> Result<()> {
+    fn check(self, host: HostId, own: &HostedReplica, serving: &Membership) -> Result<()> {
         if self == Self::Keep && may_be_needed(own, serving) {
             let reason = "its replica may have the only copy of the earlier writes; check `data_dir` on the other \
                           members' hosts, and see `longboat cluster health`";
@@ -139,7 +139,7 @@ impl Placement {
 
 impl Operation {
     /// Waits until another replica leads, and the other voters have all that is committed by now. Returns that leader.
-    pub(super) async fn confirm_unneeded(&mut self, member: Abandoned, holders: Holders) -> Result<HostedReplica> {
+    async fn confirm_unneeded(&mut self, member: Abandoned, holders: Holders) -> Result<HostedReplica> {
         let Abandoned { group, epoch, replica } = member;
         let leader = self.find_leader(group).await?.1.leader;
         let m = &leader.membership;

@@ -1,6 +1,6 @@
 //! Adds, moves, repairs and removes a member, by carrying out the steps that `steps` chooses.
 
-use super::abandon::{Abandoned, Holders, IfDisplaced};
+use super::abandon::{Abandoned, IfDisplaced};
 use super::operation::{Operation, PendingPlacement, Search};
 use super::protocol::{Ask, Invitation, View};
 use super::steps::{self, Step, Wanted};
@@ -154,16 +154,12 @@ impl Placement {
         let mut op = self.operation(remaining.min(REPLACEMENT_SEARCH));
         self.host.calls.spawn(async move {
             let changed = loop {
-                match op.search(group).await {
-                    Search::Found(_, view) if view.leader.membership.removed.contains(&what.old) => {
-                        let membership = Arc::new(view.leader.membership);
-                        let is_done = is_done(&what, &membership);
-                        break is_done.then(|| Changed { change_id: membership.change_id, membership }).or(known);
-                    }
-                    Search::NotFound { failure: Some(PlacementError::OlderBuild(_)), .. } if known.is_some() => {
-                        break known;
-                    }
-                    _ => {}
+                if let Search::Found(_, view) = op.search(group).await
+                    && view.leader.membership.removed.contains(&what.old)
+                {
+                    let membership = Arc::new(view.leader.membership);
+                    let is_done = is_done(&what, &membership);
+                    break is_done.then(|| Changed { change_id: membership.change_id, membership }).or(known);
                 }
                 if op.pause("no leader").await.is_err() {
                     break known;
@@ -317,14 +313,6 @@ impl Changer {
         self.check_quorum(group, &ConfigChange::remove(replica), None).await?;
         let member = Abandoned { group: self.group, epoch: group.epoch, replica };
         match self.op.ask::<()>(host, &Ask::Abandon(member, self.if_displaced)).await {
-            // An older release does not know the request, and deletes what it is told to.
-            Err(PlacementError::Invalid(_)) => {
-                let leader = self.op.confirm_unneeded(member, Holders::Quorum).await?;
-                let there: Inspection = self.op.ask(host, &Ask::Inspect { group: self.group, machine: None }).await?;
-                there.replica.map_or(Ok(()), |own| self.if_displaced.check(host, &own, &leader.membership))?;
-                let discard = Ask::Discard { group: self.group, history: group.history().0, replica };
-                self.op.ask::<bool>(host, &discard).await.map(drop)
-            }
             Err(PlacementError::Timeout(reason)) => self.op.pause(&reason).await,
             outcome => outcome,
         }

@@ -44,8 +44,6 @@ const SEARCHES_PER_INTERVAL: usize = 64;
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a deleted group's replica may go on to finish a split or a membership change.
 const DEFERRAL_MAX: Duration = Duration::from_secs(10);
-/// The feature level from which a deletion records the stores of the group's members.
-const STORES_LEVEL: u32 = 3;
 
 /// A local replica of a deleted group, from the first notice until the group's final membership is known.
 pub(super) struct Deleting {
@@ -246,7 +244,7 @@ impl Placement {
     ) -> Remains {
         // The stores alone must not replace what another replica knew.
         let progress = if known.is_empty() { Default::default() } else { progress };
-        if self.host.finalized_level() >= STORES_LEVEL && !self.has_catalog() {
+        if !self.has_catalog() {
             // Concatenated messages decode as their union, in which a later entry replaces an earlier one.
             let all = Vec::from_iter(stores.into_iter().flat_map(|stores| stores.to_bytes()));
             known.extend(MemberStores::in_remains(&all).to_bytes());
@@ -339,7 +337,7 @@ impl Placement {
         };
         let recorded = self.with_catalog_record(|own| {
             let is_valid = under.zip(own).is_none_or(|(theirs, own)| !theirs.may_differ_from(own));
-            is_valid.then(|| catalog.record_deletion(group, notice.deleted.clone(), self.storable_remains(&notice)))
+            is_valid.then(|| catalog.record_deletion(group, notice.deleted.clone(), notice.remains.clone()))
         });
         recorded.flatten().ok_or(PlacementError::Busy(self.id()))?;
         self.spread_deletions();
@@ -363,11 +361,7 @@ impl Placement {
     /// Updates the record of a deletion, unless it was forgotten or replaced since. Does not flush.
     pub(super) fn record_progress(&self, notice: &Notice) {
         let Some(catalog) = self.host.factories.catalog() else { return };
-        catalog.update_deletion(notice.group, notice.deleted.clone(), self.storable_remains(notice));
-    }
-
-    fn storable_remains(&self, notice: &Notice) -> Remains {
-        if self.host.finalized_level() >= 2 { notice.remains.clone() } else { Remains::default() }
+        catalog.update_deletion(notice.group, notice.deleted.clone(), notice.remains.clone());
     }
 
     /// Stops a deleted group's replica, and keeps what it knew. Returns false if it must run for a while longer.

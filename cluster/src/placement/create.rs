@@ -23,11 +23,8 @@ use std::time::Duration;
 const MEMBERS_MAX: usize = 64;
 /// The longest name of a factory.
 const NAME_BYTES_MAX: usize = 64;
-/// The largest encoded first command, and the feature level that one needs.
+/// The largest encoded first command.
 const FIRST_COMMAND_BYTES_MAX: usize = 64 << 10;
-const FIRST_COMMAND_LEVEL: u32 = 2;
-/// The feature level from which the intent of a creation names its stores.
-const STORES_LEVEL: u32 = 3;
 
 /// A group to create. Its replicas are numbered from 1, in the order of their hosts' IDs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -211,14 +208,8 @@ impl NewGroup {
             (record.voters, record.is_regrowing) = (self.voters_wanted, true);
         }
         let (group, first) = (self.group, self.members[0].0);
-        let intent = match self.first_command.clone() {
-            command if op.placement.host.finalized_level() >= STORES_LEVEL => {
-                let stores = membership.hosts.values().map(|member| (member.host, member.store)).collect();
-                Intent::CreateOn(self.members.clone(), stores, command)
-            }
-            Some(command) => Intent::CreateWith(self.members.clone(), command),
-            None => Intent::Create(self.members.clone()),
-        };
+        let stores = membership.hosts.values().map(|member| (member.host, member.store)).collect();
+        let intent = Intent::CreateOn(self.members.clone(), stores, self.first_command.clone());
         match catalog.begin(group, record, intent, op.remaining()).await? {
             None => decision.intent = Some((catalog.clone(), history)),
             Some(other) if other.is_deleted() => return Err(PlacementError::GroupDeleted(group)),
@@ -280,22 +271,6 @@ impl NewGroup {
     }
 }
 
-impl Operation {
-    /// Waits until a new cluster has finalized `level`, or fails if an upgrade has not.
-    async fn require_level(&mut self, level: u32) -> Result<()> {
-        while self.placement.host.finalized_level() < level {
-            match self.placement.on_pool(move |this, _| Ok(this.host.require_level(level))).await? {
-                Ok(()) => break,
-                Err(RequestError::NotFinalized { waiting_for: Some(host) }) => {
-                    self.retry(PlacementError::Busy(host)).await?
-                }
-                Err(error) => return Err(PlacementError::Invalid(error.to_string())),
-            }
-        }
-        Ok(())
-    }
-}
-
 impl Placement {
     /// Creates a group, or starts its missing members, and waits for a leader.
     pub fn create_group(self: &Arc<Self>, group: NewGroup, timeout: Duration) -> PendingPlacement<GroupLocation> {
@@ -306,7 +281,6 @@ impl Placement {
             if let Some(command) = &new.first_command {
                 let checked = op.placement.check_version(&new.machine, command);
                 checked.map_err(|error| PlacementError::Invalid(format!("the first command: {error}")))?;
-                op.require_level(FIRST_COMMAND_LEVEL).await?;
             }
             let mut decision = Decision::default();
             let candidate = loop {

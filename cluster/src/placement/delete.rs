@@ -173,15 +173,9 @@ impl Operation {
         Ok(records)
     }
 
-    /// What these hosts remember of a deleted group. This host's feature level says nothing of their records, since it
-    /// may have been emptied after they made them.
+    /// What these hosts remember of a deleted group.
     pub(super) async fn remains_at(&self, hosts: Vec<HostId>, group: GroupId) -> BTreeMap<HostId, Result<Remains>> {
-        let known = |(host, answer)| match answer {
-            // A release that records no stores does not know the request.
-            Err(PlacementError::Invalid(_)) => (host, Ok(Remains::default())),
-            answer => (host, answer),
-        };
-        self.ask_all::<Remains>(hosts, &Ask::Remains { group }).await.into_iter().map(known).collect()
+        self.ask_all::<Remains>(hosts, &Ask::Remains { group }).await
     }
 }
 
@@ -277,10 +271,7 @@ fn plan(found: &Survey, earlier: Option<DeletedGroup>) -> Result<Option<DeletedG
         deleted.hosts.extend(r.membership.hosts.values().map(|member| member.host));
     }
     deleted.hosts.extend(found.replicas().map(|(host, _)| host));
-    match deleted.hosts.iter().find(|host| matches!(found.inspection(**host), Err(PlacementError::OlderBuild(_)))) {
-        Some(host) => Err(PlacementError::OlderBuild(*host)),
-        None => Ok(Some(deleted)),
-    }
+    Ok(Some(deleted))
 }
 
 impl Deletion {
@@ -399,23 +390,13 @@ pub(super) async fn send(
     hosts: BTreeSet<HostId>,
     notice: &Notice,
 ) -> BTreeMap<HostId, Result<Receipt>> {
-    // An older release refuses a newer form of the request as malformed.
-    let untold = |receipts: &BTreeMap<HostId, Result<Receipt>>| {
-        let is_untold = |host: &HostId| matches!(receipts.get(host), None | Some(Err(PlacementError::Invalid(_))));
-        Vec::from_iter(hosts.iter().copied().filter(is_untold))
-    };
-    let (boxed, mut receipts) = (|| Box::new(notice.clone()), BTreeMap::new());
+    let boxed = Box::new(notice.clone());
     // Another catalog may have begun the same epoch, unless that is the first.
-    if notice.deleted.history().epoch() > FIRST_EPOCH {
-        receipts = op.ask_all(untold(&receipts), &Ask::NotifyUnder(boxed(), SenderCatalog(op.catalog))).await;
-    }
-    let rest = untold(&receipts);
-    receipts.extend(op.ask_all::<Receipt>(rest, &Ask::Notify(boxed())).await);
-    let older = untold(&receipts);
-    let request = Ask::Delete { group: notice.group, deleted: notice.deleted.clone(), exact: notice.exact };
-    let done = |()| Receipt::Done { last_state: None, remains: Remains::default(), known: BTreeSet::new() };
-    receipts.extend(op.ask_all(older, &request).await.into_iter().map(|(host, outcome)| (host, outcome.map(done))));
-    receipts
+    let request = match notice.deleted.history().epoch() > FIRST_EPOCH {
+        true => Ask::NotifyUnder(boxed, SenderCatalog(op.catalog)),
+        false => Ask::Notify(boxed),
+    };
+    op.ask_all(hosts, &request).await
 }
 
 /// The newest membership of the deleted replicas, if they prove that it is final.

@@ -210,7 +210,7 @@ impl Placement {
             if may_be_undone {
                 return Err(PlacementError::Busy(self.id()));
             }
-            // An older release would not refuse.
+            // The sender would refuse the notice.
             if self.may_be_of_twin(&sender, inspection.store, self.id(), &deleted, &remains) {
                 return Ok(());
             }
@@ -241,11 +241,7 @@ impl Placement {
         let members = &sender.membership;
         let may_have_command = members.change_id.is_zero() && sender.history() != first_history(members, None);
         let first_command = match may_have_command && sender.applied.is_zero() {
-            true => match op.ask(from, &Ask::FirstCommand { group }).await {
-                // A release that has no first commands does not know the request.
-                Err(PlacementError::Invalid(_)) => None,
-                answer => answer?,
-            },
+            true => op.ask(from, &Ask::FirstCommand { group }).await?,
             false => None,
         };
         self.accept(Invitation::of(&sender, replica), first_command, self.host.clock.now()).await

@@ -20,8 +20,6 @@ use std::time::Duration;
 
 /// The longest wait at a leader for a membership change. The operation then checks its target again.
 pub(super) const SETTLE_WAIT: Duration = Duration::from_millis(250);
-/// The feature level from which a host answers [`Ask::Settle`] and [`Ask::Elect`].
-const SETTLE_LEVEL: u32 = 2;
 /// How long an operation that has changed nothing waits for a host that is unreachable, or unknown to the leader.
 const CONNECT_GRACE: Duration = Duration::from_secs(5);
 
@@ -189,15 +187,14 @@ impl Operation {
         if pause < remaining { Ok(()) } else { Err(PlacementError::Timeout(reason.to_string())) }
     }
 
-    /// Whether `host` serves the requests that wait, and there is time for one.
-    fn may_wait_at(&self, host: HostId) -> bool {
-        let serves = host == self.placement.id() || self.placement.host.peer_level(host) >= Some(SETTLE_LEVEL);
-        serves && self.remaining() > 2 * SETTLE_WAIT
+    /// Whether there is time for a request that waits.
+    fn may_wait(&self) -> bool {
+        self.remaining() > 2 * SETTLE_WAIT
     }
 
     /// Has a new group's `candidate` campaign without waiting for its timeout, and finds the leader.
     pub(super) async fn elect(&mut self, group: GroupId, candidate: Option<HostId>) -> Result<View> {
-        if let Some(host) = candidate.filter(|host| self.may_wait_at(*host))
+        if let Some(host) = candidate.filter(|_| self.may_wait())
             && let Ok(Role::Leader(view)) = self.half().ask(host, &Ask::Elect { group }).await
         {
             return Ok(*view);
@@ -207,7 +204,7 @@ impl Operation {
 
     /// Waits until the leader has finished its membership change, which adds `member`. Pauses if the leader cannot tell.
     pub(super) async fn await_change(&self, group: GroupId, member: Option<ReplicaId>, reason: &str) -> Result<()> {
-        match self.leader.filter(|host| self.may_wait_at(*host)) {
+        match self.leader.filter(|_| self.may_wait()) {
             Some(leader) if self.half().ask(leader, &Ask::Settle { group, member }).await == Ok(true) => Ok(()),
             _ => self.pause(reason).await,
         }
@@ -273,11 +270,6 @@ impl Operation {
             let error = match self.search(group).await {
                 Search::Found(host, view) => return Ok((host, *view)),
                 Search::NotFound { deleted: Some(_), .. } => PlacementError::GroupDeleted(group),
-                Search::NotFound { failure: Some(error @ PlacementError::OlderBuild(_)), .. }
-                    if !self.awaits_connections() =>
-                {
-                    error
-                }
                 Search::NotFound { has_member: true, .. } => PlacementError::NoLeader(group),
                 Search::NotFound { failure: Some(_), .. } if self.has_begun || self.awaits_connections() => {
                     PlacementError::NoLeader(group)

@@ -32,28 +32,28 @@ pub(super) enum Ask {
     Invite(Box<Invitation>),
     /// Deletes a replica whose removal is confirmed. A `bool`: whether data remains, because it is not managed.
     Discard { group: GroupId, history: u64, replica: ReplicaId },
-    /// Release 0.1.1's form of [`Ask::Notify`]. `()`.
-    Delete { group: GroupId, deleted: DeletedGroup, exact: bool },
+    /// Holds the number of a request that no supported release sends.
+    Unused,
     /// Has the host check whether its replica was removed. `()`.
     Watch { group: GroupId },
     /// Deletes a group. A [`Receipt`].
     Notify(Box<Notice>),
     /// Waits briefly at a leader for the end of its membership change, and for this new member. A `bool`: whether it
-    /// waited. Needs feature level 2.
+    /// waited.
     Settle { group: GroupId, member: Option<ReplicaId> },
-    /// Like [`Ask::Invite`], to an initial member of a group that begins with this command. Needs feature level 2.
+    /// Like [`Ask::Invite`], to an initial member of a group that begins with this command.
     Create(Box<Invitation>, Vec<u8>),
-    /// Like [`Ask::Lead`], after a new group's replica has campaigned at once and had a moment to win. Needs feature level 2.
+    /// Like [`Ask::Lead`], after a new group's replica has campaigned at once and had a moment to win.
     Elect { group: GroupId },
-    /// An `Option<Vec<u8>>`: the command with which the group's log begins, unless it is compacted. Needs feature level 2.
+    /// An `Option<Vec<u8>>`: the command with which the group's log begins, unless it is compacted.
     FirstCommand { group: GroupId },
-    /// Stops a fenced voter, and deletes it if the others hold everything. `()`. Needs feature level 3.
+    /// Stops a fenced voter, and deletes it if the others hold everything. `()`.
     Abandon(Abandoned, IfDisplaced),
-    /// The [`Remains`] of a deleted group. Releases up to 0.1.2 refuse it as malformed.
+    /// The [`Remains`] of a deleted group.
     Remains { group: GroupId },
-    /// The `Links` of a running replica, without its keys. Those releases refuse it too.
+    /// The `Links` of a running replica, without its keys.
     Links { group: GroupId },
-    /// Like [`Ask::Notify`], unless the host has another catalog of the cluster than this. Those releases refuse it too.
+    /// Like [`Ask::Notify`], unless the host has another catalog of the cluster than this.
     NotifyUnder(Box<Notice>, SenderCatalog),
 }
 

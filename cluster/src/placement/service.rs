@@ -1,14 +1,13 @@
 //! Answers the placement requests of other hosts, and of this one.
 
 use super::operation::SETTLE_WAIT;
-use super::protocol::{Ask, Notice, Receipt, Role, View, decode, encode};
+use super::protocol::{Ask, Role, View, decode, encode};
 use super::{LOCAL_POLL, Placement, Result};
 use crate::error::PlacementError;
 use crate::survey::{Inspection, Links, loaded};
 use bytes::Bytes;
 use longboat_engine::calls::Request;
 use longboat_engine::group::admin::AdminRequest;
-use longboat_engine::state::registry::placement_file::Remains;
 use longboat_raft::{ChangeError, ConfigChange, GroupId, History, HostId, Membership, ReplicaId, Time};
 use longboat_rsm::RequestError;
 use serde::Serialize;
@@ -49,13 +48,7 @@ impl Placement {
                 self.watch(group);
                 ok(())
             }
-            Ask::Delete { group, deleted, exact } => {
-                let notice = Notice { group, deleted, remains: Remains::default(), exact };
-                match self.delete_as_told(from, notice, None, deadline).await? {
-                    Receipt::Done { .. } => ok(()),
-                    Receipt::Deferred => return Err(PlacementError::Busy(self.id())),
-                }
-            }
+            Ask::Unused => return Err(PlacementError::Invalid("unknown placement request".to_owned())),
             Ask::Notify(notice) => self.delete_as_told(from, *notice, None, deadline).await.map(ok)?,
             Ask::NotifyUnder(notice, under) => {
                 self.delete_as_told(from, *notice, Some(under), deadline).await.map(ok)?

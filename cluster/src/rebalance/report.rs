@@ -79,7 +79,7 @@ fn is_fit(health: &HostHealth) -> bool {
 pub enum HostState {
     /// It answers.
     Up,
-    /// It does not answer, or runs release 0.1.0.
+    /// It does not answer.
     Down,
     /// It is being decommissioned.
     Leaving,

@@ -48,7 +48,7 @@ impl Method for ListSizes {
     type Reply = (Vec<(GroupId, u64)>, Option<GroupId>);
 }
 
-/// Asks for a host's free disk space and its reserve, in bytes. An older release has no such method.
+/// Asks for a host's free disk space and its reserve, in bytes.
 #[derive(Serialize, Deserialize)]
 struct AskDisk;
 

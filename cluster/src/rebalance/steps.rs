@@ -87,10 +87,10 @@ pub(crate) fn is_conflict(error: &PlacementError) -> bool {
 
 /// Whether a step's failure is due to its target, so that another host may do.
 fn blames(error: &PlacementError, group: GroupId, target: HostId) -> bool {
-    use PlacementError::{Failed, GroupExists, HostOccupied, NoFactory, NoLeader, OlderBuild, Quarantined, Timeout};
+    use PlacementError::{Failed, GroupExists, HostOccupied, NoFactory, NoLeader, Quarantined, Timeout};
     match error {
         Failed { host, .. } | NoFactory { host, .. } => *host == target,
-        Quarantined(host) | OlderBuild(host) | HostOccupied { host, .. } | GroupExists { host, .. } => *host == target,
+        Quarantined(host) | HostOccupied { host, .. } | GroupExists { host, .. } => *host == target,
         Timeout(reason) => *reason != NoLeader(group).to_string(),
         _ => false,
     }

@@ -115,7 +115,6 @@ impl Surveyed {
         for (host, reply) in node.rpc().call_all(up, &ListReports { except: repaired }, CALL_TIMEOUT).all().await {
             let reports = match reply {
                 Ok(reports) => reports,
-                Err(CallError::NoService | CallError::OlderBuild) => continue,
                 Err(error) => return Some(format!("host {host} has not said whether it is fenced: {error}")),
             };
             fences.extend(

@@ -77,11 +77,7 @@ pub(crate) async fn declare_lost(node: Arc<Node>, host: HostId, survivors: BTree
     let check = Check { lost: [host].into() };
     let mut stores = BTreeSet::new();
     for (_, checked) in coordinator.ask_all(&check).await {
-        match checked {
-            // No host can store a ban before then.
-            Err(ClusterError::NotFinalized | ClusterError::OlderBuild(_)) => return Ok(()),
-            checked => stores.extend(checked?.stores),
-        }
+        stores.extend(checked?.stores);
     }
     coordinator.ban(&Ban { stores: stores.into_iter().collect() }).await
 }
@@ -210,7 +206,7 @@ impl Coordinator {
 
     async fn find_minorities(&self) -> Result<BTreeSet<(GroupId, HostId)>> {
         let (request, mut minorities) = (Minorities, BTreeSet::new());
-        let replies = FanOut::new(self.survivors.clone(), |host| self.ask_unless_older(host, &request)).all().await;
+        let replies = FanOut::new(self.survivors.clone(), |host| self.ask(host, &request)).all().await;
         for (host, groups) in replies {
             minorities.extend(groups?.into_iter().map(|group| (group, host)));
         }
@@ -239,7 +235,7 @@ impl Coordinator {
         // In order, so that of two coordinators that name each other, the first host that both reach admits one.
         for host in self.survivors.iter().copied().filter(|host| *host != own).chain([own]) {
             if !self.options.lost.is_empty() {
-                self.ask_unless_older(host, &date).await?;
+                self.ask(host, &date).await?;
             }
             self.ask(host, ban).await?;
         }
@@ -252,14 +248,6 @@ impl Coordinator {
 
     async fn ask<T, M: Method<Reply = Result<T>>>(&self, host: HostId, request: &M) -> Result<T> {
         self.ask_within(host, request, Duration::MAX).await
-    }
-
-    /// Makes a request that release 0.1.2 lacks.
-    async fn ask_unless_older<T: Default, M: Method<Reply = Result<T>>>(&self, host: HostId, request: &M) -> Result<T> {
-        match self.ask(host, request).await {
-            Err(ClusterError::OlderBuild(_)) => Ok(T::default()),
-            reply => reply,
-        }
     }
 
     async fn ask_within<T, M: Method<Reply = Result<T>>>(
@@ -396,9 +384,7 @@ impl Coordinator {
     /// The survivors that know an earlier start of a lost host than another does. It may have been restored in between.
     async fn find_cut_off(&self) -> Result<BTreeSet<HostId>> {
         let (request, mut seen) = (LastStarts { hosts: self.options.lost.clone() }, Vec::new());
-        for (host, starts) in
-            FanOut::new(self.survivors.clone(), |host| self.ask_unless_older(host, &request)).all().await
-        {
+        for (host, starts) in FanOut::new(self.survivors.clone(), |host| self.ask(host, &request)).all().await {
             seen.extend(starts?.into_iter().map(|(lost, incarnation)| (lost, incarnation, host)));
         }
         seen.sort_unstable();
@@ -775,7 +761,7 @@ impl Coordinator {
             records.extend(page.groups);
             after = page.next;
             if after.is_none() {
-                let peek = |groups| async move { self.ask_unless_older(host, &PeekMerged { groups }).await };
+                let peek = |groups| async move { self.ask(host, &PeekMerged { groups }).await };
                 return catalog.add_merged_from(&mut records, ranges, peek).await.map(|()| records);
             }
         }

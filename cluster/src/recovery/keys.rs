@@ -4,7 +4,7 @@
 use super::coordinator::{LIST_GRACE, SURVEY_PAUSE};
 use super::plan::Listing;
 use super::report::{GroupRecovery, RecoveryOutcome, RecoveryReport};
-use crate::ownership::{FAULTS_MAX, KeySpace, MERGED_LEVEL, OwnershipFault, gaps, ownership_faults};
+use crate::ownership::{FAULTS_MAX, KeySpace, OwnershipFault, gaps, ownership_faults};
 use crate::survey::{Consult, Detail, Scope, Sighting, Survey};
 use crate::{ClusterError, Node};
 use longboat_raft::{GroupId, HostId, Time};
@@ -37,10 +37,6 @@ enum Keys {
 impl KeyCheck<'_> {
     /// Reports the faults that last, or else the ranges that leave it open whether there are any.
     pub(super) async fn add_to(&self, report: &mut RecoveryReport) -> Result<(), ClusterError> {
-        // Hosts of earlier releases report no descriptors.
-        if self.node.host().finalized_level() < MERGED_LEVEL {
-            return Ok(());
-        }
         let rpc = self.node.rpc();
         let within = |time: Duration| rpc.after(time.min(rpc.until(self.deadline) / 2));
         let (settled_by, mut suspected) = (within(SETTLE_TIME), None);

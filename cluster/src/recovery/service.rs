@@ -195,9 +195,6 @@ async fn check(node: Arc<Node>, Check { lost }: Check, _: Context) -> Result<Che
         let reason = host.lifecycle.failure().unwrap_or_else(|| "it has stopped serving".to_owned());
         return Err(ClusterError::Failed { host: node.rpc().id(), reason });
     }
-    if host.finalized_level() < 2 {
-        return Err(ClusterError::NotFinalized);
-    }
     let mut stores = super::stores::recorded(&node, &unbanned).await?;
     stores.extend(lost.into_iter().map(|lost| (lost, host.last_store_of(lost))));
     Ok(Checked { hosts: node.hosts(), stores: stores.into_iter().collect() })
@@ -206,7 +203,7 @@ async fn check(node: Arc<Node>, Check { lost }: Check, _: Context) -> Result<Che
 /// Whether a host shows any sign of life.
 async fn responds(node: &Node, peer: HostId) -> Result<bool> {
     let (rpc, until) = (node.rpc(), node.rpc().after(PING_TIMEOUT));
-    if matches!(rpc.call(peer, &Ping, PING_TIMEOUT).await, Ok(_) | Err(CallError::OlderBuild | CallError::NoService)) {
+    if matches!(rpc.call(peer, &Ping, PING_TIMEOUT).await, Ok(_) | Err(CallError::NoService)) {
         return Ok(true);
     }
     // A connection that works only one way takes as long as the ping's timeout to count as a fault.

@@ -7,7 +7,6 @@ use crate::Node;
 use crate::rpc::FanOut;
 use crate::survey::Sighting;
 use crate::timing::CONNECT_GRACE;
-use longboat_engine::calls::CallError;
 use longboat_raft::{GroupId, HostId, Member, Time};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,7 +69,6 @@ async fn search_at(node: &Arc<Node>, peer: HostId, began: Time) {
                 missing.iter().for_each(|group| Arc::clone(placement).follow_up(peer, *group));
                 node.missing.peers.lock().insert(peer, missing);
             }
-            Err(CallError::OlderBuild) => break,
             Err(_) if may_be_absent => break,
             Err(_) => {}
         }

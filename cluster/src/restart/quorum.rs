@@ -8,7 +8,6 @@ use super::{PAUSE_MIN, counterparts};
 use crate::rpc::FanOut;
 use crate::survey::{Mesh, Sighting};
 use crate::{Node, PendingCluster};
-use longboat_engine::calls::CallError;
 use longboat_engine::{GroupShared, HealthCause, HostHealth, HostShared};
 use longboat_raft::quorum::is_blocked;
 use longboat_raft::{GroupId, History, HostId, Index, Membership, ReplicaId};
@@ -84,8 +83,6 @@ async fn poll_voters(node: &Node, ballots: &mut BTreeMap<GroupId, Ballot>) -> bo
                     has_advanced |= ballots.get_mut(&other.row.group).is_some_and(|ballot| ballot.record(other));
                 }
             }
-            // Release 0.1.0 cannot tell.
-            Err(CallError::OlderBuild) => ballots.values_mut().for_each(|ballot| ballot.count(host)),
             Err(_) => {}
         }
         ballots.retain(|_, ballot| !ballot.has_quorum(&mesh));

@@ -93,13 +93,6 @@ impl Requester {
         }
     }
 
-    pub(crate) fn peer_level(&self, peer: HostId) -> Option<u32> {
-        match &self.side {
-            Side::Host(host, _) => host.peer_level(peer),
-            Side::External(roster) => roster.peer_level(peer),
-        }
-    }
-
     /// Why an external client is connected to no host, if so.
     pub fn isolation(&self) -> Option<String> {
         self.roster()?.isolation()

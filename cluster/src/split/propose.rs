@@ -38,11 +38,6 @@ pub fn split(
     if parent.witness {
         return Err(refused(SplitError::Invalid("a witness cannot split its group; use another replica".to_owned())));
     }
-    match parent.host.require_finalized() {
-        // A new cluster that is still connecting is checked again in each attempt.
-        Ok(()) | Err(RequestError::NotFinalized { waiting_for: Some(_) }) => {}
-        Err(error) => return Err(error),
-    }
     let (pending, reply) = Reply::new(parent.deadline_after(timeout));
     let (mut outcome, local) = (UnknownOnDrop(reply), Arc::clone(parent));
     parent.host.calls.spawn(async move {
@@ -82,7 +77,6 @@ async fn attempt_split(
     reserved: &mut BTreeSet<HostId>,
 ) -> Result<SplitDone, RequestError> {
     parent.check_open()?;
-    parent.host.require_finalized()?;
     if parent.lineage().children().len() >= CHILDREN_MAX {
         let reason = format!("group {} has split {CHILDREN_MAX} times, which is the limit", parent.group);
         return Err(refused(SplitError::Invalid(reason)));
@@ -185,7 +179,6 @@ fn is_brief(error: &RequestError) -> bool {
         error,
         RequestError::Busy
             | RequestError::Dropped
-            | RequestError::NotFinalized { waiting_for: Some(_) }
             | RequestError::SplitRefused(SplitError::InProgress | SplitError::Unreachable(_))
     )
 }

@@ -13,7 +13,6 @@ use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::{GroupShared, Reply};
 use longboat_raft::{GroupId, History, HostId, Time};
-use longboat_rsm::lineage::LINEAGE_LEVEL;
 use longboat_rsm::{Pending, RequestError, SplitDone, SplitError};
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,9 +27,6 @@ pub fn split_recorded(
     (machine_type, argument): (&str, &[u8]),
     timeout: Duration,
 ) -> Result<Pending<SplitDone>, RequestError> {
-    if node.host().finalized_level() < LINEAGE_LEVEL && splittable(node.host(), parent).is_some() {
-        return split_group(node.rpc(), (parent, child), (machine_type, argument), timeout);
-    }
     let request = SplitRequest::at(node.host(), (parent, child), (machine_type, argument))?;
     let deadline = node.rpc().after(timeout);
     let (pending, reply) = Reply::new(deadline);
@@ -129,14 +125,11 @@ async fn unreported_regrowth(node: &Arc<Node>, catalog: &Catalog, parent: GroupI
     record.former_voters().filter(|former| record.epoch < epoch && voters < usize::from(*former))
 }
 
-/// Learns of any catalog from a host of the parent. A new host may not even have heard the cluster's feature level, and
-/// the silence of other hosts does not show that there is no catalog.
+/// Learns of any catalog from a host of the parent. The silence of other hosts does not show that there is none.
 async fn ask_for_catalog(node: &Arc<Node>, parent: GroupId, deadline: Time) -> Result<(), RequestError> {
     let rpc = node.rpc();
     let host = find_parent(rpc, parent, rpc.until(deadline)).await?;
-    if node.host().finalized_level() < LINEAGE_LEVEL
-        || node.compare_records([host].into(), rpc.until(deadline) / 2).await.map_err(refusal)?
-    {
+    if node.compare_records([host].into(), rpc.until(deadline) / 2).await.map_err(refusal)? {
         return Ok(());
     }
     Err(RequestError::SplitRefused(SplitError::Unreachable(host)))

@@ -137,8 +137,7 @@ impl Cursor {
     /// Deletes the cursor and releases the changes that only it retained. The copies that children of splits have
     /// inherited are separate cursors.
     ///
-    /// A deletion that has succeeded never affects a later cursor of the same name. Until feature level 2 is finalized,
-    /// the call ensures that by failing with [`StreamError::Timeout`] instead of repeating an unanswered attempt.
+    /// A deletion that has succeeded never affects a later cursor of the same name.
     pub fn delete(&self, timeout: Duration) -> CursorCall<()> {
         let Self { route, name, seen } = self.clone();
         self.spawn(async move { route.delete(&name, timeout).await.inspect(|()| *seen.lock() = None) })

@@ -48,7 +48,7 @@ pub enum StreamError {
         /// The codec's error.
         source: CodecError,
     },
-    /// Older builds cannot read cursors, and the cluster's upgrade is not finalized.
+    /// An external client has asked hosts of release 0.1.4 that have not finalized their upgrade to it.
     #[error("cursors need a finalized upgrade; upgrade every host, then run `longboat upgrade finalize`")]
     NotFinalized,
     /// No replica served the request in time. An update may still take effect, and is safe to repeat.

@@ -1,7 +1,7 @@
 //! Finds a replica of a group that can serve a cursor request, and retries on the others.
 //!
 //! An attempt with an unknown outcome may still arrive after its call has returned. Creations and deletions therefore
-//! name the state that they were prepared on. Below feature level 2 they cannot, and such a deletion is not repeated.
+//! name the state that they were prepared on.
 
 use super::service::PAGE_TRANSFER_MAX;
 use super::{CursorCall, Gap, StreamError};
@@ -41,8 +41,6 @@ struct Attempts {
     may_have_applied: bool,
     /// The passes in a row in which every host denied having a replica.
     absent_passes: u32,
-    /// The request must not be sent again once it may have been applied.
-    is_single: bool,
 }
 
 /// What the hosts have said in one pass, none of which served the request.
@@ -129,10 +127,7 @@ impl Route {
         let attempts = &mut self.attempts(timeout);
         loop {
             let (_, fence) = self.prepare(attempts).await?;
-            let create = |is_retry| match fence {
-                Some(fence) => Update::CreateOnce { lag_bytes_max, fence, is_retry },
-                None => Update::Create { lag_bytes_max },
-            };
+            let create = |is_retry| Update::CreateOnce { lag_bytes_max, fence, is_retry };
             match self.update(attempts, name, create).await? {
                 Err(Refusal::Stale) => {}
                 updated => return updated.map_err(|refusal| self.error(name, refusal)),
@@ -146,26 +141,25 @@ impl Route {
 
     pub(super) async fn delete(&self, name: &str, timeout: Duration) -> Result<(), StreamError> {
         let attempts = &mut self.attempts(timeout);
-        let (cursors, fence) = self.prepare(attempts).await?;
+        let (cursors, _) = self.prepare(attempts).await?;
         let cursor =
             cursors.iter().find(|cursor| cursor.name == name).ok_or_else(|| self.error(name, Refusal::Unknown))?;
-        let delete = if fence.is_some() { Update::DeleteGeneration(cursor.generation) } else { Update::Delete };
-        attempts.is_single = fence.is_none();
-        match self.update(attempts, name, |_| delete).await? {
+        match self.update(attempts, name, |_| Update::DeleteGeneration(cursor.generation)).await? {
             Ok(_) => Ok(()),
             Err(Refusal::Unknown | Refusal::Stale) if attempts.may_have_applied => Ok(()),
             Err(refusal) => Err(self.error(name, refusal)),
         }
     }
 
-    /// The cursors, and the fence if the group is at feature level 2.
-    async fn prepare(&self, attempts: &mut Attempts) -> Result<(Vec<CursorInfo>, Option<StreamPosition>), StreamError> {
+    /// The cursors and the fence.
+    async fn prepare(&self, attempts: &mut Attempts) -> Result<(Vec<CursorInfo>, StreamPosition), StreamError> {
         let accept = |response| match response {
-            Response::Prepared(cursors, fence) => Some((cursors, Some(fence))),
-            Response::Cursors(cursors) => Some((cursors, None)),
+            Response::Prepared(cursors, fence) => Some(Ok((cursors, fence))),
+            // Release 0.1.4 answers so below feature level 2.
+            Response::Cursors(_) => Some(Err(StreamError::NotFinalized)),
             _ => None,
         };
-        self.send(attempts, |_| Request::Prepare, accept).await
+        self.send(attempts, |_| Request::Prepare, accept).await?
     }
 
     /// `update` is told whether an earlier attempt may have been applied.
@@ -200,7 +194,6 @@ impl Route {
             last_error: "no host was tried".to_owned(),
             may_have_applied: false,
             absent_passes: 0,
-            is_single: false,
         }
     }
 
@@ -230,9 +223,6 @@ impl Route {
                 if let Some(accepted) = response.inspect(|response| pass.note(response)).and_then(&accept) {
                     *self.hint.lock() = Some(host);
                     return Ok(accepted);
-                }
-                if attempts.is_single && attempts.may_have_applied {
-                    return Err(timeout(attempts));
                 }
             }
             let mut doubt = pass.doubt().or_else(|| self.rpc.is_outside_cluster().then_some(OUTSIDE_CLUSTER));
@@ -271,13 +261,9 @@ impl Route {
         let remaining = self.remaining(attempts);
         let timeout = attempts.timeout.within(ATTEMPT_MAX);
         let call = (self.group, request);
-        let response = if attempts.is_single {
-            self.rpc.call(host, &call, remaining).await
-        } else {
-            // Only a stream waits for changes. After a timeout it would ask for the same page again.
-            let limit = if wait.is_zero() { remaining } else { remaining.max(PAGE_TRANSFER_MAX) };
-            self.rpc.attempt(host, &call, remaining.min(wait + timeout), limit).await
-        };
+        // Only a stream waits for changes. After a timeout it would ask for the same page again.
+        let limit = if wait.is_zero() { remaining } else { remaining.max(PAGE_TRANSFER_MAX) };
+        let response = self.rpc.attempt(host, &call, remaining.min(wait + timeout), limit).await;
         let (reason, may_have_run) = match &response {
             Ok(Some(Response::NotFinalized)) => return Err(StreamError::NotFinalized),
             Ok(Some(Response::Unavailable { reason, may_have_applied })) => (reason.clone(), *may_have_applied),

@@ -4,7 +4,7 @@
 //! page only after a read barrier, so a partitioned replica causes an error instead of silence.
 
 use crate::Node;
-use longboat_engine::calls::{self, Access, CallError, PROBE_LEVEL, Service};
+use longboat_engine::calls::{self, Access, CallError, Service};
 use longboat_engine::group::GroupShared;
 use longboat_engine::state::HostShared;
 use longboat_raft::{ControlKind, GroupId, Time};
@@ -15,10 +15,6 @@ use longboat_rsm::lineage::Remains;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The feature level of cursor generations.
-const GENERATIONS_LEVEL: u32 = 2;
-/// The feature level of [`Update::Expire`].
-const EXPIRY_LEVEL: u32 = 4;
 /// How long a stream waits for a page that is not lost. The page may spend half of this waiting for its turn on the link.
 pub(super) const PAGE_TRANSFER_MAX: Duration = Duration::from_secs(240);
 
@@ -37,15 +33,12 @@ pub(crate) fn serve(node: &Arc<Node>) {
         // Leaves time for the reply.
         let deadline = shared.deadline_after(call.remaining() / 8 * 7);
         let is_stream = matches!(&request, Request::Read(_, read) if !read.wait.is_zero());
-        let waits_for_page = is_stream && (call.is_external() || host.peer_level(call.from()) >= Some(PROBE_LEVEL));
         host.calls.spawn(async move {
-            let response = respond(&shared, request, deadline).await.unwrap_or_else(|error| match error {
-                RequestError::NotFinalized { waiting_for: None } => Response::NotFinalized,
-                error => {
-                    Response::Unavailable { reason: error.to_string(), may_have_applied: error.may_have_applied() }
-                }
+            let response = respond(&shared, request, deadline).await.unwrap_or_else(|error| Response::Unavailable {
+                reason: error.to_string(),
+                may_have_applied: error.may_have_applied(),
             });
-            reply(call, response, waits_for_page).await;
+            reply(call, response, is_stream).await;
         });
     });
 }
@@ -81,7 +74,10 @@ async fn respond(shared: &GroupShared, request: Request, deadline: Time) -> Resu
     }
     let outcome = match request {
         Request::List => Ok(Response::Cursors(list(shared, deadline).await?.0)),
-        Request::Prepare => Ok(prepare(shared, deadline).await?),
+        Request::Prepare => {
+            let (cursors, fence) = list(shared, deadline).await?;
+            Ok(Response::Prepared(cursors, fence))
+        }
         Request::Update(name, how) => update(shared, &name, how, deadline).await?.map(|c| Response::Cursors(vec![c])),
         Request::Read(name, how) => read(shared, &name, how, deadline).await?.map(Response::Page),
     };
@@ -94,25 +90,12 @@ async fn list(shared: &GroupShared, deadline: Time) -> Result<(Vec<CursorInfo>, 
     Ok(shared.cursors().map(|cursors| (cursors.list(), cursors.fence())).unwrap_or_default())
 }
 
-async fn prepare(shared: &GroupShared, deadline: Time) -> Result<Response, RequestError> {
-    shared.host.require_finalized()?;
-    let (cursors, fence) = list(shared, deadline).await?;
-    let has_generations = shared.host.finalized_level() >= GENERATIONS_LEVEL;
-    Ok(if has_generations { Response::Prepared(cursors, fence) } else { Response::Cursors(cursors) })
-}
-
 pub(super) async fn update(
     shared: &GroupShared,
     name: &str,
     update: Update,
     deadline: Time,
 ) -> Result<Updated, RequestError> {
-    if matches!(update, Update::CreateOnce { .. } | Update::DeleteGeneration(_)) {
-        shared.host.require_level(GENERATIONS_LEVEL)?;
-    }
-    if matches!(update, Update::Expire(_)) && shared.host.finalized_level() < EXPIRY_LEVEL {
-        return Err(RequestError::NotFinalized { waiting_for: None });
-    }
     let entry = wire::encode_entry(shared.epoch(), name, update);
     match update {
         Update::Create { .. } | Update::CreateOnce { .. } => {

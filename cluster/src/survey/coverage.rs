@@ -13,8 +13,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The smallest quorum of a group with more than one voter.
 const REPLICATED_QUORUM_MIN: usize = 2;
-/// The feature level from which every host withdraws its registration before it starts a group by hand.
-const WITHDRAWAL_LEVEL: u32 = 3;
 
 named_enum! {
     /// Whether a view could use the catalog.
@@ -104,8 +102,7 @@ impl Survey {
         let is_registered = |host: &HostId| {
             self.listing.hosts.get(host).is_some_and(|known| !known.store.is_zero()) && !self.has_withdrawn(*host)
         };
-        let is_listed =
-            |host| self.level >= WITHDRAWAL_LEVEL && is_registered(host) && !starting_by_hand.contains(host);
+        let is_listed = |host| is_registered(host) && !starting_by_hand.contains(host);
         hosts.iter().filter(|host| !is_listed(host)).copied().collect()
     }
 

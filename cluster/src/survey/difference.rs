@@ -141,11 +141,6 @@ impl Difference {
 
     /// How to get an answer from its host, if that responds.
     pub(crate) fn link_remedy(self, survey: &Survey) -> Option<String> {
-        if let Self::Unanswered(host) = self
-            && survey.is_outdated(host)
-        {
-            return Some(format!("upgrade host {host}"));
-        }
         let fault = self.link_fault(survey).map(|fault| fault.remedy().to_owned());
         fault.or_else(|| self.broken_link(survey).map(BrokenLink::remedy))
     }
@@ -254,9 +249,6 @@ impl Difference {
 
     pub(crate) fn cause(self, survey: &Survey) -> String {
         match self {
-            Self::Unanswered(host) if survey.is_outdated(host) => {
-                format!("host {host} runs an older release, so its replica is not counted, although it may serve")
-            }
             Self::Unanswered(host) => match self.link_fault(survey) {
                 Some(fault) => format!("host {host} {fault}"),
                 None => format!("host {host} does not answer"),

@@ -3,7 +3,6 @@
 use super::Scope;
 use super::report::{Describe, Report};
 use crate::Node;
-use crate::legacy::released;
 use crate::rpc::{FanOut, Method};
 use longboat_engine::calls::CallError;
 use longboat_raft::HostId;
@@ -53,10 +52,7 @@ pub(crate) async fn report_of(node: &Node, host: HostId, scope: &Scope) -> Resul
     }
     let (rpc, until) = (node.rpc(), node.rpc().after(scope.grace));
     loop {
-        let report = match pages(node, host, None, scope).await {
-            Err(CallError::NoService) => released::report_of(node, host, scope).await,
-            report => report,
-        };
+        let report = pages(node, host, None, scope).await;
         let may_change = report.as_ref().map_or_else(CallError::is_transient, |report| !report.setup.is_ready);
         let has_address = host == rpc.id() || node.host().knows(host);
         if !may_change || !has_address || rpc.now() >= until {

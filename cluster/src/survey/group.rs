@@ -239,7 +239,6 @@ impl<'a> Judged<'a> {
         has_changed
             && self.newest.is_some_and(|newest| {
                 Relation::of(row.history(), newest.row.history()) == Relation::Same
-                    && !newest.shape.omits_removed
                     && !may_precede(&shape.members, &newest.shape.members)
             })
     }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use longboat_engine::HostedReplica;
 use longboat_engine::calls::{CallError, Service};
 use longboat_engine::state::registry::placement_file::DeletedGroup;
-use longboat_raft::{GroupId, GroupIdentity, HostId, Relation, ReplicaId, StoreId};
+use longboat_raft::{GroupId, HostId, Relation, ReplicaId, StoreId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -61,12 +61,7 @@ pub(crate) struct Inspection {
     pub(crate) refusal: Option<PlacementError>,
 }
 
-impl Inspection {
-    /// The incarnation of the inspected `group` whose deletion the host has recorded.
-    pub(crate) fn deleted_life(&self, group: GroupId) -> Option<GroupIdentity> {
-        self.deleted.as_ref().map(|deleted| GroupIdentity::new(group, deleted.history()))
-    }
-}
+impl Inspection {}
 
 impl Survey {
     /// Asks each of `hosts` once.

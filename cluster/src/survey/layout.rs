@@ -153,7 +153,7 @@ impl Survey {
             MemberLayout { replica, host, kind, state, change: change_of(membership, replica) }
         };
         let members: Vec<_> = judged.members.iter().map(member).collect();
-        // A move deletes a removed replica itself. An older release does not report the catalog's former members.
+        // A move deletes a removed replica itself.
         let is_leftover = |outsider @ Sighting { row, shape, .. }: &Sighting<'_>| {
             let is_removed = shape.is_catalog() || membership.removed.contains(&row.replica);
             row.epoch() == epoch && shape.machine.is_some() && is_removed && !judged.may_need(outsider)

@@ -4,7 +4,6 @@
 
 use crate::Node;
 use crate::rpc::{FanOut, Method};
-use longboat_engine::calls::CallError;
 use longboat_raft::HostId;
 use longboat_transport::LinkFault;
 use serde::{Deserialize, Serialize};
@@ -71,8 +70,6 @@ impl Mesh {
             for (from, reply) in replies.all().await {
                 let failures = match reply {
                     Ok(failures) => failures,
-                    // An older release cannot tell.
-                    Err(CallError::OlderBuild | CallError::NoService) => Vec::new(),
                     Err(_) => request.hosts.iter().map(|to| (*to, None)).collect(),
                 };
                 failures.into_iter().for_each(|(to, breach)| mesh.add(from, to, breach));
@@ -143,7 +140,7 @@ async fn answers(node: &Node, peer: HostId, patience: Duration) -> bool {
     let (rpc, until) = (node.rpc(), node.rpc().after(patience));
     loop {
         let reply = rpc.call(peer, &Reach::default(), rpc.until(until)).await;
-        if matches!(reply, Ok(_) | Err(CallError::OlderBuild | CallError::NoService)) {
+        if reply.is_ok() {
             return true;
         } else if rpc.until(until) <= RETRY_PAUSE || node.sleep(RETRY_PAUSE).await.is_err() {
             return false;

@@ -112,8 +112,6 @@ impl Scope {
 /// The answers of the hosts and the catalog.
 pub(crate) struct Survey {
     pub(crate) local: HostId,
-    /// The finalized feature level.
-    level: u32,
     /// The local host is strict, and belongs to no cluster.
     pub(crate) awaits_cluster: bool,
     /// The catalog's own group.
@@ -157,7 +155,6 @@ impl Survey {
     fn new(rpc: &Rpc) -> Self {
         Self {
             local: rpc.id(),
-            level: rpc.host().finalized_level(),
             awaits_cluster: rpc.host().awaits_cluster(),
             catalog: None,
             // First, so that the directory has the hosts that a seed has named.
@@ -293,11 +290,6 @@ impl Survey {
 
     pub(crate) fn report(&self, host: HostId) -> Option<&Report> {
         self.reports.get(&host)?.as_ref().ok()
-    }
-
-    /// Whether a host runs, but its release is too old to report.
-    pub(crate) fn is_outdated(&self, host: HostId) -> bool {
-        matches!(self.reports.get(&host), Some(Err(CallError::OlderBuild | CallError::NoService)))
     }
 
     /// The report of a host that serves, and has restarted its replicas.

@@ -97,7 +97,7 @@ pub(crate) struct Report {
     positions: AHashMap<Shape, usize>,
 }
 
-/// The state of a host as a whole. Release 0.1.2 sends it too, so further facts belong in [`Setup`].
+/// The state of a host as a whole.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Facts {
     pub(crate) store: StoreId,
@@ -126,8 +126,7 @@ pub(crate) struct Setup {
     pub(crate) refused: Vec<TimelineProblem>,
     /// The peers whose withdrawal it passes on to the catalog.
     pub(crate) withdrawn: Vec<HostId>,
-    /// The snapshots that it sends or receives, each with the other host and the bytes so far. An older release does
-    /// not say.
+    /// The snapshots that it sends or receives, each with the other host and the bytes so far. Every report has them.
     pub(crate) transfers: Option<Vec<(GroupId, HostId, u64)>>,
 }
 
@@ -139,9 +138,6 @@ pub(crate) struct Shape {
     /// The factory that manages the replica.
     pub(crate) machine: Option<String>,
     pub(crate) fenced: Vec<ReplicaId>,
-    /// An older release does not report the former members of the catalog, or of any group while it starts.
-    #[serde(skip)]
-    pub(crate) omits_removed: bool,
 }
 
 /// A replica.
@@ -253,7 +249,7 @@ impl Row {
         };
         let change_id = std::mem::take(&mut membership.change_id);
         let row = Self { history, change_id, applied, ..Self::new(group, replica, role) };
-        (row, Shape { members: membership, machine, fenced, omits_removed: false })
+        (row, Shape { members: membership, machine, fenced })
     }
 
     /// A replica of which nothing else is known.

@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// A page ends at this many groups. Release 0.1.2 takes a shorter list of survivors for the last.
-pub(crate) const PAGE_GROUPS: usize = 1024;
-/// Any other page also ends once its groups have this many children and prior splits.
+/// A page ends at this many groups.
+const PAGE_GROUPS: usize = 1024;
+/// A page also ends once its groups have this many children and prior splits.
 const PAGE_CHILDREN: usize = 65_536;
 
 /// What one host has of a group.
@@ -193,7 +193,7 @@ fn page(node: &Node, starter: &Starter, request: &Describe) -> Report {
     let is_wanted = |group: &GroupId| request.selects(*group) && (is_recovery || !host.factories.is_catalog(*group));
     let (deferred, mut children) = (host.deferred_groups(), 0);
     for group in BTreeSet::from_iter(all.filter(is_wanted)) {
-        if report.traces.len() >= PAGE_GROUPS || (!is_recovery && children >= PAGE_CHILDREN) {
+        if report.traces.len() >= PAGE_GROUPS || children >= PAGE_CHILDREN {
             report.next = report.traces.last().map(|(last, _)| *last);
             break;
         }

@@ -9,15 +9,12 @@ use crate::catalog::state::Command;
 use crate::catalog::{Catalog, GroupRecord, PolicyChange, REQUEST_TIMEOUT, Result};
 use crate::rpc::Method;
 use crate::{ClusterError, Node};
-use longboat_engine::calls::CallError;
 use longboat_engine::state::registry::factories::FIRST_VERSION;
 use longboat_raft::{GroupId, HostId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The feature level of a cluster that is founded on request, and of strict hosts.
-pub const STRICT_LEVEL: u32 = 4;
 /// The most records in one entry of the catalog.
 const BATCH_RECORDS: usize = 1024;
 
@@ -80,10 +77,7 @@ impl Origin {
     /// Fails unless these hosts, which have no established record, may begin a cluster.
     pub(super) async fn check(&self, node: &Node, hosts: impl IntoIterator<Item = HostId>) -> Result<()> {
         for (host, answer) in node.rpc().call_all(hosts, &AskFounder, REQUEST_TIMEOUT).all().await {
-            let founder = match answer {
-                Err(CallError::NoService | CallError::OlderBuild) if !self.is_new() => Founder::default(),
-                answer => answer.map_err(|error| ClusterError::of_call(host, error))?,
-            };
+            let founder = answer.map_err(|error| ClusterError::of_call(host, error))?;
             match self {
                 Self::Existing if founder.is_strict => return Err(ClusterError::NotFounded),
                 Self::Existing => {}

@@ -5,7 +5,6 @@
 
 use crate::catalog::state::{Command, Query};
 use crate::catalog::{Catalog, REQUEST_TIMEOUT, Result};
-use crate::ownership::MERGED_LEVEL;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::state::registry::merged::MergedGroups;
 
@@ -26,7 +25,7 @@ pub(super) struct Pruner {
 impl Pruner {
     pub(super) async fn round(&mut self, catalog: &Catalog) -> Result<()> {
         let host = catalog.node.host();
-        let Some(file) = host.factories.catalog().filter(|_| host.finalized_level() >= MERGED_LEVEL) else {
+        let Some(file) = host.factories.catalog() else {
             return Ok(());
         };
         let (replicas, deletions) = file.record_counts();

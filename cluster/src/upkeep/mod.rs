@@ -14,7 +14,6 @@ mod reconcile;
 mod registration;
 mod voters;
 
-pub use founding::STRICT_LEVEL;
 pub use from_backup::InitFromBackupReport;
 pub use init::{InitOptions, InitReport};
 pub(crate) use reconcile::Strays;
@@ -59,7 +58,7 @@ fn start_tasks(node: &Arc<Node>) {
 impl Cluster {
     /// Creates the catalog, and records the existing groups in it. Any number of hosts may call this, any number of times.
     ///
-    /// The first call needs a finalized upgrade and an answer from every known host, and otherwise changes nothing. On
+    /// The first call needs an answer from every known host, and otherwise changes nothing. On
     /// strict hosts it resolves to [`NotFounded`](ClusterError::NotFounded), unless it asks for a
     /// [new cluster](InitOptions::new_cluster).
     pub fn init(&self, options: InitOptions) -> PendingCluster<InitReport> {

@@ -31,12 +31,6 @@ const SEARCHES_MAX: usize = 32;
 const SEARCH_DELAY_MAX: Duration = Duration::from_secs(60);
 /// The most stray replicas that a host lists in one reply.
 const LISTED_MAX: usize = 100_000;
-/// The feature level from which all hosts can read [`StrayReason::RestoreRefused`].
-const REFUSED_LEVEL: u32 = 3;
-/// The feature level from which all hosts can read an order that only ends an incarnation.
-const ENDING_LEVEL: u32 = 3;
-/// The feature level from which all hosts can apply [`Command::MirrorLines`].
-const LINES_LEVEL: u32 = 3;
 
 /// A *stray* replica: its host still stores its data, although the replica does not belong to the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -193,9 +187,8 @@ impl Node {
             compared.retain(|_, stray| is_here(stray));
             compared.clone()
         };
-        let can_name = self.host().finalized_level() >= REFUSED_LEVEL;
         for (HostedReplica { group, replica, epoch, .. }, reason) in self.refusals.replicas(self.host()) {
-            let (host, reason) = (self.rpc().id(), if can_name { reason } else { StrayReason::Clash });
+            let host = self.rpc().id();
             strays.insert(group, StrayReplica { host, group, replica, epoch, reason });
         }
         strays.into_values().collect()
@@ -399,9 +392,7 @@ async fn report(catalog: &Catalog, reports: Vec<(GroupId, GroupRecord)>) -> Resu
     if new.is_empty() {
         return Ok(comparisons);
     }
-    let has_lines = catalog.node.host().finalized_level() >= LINES_LEVEL;
-    let command = if has_lines { Command::MirrorLines(new) } else { Command::Mirror(new) };
-    catalog.propose::<()>(&command, 2 * REQUEST_TIMEOUT).await?;
+    catalog.propose::<()>(&Command::MirrorLines(new), 2 * REQUEST_TIMEOUT).await?;
     // Another host may have come first.
     catalog.read(&query, 2 * REQUEST_TIMEOUT).await
 }
@@ -414,10 +405,7 @@ async fn end_lives(catalog: &Catalog, groups: Vec<GroupId>) -> Result<()> {
         let is_listed = node.strays.lock().get(&group).is_some_and(|stray| stray.reason == StrayReason::Superseded);
         let is_ended =
             |own: HostedReplica| node.host().stores.recoveries.order(group).is_some_and(|it| it.epoch > own.epoch);
-        if is_listed
-            || node.host().finalized_level() < ENDING_LEVEL
-            || node.host().hosted_replica(group).is_none_or(is_ended)
-        {
+        if is_listed || node.host().hosted_replica(group).is_none_or(is_ended) {
             continue;
         }
         let record = catalog.group(group, REQUEST_TIMEOUT).await?;

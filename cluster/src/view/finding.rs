@@ -39,8 +39,6 @@ named_enum! {
         HostDown = "host_down",
         /// A host answers, but is [unfit](longboat_engine::HostHealth::Unfit).
         HostUnfit = "host_unfit",
-        /// A host runs a release that cannot report, so its replicas are unknown.
-        HostOutdated = "host_outdated",
         /// Groups are [under-replicated](super::Condition::UnderReplicated): each lacks a member.
         UnderReplicated = "under_replicated",
         /// Groups are [impaired](super::Condition::Impaired): a replica is stalled, has lost its state or has a full

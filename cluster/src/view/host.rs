@@ -19,8 +19,6 @@ named_enum! {
         Failed = "failed",
         /// It did not answer in time.
         Down = "down",
-        /// It runs a release that cannot report.
-        Outdated = "outdated",
         /// It has left the cluster for good.
         Retired = "retired",
         /// A recovery has declared it lost, and it has not returned with an empty data directory.
@@ -60,7 +58,6 @@ impl HostView {
         let condition = match answer {
             _ if survey.departures.is_retired(host) => HostCondition::Retired,
             None if survey.departures.is_lost(host) => HostCondition::Lost,
-            _ if survey.is_outdated(host) => HostCondition::Outdated,
             Some(Err(_)) | None => HostCondition::Down,
             Some(Ok(report)) if report.facts.has_failed => HostCondition::Failed,
             Some(Ok(report)) if report.facts.is_leaving => HostCondition::Leaving,

@@ -82,11 +82,6 @@ impl Finding {
             HostCondition::Failed => {
                 (FindingKind::HostFailed, "has stopped serving".to_owned(), Problem::HostFailed.remedy().to_owned())
             }
-            HostCondition::Outdated => (
-                FindingKind::HostOutdated,
-                "runs an older release, so its replicas are unknown".to_owned(),
-                "upgrade it; until then, run `longboat status --check` there".to_owned(),
-            ),
             HostCondition::Leaving
                 if survey.listing.access == CatalogAccess::Available && survey.departures.stays(host) =>
             {

@@ -73,7 +73,7 @@ fn inode(path: &Path) -> Option<(u64, u64)> {
     std::fs::metadata(path).ok().map(|found| (found.dev(), found.ino()))
 }
 
-/// Asks a host for its warnings. An older release has no such method.
+/// Asks a host for its warnings.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListWarnings;
 
@@ -112,15 +112,6 @@ impl HostWarning {
     pub fn forbids_restart(&self) -> bool {
         use FindingKind::{CertificateExpiry, HostRebuilt, WatchExpired, WatchLag};
         !matches!(self.kind(), CertificateExpiry | WatchExpired | WatchLag | HostRebuilt)
-    }
-
-    /// The lowest feature level of a host that can decode it.
-    pub fn level(&self) -> u32 {
-        if matches!(self.kind(), FindingKind::WatchExpired | FindingKind::WatchLag | FindingKind::HostRebuilt) {
-            4
-        } else {
-            0
-        }
     }
 
     /// What to do on the host.
@@ -206,7 +197,7 @@ pub(super) fn findings(
     for (host, reply) in replies {
         let warnings = match reply {
             Ok(warnings) => warnings,
-            Err(CallError::NoService | CallError::OlderBuild) => continue,
+            Err(CallError::NoService) => continue,
             // Another finding names it.
             Err(_) if survey.ready(host).is_none() || survey.mesh.broken_between(own, host).is_some() => continue,
             Err(_) => vec![HostWarning::Unchecked],

@@ -383,7 +383,7 @@ impl ApplyWorker {
             self.snapshots.not_saved(shared, task, NotSaved::Failed(RequestError::Snapshot(text)));
             return false;
         }
-        let durable = prepare_durable(shared, machine, task.earliest..applied);
+        let durable = prepare_durable(machine, task.earliest..applied);
         let index = durable.as_ref().map_or(applied, |(index, _)| *index);
         if self.snapshots.is_removing(shared.group, index) && task.request.export_to().is_none() {
             let text = format!("an unused snapshot at index {index} is still being deleted; retry");
@@ -544,7 +544,7 @@ fn prepare(
         let ahead = machine.storage().map(|s| s.applied).filter(|&at| at > applied && content == Content::Full);
         match ahead {
             Some(at) => Err(MachineError::user(format!("storage is ahead at index {at}; retry once that is applied"))),
-            None => Prepared::new(shared.machine.shared(), machine, content).map(|new| shared.at_finalized_level(new)),
+            None => Prepared::new(shared.machine.shared(), machine, content),
         }
     })
 }
@@ -558,11 +558,11 @@ fn guarded<T>(call: impl FnOnce() -> Result<T, MachineError>) -> Result<T, Strin
 }
 
 /// Prepares a snapshot that needs no sync, if the storage reports a durable index `among` these.
-fn prepare_durable(shared: &GroupShared, machine: &dyn DynMachine, among: Range<Index>) -> Option<(Index, Prepared)> {
+fn prepare_durable(machine: &dyn DynMachine, among: Range<Index>) -> Option<(Index, Prepared)> {
     // `prepare` meets a panic again, and reports it.
     let durable = std::panic::catch_unwind(AssertUnwindSafe(|| machine.durable_command())).ok()?;
     let index = durable.filter(|index| among.contains(index))?;
-    Some((index, shared.at_finalized_level(Prepared::at_durable(machine, index))))
+    Some((index, Prepared::at_durable(machine, index)))
 }
 
 impl ApplyWorker {

@@ -9,9 +9,6 @@ pub enum CallError {
     /// There is no connection to the host, or it has stopped answering. The request was not sent.
     #[error("the host is not connected, or does not answer")]
     Unreachable,
-    /// The host runs a build without calls. The request was not sent.
-    #[error("the host runs an older build; upgrade it")]
-    OlderBuild,
     /// The host has no handler for the service.
     #[error("the host does not offer this service")]
     NoService,
@@ -55,7 +52,7 @@ impl CallError {
         matches!(self, Self::Unreachable | Self::Busy | Self::Timeout | Self::Disconnected | Self::Unanswered)
     }
 
-    /// The status of a reply that reports this error.
+    /// The status of a reply that reports this error. Earlier releases used status 5.
     pub(super) fn status(self) -> u8 {
         match self {
             Self::NoService => 1,

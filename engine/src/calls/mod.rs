@@ -25,7 +25,6 @@ pub use error::CallError;
 pub(crate) use executor::Runner;
 pub use external::ExternalCalls;
 pub use longboat_transport::wire::CALL_BYTES_MAX;
-pub use probes::PROBE_LEVEL;
 pub use request::{PendingCall, Request};
 pub use turns::Access;
 
@@ -46,7 +45,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use stripe::{ANNOUNCED, Stripe, fail, send_control};
+use stripe::{Stripe, fail, send_control};
 
 /// The unsent replies that may wait for a peer, however little memory the host has.
 const REPLY_BYTES_MIN: usize = 256 << 20;
@@ -387,8 +386,6 @@ impl Calls {
             }
             // A late reply to an earlier incarnation.
             CallKind::Reply { .. } if !stripe.has_made(id) => {}
-            // Feature level 3 announces its large replies.
-            CallKind::Reply { status: ANNOUNCED } => {}
             CallKind::Reply { status } => {
                 if let Some(sent_at) = probes::sent_at(id.number) {
                     fail(stripe.with_known(from, |peer| peer.end_lost(sent_at, &payload))?, CallError::Timeout);

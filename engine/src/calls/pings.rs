@@ -7,7 +7,7 @@
 
 /// The interval between pings.
 pub(super) const PING_NANOS: u64 = 100_000_000;
-/// The service number of a ping. Older builds refuse it as unknown, which is an answer too.
+/// The service number of a ping.
 pub(super) const PING_SERVICE: u8 = 0;
 /// The unanswered pings that make a peer silent. One is enough if its heartbeats have stopped too.
 const UNANSWERED_MAX: u32 = 10;

@@ -10,10 +10,8 @@
 use bytes::Bytes;
 use longboat_raft::Time;
 
-/// The service number of a probe. Older builds refuse it as unknown, which reads as an empty list.
+/// The service number of a probe.
 pub(super) const PROBE_SERVICE: u8 = 8;
-/// The feature level from which a host sends probes, and answers them.
-pub const PROBE_LEVEL: u32 = 4;
 /// Marks a probe's call number. The other bits are the time at which it was sent.
 const PROBE_BIT: u64 = 1 << 63;
 /// The shortest interval between probes to one peer.

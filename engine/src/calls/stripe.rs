@@ -15,12 +15,6 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// A reply of this size is announced on the control lane, so that a caller without probes does not take a slow link for
-/// a loss.
-const ANNOUNCED_BYTES: usize = 256 << 10;
-/// The status of that announcement, and the feature level that needs it.
-pub(super) const ANNOUNCED: u8 = 5;
-const ANNOUNCED_LEVEL: u32 = 3;
 /// A frame ends at this size, so that the transport can refuse part of a backlog and appends can interleave.
 const FRAME_BYTES: usize = 1 << 20;
 /// The minimum interval between scans for expired calls, and between attempts to send a reply.
@@ -189,18 +183,11 @@ impl Stripe {
 
     /// Sends one frame. If the transport refuses it, its requests fail and its replies join the backlog.
     fn send(&self, now: Time, transport: &dyn Transport, to: HostId, records: &[CallRecord]) {
-        let is_large = |record: &&CallRecord| record.payload.len() >= ANNOUNCED_BYTES;
-        for reply in records.iter().filter(is_large).filter(|record| matches!(record.kind, CallKind::Reply { .. })) {
-            if transport.peer_level(to) == Some(ANNOUNCED_LEVEL) {
-                send_control(transport, to, reply.id, CallKind::Reply { status: ANNOUNCED });
-            }
-        }
         let frame = CallRecord::encode(records);
         let sent = transport.send(to, Lane::Bulk, std::slice::from_ref(&frame));
         let error = match sent {
             Sent::Queued => return,
             Sent::Full => CallError::Busy,
-            Sent::Unreachable if transport.peer_level(to) == Some(0) => CallError::OlderBuild,
             Sent::Unreachable => CallError::Unreachable,
         };
         let (requests, replies): (Vec<_>, Vec<_>) =

@@ -1,7 +1,7 @@
 //! Proposes control entries.
 //!
-//! Invariant: a host proposes one only after it has finalized its level. Every host that then receives the entry has
-//! finalized that too, because a host finalizes before it reads a frame from a finalized peer.
+//! A kind of a new feature level needs `HostShared::require_level` first. Every host that then receives the entry has
+//! that level too, because it finalizes before it reads a frame from a finalized peer.
 
 use crate::group::GroupShared;
 use longboat_raft::{ControlKind, Time};
@@ -12,7 +12,7 @@ impl GroupShared {
     /// result, and must know `T`.
     ///
     /// # Errors
-    /// As [`GroupShared::enqueue`] and [`HostShared::require_finalized`](crate::state::HostShared::require_finalized).
+    /// As [`GroupShared::enqueue`].
     pub fn enqueue_control<T: Send + 'static>(
         &self,
         kind: ControlKind,
@@ -51,7 +51,6 @@ impl GroupShared {
             return Err(RequestError::PayloadTooLarge { bytes: body.len() + 1, limit });
         }
         if deletes { self.check_takes_deletions() } else { self.check_takes_commands() }?;
-        self.host.require_finalized()?;
         self.enqueue_alone(deadline, deletes, |builder, sequence| builder.push_control(kind, sequence, body))
     }
 }

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use longboat_raft::Index;
 use longboat_rsm::cursor::Cursors;
 use longboat_rsm::lineage::{Lineage, Remains};
-use longboat_rsm::snapshot::Prepared;
 use longboat_rsm::{DynMachine, RangeDescriptor, RangeState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -108,14 +107,5 @@ impl GroupShared {
             cold.get_or_insert_default().tables.descriptor = Some(Arc::new(descriptor.clone()));
             self.descriptor_stamp.set(Some(descriptor));
         }
-    }
-
-    /// Removes from a snapshot what a peer, or this host after a rollback, might be unable to read.
-    pub(crate) fn at_finalized_level(&self, prepared: Prepared) -> Prepared {
-        prepared.at_level(match self.host.finalized_level() {
-            // No group has split yet, so any lineage is from an import, which has stored it at this level.
-            0 => self.host.storable_level().min(longboat_rsm::lineage::LINEAGE_LEVEL),
-            level => level,
-        })
     }
 }

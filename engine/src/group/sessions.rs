@@ -2,7 +2,6 @@
 //!
 //! Invariant: a table call is alone in a closed chunk, because its result type differs from that of commands.
 
-use crate::config::FIRST_EPOCH;
 use crate::group::GroupShared;
 use crate::group::client::{CommandBody, Part, Parts};
 use crate::group::queue::Inbox;
@@ -14,11 +13,6 @@ use longboat_rsm::snapshot::Compression;
 use longboat_rsm::{Machine, Pending, RequestError, SessionAnswer};
 use std::panic::AssertUnwindSafe;
 
-/// The feature level from which an on-disk state machine may have sessions.
-const DISK_SESSIONS_LEVEL: u32 = 2;
-/// The feature level from which session IDs are random. Below it they repeat if a restore repeats an epoch.
-const RANDOM_IDS_LEVEL: u32 = 3;
-
 impl GroupShared {
     /// The call that registers a session in the group's current epoch.
     ///
@@ -28,13 +22,7 @@ impl GroupShared {
         if self.membership().hosts.is_empty() {
             return Err(RequestError::NoLeader);
         }
-        // A restored host that is alone has had no other reason to finalize its level.
-        let is_random = self.host.finalized_level() >= RANDOM_IDS_LEVEL
-            || (self.epoch() > FIRST_EPOCH && self.host.require_exact_level(RANDOM_IDS_LEVEL).is_ok());
-        let history = match is_random {
-            true => SessionCall::random_history(self.host.nonce()),
-            false => self.epoch().0.saturating_sub(FIRST_EPOCH.0),
-        };
+        let history = SessionCall::random_history(self.host.nonce());
         Ok(SessionCall::Register { sessions_max: self.sessions_max, history })
     }
 
@@ -130,9 +118,6 @@ impl GroupShared {
         self.check_open()?;
         if S::session_results().is_none() {
             return Err(RequestError::SessionsUnsupported);
-        }
-        if S::KIND == longboat_rsm::MachineKind::OnDisk {
-            self.host.require_level(DISK_SESSIONS_LEVEL)?;
         }
         self.check_takes_commands()
     }

@@ -366,7 +366,7 @@ impl Seeder {
             self.spawn();
         };
         let job = SaveJob::new(SaveTask {
-            prepared: parent.at_finalized_level(prepared),
+            prepared,
             header,
             replica: parent.replica,
             // The parent's writes wait for this file, so it is not throttled.

@@ -20,8 +20,6 @@ use std::collections::BTreeMap;
 const CHANGE_NANOS: u64 = 20_000_000;
 /// The heartbeat intervals for which a status is valid.
 const VALID_INTERVALS: u64 = 4;
-/// The feature level from which peers know that a status does not prove its sender's disk to work.
-const HEALTH_LEVEL: u32 = 2;
 
 /// The parts of a status whose changes are sent without waiting for the next heartbeat.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -71,8 +69,6 @@ impl LeadershipExchange {
                 health: health.code(),
                 stalled,
             });
-            let is_stalled = health == HostHealth::Unfit(HealthCause::DiskStalled);
-            let misleads = |peer| is_stalled && transport.peer_level(peer).is_some_and(|level| level < HEALTH_LEVEL);
             let mut peers = host.peers.sharing();
             if health.cause() == Some(HealthCause::SnapshotsStalled) {
                 // A joining replica learns its members only from the snapshot.
@@ -80,7 +76,7 @@ impl LeadershipExchange {
                 peers.sort_unstable();
                 peers.dedup();
             }
-            peers.into_iter().filter(|peer| !misleads(*peer)).for_each(|peer| status.send(transport, peer));
+            peers.into_iter().for_each(|peer| status.send(transport, peer));
         }
         if let Some((balancing, own)) = balancing.zip(leaders).filter(|_| self.plan_at.is_some_and(|at| at <= now)) {
             let load = |peer| Some((peer, host.status_of(now, peer).leaders?));

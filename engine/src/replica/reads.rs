@@ -14,8 +14,6 @@ use smallvec::SmallVec;
 const READ_RETRY_HEARTBEATS: u64 = 2;
 /// The most times that this timeout doubles.
 const READ_BACKOFF_MAX: u32 = 5;
-/// The feature level from which a group may have leases.
-const LEASE_LEVEL: u32 = 2;
 
 /// The part of the read path that outlives individual reads.
 pub(super) struct ReadState {
@@ -127,7 +125,7 @@ impl Replica {
             return None;
         }
         let host = &cx.io.host;
-        if self.core.wants_other_lease() && host.finalized_level() >= LEASE_LEVEL {
+        if self.core.wants_other_lease() {
             self.core.propose_lease(now);
         }
         // The round's time may precede the reads.

@@ -20,8 +20,6 @@ use longboat_rsm::{MachineKind, RequestError, SnapshotRefusal};
 use std::path::Path;
 use std::sync::{Arc, mpsc};
 
-/// The feature level from which an on-disk state machine's snapshot may have no file.
-const FILELESS_LEVEL: u32 = 2;
 /// The most of an on-disk state machine's export that is spooled. It applies commands meanwhile, and its state may be
 /// too large to write twice.
 const ON_DISK_SPOOL_BYTES_MAX: u64 = 256 << 20;
@@ -44,10 +42,7 @@ impl SnapshotIo {
         let (group_shared, io) = (Arc::clone(shared), Arc::clone(self));
         let (stop, export_to) = (Arc::clone(task.request.stop()), task.request.export_to().map(Path::to_owned));
         let index = task.meta.pos.index;
-        // Older builds take every record without a file for a witness's.
-        let may_omit_file = !task.request.is_from_client()
-            && task.meta.membership.has_full_member(shared.replica)
-            && self.host.finalized_level() >= FILELESS_LEVEL;
+        let may_omit_file = !task.request.is_from_client() && task.meta.membership.has_full_member(shared.replica);
         let place = task.request.permit.as_ref().map_or(HeldPermit::Nothing, |permit| HeldPermit::Save(permit.turn()));
         let (is_export, (written, export)) = (export_to.is_some(), mpsc::channel());
         let on_done = move |result: Result<SavedSnapshot, SnapshotError>| {

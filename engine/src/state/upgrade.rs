@@ -6,7 +6,7 @@
 use super::HostShared;
 use longboat_raft::HostId;
 use longboat_rsm::RequestError;
-use longboat_transport::{FEATURE_LEVEL, FEATURE_LEVEL_MIN, Finalizer, UpgradeError};
+use longboat_transport::{FEATURE_LEVEL_MIN, Finalizer, UpgradeError};
 
 impl HostShared {
     /// The feature level whose formats may be stored and sent. The lowest level once the host has closed.
@@ -19,24 +19,12 @@ impl HostShared {
         self.transport.upgrade()?.peer_level(host)
     }
 
-    /// Checks that `level` is finalized. If it is not, a cluster finalizes the level of its oldest store on the spot, even
-    /// if it has one host. That blocks on the disk once.
+    /// Checks that `level` is finalized. If it is not, a cluster whose stores were all created at that level
+    /// finalizes it on the spot, even if it has one host. That blocks on the disk once.
     ///
     /// # Errors
     /// [`RequestError::NotFinalized`] if the upgrade must be finalized first.
     pub fn require_level(&self, level: u32) -> Result<(), RequestError> {
-        if self.finalized_level() >= level {
-            return Ok(());
-        }
-        let has_later = (level + 1..=FEATURE_LEVEL).rev().any(|later| self.require_exact_level(later).is_ok());
-        if has_later { Ok(()) } else { self.require_exact_level(level) }
-    }
-
-    /// Like [`HostShared::require_level`], but finalizes no later level.
-    ///
-    /// # Errors
-    /// As [`HostShared::require_level`].
-    pub fn require_exact_level(&self, level: u32) -> Result<(), RequestError> {
         let transport = self.transport.upgrade().ok_or(RequestError::Stopped)?;
         if transport.finalized_level() >= level {
             return Ok(());
@@ -52,20 +40,6 @@ impl HostShared {
                 RequestError::NotFinalized { waiting_for: None }
             }
         })
-    }
-
-    /// Requires level 1, which splits and cursors need. A new cluster finalizes this build's level if it can.
-    ///
-    /// # Errors
-    /// As [`HostShared::require_level`].
-    pub fn require_finalized(&self) -> Result<(), RequestError> {
-        self.require_level(2).or_else(|_| self.require_exact_level(1))
-    }
-
-    /// The highest level whose formats an imported snapshot may have: the finalized one, or the one that the host will
-    /// finalize by itself.
-    pub fn storable_level(&self) -> u32 {
-        self.finalized_level().max(self.oldest_store_level())
     }
 
     /// The lowest level at which this host's store, or the latest store of any peer that it has met, was created.

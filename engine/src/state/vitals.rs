@@ -20,9 +20,6 @@ const SYNCS_KEPT: usize = 5;
 /// The part of a sync's duration that its size explains, in nanoseconds per byte: 100 MB/s.
 const NANOS_PER_BYTE: u64 = 10;
 
-/// The feature level from which hosts know [`HealthCause::StoreStalled`].
-const STORE_STALL_LEVEL: u32 = 4;
-
 /// Shorter delays of the poller are normal on a busy machine, whatever the election timeout.
 const POLLER_STALL_NANOS_MIN: u64 = 300_000_000;
 
@@ -163,9 +160,6 @@ impl HostShared {
             DiskLevel::Full => HostHealth::Unfit(HealthCause::LowDiskSpace),
             _ if self.leadership.is_draining() => HostHealth::Degraded(HealthCause::Draining),
             DiskLevel::Low => HostHealth::Degraded(HealthCause::LowDiskSpace),
-            _ if judged.cause() == Some(HealthCause::StoreStalled) && self.finalized_level() < STORE_STALL_LEVEL => {
-                HostHealth::Degraded(HealthCause::SlowDisk)
-            }
             DiskLevel::Enough => judged,
         }
     }

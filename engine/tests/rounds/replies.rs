@@ -142,7 +142,7 @@ fn an_attempt_outlasts_its_timeout_until_a_probe_finds_it_lost_or_its_limit_pass
 
     let probe = next_probe(&mut server, 2000);
     assert_eq!((poll(&mut slow), probe.payload), (timed_out.clone(), numbers(&[3])));
-    // An older build knows no probes.
+    // A refusal lists no calls.
     reply(&mut server, probe.id, NO_SERVICE, Bytes::new());
     assert_eq!(poll(&mut unlisted), timed_out);
 }

@@ -16,7 +16,7 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| bounded(FILE_BYTES_MAX, || {
         let file = with_file(name, magic, data);
         match Timeline::open(file.clone()) {
             Ok(timeline) => {
-                timeline.restore((HostId(1), StoreId(4)), plan.clone(), true).expect("the disk works");
+                timeline.restore(StoreId(4), plan.clone()).expect("the disk works");
                 let restored = Timeline::open(file).expect("a host can read what it wrote");
                 assert!(restored.has_plan(&plan) && restored.is_waiting());
             }

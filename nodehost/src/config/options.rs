@@ -168,7 +168,7 @@ pub struct ClusterOptions {
     /// Only [`InitOptions::new_cluster`](crate::InitOptions::new_cluster) and
     /// [`Cluster::init_from_backup`](crate::Cluster::init_from_backup) then found a cluster, and only its catalog
     /// begins groups. So the host refuses to bootstrap a group, [`Replica::split`](crate::Replica::split), imports and
-    /// offline restores. An existing cluster needs a catalog and a finalized upgrade first.
+    /// offline restores. An existing cluster needs a catalog first.
     pub strict: bool,
 }
 

@@ -29,8 +29,8 @@ pub struct RangeOptions {
     /// The size of RocksDB's block cache, which also holds its indexes and filters. Default: 256 MiB, or a sixth of the
     /// process's memory limit if that is less, but at least 16 MiB. Range: 1 MiB to 1 TiB.
     pub cache_bytes: Option<u64>,
-    /// Whether RocksDB compresses new tables with LZ4, once feature level 4 is finalized. Existing tables change as
-    /// later compactions rewrite them. Default: `true`.
+    /// Whether RocksDB compresses new tables with LZ4. Existing tables change as later compactions rewrite them.
+    /// Default: `true`.
     pub compression: Option<bool>,
     /// An option string for RocksDB, such as `write_buffer_size=128M;max_background_jobs=4`. Only options for memory,
     /// files, compaction and compression are accepted. Validation checks the names and sizes, and RocksDB checks the
@@ -70,8 +70,8 @@ impl RangeOptions {
 #[non_exhaustive]
 pub struct StreamOptions {
     /// The maximum size of the changes that watches and cursors have not acknowledged, over all replicas on the host.
-    /// Beyond it, **the cursors with the most lag expire** on all hosts. It is checked four times a second, and needs
-    /// feature level 4. Default: 0, for no limit. Range: 1 MiB to 1 TiB.
+    /// Beyond it, **the cursors with the most lag expire** on all hosts. It is checked four times a second.
+    /// Default: 0, for no limit. Range: 1 MiB to 1 TiB.
     pub backlog_bytes_max: u64,
 }
 

@@ -102,7 +102,6 @@ async fn list(node: Arc<Node>, answers: Arc<Answers>, peer_addresses: BTreeMap<H
     let mut answers = answers.lock();
     answers.retain(|host, _| hosts.contains(host));
     for (host, reply) in replies {
-        // An older build has no endpoint.
         if !reply.as_ref().is_err_and(|error| error.is_transient()) {
             answers.insert(host, (reply.ok().flatten(), rpc.after(ANSWER_LIFETIME)));
         }

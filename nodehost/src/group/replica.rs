@@ -135,8 +135,6 @@ impl Replica {
     /// replays the entry after a restart. Resolves when all members have reported, or at the timeout with a partial
     /// report whose [`not_compared`](ConsistencyReport::not_compared) lists the remaining members and the reasons.
     ///
-    /// All hosts must run a version that supports this entry type. An older host accepts no entries after it.
-    ///
     /// # Errors
     /// Returns [`RequestError::Busy`] if the queue is full, or [`RequestError::LookupFailed`] on a witness. Also fails
     /// if the replica is not accepting requests. Resolves to [`RequestError::Timeout`] if the entry is not committed in

@@ -66,9 +66,8 @@ impl<S: Machine> Group<S> {
     ///
     /// # Errors
     /// Returns [`RequestError::NoLeader`] if the replica is joining and has not heard from its group, or
-    /// [`RequestError::SessionsUnsupported`] if the state machine provides no [`OutputCodec`](crate::OutputCodec). An
-    /// on-disk one needs feature level 2, and gets [`RequestError::NotFinalized`] until that is finalized. See also
-    /// [`Group::propose`].
+    /// [`RequestError::SessionsUnsupported`] if the state machine provides no [`OutputCodec`](crate::OutputCodec).
+    /// See also [`Group::propose`].
     pub fn register_session(&self, timeout: Duration) -> Result<PendingSession<ClientSession>, RequestError> {
         let call = self.shared.registration()?;
         let read = |answer| match answer {

@@ -16,7 +16,7 @@ impl Replica {
     /// A [strict](crate::ClusterOptions::strict) host refuses this. Use [`Cluster::split_group`](crate::Cluster::split_group).
     ///
     /// # Errors
-    /// Returns or resolves to [`RequestError::SplitRefused`] or [`RequestError::NotFinalized`] if nothing was changed.
+    /// Returns or resolves to [`RequestError::SplitRefused`] if nothing was changed.
     /// After an error for which [`RequestError::may_have_applied`] is true, the split may still happen, and then
     /// finishes by itself. Repeating the request is safe: it fails with
     /// [`SplitError::ChildExists`] once the split has happened.
@@ -37,7 +37,7 @@ impl Replica {
     /// The groups that have split off this one, oldest first, as far as this replica has applied the log. Deleted ones
     /// stay listed.
     ///
-    /// Splits from before feature level 2 was finalized may be missing. A witness knows no children.
+    /// Splits that a cluster made below feature level 2 may be missing. A witness knows no children.
     pub fn children(&self) -> Vec<SplitChild> {
         self.shared.lineage().children().to_vec()
     }

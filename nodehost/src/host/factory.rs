@@ -113,9 +113,9 @@ impl Factory {
     /// Commands are not checked once `version` is finalized. A host without the factory must call
     /// `Client::declare_version`, which also covers the first commands of the groups that it creates.
     ///
-    /// Versions need feature level 3, and cover only the groups that a factory manages. For other groups, deploy the
-    /// decoder to every host before you use a new encoding. Do not change a group's factory in a build that also adds
-    /// commands, because a host without factories cannot see that change.
+    /// Versions cover only the groups that a factory manages. For other groups, deploy the decoder to every host before
+    /// you use a new encoding. Do not change a group's factory in a build that also adds commands, because a host
+    /// without factories cannot see that change.
     ///
     /// A host with a lower version that starts on an empty data directory fails when it meets another host. A build
     /// without the factory still opens, so do not roll back to a build that starts the groups by hand, or by another

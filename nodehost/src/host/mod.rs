@@ -157,7 +157,7 @@ pub struct HostInfo {
     pub host: HostId,
     /// The store ID, which identifies the data directory.
     pub store: StoreId,
-    /// Whether `finalized_level` is at least 1.
+    /// Always `true`. An upgrade has ended when `finalized_level` is [`FEATURE_LEVEL`].
     pub upgrade_finalized: bool,
     /// The feature level below which this host refuses other builds. See [`NodeHost::finalize_upgrade`].
     #[serde(default)]
@@ -503,8 +503,7 @@ impl NodeHost {
                 if starter.is_gone(group, replica) {
                     return Err(StartError::Removed { group, replica });
                 }
-                let level = self.inner.shared.storable_level();
-                begin_from(&self.inner.snapshots, level, &dir, *members.membership, (group, replica, host))?
+                begin_from(&self.inner.snapshots, &dir, *members.membership, (group, replica, host))?
             }
         })
     }
@@ -665,7 +664,7 @@ impl NodeHost {
         HostInfo {
             host: shared.config.host,
             store: self.inner.store,
-            upgrade_finalized: self.finalized_level() >= 1,
+            upgrade_finalized: true,
             finalized_level: self.finalized_level(),
             groups: groups.len(),
             quiesced: shared.peers.quiesced.load(Ordering::Relaxed),
@@ -745,7 +744,6 @@ fn closed() -> StartError {
 /// Copies an export into the snapshot store as the initial state of a new group's replica.
 fn begin_from(
     snapshots: &SnapshotStore,
-    level: u32,
     dir: &Path,
     members: Membership,
     (group, replica, host): (GroupId, ReplicaId, HostId),
@@ -763,7 +761,7 @@ fn begin_from(
         header.meta.membership = members;
     };
     let failed = |source| StartError::Snapshot { group, dir: dir.to_owned(), source };
-    let staged = snapshots.import_keeping(Keep::Sessions, level, dir, replica, change).map_err(failed)?;
+    let staged = snapshots.import_keeping(Keep::Sessions, dir, replica, change).map_err(failed)?;
     let digest = export_digest(&(Arc::new(RealDisk) as SharedDisk), dir).map_err(failed)?;
     let saved = staged.publish().map_err(failed)?;
     let fingerprint = Fingerprint::of(&saved.meta.membership, Some(digest));

@@ -4,10 +4,8 @@
 
 use super::OpenError;
 use crate::NodeHostConfig;
-use crate::ops::import::storable_level;
 use longboat_cluster::identity::read_record;
 use longboat_cluster::legacy::unchecked::UNCHECKED;
-use longboat_cluster::upkeep::STRICT_LEVEL;
 use longboat_engine::{PeerFile, PeerStores};
 use longboat_io::SharedDisk;
 use longboat_logdb::{Opened, SharedLog};
@@ -35,20 +33,18 @@ pub(super) fn record(
     } else if is_recorded(&file).map_err(failed)? {
         return Ok(());
     }
-    match obstacle(&file, log, storable_level(disk, config, log.store)?).map_err(failed)? {
+    match obstacle(&file, log).map_err(failed)? {
         Some(obstacle) => Err(OpenError::Strict(obstacle.to_owned())),
         None => file.write(FILE, &[]).map_err(failed),
     }
 }
 
-fn obstacle(file: &PeerFile, log: &Opened<SharedLog>, level: u32) -> io::Result<Option<&'static str>> {
+fn obstacle(file: &PeerFile, log: &Opened<SharedLog>) -> io::Result<Option<&'static str>> {
     let has_cluster = read_record(file)?.is_some();
     Ok(if PeerStores::open(file.clone())?.timeline.is_waiting() || !UNCHECKED.read(file)?.is_empty() {
         Some("it was restored offline, and has not served since; start it without `strict` until it does")
     } else if !has_cluster && log.groups.iter().any(|group| !group.removed) {
         Some("it has replicas, but belongs to no cluster; start it without `strict`, and run `longboat cluster init`")
-    } else if has_cluster && level < STRICT_LEVEL {
-        Some("its cluster's upgrade is not finalized; start it without `strict`, and run `longboat upgrade finalize`")
     } else {
         None
     })

@@ -140,10 +140,7 @@ impl NodeHost {
                 // The rest of the time is for the reply, so that a check which hangs does not hide the other.
                 let end = node.rpc().after(node.rpc().until(call.deadline) * 3 / 4);
                 let left = || node.rpc().until(end);
-                let mut warnings = joined([within(&node, files, left()).await, within(&node, tls, left()).await]);
-                let level = node.host().peer_level(call.from).unwrap_or(0);
-                warnings.retain(|warning| call.from == node.rpc().id() || warning.level() <= level);
-                warnings
+                joined([within(&node, files, left()).await, within(&node, tls, left()).await])
             }
         });
     }

@@ -70,9 +70,7 @@ pub struct StoreInfo {
     pub host: HostId,
     /// The store ID.
     pub store: StoreId,
-    /// Whether `finalized_level` is at least 1.
-    pub upgrade_finalized: bool,
-    /// The feature level below which builds refuse the store.
+    /// The feature level below which builds refuse the store. An older store shows the level that it gets when it opens.
     pub finalized_level: u32,
     /// The last journal record that has been checkpointed.
     pub checkpoint_record: u64,
@@ -168,7 +166,6 @@ impl StoreReader {
         StoreInfo {
             host: log.host,
             store: log.store,
-            upgrade_finalized: log.finalized_level >= 1,
             finalized_level: log.finalized_level,
             checkpoint_record: log.checkpoint,
             last_record: log.last_record,

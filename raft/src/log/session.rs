@@ -58,8 +58,7 @@ impl SessionId {
 }
 
 impl SessionCall {
-    /// A registration's `history` with 61 random bits, whose session IDs are positive also as `i64`. Builds below feature
-    /// level 3 would derive other IDs from it.
+    /// A registration's `history` with 61 random bits, whose session IDs are positive also as `i64`.
     #[doc(hidden)]
     pub const fn random_history(random: u64) -> u64 {
         1 << 62 | random >> 3

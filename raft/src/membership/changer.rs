@@ -174,7 +174,7 @@ impl ChangeError {
             Self::NotAVoter(r) => (12, r.0, 0),
             Self::Malformed => (13, 0, 0),
             Self::ManyWitnesses => (14, 0, 0),
-            // Release 0.1.0 discards a frame with an unknown code, but ignores the second argument of these.
+            // These share the codes of the errors above, and differ in the second argument.
             Self::HostOccupied { replica, host } => (8, replica.0, host.0),
             Self::UnknownHost { replica, host } => (9, replica.0, host.0),
             Self::Fenced(r) => (12, r.0, 1),

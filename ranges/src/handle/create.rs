@@ -130,7 +130,7 @@ impl<M: RangeMachine> Ranges<M> {
         }
         match cluster.finalize_factory(&self.router.factory, deadline.remaining()).await {
             // Hosts that differ must finalize later.
-            Ok(_) | Err(ClusterError::OlderBuild(_) | ClusterError::Invalid(_) | ClusterError::NotFinalized) => Ok(()),
+            Ok(_) | Err(ClusterError::OlderBuild(_) | ClusterError::Invalid(_)) => Ok(()),
             Err(error) => Err(error),
         }
     }

@@ -25,8 +25,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// The feature level from which hosts know [`ReportReads`].
-const LEVEL: u32 = 4;
 /// The default of `split_requests_per_second`.
 pub(crate) const SPLIT_RATE: u64 = 2_500;
 /// A range is *busy* from this part of that rate on. Both halves of a split by load are, so they do not merge again.
@@ -101,7 +99,7 @@ impl Loads {
             let reads = self.end_tick(elapsed);
             let busy = self.mark_busy();
             self.split_hot(&busy);
-            if !(busy.is_empty() && reads.is_empty()) && self.node.host().finalized_level() >= LEVEL {
+            if !(busy.is_empty() && reads.is_empty()) {
                 self.node.spawn(Arc::clone(&self).exchange(reads, busy));
             }
         }
@@ -137,16 +135,12 @@ impl Loads {
                 );
                 self.depths.lock().entry(space.name.clone()).or_default().note_split(&parent, halves, space.now());
             }
-            replica.set_placed_by_load(self.balances_leaders() && history.rate() >= self.busy_rate());
+            replica.set_placed_by_load(self.settings.balances_leaders && history.rate() >= self.busy_rate());
             !history.is_idle()
         });
         reported.sort_by_key(|(_, reads)| std::cmp::Reverse(reads.requests()));
         reported.truncate(REPORTED_MAX);
         reported
-    }
-
-    fn balances_leaders(&self) -> bool {
-        self.settings.balances_leaders && self.node.host().finalized_level() >= LEVEL
     }
 
     /// Keeps the busy ranges from merging, and returns them.
@@ -196,7 +190,7 @@ impl Loads {
         replicas.for_each(|replica| peers.extend(replica.membership().hosts.values().map(|member| member.host)));
         peers.retain(|peer| *peer != rpc.id() && !host.health_of(*peer).is_unfit());
         let replies = rpc.call_all(peers, &ReportReads(reads), self.settings.tick).all().await;
-        if self.balances_leaders() {
+        if self.settings.balances_leaders {
             let peers = replies.into_iter().filter_map(|(peer, led)| Some((peer, led.ok()??))).collect();
             leaders::balance(host, &mut self.histories.lock(), self.busy_rate(), peers);
         }
@@ -207,6 +201,6 @@ impl Loads {
         for (group, usage) in reads.into_iter().take(REPORTED_MAX).filter(|(group, _)| host.group(*group).is_some()) {
             self.meters.add_reported(group, usage);
         }
-        self.balances_leaders().then(|| leaders::led_rate(host, &self.histories.lock()))
+        self.settings.balances_leaders.then(|| leaders::led_rate(host, &self.histories.lock()))
     }
 }

@@ -32,9 +32,6 @@ pub(crate) fn is_write(encoded: &[u8]) -> bool {
     matches!(encoded.first(), Some(0 | 5))
 }
 
-/// The feature level from which replicas know [`Operation::WriteMany`] and [`Query::LookupMany`].
-pub(crate) const BATCH_LEVEL: u32 = 4;
-
 /// The encoded output or answer of one item of a batch, or the reason for its refusal.
 pub(crate) type ItemResult = Result<Blob, (ErrorKind, String)>;
 

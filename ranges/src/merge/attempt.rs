@@ -20,8 +20,6 @@ use std::time::Duration;
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time for a step doubles whenever one was too slow, up to this. The source stays frozen that long if its driver dies.
 const STEP_TIMEOUT_MAX: Duration = Duration::from_secs(8);
-/// The feature level from which backups have the descriptors that show a merge.
-const LEVEL: u32 = 3;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Terms {
@@ -130,10 +128,6 @@ impl<M: RangeMachine> Ranges<M> {
         }
         if right.is_fixed {
             return Err(Obstacle::Fixed);
-        }
-        if self.router.rpc.finalized_level() < LEVEL {
-            let detail = "merges need a finalized upgrade; run `longboat upgrade finalize`";
-            return Err(Obstacle::Failed(Error::new(ErrorKind::Failed, detail)));
         }
         let (target, left) = self.describe_before(key, deadline).await.map_err(Obstacle::Failed)?;
         if left.descriptor.span.end() != Some(key) || !left.descriptor.is_idle() || !right.is_idle() {

@@ -1,7 +1,7 @@
 //! Decides when RocksDB compresses its tables with LZ4.
 //!
-//! Invariants: no table is compressed while the host may go back to a release without LZ4. The marker is durable before
-//! the first compressed table exists, so that a build without LZ4 refuses the store before it fails on a read.
+//! Invariant: the marker is durable before the first compressed table exists, so that a build without LZ4 refuses the
+//! store before it fails on a read.
 
 use super::rocks::Db;
 use rocksdb::{DBCompressionType, Env, Options};
@@ -10,38 +10,34 @@ use std::io;
 use std::path::Path;
 use std::sync::OnceLock;
 
-/// The feature level from which every build that may open the store knows the marker.
-pub(crate) const COMPRESSION_LEVEL: u32 = 4;
 const MARKER_NAME: &str = "COMPRESSED";
-
-/// Tells whether [`COMPRESSION_LEVEL`] is finalized.
-pub(crate) type IsFinalized = Box<dyn Fn() -> bool + Send + Sync>;
 
 pub(super) enum Compression {
     Off,
-    Waiting(IsFinalized),
+    /// Wanted, but the store has no marker yet.
+    Unmarked,
     On,
 }
 
 impl Compression {
-    /// Without `is_finalized` the application has opted out, and new tables are not compressed.
-    pub(super) fn open(dir: &Path, is_finalized: Option<IsFinalized>) -> io::Result<Self> {
-        Self::with_codec(dir, is_finalized, has_lz4())
+    /// Unless it `is_wanted`, new tables are not compressed.
+    pub(super) fn open(dir: &Path, is_wanted: bool) -> io::Result<Self> {
+        Self::with_codec(dir, is_wanted, has_lz4())
     }
 
-    fn with_codec(dir: &Path, is_finalized: Option<IsFinalized>, has_codec: bool) -> io::Result<Self> {
-        match (dir.join(MARKER_NAME).try_exists()?, has_codec, is_finalized) {
+    fn with_codec(dir: &Path, is_wanted: bool, has_codec: bool) -> io::Result<Self> {
+        match (dir.join(MARKER_NAME).try_exists()?, has_codec, is_wanted) {
             (true, false, _) => Err(io::Error::new(
                 io::ErrorKind::Unsupported,
                 "it is compressed with LZ4, which this program's RocksDB lacks; link one that has it, or let Cargo build it",
             )),
-            (false, false, Some(_)) => {
+            (false, false, true) => {
                 tracing::warn!("this program's RocksDB lacks LZ4, so the ranges are not compressed");
                 Ok(Self::Off)
             }
-            (_, _, None) => Ok(Self::Off),
-            (true, true, Some(_)) => Ok(Self::On),
-            (false, true, Some(is_finalized)) => Ok(Self::Waiting(is_finalized)),
+            (_, _, false) => Ok(Self::Off),
+            (true, true, true) => Ok(Self::On),
+            (false, true, true) => Ok(Self::Unmarked),
         }
     }
 
@@ -54,12 +50,12 @@ impl Compression {
         options
     }
 
-    /// Turns it on once that is allowed. After a failure the next call tries again.
-    pub(super) fn adapt(&mut self, db: &Db) {
-        if matches!(self, Self::Waiting(is_finalized) if is_finalized()) {
+    /// Turns it on in a store that has just opened. After a failure the next opening tries again.
+    pub(super) fn begin(&mut self, db: &Db) {
+        if matches!(self, Self::Unmarked) {
             match start(db) {
                 Ok(()) => *self = Self::On,
-                Err(error) => tracing::debug!(%error, "cannot begin to compress the ranges yet"),
+                Err(error) => tracing::warn!(%error, "the ranges are not compressed until the host restarts"),
             }
         }
     }
@@ -93,7 +89,7 @@ mod tests {
     #[test]
     fn a_rocksdb_without_lz4_opens_only_a_store_that_was_never_compressed() -> io::Result<()> {
         let dir = tempfile::tempdir()?;
-        let open = || Compression::with_codec(dir.path(), Some(Box::new(|| true)), false);
+        let open = || Compression::with_codec(dir.path(), true, false);
         assert!(matches!(open()?, Compression::Off));
         File::create(dir.path().join(MARKER_NAME))?;
         assert!(open().is_err_and(|error| error.to_string().contains("LZ4")));

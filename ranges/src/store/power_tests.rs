@@ -24,7 +24,7 @@ fn open(dir: &Path, power: &PowerFs) -> io::Result<Combined<Rocks>> {
     let tuning = Tuning { cache_bytes: 1 << 20, overrides: overrides.to_owned(), compresses: true };
     let mut options = tuning.options().unwrap();
     options.set_env(&power.env());
-    Rocks::open(dir, options, tuning, Arc::default(), Arc::default(), Arc::default(), Box::new(|| true))
+    Rocks::open(dir, options, tuning, Arc::default(), Arc::default(), Arc::default())
 }
 
 /// The number of power cuts, and a generator whose seed is printed.

@@ -5,7 +5,7 @@
 //! later batches, whose applied index would stop Raft from replaying the lost commands.
 
 use super::combined::Combined;
-use super::compression::{Compression, IsFinalized};
+use super::compression::Compression;
 use super::file_sizes::FileSizes;
 use super::rocks_scan::Scan;
 use super::tuning::Tuning;
@@ -13,7 +13,7 @@ use super::wal::Wal;
 use super::{Batch, Garbage, Mutation, Order, ReadStore, Row, RowIter, Store, Visitor, compaction, damage, stats};
 use crate::span::Span;
 use longboat_engine::state::store_writes::StoreWrites;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rocksdb::{DBWithThreadMode, IngestExternalFileOptions, Options, ReadOptions, SingleThreaded};
 use rocksdb::{SnapshotWithThreadMode, SstFileWriter, WriteBatch};
 use std::collections::VecDeque;
@@ -44,7 +44,6 @@ pub(crate) struct Rocks {
     incoming: PathBuf,
     files: AtomicU64,
     file_sizes: Mutex<FileSizes>,
-    compression: Mutex<Compression>,
     garbage: Arc<Garbage>,
     writes: Arc<StoreWrites>,
 }
@@ -69,11 +68,12 @@ impl Rocks {
         garbage: Arc<Garbage>,
         listing: Arc<damage::Files>,
         writes: Arc<StoreWrites>,
-        is_finalized: IsFinalized,
     ) -> io::Result<Combined<Self>> {
-        let compression = Compression::open(dir, tuning.wants_lz4().then_some(is_finalized))?;
+        let mut compression = Compression::open(dir, tuning.wants_lz4())?;
         let wal = Mutex::new(Wal::check(dir, &options)?);
         let db = Arc::new(Db::open(&compression.applied_to(&options), dir).map_err(|error| damage::noted(dir, error))?);
+        compression.begin(&db);
+        let options = compression.applied_to(&options);
         let incoming = dir.join("incoming");
         fs::create_dir_all(&incoming)?;
         fs::read_dir(&incoming)?.try_for_each(|leftover| fs::remove_file(leftover?.path()))?;
@@ -81,13 +81,13 @@ impl Rocks {
             garbage.load(&saved);
             fs::remove_file(dir.join(GARBAGE_NAME))?;
         }
-        let (file_sizes, compression) = (Mutex::new(FileSizes::new(tuning)), Mutex::new(compression));
+        let file_sizes = Mutex::new(FileSizes::new(tuning));
         let files = AtomicU64::new(0);
         listing.set_store(Some(Arc::clone(&db)));
         // By default a thread counts every comparison of two keys.
         let stop_counting = || rocksdb::perf::set_perf_stats(rocksdb::PerfStatsLevel::Disable);
         Combined::new(
-            Self { db, wal, listing, options, incoming, files, file_sizes, compression, garbage, writes },
+            Self { db, wal, listing, options, incoming, files, file_sizes, garbage, writes },
             WRITE_DELAY,
             stop_counting,
         )
@@ -97,15 +97,8 @@ impl Rocks {
         damage::noted(self.db.path(), error)
     }
 
-    fn adapt_compression(&self) -> MutexGuard<'_, Compression> {
-        let mut compression = self.compression.lock();
-        compression.adapt(&self.db);
-        compression
-    }
-
     fn ingest_through(&self, path: &Path, rows: Vec<Row>) -> Result<(), rocksdb::Error> {
-        let file_options = self.adapt_compression().applied_to(&self.options);
-        let (mut file, mut options) = (SstFileWriter::create(&file_options), IngestExternalFileOptions::default());
+        let (mut file, mut options) = (SstFileWriter::create(&self.options), IngestExternalFileOptions::default());
         file.open(path)?;
         rows.into_iter().try_for_each(|(key, value)| file.put(key, value))?;
         file.finish()?;
@@ -202,7 +195,6 @@ impl Store for Rocks {
         }
         let written = self.writes.track(stats::is_throttled(&self.db), || {
             self.file_sizes.lock().adapt(&self.db);
-            drop(self.adapt_compression());
             self.wal.lock().append(&self.db, batch)
         });
         written.map_err(|error| self.failed(error))

@@ -21,7 +21,8 @@ fn tuning(overrides: &str) -> Tuning {
 
 fn open(dir: &Path, garbage: &Arc<Garbage>) -> Combined<Rocks> {
     let (options, garbage) = (tuning("").options().unwrap(), Arc::clone(garbage));
-    Rocks::open(dir, options, tuning(""), garbage, Arc::default(), Arc::default(), Box::new(|| false)).unwrap()
+    let tuning = Tuning { compresses: false, ..tuning("") };
+    Rocks::open(dir, options, tuning, garbage, Arc::default(), Arc::default()).unwrap()
 }
 
 /// A bare RocksDB with these rows in its last level.

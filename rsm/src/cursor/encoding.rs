@@ -1,6 +1,6 @@
 //! The session section of a snapshot, for a group with cursors. See `docs/internals/snapshot-format.md`.
 //!
-//! Invariants: a group without cursors writes its session table alone, as release 0.1.0 does. Equal tables have equal
+//! Invariants: a group without cursors writes its session table alone. Equal tables have equal
 //! encodings, and only valid tables decode.
 
 use super::table::{CHILDREN_MAX, Cursor, Table};
@@ -47,15 +47,6 @@ pub(crate) fn split_tables(section: &[u8]) -> Result<(&[u8], Option<Cursors>), M
 pub fn check_tables(section: &[u8]) -> Result<usize, MachineError> {
     let (sessions, _) = split_tables(Lineage::split_off(section)?.1)?;
     if sessions.is_empty() { Ok(0) } else { Ok(SessionTable::decode(sessions)?.len()) }
-}
-
-/// A session section as builds below feature level 3 read it, or `None` if they read it as it is.
-pub(crate) fn without_refusals(section: &[u8]) -> Option<Vec<u8>> {
-    let (lineage, tables) = Lineage::split_off(section).ok()?;
-    let (sessions, cursors) = split_tables(tables).ok().filter(|(sessions, _)| SessionTable::has_refusals(sessions))?;
-    let mut table = SessionTable::decode(sessions).ok()?;
-    table.forget_refusals();
-    Some(lineage.prepend_to(join_tables(table.encode(), cursors.as_ref())))
 }
 
 /// The section of the snapshot at `index` after its import as `epoch`.

@@ -163,8 +163,8 @@ impl Table {
         self.open_split = None;
     }
 
-    /// Continues in `epoch`, after an import of the snapshot at `index`. Generations and the fence are reset, because
-    /// the group may continue below feature level 2, where not every replica would keep them.
+    /// Continues in `epoch`, after an import of the snapshot at `index`. Generations and the fence are reset, as in
+    /// every release: the replicas that import must agree.
     pub(super) fn begin_epoch(&mut self, epoch: GroupEpoch, index: Index) {
         (self.epoch, self.fence) = (epoch, StreamPosition::default());
         self.cursors.values_mut().for_each(|cursor| cursor.generation = StreamPosition::default());

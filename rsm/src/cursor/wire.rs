@@ -1,7 +1,6 @@
 //! The Protocol Buffers encoding of cursor entries, and of the requests and responses between hosts.
 //!
-//! Decoders drop unknown fields, so a new meaning needs a new operation or outcome code, which they refuse. Where
-//! feature level 2 only adds a field to a code, a host at level 1 may safely ignore it.
+//! Decoders drop unknown fields, so a new meaning needs a new operation or outcome code, which they refuse.
 
 use super::{ChangeKind, CursorInfo, LAG_BYTES_LIMIT, Page, Refusal, StreamPosition, Update, is_valid_name};
 use crate::lineage::Remains;
@@ -15,8 +14,7 @@ use std::time::Duration;
 pub enum Request {
     /// Lists the cursors, after a read barrier.
     List,
-    /// Like [`Request::List`], before a creation or deletion. A host at feature level 2 responds with
-    /// [`Response::Prepared`].
+    /// Like [`Request::List`], before a creation or deletion. The response is [`Response::Prepared`].
     Prepare,
     /// Updates the named cursor.
     Update(String, Update),
@@ -40,7 +38,7 @@ pub struct Read {
 pub enum Response {
     /// The listed cursors, or the updated one.
     Cursors(Vec<CursorInfo>),
-    /// The listed cursors and the table's fence. The updates of feature level 2 may follow.
+    /// The listed cursors and the table's fence.
     Prepared(Vec<CursorInfo>, StreamPosition),
     /// The page that was read.
     Page(Page),
@@ -52,7 +50,7 @@ pub enum Response {
     Inactive,
     /// The host has no replica, and knows that the group was deleted.
     Deleted(Remains),
-    /// The upgrade is not finalized.
+    /// The upgrade is not finalized. Only a host of release 0.1.4 sends this, to an external client.
     NotFinalized,
     /// The replica cannot serve the request now.
     Unavailable {

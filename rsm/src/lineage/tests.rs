@@ -32,16 +32,15 @@ fn a_lease_setting_is_read_and_written_unchanged() {
 }
 
 #[test]
-fn nonces_and_ancestors_are_stored_from_level_3_on() {
+fn nonces_and_ancestors_are_stored() {
     let mut lineage = Lineage::default().of_child(GroupId(6), Index(2), 0).of_child(GroupId(7), Index(5), 76);
     assert!(lineage.ancestors().map(|link| link.parent.0).eq([7, 6]));
     lineage.forget_prior_splits();
     lineage.add(GroupId(8), Index(10), 77);
     lineage.add(GroupId(300), Index(20), 78);
-    let section = lineage.clone().at_level(3).prepend_to(NO_SESSIONS.to_vec());
+    let section = lineage.prepend_to(NO_SESSIONS.to_vec());
     assert!(section.starts_with(&NONCE_VERSION) && check_tables(&section).is_ok());
-    assert_eq!(Lineage::split_off(&section).expect("valid"), (lineage.clone(), NO_SESSIONS));
-    assert_eq!(lineage.at_level(2).prepend_to(NO_SESSIONS.to_vec()), FIXTURE);
+    assert_eq!(Lineage::split_off(&section).expect("valid"), (lineage, NO_SESSIONS));
 }
 
 #[test]
@@ -56,7 +55,6 @@ fn prior_splits_are_inherited_and_stored() {
     assert_eq!(lineage.prepend_to(Vec::new()), FIXTURE);
     assert_eq!(Lineage::split_off(FIXTURE).expect("valid").0, lineage);
     (1..FIXTURE.len()).for_each(|at| assert!(check_tables(&FIXTURE[..at]).is_err(), "{at} bytes"));
-    assert!(lineage.at_level(2).prepend_to(Vec::new()).starts_with(&VERSION));
 
     (100..1000).for_each(|nonce| parent.add(GroupId(nonce.into()), Index(nonce.into()), nonce));
     assert_eq!(parent.of_child(GroupId(7), Index(1000), 1000).prior_splits(), Vec::from_iter(745..=1000));

@@ -49,11 +49,6 @@ impl SessionTable {
         self.sessions.values().flat_map(|session| &session.results).map(version).max().unwrap_or(TABLE_VERSION)
     }
 
-    /// Whether an encoded table needs [`REFUSALS_LEVEL`](super::REFUSALS_LEVEL).
-    pub(crate) fn has_refusals(encoded: &[u8]) -> bool {
-        encoded.starts_with(&REFUSALS_VERSION.to_le_bytes())
-    }
-
     /// Decodes and validates a table.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, MachineError> {
         let mut input = Input(bytes);

@@ -60,10 +60,6 @@ impl SessionMap {
     pub(super) fn values(&self) -> impl Iterator<Item = &Session> {
         self.sessions.iter().map(|(_, session)| session)
     }
-
-    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut Session> {
-        self.sessions.iter_mut().map(|(_, session)| session)
-    }
 }
 
 #[cfg(test)]

@@ -225,7 +225,7 @@ fn a_new_result_on_disk_displaces_those_of_the_least_recently_used_sessions() {
 }
 
 #[test]
-fn a_refusal_without_its_result_is_stored_in_version_6_and_omitted_for_older_builds() {
+fn a_refusal_without_its_result_is_stored_in_version_6() {
     const FIXTURE: &[u8] = include_bytes!("../../corpus/cursors/version-6");
     let mut table = None;
     let session = SessionTable::register(&mut table, Index(7), 0, 4);
@@ -234,8 +234,6 @@ fn a_refusal_without_its_result_is_stored_in_version_6_and_omitted_for_older_bui
     assert_eq!(table.as_ref().expect("a table").encode(), FIXTURE);
     let mut table = Some(Box::new(SessionTable::decode(FIXTURE).expect("valid")));
     assert_eq!(SessionTable::propose(&mut table, Index(8), session, 2, 0), Verdict::Refused);
-    let older = crate::cursor::without_refusals(FIXTURE).expect("it has a refusal");
-    assert_eq!(older, include_bytes!("../../corpus/cursors/version-5"));
 }
 
 #[test]

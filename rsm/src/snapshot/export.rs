@@ -7,7 +7,7 @@ use super::error::SnapshotError;
 use super::format::{CRC_BYTES, SnapshotHeader, encode_header, u16_at, u32_at};
 use super::reader::{FileEntry, SnapshotReader, descriptor_of, lineage_of};
 use super::store::FILE_NAME;
-use crate::cursor::{check_tables, split_tables};
+use crate::cursor::check_tables;
 use crate::descriptor::RangeDescriptor;
 use crate::lineage::Lineage;
 use crc32c::crc32c;
@@ -72,16 +72,6 @@ pub fn export_lineage(disk: &SharedDisk, dir: &Path) -> Result<Lineage, Snapshot
 /// As [`open_export`].
 pub fn export_descriptor(disk: &SharedDisk, dir: &Path) -> Result<Option<RangeDescriptor>, SnapshotError> {
     descriptor_of(&open_export(disk, dir)?.sessions()?)
-}
-
-/// Whether an export has change stream cursors. Does not read its state.
-///
-/// # Errors
-/// As [`open_export`].
-pub fn export_has_cursors(disk: &SharedDisk, dir: &Path) -> Result<bool, SnapshotError> {
-    let section = open_export(disk, dir)?.sessions()?;
-    let (_, cursors) = split_tables(lineage_of(&section)?.1).map_err(|e| SnapshotError::corrupt(e.to_string()))?;
-    Ok(cursors.is_some_and(|cursors| !cursors.list().is_empty()))
 }
 
 /// Opens an exported snapshot and checks its header and footer against the metadata file.

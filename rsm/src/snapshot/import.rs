@@ -13,8 +13,7 @@ use super::reader::{SnapshotReader, lineage_of};
 use super::save::SavedSnapshot;
 use super::store::{FILE_NAME, SnapshotStore};
 use super::writer::SnapshotWriter;
-use crate::cursor::{imported_tables, split_tables, without_refusals};
-use crate::session::REFUSALS_LEVEL;
+use crate::cursor::{imported_tables, split_tables};
 use longboat_io::SharedDisk;
 use longboat_raft::{GroupId, Index, ReplicaId};
 use std::io::{self, Read};
@@ -29,8 +28,6 @@ const COPY_BYTES: usize = 256 << 10;
 pub enum Keep {
     /// Everything: the group continues.
     All,
-    /// The client sessions and the cursors: the group continues in a store that cannot hold a lineage.
-    Tables,
     /// Only the client sessions: a new group has neither the splits nor the change stream of the exported one.
     Sessions,
 }
@@ -96,22 +93,21 @@ impl SnapshotStore {
         replica: ReplicaId,
         change: impl FnOnce(&mut SnapshotHeader),
     ) -> Result<StagedImport, SnapshotError> {
-        self.import_keeping(Keep::All, REFUSALS_LEVEL, dir, replica, change)
+        self.import_keeping(Keep::All, dir, replica, change)
     }
 
-    /// Like [`SnapshotStore::import`], with a part of the session section, for a store of feature level `level`.
+    /// Like [`SnapshotStore::import`], with a part of the session section.
     ///
     /// # Errors
     /// As [`SnapshotStore::import`].
     pub fn import_keeping(
         &self,
         keep: Keep,
-        level: u32,
         dir: &Path,
         replica: ReplicaId,
         change: impl FnOnce(&mut SnapshotHeader),
     ) -> Result<StagedImport, SnapshotError> {
-        self.import_opened(keep, level, open_export(&self.disk, dir)?, replica, change)
+        self.import_opened(keep, open_export(&self.disk, dir)?, replica, change)
     }
 
     /// Like [`SnapshotStore::import_keeping`], for an export that was just opened, on any disk.
@@ -121,7 +117,6 @@ impl SnapshotStore {
     pub fn import_opened(
         &self,
         keep: Keep,
-        level: u32,
         mut reader: SnapshotReader,
         replica: ReplicaId,
         change: impl FnOnce(&mut SnapshotHeader),
@@ -132,13 +127,10 @@ impl SnapshotStore {
         }
         change(&mut header);
         let section = reader.sessions()?;
-        let section = (level < REFUSALS_LEVEL).then(|| without_refusals(&section)).flatten().unwrap_or(section);
         let (lineage, tables) = lineage_of(&section)?;
-        let lineage = lineage.at_level(level);
-        let continued = || imported_tables(tables.to_vec(), header.epoch, header.meta.pos.index);
         let sessions = match keep {
-            Keep::All => continued().map(|tables| lineage.prepend_to(tables)),
-            Keep::Tables => continued(),
+            Keep::All => imported_tables(tables.to_vec(), header.epoch, header.meta.pos.index)
+                .map(|tables| lineage.prepend_to(tables)),
             Keep::Sessions => split_tables(tables).map(|(sessions, _)| sessions.to_vec()),
         };
         let sessions = sessions.map_err(|error| SnapshotError::corrupt(error.to_string()))?;

@@ -12,11 +12,9 @@ use super::spool::SpoolLimits;
 use super::store::SnapshotStore;
 use super::writer::{SnapshotWriter, check_stop};
 use crate::cursor::imported_tables;
-use crate::descriptor::{DESCRIPTOR_LEVEL, RangeDescriptor};
 use crate::files::SnapshotFiles;
-use crate::lineage::{LINEAGE_LEVEL, Lineage};
+use crate::lineage::Lineage;
 use crate::machine::{DynMachine, MachineError, MachineKind, SavePart, SaveView, StopSignal};
-use crate::session::REFUSALS_LEVEL;
 use crate::split::Split;
 use longboat_io::{Job, JobState, Progress};
 use longboat_raft::{GroupEpoch, GroupId, Index, ReplicaId, SnapshotMeta, plant, sometimes};
@@ -55,8 +53,6 @@ pub struct Prepared {
     source: Source,
     sessions: Vec<u8>,
     last_command: Index,
-    /// Joins `sessions` if the feature level allows.
-    descriptor: Option<RangeDescriptor>,
 }
 
 impl Prepared {
@@ -79,13 +75,16 @@ impl Prepared {
             Content::Witness => return Err(MachineError::user("a witness has no state to save")),
         };
         let last_command = storage.map_or(Index::ZERO, |s| s.last_command);
-        let descriptor = machine.range_descriptor().filter(|_| content == Content::Full).cloned();
-        Ok(Self { source, sessions: machine.sessions(), last_command, descriptor })
+        let sessions = match machine.range_descriptor().filter(|_| content == Content::Full) {
+            Some(descriptor) => descriptor.prepend_to(&machine.sessions()),
+            None => machine.sessions(),
+        };
+        Ok(Self { source, sessions, last_command })
     }
 
     /// Prepares a metadata snapshot at [`DynMachine::durable_command`], which is `index`.
     pub fn at_durable(machine: &dyn DynMachine, index: Index) -> Self {
-        Self { source: Source::Nothing, sessions: machine.sessions(), last_command: index, descriptor: None }
+        Self { source: Source::Nothing, sessions: machine.sessions(), last_command: index }
     }
 
     /// Prepares the first snapshot of a split's child, whose state machine is of this `kind`. `machine` is that of
@@ -108,7 +107,6 @@ impl Prepared {
             source: Source::Child(Arc::clone(shared), split.clone()),
             sessions: lineage.prepend_to(cursors),
             last_command: if kind == MachineKind::OnDisk { stored } else { Index::ZERO },
-            descriptor: None,
         }
     }
 
@@ -118,32 +116,15 @@ impl Prepared {
         Self { source: Source::Nothing, ..self }
     }
 
-    /// Omits what builds of feature level `level` cannot read, and adds the descriptor if they can.
-    #[must_use]
-    pub fn at_level(mut self, level: u32) -> Self {
-        if level < REFUSALS_LEVEL
-            && let Some(section) = crate::cursor::without_refusals(&self.sessions)
-        {
-            self.sessions = section;
-        }
-        if level < LINEAGE_LEVEL
-            && let Ok((_, tables)) = Lineage::split_off(&self.sessions)
-        {
-            self.sessions.drain(..self.sessions.len() - tables.len());
-        }
-        if let Some(descriptor) = self.descriptor.take().filter(|_| level >= DESCRIPTOR_LEVEL) {
-            self.sessions = descriptor.prepend_to(&self.sessions);
-        }
-        self
-    }
-
     /// Continues the change streams in `epoch`, which begins with this snapshot at `index`.
     ///
     /// # Errors
     /// If the cursors have reached that epoch.
     pub fn in_epoch(mut self, epoch: GroupEpoch, index: Index) -> Result<Self, MachineError> {
-        let (lineage, tables) = Lineage::split_off(&self.sessions)?;
-        self.sessions = lineage.prepend_to(imported_tables(tables.to_vec(), epoch, index)?);
+        let (_, tables) = Lineage::split_off(&self.sessions)?;
+        // The descriptor and the lineage stay as they are.
+        let tables = self.sessions.split_off(self.sessions.len() - tables.len());
+        self.sessions.extend(imported_tables(tables, epoch, index)?);
         Ok(self)
     }
 

@@ -46,7 +46,7 @@ impl Starter {
         let change = |header: &mut SnapshotHeader| (header.epoch, header.meta.membership) = (life.epoch(), members);
         // The group is unavailable until this file exists, so it is not throttled.
         let store = self.snapshots.store().clone().with_write_limit(0);
-        let snapshot = store.import_opened(Keep::All, host.finalized_level(), export, replica, change)?;
+        let snapshot = store.import_opened(Keep::All, export, replica, change)?;
         Ok(StagedReplica { life, replica, snapshot })
     }
 

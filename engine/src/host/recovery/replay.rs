@@ -220,7 +220,7 @@ impl Replay<'_> {
         meta: SnapshotMeta,
         (kind, content): (MachineKind, Content),
     ) -> Result<SnapshotRecord> {
-        let prepared = prepared.in_epoch(epoch, meta.pos.index)?.at_level(self.starter.host.finalized_level());
+        let prepared = prepared.in_epoch(epoch, meta.pos.index)?;
         let compression = self.config.snapshot_compression;
         let header = SnapshotHeader { group, epoch, meta, kind, content, compression, ..SnapshotHeader::default() };
         // The group is unavailable until this file exists, so it is not throttled.

@@ -50,8 +50,9 @@ pub(super) fn adopt(host: HostId, nonce: u64, theirs: &Record) -> Record {
     own
 }
 
-/// The timeline that a store which was restored below the feature level of timelines shares with `said`. Other stores
-/// with its plan have started it. Their replicas and its own form the same groups, unless a host was restored twice.
+/// The timeline that a store which was restored below feature level 3, without a timeline, shares with `said`.
+/// Other stores with its plan have started it. Their replicas and its own form the same groups, unless a host was
+/// restored twice.
 pub(super) fn shared_timeline(host: HostId, own: &Statement, said: &Statement) -> Option<TimelineId> {
     let (record, theirs) = (own.record.as_ref()?, said.serving()?);
     let is_one_restore = record.has_plan_of(theirs)

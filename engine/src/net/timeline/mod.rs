@@ -33,8 +33,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use writer::Write;
 
-/// The feature level of seals and statements.
-pub const TIMELINE_LEVEL: u32 = 3;
 /// The time between two statements to a peer that is not on the host's timeline, and between two attempts at a write.
 const REPEAT_NANOS: u64 = 250_000_000;
 /// How long the lowest host waits for the first ballot to progress. Higher hosts and later ballots wait multiples.
@@ -232,11 +230,8 @@ impl Gatekeeper {
     }
 
     fn state(&self, to: HostId, wants_reply: bool) {
-        let link = &self.gate.link;
-        if link.finalized_level().max(link.peer_level(to).unwrap_or(0)) >= TIMELINE_LEVEL {
-            let notice = self.notice(to, self.store_of(to));
-            link.send(to, Lane::Control, &[wire::statement(&record::encode(&(wants_reply, notice)))]);
-        }
+        let notice = self.notice(to, self.store_of(to));
+        self.gate.link.send(to, Lane::Control, &[wire::statement(&record::encode(&(wants_reply, notice)))]);
     }
 
     fn heard(&self) -> Vec<(HostId, &Statement)> {
@@ -346,8 +341,7 @@ impl Gatekeeper {
         }
         let own = self.record.as_ref().filter(|_| !is_writing)?;
         let shared = heard.iter().find_map(|(_, said)| agreement::shared_timeline(host, &statement, said));
-        // The host takes the finalized level from its peer, and an older build can then no longer open the store.
-        if let Some(id) = shared.filter(|_| self.host.finalized_level() >= TIMELINE_LEVEL) {
+        if let Some(id) = shared {
             return Some(Change::Record(Record { stage: Stage::Settled(id), ..own.clone() }));
         }
         let random = TimelineId(stable_hash([own.nonce, self.host.config.incarnation]).max(1));

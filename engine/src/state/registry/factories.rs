@@ -7,7 +7,7 @@
 use crate::config::{CATALOG_FACTORY, CATALOG_GROUPS, RANGE_FACTORY_PREFIX, ReplicaConfig};
 use crate::error::StartError;
 use crate::state::HostShared;
-use crate::state::registry::placement_file::{APPEND_LEVEL, DeletedGroup, Managed, PlacementFile};
+use crate::state::registry::placement_file::{DeletedGroup, Managed, PlacementFile};
 use longboat_raft::{GroupId, History, ReplicaId};
 use longboat_rsm::{DynMachine, RequestError, panic_text};
 use parking_lot::{Mutex, RwLock};
@@ -367,9 +367,6 @@ impl HostShared {
         self.delete_leftover_storage(group).map_err(failed)?;
         let managed = Managed { replica, machine: machine.to_owned(), witness, deleting: None };
         let built = self.factories.build(group, &managed)?;
-        if self.finalized_level() >= APPEND_LEVEL {
-            catalog.allow_appends();
-        }
         catalog.set_replica(group, Some(managed));
         Ok(RecordedReplica { built, version: catalog.version() })
     }

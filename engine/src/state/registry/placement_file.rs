@@ -18,14 +18,12 @@ use std::io;
 use std::path::PathBuf;
 
 const FILE: &str = "placement";
-/// The feature level from which changes may be appended to the file.
-pub(crate) const APPEND_LEVEL: u32 = 2;
 /// The file is replaced once it has this many times the size of its first record, or of [`FIRST_BYTES_MIN`].
 const GROWTH_MAX: u64 = 5;
 const FIRST_BYTES_MIN: u64 = 256 << 10;
 /// The size limit of one group's remains.
 const REMAINS_BYTES_MAX: usize = 64 << 10;
-/// Among the hosts of a deleted group, it stands for all hosts. Release 0.1.1 ignores it, as it does a retired host.
+/// Among the hosts of a deleted group, it stands for all hosts.
 const ANY_HOST: HostId = HostId(0);
 const FILE_BYTES_MAX: u64 = GROWTH_MAX * format::RECORD_BYTES_MAX;
 
@@ -121,8 +119,8 @@ impl Remains {
     }
 }
 
-/// The file's body. Its format depends on the order of the fields.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// The file's contents. Versions 1 and 2 have its fields in this order.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 struct Records {
     replicas: BTreeMap<GroupId, Managed>,
     deleted: BTreeMap<GroupId, DeletedGroup>,
@@ -155,7 +153,6 @@ struct State {
     version: u64,
     /// The groups that have changed since the last write began.
     changed: BTreeSet<GroupId>,
-    may_append: bool,
     /// The merged groups have changed, which only the first record has.
     must_replace: bool,
 }
@@ -291,7 +288,7 @@ impl PlacementFile {
     }
 
     /// Replaces by their IDs the records of the groups that the catalog of `cluster` knows as `merged`, unless a replica
-    /// is still to be deleted. Needs feature level 3.
+    /// is still to be deleted.
     pub fn keep_only_ids(&self, merged: &MergedGroups, cluster: u128) {
         let mut state = self.state.lock();
         let Records { replicas, deleted, remains, merged: own } = &mut state.records;
@@ -387,11 +384,6 @@ impl PlacementFile {
         groups.into_iter().filter(|group| !keep(*group)).for_each(|group| self.drop_record(group));
     }
 
-    /// Lets later flushes use version 3, which older builds cannot read.
-    pub(crate) fn allow_appends(&self) {
-        self.state.lock().may_append = true;
-    }
-
     /// Makes all changes durable. Blocks on the disk.
     pub fn flush(&self) -> io::Result<()> {
         self.flush_through(self.version())
@@ -420,7 +412,6 @@ impl PlacementFile {
         let mut state = self.state.lock();
         let (changed, must_replace) = (std::mem::take(&mut state.changed), std::mem::take(&mut state.must_replace));
         let (version, records) = (state.version, &state.records);
-        let may_append = state.may_append || !records.merged.groups.is_empty();
         if let Some(room) = room.filter(|_| !must_replace) {
             let record = format::encode_record(records, changed)?;
             let end = room.start + record.len() as u64;
@@ -430,15 +421,11 @@ impl PlacementFile {
                 return Ok(Written { version, is_synced: true, room: Some(end..room.end) });
             }
         }
-        let bytes = if may_append { format::encode_first_record(records) } else { format::encode(records) }?;
+        let bytes = format::encode_first_record(records)?;
         drop(state);
         self.file.write(FILE, &bytes)?;
         let first = bytes.len() as u64;
-        Ok(Written {
-            version,
-            is_synced: true,
-            room: may_append.then(|| first..GROWTH_MAX * first.max(FIRST_BYTES_MIN)),
-        })
+        Ok(Written { version, is_synced: true, room: Some(first..GROWTH_MAX * first.max(FIRST_BYTES_MIN)) })
     }
 }
 
@@ -467,7 +454,6 @@ mod tests {
     fn a_flush_makes_a_record_durable_that_a_killed_process_has_left_unsynced() -> io::Result<()> {
         let managed = Managed { replica: ReplicaId(1), machine: "m".to_owned(), witness: false, deleting: None };
         let record = |file: &PlacementFile, group| {
-            file.allow_appends();
             file.set_replica(GroupId(group), Some(managed.clone()));
             file.flush()
         };

@@ -53,7 +53,7 @@ impl WholeCluster {
         if matches!(options.placement, RestorePlacement::Members(_)) {
             cluster.groups.iter_mut().for_each(|group| group.regrows_to = None);
         }
-        // Release 0.1.2 would build another state from this backup, so its replicas must not join these.
+        // All releases that restore a cluster together must derive the same origin.
         let is_regrowing = cluster.groups.iter().any(|group| group.regrows_to.is_some());
         let origin = if is_regrowing { stable_hash([backup]) } else { backup };
         let used: BTreeSet<_> = layout.values().flat_map(|(_, hosts)| hosts).copied().collect();

@@ -28,7 +28,6 @@ pub(crate) use unrestored::read as read_unrestored;
 use crate::{ImportError, NodeHostConfig};
 use longboat_cluster::backup::{BackupDir, Reporter};
 use longboat_cluster::envelope;
-use longboat_rsm::lineage::LINEAGE_LEVEL;
 
 fn import_failed(config: &NodeHostConfig, error: impl Into<ImportError>) -> BackupError {
     BackupError::Import { data_dir: config.data_dir.clone(), source: Box::new(error.into()) }

@@ -7,7 +7,7 @@
 
 use super::BackupDir;
 use super::cluster::read_intact_record;
-use super::{BackupError, BackupGroup, BackupManifest, LINEAGE_LEVEL, RestoreOptions, RestorePlacement};
+use super::{BackupError, BackupGroup, BackupManifest, RestoreOptions, RestorePlacement};
 use crate::ops::import::{Planned, may_have_grown, outlives_deletion};
 use longboat_cluster::epochs::ANCESTORS;
 use longboat_cluster::identity::ClusterId;
@@ -40,8 +40,6 @@ pub(super) struct Overlap<'a> {
     pub(super) reader: Option<&'a dyn LogReader>,
     pub(super) placement: &'a PlacementFile,
     pub(super) recoveries: &'a Recoveries,
-    /// The directory's finalized feature level. No group splits at level 0.
-    pub(super) level: u32,
 }
 
 impl Overlap<'_> {
@@ -261,12 +259,11 @@ impl Overlap<'_> {
                 Some(link) => {
                     !known.contains(&link.parent) && self.live(link.parent).and_then(|p| self.lineage(p)).is_none()
                 }
-                None if lineage.is_some() && self.manifest.lineage && self.level >= LINEAGE_LEVEL => false,
+                None if lineage.is_some() && self.manifest.lineage => false,
                 // A factory starts a child from a snapshot, which continues its parent's indexes.
                 None => {
                     let index = state.snapshot.as_ref().map(|snapshot| snapshot.meta.pos.index);
-                    self.level > 0
-                        && state.bootstrap.epoch == FIRST_EPOCH
+                    state.bootstrap.epoch == FIRST_EPOCH
                         && state.bootstrap.membership.voters.is_empty()
                         && oldest_uncertain.is_some_and(|oldest| index > Some(oldest))
                 }
@@ -292,9 +289,9 @@ impl Overlap<'_> {
     /// The nearest ancestor of a restored group that this directory keeps, if a later incarnation of the ancestor lacks
     /// the split towards the group.
     fn stored_owner(&self, mut child: GroupId, mut link: Option<SplitParent>) -> Option<GroupId> {
-        // Below this level a lineage may lack any split. Imports can make the ancestors form a cycle.
+        // Imports can make the ancestors form a cycle.
         let mut seen = BTreeSet::new();
-        while let Some(SplitParent { parent, index, nonce, .. }) = link.filter(|_| self.level >= LINEAGE_LEVEL)
+        while let Some(SplitParent { parent, index, nonce, .. }) = link
             && !self.exports.contains_key(&parent)
             && seen.insert(parent)
         {

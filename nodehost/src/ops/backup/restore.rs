@@ -16,13 +16,11 @@ use crate::ops::import::{self, Planned, UsedEpochs};
 use crate::{Import, ImportError, Imported, NodeHostConfig};
 use longboat_cluster::backup::check_cluster;
 use longboat_cluster::legacy::unchecked::{ID_LISTS, KEPT};
-use longboat_engine::{PeerFile, PeerStores, PlacementFile, STORE_NOT_KNOWN, TIMELINE_LEVEL};
+use longboat_engine::{PeerFile, PeerStores, PlacementFile, STORE_NOT_KNOWN};
 use longboat_io::{Clock, MonotonicClock, NamedDisk, RealDisk, SharedDisk};
 use longboat_logdb::{GroupState, LogDb, LogReader, Opened, ReadOnlyLog, SharedLog, SharedLogConfig};
 use longboat_raft::{Fingerprint, GroupEpoch, GroupId, HostId, Membership, StoreId, stable_hash};
-use longboat_rsm::lineage::LINEAGE_LEVEL;
 use longboat_rsm::snapshot::SnapshotStore;
-use longboat_transport::FEATURE_LEVEL;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::ControlFlow;
@@ -79,9 +77,6 @@ pub struct RestoreReport {
     pub moved_away: Vec<GroupId>,
     /// The hosts on which to run the restore of a whole cluster. Empty for any other restore.
     pub hosts: Vec<HostId>,
-    /// Whether the host will refuse one that has missed this restore. It takes the restore of a whole cluster, into a new
-    /// directory or one that has finalized feature level 3.
-    pub starts_timeline: bool,
 }
 
 /// Restores the backup in `dir` into the data directory of a new or stopped host. Blocks until that is done.
@@ -152,15 +147,14 @@ pub fn restore_into(
     // An unreadable table is reported when the host opens.
     let table = read_table(&file).unwrap_or_default();
     let selection = select(&restore.dir, &manifest, options, config, record.is_some(), table.retired())?;
-    let Outcome { restored, unrestored, removed, deleted, level } = restore.run(log, &manifest, &selection)?;
+    let Outcome { restored, unrestored, removed, deleted } = restore.run(log, &manifest, &selection)?;
     if !options.dry_run {
         tracing::info!(dir = %path.display(), groups = restored.len(), "backup restored");
     }
     let elsewhere = Vec::from_iter(selection.elsewhere.iter().map(|export| export.group));
     let moved_away = elsewhere.iter().copied().filter(|group| deleted.contains(group)).collect();
-    let starts_timeline = selection.whole.is_some() && level >= TIMELINE_LEVEL;
     let hosts = selection.whole.into_iter().flat_map(|whole| whole.hosts).collect();
-    Ok(RestoreReport { manifest, restored, elsewhere, unrestored, removed, moved_away, hosts, starts_timeline })
+    Ok(RestoreReport { manifest, restored, elsewhere, unrestored, removed, moved_away, hosts })
 }
 
 /// Returns the marker of an interrupted restore in `data_dir`, if there is one.
@@ -323,8 +317,6 @@ struct Plan {
     unrestored: BTreeSet<GroupId>,
     placement: PlacementFile,
     peers: PeerStores,
-    /// The feature level whose formats the store may hold.
-    level: u32,
     marker: PathBuf,
     is_resumed: bool,
     /// It restores a whole cluster, and is no repeat that changes nothing.
@@ -336,7 +328,7 @@ impl Plan {
         let restored = self.groups.iter().map(Planned::done).collect();
         let unrestored = self.unrestored.iter().copied().collect();
         let deleted = self.leftovers.iter().filter(|state| !state.removed).map(|state| state.group).collect();
-        Outcome { restored, unrestored, removed: self.removed.clone(), deleted, level: self.level }
+        Outcome { restored, unrestored, removed: self.removed.clone(), deleted }
     }
 }
 
@@ -347,7 +339,6 @@ struct Outcome {
     removed: Vec<GroupId>,
     /// All groups that lose a replica.
     deleted: BTreeSet<GroupId>,
-    level: u32,
 }
 
 /// The log store of a directory that has one.
@@ -406,16 +397,14 @@ impl Restore<'_> {
     ) -> Result<Plan, BackupError> {
         let Selection { exports, imports, elsewhere, foreign, rejoining, whole, stores } = selection;
         let (disk, host, data_dir) = (&self.disk, self.config.host_id, &self.config.data_dir);
-        let finalized = longboat_logdb::finalized_level(disk, data_dir, host).map_err(|error| self.failed(error))?;
         let digest = stable_hash(imports.iter().map(Import::digest).chain(whole.as_ref().map(|_| manifest.id)));
         let marker = data_dir.join(format!("{MARKER_PREFIX}{digest:016x}"));
         let store = stored.as_ref().map(|stored| stored.id);
-        let (found_marker, level, mut found, reader) = match stored {
-            Some(Stored { id, groups, reader }) => {
-                let level = import::storable_level(disk, self.config, id).map_err(|error| self.failed(error))?;
-                (find_restore_marker(disk, data_dir)?, level, import::by_group(groups), Some(reader))
+        let (found_marker, mut found, reader) = match stored {
+            Some(Stored { groups, reader, .. }) => {
+                (find_restore_marker(disk, data_dir)?, import::by_group(groups), Some(reader))
             }
-            None => (None, FEATURE_LEVEL, BTreeMap::new(), None),
+            None => (None, BTreeMap::new(), None),
         };
         if let Some(other) = found_marker.as_ref().filter(|found| **found != marker) {
             return Err(BackupError::RestoreMismatch(other.clone()));
@@ -436,7 +425,6 @@ impl Restore<'_> {
             reader: reader.as_deref(),
             placement: &placement,
             recoveries: &peers.recoveries,
-            level: finalized,
         };
         let (mut imports, mut unrestored) = (imports.clone(), BTreeSet::new());
         if whole.is_some() {
@@ -461,10 +449,8 @@ impl Restore<'_> {
             let used = UsedEpochs { host, placement: &placement, peers: &peers };
             used.assign(disk, &mut imports).map_err(|error| self.failed(error))?;
         }
-        // A cluster with a catalog has finalized this level.
-        let level = if whole.is_some() { level.max(LINEAGE_LEVEL) } else { level };
         let plan_all = |found: &BTreeMap<GroupId, GroupState>| {
-            let groups = import::plan_all(disk, host, found, imports.iter().map(|one| one.clone().at_level(level)))?;
+            let groups = import::plan_all(disk, host, found, imports.iter().cloned())?;
             Ok((groups, import::plan_all(disk, host, found, whole.iter().filter_map(|whole| whole.catalog.clone()))?))
         };
         let (mut groups, mut catalog) = plan_all(&found).map_err(|error: ImportError| self.failed(error))?;
@@ -473,7 +459,7 @@ impl Restore<'_> {
         let is_lost = peers.recoveries.bans().iter().any(|ban| (ban.0, Some(ban.1)) == (host, store));
         let is_new =
             whole.as_ref().is_some_and(|whole| has_changes || is_lost || !peers.timeline.has_plan(&whole.plan));
-        let will_wait = whole.is_some() && level >= TIMELINE_LEVEL && (is_new || peers.timeline.is_waiting());
+        let will_wait = whole.is_some() && (is_new || peers.timeline.is_waiting());
         let led = if will_wait { take_led(imported, &mut found) } else { Vec::new() };
         if !led.is_empty() {
             leftovers.extend(led);
@@ -489,19 +475,7 @@ impl Restore<'_> {
         }
         unrestored.retain(|group| found.get(group).is_none_or(|state| state.removed));
         unrestored.retain(|group| exports.binary_search_by_key(group, |export| export.group).is_err());
-        Ok(Plan {
-            groups,
-            catalog,
-            leftovers,
-            removed,
-            unrestored,
-            placement,
-            peers,
-            level,
-            marker,
-            is_resumed,
-            is_new,
-        })
+        Ok(Plan { groups, catalog, leftovers, removed, unrestored, placement, peers, marker, is_resumed, is_new })
     }
 
     fn write(
@@ -509,9 +483,7 @@ impl Restore<'_> {
         (log, store): (&mut SharedLog, StoreId),
         manifest: &BackupManifest,
         Selection { exports, elsewhere, whole, .. }: &Selection,
-        Plan {
-            groups, mut catalog, leftovers, unrestored, placement, peers, level, marker, is_resumed, is_new, ..
-        }: Plan,
+        Plan { groups, mut catalog, leftovers, unrestored, placement, peers, marker, is_resumed, is_new, .. }: Plan,
     ) -> Result<(), BackupError> {
         let (file, data_dir) = (self.file(), &self.config.data_dir);
         if !is_resumed {
@@ -532,7 +504,7 @@ impl Restore<'_> {
                 if let Some(record) = read_intact_record(&file)? {
                     peers.timeline.bind(record.cluster.0);
                 }
-                peers.timeline.restore((self.config.host_id, store), whole.plan.clone(), level >= TIMELINE_LEVEL)?;
+                peers.timeline.restore(store, whole.plan.clone())?;
             }
             // Also in a repeat, which says that the operator still wants this restore.
             peers.timeline.decide(self.unix_nanos)?;

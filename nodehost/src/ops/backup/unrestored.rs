@@ -1,6 +1,6 @@
 //! The `unrestored` file of a data directory: the groups that a restored backup knows, and that got no replica here.
 //!
-//! Their data is on other hosts or in other backups, so the host refuses to bootstrap them. Older builds ignore the file.
+//! Their data is on other hosts or in other backups, so the host refuses to bootstrap them.
 
 use super::envelope::FILE_BYTES_MAX;
 use super::{BackupError, unrestored_format};

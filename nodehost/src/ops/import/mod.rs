@@ -21,18 +21,15 @@ use longboat_engine::{PeerFile, PeerStores, PlacementFile, STORE_NOT_KNOWN, mark
 use longboat_io::{NamedDisk, RealDisk, SharedDisk};
 use longboat_logdb::{
     Bootstrap, GroupState, LogDb, LogError, Opened, Record, SharedLog, SharedLogConfig, SnapshotRecord, Update,
-    created_level, finalized_level,
 };
 use longboat_raft::{
     Fingerprint, GroupEpoch, GroupId, HardState, HostId, Index, Membership, ReplicaId, ReplicaKind, SnapshotMeta,
-    StoreId, stable_hash,
+    stable_hash,
 };
-use longboat_rsm::lineage::{LINEAGE_LEVEL, SplitChild, SplitParent};
+use longboat_rsm::lineage::{SplitChild, SplitParent};
 use longboat_rsm::snapshot::{
-    Keep, SnapshotError, SnapshotHeader, SnapshotStore, StagedImport, export_descriptor, export_digest,
-    export_has_cursors, export_lineage, inspect_export,
+    SnapshotError, SnapshotHeader, SnapshotStore, StagedImport, export_descriptor, export_digest, inspect_export,
 };
-use longboat_transport::FEATURE_LEVEL;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -51,8 +48,6 @@ pub struct Import {
     epoch: Option<GroupEpoch>,
     /// Stands for the export in the group's fingerprint, in place of its digest.
     origin: Option<u64>,
-    /// The highest feature level whose formats the store may hold.
-    level: u32,
     /// The header of an export that is written only after the import has been validated.
     header: Option<SnapshotHeader>,
 }
@@ -63,7 +58,7 @@ impl Import {
 
     /// Creates an import of the export in `dir` as the local `replica`. Use the same export and `members` on all hosts.
     pub fn new(dir: impl Into<PathBuf>, replica: ReplicaId, members: InitialMembers) -> Self {
-        Self { dir: dir.into(), replica, members, epoch: None, origin: None, level: FEATURE_LEVEL, header: None }
+        Self { dir: dir.into(), replica, members, epoch: None, origin: None, header: None }
     }
 
     /// Sets the group's new epoch, which must be the same on all hosts and higher than any the group has used.
@@ -82,11 +77,6 @@ impl Import {
 
     pub(crate) fn with_header(self, header: SnapshotHeader) -> Self {
         Self { header: Some(header), ..self }
-    }
-
-    /// Imports into a store with this [`storable_level`].
-    pub(crate) fn at_level(self, level: u32) -> Self {
-        Self { level, ..self }
     }
 
     /// A hash of everything but the export's location.
@@ -110,12 +100,6 @@ pub struct Imported {
     pub epoch: GroupEpoch,
     /// Whether an earlier call had already imported this replica, whose group has taken no request since.
     pub was_done: bool,
-    /// Whether the export's parent and children were left out, because the host has not finalized feature level 2 and may
-    /// be rolled back. The group's state and cursors are complete.
-    pub lineage_dropped: bool,
-    /// Whether the export has cursors, although the host has finalized no feature level. A build of level 0 cannot start
-    /// the group, so do not roll the host back.
-    pub prevents_rollback: bool,
 }
 
 /// A validated import.
@@ -130,10 +114,6 @@ pub(crate) struct Planned {
     group: GroupId,
     witness: bool,
     was_done: bool,
-    /// The highest feature level whose formats the store may hold.
-    level: u32,
-    lineage_dropped: bool,
-    prevents_rollback: bool,
     /// The local replica being replaced, if its ID differs.
     former: Option<ReplicaId>,
     /// That replica or a removed one, whose state machine may still have storage.
@@ -173,7 +153,7 @@ fn import_on(
     import_into_host(open_store(config, &disk)?, &disk, config, imports)
 }
 
-/// Imports into a stopped host's open store, within the feature level and the epochs that its directory allows.
+/// Imports into a stopped host's open store, within the epochs that its directory allows.
 pub(crate) fn import_into_host(
     opened: Opened<SharedLog>,
     disk: &SharedDisk,
@@ -181,7 +161,6 @@ pub(crate) fn import_into_host(
     mut imports: Vec<Import>,
 ) -> Result<Vec<Imported>, ImportError> {
     let store = SnapshotStore::new(Arc::clone(disk), config.data_dir.join("snapshots"));
-    let level = storable_level(disk, config, opened.store)?;
     let file = PeerFile::new(Arc::clone(disk), &config.data_dir);
     refuse_strict(&file)?;
     let placement = PlacementFile::open(file.clone()).map_err(longboat_logdb::OpenError::Io)?;
@@ -195,7 +174,7 @@ pub(crate) fn import_into_host(
         }
     }
     UsedEpochs { host: config.host_id, placement: &placement, peers: &peers }.assign(disk, &mut imports)?;
-    import_into(opened, &store, disk, config.host_id, imports.into_iter().map(|import| import.at_level(level)))
+    import_into(opened, &store, disk, config.host_id, imports)
 }
 
 /// Fails if the directory is that of a strict host, whose groups begin only through its catalog.
@@ -208,18 +187,6 @@ pub(crate) fn refuse_strict(file: &PeerFile) -> Result<(), ImportError> {
 pub(crate) fn may_have_grown(disk: &SharedDisk, dir: &Path, factory: Option<&str>) -> Result<bool, SnapshotError> {
     Ok(factory.is_some_and(|name| name.starts_with(KeySpace::FACTORY_PREFIX))
         && export_descriptor(disk, dir)?.is_some())
-}
-
-/// The highest feature level whose formats a stopped host's store may hold: the one that it has finalized, or the one that
-/// it will finalize by itself because it has met no older store.
-pub(crate) fn storable_level(
-    disk: &SharedDisk,
-    config: &NodeHostConfig,
-    store: StoreId,
-) -> Result<u32, longboat_logdb::OpenError> {
-    let peers = PeerFile::new(Arc::clone(disk), &config.data_dir).stores()?;
-    let oldest = peers.into_iter().map(created_level).fold(created_level(store), u32::min);
-    Ok(oldest.max(finalized_level(disk, &config.data_dir, config.host_id)?))
 }
 
 /// Imports into an open store. The simulator calls this with its own stores and disks.
@@ -267,7 +234,7 @@ pub(crate) fn plan_all(
         }
         match plan(import, &header, host, found.get(&header.group)) {
             Err(ImportError::EpochTaken { group, found, asked, .. }) => taken.push((group, found, asked)),
-            plan => planned.push(fit_to_level(plan?, disk)?),
+            plan => planned.push(plan?),
         }
     }
     // The epoch after the highest suits all of them.
@@ -276,26 +243,6 @@ pub(crate) fn plan_all(
     };
     let others = taken.into_iter().map(|(other, ..)| other).filter(|other| *other != group).collect();
     Err(ImportError::EpochTaken { group, found, asked, others })
-}
-
-/// Notes what the export has beyond the store's feature level.
-///
-/// Replicas may differ in their lineage, so that is dropped. Cursors are kept: a member with a newer store would keep
-/// them, and a consumer that changed replicas could then miss changes.
-fn fit_to_level(mut plan: Planned, disk: &SharedDisk) -> Result<Planned, ImportError> {
-    if plan.level >= LINEAGE_LEVEL || plan.witness {
-        return Ok(plan);
-    }
-    let (group, failed) = (plan.group, |source| ImportError::Snapshot { dir: plan.dir.clone(), source });
-    plan.lineage_dropped = !export_lineage(disk, &plan.dir).map_err(failed)?.is_empty();
-    plan.prevents_rollback = plan.level == 0 && export_has_cursors(disk, &plan.dir).map_err(failed)?;
-    if plan.lineage_dropped {
-        tracing::warn!(%group, "the upgrade is not finalized, so the import omits the group's parent and children");
-    }
-    if plan.prevents_rollback {
-        tracing::warn!(%group, "the export has cursors, which release 0.1.0 cannot read; do not roll this host back");
-    }
-    Ok(plan)
 }
 
 /// Returns whether the data directory has a log store. Opening it to find out would create one.
@@ -324,7 +271,7 @@ fn plan(
     host: HostId,
     found: Option<&GroupState>,
 ) -> Result<Planned, ImportError> {
-    let Import { dir, replica, members, epoch, origin, level, .. } = import;
+    let Import { dir, replica, members, epoch, origin, .. } = import;
     let group = header.group;
     let membership = new_membership(group, &members.membership, &header.meta.membership)?;
     if membership.host_of(replica) != Some(host) {
@@ -395,9 +342,6 @@ fn plan(
         group,
         witness,
         was_done,
-        level,
-        lineage_dropped: false,
-        prevents_rollback: false,
         former,
         replaced: found.map(|state| state.bootstrap.replica).filter(|other| *other != replica),
     })
@@ -457,9 +401,7 @@ pub(crate) fn stage(store: &SnapshotStore, disk: &SharedDisk, plan: &mut Planned
         header.epoch = epoch;
         header.meta.membership = membership;
     };
-    let keep = if plan.lineage_dropped { Keep::Tables } else { Keep::All };
-    plan.staged =
-        Some(store.import_keeping(keep, plan.level, &plan.dir, plan.bootstrap.replica, change).map_err(failed)?);
+    plan.staged = Some(store.import(&plan.dir, plan.bootstrap.replica, change).map_err(failed)?);
     Ok(())
 }
 
@@ -550,8 +492,6 @@ impl Planned {
             index: self.record.meta.pos.index,
             epoch: self.bootstrap.epoch,
             was_done: self.was_done,
-            lineage_dropped: self.lineage_dropped,
-            prevents_rollback: self.prevents_rollback,
         }
     }
 }
@@ -591,9 +531,9 @@ pub struct SnapshotInfo {
     pub sessions: usize,
     /// The ID and size in bytes of each file that the state machine attached.
     pub files: Vec<(u64, u64)>,
-    /// The group that this one split off. Recorded from feature level 2 on.
+    /// The group that this one split off.
     pub parent: Option<SplitParent>,
-    /// The groups that had split off this one, and whose parts the snapshot lacks. Recorded from feature level 2 on.
+    /// The groups that had split off this one, and whose parts the snapshot lacks.
     pub children: Vec<SplitChild>,
 }
 

@@ -58,7 +58,8 @@ impl Sample<'_> {
             "Always 1. The labels are the host's health and its cause, which is `none` if it is fit.",
         )
         .series(&labels(self.shared.own_health()), 1.0);
-        out.gauge("upgrade_finalized", "Whether feature level 1 is finalized.").value(info.upgrade_finalized.into());
+        out.gauge("upgrade_finalized", "Always 1. See `longboat_finalized_level`.")
+            .value(info.upgrade_finalized.into());
         out.gauge("feature_level", "The feature level of the host's build.").value(crate::FEATURE_LEVEL.into());
         out.gauge("finalized_level", "The feature level below which the host refuses other builds.")
             .value(info.finalized_level.into());

@@ -5,7 +5,6 @@ use super::view::readiness;
 use longboat::view::FindingKind;
 use longboat::*;
 use longboat_cluster::fenced::FenceReports;
-use longboat_engine::calls::{CallError, Service};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -197,25 +196,6 @@ fn repair(hosts: &Hosts, id: u64) {
     hosts[1].cluster().add_replica(GroupId(1), HostId(id), ReplicaKind::Voter, None, TIMEOUT).wait().unwrap();
 }
 
-/// Makes a host answer like one of release 0.1.2 whose replica of group 1 has fenced the caller.
-fn report_like_an_older_release(host: &NodeHost) {
-    host.cluster().node().host().calls.serve(Service::Cluster, |request| match request.payload()[0] {
-        81 => request.reply(vec![1, 1, 1].into()),
-        _ => request.refuse(CallError::NoService),
-    });
-}
-
-#[test]
-fn a_fence_that_an_older_release_has_reported_ends_while_that_host_is_down() {
-    let mut hosts = with_fenced_late_member(5);
-    report_like_an_older_release(&hosts[4]);
-    hosts.restart(5);
-    wait_for("its report", || reporters(&hosts[5]).contains(&HostId(4)));
-    hosts.abort(4);
-    repair(&hosts, 5);
-    wait_for("readiness", || readiness(&hosts[5]) == "200 ok");
-}
-
 /// Hosts with one group on all, whose membership records no stores.
 pub(super) fn with_adopted_group(count: u64) -> Hosts {
     let hosts = Hosts::start(count, |s| s.factory_with::<Sum>("sum", |factory| factory.adopts(|_| true)));
@@ -225,19 +205,6 @@ pub(super) fn with_adopted_group(count: u64) -> Hosts {
     hosts.connected();
     (1..=count).for_each(|id| _ = hosts.put::<Sum>(id, GroupId(1), 1));
     hosts
-}
-
-#[test]
-fn the_repair_of_another_host_does_not_end_a_fence_that_an_older_release_reports() {
-    let mut hosts = with_adopted_group(5);
-    [4, 5].into_iter().for_each(|id| hosts.wipe(id));
-    hosts.open(4);
-    wait_for("the first fence", || reporters(&hosts[4]).len() == 3);
-    repair(&hosts, 4);
-    hosts.put::<Sum>(4, GroupId(1), 1);
-    (1..=3).for_each(|id| report_like_an_older_release(&hosts[id]));
-    hosts.open(5);
-    wait_for("the second fence", || reporters(&hosts[5]) == [1, 2, 3].map(HostId));
 }
 
 /// Wipes all hosts but the first, and bootstraps the group again on the next ones, which are a majority.

@@ -2,7 +2,6 @@
 
 use longboat::view::*;
 use longboat::*;
-use longboat_engine::calls::{CallError, Service};
 use std::io::{Read, Write};
 use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Wake, Waker};
@@ -299,47 +298,6 @@ fn a_paused_host_is_reported_and_not_waited_for() {
     assert_has(&found.findings[0].cause, "host 3 does not answer");
     drop(paused);
     health(&hosts[1], &[]);
-}
-
-#[test]
-fn a_host_of_an_older_release_is_drained_around_and_reported_until_it_is_upgraded() {
-    let mut hosts = Hosts::in_memory(3, |setup| setup.factory::<Sum>("sum"));
-    hosts.create(GroupId(1), "sum", &[1, 2, 3]).unwrap();
-    // Like release 0.1.1, it can only list its replicas.
-    hosts[3].cluster().node().host().calls.serve(Service::Cluster, |request| request.refuse(CallError::NoService));
-    assert_has(&finding(&hosts[1], FindingKind::HostOutdated).remedy, "upgrade it");
-    // The kind of the group's finding depends on which host leads it.
-    wait_for("the group's remedy", || {
-        let findings = hosts[1].cluster().health(TIMEOUT).wait().unwrap().findings;
-        findings.iter().any(|found| found.cause.contains("is not counted") && found.remedy == "upgrade host 3")
-    });
-    let at_risk =
-        || longboat_cluster::restart::groups_at_risk(hosts[1].cluster().node(), |_| true, TIMEOUT).wait().unwrap();
-    wait_for("a quorum without host 1", || at_risk().is_empty());
-    hosts.restart(3);
-    health(&hosts[1], &[]);
-}
-
-/// How release 0.1.2 asks for the replicas that name its host: with its store, and the group to start after.
-#[derive(serde::Serialize, serde::Deserialize)]
-struct ListCounterparts(StoreId, Option<GroupId>);
-
-impl longboat_cluster::rpc::Method for ListCounterparts {
-    const ID: u8 = 120;
-    type Reply = Option<(Vec<(GroupId, u64, ReplicaId, Index, Option<String>, Option<ReplicaId>)>, Option<GroupId>)>;
-}
-
-#[test]
-fn a_restarting_host_of_an_older_release_learns_of_its_replicas() {
-    let hosts = Hosts::in_memory(3, |setup| setup.factory::<Sum>("sum"));
-    hosts.create(GroupId(1), "sum", &[1, 3]).unwrap();
-    hosts.create(GroupId(2), "sum", &[1, 2]).unwrap();
-    let (cluster, request) = (hosts[2].cluster(), ListCounterparts(hosts[2].info().store, None));
-    let reply = cluster.node().rpc().call(HostId(1), &request, TIMEOUT);
-    let (page, next) = cluster.node().run(async { Ok(reply.await) }).wait().unwrap().unwrap().unwrap();
-    let [(group, _, replica, _, machine, invites)] = page.try_into().unwrap();
-    assert_eq!((group, replica, machine.as_deref()), (GroupId(2), ReplicaId(1), Some("sum")));
-    assert_eq!((invites, next), (Some(ReplicaId(2)), None));
 }
 
 /// A waker that blocks the thread which calls it, until the channel closes.

@@ -19,7 +19,7 @@ pub enum ControlKind {
     Split = 1,
     /// Creates, advances or deletes a change stream cursor.
     Cursor = 2,
-    /// Sets the duration of the leaders' read leases. Needs feature level 2.
+    /// Sets the duration of the leaders' read leases.
     Lease = 3,
 }
 

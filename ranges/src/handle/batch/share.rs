@@ -8,7 +8,7 @@ use crate::codec::{Blob, decode_output};
 use crate::error::{Error, ErrorKind, Result};
 use crate::handle::Ranges;
 use crate::machine::RangeMachine;
-use crate::machine::message::{BATCH_LEVEL, ItemResult, Proposal, Query, Target};
+use crate::machine::message::{ItemResult, Proposal, Query, Target};
 use crate::span::Span;
 use longboat::GroupId;
 use std::collections::VecDeque;
@@ -87,9 +87,8 @@ impl<M: RangeMachine> Share<M> {
         // This only spares a refusal.
         let is_watched =
             || rpc.local().and_then(|host| host.group(group)?.cursors()).is_some_and(|all| !all.is_empty());
-        let takes_many = rpc.finalized_level() >= BATCH_LEVEL && (access == Access::Read || !is_watched());
         let items_max = match access {
-            _ if !takes_many => 1,
+            Access::Write if is_watched() => 1,
             Access::Write => WRITES_MAX,
             Access::Read => MESSAGE_ITEMS_MAX,
         };

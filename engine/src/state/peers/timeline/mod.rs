@@ -137,26 +137,18 @@ impl Timeline {
         record.plan.backup == backup || record.timeline().or(left).is_some_and(has_taken_it)
     }
 
-    /// Records a restore in the store of a stopped host. Unless it `starts_timeline`, the host serves on timeline zero.
-    /// If the store has belonged to the cluster, [bind](Self::bind) it first.
+    /// Records a restore in the store of a stopped host. If the store has belonged to the cluster, [bind](Self::bind) it
+    /// first.
     ///
     /// # Errors
     /// If a file cannot be written. The restore must then be repeated.
-    pub fn restore(
-        &self,
-        (host, store): (HostId, StoreId),
-        plan: RestorePlan,
-        starts_timeline: bool,
-    ) -> io::Result<()> {
+    pub fn restore(&self, store: StoreId, plan: RestorePlan) -> io::Result<()> {
         let former = self.record.as_ref();
         let nonce = nonce(store, former.map_or(0, |former| former.nonce));
         let left = former.map_or(self.cluster().map(|_| TimelineId::ZERO), Record::timeline);
         let earlier = left.into_iter().chain(former.into_iter().flat_map(|former| former.earlier.iter().copied()));
-        let (stage, joined) = match starts_timeline {
-            true => (Stage::Agreeing(Vote::default()), [].into()),
-            false => (Stage::Settled(TimelineId::ZERO), [(host, nonce)].into()),
-        };
-        let record = Record { plan, nonce, stage, joined, earlier: earlier.take(EARLIER_MAX).collect() };
+        let earlier = earlier.take(EARLIER_MAX).collect();
+        let record = Record { plan, nonce, stage: Stage::Agreeing(Vote::default()), joined: [].into(), earlier };
         self.file.write(TIMELINE.name, &TIMELINE.encode(&record))?;
         self.exclusion.forget()?;
         self.file.remove(REPLACED.name)

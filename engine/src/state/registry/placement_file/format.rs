@@ -1,6 +1,6 @@
 //! The encodings of the `placement` file. See `docs/internals/log-format.md`.
 //!
-//! Versions 1 and 2 are rewritten in full. Version 3 is a sequence of records: all groups, and then the changed groups
+//! Versions 1 and 2 are only read. Version 3 is a sequence of records: all groups, and then the changed groups
 //! of each flush. A record starts at a block boundary and only after the previous record is durable, so only the last
 //! can be torn. Version 4 differs only in that its first record also has the merged groups.
 
@@ -10,11 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 const MAGIC_1: [u8; 8] = *b"LBPLACE1";
-/// Written only while there are remains, which need feature level 2.
+/// Like version 1, with remains.
 const MAGIC_2: [u8; 8] = *b"LBPLACE2";
 /// Begins each record of version 3.
 const MAGIC_3: [u8; 8] = *b"LBPLACE3";
-/// Begins the first record while there are merged groups, which need feature level 3.
+/// Begins the first record while there are merged groups.
 const MAGIC_4: [u8; 8] = *b"LBPLACE4";
 const BLOCK_BYTES: usize = 4096;
 /// The limit of one record. Enough for more than half a million groups with the longest names.
@@ -22,16 +22,6 @@ pub(super) const RECORD_BYTES_MAX: u64 = 64 << 20;
 
 /// All that the file has about one group.
 type Row = (GroupId, Option<Managed>, Option<DeletedGroup>, Option<Remains>);
-
-/// Encodes version 1 or 2.
-pub(super) fn encode(records: &Records) -> io::Result<Vec<u8>> {
-    let (magic, body) = match records.remains.is_empty() {
-        true => (MAGIC_1, postcard::to_extend(records, Vec::new())),
-        false => (MAGIC_2, postcard::to_extend(&(records, &records.remains), Vec::new())),
-    };
-    let body = body.map_err(|error| io::Error::other(error.to_string()))?;
-    checked([&magic[..], &crc::crc32c(0, &body).to_le_bytes(), &body].concat())
-}
 
 fn decode_whole(bytes: &[u8]) -> Option<Records> {
     let (magic, rest) = bytes.split_first_chunk()?;
@@ -73,15 +63,11 @@ fn encode_rows(
     };
     let body = body.map_err(|error| io::Error::other(error.to_string()))?;
     let (sum, length) = (crc::crc32c(0, &body).to_le_bytes(), (body.len() as u32).to_le_bytes());
-    let mut bytes = checked([&magic[..], &sum, &length, &body].concat())?;
-    bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
-    Ok(bytes)
-}
-
-fn checked(bytes: Vec<u8>) -> io::Result<Vec<u8>> {
+    let mut bytes = [&magic[..], &sum, &length, &body].concat();
     if bytes.len() as u64 > RECORD_BYTES_MAX {
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, "too many managed replicas and deleted groups"));
     }
+    bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
     Ok(bytes)
 }
 
@@ -131,7 +117,7 @@ mod tests {
     const FIXTURE_2: &[u8] = include_bytes!("../../../../tests/fixtures/placement-2");
 
     #[test]
-    fn the_first_version_is_read_and_written_unchanged() {
+    fn the_first_version_is_read() {
         let managed = |replica, witness, deleting| Managed {
             replica: ReplicaId(replica),
             machine: "kv".to_owned(),
@@ -144,19 +130,17 @@ mod tests {
             deleted: [(GroupId(7), DeletedGroup { history: 1, hosts: [HostId(1), HostId(2)].into() })].into(),
             ..Records::default()
         };
-        assert_eq!(encode(&records).expect("encodes"), FIXTURE);
         assert_eq!(decode(FIXTURE), Some(records));
     }
 
     #[test]
-    fn the_second_version_is_read_and_written_unchanged() {
+    fn the_second_version_is_read() {
         let records = Records {
             replicas: BTreeMap::new(),
             deleted: [(GroupId(7), DeletedGroup { history: 1, hosts: [ANY_HOST, HostId(2)].into() })].into(),
             remains: [(GroupId(7), Remains::new((Index(9), Index(10)), b"abc".to_vec()))].into(),
             merged: Merged::default(),
         };
-        assert_eq!(encode(&records).expect("encodes"), FIXTURE_2);
         assert_eq!(decode(FIXTURE_2), Some(records));
     }
 
