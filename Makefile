@@ -9,7 +9,6 @@ export RUST_TEST_THREADS ?= $(shell expr 2 \* $$(nproc))
 MINUTES = 10
 SECONDS = 60
 STATES = 3000000
-SERVERS = range_redis sharded_kv
 BIN := "$(or $(CARGO_TARGET_DIR),target)/release"
 
 help: ## list the targets
@@ -22,9 +21,9 @@ demo: ## kill hosts of a 3-host, 64-group cluster under load; check that no ackn
 demo-repair: ## lose two of three hosts and restore their groups from exported snapshots
 	@scripts/demo.sh --repair --groups 16
 
-demo-scale: setup ## under load, grow 3 hosts to 5, split and merge, replace a dead host, back up, restore, and recover from a lost quorum; on each of SERVERS (default range_redis sharded_kv)
-	@scripts/cargo.sh build --bin demo_scale --bin range_redis --bin sharded_kv --bin longboat
-	@for server in $(SERVERS); do echo "== $$server"; $(BIN)/demo_scale --server $$server $(ARGS) || exit; done
+demo-scale: setup ## under load, grow 3 hosts to 5, split and merge, replace a dead host, back up, restore, and recover from a lost quorum
+	@scripts/cargo.sh build --bin demo_scale --bin range_redis --bin longboat
+	@$(BIN)/demo_scale $(ARGS)
 
 check: ## the short loop: format, clippy, tests of the crates changed since BASE, 20 simulator seeds
 	@scripts/check.sh $(BASE)
@@ -50,7 +49,7 @@ compat: ## compare with releases 0.1.0 to 0.1.3: public API, command lines, stor
 
 chaos: setup ## kill, pause and partition processes and fill disks for MINUTES (default 10); check linearizability; ARGS=--tls uses TLS
 	@scripts/setup.sh strace
-	@scripts/cargo.sh build --bin chaos --bin range_kv --bin range_redis --bin sharded_kv --bin longboat
+	@scripts/cargo.sh build --bin chaos --bin range_redis --bin test_host --bin longboat
 	@$(BIN)/chaos --minutes $(MINUTES) $(ARGS)
 
 soak: MINUTES = 30

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# demo.sh [ARGS...]: builds `demo` and `sharded_kv`, and nothing else, and runs the demo.
+# demo.sh [ARGS...]: builds `demo` and `test_host`, and nothing else, and runs the demo.
 source "$(dirname "$0")/common.sh"
 scripts/setup.sh
 load_rocksdb
@@ -7,5 +7,5 @@ load_rocksdb
 # Each profile compiles its own RocksDB, so only a prebuilt one makes the quicker profile worthwhile.
 profile=release
 [ -z "${ROCKSDB_LIB_DIR:-}" ] || profile=demo
-with_progress cargo build --locked --profile $profile --package longboat-examples --no-default-features --bin demo --bin sharded_kv
+with_progress cargo build --locked --profile $profile --package longboat-examples --no-default-features --bin demo --bin test_host
 exec "$target_dir/$profile/demo" "$@"

@@ -27,7 +27,7 @@ step "tests"
 {
     job "compat: Python" python3 -B -m unittest discover --start-directory compat
     job "benches: Python" python3 -B -m unittest discover --start-directory benches/compare
-    job "examples: redis-py" env SHARDED_KV="$bin/sharded_kv" RANGE_REDIS="$bin/range_redis" \
+    job "examples: redis-py" env RANGE_REDIS="$bin/range_redis" \
         "$venv/bin/python3" -B -m unittest discover --start-directory examples/tests/redis_py
     # Not first, because nextest needs cargo's lock to start.
     job "doctests" nice -n 10 scripts/cargo.sh test --doc --no-fail-fast

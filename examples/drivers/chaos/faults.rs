@@ -34,9 +34,7 @@ pub(crate) enum Only {
     Losses,
     /// Slow and hung disks, stuck workers, pauses, and partial and one-way partitions, with checks of availability.
     Gray,
-    /// Kills, pauses and partitions of range_kv, while its ranges split and move.
-    Ranges,
-    /// The same for range_redis, which is built on longboat-ranges.
+    /// Kills, pauses and partitions of range_redis, while its ranges split, move and merge.
     RangeStore,
     /// Short partitions after which a follower installs a snapshot, under a stream of reads.
     Installs,

@@ -8,12 +8,11 @@
 mod tracer;
 mod watch;
 
-use crate::hosts::{self, FIRST_MEMBERS, HOSTS, Hosts};
+use crate::hosts::{self, FIRST_MEMBERS, HOSTS, Hosts, Settings};
 use crate::network::Endpoint;
 use crate::proxy::LinkFaults;
 use longboat::driven::Rng;
 use longboat_examples::client::Reply;
-use longboat_examples::drivers::programs::longboat;
 use longboat_examples::drivers::registers::{self, Load, check_histories, note};
 use longboat_examples::drivers::{DEADLINE, Result, retry};
 use std::path::Path;
@@ -83,7 +82,7 @@ impl Fault {
     }
 
     /// Injects the fault for one period, or returns `None` if this machine cannot.
-    fn observe(self, hosts: &mut Hosts, rng: &mut Rng) -> Result<Option<Observations>> {
+    fn observe(self, hosts: &mut Hosts, probes: &[String], rng: &mut Rng) -> Result<Option<Observations>> {
         let pid = hosts.pid(self.host).ok_or("the host does not run")?;
         let tracer = match self.kind {
             Kind::SlowDisk => Some(Tracer::delay_syncs(pid, SLOW_SYNC)),
@@ -101,7 +100,7 @@ impl Fault {
         if !self.is_of_one_link() {
             healthy.remove(self.host);
         }
-        let observations = watch::observe(&healthy, PERIOD);
+        let observations = watch::observe(&healthy, probes, PERIOD);
         hosts.set_link_faults(|_, _| LinkFaults::default());
         hosts.set_stopped(self.host, false)?;
         Ok(Some(observations))
@@ -155,13 +154,13 @@ pub(crate) fn run(dir: &Path, lasts: Duration, clients: u64, seed: u64, tls: boo
     println!("seed {seed}, gray faults for {lasts:.0?}, {HOSTS} hosts in {}", dir.display());
     std::fs::create_dir_all(dir)?;
     let data = std::array::from_fn(|n| dir.join(format!("host-{}", n + 1)));
-    let mut hosts =
-        Hosts::start(dir, data, Endpoint::near(HOSTS)?, tls, &["--compaction-overhead", "50", "--balance-leaders"])?;
+    let settings = Settings { tls, compaction_overhead: 50, balance_leaders: true };
+    let mut hosts = Hosts::start(dir, data, Endpoint::near(HOSTS)?, settings)?;
     let (addresses, epoch) = (hosts.addresses(), Instant::now());
     let members = &addresses[..FIRST_MEMBERS];
     let mut history = registers::ask_everything(members, 1, epoch, DEADLINE)?;
-    // The run chooses the members of each group.
-    retry("the catalog", || longboat(dir, "cluster set --repair-after off --data-dir host-1"))?;
+    hosts.create_catalog()?;
+    let probes = watch::probes(members[0])?;
     (1..=WITNESS_GROUPS).try_for_each(|group| swap_voter_for_witness(&hosts, group))?;
 
     let load = Load::start(clients, &addresses, seed, epoch)?;
@@ -175,7 +174,7 @@ pub(crate) fn run(dir: &Path, lasts: Duration, clients: u64, seed: u64, tls: boo
         let host = rng.below(FIRST_MEMBERS as u64) as usize;
         let fault = Fault { kind, host, peer: (host + rng.between(1, 2) as usize) % FIRST_MEMBERS };
         load.reconnect();
-        let Some(seen) = fault.observe(&mut hosts, &mut rng)? else {
+        let Some(seen) = fault.observe(&mut hosts, &probes, &mut rng)? else {
             violations
                 .push(format!("{fault} was not injected: it needs strace, and the right to attach it to a process"));
             continue;

@@ -3,7 +3,8 @@
 use crate::network::Endpoint;
 use crate::proxy::{LinkFaults, Proxy};
 use longboat_examples::client::{Client, Reply};
-use longboat_examples::drivers::programs::{longboat, sibling};
+use longboat_examples::drivers::programs::{host_table, longboat, sibling};
+use longboat_examples::drivers::retry;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -29,6 +30,14 @@ const EXHAUSTION_ERRORS: &[&str] = &["log store failed", "journal write failed",
 const STORE_CHANGED_ERROR: &str = "peer's store ID changed; its old replicas are fenced and must be replaced host=";
 /// Part of the error that such a host logs about itself.
 const FENCED_ERROR: &str = "because it has been started on an empty or wrong data directory";
+
+/// The settings in which the kinds of run differ.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Settings {
+    pub(crate) tls: bool,
+    pub(crate) compaction_overhead: u64,
+    pub(crate) balance_leaders: bool,
+}
 
 /// One process lifetime of a host.
 #[derive(Clone, Copy, Debug)]
@@ -69,9 +78,8 @@ impl Host {
 #[derive(Debug)]
 pub(crate) struct Hosts {
     binary: PathBuf,
-    tls_dir: Option<PathBuf>,
-    /// Further flags of every server.
-    flags: &'static [&'static str],
+    dir: PathBuf,
+    settings: Settings,
     servers: Servers<usize>,
     hosts: Vec<Host>,
     /// Keyed by (source, destination).
@@ -79,16 +87,15 @@ pub(crate) struct Hosts {
 }
 
 impl Hosts {
-    /// Starts all hosts, with their log files and certificates in `dir`.
+    /// Starts all hosts, with their configuration files, logs and certificates in `dir`.
     pub(crate) fn start(
         dir: &Path,
         data: [PathBuf; HOSTS],
         endpoints: Vec<Endpoint>,
-        tls: bool,
-        flags: &'static [&'static str],
+        settings: Settings,
     ) -> Result<Self, Box<dyn Error>> {
-        let binary = sibling("sharded_kv")?;
-        if tls {
+        let binary = sibling("test_host")?;
+        if settings.tls {
             longboat(dir, "cert init --dir tls --hosts 1,2,3,4")?;
         }
         let host = |(n, (endpoint, data)): (usize, (Endpoint, PathBuf))| Host {
@@ -106,32 +113,51 @@ impl Hosts {
         for (from, to) in pairs() {
             proxies.insert((from, to), Proxy::start(hosts[from].endpoint.proxies, hosts[to].endpoint.raft)?);
         }
-        let mut all =
-            Self { binary, tls_dir: tls.then(|| dir.join("tls")), flags, servers: Servers::default(), hosts, proxies };
+        let mut all = Self { binary, dir: dir.to_owned(), settings, servers: Servers::default(), hosts, proxies };
         for n in 0..HOSTS {
+            std::fs::write(all.config_path(n), all.config(n))?;
             all.start_host(n)?;
         }
         Ok(all)
     }
 
+    fn config_path(&self, n: usize) -> PathBuf {
+        self.dir.join(format!("host-{}.toml", n + 1))
+    }
+
+    fn config(&self, n: usize) -> String {
+        let Settings { tls, compaction_overhead, balance_leaders } = self.settings;
+        let Host { endpoint, data, .. } = &self.hosts[n];
+        let id = n as u64 + 1;
+        let peers = (0..HOSTS).filter(|to| *to != n).map(|to| (to as u64 + 1, self.proxies[&(n, to)].address()));
+        let mut text = host_table(id, data, endpoint.raft, peers);
+        if tls {
+            text += "[tls]\nca_file = 'tls/ca.pem'\n";
+            text += &format!("certificate_file = 'tls/host-{id}.pem'\nkey_file = 'tls/host-{id}.key'\n");
+        }
+        text += "[group]\nelection_timeout_ms = 300\nheartbeat_interval_ms = 30\nsnapshot_entries = 500\n";
+        text + &format!("compaction_overhead = {compaction_overhead}\n[leadership]\nbalance = {balance_leaders}\n")
+    }
+
+    /// Creates the catalog, and keeps its controller from changing any members. The run chooses the members of each
+    /// group, and the IDs of all new replicas.
+    pub(crate) fn create_catalog(&self) -> Result<(), Box<dyn Error>> {
+        for command in ["cluster init", "cluster set --repair-after off --balance off"] {
+            retry("the catalog", || longboat(&self.dir, &format!("{command} --data-dir host-1")))?;
+        }
+        Ok(())
+    }
+
     pub(crate) fn start_host(&mut self, n: usize) -> io::Result<()> {
-        let at =
-            |other: usize| if other == n { self.hosts[n].endpoint.raft } else { self.proxies[&(n, other)].address() };
-        let peers: Vec<_> = (0..HOSTS).map(|other| format!("{}={}", other + 1, at(other))).collect();
+        let config = self.config_path(n);
         let host = &mut self.hosts[n];
         let members = (1..=FIRST_MEMBERS).filter(|id| !(host.is_wiped && *id == n + 1));
         let members: Vec<_> = members.map(|id| id.to_string()).collect();
         let from = std::fs::metadata(&host.log).map_or(0, |log| log.len());
         host.incarnations.push(Incarnation { from, exhausted: false });
         let mut command = host.endpoint.command(&self.binary);
-        command
-            .args(["--host-id", &(n + 1).to_string(), "--peers", &peers.join(","), "--members", &members.join(",")])
-            .args(["--resp", &host.endpoint.resp.to_string(), "--groups", &GROUPS.to_string()])
-            .arg("--data")
-            .arg(&host.data)
-            .args(["--snapshot-entries", "500", "--election-timeout", "300"])
-            .args(self.flags)
-            .args(self.tls_dir.iter().flat_map(|dir| [Path::new("--tls-dir"), dir]));
+        command.arg("--config").arg(config).args(["--listen", &host.endpoint.resp.to_string()]);
+        command.args(["--groups", &GROUPS.to_string(), "--members", &members.join(",")]);
         self.servers.start(n, &mut command, Some(&host.log))?;
         (host.stopped, host.starved) = (false, false);
         Ok(())
@@ -267,6 +293,14 @@ pub(crate) fn join(address: SocketAddr, group: u64, replica: u64) -> bool {
     let _ = ask(address, &format!("LONGBOAT FORGET {group}"));
     let reply = ask(address, &format!("LONGBOAT JOIN {group} {replica}"));
     reply.is_some_and(|reply| !matches!(reply, Reply::Error(error) if error.starts_with("TRYAGAIN")))
+}
+
+/// Returns the group that has a key.
+pub(crate) fn group_of(address: SocketAddr, key: &str) -> Result<u64, Box<dyn Error>> {
+    retry("the group of a key", || match ask(address, &format!("LONGBOAT GROUP {key}")) {
+        Some(Reply::Integer(group)) => Ok(group.try_into()?),
+        other => Err(format!("{other:?}").into()),
+    })
 }
 
 /// Sends an admin command to a RESP address.

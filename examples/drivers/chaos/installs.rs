@@ -3,17 +3,15 @@
 //! A read can be stale only if it needs no entry after the snapshot, so no other client writes meanwhile. And it must reach
 //! the replica within microseconds of the snapshot, so reads do not wait for each other.
 
-use crate::hosts::{self, FIRST_MEMBERS, GROUPS, HOSTS, Hosts};
+use crate::hosts::{self, FIRST_MEMBERS, HOSTS, Hosts, Settings};
 use crate::network::Endpoint;
 use crate::proxy::LinkFaults;
 use longboat::GroupId;
 use longboat::driven::Rng;
 use longboat_examples::client::Reply;
 use longboat_examples::drivers::history::Operation;
-use longboat_examples::drivers::programs::longboat;
 use longboat_examples::drivers::registers::{self, KEYS, ReadStream, check_histories, nanos, note};
 use longboat_examples::drivers::{DEADLINE, Result, retry};
-use longboat_examples::slot_map::SlotMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -27,16 +25,17 @@ pub(crate) fn run(dir: &Path, lasts: Duration, seed: u64, tls: bool) -> Result<u
     println!("seed {seed}, snapshot installs for {lasts:.0?}, {HOSTS} hosts in {}", dir.display());
     std::fs::create_dir_all(dir)?;
     let data = std::array::from_fn(|n| dir.join(format!("host-{}", n + 1)));
-    let hosts = Hosts::start(dir, data, Endpoint::near(HOSTS)?, tls, &["--compaction-overhead", "0"])?;
+    let settings = Settings { tls, compaction_overhead: 0, balance_leaders: false };
+    let hosts = Hosts::start(dir, data, Endpoint::near(HOSTS)?, settings)?;
     let (addresses, epoch, mut rng) = (hosts.addresses(), Instant::now(), Rng::new(seed));
     let mut keys = vec![Vec::new(); KEYS];
     note(&mut keys, registers::ask_everything(&addresses[..FIRST_MEMBERS], 1, epoch, DEADLINE)?);
-    retry("the catalog", || longboat(dir, "cluster set --repair-after off --data-dir host-1"))?;
+    hosts.create_catalog()?;
 
     let (began, mut rounds, mut overlapped) = (Instant::now(), 0, 0);
     while began.elapsed() < lasts {
         let key = rng.below(KEYS as u64) as usize;
-        let group = SlotMap::initial(GROUPS as u16).owner_of(registers::key(key).as_bytes());
+        let group = GroupId(hosts::group_of(addresses[0], &registers::key(key))?);
         // A replica has the ID of its host.
         let leader = retry("a leader", || match progress(addresses[0], group, "leader")? {
             0 => Err("there is none".into()),
@@ -116,7 +115,7 @@ fn progress(address: SocketAddr, group: GroupId, name: &str) -> Result<u64> {
 
 /// The rest of the line of `INFO` that begins with `prefix`.
 fn field<T: std::str::FromStr>(address: SocketAddr, prefix: &str) -> Result<T> {
-    let Some(Reply::Bulk(Some(text))) = hosts::ask(address, "INFO everything") else { return Err("no INFO".into()) };
+    let Some(Reply::Bulk(Some(text))) = hosts::ask(address, "INFO") else { return Err("no INFO".into()) };
     let value = str::from_utf8(&text)?.lines().find_map(|line| line.strip_prefix(prefix)?.parse().ok());
     value.ok_or_else(|| format!("INFO has no line {prefix}").into())
 }

@@ -15,12 +15,10 @@ mod runbooks;
 
 use clap::Parser;
 use faults::{FAULT_MS_MAX, Faults, Only, SMALL};
-use hosts::{FIRST_MEMBERS, HOSTS, Hosts, SmallDisk};
-use longboat_examples::drivers::programs::longboat;
+use hosts::{FIRST_MEMBERS, HOSTS, Hosts, Settings, SmallDisk};
 use longboat_examples::drivers::registers::{self, Counters, Load, check_histories, note};
-use longboat_examples::drivers::{DEADLINE, retry, run_directory};
+use longboat_examples::drivers::{DEADLINE, run_directory};
 use network::Endpoint;
-use ranges::Server;
 use std::error::Error;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -28,11 +26,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Inject faults into a cluster of sharded_kv processes and check linearizability.
+/// Inject faults into a cluster of test_host processes and check linearizability.
 #[derive(Debug, Parser)]
 struct Options {
-    /// How long to inject faults, in minutes. From one minute on, gray faults, snapshot installs, range_kv and range_redis follow, each for
-    /// 40% of that time.
+    /// How long to inject faults, in minutes. From one minute on, gray faults, snapshot installs and range_redis
+    /// follow, each for 40% of that time.
     #[arg(long, default_value_t = 10.0)]
     minutes: f64,
     /// Seed of the fault schedule [default: the current time]
@@ -50,9 +48,9 @@ struct Options {
     /// Use mutual TLS between the hosts.
     #[arg(long)]
     tls: bool,
-    /// Instead of injecting faults, start on this build of sharded_kv and follow the runbooks: upgrade, TLS, a new
+    /// Instead of injecting faults, start on this build of test_host and follow the runbooks: upgrade, TLS, a new
     /// address, backup and restore.
-    #[arg(long, value_name = "OLD_SHARDED_KV", conflicts_with_all = ["minutes", "only", "tls"])]
+    #[arg(long, value_name = "OLD_TEST_HOST", conflicts_with_all = ["minutes", "only", "tls"])]
     runbooks: Option<PathBuf>,
     /// The process is already in its own network and mount namespaces.
     #[arg(long, hide = true)]
@@ -105,21 +103,12 @@ fn chaos(options: &Options) -> Result<(), Box<dyn Error>> {
             runbooks::run(&old, dir.path(), options.clients, seed)
         }
         None if options.only == Some(Only::Gray) => run_gray(options, options.minutes, seed, dir.path()),
-        None if options.only == Some(Only::Ranges) => {
-            run_ranges(Server::RangeKv, options, options.minutes, seed, dir.path())
-        }
-        None if options.only == Some(Only::RangeStore) => {
-            run_ranges(Server::RangeRedis, options, options.minutes, seed, dir.path())
-        }
+        None if options.only == Some(Only::RangeStore) => run_ranges(options, options.minutes, seed, dir.path()),
         None if options.only == Some(Only::Installs) => run_installs(options, options.minutes, seed, dir.path()),
         None if options.only.is_none() && options.minutes >= JUDGED_FROM => run(options, seed, dir.path())
             .and_then(|()| run_gray(options, LATER_SHARE * options.minutes, seed, &dir.path().join("gray")))
             .and_then(|()| run_installs(options, LATER_SHARE * options.minutes, seed, &dir.path().join("installs")))
-            .and_then(|()| {
-                [Server::RangeKv, Server::RangeRedis].into_iter().try_for_each(|server| {
-                    run_ranges(server, options, LATER_SHARE * options.minutes, seed, &dir.path().join(server.program()))
-                })
-            }),
+            .and_then(|()| run_ranges(options, LATER_SHARE * options.minutes, seed, &dir.path().join("range-store"))),
         None => run(options, seed, dir.path()),
     };
     dir.disable_cleanup(run.is_err());
@@ -145,14 +134,14 @@ fn run(options: &Options, seed: u64, dir: &std::path::Path) -> Result<(), Box<dy
     };
     // `hosts` must be dropped before `faults`, which owns the small disk.
     let mut faults = Faults::new(seed, small, options.only);
-    let mut hosts = Hosts::start(dir, data, endpoints, options.tls, &["--compaction-overhead", "50"])?;
+    let settings = Settings { tls: options.tls, compaction_overhead: 50, balance_leaders: false };
+    let mut hosts = Hosts::start(dir, data, endpoints, settings)?;
     let addresses = hosts.addresses();
     // Only the initial members always have every group.
     let members = &addresses[..FIRST_MEMBERS];
     let epoch = Instant::now();
     let before = registers::ask_everything(members, 1, epoch, DEADLINE)?;
-    // The run chooses the IDs of all new replicas, also of those that replace a wiped host's.
-    retry("the catalog", || longboat(dir, "cluster set --repair-after off --data-dir host-1"))?;
+    hosts.create_catalog()?;
     let load = Load::start(options.clients, &addresses, seed, epoch)?;
     let began = Instant::now();
     let lasts = Duration::from_secs_f64(60.0 * options.minutes);
@@ -205,17 +194,11 @@ fn run_installs(options: &Options, minutes: f64, seed: u64, dir: &std::path::Pat
     Ok(())
 }
 
-fn run_ranges(
-    server: Server,
-    options: &Options,
-    minutes: f64,
-    seed: u64,
-    dir: &std::path::Path,
-) -> Result<(), Box<dyn Error>> {
+fn run_ranges(options: &Options, minutes: f64, seed: u64, dir: &std::path::Path) -> Result<(), Box<dyn Error>> {
     if options.inside {
         network::raise_loopback()?;
     }
-    ranges::run(server, dir, Duration::from_secs_f64(60.0 * minutes), options.clients, seed)
+    ranges::run(dir, Duration::from_secs_f64(60.0 * minutes), options.clients, seed)
 }
 
 /// Rejects a vacuous run: a cluster that serves no requests is trivially linearizable.

@@ -1,12 +1,10 @@
 //! Kills, pauses and isolates hosts while their ranges split, merge and move, and checks every key afterwards.
 //!
-//! Half of the requests to the range store go through front ends, which are external clients.
+//! Half of the requests go through front ends, which are external clients.
 
 mod fillers;
 mod owners;
 mod server;
-
-pub(crate) use server::Server;
 
 use crate::proxy::{LinkFaults, Proxy};
 use fillers::Fillers;
@@ -27,6 +25,7 @@ use testkit::process::{Servers, check_log, free_addresses};
 
 const HOSTS: usize = 4;
 const FRONT_ENDS: usize = 4;
+const HOST_FLAGS: &str = "--create 1,2,3 --merge-delay-ms 1000 --timeout-ms 10000";
 const REGISTERS: u64 = 32;
 /// A range splits after this many fillers.
 const KEYS_PER_RANGE: usize = 100;
@@ -41,8 +40,7 @@ fn register(number: u64) -> String {
 
 /// The clients' shared state.
 struct Load {
-    server: Server,
-    /// Those of the hosts, and then those of any front ends.
+    /// Those of the hosts, and then those of the front ends.
     addresses: Vec<SocketAddr>,
     epoch: Instant,
     /// The reads and writes of registers that front ends have completed.
@@ -61,11 +59,10 @@ struct Load {
 }
 
 impl Load {
-    fn new(server: Server, addresses: Vec<SocketAddr>, epoch: Instant) -> Self {
+    fn new(addresses: Vec<SocketAddr>, epoch: Instant) -> Self {
         let (stop, serial, histories, moves, merges, queue_ranges, automatic_merges) = Default::default();
-        let fillers = Fillers::new(server);
+        let fillers = Fillers::default();
         Self {
-            server,
             addresses,
             epoch,
             through_front_ends: AtomicU64::new(0),
@@ -85,7 +82,7 @@ impl Load {
     }
 
     fn read(&self, address: SocketAddr, number: u64) -> Result {
-        let (start, value) = (self.now(), self.server.get(address, &register(number))?);
+        let (start, value) = (self.now(), server::get(address, &register(number))?);
         let value = value.map_or(Ok(ABSENT), |value| value.parse())?;
         self.histories.lock().entry(number).or_default().push(Operation {
             start,
@@ -106,7 +103,7 @@ impl Load {
                     false
                 }
                 1..=3 => {
-                    let end = self.server.put(address, &key, &value.to_string()).map_or(OPEN, |()| self.now());
+                    let end = server::put(address, &key, &value.to_string()).map_or(OPEN, |()| self.now());
                     self.histories.lock().entry(number).or_default().push(Operation { start, end, value, write: true });
                     end != OPEN
                 }
@@ -121,7 +118,7 @@ impl Load {
     /// Appends keys and deletes the oldest, which leaves calm, empty ranges behind.
     fn queue(&self, mut rng: Rng) -> Result {
         let key = |number: usize| format!("{QUEUE}{number:08}");
-        for number in (0..).take_while(|_| self.server.merges() && !self.stop.load(Ordering::Relaxed)) {
+        for number in (0..).take_while(|_| !self.stop.load(Ordering::Relaxed)) {
             self.fillers.put(*rng.pick(&self.addresses), &key(number));
             if let Some(oldest) = number.checked_sub(QUEUE_KEYS) {
                 self.fillers.delete(*rng.pick(&self.addresses), &key(oldest))?;
@@ -133,10 +130,10 @@ impl Load {
 
     /// Merges random ranges. The result is mostly too large, and splits again. Also counts the merges in the queue.
     fn merger(&self, mut rng: Rng) {
-        while self.server.merges() && !self.stop.load(Ordering::Relaxed) {
-            let merged = self.server.merge(*rng.pick(&self.addresses), &register(rng.below(REGISTERS)));
+        while !self.stop.load(Ordering::Relaxed) {
+            let merged = server::merge(*rng.pick(&self.addresses), &register(rng.below(REGISTERS)));
             self.merges.fetch_add(u64::from(merged.is_ok()), Ordering::Relaxed);
-            if let Ok(listed) = self.server.groups_from(*rng.pick(&self.addresses), QUEUE) {
+            if let Ok(listed) = server::groups_from(*rng.pick(&self.addresses), QUEUE) {
                 let mut seen = self.queue_ranges.lock();
                 seen.extend(&listed);
                 self.automatic_merges.store((seen.len() - listed.len()) as u64, Ordering::Relaxed);
@@ -149,12 +146,12 @@ impl Load {
     fn mover(&self, mut rng: Rng) {
         while !self.stop.load(Ordering::Relaxed) {
             let (from, to) = (*rng.pick(&self.addresses[..HOSTS]), rng.below(HOSTS as u64) + 1);
-            let list = |address| self.server.replicas(address).unwrap_or_default();
+            let list = |address| server::replicas(address).unwrap_or_default();
             let present: BTreeSet<u64> =
                 list(self.addresses[to as usize - 1]).iter().map(|replica| replica.0).collect();
             let movable: Vec<_> = list(from).into_iter().filter(|(group, _)| !present.contains(group)).collect();
             if !movable.is_empty() {
-                let moved = self.server.move_replica(from, *rng.pick(&movable), to);
+                let moved = server::move_replica(from, *rng.pick(&movable), to);
                 self.moves.fetch_add(u64::from(moved.is_ok()), Ordering::Relaxed);
             }
             std::thread::sleep(Duration::from_millis(100));
@@ -164,7 +161,6 @@ impl Load {
 
 /// The processes, and a proxy for each direction between two hosts and before each endpoint.
 struct Hosts<'a> {
-    server: Server,
     dir: &'a Path,
     addresses: &'a [SocketAddr],
     proxies: BTreeMap<(usize, usize), Proxy>,
@@ -174,9 +170,9 @@ struct Hosts<'a> {
 }
 
 impl<'a> Hosts<'a> {
-    fn start(server: Server, dir: &'a Path, addresses: &'a [SocketAddr]) -> Result<Self> {
+    fn start(dir: &'a Path, addresses: &'a [SocketAddr]) -> Result<Self> {
         let (listen, processes) = (free_addresses(2 * HOSTS)?, Servers::default());
-        let mut hosts = Self { server, dir, addresses, proxies: BTreeMap::new(), endpoints: Vec::new(), processes };
+        let mut hosts = Self { dir, addresses, proxies: BTreeMap::new(), endpoints: Vec::new(), processes };
         for host in 0..HOSTS {
             let (id, address) = (host + 1, listen[host]);
             let mut config = format!("[host]\nhost_id = {id}\ndata_dir = 'host-{id}'\nlisten_address = '{address}'\n");
@@ -201,15 +197,13 @@ impl<'a> Hosts<'a> {
     /// Kills the host or front end if it runs, and starts it.
     fn restart(&mut self, host: usize) -> Result {
         let (id, address, bytes) = (host + 1, self.addresses[host], KEYS_PER_RANGE * fillers::VALUE_BYTES);
-        let flags = self.server.flags(id);
         let arguments = match host.checked_sub(HOSTS) {
-            None => format!("--config host-{id}.toml {flags} --listen {address} --split-bytes {bytes}"),
+            None => format!("--config host-{id}.toml {HOST_FLAGS} --listen {address} --split-bytes {bytes}"),
             Some(front_end) => {
                 format!("--endpoints {} --listen {address}", self.endpoints[front_end % HOSTS].address())
             }
         };
-        let (mut command, log) =
-            (Command::new(sibling(self.server.program())?), self.dir.join(format!("host-{id}.log")));
+        let (mut command, log) = (Command::new(sibling("range_redis")?), self.dir.join(format!("host-{id}.log")));
         Ok(self.processes.start(host, command.args(arguments.split(' ')).current_dir(self.dir), Some(&log))?)
     }
 
@@ -226,8 +220,7 @@ impl<'a> Hosts<'a> {
     /// Injects one fault, and ends it.
     fn fault(&mut self, rng: &mut Rng) -> Result {
         let (host, lasts) = (rng.below(HOSTS as u64) as usize, Duration::from_millis(rng.between(200, 4_000)));
-        let front_ends = self.addresses.len() - HOSTS;
-        match rng.below(if front_ends > 0 { 9 } else { 7 }) {
+        match rng.below(9) {
             0 => {
                 self.processes.kill(0..HOSTS);
                 (0..HOSTS).try_for_each(|host| self.restart(host))
@@ -244,7 +237,7 @@ impl<'a> Hosts<'a> {
             }
             8 => {
                 self.endpoints[host].cut();
-                self.restart(HOSTS + rng.below(front_ends as u64) as usize)
+                self.restart(HOSTS + rng.below(FRONT_ENDS as u64) as usize)
             }
             kind => {
                 self.isolate(host, (kind != 7, kind != 5));
@@ -256,16 +249,14 @@ impl<'a> Hosts<'a> {
     }
 }
 
-/// Runs for `lasts`, and in any case until a range has split, a replica has moved and, if the server can, ranges have
-/// merged on request and by themselves.
-pub(crate) fn run(server: Server, dir: &Path, lasts: Duration, clients: u64, seed: u64) -> Result {
-    println!("seed {seed}, {} for {lasts:?}, {HOSTS} hosts in {}", server.program(), dir.display());
+/// Runs for `lasts`, and in any case until a replica has moved, and ranges have merged on request and by themselves.
+pub(crate) fn run(dir: &Path, lasts: Duration, clients: u64, seed: u64) -> Result {
+    println!("seed {seed}, range_redis for {lasts:?}, {HOSTS} hosts in {}", dir.display());
     std::fs::create_dir_all(dir)?;
-    let front_ends = if server == Server::RangeRedis { FRONT_ENDS } else { 0 };
-    let (addresses, epoch, mut rng) = (free_addresses(HOSTS + front_ends)?, Instant::now(), Rng::new(seed));
-    let load = &Load::new(server, addresses, epoch);
-    let mut hosts = Hosts::start(server, dir, &load.addresses)?;
-    retry("the first range", || server.init(load.addresses[0]))?;
+    let (addresses, epoch, mut rng) = (free_addresses(HOSTS + FRONT_ENDS)?, Instant::now(), Rng::new(seed));
+    let load = &Load::new(addresses, epoch);
+    let mut hosts = Hosts::start(dir, &load.addresses)?;
+    retry("the first range", || server::ranges(load.addresses[0]))?;
     let faults = std::thread::scope(|scope| {
         let forked = rng.fork();
         scope.spawn(move || load.merger(forked));
@@ -280,13 +271,10 @@ pub(crate) fn run(server: Server, dir: &Path, lasts: Duration, clients: u64, see
                 std::thread::sleep(Duration::from_millis(rng.between(500, 3_000)));
                 faults += hosts.fault(&mut rng).map(|()| 1)?;
             }
-            let has_merged = || [&load.merges, &load.automatic_merges].iter().all(|it| it.load(Ordering::Relaxed) > 0);
-            let has_split =
-                || Result::Ok(if server.merges() { has_merged() } else { server.count(load.addresses[0])?.1 > 1 });
-            let uses_front_ends = || front_ends == 0 || load.through_front_ends.load(Ordering::Relaxed) > 0;
-            let has_both = || has_split().map(|has| has && uses_front_ends() && load.moves.load(Ordering::Relaxed) > 0);
-            retry("a split, a move and any merges", || {
-                has_both().and_then(|has| has.then_some(faults).ok_or("none yet".into()))
+            let counts = [&load.moves, &load.merges, &load.automatic_merges, &load.through_front_ends];
+            retry("a move, both kinds of merge and a request through a front end", || {
+                let has_all = counts.iter().all(|count| count.load(Ordering::Relaxed) > 0);
+                has_all.then_some(faults).ok_or_else(|| format!("the counts are {counts:?}").into())
             })
         };
         let stop = SetOnDrop(&load.stop);
@@ -301,13 +289,13 @@ pub(crate) fn run(server: Server, dir: &Path, lasts: Duration, clients: u64, see
     for (id, &address) in (1..).zip(&load.addresses) {
         (0..REGISTERS).try_for_each(|number| retry("a read", || load.read(address, number)))?;
         let keys;
-        (keys, ranges) = retry("the count", || server.count(address))?;
+        (keys, ranges) = retry("the count", || server::count(address))?;
         let is_set = |history: &&Vec<Operation>| history.last().is_some_and(|read| read.value != ABSENT);
         let registers = load.histories.lock().values().filter(is_set).count() as u64;
         if !(least + registers..=most + REGISTERS).contains(&keys) {
             return Err(format!("host {id} has {keys} keys, not {least} to {most} and {registers} registers").into());
         }
-        if server.merges() && id <= HOSTS as u64 {
+        if id <= HOSTS as u64 {
             owners::check(dir, id)?;
         }
         check_log(&dir.join(format!("host-{id}.log")))?;

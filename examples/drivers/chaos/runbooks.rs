@@ -17,17 +17,18 @@ const RESTORED_HOSTS: [u64; 3] = [4, 5, 6];
 /// Requests that the clients must complete after each step.
 const OPERATIONS_PER_STEP: u64 = 500;
 
-/// Starts a cluster on the `old` build of `sharded_kv`, and takes it through every runbook.
+/// Starts a cluster on the `old` build of `test_host`, and takes it through every runbook.
 pub(crate) fn run(old: &Path, dir: &Path, clients: u64, seed: u64) -> Result {
     let mut cluster = Cluster::new(dir, HOSTS)?;
-    HOSTS.into_iter().try_for_each(|host| cluster.start_old(host, old))?;
+    HOSTS.into_iter().try_for_each(|host| cluster.start_program(host, old))?;
     let (epoch, addresses) = (Instant::now(), cluster.client_addresses());
     let before = registers::ask_everything(&addresses, 1, epoch, DEADLINE)?;
     let load = Load::start(clients, &addresses, seed, epoch)?;
     type Step = fn(&mut Cluster) -> Result;
-    let steps: [(&str, Step); 6] = [
+    let steps: [(&str, Step); 7] = [
         ("upgraded host by host", restart_each),
         ("finalized the upgrade", finalize),
+        ("created the catalog", create_catalog),
         ("migrated to TLS", migrate_to_tls),
         ("rotated the CA", rotate_ca),
         ("moved a host to a new address", move_host),
@@ -83,6 +84,10 @@ fn drain_and_restart_each(cluster: &mut Cluster) -> Result {
 
 fn finalize(cluster: &mut Cluster) -> Result {
     retry("finalization", || longboat(cluster.dir(), "upgrade finalize --data-dir data-1")).map(drop)
+}
+
+fn create_catalog(cluster: &mut Cluster) -> Result {
+    retry("the catalog", || longboat(cluster.dir(), "cluster init --data-dir data-1")).map(drop)
 }
 
 /// Copies a host's certificate and key from the directory `from` to its own.

@@ -1,7 +1,7 @@
 //! Starts, kills and monitors three server processes.
 
 use longboat_examples::client::{Client, Reply};
-use longboat_examples::drivers::programs::sibling;
+use longboat_examples::drivers::programs::{host_table, sibling};
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::net::SocketAddr;
@@ -59,10 +59,9 @@ struct Host {
 pub(crate) struct Cluster {
     binary: PathBuf,
     dir: PathBuf,
-    peers: String,
     /// The hosts that have every group from the start.
     members: String,
-    plan: Plan,
+    groups: u16,
     hosts: Vec<Host>,
     servers: Servers,
 }
@@ -103,12 +102,14 @@ impl Cluster {
         ids: [u64; HOSTS],
         raft: Ports,
     ) -> Result<Self, Box<dyn Error>> {
-        let binary = sibling("sharded_kv")?;
+        let binary = sibling("test_host")?;
         let resp: Vec<_> = match resp {
             Some(ports) => Vec::from(ports),
             None => free_ports(HOSTS)?,
         };
-        let peers: Vec<_> = raft.iter().map(|(id, port)| format!("{id}=127.0.0.1:{port}")).collect();
+        for id in ids {
+            std::fs::write(dir.join(format!("host-{id}.toml")), config(id, &raft, &plan))?;
+        }
         let host = |(id, port): (u64, &u16)| Host {
             id,
             resp: SocketAddr::from(([127, 0, 0, 1], *port)),
@@ -117,8 +118,8 @@ impl Cluster {
         };
         let hosts = ids.into_iter().zip(&resp).map(host).collect();
         let members = ids.map(|id| id.to_string()).join(",");
-        let (peers, servers) = (peers.join(","), Servers::default());
-        let mut cluster = Self { binary, dir: dir.to_owned(), peers, members, plan, hosts, servers };
+        let servers = Servers::default();
+        let mut cluster = Self { binary, dir: dir.to_owned(), members, groups: plan.groups, hosts, servers };
         for n in 0..HOSTS {
             cluster.start_host(n)?;
         }
@@ -140,17 +141,10 @@ impl Cluster {
     }
 
     fn command(&self, n: usize) -> Command {
-        let plan = &self.plan;
-        let id = self.hosts[n].id;
+        let Host { id, resp, .. } = &self.hosts[n];
         let mut command = Command::new(&self.binary);
-        command
-            .args(["--host-id", &id.to_string(), "--peers", &self.peers, "--members", &self.members])
-            .args(["--resp", &self.hosts[n].resp.to_string(), "--groups", &plan.groups.to_string()])
-            .arg("--data")
-            .arg(self.dir.join(format!("host-{id}")))
-            .args(["--snapshot-entries", &plan.snapshot_entries.to_string()])
-            .args(["--compaction-overhead", &plan.compaction_overhead.to_string()])
-            .args(["--election-timeout", &plan.election_timeout_ms.to_string()]);
+        command.arg("--config").arg(self.dir.join(format!("host-{id}.toml"))).args(["--listen", &resp.to_string()]);
+        command.args(["--groups", &self.groups.to_string(), "--members", &self.members]);
         // The hosts would warn of every fault that the demo causes.
         if std::env::var_os("RUST_LOG").is_none() {
             command.env("RUST_LOG", "error");
@@ -221,9 +215,21 @@ impl Cluster {
     }
 }
 
+fn config(id: u64, raft: &Ports, plan: &Plan) -> String {
+    let address = |port: u16| SocketAddr::from(([127, 0, 0, 1], port));
+    let peers = raft.iter().map(|(peer, port)| (*peer, address(*port)));
+    let Plan { snapshot_entries, compaction_overhead, election_timeout_ms, .. } = plan;
+    let mut text = host_table(id, Path::new(&format!("host-{id}")), address(raft[&id]), peers);
+    text += &format!("[group]\nsnapshot_entries = {snapshot_entries}\ncompaction_overhead = {compaction_overhead}\n");
+    text + &format!(
+        "election_timeout_ms = {election_timeout_ms}\nheartbeat_interval_ms = {}\n",
+        election_timeout_ms / 10
+    )
+}
+
 fn fields(address: SocketAddr) -> Option<BTreeMap<String, String>> {
     let mut client = Client::connect(address, Duration::from_secs(1)).ok()?;
-    let Ok(Reply::Bulk(Some(text))) = client.ask(&[b"INFO", b"longboat"]) else { return None };
+    let Ok(Reply::Bulk(Some(text))) = client.ask(&[b"INFO"]) else { return None };
     let text = String::from_utf8(text).ok()?;
     let fields = text.lines().filter_map(|line| line.trim_end().split_once(':'));
     Some(fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())

@@ -254,10 +254,7 @@ fn serve(options: &Options) -> Result<u64, Box<dyn Error>> {
     cluster.wait_ready()?;
     println!("serving {} groups on ports 6401, 6402 and 6403; press Enter to stop", options.groups);
     println!("  redis-cli -p 6401 set boat long; redis-cli -p 6402 get boat; redis-cli -p 6403 info");
-    println!("  redis-benchmark -p 6401 -t set,get,incr,mset -n 200000 -c 50 -P 16 -r 100000 -q");
+    println!("  redis-benchmark -p 6401 -t set,get -n 200000 -c 50 -P 16 -r 100000 -q");
     std::io::stdin().read_line(&mut String::new())?;
     Ok(0)
 }
-
-#[cfg(test)]
-mod tests;

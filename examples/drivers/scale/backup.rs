@@ -1,10 +1,11 @@
-//! Backs the cluster up while it splits, and restores it on other hosts.
+//! Backs the cluster up while its ranges split.
 
 use crate::cluster::Cluster;
 use crate::connection::send_each;
-use crate::server::Owners;
+use crate::ranges;
 use longboat_examples::drivers::Result;
 use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::thread;
 
 /// The directory of the backup.
@@ -15,8 +16,9 @@ const CONCURRENT_SPLITS: usize = 2;
 /// Takes and verifies a backup while it sends `commands` that make groups split, the last one first. Returns a summary,
 /// and the number of commands that were not needed.
 pub(crate) fn back_up_during_splits(cluster: &mut Cluster, commands: Vec<String>) -> Result<(String, usize)> {
-    let (addresses, commands) = (cluster.running_addresses(), Mutex::new(commands));
-    let groups = |cluster: &Cluster| Owners::read(cluster).map(|owners| owners.groups());
+    let (addresses, commands) = (cluster.addresses(), Mutex::new(commands));
+    let groups =
+        |cluster: &Cluster| ranges::list(cluster).map(|all| BTreeSet::from_iter(all.iter().map(|it| it.group)));
     let initial = groups(cluster)?;
     let ((before, after), unsent) = thread::scope(|scope| -> Result<_> {
         let split = || send_each(&commands, &addresses).map_err(|error| error.to_string());
@@ -30,19 +32,10 @@ pub(crate) fn back_up_during_splits(cluster: &mut Cluster, commands: Vec<String>
         };
         let counts = back_up();
         let unsent = std::mem::take(&mut *commands.lock()).len();
-        splitters.into_iter().try_for_each(|splitter| splitter.join().expect("a splitter does not panic").map(drop))?;
+        splitters.into_iter().try_for_each(|splitter| splitter.join().expect("a splitter does not panic"))?;
         Ok((counts?, unsent))
     })?;
     let intact = cluster.run_offline(&format!("backup verify {DIR}"))?;
     let intact = intact.lines().last().unwrap_or_default();
     Ok((format!("{before} groups split to {after} meanwhile; {intact}"), unsent))
-}
-
-/// Restores the backup on the founders of a cluster that has never run.
-pub(crate) fn restore_offline(cluster: &Cluster, hosts: &[u64]) -> Result {
-    let onto = crate::list(hosts);
-    for id in hosts {
-        cluster.run_offline(&format!("restore --from {DIR} --data-dir data-{id} --host-id {id} --onto {onto}"))?;
-    }
-    Ok(())
 }

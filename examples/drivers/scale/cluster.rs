@@ -1,10 +1,9 @@
 //! The server processes of one cluster on loopback, with their data and logs in one directory.
 //!
-//! The range store gets its load through front ends, and its commands at an endpoint. Both use certificates.
+//! The cluster gets its load through front ends, and its commands at an endpoint. Both use certificates.
 
 use crate::connection::{Connection, integer};
-use crate::server::Server;
-use crate::{Options, backup, ranges};
+use crate::{backup, ranges};
 use longboat::{AdminClient, TlsOptions};
 use longboat_examples::drivers::programs::{longboat, longboat_with, sibling};
 use longboat_examples::drivers::{DEADLINE, Result, retry};
@@ -16,8 +15,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use testkit::process::{Servers, check_log, free_addresses};
 
-/// Frequent snapshots, so that moves and the change stream meet compacted logs.
-const SNAPSHOT_FLAGS: &str = "--snapshot-entries 100 --compaction-overhead 10";
 /// Short, so that the run waits little for merges and for ranges without a quorum.
 const RANGE_TIMEOUT_MS: u64 = 2_000;
 const MERGE_DELAY_MS: u64 = 3_000;
@@ -43,12 +40,9 @@ struct Host {
 /// The processes. Dropping it kills them.
 pub(crate) struct Cluster {
     dir: PathBuf,
-    server: Server,
     origin: Origin,
     /// The hosts that know each other's addresses. Others join through the first, at which `longboat` commands run.
     founders: Vec<u64>,
-    initial_groups: u16,
-    on_disk: bool,
     hosts: BTreeMap<u64, Host>,
     /// Their addresses for clients.
     front_ends: Vec<SocketAddr>,
@@ -57,41 +51,28 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Assigns addresses, and starts no host.
-    pub(crate) fn new(dir: &Path, options: &Options, origin: Origin, founders: &[u64], others: &[u64]) -> Result<Self> {
+    pub(crate) fn new(dir: &Path, origin: Origin, founders: &[u64], others: &[u64]) -> Result<Self> {
         let of_hosts = 3 * (founders.len() + others.len());
-        let mut addresses =
-            free_addresses(of_hosts + if options.server == Server::RangeRedis { FRONT_ENDS } else { 0 })?;
+        let mut addresses = free_addresses(of_hosts + FRONT_ENDS)?;
         let front_ends = addresses.split_off(of_hosts);
         let hosts = addresses.chunks(3).map(|at| Host { raft: at[0], resp: at[1], endpoint: at[2] });
         let hosts = founders.iter().chain(others).copied().zip(hosts).collect();
-        let Options { server, groups: initial_groups, on_disk, .. } = *options;
         let (founders, servers) = (founders.to_vec(), Servers::default());
-        Ok(Self { dir: dir.to_owned(), server, origin, founders, initial_groups, on_disk, hosts, front_ends, servers })
-    }
-
-    pub(crate) fn server(&self) -> Server {
-        self.server
+        Ok(Self { dir: dir.to_owned(), origin, founders, hosts, front_ends, servers })
     }
 
     /// Starts the founders for the first time, and waits until each serves every group.
     pub(crate) fn found(&mut self) -> Result {
         let founders = self.founders.clone();
-        if let (Server::ShardedKv, Origin::Backup) = (self.server, self.origin) {
-            backup::restore_offline(self, &founders)?;
-        }
-        if self.server == Server::RangeRedis {
-            self.issue_certificates()?;
-        }
+        self.issue_certificates()?;
         self.spawn(&founders)?;
-        if self.server == Server::RangeRedis {
-            for &id in &founders {
-                self.wait(&format!("host {id} to open"), |cluster| cluster.replicas(id))?;
-            }
-            self.run(&match self.origin {
-                Origin::Empty => "cluster init --new".to_owned(),
-                Origin::Backup => format!("cluster init --new --from {}", backup::DIR),
-            })?;
+        for &id in &founders {
+            self.wait(&format!("host {id} to open"), |cluster| cluster.replicas(id))?;
         }
+        self.run(&match self.origin {
+            Origin::Empty => "cluster init --new".to_owned(),
+            Origin::Backup => format!("cluster init --new --from {}", backup::DIR),
+        })?;
         self.await_service(&founders)?;
         self.front_ends.clone().into_iter().try_for_each(|address| self.start_front_end(address))
     }
@@ -133,15 +114,9 @@ impl Cluster {
 
     fn spawn(&mut self, ids: &[u64]) -> Result {
         for &id in ids {
-            let (program, flags) = match self.server {
-                Server::ShardedKv => ("sharded_kv", self.sharded_kv_flags(id)),
-                Server::RangeRedis => {
-                    std::fs::write(self.dir.join(format!("host-{id}.toml")), self.config_file(id))?;
-                    ("range_redis", self.range_redis_flags(id))
-                }
-            };
-            let mut command = Command::new(sibling(program)?);
-            command.args(flags.split(' ')).current_dir(&self.dir);
+            std::fs::write(self.dir.join(format!("host-{id}.toml")), self.config_file(id))?;
+            let mut command = Command::new(sibling("range_redis")?);
+            command.args(self.flags(id).split(' ')).current_dir(&self.dir);
             command.env("RUST_LOG", std::env::var_os("RUST_LOG").unwrap_or_else(|| "info".into()));
             self.servers.start(id, &mut command, Some(&self.log(id)))?;
         }
@@ -155,19 +130,7 @@ impl Cluster {
         })
     }
 
-    fn sharded_kv_flags(&self, id: u64) -> String {
-        let Host { raft, resp, .. } = &self.hosts[&id];
-        let common = format!("--host-id {id} --data data-{id} --resp {resp} --insecure {SNAPSHOT_FLAGS}");
-        if !self.founders.contains(&id) {
-            return format!("{common} --listen {raft} --join {}", self.hosts[&self.founders[0]].raft);
-        }
-        let peers =
-            self.founders.iter().map(|peer| format!("{peer}={}", self.hosts[peer].raft)).collect::<Vec<_>>().join(",");
-        let storage = if self.on_disk { " --on-disk" } else { "" };
-        format!("{common} --peers {peers} --gossip --groups {}{storage}", self.initial_groups)
-    }
-
-    fn range_redis_flags(&self, id: u64) -> String {
+    fn flags(&self, id: u64) -> String {
         let common = format!("--config host-{id}.toml --listen {} --timeout-ms {RANGE_TIMEOUT_MS}", self.address(id));
         let limits = match self.origin {
             Origin::Empty => format!("--split-bytes {} --merge-delay-ms {MERGE_DELAY_MS}", ranges::SPLIT_BYTES),
@@ -217,9 +180,6 @@ impl Cluster {
     /// Runs a `longboat` command at a running host, and returns its output.
     pub(crate) fn run(&self, command: &str) -> Result<String> {
         let first = self.founders[0];
-        if self.server == Server::ShardedKv {
-            return self.run_offline(&format!("{command} --data-dir data-{first}"));
-        }
         let command = format!("{command} --endpoint {} {}", self.hosts[&first].endpoint, self.tls_flags("admin"));
         // The host does not know this process's directory.
         let backup = std::path::absolute(self.dir.join(backup::DIR))?;
@@ -249,21 +209,14 @@ impl Cluster {
     }
 
     /// Returns the role of each of a host's replicas, by group.
-    pub(crate) fn replicas(&self, id: u64) -> Result<BTreeMap<u64, String>> {
+    fn replicas(&self, id: u64) -> Result<BTreeMap<u64, String>> {
         let mut replicas = BTreeMap::new();
         let parse = |row: &Value| Some((row["group"].as_u64()?, row["role"].as_str()?.to_owned()));
         let note = |rows: Value| replicas.extend(rows.as_array().into_iter().flatten().filter_map(parse));
-        let admin = match self.server {
-            Server::ShardedKv => AdminClient::new(self.dir.join(format!("data-{id}"))),
-            Server::RangeRedis => {
-                let [ca, certificate, key] =
-                    ["ca.pem", "admin-demo.pem", "admin-demo.key"].map(|name| self.dir.join(self.tls()).join(name));
-                AdminClient::at_endpoint(
-                    self.hosts[&id].endpoint.to_string(),
-                    Some(&TlsOptions::new(ca, certificate, key)),
-                )?
-            }
-        };
+        let [ca, certificate, key] =
+            ["ca.pem", "admin-demo.pem", "admin-demo.key"].map(|name| self.dir.join(self.tls()).join(name));
+        let tls = TlsOptions::new(ca, certificate, key);
+        let admin = AdminClient::at_endpoint(self.hosts[&id].endpoint.to_string(), Some(&tls))?;
         admin.request(&json!({ "command": "groups" }), DEADLINE, note)?;
         Ok(replicas)
     }
@@ -288,23 +241,13 @@ impl Cluster {
     }
 
     /// Returns a host's address for clients.
-    pub(crate) fn address(&self, id: u64) -> SocketAddr {
+    fn address(&self, id: u64) -> SocketAddr {
         self.hosts[&id].resp
     }
 
-    /// Returns the client addresses of the front ends, or else of all hosts, running or not.
+    /// Returns the client addresses of the front ends.
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
-        match self.server {
-            Server::ShardedKv => self.hosts.values().map(|host| host.resp).collect(),
-            Server::RangeRedis => self.front_ends.clone(),
-        }
-    }
-
-    pub(crate) fn running_addresses(&self) -> Vec<SocketAddr> {
-        match self.server {
-            Server::ShardedKv => self.running().into_iter().map(|id| self.address(id)).collect(),
-            Server::RangeRedis => self.front_ends.clone(),
-        }
+        self.front_ends.clone()
     }
 
     fn log(&self, id: u64) -> PathBuf {

@@ -32,13 +32,11 @@ pub(crate) struct Connection {
     /// The current host comes first.
     addresses: Vec<SocketAddr>,
     client: Option<Client>,
-    /// The number of requests whose connection broke before the reply.
-    replies_lost: usize,
 }
 
 impl Connection {
     pub(crate) fn new(addresses: &[SocketAddr]) -> Self {
-        Self { addresses: addresses.to_vec(), client: None, replies_lost: 0 }
+        Self { addresses: addresses.to_vec(), client: None }
     }
 
     /// Sends later requests to the next host.
@@ -57,7 +55,7 @@ impl Connection {
         let client =
             self.client.take().map_or_else(connect, Ok).map_err(|error| Failure::Refused(error.to_string()))?;
         let words: Vec<_> = command.split(' ').map(str::as_bytes).collect();
-        let reply = self.client.insert(client).ask(&words).inspect_err(|_| self.replies_lost += 1);
+        let reply = self.client.insert(client).ask(&words);
         match reply.map_err(|error| Failure::Unknown(error.to_string()))? {
             Reply::Error(error) if error.starts_with("TRYAGAIN") => Err(Failure::Refused(error)),
             Reply::Error(error) if error.starts_with("UNKNOWN") => Err(Failure::Unknown(error)),
@@ -88,9 +86,8 @@ impl Connection {
     }
 }
 
-/// Sends idempotent commands from the end of a queue, trying the first address first. Returns how many requests lost
-/// their connection.
-pub(crate) fn send_each(commands: &Mutex<Vec<String>>, addresses: &[SocketAddr]) -> Result<usize> {
+/// Sends idempotent commands from the end of a queue, trying the first address first.
+pub(crate) fn send_each(commands: &Mutex<Vec<String>>, addresses: &[SocketAddr]) -> Result {
     // A closure, so that the lock is released before the loop's body.
     let pop = || commands.lock().pop();
     let mut connection = Connection::new(addresses);
@@ -100,7 +97,7 @@ pub(crate) fn send_each(commands: &Mutex<Vec<String>>, addresses: &[SocketAddr])
         }
         connection.call(&command)?;
     }
-    Ok(connection.replies_lost)
+    Ok(())
 }
 
 pub(crate) fn integer(reply: &Reply) -> Result<u64> {
@@ -108,16 +105,16 @@ pub(crate) fn integer(reply: &Reply) -> Result<u64> {
     Ok(u64::try_from(*number)?)
 }
 
-pub(crate) fn text(reply: &Reply) -> Result<&str> {
+fn text(reply: &Reply) -> Result<&str> {
     let Reply::Bulk(Some(bytes)) = reply else { return unexpected(reply) };
     Ok(std::str::from_utf8(bytes)?)
 }
 
-pub(crate) fn array(reply: &Reply) -> Result<&[Reply]> {
+fn array(reply: &Reply) -> Result<&[Reply]> {
     let Reply::Array(items) = reply else { return unexpected(reply) };
     Ok(items)
 }
 
-pub(crate) fn unexpected<T>(reply: &Reply) -> Result<T> {
+fn unexpected<T>(reply: &Reply) -> Result<T> {
     Err(format!("unexpected reply: {reply:?}").into())
 }

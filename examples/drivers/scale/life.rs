@@ -4,9 +4,8 @@ use crate::cluster::Cluster;
 use crate::connection::Connection;
 use crate::ranges::{self, Range};
 use crate::rows::{self, Rows};
-use crate::server::Server;
 use crate::workload::{Record, Workload};
-use crate::{Options, backup, balance, slot_map, splits};
+use crate::{Options, backup};
 use longboat_examples::drivers::writes::{self, Acknowledged};
 use longboat_examples::drivers::{Result, registers};
 
@@ -14,15 +13,11 @@ use longboat_examples::drivers::{Result, registers};
 pub(crate) const FOUNDERS: [u64; 3] = [1, 2, 3];
 pub(crate) const NEWCOMERS: [u64; 3] = [JOINERS[0], JOINERS[1], REPLACEMENT];
 const JOINERS: [u64; 2] = [4, 5];
-/// The host that is killed in mid-split.
-const KILLED: u64 = 2;
 /// The host that is decommissioned.
 const DECOMMISSIONED: u64 = 3;
 /// The host that is killed for good, and the one that takes its replicas.
 const DEAD: u64 = 5;
 const REPLACEMENT: u64 = 6;
-/// The factor by which splits increase the number of groups.
-const GROWTH: usize = 4;
 /// The prefix of the rows that are deleted later. No client writes there, since a busy range does not merge by itself.
 const TABLE: &str = "table/";
 /// One in this many of them is kept, so that merges have rows to move.
@@ -42,23 +37,9 @@ struct Life<'a> {
 /// Runs all stages on a cluster that has never run. Returns what the clients recorded, and the rows in the backup.
 pub(crate) fn run(options: &Options, cluster: &mut Cluster, say: &dyn Fn(&str)) -> Result<(Record, Rows)> {
     cluster.found()?;
-    let workload = Workload::start(options.server, &cluster.addresses(), options.clients)?;
+    let workload = Workload::start(&cluster.addresses(), options.clients)?;
     let mut life = Life { options, cluster, workload, rows: Rows::default(), say };
-    let stages: &[fn(&mut _) -> Result] = match options.server {
-        Server::ShardedKv => &[
-            Life::serve_slots,
-            Life::join,
-            Life::rebalance,
-            Life::split_and_kill,
-            Life::decommission,
-            Life::restart,
-            Life::replace,
-        ],
-        Server::RangeRedis => {
-            &[Life::fill, Life::spread, Life::decommission, Life::restart, Life::replace, Life::shrink]
-        }
-    };
-    for stage in stages {
+    for stage in [Life::fill, Life::spread, Life::decommission, Life::restart, Life::replace, Life::shrink] {
         stage(&mut life)?;
         life.end_stage()?;
     }
@@ -68,9 +49,9 @@ pub(crate) fn run(options: &Options, cluster: &mut Cluster, say: &dyn Fn(&str)) 
     Ok((life.finish()?, backed_up))
 }
 
-/// Checks that each key of `range_redis` has one owner, and reads `written` and `rows` back.
+/// Checks that each key has one owner, and reads `written` and `rows` back.
 pub(crate) fn check_ranges(cluster: &Cluster, written: &[Acknowledged], rows: &Rows) -> Result<String> {
-    let (ranges, addresses) = (ranges::list(cluster)?.len(), cluster.running_addresses());
+    let (ranges, addresses) = (ranges::list(cluster)?.len(), cluster.addresses());
     let lost = writes::count_lost(written, &addresses)?;
     if lost > 0 {
         return Err(format!("{lost} acknowledged writes were lost").into());
@@ -82,21 +63,13 @@ pub(crate) fn check_ranges(cluster: &Cluster, written: &[Acknowledged], rows: &R
 impl Life<'_> {
     fn end_stage(&mut self) -> Result {
         self.workload.clients.await_progress(self.cluster, self.options.requests())?;
-        if self.options.server == Server::RangeRedis {
-            let written = self.workload.renew_writers(&self.cluster.addresses())?;
-            (self.say)(&format!("  {}", check_ranges(self.cluster, written, &self.rows)?));
-        }
+        let written = self.workload.renew_writers(&self.cluster.addresses())?;
+        (self.say)(&format!("  {}", check_ranges(self.cluster, written, &self.rows)?));
         Ok(())
     }
 
     fn groups(&self) -> usize {
         self.options.groups.into()
-    }
-
-    fn serve_slots(&mut self) -> Result {
-        let groups = self.groups();
-        (self.say)(&format!("3 hosts serve {groups} groups; clients and a change stream consumer are running"));
-        Ok(())
     }
 
     /// Writes rows until the first range has split into many.
@@ -106,7 +79,7 @@ impl Life<'_> {
         let between =
             (0..self.groups() * rows::PER_RANGE).map(|n| format!("{}/{n}", registers::key(n % registers::KEYS)));
         let keys: Vec<_> = between.chain(self.table()).collect();
-        self.rows.write(&keys, &self.cluster.running_addresses())?;
+        self.rows.write(&keys, &self.cluster.addresses())?;
         // A range may exceed its limit by an eighth.
         let expected = keys.len() / rows::PER_RANGE * 8 / 9;
         let count = ranges::wait(self.cluster, "the ranges to split", |ranges| match ranges.len() {
@@ -122,36 +95,19 @@ impl Life<'_> {
         (0..(self.groups() + 4) * rows::PER_RANGE).map(|n| format!("{TABLE}{n:05}"))
     }
 
-    fn join(&mut self) -> Result {
-        self.cluster.start(&JOINERS)?;
-        (self.say)("hosts 4 and 5 joined");
-        Ok(())
-    }
-
-    fn rebalance(&mut self) -> Result {
-        let moves = self.cluster.operate("rebalance")?;
-        let replicas = balance::await_even(self.cluster)?;
-        (self.say)(&format!("longboat rebalance: {moves} moves; replicas by host: {replicas}"));
-        Ok(())
-    }
-
     /// The range store turns the controller's balancing on, so new hosts need no command.
     fn spread(&mut self) -> Result {
-        self.join()?;
-        let replicas = balance::await_even(self.cluster)?;
+        self.cluster.start(&JOINERS)?;
+        (self.say)("hosts 4 and 5 joined");
+        let replicas = ranges::await_spread(self.cluster)?;
         (self.say)(&format!("the controller spread the ranges; replicas by host: {replicas}"));
         Ok(())
-    }
-
-    fn split_and_kill(&mut self) -> Result {
-        let target = GROWTH * self.groups();
-        splits::split_and_kill(self.cluster, target, KILLED, self.say)
     }
 
     fn decommission(&mut self) -> Result {
         let moves = self.cluster.operate(&format!("decommission {DECOMMISSIONED}"))?;
         self.cluster.remove(DECOMMISSIONED)?;
-        let replicas = balance::await_even(self.cluster)?;
+        let replicas = ranges::await_spread(self.cluster)?;
         (self.say)(&format!("longboat decommission {DECOMMISSIONED}: {moves} moves; replicas by host: {replicas}"));
         Ok(())
     }
@@ -165,25 +121,22 @@ impl Life<'_> {
     }
 
     fn replace(&mut self) -> Result {
-        let Self { options, cluster, say, .. } = self;
+        let Self { cluster, say, .. } = self;
         cluster.start(&[REPLACEMENT])?;
         cluster.kill(&[DEAD])?;
         cluster.set_policy("--repair-after 2s --balance")?;
         say(&format!(
             "host {REPLACEMENT} joined; killed host {DEAD} for good; longboat cluster set --repair-after 2s --balance"
         ));
-        say(&format!("the controller replaced host {DEAD}; replicas by host: {}", balance::await_even(cluster)?));
-        cluster.set_policy(match options.server {
-            Server::ShardedKv => "--repair-after 10m --balance off",
-            Server::RangeRedis => "--repair-after 10m",
-        })?;
+        say(&format!("the controller replaced host {DEAD}; replicas by host: {}", ranges::await_spread(cluster)?));
+        cluster.set_policy("--repair-after 10m")?;
         cluster.operate(&format!("decommission {DEAD}"))?;
         cluster.await_health()
     }
 
     /// Deletes most of the table, whose ranges then merge by themselves. Those that the clients use merge on request.
     fn shrink(&mut self) -> Result {
-        let addresses = self.cluster.running_addresses();
+        let addresses = self.cluster.addresses();
         let in_table = |ranges: &[Range]| ranges.iter().filter(|range| range.start.starts_with(TABLE)).count();
         let before = in_table(&ranges::list(self.cluster)?);
         let keys: Vec<_> = self.table().enumerate().filter(|(n, _)| n % KEPT_ONE_IN != 0).map(|(_, key)| key).collect();
@@ -208,34 +161,22 @@ impl Life<'_> {
     fn back_up(mut self) -> Result<Self> {
         let (options, cluster, rows, say) = (self.options, &mut *self.cluster, &mut self.rows, self.say);
         self.workload = self.workload.back_up(&cluster.addresses(), || {
-            let summary = match options.server {
-                Server::ShardedKv => {
-                    let ranges = slot_map::ranges(&mut Connection::new(&cluster.running_addresses()))?;
-                    backup::back_up_during_splits(cluster, splits::at_midpoints(&ranges))?.0
-                }
-                Server::RangeRedis => {
-                    let count = (usize::from(options.groups) + 4) * rows::PER_RANGE;
-                    let keys: Vec<_> = (0..count).map(|n| format!("new/{n:05}")).collect();
-                    let commands = keys.iter().map(|key| rows::set(key)).collect();
-                    let (summary, unsent) = backup::back_up_during_splits(cluster, commands)?;
-                    rows.note_written(&keys[unsent..]);
-                    summary
-                }
-            };
+            let count = (usize::from(options.groups) + 4) * rows::PER_RANGE;
+            let keys: Vec<_> = (0..count).map(|n| format!("new/{n:05}")).collect();
+            let commands = keys.iter().map(|key| rows::set(key)).collect();
+            let (summary, unsent) = backup::back_up_during_splits(cluster, commands)?;
+            rows.note_written(&keys[unsent..]);
             say(&format!("longboat cluster backup: {summary}"));
             Ok(())
         })?;
-        if self.options.server == Server::ShardedKv {
-            self.cluster.operate("rebalance")?;
-        }
         Ok(self)
     }
 
     fn finish(self) -> Result<Record> {
         let mut record = self.workload.stop()?;
         (self.say)("reading everything back\n");
-        let checked = record.check(&self.cluster.running_addresses());
-        println!("{:28} {}\n", "replicas by host", balance::await_even(self.cluster)?);
+        let checked = record.check(&self.cluster.addresses());
+        println!("{:28} {}\n", "replicas by host", ranges::await_spread(self.cluster)?);
         checked.map(|()| record)
     }
 }

@@ -1,21 +1,16 @@
-//! `make demo-scale`: grows, splits, shrinks, repairs, restores and recovers a cluster of real servers
+//! `make demo-scale`: grows, splits, shrinks, repairs, restores and recovers a cluster of `range_redis`
 //! under load, and checks the result.
 
 #![forbid(unsafe_code)]
 
 mod backup;
-mod balance;
 mod cluster;
 mod connection;
-mod consumer;
 mod counters;
 mod life;
 mod ranges;
 mod recovery;
 mod rows;
-mod server;
-mod slot_map;
-mod splits;
 mod task;
 #[cfg(test)]
 mod tests;
@@ -24,29 +19,21 @@ mod workload;
 use clap::Parser;
 use cluster::{Cluster, Origin};
 use longboat_examples::drivers::{Result, run_directory};
-use server::Server;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Instant;
 
-/// Grow a cluster from 3 hosts to 5, split its groups, decommission a host, lose another and see it replaced, back up
+/// Grow a cluster from 3 hosts to 5, split its ranges, decommission a host, lose another and see it replaced, back up
 /// during splits, restore on four hosts, lose two of them and recover, all under load. Check the client histories, the
 /// data and the balance.
 #[derive(Debug, Parser)]
 struct Options {
-    /// The server to run.
-    #[arg(long, value_enum, default_value_t = Server::ShardedKv)]
-    server: Server,
-    /// Initial number of groups, 1 to 64. Splits make four times as many. range_redis starts with one range, and gets
-    /// the rows for about as many.
+    /// The size of the run, 1 to 64. The first range gets the rows for about twice as many ranges.
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=64))]
     groups: u16,
     /// Number of clients that record histories, 1 to 256.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=256))]
     clients: u64,
-    /// Keep the keys in RocksDB instead of memory. range_redis always does.
-    #[arg(long)]
-    on_disk: bool,
     /// Parent directory for host data and logs, which are kept only if the run fails [default: the temporary directory]
     #[arg(long)]
     dir: Option<PathBuf>,
@@ -65,7 +52,7 @@ const RESTORED: [u64; 4] = [11, 12, 13, 14];
 const LOST: [u64; 2] = [12, 13];
 /// The hosts that join after the recovery.
 const SPARES: [u64; 2] = [15, 16];
-/// The requests of a stage for each initial group: enough for a snapshot.
+/// The requests of a stage for each of `--groups`.
 const REQUESTS_PER_GROUP: u64 = 100;
 
 fn main() -> ExitCode {
@@ -91,25 +78,21 @@ fn main() -> ExitCode {
 
 fn run(options: &Options, dir: &Path, start: Instant) -> Result {
     let say = |text: &str| println!("{:5.1} s  {text}", start.elapsed().as_secs_f64());
-    let cluster = Cluster::new(dir, options, Origin::Empty, &life::FOUNDERS, &life::NEWCOMERS)?;
+    let cluster = Cluster::new(dir, Origin::Empty, &life::FOUNDERS, &life::NEWCOMERS)?;
     let (mut record, rows) = on(cluster, |cluster| life::run(options, cluster, &say))?;
-    on(Cluster::new(dir, options, Origin::Backup, &RESTORED, &SPARES)?, |cluster| {
+    on(Cluster::new(dir, Origin::Backup, &RESTORED, &SPARES)?, |cluster| {
         cluster.found()?;
         cluster.await_health()?;
         say(&format!("restored the backup on hosts {}; reading everything back\n", list(&RESTORED)));
-        record.check_restored(&cluster.running_addresses())?;
+        record.check_restored(&cluster.addresses())?;
         let check_ranges = |cluster: &Cluster| -> Result {
-            if options.server == Server::RangeRedis {
-                println!("{:28} {}", "data of the backup", life::check_ranges(cluster, record.backed_up(), &rows)?);
-            }
+            println!("{:28} {}", "data of the backup", life::check_ranges(cluster, record.backed_up(), &rows)?);
             Ok(())
         };
         check_ranges(cluster)?;
         println!();
-        if options.server == Server::RangeRedis {
-            // The first host has restored every range.
-            balance::await_even(cluster)?;
-        }
+        // The first host has restored every range.
+        ranges::await_spread(cluster)?;
         recovery::lose_and_recover(cluster, (&LOST, &SPARES), (options.clients, options.requests()), &say)?;
         check_ranges(cluster)
     })

@@ -1,11 +1,12 @@
 //! Reads the ranges of `range_redis`, and checks their spans and their places.
 
-use crate::balance::REPLICAS;
 use crate::cluster::Cluster;
 use longboat_examples::drivers::{Result, retry};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
+/// The number of replicas of every range.
+const REPLICAS: usize = 3;
 /// The size at which a range splits.
 pub(crate) const SPLIT_BYTES: usize = 256 << 10;
 /// How much less than the fullest host another may hold, besides one range. The controller allows 10 %, by sizes that
@@ -43,6 +44,14 @@ pub(crate) fn wait<T>(cluster: &mut Cluster, goal: &str, check: impl Fn(&[Range]
         Ok(ranges) => check(&ranges).map(Ok),
         Err(error) => Ok(Err(error)),
     })?
+}
+
+/// Waits until the ranges pass [`check_spread`], because replicas move and are deleted in the background. Returns the
+/// replica count of each host as text.
+pub(crate) fn await_spread(cluster: &mut Cluster) -> Result<String> {
+    let hosts = cluster.running();
+    let counts = wait(cluster, "an even layout", |ranges| check_spread(ranges, &hosts))?;
+    Ok(counts.iter().map(|(host, count)| format!("{host}={count}")).collect::<Vec<_>>().join(" "))
 }
 
 fn read(cluster: &Cluster) -> Result<Vec<Range>> {

@@ -1,8 +1,7 @@
 //! Loses the majority of some groups under load, recovers them, and checks that only the reported groups lost writes.
 
-use crate::balance;
 use crate::cluster::Cluster;
-use crate::server::Owners;
+use crate::ranges;
 use crate::workload::Clients;
 use longboat::{RecoveryOutcome, RecoveryReport};
 use longboat_examples::drivers::history::{self, ABSENT, OPEN, Operation};
@@ -18,10 +17,10 @@ pub(crate) fn lose_and_recover(
     (clients, requests): (u64, u64),
     say: &dyn Fn(&str),
 ) -> Result {
-    let owners = Owners::read(cluster)?;
+    let owners = ranges::list(cluster)?;
     // The histories begin with a write of each key that every replica has, so that none can lose it.
     let epoch = Instant::now();
-    let first = registers::ask_everything(&cluster.running_addresses()[..1], 1, epoch, DEADLINE)?;
+    let first = registers::ask_everything(&cluster.addresses()[..1], 1, epoch, DEADLINE)?;
     cluster.wait("all replicas to catch up", |cluster| {
         let view: Value = serde_json::from_str(&cluster.run("cluster groups --json")?)?;
         let lags = |group: &&Value| group["lag"] != 0 && group["is_catalog"] != true;
@@ -54,15 +53,16 @@ pub(crate) fn lose_and_recover(
 
     cluster.start(spare)?;
     cluster.set_policy("--balance")?;
-    say(&format!("hosts {} joined; replicas by host: {}", crate::list(spare), balance::await_even(cluster)?));
+    say(&format!("hosts {} joined; replicas by host: {}", crate::list(spare), ranges::await_spread(cluster)?));
     load.await_progress(cluster, requests)?;
     cluster.await_health()?;
 
-    let ((mut histories, mut written), addresses) = (load.finish(), cluster.running_addresses());
+    let ((mut histories, mut written), addresses) = (load.finish(), cluster.addresses());
     say("longboat cluster health passes; reading everything back\n");
     registers::note(&mut histories, first);
     registers::note(&mut histories, registers::read_everything(&addresses, epoch, DEADLINE)?);
-    let may_lose = |key: &str| owners.group_of(key).is_some_and(|group| lossy.contains(&group));
+    let owner = |key: &str| owners.iter().rfind(|range| range.start.as_str() <= key);
+    let may_lose = |key: &str| owner(key).is_some_and(|range| lossy.contains(&range.group));
     for (key, history) in histories.iter_mut().enumerate().filter(|(key, _)| may_lose(&registers::key(*key))) {
         *history = after_loss(history, recovery_start).map_err(|why| format!("{}: {why}", registers::key(key)))?;
     }

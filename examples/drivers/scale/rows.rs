@@ -76,6 +76,6 @@ fn send(commands: Vec<String>, addresses: &[SocketAddr]) -> Result {
             scope.spawn(move || send_each(commands, &addresses).map_err(|error| error.to_string()))
         };
         let writers: Vec<_> = (0..CONCURRENT_WRITES).map(spawn).collect();
-        Ok(writers.into_iter().try_for_each(|writer| writer.join().expect("a writer does not panic").map(drop))?)
+        Ok(writers.into_iter().try_for_each(|writer| writer.join().expect("a writer does not panic"))?)
     })
 }

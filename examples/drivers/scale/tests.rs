@@ -2,36 +2,72 @@
 
 #![allow(clippy::unwrap_used)]
 
-use crate::balance::{self, Layout};
 use crate::connection::Connection;
-use crate::consumer::Mirror;
 use crate::ranges::{self, Range};
 use crate::recovery::after_loss;
 use crate::rows::Rows;
-use crate::slot_map;
 use crate::workload::Workload;
-use longboat_examples::client::Reply;
+use bytes::{Bytes, BytesMut};
 use longboat_examples::drivers::history::{self, ABSENT, Operation};
 use longboat_examples::drivers::{Result, retry};
-use longboat_examples::host::{KvHost, Settings};
-use longboat_examples::server::Server;
-use std::path::Path;
+use longboat_examples::resp;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
+use std::thread;
 use testkit::process::check_log;
 
-/// Starts a server with one host and one group.
-fn server(dir: &Path) -> Server {
-    let host = KvHost::open(&Settings {
-        members: [].into(),
-        host_id: 1,
-        peers: [(1, "127.0.0.1:0".parse().unwrap())].into(),
-        groups: 1,
-        data: dir.join("host"),
-        snapshot_entries: 0,
-        compaction_overhead: 0,
-        election_timeout_ms: 100,
+type Data = BTreeMap<Bytes, Bytes>;
+
+/// Starts a server that keeps its keys in one map.
+fn server() -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let data = Arc::new(Mutex::default());
+    thread::spawn(move || {
+        for stream in listener.incoming() {
+            let data = Arc::clone(&data);
+            thread::spawn(move || serve(stream?, &data));
+        }
     });
-    Server::start("127.0.0.1:0".parse().unwrap(), 1, Arc::new(host.unwrap())).unwrap()
+    address
+}
+
+fn serve(mut stream: TcpStream, data: &Mutex<Data>) -> std::io::Result<()> {
+    let mut input = BytesMut::new();
+    let mut piece = [0; 4096];
+    while let bytes @ 1.. = stream.read(&mut piece)? {
+        input.extend_from_slice(&piece[..bytes]);
+        let mut out = Vec::new();
+        while let Some(command) = resp::parse(&mut input).unwrap() {
+            execute(&command, &mut data.lock(), &mut out);
+        }
+        stream.write_all(&out)?;
+    }
+    Ok(())
+}
+
+fn execute(command: &[Bytes], data: &mut Data, out: &mut Vec<u8>) {
+    match (&command[0][..], &command[1..]) {
+        (b"SET", [key, value]) => {
+            data.insert(key.clone(), value.clone());
+            resp::write_simple(out, "OK");
+        }
+        (b"GET", [key]) => resp::write_bulk(out, data.get(key).map(Bytes::as_ref)),
+        (b"MGET", keys) => {
+            resp::write_array(out, keys.len());
+            keys.iter().for_each(|key| resp::write_bulk(out, data.get(key).map(Bytes::as_ref)));
+        }
+        (b"DEL", keys) => resp::write_integer(out, keys.iter().filter_map(|key| data.remove(key)).count() as i64),
+        (b"INCR", [key]) => {
+            let count = 1 + data.get(key).map_or(0, |value| str::from_utf8(value).unwrap().parse().unwrap());
+            data.insert(key.clone(), format!("{count}").into());
+            resp::write_integer(out, count);
+        }
+        _ => panic!("unknown command {command:?}"),
+    }
 }
 
 #[track_caller]
@@ -40,17 +76,10 @@ fn assert_fails(result: Result, reasons: &[&str]) {
     assert!(reasons.iter().all(|reason| error.contains(reason)), "{error}");
 }
 
-fn change(index: i64, words: &str) -> Reply {
-    let words = words.split(' ').map(|word| Reply::Bulk(Some(word.into())));
-    Reply::Array(std::iter::once(Reply::Integer(index)).chain(words).collect())
-}
-
 #[test]
 fn data_changed_behind_the_clients_fails_every_data_check() {
-    let dir = tempfile::tempdir().unwrap();
-    let server = server(dir.path());
-    let addresses = [server.address()];
-    let workload = Workload::start(crate::server::Server::ShardedKv, &addresses, 2).unwrap();
+    let addresses = [server()];
+    let workload = Workload::start(&addresses, 2).unwrap();
     retry("requests", || {
         if workload.clients.completed().iter().all(|&n| n > 100) { Ok(()) } else { Err("too few".into()) }
     })
@@ -63,7 +92,7 @@ fn data_changed_behind_the_clients_fails_every_data_check() {
     connection.call("SET counter0 1000000").unwrap();
     let written: Vec<_> = (0..100).flat_map(|n| [format!("w0:{n}"), format!("w1:{n}")]).collect();
     connection.call(&format!("DEL {}", written.join(" "))).unwrap();
-    let reasons = ["1 keys are not linearizable", "writes were lost", "counter0 is 1000000", "no client sent"];
+    let reasons = ["1 keys are not linearizable", "writes were lost", "counter0 is 1000000"];
     assert_fails(record.check(&addresses), &reasons);
     assert_fails(
         record.check_restored(&addresses),
@@ -90,54 +119,6 @@ fn a_recovery_may_lose_the_latest_writes_and_nothing_else() {
     ] {
         assert!(check(rest).is_err(), "{what}");
     }
-}
-
-#[test]
-fn a_stream_that_omits_repeats_or_invents_a_change_is_detected() {
-    let dir = tempfile::tempdir().unwrap();
-    let server = server(dir.path());
-    let mut connection = Connection::new(&[server.address()]);
-    connection.call("MSET a x n 1").unwrap();
-    let mut rebuild = |changes: &[(i64, &str)]| {
-        let changes: Vec<_> = changes.iter().map(|&(index, words)| change(index, words)).collect();
-        let mut mirror = Mirror::default();
-        mirror.apply(1, &changes, 9).and_then(|()| mirror.compare(&mut connection))
-    };
-    let (set, increment) = ((1, "SET a x"), (2, "INCRBY n 1"));
-    rebuild(&[set, increment]).unwrap();
-    assert_fails(rebuild(&[set]), &["1 keys were rebuilt, but the server has 2"]);
-    assert_fails(rebuild(&[set, increment, increment]), &["index 2 was delivered after index 2"]);
-    assert_fails(rebuild(&[set, increment, (3, "INCRBY n 1")]), &["n was rebuilt as Some(\"2\")"]);
-    assert_fails(rebuild(&[set, increment, (3, "SET b y")]), &["b was rebuilt", "the server has None"]);
-    assert_fails(rebuild(&[set, increment, (3, "SPLIT 2 8192 16383")]), &["whether group 2 exists"]);
-}
-
-#[test]
-fn an_uneven_or_incomplete_layout_is_detected() {
-    let groups = (1..=40).collect();
-    // Every group is on all of the four hosts but one.
-    let layout = |absent: fn(u64) -> u64| -> Layout {
-        let replicas = |host| (1..=40).filter(move |&group| absent(group) != host);
-        (0..4).map(|host| (host, replicas(host).map(|group| (group, "follower".to_owned())).collect())).collect()
-    };
-    let even = layout(|group| group % 4);
-    balance::check(&even, &groups).unwrap();
-    balance::check(&layout(|group| if group <= 4 { 0 } else { group % 4 }), &groups).unwrap();
-    let uneven = layout(|group| if group <= 5 { 0 } else { group % 4 });
-    assert_fails(balance::check(&uneven, &groups), &["uneven: 0=26 1=32"]);
-
-    let with = |group, role: Option<&str>| {
-        let mut layout = even.clone();
-        let replicas = layout.get_mut(&0).unwrap();
-        replicas.remove(&group);
-        replicas.extend(role.map(|role| (group, role.to_owned())));
-        balance::check(&layout, &groups)
-    };
-    assert_fails(with(1, None), &["group 1 has 2 replicas instead of 3"]);
-    assert_fails(with(1, Some("stopped")), &["group 1 has the role stopped"]);
-    assert_fails(with(4, Some("follower")), &["group 4 has 4 replicas instead of 3"]);
-    assert_fails(with(41, Some("leader")), &["group 41 has 1 replicas instead of 0"]);
-    assert_fails(with(slot_map::GROUP, Some("leader")), &["has 1 replicas instead of 3"]);
 }
 
 fn range(start: &str, end: Option<&str>, hosts: &[u64]) -> Range {
@@ -173,9 +154,7 @@ fn ranges_that_are_not_spread_are_detected() {
 
 #[test]
 fn a_row_that_is_lost_changed_or_back_is_detected() {
-    let dir = tempfile::tempdir().unwrap();
-    let server = server(dir.path());
-    let (addresses, keys) = ([server.address()], ["a", "b"].map(str::to_owned));
+    let (addresses, keys) = ([server()], ["a", "b"].map(str::to_owned));
     let mut rows = Rows::default();
     rows.write(&keys, &addresses).unwrap();
     rows.delete(&keys[1..], &addresses).unwrap();

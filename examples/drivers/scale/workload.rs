@@ -1,9 +1,7 @@
-//! The clients and the consumer that run throughout, and the checks of what they recorded.
+//! The clients that run throughout, and the checks of what they recorded.
 
 use crate::cluster::Cluster;
-use crate::consumer::Consumer;
 use crate::counters::Counters;
-use crate::server::Server;
 use crate::task::Task;
 use longboat_examples::drivers::history::Operation;
 use longboat_examples::drivers::writes::{self, Acknowledged};
@@ -16,7 +14,6 @@ use std::time::{Duration, Instant};
 /// The clients that write unique keys. They do not pause, so a few are enough.
 const WRITERS: usize = 2;
 const INCREMENT_INTERVAL: Duration = Duration::from_millis(1);
-const CONSUMER_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The clients that record histories, and those that write unique keys.
 pub(crate) struct Clients {
@@ -28,8 +25,6 @@ pub(crate) struct Workload {
     epoch: Instant,
     pub(crate) clients: Clients,
     counters: Task<Counters>,
-    /// Only `sharded_kv` has commands for change streams.
-    consumer: Option<Task<Consumer>>,
     /// What the writers that were replaced wrote.
     written: Vec<Acknowledged>,
     backup: Backup,
@@ -51,7 +46,6 @@ pub(crate) struct Record {
     histories: Vec<Vec<Operation>>,
     writes: Vec<Acknowledged>,
     counters: Counters,
-    consumer: Option<Consumer>,
     backup: Backup,
 }
 
@@ -92,16 +86,12 @@ impl Clients {
 
 impl Workload {
     /// Starts on a server that has no keys.
-    pub(crate) fn start(server: Server, addresses: &[SocketAddr], clients: u64) -> Result<Self> {
-        let consumer = (server == Server::ShardedKv).then(|| Consumer::subscribe(addresses)).transpose()?;
-        let poll =
-            |consumer| Task::spawn(consumer, CONSUMER_INTERVAL, |consumer: &mut Consumer| consumer.poll().map(drop));
+    pub(crate) fn start(addresses: &[SocketAddr], clients: u64) -> Result<Self> {
         let epoch = Instant::now();
         Ok(Self {
             epoch,
             clients: Clients::start("w", addresses, clients, epoch)?,
             counters: Task::spawn(Counters::new(addresses), INCREMENT_INTERVAL, Counters::increment),
-            consumer: consumer.map(poll),
             written: Vec::new(),
             backup: Backup::default(),
         })
@@ -129,8 +119,8 @@ impl Workload {
     pub(crate) fn stop(self) -> Result<Record> {
         let (histories, mut writes) = self.clients.finish();
         writes.extend(self.written);
-        let (counters, consumer) = (self.counters.stop()?, self.consumer.map(Task::stop).transpose()?);
-        Ok(Record { epoch: self.epoch, histories, writes, counters, consumer, backup: self.backup })
+        let counters = self.counters.stop()?;
+        Ok(Record { epoch: self.epoch, histories, writes, counters, backup: self.backup })
     }
 }
 
@@ -141,7 +131,6 @@ impl Record {
             self.check_histories(addresses),
             check_writes("acknowledged writes lost", &self.writes, addresses),
             self.counters.check().map(|count| println!("{:28} {count}", "increments applied once")),
-            self.check_stream(),
         ];
         all_failures(results)
     }
@@ -164,11 +153,6 @@ impl Record {
     /// Returns the writes that the backup must hold.
     pub(crate) fn backed_up(&self) -> &[Acknowledged] {
         &self.backup.writes
-    }
-
-    fn check_stream(&mut self) -> Result {
-        let Some(consumer) = &mut self.consumer else { return Ok(()) };
-        consumer.check().map(|summary| println!("{:28} {summary}", "rebuilt from the stream"))
     }
 
     fn check_histories(&mut self, addresses: &[SocketAddr]) -> Result {

@@ -1,7 +1,8 @@
-//! Finds and runs the programs that are built beside this one.
+//! Finds, configures and runs the programs that are built beside this one.
 
 use super::Result;
 use std::ffi::OsStr;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -12,6 +13,20 @@ pub fn sibling(name: &str) -> Result<PathBuf> {
         return Err(format!("{} not found; run `cargo build --release --bin {name}`", path.display()).into());
     }
     Ok(path)
+}
+
+/// Returns the `host` table of a configuration file. The caller can append further keys of that table.
+pub fn host_table(
+    id: u64,
+    data_dir: &Path,
+    listen: SocketAddr,
+    peers: impl IntoIterator<Item = (u64, SocketAddr)>,
+) -> String {
+    // A string of JSON is also valid in TOML.
+    let data_dir = serde_json::Value::from(data_dir.to_string_lossy());
+    let mut table = format!("[host]\nhost_id = {id}\ndata_dir = {data_dir}\nlisten_address = '{listen}'\n");
+    table.extend(peers.into_iter().map(|(peer, address)| format!("peers.{peer} = '{address}'\n")));
+    table
 }
 
 /// Runs `longboat` in `dir` with space-separated arguments, and returns its standard output.

@@ -13,12 +13,6 @@ fn chaos_with_tls_leaves_every_key_linearizable() {
 }
 
 #[test]
-fn range_kv_loses_no_key_while_it_splits_and_moves() {
-    let output = run(&["--minutes", "0.15", "--seed", "11", "--only", "ranges"]);
-    assert!(output.contains("every key is linearizable"), "{output}");
-}
-
-#[test]
 fn the_range_store_loses_no_key_while_it_splits_and_moves() {
     let output = run(&["--minutes", "0.15", "--seed", "11", "--only", "range-store"]);
     assert!(output.contains("every key is linearizable"), "{output}");
@@ -40,7 +34,7 @@ fn a_gray_fault_leaves_every_key_linearizable() {
 /// `make compat` runs the same from the released build.
 #[test]
 fn the_runbooks_lose_no_write() {
-    let output = chaos(&["--runbooks", env!("CARGO_BIN_EXE_sharded_kv")]);
+    let output = chaos(&["--runbooks", env!("CARGO_BIN_EXE_test_host")]);
     assert!(output.contains("restored on new hosts"), "{output}");
 }
 
@@ -51,7 +45,7 @@ fn wiped_host_gets_all_its_replicas_back() {
     assert!(said.contains("host's replicas replaced"), "{said}");
 }
 
-/// Runs the driver on `sharded_kv`, and returns its output.
+/// Runs the driver on `test_host`, and returns its output.
 fn chaos(arguments: &[&str]) -> String {
     let output = run(arguments);
     assert!(output.contains("keys linearizable            96 of 96"), "{output}");

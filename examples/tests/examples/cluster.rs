@@ -1,270 +1,161 @@
-//! Three hosts of the key-value server in one process, spoken to as a client would.
+//! Replication, membership, splits and TLS among processes that are killed and restarted.
 
-use longboat::{GroupId, HostId, NodeHost, NodeHostConfig};
-use longboat_examples::host::{KvHost, Settings};
-use longboat_examples::server::Server;
-use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpStream};
-use std::path::Path;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
-use tempfile::TempDir;
-pub(crate) use testkit::TIMEOUT;
+use crate::processes::{Cluster, GROUPS, to_text};
+use longboat_examples::client::Reply;
+use longboat_examples::drivers::writes::{self, Load};
+use testkit::{assert_has, wait_for};
 
-fn settings(host_id: u64, peers: &BTreeMap<u64, SocketAddr>, dir: &Path) -> Settings {
-    Settings {
-        host_id,
-        peers: peers.clone(),
-        members: (1..=3).filter(|id| peers.contains_key(id)).collect(),
-        groups: 8,
-        data: dir.join(host_id.to_string()),
-        snapshot_entries: 50,
-        compaction_overhead: 10,
-        election_timeout_ms: 200,
-    }
-}
-
-/// A free address for each of the hosts 1 to `count`.
-pub(crate) fn free_addresses(count: u64) -> BTreeMap<u64, SocketAddr> {
-    (1..).zip(testkit::process::free_addresses(count as usize).unwrap()).collect()
-}
-
-struct Cluster {
-    servers: Vec<Server>,
-    peers: BTreeMap<u64, SocketAddr>,
-    dir: TempDir,
-}
-
-/// Asks until the answer will do. Elections of 200 ms on a busy machine move leaders at any time: no request answers at the first
-/// try for certain, and no host has heard yet what another one knows.
-pub(crate) fn until<T: std::fmt::Debug>(
-    what: &str,
-    mut ask: impl FnMut() -> T,
-    mut will_do: impl FnMut(&T) -> bool,
-) -> T {
-    let begun = Instant::now();
-    loop {
-        let answer = ask();
-        if will_do(&answer) {
-            return answer;
-        }
-        assert!(begun.elapsed() < TIMEOUT, "{what}: {answer:?}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
-impl Cluster {
-    fn start() -> Self {
-        Self::start_with(3)
-    }
-
-    /// With this many hosts, the first three of them members of all groups.
-    fn start_with(hosts: u64) -> Self {
-        let mut cluster = Self { servers: Vec::new(), peers: free_addresses(hosts), dir: TempDir::new().unwrap() };
-        cluster.start_hosts();
-        cluster
-    }
-
-    /// A list, or the one line that is said instead.
-    fn ask_list(&self, n: usize, command: &str) -> Vec<String> {
-        let mut stream = BufReader::new(TcpStream::connect(self.servers[n].address()).unwrap());
-        stream.get_mut().write_all(format!("{command}\r\n").as_bytes()).unwrap();
-        let mut line = String::new();
-        stream.read_line(&mut line).unwrap();
-        let Some(count) = line.strip_prefix('*') else { return vec![line.trim_end().to_owned()] };
-        let count: usize = count.trim_end().parse().unwrap();
-        (0..2 * count)
-            .filter_map(|n| {
-                let mut line = String::new();
-                stream.read_line(&mut line).unwrap();
-                (n % 2 == 1).then(|| line.trim_end().to_owned())
-            })
-            .collect()
-    }
-
-    /// The first answer that is one: neither "try again" nor "I do not know whether". For what may be asked twice.
-    fn settled(&self, n: usize, command: &str) -> String {
-        until(command, || self.ask(n, command), |said| !said.starts_with("-TRYAGAIN") && !said.starts_with("-UNKNOWN"))
-    }
-
-    /// Makes a change of members. One whose outcome was unknown may have been made, and is then refused with this.
-    fn change(&self, n: usize, command: &str, refused_when_made: &str) {
-        let mut unknown = false;
-        let done = |said: &String| {
-            let made = said.starts_with("+OK") || unknown && said.contains(refused_when_made);
-            unknown |= said.starts_with("-UNKNOWN");
-            assert!(made || unknown || said.starts_with("-TRYAGAIN"), "{command}: {said}");
-            made
-        };
-        until(command, || self.ask(n, command), done);
-    }
-
-    fn start_hosts(&mut self) {
-        for id in self.peers.keys() {
-            let host = KvHost::open(&settings(*id, &self.peers, self.dir.path())).unwrap();
-            self.servers.push(Server::start("127.0.0.1:0".parse().unwrap(), 1, Arc::new(host)).unwrap());
-        }
-    }
-
-    /// Asks host `n`, counted from 0, with an inline command; the first line of the reply, or the whole of a bulk string.
-    fn ask(&self, n: usize, command: &str) -> String {
-        let mut stream = BufReader::new(TcpStream::connect(self.servers[n].address()).unwrap());
-        stream.get_mut().write_all(format!("{command}\r\n").as_bytes()).unwrap();
-        let mut line = String::new();
-        stream.read_line(&mut line).unwrap();
-        let line = line.trim_end().to_owned();
-        match line.strip_prefix('$').map(|length| length.parse::<usize>()) {
-            Some(Ok(length)) => {
-                let mut bulk = vec![0; length];
-                stream.read_exact(&mut bulk).unwrap();
-                String::from_utf8(bulk).unwrap()
-            }
-            _ => line,
-        }
-    }
-}
+const MEMBERS: &str = "--members 1,2,3";
 
 #[test]
 fn any_host_serves_any_key_and_all_of_it_is_there_after_a_restart() {
-    let mut cluster = Cluster::start();
-    for n in 0..1000 {
-        assert_eq!(cluster.settled(n % 3, &format!("SET key{n} {n}")), "+OK");
-        assert_eq!(cluster.settled((n + 1) % 3, &format!("GET key{n}")), n.to_string(), "another host sees it at once");
+    for kind in ["", "--on-disk"] {
+        let mut cluster = Cluster::new(3, &format!("{MEMBERS} {kind}"));
+        // Together they exceed the entries between two snapshots of each group.
+        let [_, _, keys] = [1, 2, 3].map(|id| cluster.fill(id, &format!("from{id}-")));
+        cluster.assert_has(1, &keys);
+        wait_for("a snapshot", || !to_text(cluster.done(2, "INFO")).contains("snapshots_saved:0\r"));
+        cluster.kill_all();
+        cluster.start_all();
+        (1..=3).for_each(|id| cluster.assert_has(id, &keys));
     }
-    assert_eq!(cluster.settled(0, "DBSIZE"), ":1000");
-    let info = cluster.ask(1, "INFO");
-    for field in ["groups:8", "snapshots_saved:", "applied_index:", "log_bytes:", "group8:leader="] {
-        assert!(info.contains(field), "{field} is missing in {info}");
-    }
-    // A hundred entries to a group are more than the fifty between snapshots, which are taken in their own time.
-    until("a snapshot", || cluster.ask(1, "INFO"), |info| !info.contains("snapshots_saved:0\r"));
-
-    cluster.servers.clear();
-    cluster.start_hosts();
-    for n in (0..1000).step_by(7) {
-        assert_eq!(cluster.settled(n % 3, &format!("GET key{n}")), n.to_string());
-    }
-    assert_eq!(cluster.settled(2, "DBSIZE"), ":1000");
 }
 
 #[test]
 fn host_with_a_corrupt_group_serves_the_others() {
-    let mut cluster = Cluster::start();
+    let mut cluster = Cluster::new(3, MEMBERS);
     // Too few for a snapshot in any group.
-    for n in 0..100 {
-        assert_eq!(cluster.settled(n % 3, &format!("SET key{n} {n}")), "+OK");
-    }
-    // The third host has its part of it before it goes.
-    assert_eq!(cluster.settled(2, "DBSIZE"), ":100");
-    cluster.servers.clear();
-    testkit::damage_journal(&cluster.dir.path().join("3/journal"), 2);
+    let keys = cluster.fill(1, "");
+    cluster.assert_has(3, &keys);
+    cluster.terminate(3);
+    testkit::damage_journal(&cluster.path("3/journal"), 2);
 
-    cluster.start_hosts();
-    for group in 1..=8 {
-        let here = cluster.ask(2, &format!("LONGBOAT INFO {group}"));
-        assert_eq!(here.contains("replica:3"), group != 2, "group {group}: {here}");
+    cluster.start(3);
+    let info = to_text(cluster.done(3, "INFO"));
+    for group in 1..=GROUPS {
+        assert_eq!(info.contains(&format!("group{group}:replica=3")), group != 2, "{info}");
     }
-    for n in 0..100 {
-        assert_eq!(cluster.settled(0, &format!("GET key{n}")), n.to_string(), "two hosts have all groups");
-    }
-}
-
-#[test]
-fn settings_that_make_no_sense_are_refused_by_name() {
-    let dir = TempDir::new().unwrap();
-    let peers = free_addresses(1);
-    let good = settings(1, &peers, dir.path());
-    let cases = [
-        (Settings { groups: 0, ..good.clone() }, "groups is 0"),
-        (Settings { groups: 16_385, ..good.clone() }, "must be from 1 to 16384"),
-        (Settings { host_id: 2, ..good.clone() }, "no host 2"),
-        (Settings { election_timeout_ms: 1, ..good }, "election_timeout_ms is 1"),
-    ];
-    for (settings, expected) in cases {
-        let error = KvHost::open(&settings).map(drop).unwrap_err().to_string();
-        assert!(error.contains(expected), "{error}");
-    }
-}
-
-#[test]
-fn another_group_count_is_refused() {
-    let dir = TempDir::new().unwrap();
-    let good = settings(1, &free_addresses(1), dir.path());
-    let open = |groups| KvHost::open(&Settings { groups, ..good.clone() }).and_then(|host| host.close(TIMEOUT));
-    let assert_only_eight_opens = || {
-        for groups in [64, 9, 7, 1] {
-            let error = open(groups).unwrap_err().to_string();
-            assert!(error.contains("has 8 groups"), "{error}");
-        }
-        open(8).unwrap();
-    };
-    open(8).unwrap();
-    assert_only_eight_opens();
-
-    // As release 0.1.0 leaves it, after the data of the last group was deleted.
-    std::fs::remove_file(good.data.join("kv-groups")).unwrap();
-    let config = NodeHostConfig { data_dir: good.data.clone(), host_id: HostId(1), ..NodeHostConfig::default() };
-    let host = NodeHost::open(config).unwrap();
-    host.remove_data(GroupId(8)).unwrap().wait().unwrap();
-    host.close(TIMEOUT).unwrap();
-    assert_only_eight_opens();
+    (1..=3).for_each(|id| cluster.assert_has(id, &keys));
 }
 
 #[test]
 fn members_and_leaders_change_by_command_at_any_host() {
-    let cluster = Cluster::start_with(4);
-    assert_eq!(cluster.settled(0, "SET key value"), "+OK");
-    for (n, to) in [(0, 2), (1, 3), (2, 1)] {
-        // It leads in the term that is named. A later one may have another leader: then it is handed over again.
-        let leads = format!("replica {to} on host {to} voter leader");
-        let hand_over = || {
-            let said = cluster.settled(n, &format!("LONGBOAT TRANSFER 5 {to}"));
-            assert!(said.starts_with(&format!("+OK leader {to} ")), "{said}");
-            cluster.ask_list(n, "LONGBOAT MEMBERS 5")
-        };
-        until(&leads, hand_over, |members| members.contains(&leads));
+    let mut cluster = Cluster::stopped(4, MEMBERS);
+    // The balancer would undo the transfers.
+    (1..=4).for_each(|id| cluster.configure(id, "[leadership]\nbalance = false\n"));
+    cluster.start_all();
+    let keys = cluster.fill(4, "");
+    for (id, to) in [(1, 2), (2, 3), (3, 1)] {
+        wait_for("the new leader", || {
+            cluster.done(id, &format!("LONGBOAT TRANSFER 1 {to}"));
+            to_text(cluster.done(id, "INFO")).contains(&format!("group1:replica={id},leader={to},"))
+        });
     }
-    let refused = cluster.settled(0, "LONGBOAT TRANSFER 5 9");
-    assert!(refused.starts_with("-ERR") && refused.contains("not a voter"), "{refused}");
+    cluster.expect(1, "LONGBOAT TRANSFER 1 9", "not a voter");
+    cluster.expect(1, "LONGBOAT STORE 4", &to_text(cluster.done(4, "LONGBOAT STORE 4")));
 
-    let store = cluster.ask(3, "LONGBOAT STORE 4");
-    assert!(store.starts_with('+'), "{store}");
-    until("LONGBOAT STORE 4", || cluster.ask(0, "LONGBOAT STORE 4"), |known| *known == store);
-    assert!(cluster.ask(0, "LONGBOAT STORE 9").starts_with("-TRYAGAIN"));
+    // Each change is repeated until it is refused, because an attempt can succeed without a reply.
+    cluster.expect(2, "LONGBOAT ADD 1 4 4 NONVOTING", "already a member");
+    cluster.done(4, "LONGBOAT JOIN 1 4");
+    cluster.expect(4, "LONGBOAT MEMBERS 1", "replica 4 on host 4 nonvoting");
+    cluster.expect(3, "LONGBOAT ADD 1 4 4", "already a member");
+    cluster.expect(4, "LONGBOAT MEMBERS 1", "replica 4 on host 4 voter");
 
-    // The fourth host has nothing before it joins, and then serves.
-    for group in 1..=7 {
-        assert!(cluster.ask(3, &format!("LONGBOAT INFO {group}")).starts_with("-ERR"));
-        cluster.change(1, &format!("LONGBOAT ADD {group} 4 4 NONVOTING"), "already a member");
-        assert_eq!(cluster.settled(3, &format!("LONGBOAT JOIN {group} 4")), "+OK");
-        cluster.change(2, &format!("LONGBOAT ADD {group} 4 4"), "already a member");
+    cluster.done(4, "LONGBOAT JOIN 2 4");
+    cluster.done(1, "LONGBOAT REPLACE 2 3 4 4");
+    let members = to_text(cluster.done(4, "LONGBOAT MEMBERS 2"));
+    assert!(members.contains("replica 4 on host 4 voter") && !members.contains("replica 3"), "{members}");
+    cluster.assert_has(4, &keys);
+
+    cluster.expect(3, "LONGBOAT REMOVE 1 4", "not a member");
+    cluster.expect(4, "LONGBOAT REMOVE 2 4", "has no running replica");
+    for group in [1, 2] {
+        cluster.expect(1, &format!("LONGBOAT ADD {group} 4 4"), "was removed");
     }
-    let again = cluster.settled(0, "LONGBOAT ADD 5 4 4");
-    assert!(again.starts_with("-ERR") && again.contains("already a member"), "{again}");
-    assert!(cluster.ask(3, "LONGBOAT INFO 5").contains("replica:4"));
+    cluster.expect(4, "INFO", "groups:0\r");
+}
 
-    // In the eighth group it takes the place of another. Asked again, the same thing is waited for.
-    assert_eq!(cluster.settled(3, "LONGBOAT JOIN 8 4"), "+OK");
-    let replaced = cluster.settled(0, "LONGBOAT REPLACE 8 3 4 4");
-    assert!(replaced.starts_with("+OK"), "{replaced}");
-    let listed = |members: &Vec<String>| members.len() > 1;
-    let members = until("MEMBERS", || cluster.ask_list(3, "LONGBOAT MEMBERS 8"), listed);
-    let is = |what: &str| members.iter().any(|line| line.starts_with(what));
-    assert!(is("replica 4 on host 4 voter") && !is("replica 3"), "{members:?}");
-    let other = cluster.settled(0, "LONGBOAT REPLACE 8 2 4 4");
-    assert!(other.starts_with("-ERR"), "{other}");
-    assert_eq!(cluster.settled(3, "GET key"), "value");
-
-    // Once removed, the replica no longer exists on that host, and its ID is refused.
-    cluster.change(2, "LONGBOAT REMOVE 5 4", "not a member");
-    // Asked of the very replica: it answers, or has stopped by then.
-    let done = |said: &String| said.starts_with("+OK") || said.contains("has no running replica");
-    until("REMOVE 6 4", || cluster.ask(3, "LONGBOAT REMOVE 6 4"), done);
-    for group in [5, 6] {
-        let gone = cluster.settled(0, &format!("LONGBOAT ADD {group} 4 4"));
-        assert!(gone.starts_with("-ERR") && gone.contains("was removed"), "{gone}");
-        let stopped = |said: &String| said.starts_with("-ERR");
-        until("the removed replica stops", || cluster.ask(3, &format!("LONGBOAT INFO {group}")), stopped);
+#[test]
+fn a_host_that_misses_splits_gets_the_children_and_all_groups_are_verified() {
+    for kind in ["", "--on-disk"] {
+        let mut cluster = Cluster::new(3, &format!("{MEMBERS} {kind}"));
+        cluster.fill(1, "old");
+        cluster.run("cluster init --data-dir 1");
+        cluster.kill(3);
+        for slot in [1_000, 3_000, 500, 3_000] {
+            assert_eq!(cluster.done(2, &format!("LONGBOAT SPLIT {slot}")), Reply::Integer(1_000_000 + slot));
+        }
+        let keys = cluster.fill(2, "new");
+        cluster.start(3);
+        cluster.expect(3, "INFO", "group1003000:replica=3");
+        // The initial groups, three children and the catalog.
+        assert_has(&cluster.run("cluster verify --data-dir 1"), "verified: 8 equal");
+        cluster.kill_all();
+        cluster.start_all();
+        (1..=3).for_each(|id| cluster.assert_has(id, &keys));
     }
+}
+
+#[test]
+fn keys_are_served_while_the_catalog_has_no_quorum() {
+    let mut cluster = Cluster::new(3, "--members 1");
+    cluster.fill(1, "old");
+    assert_has(&cluster.run("cluster init --data-dir 1 --json"), r#""voters":[1,2,3]"#);
+    cluster.run("cluster set --repair-after off --balance off --data-dir 1");
+    cluster.kill_all();
+    cluster.start(1);
+    cluster.assert_has(1, &cluster.fill(1, "new"));
+}
+
+#[test]
+fn the_controller_gives_a_wiped_host_its_replicas_back() {
+    let mut cluster = Cluster::new(3, MEMBERS);
+    let keys = cluster.fill(1, "");
+    cluster.run("cluster init --data-dir 1");
+    cluster.wipe(3);
+    cluster.flags.clear();
+    cluster.start(3);
+    (1..=GROUPS).for_each(|group| cluster.expect(3, &format!("LONGBOAT MEMBERS {group}"), "on host 3 voter"));
+    cluster.run("cluster health --data-dir 1");
+    cluster.kill(1);
+    cluster.assert_has(3, &keys);
+}
+
+#[test]
+fn one_host_moves_to_tls_by_reloads_and_the_other_by_restarts() {
+    let mut cluster = Cluster::new(2, "--members 1,2");
+    cluster.run("cert init --dir tls --hosts 1,2");
+    cluster.expect(1, "LONGBOAT TLS", "mode=off");
+    for mode in ["accept", "dial", "require"] {
+        for id in [1, 2] {
+            let files = format!("certificate_file = 'tls/host-{id}.pem'\nkey_file = 'tls/host-{id}.key'");
+            cluster.configure(id, &format!("[tls]\nmode = '{mode}'\nca_file = 'tls/ca.pem'\n{files}\n"));
+        }
+        cluster.done(1, "LONGBOAT TLS RELOAD");
+        cluster.start(2);
+        cluster.done(1, &format!("SET key {mode}"));
+        cluster.expect(2, "GET key", mode);
+        let connections = if mode == "accept" { "" } else { "plaintext=0 reconnecting=false" };
+        [1, 2].into_iter().for_each(|id| cluster.expect(id, "LONGBOAT TLS", &format!("mode={mode} {connections}")));
+    }
+    std::fs::remove_file(cluster.path("tls/ca.pem")).unwrap();
+    assert_has(&cluster.ask(1, "LONGBOAT TLS RELOAD").unwrap_err(), "ca.pem");
+}
+
+#[test]
+fn the_demo_counts_a_missing_or_changed_write_as_lost() {
+    let cluster = Cluster::new(1, "--members 1");
+    cluster.done(1, "DBSIZE");
+    let addresses = [cluster.resp[&1]];
+    // Each client has its own count, because one may do all the writing while the other is paused.
+    let loads = ["x", "y"].map(|name| Load::start(name, 1, &addresses).unwrap());
+    wait_for("writes of both clients", || loads.iter().all(|load| load.acknowledged() >= 300));
+    loads.iter().for_each(Load::stop);
+    let written: Vec<_> = loads.into_iter().flat_map(Load::finish).collect();
+    assert!(writes::count(&written) >= 600);
+    assert_eq!(writes::count_lost(&written, &addresses), Ok(0));
+
+    cluster.done(1, "DEL x0:0");
+    cluster.done(1, "SET y0:1 other");
+    assert_eq!(writes::count_lost(&written, &addresses), Ok(2));
 }

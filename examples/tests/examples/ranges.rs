@@ -2,9 +2,9 @@
 
 use longboat::testing::CommandBatch;
 use longboat::{
-    ChangeKind, Client, ClientSession, CursorOptions, DiskMachine, Factory, GroupConfig, GroupId, HostId, Index,
-    MachineError, NewGroup, OnDisk, PlacementError, Postcard, ReplicaId, ReplicaKind, RequestError, SavePart, Split,
-    SplitMethod, StopSignal,
+    ChangeKind, Client, ClientSession, CursorOptions, DiskMachine, Factory, GroupConfig, GroupId, HostId, Import,
+    Index, InitialMembers, MachineError, MachineKind, NewGroup, OnDisk, PlacementError, Postcard, ReplicaId,
+    ReplicaKind, RequestError, SavePart, SnapshotOptions, SnapshotOutcome, Split, SplitMethod, StopSignal, StoreReader,
 };
 use longboat_examples::range::{Command, END, Query, RangeKv, Reply, Store};
 use std::sync::Arc;
@@ -237,6 +237,35 @@ fn a_refused_command_stays_out_of_change_streams_after_restarts() {
         assert_eq!(keys, ["b", "c"]);
         (1..=3).for_each(|id| hosts.restart(id));
     }
+}
+
+#[test]
+fn a_data_directory_tells_what_it_needs_of_the_store() {
+    let mut hosts = start(3);
+    get(&hosts, 1, PARENT, "z");
+    let replica = hosts[1].replica(PARENT).unwrap();
+    snapshot(&replica);
+    let saved = replica.info().applied;
+    put(&hosts, PARENT, "a", "new");
+    assert_eq!(get(&hosts, 1, PARENT, "a"), value("new"));
+    let exports = temp_dir();
+    let exported = replica.request_snapshot(SnapshotOptions::export_to(exports.path()), TIMEOUT).unwrap().wait();
+    let Ok(SnapshotOutcome::Exported { index, dir }) = exported else { panic!("{exported:?}") };
+    hosts.close(1);
+
+    let reader = StoreReader::open(hosts.dir(1), None).unwrap();
+    assert_eq!(reader.snapshot_kind(PARENT), Some(MachineKind::OnDisk));
+    assert!(reader.needs_own_storage(PARENT) && !reader.needs_own_storage(CHILD));
+    let bounds = reader.storage_bounds(PARENT).unwrap();
+    assert!(!bounds.contains(&Index::ZERO) && bounds.contains(&saved) && bounds.contains(&index), "{bounds:?}");
+
+    // An import replaces the storage.
+    let id = hosts.add_closed();
+    let members = InitialMembers::voters([(ReplicaId(id), HostId(id))]);
+    longboat::import_snapshots(&hosts.config(id), [Import::new(dir, ReplicaId(id), members)]).unwrap();
+    let reader = StoreReader::open(hosts.dir(id), None).unwrap();
+    assert!(!reader.needs_own_storage(PARENT));
+    assert_eq!(reader.storage_bounds(PARENT), None);
 }
 
 #[test]

@@ -47,7 +47,6 @@ pub(super) const FAULTS: &[(&str, &str, &[&str])] = &[
         &["second_member_on_a_host_is_refused_at_every_replica", "initial_members_that_share_a_host_are_refused"],
     ),
     ("promoting a fenced member", "The change is refused.", &["a_fenced_member_cannot_be_promoted"]),
-    ("`sharded_kv` with a changed `--groups`", "It refuses to start.", &["another_group_count_is_refused"]),
     (
         "large commands on a slow link",
         "Each is sent once; other groups wait for one entry and the flow control window.",

@@ -2,7 +2,7 @@
 
 use crate::hosts::{self, GROUPS};
 use longboat_examples::client::{Client, Reply};
-use longboat_examples::slot_map::SlotMap;
+use longboat_examples::drivers::Result;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::thread;
@@ -25,16 +25,31 @@ pub(super) struct Observation {
 /// By group ID.
 pub(super) type Observations = BTreeMap<u64, Observation>;
 
+/// Returns a key of each group, in the order of the groups.
+pub(super) fn probes(address: SocketAddr) -> Result<Vec<String>> {
+    let mut probes = BTreeMap::new();
+    let mut number = 0;
+    while probes.len() < GROUPS as usize {
+        let key = format!("probe{number}");
+        probes.insert(hosts::group_of(address, &key)?, key);
+        number += 1;
+    }
+    Ok(probes.into_values().collect())
+}
+
 /// Writes to every group and polls its leader for `period`.
-pub(super) fn observe(addresses: &[SocketAddr], period: Duration) -> Observations {
+pub(super) fn observe(addresses: &[SocketAddr], probes: &[String], period: Duration) -> Observations {
     let end = Instant::now() + period;
     thread::scope(|scope| {
-        let writers: Vec<_> =
-            (1..=GROUPS).map(|group| scope.spawn(move || longest_pause(addresses, group, end))).collect();
+        let writers: Vec<_> = probes
+            .iter()
+            .enumerate()
+            .map(|(n, key)| scope.spawn(move || longest_pause(addresses, n, key, end)))
+            .collect();
         let mut leaders: BTreeMap<u64, BTreeMap<u64, u64>> = BTreeMap::new();
         while Instant::now() < end {
             for address in addresses {
-                let Some(Reply::Bulk(Some(info))) = hosts::ask(*address, "INFO groups") else { continue };
+                let Some(Reply::Bulk(Some(info))) = hosts::ask(*address, "INFO") else { continue };
                 for (group, term, leader) in String::from_utf8_lossy(&info).lines().filter_map(parse_leader) {
                     leaders.entry(group).or_default().insert(term, leader);
                 }
@@ -49,21 +64,18 @@ pub(super) fn observe(addresses: &[SocketAddr], period: Duration) -> Observation
     })
 }
 
-/// Returns the group, term and leader in a line of `INFO groups`, if the replica knows a leader.
+/// Returns the group, term and leader in a line of `INFO`, if the replica knows a leader.
 fn parse_leader(line: &str) -> Option<(u64, u64, u64)> {
-    let (group, rest) = line.strip_prefix("group")?.split_once(":leader=")?;
-    let (leader, rest) = rest.split_once(",term=")?;
+    let (group, rest) = line.strip_prefix("group")?.split_once(':')?;
+    let (leader, rest) = rest.split_once(",leader=")?.1.split_once(",term=")?;
     let term = rest.split(',').next()?;
     Some((group.parse().ok()?, term.parse().ok()?, leader.parse().ok().filter(|leader| *leader != 0)?))
 }
 
-/// Writes to a group until `end`. It stays with a host for as long as that serves it.
-fn longest_pause(addresses: &[SocketAddr], group: u64, end: Instant) -> Duration {
-    let map = SlotMap::initial(GROUPS as u16);
-    let mut keys = (0..u32::MAX).map(|n| format!("probe{n}"));
-    let key = keys.find(|key| map.owner_of(key.as_bytes()).0 == group).expect("every group has slots");
+/// Writes to a key until `end`. It skips `skipped` hosts, and then stays with a host for as long as that serves it.
+fn longest_pause(addresses: &[SocketAddr], skipped: usize, key: &str, end: Instant) -> Duration {
     let (mut acknowledged, mut longest) = (Instant::now(), Duration::ZERO);
-    for address in addresses.iter().cycle().skip(group as usize).take_while(|_| Instant::now() < end) {
+    for address in addresses.iter().cycle().skip(skipped).take_while(|_| Instant::now() < end) {
         if let Ok(mut client) = Client::connect(*address, WRITE_WITHIN) {
             while Instant::now() < end && matches!(client.ask(&[b"SET", key.as_bytes(), b"1"]), Ok(Reply::Simple(_))) {
                 longest = longest.max(std::mem::replace(&mut acknowledged, Instant::now()).elapsed());

@@ -1,6 +1,6 @@
 //! The keys that make ranges grow and shrink. Each is written once, and may be deleted afterwards.
 
-use super::{QUEUE, Server};
+use super::{QUEUE, server};
 use longboat_examples::drivers::{Result, retry};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -20,24 +20,20 @@ enum Fate {
     Unknown,
 }
 
+#[derive(Default)]
 pub(super) struct Fillers {
-    server: Server,
     fates: Mutex<BTreeMap<String, Fate>>,
 }
 
 impl Fillers {
-    pub(super) fn new(server: Server) -> Self {
-        Self { server, fates: Mutex::default() }
-    }
-
     pub(super) fn put(&self, address: SocketAddr, key: &str) {
-        let fate = self.server.put(address, key, &value(key)).map_or(Fate::Unknown, |()| Fate::Written);
+        let fate = server::put(address, key, &value(key)).map_or(Fate::Unknown, |()| Fate::Written);
         self.fates.lock().insert(key.to_owned(), fate);
     }
 
     /// Fails if the key was written, and the server says that it is absent.
     pub(super) fn delete(&self, address: SocketAddr, key: &str) -> Result {
-        let (existed, mut fates) = (self.server.delete(address, key), self.fates.lock());
+        let (existed, mut fates) = (server::delete(address, key), self.fates.lock());
         let fate = fates.get_mut(key).ok_or("only a written key is deleted")?;
         *fate = match (*fate, existed) {
             (Fate::Written, Ok(false)) => return Err(format!("the acknowledged write of {key} is lost").into()),
@@ -58,7 +54,7 @@ impl Fillers {
     pub(super) fn check(&self, addresses: &[SocketAddr]) -> Result<usize> {
         let fates = self.fates.lock();
         for ((key, fate), address) in fates.iter().zip(addresses.iter().cycle()) {
-            let problem = match (retry("a read", || self.server.get(*address, key))?, fate) {
+            let problem = match (retry("a read", || server::get(*address, key))?, fate) {
                 (Some(found), _) if found != value(key) => "has a value that was not written",
                 (Some(_), Fate::Deleted) => "exists after an acknowledged deletion",
                 (None, Fate::Written) => "is absent after an acknowledged write",

@@ -1,15 +1,13 @@
-//! Three `sharded_kv` processes on loopback, with their configuration files and logs in one directory.
+//! Three `test_host` processes on loopback, with their configuration files and logs in one directory.
 
 use crate::hosts::GROUPS;
 use longboat_examples::client::{Client, Reply};
-use longboat_examples::drivers::programs::{longboat, sibling};
+use longboat_examples::drivers::programs::{host_table, longboat, sibling};
 use longboat_examples::drivers::{DEADLINE, Result, retry};
-use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use testkit::process::{Servers, check_log, free_addresses};
@@ -19,8 +17,6 @@ struct Host {
     resp: SocketAddr,
     metrics: SocketAddr,
     tls_mode: Option<&'static str>,
-    /// An old build does not handle SIGTERM.
-    is_old: bool,
 }
 
 /// How the configuration files name the other hosts.
@@ -41,7 +37,7 @@ pub(super) struct Cluster {
 impl Cluster {
     pub(super) fn new(dir: &Path, ids: [u64; 3]) -> Result<Self> {
         let addresses = free_addresses(3 * ids.len())?;
-        let host = |at: &[SocketAddr]| Host { raft: at[0], resp: at[1], metrics: at[2], tls_mode: None, is_old: false };
+        let host = |at: &[SocketAddr]| Host { raft: at[0], resp: at[1], metrics: at[2], tls_mode: None };
         let hosts = ids.into_iter().zip(addresses.chunks(3).map(host)).collect();
         Ok(Self { dir: dir.to_owned(), hosts, servers: Servers::default(), addressing: Addressing::Peers })
     }
@@ -62,31 +58,19 @@ impl Cluster {
         self.dir.join(format!("host-{id}.log"))
     }
 
-    /// Starts a host with the flags of release 0.1.0.
-    pub(super) fn start_old(&mut self, id: u64, program: &Path) -> Result {
-        let peers: Vec<_> = self.hosts.iter().map(|(id, host)| format!("{id}={}", host.raft)).collect();
-        let flags = format!("--host-id {id} --peers {} --data data-{id} --snapshot-entries 200", peers.join(","));
-        self.spawn(id, program, &flags, true)
-    }
-
-    /// Starts a host of this build from its configuration file.
+    /// Starts a host of this build.
     pub(super) fn start(&mut self, id: u64) -> Result {
-        self.write_config(id)?;
-        longboat(&self.dir, &format!("config check host-{id}.toml"))?;
-        let members: Vec<_> = self.hosts.keys().map(u64::to_string).collect();
-        self.spawn(
-            id,
-            &sibling("sharded_kv")?,
-            &format!("--config host-{id}.toml --members {}", members.join(",")),
-            false,
-        )
+        self.start_program(id, &sibling("test_host")?)
     }
 
-    fn spawn(&mut self, id: u64, program: &Path, flags: &str, is_old: bool) -> Result {
+    pub(super) fn start_program(&mut self, id: u64, program: &Path) -> Result {
+        self.write_config(id)?;
+        let config = format!("host-{id}.toml");
+        longboat(&self.dir, &format!("config check {config}"))?;
+        let members: Vec<_> = self.hosts.keys().map(u64::to_string).collect();
         let mut command = Command::new(program);
-        command.args(flags.split(' ')).current_dir(&self.dir);
-        command.args(["--resp", &self.hosts[&id].resp.to_string(), "--groups", &GROUPS.to_string()]);
-        self.host(id).is_old = is_old;
+        command.args(["--config", &config, "--listen", &self.hosts[&id].resp.to_string()]);
+        command.args(["--groups", &GROUPS.to_string(), "--members", &members.join(",")]).current_dir(&self.dir);
         Ok(self.servers.start(id, &mut command, Some(&self.log(id)))?)
     }
 
@@ -95,8 +79,7 @@ impl Cluster {
             return Ok(());
         }
         let status = self.servers.terminate(id)?;
-        let expected = status.success() || (self.hosts[&id].is_old && status.signal() == Some(Signal::TERM.as_raw()));
-        if expected { Ok(()) } else { Err(format!("a host ended with {status}").into()) }
+        if status.success() { Ok(()) } else { Err(format!("a host ended with {status}").into()) }
     }
 
     /// Stops a host with SIGTERM, starts this build, and waits until it is ready.
@@ -110,7 +93,6 @@ impl Cluster {
             stream.read_to_string(&mut response)?;
             if response.starts_with("HTTP/1.1 200") { Ok(()) } else { Err(response.into()) }
         })?;
-        // A host can be ready before it handles SIGTERM. It listens for clients only after that.
         retry(&format!("host {id} to answer clients"), || self.ask(id, "PING").map(drop))
     }
 
@@ -141,17 +123,12 @@ impl Cluster {
 
     fn write_config(&self, id: u64) -> Result {
         let Host { raft, metrics, tls_mode, .. } = &self.hosts[&id];
-        let mut text = format!(
-            "[host]\nhost_id = {id}\ndeployment_id = 27510\ndata_dir = \"data-{id}\"\nlisten_address = \"{raft}\"\n"
-        );
+        let peers = self.hosts.iter().filter(|(peer, _)| **peer != id && self.addressing != Addressing::Seed);
+        let peers = peers.map(|(peer, host)| (*peer, host.raft));
+        let mut text = host_table(id, Path::new(&format!("data-{id}")), *raft, peers);
         if self.addressing != Addressing::Peers {
             let seed = self.hosts.values().next().expect("three hosts").raft;
             text += &format!("[discovery]\ngossip = true\nseeds = [\"localhost:{}\"]\n", seed.port());
-        }
-        if self.addressing != Addressing::Seed {
-            text += "[host.peers]\n";
-            let peers = self.hosts.iter().filter(|(peer, _)| **peer != id);
-            text.extend(peers.map(|(peer, host)| format!("{peer} = \"{}\"\n", host.raft)));
         }
         text += &format!(
             "[group]\nsnapshot_entries = 200\n[leadership]\nbalance = true\n[metrics]\nlisten_address = \"{metrics}\"\n"
