@@ -44,7 +44,7 @@ models: setup ## model-check every configuration to STATES states (default 30000
 	@scripts/cargo.sh build --bin longboat-sim
 	@$(BIN)/longboat-sim model --states $(STATES)
 
-compat: ## compare with releases 0.1.0 to 0.1.3: public API, command lines, stored data, a rolling upgrade under load
+compat: ## compare with release 0.1.4: documented samples, command lines, stored data, rolling upgrades under load
 	@scripts/compat.sh
 
 chaos: setup ## kill, pause and partition processes and fill disks for MINUTES (default 10); check linearizability; ARGS=--tls uses TLS

@@ -22,7 +22,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 const CA_DAYS: u64 = 3_650;
 /// Certificates start this early, for hosts whose clocks are behind.
 const BACKDATING: Duration = Duration::from_secs(3_600);
-const DEFAULT_DEPLOYMENTS: [u64; 2] = [0, 27_510];
 const CA_FILE: &str = "ca.pem";
 const CA_KEY_FILE: &str = "ca.key";
 const PUBLIC: u32 = 0o644;
@@ -70,8 +69,7 @@ pub(crate) struct Request {
     /// Directory of the CA and the certificates.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// The cluster's deployment ID. Required for `issue`. The default for `init` is 0,27510: that of an unconfigured host
-    /// and that of sharded_kv.
+    /// The cluster's deployment ID. Required for `issue`. The default for `init` is 0, as for an unconfigured host.
     #[arg(long, value_name = "ID,..", value_delimiter = ',')]
     deployment_id: Vec<u64>,
     /// Lifetime of the certificates.
@@ -117,9 +115,9 @@ pub(crate) fn run(cert: Cert) -> Result<(), Box<dyn Error>> {
     if request.deployment_id.is_empty() {
         // A default could replace working certificates with those of another deployment.
         if !is_new {
-            return Err("`cert issue` needs --deployment-id; without it, `cert init` used 0,27510".into());
+            return Err("`cert issue` needs --deployment-id; without it, `cert init` used 0".into());
         }
-        request.deployment_id = DEFAULT_DEPLOYMENTS.into();
+        request.deployment_id = vec![0];
     }
     let dir = &request.dir;
     let ca_key = if is_new {

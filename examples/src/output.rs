@@ -1,7 +1,7 @@
-//! The standard output and the log of a server.
+//! The log of a server.
 //!
 //! Invariant: printing never fails or blocks for long, whether the stream is closed, on a full volume, or not read. A
-//! thread writes each stream, and a caller waits for it only while it keeps up. Lines are lost otherwise.
+//! thread writes the stream, and a caller waits for it only while it keeps up. Lines are lost otherwise.
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::fmt::Display;
@@ -17,7 +17,6 @@ const LAST_WRITE_WAIT: Duration = Duration::from_secs(2);
 /// The most bytes that wait for a stream.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
 
-static STDOUT: LazyLock<Arc<Stream>> = LazyLock::new(|| Stream::start(io::stdout()));
 static STDERR: LazyLock<Arc<Stream>> = LazyLock::new(|| Stream::start(io::stderr()));
 
 /// Logs to standard error what `RUST_LOG` selects, or else `default`. Panics are reported there too.
@@ -35,11 +34,6 @@ pub fn init_logging(default: &str) {
         let backtrace = if has_backtrace { format!("\n{backtrace}") } else { String::new() };
         STDERR.log(format!("thread '{}' {panic}{backtrace}\n", thread.name().unwrap_or("<unnamed>")).as_bytes());
     }));
-}
-
-/// Prints a line to standard output.
-pub fn print(line: impl Display) {
-    STDOUT.log(format!("{line}\n").as_bytes());
 }
 
 /// Prints a line to standard error, after which the program may exit.

@@ -1,12 +1,7 @@
-//! The state machine of `range_kv`: each group owns a range of keys, and all groups of a host share one RocksDB.
+//! A state machine whose groups each own a range of keys, and share one RocksDB per host.
 //!
 //! Keys are stored as they are, so a split moves no data. Invariants: the stored ranges never overlap, and every key lies
 //! in one of them. A range without an applied index is incomplete, and is not read.
-
-mod contents;
-mod pairing;
-
-pub use pairing::Pairing;
 
 use crate::ordered::OrderedWriter;
 use longboat::{Commands, DiskMachine, GroupId, Index, MachineError, OutputCodec, Postcard, RecoveredFiles, SavePart};
@@ -104,14 +99,14 @@ fn scan<'a>(at: &'a Snapshot<'_>, keys: Range<&'a str>) -> impl Iterator<Item = 
 }
 
 impl Store {
-    /// Opens or creates the database in `dir`. [`Pairing::open`] also checks that it belongs to the host.
+    /// Opens or creates the database in `dir`.
     pub fn open(dir: &Path) -> Result<Arc<Self>> {
         let (mut options, scratch) = (Options::default(), dir.join("scratch"));
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_bytes_per_sync(1 << 20); // else the journal's syncs wait behind that of a whole SST file
         std::fs::create_dir_all(&scratch)?;
-        let db = user(DB::open_cf(&options, Self::db_dir(dir), FAMILIES))?;
+        let db = user(DB::open_cf(&options, dir.join("db"), FAMILIES))?;
         std::fs::read_dir(&scratch)?.try_for_each(|leftover| std::fs::remove_dir_all(leftover?.path()))?;
         Ok(Arc::new(Self {
             db,
@@ -128,25 +123,6 @@ impl Store {
         batch.delete_cf(self.cf("meta"), group.0.to_be_bytes());
         self.write(batch, &[])?;
         user(self.db.flush_wal(true))
-    }
-
-    /// The key after the first half of `bytes`, if the group has more than `bytes`.
-    pub fn split_key(&self, group: GroupId, bytes: usize) -> Result<Option<Vec<u8>>> {
-        let at = self.db.snapshot();
-        let (keys, mut size, mut middle) = (self.meta(&at, group)?.keys, 0, None);
-        for row in scan(&at, &keys.start..&keys.end) {
-            let (key, value) = row?;
-            middle = middle.or_else(|| (size > bytes / 2).then(|| key.to_vec()));
-            size += key.len() + value.len();
-            if size > bytes && middle.is_some() {
-                return Ok(middle);
-            }
-        }
-        Ok(None)
-    }
-
-    fn db_dir(dir: &Path) -> PathBuf {
-        dir.join("db")
     }
 
     /// Every group, with its row.

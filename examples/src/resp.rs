@@ -7,8 +7,6 @@ use std::ops::Range;
 
 /// Largest value, and largest argument.
 pub const BULK_BYTES_MAX: usize = 1 << 20;
-/// Largest key.
-pub const KEY_BYTES_MAX: usize = 64 << 10;
 /// Most arguments of a command, its name included.
 pub const ARGS_MAX: usize = 2048;
 /// Largest command in all.
@@ -170,7 +168,7 @@ impl Protocol {
     }
 
     /// Appends the head of a map with this many pairs.
-    pub fn write_map(self, out: &mut Vec<u8>, pairs: usize) {
+    fn write_map(self, out: &mut Vec<u8>, pairs: usize) {
         match self {
             Self::Two => write_array(out, 2 * pairs),
             Self::Three => write_number(out, b'%', pairs as i64),

@@ -1,4 +1,4 @@
-//! Scans, verifies, splits and moves one large range of `range_kv`, and measures the writes to it and to another group.
+//! Scans, verifies, splits and moves one large range of `RangeKv`, and measures the writes to it and to another group.
 
 use crate::harness::cluster::BoxError;
 use crate::harness::process;

@@ -36,7 +36,7 @@ fn init_creates_private_keys_and_certificates_for_the_deployment() {
     for key in ["ca.key", "host-1.key", "host-2.key", "host-3.key"] {
         assert_eq!(fs::metadata(dir.join(key)).unwrap().permissions().mode() & 0o777, 0o600);
     }
-    assert_eq!([0, 27_510, 7].map(|deployment| days_left(&dir, 3, deployment)), [Some(365), Some(365), None]);
+    assert_eq!([0, 7].map(|deployment| days_left(&dir, 3, deployment)), [Some(365), None]);
     cert(&dir, "issue --hosts 4 --deployment-id 7 --days 30").unwrap();
     assert_eq!([0, 7].map(|deployment| days_left(&dir, 4, deployment)), [None, Some(30)]);
     cert(&dir, "issue --hosts 1 --deployment-id 0 --days 10 --renew").unwrap();

@@ -26,7 +26,7 @@ use std::sync::Arc;
 /// and only later commands are applied.
 ///
 /// Its local snapshots hold only metadata. The full state is written for exports and for followers that need a
-/// snapshot. The `range_kv` example shows groups that share one RocksDB.
+/// snapshot. `examples/src/range.rs` shows groups that share one RocksDB.
 ///
 /// Wrap it in [`OnDisk`] to start it.
 ///
@@ -69,9 +69,9 @@ use std::sync::Arc;
 /// the first command obsolete: `create_group` times out, and the replicas report `state_lost`. Once the keys are free,
 /// restart one of their hosts, which repeats the command.
 ///
-/// **Do not merge such ranges.** These rules hold only because ranges never grow. With a merge like that of
-/// `sharded_kv`, a lagging host would take the newer range for the older, or delete the merged keys with the group that
-/// they came from, and lose them silently.
+/// **Do not merge such ranges.** These rules hold only because ranges never grow. After a merge, a lagging host
+/// would take the newer range for the older, or delete the merged keys with the group that they came from, and lose
+/// them silently.
 ///
 /// `on_delete` is also called for a child that was split off in place on this host but never started there. Delete only
 /// the range that is stored for the group, because keys that a parent once had may now be its child's.
@@ -79,9 +79,10 @@ use std::sync::Arc;
 /// ## Looking after the store
 ///
 /// - **Keep it with the data directory.** If only one of the two is replaced, the host serves ranges that lack keys, or
-///   keeps ranges that no replica owns. If the store is elsewhere, pair the two before the host opens, as
-///   `examples/src/range/pairing.rs` does. `StoreReader::needs_own_storage` tells a restored replica from a replica
-///   that has lost its state, and `storage_bounds` gives the applied indexes that an intact range can have.
+///   keeps ranges that no replica owns. If the store is elsewhere, check before the host opens that the two belong
+///   together, for example by a token in both that changes at each start. `StoreReader::needs_own_storage` tells a
+///   restored replica from a replica that has lost its state, and `storage_bounds` gives the applied indexes that an
+///   intact range can have.
 /// - **Delete refusals row by row.** If each `forget_refusals` deletes a range from index 0, those deletions overlap,
 ///   and RocksDB needs quadratic memory for them.
 /// - **Use a specified hash** in `state_hash`. `DefaultHasher` may change with the toolchain, so replicas would seem to
