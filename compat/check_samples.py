@@ -18,7 +18,7 @@ ROOT = Path(__file__).resolve().parent.parent
 PUBLIC_CRATES = ["nodehost", "ranges"]
 EXAMPLES = ["change_stream", "export_import", "hello", "on_disk", "tls", "tokio_tasks"]
 # The crates that the samples use.
-DEPENDENCIES = {"bytes", "longboat", "longboat_ranges", "prost", "serde", "tempfile", "tokio"}
+DEPENDENCIES = {"bytes", "longboat", "longboat_ranges", "prost", "serde", "serde_json", "tempfile", "tokio"}
 
 
 def fenced(lines: list[str], languages: set[str]) -> Iterator[tuple[int, list[str]]]:

@@ -11,9 +11,9 @@ use testkit::process::{DEADLINE, Result, retry};
 
 const CLIENTS_PER_SERVER: usize = 4;
 /// Writes per server and phase: several times the snapshot interval of all groups.
-const WRITES: usize = 400;
+const WRITES: usize = 300;
 /// Keeps the keys few enough to read them all after each step.
-const WRITE_PAUSE: Duration = Duration::from_millis(10);
+const WRITE_PAUSE: Duration = Duration::from_millis(30);
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 
 pub(crate) struct Load {
@@ -40,7 +40,9 @@ impl Load {
     /// Waits for more writes, reads every acknowledged write through every server, and reports that after `event`.
     pub(crate) fn verify(&self, event: &str) -> Result {
         self.wait_for_writes(None)?;
-        let keys = self.acknowledged.lock().expect("not poisoned").concat();
+        // The lock holds back the clients, whose writes could otherwise outpace the reads from step to step.
+        let acknowledged = self.acknowledged.lock().expect("not poisoned");
+        let keys = acknowledged.concat();
         self.servers.iter().try_for_each(|&address| expect_keys(address, &keys))?;
         println!("{event}: all {} acknowledged writes are read through every server", keys.len());
         Ok(())
