@@ -3,6 +3,8 @@
 //! A pass surveys the hosts, exports the known groups that are here, and then the children that those exports name. If
 //! a later survey finds a group that nothing names, any export may still hold its keys, so all are taken again first.
 //!
+//! Invariant: an attempt finishes only if each export that is not stale covers a read barrier of that attempt.
+//!
 //! A cluster backup differs only in its [scope](ClusterScope): the catalog lists groups too, and any host exports.
 //!
 //! The backup is a future that uses only the host's clock and calls, so that the simulator can run it.
@@ -69,7 +71,7 @@ impl Default for BackupOptions {
 pub struct BackupReport {
     /// The manifest that was written.
     pub manifest: BackupManifest,
-    /// The number of exports that were kept from earlier attempts.
+    /// The number of exports that were kept from earlier attempts, because their groups have not changed since.
     pub groups_reused: usize,
     /// The hosts that did not list their groups. They make the backup incomplete only if they
     /// [could hide a group](BackupManifest::unreachable).
@@ -195,6 +197,7 @@ impl BackupSource {
             lineage: true,
             cluster: cluster.map(|cluster| cluster.manifest(Vec::new(), BTreeSet::new())),
         };
+        let started_unix_s = new.started_unix_s;
         if !dir.has_manifest()? {
             dir.write_manifest(&new)?;
         }
@@ -228,7 +231,7 @@ impl BackupSource {
             return Err(dir.cannot_resume(reason));
         }
         dir.sync_exports()?;
-        Ok(manifest)
+        Ok(BackupManifest { started_unix_s, ..manifest })
     }
 
     /// Verifies the exports of earlier attempts, deletes the corrupt ones, and returns the best of each group.
@@ -367,7 +370,10 @@ impl Attempt<'_, '_> {
             // A group that is deleted during an attempt makes that attempt incomplete. Its keys may have been moved.
             let is_gone = |group: &GroupId| passes == 0 && source.is_gone(self.cluster.as_ref(), &survey, *group);
             let gone: Vec<_> = self.contents.lacking().filter(is_gone).collect();
-            let is_accepted = self.accept(&survey, &added, &gone, &mut tried).await?;
+            // The check of the earlier exports has renewed those that are not stale.
+            let outdated = self.contents.entries().filter(|entry| passes > 0 || entry.stale);
+            let outdated = Vec::from_iter(outdated.map(|entry| entry.group));
+            let is_accepted = self.accept(&survey, &added, &gone, &outdated, &mut tried).await?;
             self.export_known(&survey, &mut tried).await?;
             let is_placed = |group| self.explain(&survey, group).cause != SkipCause::Missing;
             if !is_accepted || (survey.is_conclusive() && self.contents.lacking().all(is_placed)) {
@@ -378,7 +384,8 @@ impl Attempt<'_, '_> {
         }
     }
 
-    /// Fails unless the exports of earlier attempts are of the groups that run now, or can be replaced by such.
+    /// Confirms or replaces each export of an earlier attempt, unless it is stale. Fails if an export may lack a write,
+    /// or may not be of the group that runs now. That export is kept, since it may be the only copy of its group.
     async fn check_earlier_exports(&mut self, survey: &Inventory) -> Result<(), BackupError> {
         self.stores.observe(&self.source.host, survey);
         let (exporter, mut doubtful) = (self.cluster.is_none().then_some(self.manifest.host), Vec::new());
@@ -389,11 +396,14 @@ impl Attempt<'_, '_> {
                 Verdict::Refuse(reason) => return Err(self.dir.cannot_resume(reason)),
             }
         }
-        if !doubtful.is_empty() {
-            self.export(survey, &Vec::from_iter(doubtful.iter().map(|old| old.group))).await?;
+        let earlier = Vec::from_iter(self.contents.entries().filter(|entry| !entry.stale).map(|entry| entry.group));
+        if earlier.is_empty() {
+            return Ok(());
         }
+        let current = self.export(survey, &earlier).await?;
+        let outdated = earlier.into_iter().find(|group| !current.contains(group));
         let kept = doubtful.into_iter().find(|old| self.contents.entry(old.group) == Some(*old));
-        let Some(BackupGroup { group, .. }) = kept else { return Ok(()) };
+        let Some(group) = outdated.or(kept.map(|old| old.group)) else { return Ok(()) };
         let cause = self.failures.get(&group).map(|failure| format!(" ({})", failure.reason)).unwrap_or_default();
         Err(self.dir.cannot_resume(format!("the export of group {group} can be neither confirmed nor renewed{cause}")))
     }
@@ -415,20 +425,21 @@ impl Attempt<'_, '_> {
         existing.into_iter().filter(|group| !self.contents.is_known(*group)).collect()
     }
 
-    /// Changes the known groups if every export can be renewed first. Returns whether it could.
+    /// Changes the known groups if the `outdated` exports, whose barriers precede the survey, can be renewed first.
+    /// Returns whether it could.
     async fn accept(
         &mut self,
         survey: &Inventory,
         added: &[GroupId],
         gone: &[GroupId],
+        outdated: &[GroupId],
         tried: &mut BTreeSet<GroupId>,
     ) -> Result<bool, BackupError> {
         if added.is_empty() && gone.is_empty() {
             return Ok(true);
         }
-        let exported: Vec<_> = self.contents.entries().map(|entry| entry.group).collect();
-        tried.extend(&exported);
-        let is_renewed = self.export(survey, &exported).await?;
+        tried.extend(outdated);
+        let is_renewed = self.export(survey, outdated).await?.len() == outdated.len();
         if is_renewed {
             self.contents.update(added, gone);
             self.record_known()?;
@@ -498,8 +509,8 @@ impl Attempt<'_, '_> {
         }
     }
 
-    /// Brings the exports of `groups` up to a new barrier. Returns whether that succeeded for all.
-    async fn export(&mut self, survey: &Inventory, groups: &[GroupId]) -> Result<bool, BackupError> {
+    /// Brings the exports of `groups` up to a new barrier. Returns the groups for which that succeeded.
+    async fn export(&mut self, survey: &Inventory, groups: &[GroupId]) -> Result<BTreeSet<GroupId>, BackupError> {
         let (source, options, cluster) = (self.source, self.options, self.cluster.as_ref());
         self.factories.extend(groups.iter().filter_map(|group| Some((*group, survey.factory(*group)?))));
         let barriers = groups.iter().filter_map(|&group| {
@@ -515,7 +526,8 @@ impl Attempt<'_, '_> {
             let (barrier_timeout, timeout) = (options.barrier_timeout, options.export_timeout);
             Some(pass(Task { spec: ExportSpec { group, epoch, barrier: None, barrier_timeout, timeout }, site }))
         });
-        let (mut tasks, mut current) = (Vec::new(), 0);
+        let mut tasks = Vec::new();
+        let mut current = BTreeSet::new();
         for (mut task, barrier) in barrier::run(barriers.collect(), &mut self.waiter).await? {
             let (group, earlier) = (task.spec.group, self.contents.entry(task.spec.group));
             let is_unchecked =
@@ -531,7 +543,7 @@ impl Attempt<'_, '_> {
                     self.factories.extend(factory.map(|factory| (group, factory)));
                     task.spec.barrier = Some(index);
                     match earlier.is_some_and(|e| !e.stale && (e.epoch, e.index) >= (task.spec.epoch, index)) {
-                        true => current += 1,
+                        true => drop(current.insert(group)),
                         false => tasks.push(task),
                     }
                 }
@@ -552,13 +564,13 @@ impl Attempt<'_, '_> {
         for result in exporter.run(tasks, source.host.config.snapshot_saves_max, &mut self.waiter).await? {
             match result {
                 Ok(export) => {
+                    current.insert(export.entry.group);
                     self.contents.insert(export);
-                    current += 1;
                 }
                 Err(skipped) => drop(self.failures.insert(skipped.group, skipped)),
             }
         }
-        Ok(current == groups.len())
+        Ok(current)
     }
 
     /// Says why a known group has no export.

@@ -26,7 +26,7 @@ pub struct BackupManifest {
     /// That host's store ID.
     #[serde(with = "store")]
     pub store: StoreId,
-    /// When the first attempt began, in seconds since 1970. Every group that is not stale holds all writes that were
+    /// When the last attempt began, in seconds since 1970. Every group that is not stale holds all writes that were
     /// acknowledged before then.
     pub started_unix_s: u64,
     /// When the last attempt finished, or `None` if none has. An unfinished backup cannot be restored.
