@@ -97,8 +97,8 @@ enum Tool {
 enum Snapshot {
     /// Export a group's latest snapshot from a stopped host.
     ///
-    /// Log entries after the snapshot are not included. To export all applied entries, call `request_snapshot` with
-    /// `SnapshotOptions::export_to` on a running host. On-disk state machines can only be exported that way, because
+    /// It refuses if the log has writes after that snapshot. Then call `request_snapshot` with
+    /// `SnapshotOptions::export_to` on the running host. On-disk state machines can only be exported that way, because
     /// their local snapshots contain no state.
     Export {
         #[command(flatten)]
@@ -109,6 +109,9 @@ enum Snapshot {
         /// Existing directory in which to create the export's directory.
         #[arg(long, value_name = "DIR")]
         to: PathBuf,
+        /// Export the snapshot although it lacks the later writes in the log.
+        #[arg(long)]
+        allow_stale: bool,
         /// Print one line of JSON.
         #[arg(long)]
         json: bool,
@@ -256,10 +259,15 @@ fn time_within(min_ms: u64, max_ms: u64) -> impl Fn(&str) -> Result<Duration, St
 /// Runs a subcommand and returns whether every snapshot was valid.
 fn run(snapshot: Snapshot) -> Result<bool, Box<dyn Error>> {
     match snapshot {
-        Snapshot::Export { host, group, to, json } => {
-            let exported = longboat::export_latest_snapshot(&host.config(), GroupId(group), &to)?;
-            let info = longboat::inspect_snapshot(&exported.dir)?;
-            Out::with(|out| show::exported(out, &exported, &info, json)).map(|()| true)
+        Snapshot::Export { host, group, to, allow_stale, json } => {
+            let config = host.config();
+            let stale =
+                allow_stale.then(|| longboat::export_latest_snapshot(&config, GroupId(group), &to)).transpose()?;
+            let dir = match &stale {
+                Some(stale) => stale.dir.clone(),
+                None => longboat::export_snapshot(&config, GroupId(group), &to)?,
+            };
+            Out::with(|out| show::exported(out, &dir, stale.as_ref(), json)).map(|()| true)
         }
         Snapshot::Inspect { dirs, json } => each(&dirs, json, show::inspected),
         Snapshot::Verify { dirs, json } => each(&dirs, json, show::verified),

@@ -77,9 +77,11 @@ pub(crate) fn inspected(out: &mut Out, dir: &Path, info: &SnapshotInfo, json: bo
     info.files.iter().try_for_each(|(id, bytes)| out.field(&format!("file {id}"), format!("{bytes} bytes")))
 }
 
-/// Prints a new export's metadata, and warns if it lacks entries of the log.
-pub(crate) fn exported(out: &mut Out, exported: &Exported, info: &SnapshotInfo, json: bool) -> Outcome<()> {
-    let Exported { dir, index, last_index, later_splits, .. } = exported;
+/// Prints a new export's metadata. If it may be `stale`, this warns of the entries that it lacks.
+pub(crate) fn exported(out: &mut Out, dir: &Path, stale: Option<&Exported>, json: bool) -> Outcome<()> {
+    let info = &longboat::inspect_snapshot(dir)?;
+    let index = info.meta.pos.index;
+    let (last_index, later_splits) = stale.map_or((index, &[][..]), |stale| (stale.last_index, &stale.later_splits));
     if last_index > index {
         note(format_args!(
             "warning: the export ends at index {index}, but the log goes to {last_index}, so acknowledged writes may be \

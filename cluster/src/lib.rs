@@ -45,7 +45,6 @@ pub mod ownership;
 mod pending;
 pub mod placement;
 pub mod planner;
-mod read_barrier;
 pub mod rebalance;
 pub mod recovery;
 pub mod restart;

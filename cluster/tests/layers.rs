@@ -7,7 +7,7 @@ use std::path::Path;
 
 /// The top-level modules, lowest first.
 const LAYERS: &[&[&str]] = &[
-    &["timing", "blocking", "retry", "nonce", "envelope", "read_barrier", "error", "pending"],
+    &["timing", "blocking", "retry", "nonce", "envelope", "error", "pending"],
     &["rpc", "locate", "versions", "planner"],
     &["identity"],
     &["client", "stream", "external"],

@@ -359,17 +359,12 @@ pub mod streams {
 ///
 /// # Exports
 ///
-/// An export is a self-contained directory with what one replica has applied. Call `read_index` first to include every
-/// acknowledged write. If the group has no quorum, skip that call and set `allow_stale`, so that an unfinished split
-/// does not hold the export back.
+/// An export is a self-contained directory with the state of one group. It holds every write that was acknowledged
+/// before it was requested. If the group has no quorum, `allow_stale` exports what the local replica has applied.
 ///
-/// An export from a stopped host copies the newest snapshot, without the log after it. It does not work for on-disk
-/// state machines, and it can be out of date in two ways:
-///
-/// - **If the log goes past the snapshot, acknowledged writes may be missing.** With `export_latest_snapshot`, compare
-///   `index` with `last_index`.
-/// - If the group split after the snapshot, the export still has the child's part. `later_splits` names those children;
-///   do not import them beside it. To get both halves, start the host and take a backup with `--allow-stale`.
+/// An export from a stopped host copies the newest snapshot, so it does not work for on-disk state machines.
+/// `export_snapshot` refuses if the log has commands or splits after that snapshot. `export_latest_snapshot` accepts
+/// that, and reports what the export lacks.
 ///
 /// # Slow volumes
 ///

@@ -118,12 +118,13 @@ fn every_command_names_the_groups_of_other_hosts() {
 }
 
 #[test]
-fn offline_export_warns_when_the_log_extends_past_the_snapshot() {
+fn offline_export_is_refused_when_the_log_extends_past_the_snapshot() {
     let (data, to) = (made(), temp_dir());
     let (data_dir, to) = (data.path().to_str().unwrap(), to.path().to_str().unwrap());
-    let export =
-        || longboat(&["export", "--data-dir", data_dir, "--host-id", "1", "--group", "3", "--to", to, "--json"]);
-    let output = export();
+    let arguments = ["export", "--data-dir", data_dir, "--host-id", "1", "--group", "3", "--to", to, "--json"];
+    let export = || longboat(&arguments);
+    expect(&export(), false, "its log has later writes");
+    let output = longboat(&[&arguments[..], &["--allow-stale"]].concat());
     expect(&output, true, "warning: the export ends at index");
     assert_eq!(json_of(&output)["last_index"], json_of(&output)["index"].as_u64().unwrap() + 1);
 
@@ -233,7 +234,7 @@ fn a_url_is_not_taken_for_a_directory() {
         "restore --data-dir new --host-id 1 --from",
         "snapshot verify",
         "snapshot import --data-dir new --host-id 1 --replica 1 --members 1=1",
-        &format!("snapshot export --data-dir {} --host-id 1 --group 3 --to", stopped.path().display()),
+        &format!("snapshot export --data-dir {} --host-id 1 --group 3 --allow-stale --to", stopped.path().display()),
     ] {
         expect(&run_in(&dir, &format!("{command} s3://bucket")), false, advice);
     }

@@ -80,7 +80,19 @@ fn json_of(output: &Output) -> serde_json::Value {
 
 fn export(data: &Path, to: &Path) -> PathBuf {
     let (data, to) = (data.to_str().unwrap(), to.to_str().unwrap());
-    let output = longboat(&["export", "--data-dir", data, "--host-id", "1", "--group", "3", "--to", to, "--json"]);
+    let output = longboat(&[
+        "export",
+        "--data-dir",
+        data,
+        "--host-id",
+        "1",
+        "--group",
+        "3",
+        "--allow-stale",
+        "--to",
+        to,
+        "--json",
+    ]);
     assert!(output.status.success(), "{}", said(&output));
     let line = json_of(&output);
     assert_eq!((&line["group"], &line["epoch"], &line["ok"]), (&3.into(), &1.into(), &true.into()));
@@ -116,7 +128,7 @@ fn a_directory_that_is_no_host_s_is_refused_and_left_as_it_was() {
     for data in [empty.path().to_owned(), empty.path().join("mistyped")] {
         let data = data.to_str().unwrap();
         expect(
-            &longboat(&["export", "--data-dir", data, "--host-id", "1", "--group", "3", "--to", to]),
+            &longboat(&["export", "--data-dir", data, "--host-id", "1", "--group", "3", "--allow-stale", "--to", to]),
             false,
             "not a Longboat data directory",
         );
@@ -155,7 +167,7 @@ fn corruption_and_mistakes_are_refused_with_their_cause() {
         "group 9 has no snapshot",
     );
     expect(
-        &longboat(&["export", "--data-dir", data, "--host-id", "7", "--group", "3", "--to", to]),
+        &longboat(&["export", "--data-dir", data, "--host-id", "7", "--group", "3", "--allow-stale", "--to", to]),
         false,
         "belongs to host 1",
     );

@@ -20,7 +20,21 @@ fn an_export_shows_its_lineage_and_warns_of_later_splits() {
     host.close(TIMEOUT).unwrap();
 
     let (data, to) = (data.path().to_str().unwrap(), to.path().to_str().unwrap());
-    let export = |id| longboat(&["export", "--data-dir", data, "--host-id", "1", "--group", id, "--to", to, "--json"]);
+    let export = |id| {
+        longboat(&[
+            "export",
+            "--data-dir",
+            data,
+            "--host-id",
+            "1",
+            "--group",
+            id,
+            "--to",
+            to,
+            "--json",
+            "--allow-stale",
+        ])
+    };
     let (parent, child) = (export("1"), export("2"));
     assert!(said(&parent).contains("warning: group 3 split off"), "{}", said(&parent));
     let [parent, child] = [parent, child].map(|output| serde_json::from_slice::<Value>(&output.stdout).unwrap());

@@ -1,8 +1,7 @@
-//! Runs the [read barriers](crate::read_barrier) of a backup, and says why a group is skipped if one fails.
+//! Runs the [read barriers](GroupShared::read_barrier) of a backup, and says why a group is skipped if one fails.
 
 use super::wait::Waiter;
 use super::{BackupError, BackupPhase, SkipCause, SkippedGroup};
-use crate::read_barrier;
 use longboat_engine::{GroupShared, HostShared};
 use longboat_raft::{GroupEpoch, GroupId, Index};
 use longboat_rsm::{RequestError, Stage};
@@ -45,7 +44,7 @@ pub(super) fn full_replica(
 
 /// Returns the read index, once the replica has applied it.
 pub(super) async fn pass(replica: &Arc<GroupShared>, timeout: Duration) -> Result<Index, SkippedGroup> {
-    read_barrier::pass(replica, timeout).await.map_err(|error| failed(replica.group, &error))
+    replica.read_barrier(replica.deadline_after(timeout)).await.map_err(|error| failed(replica.group, &error))
 }
 
 fn failed(group: GroupId, error: &RequestError) -> SkippedGroup {

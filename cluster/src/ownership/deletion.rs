@@ -7,7 +7,6 @@
 use super::{KeySpace, RangeView, Ranges, view};
 use crate::catalog::state::{Query, Unfinished};
 use crate::catalog::{BRIEF_TIMEOUT, Catalog, Command, GroupRecord, Intent, LockKind, REQUEST_TIMEOUT};
-use crate::read_barrier;
 use crate::rpc::Method;
 use crate::survey::{Consult, Detail, Scope, Selection, Survey};
 use crate::{Cluster, ClusterError, Node, PendingCluster};
@@ -88,7 +87,7 @@ pub(crate) fn serve(node: &Node) {
     node.serve(|node, ReadRange { group, epoch }, call| async move {
         let replica =
             node.host().group(group).filter(|own| !own.is_closed() && !own.witness && own.epoch() >= epoch)?;
-        read_barrier::pass(&replica, node.rpc().until(call.deadline)).await.ok()?;
+        replica.read_barrier(call.deadline).await.ok()?;
         let is_managed = node.host().factories.machine_of(group, replica.replica).is_some();
         let keys = replica.descriptor().filter(|_| is_managed).map(|keys| (keys.generation, keys.state));
         Some(Reading { history: replica.history().0, keys })

@@ -438,7 +438,7 @@ impl GroupShared {
         if is_full { Err(RequestError::Busy) } else { Ok(()) }
     }
 
-    /// Requests a snapshot.
+    /// Requests a snapshot of what this replica has applied.
     ///
     /// # Errors
     /// [`RequestError::Busy`] if a request is already queued. Also fails if the options conflict or the replica is
@@ -448,24 +448,39 @@ impl GroupShared {
         options: SnapshotOptions,
         deadline: Time,
     ) -> Result<Pending<SnapshotOutcome>, RequestError> {
+        let (pending, request) = self.new_snapshot_request(options, deadline)?;
+        self.submit_snapshot(request).map(|()| pending)
+    }
+
+    pub(super) fn new_snapshot_request(
+        &self,
+        options: SnapshotOptions,
+        deadline: Time,
+    ) -> Result<(Pending<SnapshotOutcome>, SnapshotRequest), RequestError> {
         self.check_open()?;
         options.check().map_err(RequestError::SnapshotRefused)?;
         if self.witness {
             return Err(RequestError::SnapshotRefused(SnapshotRefusal::Witness));
         }
         let (pending, completion) = Pending::single();
-        {
-            let mut slot = self.inbox.lock();
-            let inbox = slot.get_or_insert_with(Box::default);
-            if inbox.snapshot.is_some() {
-                return Err(RequestError::Busy);
-            }
-            inbox.snapshot = Some(SnapshotRequest::user(self, options, completion, deadline));
+        Ok((pending, SnapshotRequest::user(self, options, completion, deadline)))
+    }
+
+    /// Puts the request in the pending slot, or else resolves it with the error.
+    pub(super) fn submit_snapshot(&self, request: SnapshotRequest) -> Result<(), RequestError> {
+        let mut slot = self.inbox.lock();
+        let inbox = slot.get_or_insert_with(Box::default);
+        if inbox.snapshot.is_some() {
+            drop(slot);
+            request.refuse(self, RequestError::Busy);
+            return Err(RequestError::Busy);
         }
+        inbox.snapshot = Some(request);
+        drop(slot);
         let index = self.published.applied.load(Ordering::Relaxed);
         tracing::debug!(group = %self.group, replica = %self.replica, index, "snapshot requested");
         self.notify_worker();
-        Ok(pending)
+        Ok(())
     }
 
     /// Aborts all queued and running snapshots, including exports and automatic snapshots. Unless they finish first,

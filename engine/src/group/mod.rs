@@ -18,6 +18,7 @@ pub(crate) mod machine_close;
 mod membership_read;
 mod published;
 pub mod queue;
+mod read_barrier;
 mod sessions;
 pub mod snapshot;
 pub(crate) mod status;

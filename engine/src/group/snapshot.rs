@@ -25,8 +25,8 @@ pub struct SnapshotOptions {
     /// Compacts the log through this index instead of using the configured overhead. Must not exceed the snapshot's
     /// index.
     pub compaction_index: Option<Index>,
-    /// Lets an export proceed during a split, whose end needs a quorum. The export then lacks the child's part, and this
-    /// host may have the child's only copy: export the child too.
+    /// Exports what this replica has applied, without a quorum and without waiting for a split to end. The export may
+    /// then lack acknowledged writes. During a split it lacks the child's part, so export the child too.
     pub allow_stale: bool,
 }
 
@@ -97,6 +97,8 @@ pub struct SnapshotRequest {
     pub(crate) permit: Option<SavePermit>,
     /// A member waits for it.
     pub(crate) is_urgent: bool,
+    /// The read index that an export must cover, or zero.
+    pub(crate) barrier: Index,
 }
 
 impl SnapshotRequest {
@@ -107,13 +109,21 @@ impl SnapshotRequest {
         results: Arc<Completion<SnapshotOutcome>>,
         deadline: Time,
     ) -> Self {
-        Self { results: Some(results), deadline, options, stop: shared.new_save(), permit: None, is_urgent: false }
+        Self::new(Some(results), deadline, options, shared.new_save())
+    }
+
+    fn new(
+        results: Option<Arc<Completion<SnapshotOutcome>>>,
+        deadline: Time,
+        options: SnapshotOptions,
+        stop: Arc<AtomicBool>,
+    ) -> Self {
+        Self { results, deadline, options, stop, permit: None, is_urgent: false, barrier: Index::ZERO }
     }
 
     /// An automatic request, made after the configured number of applied entries.
     pub fn periodic(shared: &GroupShared) -> Self {
-        let (results, options) = (None, SnapshotOptions::default());
-        Self { results, deadline: Time(u64::MAX), options, stop: shared.new_save(), permit: None, is_urgent: false }
+        Self::new(None, Time(u64::MAX), SnapshotOptions::default(), shared.new_save())
     }
 
     /// An automatic request for a member that has no suitable snapshot to receive.
@@ -156,8 +166,9 @@ impl SnapshotRequest {
 
     /// Moves the client and the permit to a new request, which outlives this one.
     pub(crate) fn hand_over(&mut self) -> Self {
-        let (results, permit, stop) = (self.results.take(), self.permit.take(), Arc::clone(&self.stop));
-        Self { results, deadline: self.deadline, options: self.options.clone(), stop, permit, is_urgent: false }
+        let mut request = Self::new(self.results.take(), self.deadline, self.options.clone(), Arc::clone(&self.stop));
+        request.permit = self.permit.take();
+        request
     }
 
     pub(crate) fn refuse(self, shared: &GroupShared, why: RequestError) {

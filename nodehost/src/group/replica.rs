@@ -100,8 +100,9 @@ impl Replica {
 
     /// Saves a snapshot so that the log can be compacted, or exports one to a directory.
     ///
-    /// The snapshot contains what this replica has applied. To include every acknowledged write, first await
-    /// [`Replica::read_index`]. A timeout does not cancel the save.
+    /// An export holds every write that was acknowledged before this call, so it needs the group's quorum, unless you
+    /// [allow a stale export](SnapshotOptions::allow_stale()). A local snapshot holds what this replica has applied. A
+    /// timeout does not cancel a save that has been queued.
     ///
     /// Resolves to [`SnapshotOutcome::Ignored`] if nothing was applied since the last snapshot or another save is in
     /// progress. To cover a specific index, retry until [`GroupInfo::snapshot_index`] reaches it. Exports are never
@@ -118,7 +119,7 @@ impl Replica {
         if let Some(dir) = &options.export_to {
             longboat_io::check_local_path(dir).map_err(|error| RequestError::Snapshot(error.to_string()))?;
         }
-        self.shared.enqueue_snapshot(options, self.shared.deadline_after(timeout))
+        self.shared.request_snapshot(options, self.shared.deadline_after(timeout))
     }
 
     /// Aborts this replica's queued and running snapshots, and returns `true` if there were any.

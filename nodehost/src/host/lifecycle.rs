@@ -181,9 +181,8 @@ impl NodeHost {
     ///
     /// Blocks until all exports finish or `timeout` elapses, and returns the results in the order of `groups`.
     ///
-    /// An export contains what the local replica has applied. To include every acknowledged write, first await
-    /// [`Replica::read_index`] on each group. A group without a quorum cannot serve that read, but can still be
-    /// exported.
+    /// Each export holds every acknowledged write, so it needs its group's quorum. To export a group without a quorum,
+    /// call [`Replica::request_snapshot`] with [`allow_stale`](SnapshotOptions::allow_stale()).
     ///
     /// At most [`snapshot_saves_max`](crate::NodeHostConfig::snapshot_saves_max) exports are requested at a time,
     /// because a [`StateMachine`](crate::StateMachine) applies nothing while its export is queued.

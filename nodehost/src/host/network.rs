@@ -17,7 +17,7 @@ use std::{fmt, io};
 pub(super) struct NetworkParts {
     pub(super) resolver: Option<Arc<dyn Resolver>>,
     pub(super) registry: Option<Arc<dyn Registry>>,
-    transport: Option<Arc<dyn CustomTransport>>,
+    pub(super) transport: Option<Arc<dyn CustomTransport>>,
 }
 
 impl NodeHostBuilder {

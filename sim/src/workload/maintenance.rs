@@ -34,8 +34,8 @@ const PINNED_BEHIND: u64 = 30;
 /// A pending maintenance request.
 #[derive(Debug)]
 pub enum Kept {
-    /// An export.
-    Export(Pending<SnapshotOutcome>),
+    /// An export, and the last entry that had been applied anywhere when it was requested.
+    Export(Pending<SnapshotOutcome>, Index),
     /// A compaction.
     Compact(Pending<Compacted>),
     /// A comparison of the group's replicas.
@@ -73,6 +73,8 @@ pub(crate) struct Exported {
     group: GroupId,
     index: Index,
     dir: PathBuf,
+    /// The last entry that it must hold.
+    floor: Index,
 }
 
 /// A pin that is held.
@@ -107,11 +109,11 @@ impl Clients {
     /// Polls a maintenance request. Returns whether it is still pending.
     pub(crate) fn look_kept(&mut self, host: HostId, group: GroupId, kept: &mut Kept, cx: &mut Context<'_>) -> bool {
         match kept {
-            Kept::Export(pending) => match Pin::new(pending).poll(cx) {
+            Kept::Export(pending, floor) => match Pin::new(pending).poll(cx) {
                 Poll::Pending => return true,
                 Poll::Ready(Ok(SnapshotOutcome::Exported { index, dir })) => {
                     self.outcomes.exports += 1;
-                    self.exports.push(Exported { host, group, index, dir });
+                    self.exports.push(Exported { host, group, index, dir, floor: *floor });
                 }
                 Poll::Ready(Ok(other)) => self.violate(format!("group {group}: unexpected export result {other:?}")),
                 Poll::Ready(Err(_)) => self.outcomes.errors += 1,
@@ -233,8 +235,9 @@ impl World {
             return;
         }
         self.say(|_| format!("group {} on host {host}: export to {dir}", shared.group));
-        if let Ok(pending) = shared.enqueue_snapshot(SnapshotOptions::export_to(dir), deadline) {
-            self.clients.ask(host, shared.group, Asked::Kept(Kept::Export(pending)));
+        let floor = self.around.oracle.last_applied(shared.group);
+        if let Ok(pending) = shared.request_snapshot(SnapshotOptions::export_to(dir), deadline) {
+            self.clients.ask(host, shared.group, Asked::Kept(Kept::Export(pending, floor)));
         }
     }
 
@@ -254,8 +257,11 @@ impl World {
 }
 
 fn check_export(disk: &SharedDisk, oracle: &Oracle, ballast: usize, export: &Exported) -> Result<(), SnapshotError> {
-    let Exported { host, group, index, dir } = export;
+    let Exported { host, group, index, dir, floor } = export;
     let (host, group, index) = (*host, *group, *index);
+    if index < *floor {
+        oracle.violate(format!("group {group}: the export at {index} lacks entry {floor}, which was applied before"));
+    }
     let mut reader = open_export(disk, dir)?;
     let header = reader.header().clone();
     if (header.group, header.meta.pos.index) != (group, index) {

@@ -55,6 +55,10 @@ impl Replica {
         if request.is_aborted() {
             return request.refuse(&self.shared, RequestError::SnapshotAborted);
         }
+        // The replica has fallen back to an older snapshot since.
+        if index < request.barrier {
+            return request.refuse(&self.shared, RequestError::StateLost);
+        }
         if let Some(refusal) = refusal(&request, index) {
             return request.refuse(&self.shared, RequestError::SnapshotRefused(refusal));
         }

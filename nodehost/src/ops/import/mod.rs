@@ -10,14 +10,16 @@
 //! - An on-disk state machine's storage is marked stale before any record of the new epoch is written.
 
 mod epochs;
+mod export;
 
-use crate::config::{ConfigError, NodeHostConfig};
+use crate::config::NodeHostConfig;
 use crate::group::members::{self, InitialMembers, MemberInfo};
 pub(crate) use epochs::{UsedEpochs, end_deletions, outlives_deletion};
+pub use export::{ExportError, Exported, export_latest_snapshot, export_snapshot};
 pub use longboat_cluster::backup::ImportError;
 use longboat_cluster::ownership::KeySpace;
 use longboat_engine::host::FORGOTTEN;
-use longboat_engine::{PeerFile, PeerStores, PlacementFile, STORE_NOT_KNOWN, mark_replaced, stored_lineage};
+use longboat_engine::{PeerFile, PeerStores, PlacementFile, STORE_NOT_KNOWN, mark_replaced};
 use longboat_io::{NamedDisk, RealDisk, SharedDisk};
 use longboat_logdb::{
     Bootstrap, GroupState, LogDb, LogError, Opened, Record, SharedLog, SharedLogConfig, SnapshotRecord, Update,
@@ -569,93 +571,6 @@ pub fn inspect_snapshot(dir: &Path) -> Result<SnapshotInfo, SnapshotError> {
         children: found.lineage.children().to_vec(),
         files: found.files.into_iter().map(|f| (f.id, f.bytes)).collect(),
     })
-}
-
-/// The error returned by [`export_snapshot`].
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ExportError {
-    /// The host configuration is invalid.
-    #[error("invalid configuration: {0}")]
-    Config(#[from] ConfigError),
-    /// The data directory could not be opened. If its host is running, export through the host instead.
-    #[error(transparent)]
-    Log(#[from] longboat_logdb::OpenError),
-    /// The directory does not exist or contains no log store.
-    #[error("{} is not a Longboat data directory: no log store found; check the path", dir.display())]
-    NoStore {
-        /// The configured data directory.
-        dir: PathBuf,
-    },
-    /// The host has no replica of the group, or the replica has no snapshot.
-    #[error("group {0} has no snapshot in this data directory")]
-    NoSnapshot(GroupId),
-    /// The snapshot is corrupt or contains no state, or the export could not be written.
-    #[error(transparent)]
-    Snapshot(#[from] SnapshotError),
-}
-
-/// An export from a stopped host, returned by [`export_latest_snapshot`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Exported {
-    /// The export's directory.
-    pub dir: PathBuf,
-    /// The log index of the snapshot.
-    pub index: Index,
-    /// The last index in the replica's log. The export lacks the entries after `index`, which may be acknowledged writes.
-    pub last_index: Index,
-    /// The splits among those entries. The export still has these children's parts, so do not import it beside them.
-    /// To export both halves, start the host and take a backup with [`allow_stale`](crate::BackupOptions::allow_stale).
-    pub later_splits: Vec<SplitChild>,
-}
-
-/// Exports a group's latest snapshot from a stopped host to a new subdirectory of `to`, and returns its path.
-///
-/// The call blocks. Log entries after the snapshot are not included: if there are any, a warning is logged, and
-/// [`export_latest_snapshot`] reports them. To include them, call [`NodeHost::backup`](crate::NodeHost::backup) or
-/// [`request_snapshot`](crate::Replica::request_snapshot) on the running host.
-///
-/// # Errors
-/// Fails if the data directory cannot be opened, the group has no usable snapshot, or the export cannot be written.
-pub fn export_snapshot(config: &NodeHostConfig, group: GroupId, to: &Path) -> Result<PathBuf, ExportError> {
-    export_latest_snapshot(config, group, to).map(|exported| exported.dir)
-}
-
-/// Exports like [`export_snapshot`], and also returns how far the log goes past the snapshot.
-///
-/// # Errors
-/// See [`export_snapshot`].
-pub fn export_latest_snapshot(config: &NodeHostConfig, group: GroupId, to: &Path) -> Result<Exported, ExportError> {
-    config.validate()?;
-    longboat_io::check_local_path(to).map_err(SnapshotError::Io)?;
-    let disk = NamedDisk::wrap(&(Arc::new(RealDisk) as SharedDisk));
-    if !has_store(&disk, config)? {
-        return Err(ExportError::NoStore { dir: config.data_dir.clone() });
-    }
-    let Opened { mut log, groups, .. } = open_store(config, &disk)?;
-    let store = SnapshotStore::new(disk, config.data_dir.join("snapshots"));
-    let state = groups.into_iter().find(|s| s.group == group && !s.removed);
-    let newest = state.and_then(|state| Some((state.snapshot.as_ref()?.meta.pos.index, state)));
-    let (index, state) = newest.ok_or(ExportError::NoSnapshot(group))?;
-    let (dir, last_index) = (store.export((group, state.bootstrap.replica), index, to)?, state.last.index);
-    // An intact snapshot must remain exportable from a store whose log is corrupt.
-    let lineage = stored_lineage(&store, &*log.reader(), &state).unwrap_or_else(|error| {
-        tracing::warn!(%error, "the group may have split after the exported snapshot");
-        Default::default()
-    });
-    let later_splits: Vec<_> = lineage.children().iter().copied().filter(|split| split.index > index).collect();
-    for SplitChild { child, .. } in &later_splits {
-        tracing::warn!(%group, %child, "the group split after the exported snapshot, which still has the child's part");
-    }
-    if last_index > index {
-        tracing::warn!(%group, %index, %last_index, "the log goes past the snapshot; the export lacks the later entries");
-    }
-    // The export wrote nothing to the store, so a failure to seal it does not fail the export.
-    if let Err(error) = log.close() {
-        tracing::warn!(%error, "failed to seal the log store after the export");
-    }
-    Ok(Exported { dir, index, last_index: last_index.max(index), later_splits })
 }
 
 #[cfg(test)]

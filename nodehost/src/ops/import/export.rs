@@ -1,0 +1,133 @@
+//! Exports a group's newest snapshot from a stopped host.
+
+use super::{has_store, open_store};
+use crate::{ConfigError, NodeHostConfig};
+use longboat_engine::stored_lineage;
+use longboat_io::{NamedDisk, RealDisk, SharedDisk};
+use longboat_logdb::{GroupState, LogDb, LogReader, Opened};
+use longboat_raft::{EntryKind, GroupId, Index, Run};
+use longboat_rsm::lineage::SplitChild;
+use longboat_rsm::snapshot::{SnapshotError, SnapshotStore};
+use longboat_rsm::split::SplitEntry;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// The bytes of entries that are read at once.
+const READ_BYTES: usize = 1 << 20;
+
+/// The error returned by [`export_snapshot`].
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ExportError {
+    /// The host configuration is invalid.
+    #[error("invalid configuration: {0}")]
+    Config(#[from] ConfigError),
+    /// The data directory could not be opened. If its host is running, export through the host instead.
+    #[error(transparent)]
+    Log(#[from] longboat_logdb::OpenError),
+    /// The directory does not exist or contains no log store.
+    #[error("{} is not a Longboat data directory: no log store found; check the path", dir.display())]
+    NoStore {
+        /// The configured data directory.
+        dir: PathBuf,
+    },
+    /// The host has no replica of the group, or the replica has no snapshot.
+    #[error("group {0} has no snapshot in this data directory")]
+    NoSnapshot(GroupId),
+    /// The log has commands or splits after the snapshot, so the export could lack acknowledged writes.
+    #[error(
+        "the snapshot of group {group} ends at index {index}, and its log has later writes; export from the running \
+         host, or accept their loss with --allow-stale or `export_latest_snapshot`"
+    )]
+    #[non_exhaustive]
+    Stale {
+        /// The group.
+        group: GroupId,
+        /// The index of its snapshot.
+        index: Index,
+    },
+    /// The snapshot is corrupt or contains no state, or the export could not be written.
+    #[error(transparent)]
+    Snapshot(#[from] SnapshotError),
+}
+
+/// An export from a stopped host, returned by [`export_latest_snapshot`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+#[must_use = "the export may lack writes; compare `index` with `last_index`"]
+pub struct Exported {
+    /// The export's directory.
+    pub dir: PathBuf,
+    /// The log index of the snapshot.
+    pub index: Index,
+    /// The last index in the replica's log. The export lacks the entries after `index`, which may be acknowledged writes.
+    pub last_index: Index,
+    /// The splits among those entries. The export still has these children's parts, so do not import it beside them.
+    /// To export both halves, start the host and take a backup with [`allow_stale`](crate::BackupOptions::allow_stale).
+    pub later_splits: Vec<SplitChild>,
+}
+
+/// Exports a group's latest snapshot from a stopped host to a new subdirectory of `to`, and returns its path.
+///
+/// The call blocks. The export holds every write that this host has stored.
+///
+/// # Errors
+/// Returns [`ExportError::Stale`] if the log has writes after the snapshot. Also fails if the data directory cannot be
+/// opened, the group has no usable snapshot, or the export cannot be written.
+pub fn export_snapshot(config: &NodeHostConfig, group: GroupId, to: &Path) -> Result<PathBuf, ExportError> {
+    export_stored(config, group, to, false).map(|exported| exported.dir)
+}
+
+/// Exports like [`export_snapshot`], even if the log has later writes. Returns how far the log goes past the snapshot.
+///
+/// # Errors
+/// See [`export_snapshot`].
+pub fn export_latest_snapshot(config: &NodeHostConfig, group: GroupId, to: &Path) -> Result<Exported, ExportError> {
+    export_stored(config, group, to, true)
+}
+
+/// Whether the log has a command or a split after `index`, or cannot show that it has none.
+fn has_writes_after(log: &dyn LogReader, state: &GroupState, mut index: Index) -> bool {
+    let is_write =
+        |run: &Run| SplitEntry::of(run).is_some() || run.entries().any(|entry| entry.kind == EntryKind::Command);
+    while index < state.last.index {
+        let runs = log.entries(state.group, index.next(), state.last.index, READ_BYTES).unwrap_or_default();
+        let Some(last) = runs.last().filter(|_| !runs.iter().any(is_write)) else { return true };
+        index = last.last();
+    }
+    false
+}
+
+fn export_stored(
+    config: &NodeHostConfig,
+    group: GroupId,
+    to: &Path,
+    allows_stale: bool,
+) -> Result<Exported, ExportError> {
+    config.validate()?;
+    longboat_io::check_local_path(to).map_err(SnapshotError::Io)?;
+    let disk = NamedDisk::wrap(&(Arc::new(RealDisk) as SharedDisk));
+    if !has_store(&disk, config)? {
+        return Err(ExportError::NoStore { dir: config.data_dir.clone() });
+    }
+    let Opened { mut log, groups, .. } = open_store(config, &disk)?;
+    let store = SnapshotStore::new(disk, config.data_dir.join("snapshots"));
+    let state = groups.into_iter().find(|s| s.group == group && !s.removed);
+    let newest = state.and_then(|state| Some((state.snapshot.as_ref()?.meta.pos.index, state)));
+    let (index, state) = newest.ok_or(ExportError::NoSnapshot(group))?;
+    if !allows_stale && has_writes_after(&*log.reader(), &state, index) {
+        return Err(ExportError::Stale { group, index });
+    }
+    let (dir, last_index) = (store.export((group, state.bootstrap.replica), index, to)?, state.last.index);
+    // An intact snapshot must remain exportable from a store whose log is corrupt.
+    let lineage = stored_lineage(&store, &*log.reader(), &state).unwrap_or_else(|error| {
+        tracing::warn!(%error, "the group may have split after the exported snapshot");
+        Default::default()
+    });
+    let later_splits: Vec<_> = lineage.children().iter().copied().filter(|split| split.index > index).collect();
+    // The export wrote nothing to the store, so a failure to seal it does not fail the export.
+    if let Err(error) = log.close() {
+        tracing::warn!(%error, "failed to seal the log store after the export");
+    }
+    Ok(Exported { dir, index, last_index: last_index.max(index), later_splits })
+}
