@@ -22,7 +22,7 @@ pub(crate) enum Config {
 
 pub(crate) fn run(Config::Check { file: path, json }: Config) -> Outcome<()> {
     let file = ConfigFile::check(&path)?;
-    let ConfigFile { host, group, options, .. } = &file;
+    let ConfigFile { host, options, .. } = &file;
     let expires = options.tls.as_ref().map(|tls| tls.check(host.host_id, host.deployment_id)).transpose()?;
     let (id, address) = (host.host_id, host.listen_address);
     let is_open = options.tls.as_ref().is_none_or(|tls| tls.mode != TlsMode::Require);
@@ -32,11 +32,6 @@ pub(crate) fn run(Config::Check { file: path, json }: Config) -> Outcome<()> {
     let peers = host.peers.len() + options.discovery.peers.len();
     if address.port() == 0 && peers > 0 && !options.discovery.gossip {
         note("warning: host.listen_address has no fixed port, so the peers' files cannot name this host");
-    }
-    if group.snapshot_entries == 0 {
-        note(
-            "warning: group.snapshot_entries is 0, so logs grow until the application requests snapshots (ranges take their own)",
-        );
     }
     let tls = expires.map_or_else(|| "off".into(), |at| format!("until {}", humantime::format_rfc3339_seconds(at)));
     Out::with(|out| match json {

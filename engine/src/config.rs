@@ -77,6 +77,8 @@ pub struct EngineConfig {
     pub apply_stall_nanos: u64,
     /// How long a save, recovery or stream may make no progress before the snapshot pool uses a spare thread.
     pub snapshot_stall_nanos: u64,
+    /// The log that all replicas together may apply between two of their default snapshots.
+    pub unsaved_log_bytes_max: u64,
     /// Whether the host begins groups only through the catalog of a cluster that was founded on request.
     pub is_strict: bool,
 }
@@ -94,7 +96,7 @@ pub struct ReplicaConfig {
     pub heartbeat_interval_nanos: u64,
     /// Bytes of log in memory that are not applied yet, beyond which the replica's proposals are refused.
     pub unapplied_bytes_max: usize,
-    /// Applied entries between automatic snapshots; 0 for none.
+    /// Applied entries between automatic snapshots; 0 for default snapshots, which follow the size of the log.
     pub snapshot_entries: u64,
     /// How snapshots are compressed.
     pub snapshot_compression: Compression,
@@ -146,6 +148,11 @@ impl From<&ReplicaConfig> for ReplicaSettings {
         }
     }
 }
+
+/// The default of [`EngineConfig::unsaved_log_bytes_max`].
+pub const UNSAVED_LOG_BYTES_MAX: u64 = 1 << 30;
+/// The default of [`ReplicaConfig::compaction_overhead`].
+pub const COMPACTION_OVERHEAD: u64 = 1_000;
 
 /// The first epoch of a group's history; imports raise it.
 pub const FIRST_EPOCH: GroupEpoch = GroupEpoch(1);

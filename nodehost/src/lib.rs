@@ -57,7 +57,7 @@
 //! # let data_dir = directory.path().join("host-1");
 //! let host = NodeHost::open(NodeHostConfig { data_dir, host_id: HostId(1), ..Default::default() })?;
 //! let members = ReplicaStart::bootstrap([(ReplicaId(1), HostId(1))]);
-//! let config = GroupConfig { group: GroupId(1), replica: ReplicaId(1), snapshot_entries: 10_000, ..Default::default() };
+//! let config = GroupConfig { group: GroupId(1), replica: ReplicaId(1), ..Default::default() };
 //! let group = host.start_replica(members, config, || Counter(0))?;
 //!
 //! let timeout = Duration::from_secs(30);

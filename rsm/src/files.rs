@@ -43,6 +43,10 @@ impl SnapshotFiles {
         Ok(())
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.files.is_empty()
+    }
+
     pub(crate) fn into_files(self) -> Vec<NamedFile> {
         self.files
     }

@@ -25,6 +25,7 @@ mod recover;
 mod save;
 mod spool;
 mod stale_storage;
+mod state_check;
 mod store;
 mod transfer;
 mod verify;

@@ -516,6 +516,11 @@ impl Swarm {
             suspect_after_nanos: 0,
             apply_stall_nanos: 1_000_000_000,
             snapshot_stall_nanos: 5_000_000_000,
+            // The mixed workload takes default snapshots after a few dozen entries.
+            unsaved_log_bytes_max: match &self.splits {
+                Some(plan) if plan.features.has(Feature::Snapshots) => 256 << 10,
+                _ => u64::MAX,
+            },
             is_strict: self.splits.as_ref().is_some_and(|plan| plan.features.is_strict()),
         }
     }

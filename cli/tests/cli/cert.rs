@@ -77,7 +77,7 @@ fn config_check_validates_the_tls_files_and_warns_of_plaintext() {
         (2, tls, 1, "lacks the DNS name host-2.deployment-0.longboat.internal"),
     ] {
         let (path, more) = (dir.path().join("host.toml"), "data_dir = 'data', listen_address = '192.0.2.1:7000'");
-        fs::write(&path, format!("host = {{ host_id = {host}, {more} }}\ngroup.snapshot_entries = 9\n{tls}")).unwrap();
+        fs::write(&path, format!("host = {{ host_id = {host}, {more} }}\n{tls}")).unwrap();
         let output = run(&["config", "check", path.to_str().unwrap()]);
         let said = String::from_utf8_lossy(&output.stderr);
         assert!(said.contains(expected) && said.is_empty() == expected.is_empty(), "{said}");

@@ -395,7 +395,12 @@ impl ApplyWorker {
             return false;
         }
         let content = content_of(shared, &task);
-        match durable.map_or_else(|| prepare(shared, machine, content, applied), |(_, prepared)| Ok(prepared)) {
+        let mut prepared =
+            durable.map_or_else(|| prepare(shared, machine, content, applied), |(_, prepared)| Ok(prepared));
+        if task.needs_state {
+            prepared = prepared.and_then(|prepared| guarded(|| prepared.requiring_state(machine)));
+        }
+        match prepared {
             Ok(prepared) => {
                 task.meta.pos.index = index;
                 let alone = prepared.holds_machine();
@@ -454,7 +459,7 @@ impl ApplyWorker {
             Ok(Ok(last)) if last < run.last() => {
                 return Some(ApplyItem::Resume(Box::new((run.clone(), waiter.cloned(), last))));
             }
-            Ok(Ok(last)) => shared.check_snapshot_due(last),
+            Ok(Ok(_)) => shared.check_snapshot_due(run),
             Ok(Err(error)) => return self.not_applied(shared, (run, waiter, after), error),
             Err(panic) => self.apply_failed(shared, &panic_text(&*panic), waiter, run),
         }

@@ -22,7 +22,7 @@ mod read_barrier;
 mod sessions;
 pub mod snapshot;
 pub(crate) mod status;
-mod triggers;
+pub(crate) mod triggers;
 pub mod verify;
 mod versions;
 
@@ -156,7 +156,7 @@ pub struct GroupParts {
     pub compression: Compression,
     /// How the commands that are proposed here are compressed.
     pub entry_compression: Compression,
-    /// Applied entries between periodic snapshots; 0 for none.
+    /// Applied entries between periodic snapshots; 0 for default snapshots.
     pub snapshot_entries: u64,
     /// The first proposal's sequence number. Random, so that a response to an earlier incarnation matches nothing.
     pub first_sequence: u64,

@@ -99,6 +99,8 @@ pub struct SnapshotRequest {
     pub(crate) is_urgent: bool,
     /// The read index that an export must cover, or zero.
     pub(crate) barrier: Index,
+    /// It is a [default snapshot](super::triggers), which the application has not asked for.
+    pub(crate) is_default: bool,
 }
 
 impl SnapshotRequest {
@@ -118,10 +120,19 @@ impl SnapshotRequest {
         options: SnapshotOptions,
         stop: Arc<AtomicBool>,
     ) -> Self {
-        Self { results, deadline, options, stop, permit: None, is_urgent: false, barrier: Index::ZERO }
+        Self {
+            results,
+            deadline,
+            options,
+            stop,
+            permit: None,
+            is_urgent: false,
+            barrier: Index::ZERO,
+            is_default: false,
+        }
     }
 
-    /// An automatic request, made after the configured number of applied entries.
+    /// An automatic request, made when the log has grown, or a snapshot must be replaced.
     pub fn periodic(shared: &GroupShared) -> Self {
         Self::new(None, Time(u64::MAX), SnapshotOptions::default(), shared.new_save())
     }
@@ -203,6 +214,8 @@ pub struct SaveTask {
     pub previous: Index,
     /// The earliest index that may be saved instead, if that spares the state machine a sync.
     pub earliest: Index,
+    /// Whether the save must fail unless the state machine can write its state.
+    pub needs_state: bool,
     /// The request.
     pub request: SnapshotRequest,
 }

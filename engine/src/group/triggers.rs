@@ -1,26 +1,42 @@
-//! The applied indexes at which an apply worker notifies a replica.
+//! The applied indexes at which an apply worker notifies a replica, and when a snapshot is due.
+//!
+//! A group without `snapshot_entries` takes *default snapshots*: one is due when the log that was applied since the last
+//! snapshot outweighs both that snapshot and the replica's share of the host's limit.
 
 use crate::group::{GroupShared, reason};
-use longboat_raft::Index;
+use longboat_raft::{Index, Run};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+/// The weight of an entry beyond its size. Replaying an entry takes about as long as saving this many bytes.
+pub(crate) const ENTRY_WEIGHT_BYTES: u64 = 128;
+/// The host's limit is divided among at least this many replicas, which bounds the log that a restart replays.
+const SHARES_MIN: u64 = 64;
+/// It is divided among at most this many, so that each snapshot repays its syncs.
+const SHARES_MAX: u64 = 4096;
 const NEVER: u64 = u64::MAX;
 
 pub(super) struct Triggers {
-    /// Applied entries between periodic snapshots; 0 for none.
+    /// Applied entries between periodic snapshots; 0 for default snapshots.
     snapshot_entries: u64,
     snapshot_at: AtomicU64,
+    /// The weight of the entries that were applied since the last snapshot was due.
+    unsaved_bytes: AtomicU64,
     notify_at: AtomicU64,
 }
 
 impl Triggers {
     pub(super) const fn new(snapshot_entries: u64) -> Self {
-        Self { snapshot_entries, snapshot_at: AtomicU64::new(NEVER), notify_at: AtomicU64::new(NEVER) }
+        Self {
+            snapshot_entries,
+            snapshot_at: AtomicU64::new(NEVER),
+            unsaved_bytes: AtomicU64::new(0),
+            notify_at: AtomicU64::new(NEVER),
+        }
     }
 }
 
 impl GroupShared {
-    /// Applied entries between periodic snapshots; 0 for none.
+    /// Applied entries between periodic snapshots; 0 for default snapshots.
     pub(crate) const fn snapshot_entries(&self) -> u64 {
         self.triggers.snapshot_entries
     }
@@ -29,19 +45,44 @@ impl GroupShared {
     pub(crate) fn schedule_snapshot(&self, index: Index) {
         let entries = Some(self.triggers.snapshot_entries).filter(|entries| *entries > 0);
         self.triggers.snapshot_at.store(entries.map_or(NEVER, |it| index.0.saturating_add(it)), Ordering::Relaxed);
+        self.postpone_default_snapshot();
     }
 
-    /// Makes a snapshot due after the next entry, also without periodic ones.
+    /// Weighs the log anew, because a snapshot covers what was applied so far.
+    pub(crate) fn postpone_default_snapshot(&self) {
+        self.triggers.unsaved_bytes.store(0, Ordering::Relaxed);
+    }
+
+    /// The weight of log at which a default snapshot is due.
+    pub(crate) fn unsaved_bytes_max(&self) -> u64 {
+        let shares = (self.host.registry.running_count() as u64).clamp(SHARES_MIN, SHARES_MAX);
+        (self.host.config.unsaved_log_bytes_max / shares).max(self.published.snapshot_bytes())
+    }
+
+    /// Makes a snapshot due after the next entry.
     pub(crate) fn hasten_snapshot(&self) {
         self.triggers.snapshot_at.store(0, Ordering::Relaxed);
     }
 
     /// Requests a periodic snapshot if one is due at the end of a run.
-    pub(crate) fn check_snapshot_due(&self, last: Index) {
-        if last.0 >= self.triggers.snapshot_at.load(Ordering::Relaxed) {
+    pub(crate) fn check_snapshot_due(&self, run: &Run) {
+        let last = run.last();
+        if last.0 >= self.triggers.snapshot_at.load(Ordering::Relaxed) || self.is_default_snapshot_due(run) {
             self.schedule_snapshot(last);
             self.ready(reason::SNAPSHOT_DUE);
         }
+    }
+
+    /// Adds the weight of a run that was applied.
+    fn is_default_snapshot_due(&self, run: &Run) -> bool {
+        if self.triggers.snapshot_entries > 0 {
+            return false;
+        }
+        let weight = run.encoded_len() as u64 + run.count() as u64 * ENTRY_WEIGHT_BYTES;
+        let before = self.triggers.unsaved_bytes.fetch_add(weight, Ordering::Relaxed);
+        // Counting the replicas takes a lock, so that is done once per smallest share.
+        let step = (self.host.config.unsaved_log_bytes_max / SHARES_MAX).max(1);
+        before % step + weight >= step && before + weight >= self.unsaved_bytes_max()
     }
 
     /// Has the replica notified once `index` is applied. Returns whether it is applied already.

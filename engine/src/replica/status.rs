@@ -5,6 +5,7 @@
 //! Invariant: every method takes `&self`, so a report cannot wake the replica.
 
 use crate::group::log::LogHold;
+use crate::group::triggers::ENTRY_WEIGHT_BYTES;
 use crate::replica::Replica;
 use crate::replica::context::StepContext;
 use crate::state::peers::Peer;
@@ -22,8 +23,8 @@ use std::time::Duration;
 
 /// The applied entries that a log may hold beyond what its settings explain.
 const EXCESS_ENTRIES_MAX: u64 = 100_000;
-/// The bytes that a replica without automatic snapshots may append after its last snapshot.
-const UNSAVED_BYTES_MAX: u64 = 256 << 20;
+/// The bytes that a replica may append after its default snapshot was due.
+const OVERDUE_BYTES_MAX: u64 = 256 << 20;
 
 /// The host's knowledge of its peers and stalls, looked up once for a batch of reports.
 pub(crate) struct HostView<'a> {
@@ -186,11 +187,19 @@ impl Replica {
 
     fn is_log_overgrown(&self) -> bool {
         let held = self.applied().0.saturating_sub(self.core.start().index.0);
-        let every = self.shared.snapshot_entries();
+        let excess = held.saturating_sub(self.config.compaction_overhead);
         // One interval per kept snapshot, and one for a save in progress.
-        let expected = every.saturating_mul(u64::from(self.config.snapshots_kept) + 1);
-        held.saturating_sub(expected).saturating_sub(self.config.compaction_overhead) >= EXCESS_ENTRIES_MAX
-            || (every == 0 && self.snapshots.unsaved_bytes(self.sending.log_bytes()) >= UNSAVED_BYTES_MAX)
+        let intervals = u64::from(self.config.snapshots_kept) + 1;
+        let exceeds = |every: u64| excess.saturating_sub(every.saturating_mul(intervals)) >= EXCESS_ENTRIES_MAX;
+        if self.shared.snapshot_entries() > 0 {
+            return exceeds(self.shared.snapshot_entries());
+        }
+        let unsaved = self.snapshots.unsaved_bytes(self.sending.log_bytes());
+        // The limit takes a lock, so it is read only for a log that could exceed it.
+        let due_at = || self.shared.unsaved_bytes_max();
+        self.snapshots.has_failed_by_default()
+            || (excess >= EXCESS_ENTRIES_MAX && exceeds(due_at() / ENTRY_WEIGHT_BYTES))
+            || (unsaved >= OVERDUE_BYTES_MAX && unsaved - OVERDUE_BYTES_MAX >= due_at())
     }
 }
 
@@ -371,9 +380,10 @@ impl Replica {
             (self.core.start().index.0, self.core.last().index.0, self.snapshots.recorded().0);
         let lacks_snapshot = last.saturating_sub(snapshot) >= snapshot.saturating_sub(start);
         let (why, remedy) = match self.held_by() {
-            _ if lacks_snapshot && self.shared.snapshot_entries() == 0 => (
-                "snapshot_entries is 0, so no snapshot is taken automatically".into(),
-                Problem::LogNotCompacted.remedy(),
+            _ if self.snapshots.has_failed_by_default() => (
+                "its last default snapshot has failed, or the state machine has saved no state".into(),
+                "read the error of `snapshot save failed` in the host's log; have `save` write the whole state, or set \
+                 snapshot_entries if that state can be empty",
             ),
             _ if lacks_snapshot => (
                 format!("no snapshot has been saved after index {snapshot}"),

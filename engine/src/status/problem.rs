@@ -49,7 +49,7 @@ named_enum! {
         MemberUnreachable = "member_unreachable",
         /// A witness has let the leader commit entries that no other voter stores.
         SingleCopy = "single_copy",
-        /// The log is longer than its settings explain.
+        /// The log is longer than its settings explain, or a default snapshot has failed.
         LogNotCompacted = "log_not_compacted",
     }
 }
@@ -140,7 +140,9 @@ impl Problem {
                 "keep the leader's host running until another voter has caught up; `longboat group GROUP` there shows \
                  why the voters lag"
             }
-            Self::LogNotCompacted => "set the group's `snapshot_entries`, or run `longboat compact GROUP` regularly",
+            Self::LogNotCompacted => {
+                "run `longboat group GROUP` on the replica's host, which names the cause and its remedy"
+            }
         }
     }
 }

@@ -290,6 +290,7 @@ impl NodeHostConfig {
             suspect_after_nanos: self.suspect_after_ms * 1_000_000,
             apply_stall_nanos: self.apply_stall_ms * 1_000_000,
             snapshot_stall_nanos: self.snapshot_stall_ms * 1_000_000,
+            unsaved_log_bytes_max: longboat_engine::config::UNSAVED_LOG_BYTES_MAX,
             is_strict: options.cluster.strict,
         }
     }
@@ -297,8 +298,8 @@ impl NodeHostConfig {
 
 /// Configuration of one replica.
 ///
-/// Only `group` and `replica` are required, but most applications should also set `snapshot_entries`. All ranges are
-/// inclusive. When deserializing, missing fields take their defaults and unknown fields are rejected.
+/// Only `group` and `replica` are required. All ranges are inclusive. When deserializing, missing fields take their
+/// defaults and unknown fields are rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct GroupConfig {
@@ -324,7 +325,10 @@ pub struct GroupConfig {
     /// [`Busy`](crate::RequestError::Busy). Default: 64 MiB. Range: 64 KiB to 1 GiB.
     pub unapplied_bytes_max: usize,
     /// The number of applied entries between automatic snapshots. No maximum.
-    /// Default: 0, which disables them: **the log then grows without bound** unless you request snapshots.
+    /// Default: 0, which saves a snapshot once the log outweighs both the last snapshot and the replica's share of 1 GiB.
+    ///
+    /// That share is between 256 KiB and 16 MiB, and each entry weighs 128 bytes more than its size. Such a default
+    /// snapshot fails if the state machine writes no state. To save only on request, use `i64::MAX as u64`.
     pub snapshot_entries: u64,
     /// The compression of snapshots, on disk and in transit: `none`, `lz4` or `zstd`.
     /// Default: [`none`](Compression::None).
@@ -338,6 +342,7 @@ pub struct GroupConfig {
     #[serde(with = "crate::config::ids_serde::compression")]
     pub entry_compression: Compression,
     /// The number of entries to retain before a snapshot's index, so that slow followers can catch up from the log.
+    /// Unless you raise it, a default snapshot retains no entry that the previous snapshot covers.
     /// Default: 1,000. No maximum.
     pub compaction_overhead: u64,
     /// Whether to compact the log only on request, through [`request_compaction`](crate::Replica::request_compaction)
@@ -377,7 +382,7 @@ impl Default for GroupConfig {
             snapshot_entries: 0,
             snapshot_compression: Compression::None,
             entry_compression: Compression::None,
-            compaction_overhead: 1_000,
+            compaction_overhead: longboat_engine::config::COMPACTION_OVERHEAD,
             disable_auto_compaction: false,
             snapshots_kept: 1,
             pre_vote: true,

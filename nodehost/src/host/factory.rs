@@ -31,7 +31,7 @@ type PerReplica<T> = Arc<dyn Fn(GroupId, ReplicaId) -> Result<T, MachineError> +
 /// # use longboat::*;
 /// # fn f<Kv: StateMachine + Default>(config: NodeHostConfig) -> Result<(), OpenError> {
 /// let factory = Factory::new("kv", |_group, _replica| Ok(Kv::default()))
-///     .config(|_group| GroupConfig { snapshot_entries: 10_000, ..Default::default() });
+///     .config(|_group| GroupConfig { snapshot_compression: Compression::Lz4, ..Default::default() });
 /// let host = NodeHost::builder(config).factory(factory).open()?;
 /// # Ok(()) }
 /// ```

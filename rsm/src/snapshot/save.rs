@@ -9,6 +9,7 @@ use super::jobs::{Outcome, Report, SharedMachine, Watched, run_user_code};
 use super::live::LiveSnapshot;
 use super::publish::Publication;
 use super::spool::SpoolLimits;
+use super::state_check::{self, Noting};
 use super::store::SnapshotStore;
 use super::writer::{SnapshotWriter, check_stop};
 use crate::cursor::imported_tables;
@@ -50,6 +51,10 @@ enum Source {
 
 /// A state machine captured at one log position, ready to be saved.
 pub struct Prepared {
+    /// The save fails unless the state machine writes some state before it ends.
+    awaits_state: bool,
+    /// A view that must have state, if the snapshot itself has none.
+    probe: Option<Box<dyn SaveView>>,
     source: Source,
     sessions: Vec<u8>,
     last_command: Index,
@@ -79,12 +84,18 @@ impl Prepared {
             Some(descriptor) => descriptor.prepend_to(&machine.sessions()),
             None => machine.sessions(),
         };
-        Ok(Self { source, sessions, last_command })
+        Ok(Self { awaits_state: false, probe: None, source, sessions, last_command })
     }
 
     /// Prepares a metadata snapshot at [`DynMachine::durable_command`], which is `index`.
     pub fn at_durable(machine: &dyn DynMachine, index: Index) -> Self {
-        Self { source: Source::Nothing, sessions: machine.sessions(), last_command: index }
+        Self {
+            awaits_state: false,
+            probe: None,
+            source: Source::Nothing,
+            sessions: machine.sessions(),
+            last_command: index,
+        }
     }
 
     /// Prepares the first snapshot of a split's child, whose state machine is of this `kind`. `machine` is that of
@@ -104,10 +115,25 @@ impl Prepared {
             lineage.forget_prior_splits();
         }
         Self {
+            awaits_state: false,
+            probe: None,
             source: Source::Child(Arc::clone(shared), split.clone()),
             sessions: lineage.prepend_to(cursors),
             last_command: if kind == MachineKind::OnDisk { stored } else { Index::ZERO },
         }
+    }
+
+    /// Makes the save fail unless the state machine writes some state. For a snapshot without state, a view is written
+    /// and discarded. `machine` is locked as for [`Prepared::new`].
+    ///
+    /// # Errors
+    /// Fails if the state machine cannot prepare that view.
+    pub fn requiring_state(mut self, machine: &mut dyn DynMachine) -> Result<Self, MachineError> {
+        match self.source {
+            Source::Durable(_) | Source::Nothing => self.probe = machine.prepare()?,
+            Source::Locked(_) | Source::Child(..) | Source::View(_) => self.awaits_state = true,
+        }
+        Ok(self)
     }
 
     /// Omits the state of a child that was split off in place.
@@ -263,7 +289,7 @@ impl SaveJob {
         let (mut part, mut files) = (SavePart::Done, SnapshotFiles::default());
         let index = self.header.meta.pos.index;
         let (progress, stop) = (&*self.progress, StopSignal::new(Arc::clone(&self.stop)));
-        let mut watched = Watched { inner: &mut *writer, progress };
+        let mut watched = Noting::new(Watched { inner: &mut *writer, progress });
         let saved = run_user_code(progress, || match &mut self.prepared.source {
             Source::Locked(machine) => {
                 let machine = machine.lock();
@@ -278,21 +304,36 @@ impl SaveJob {
             Source::Durable(machine) => make_durable(&mut **machine.lock(), index),
             Source::Nothing => Ok(()),
         });
+        self.prepared.awaits_state &= !watched.has_state(&files);
         check_stop(&self.stop)?;
         if let Some(failure) = writer.take_failure() {
             return Err(failure);
         }
         saved?;
+        if self.prepared.awaits_state && part == SavePart::Done {
+            return Err(state_check::wrote_nothing());
+        }
         for file in files.into_files() {
             writer.write_file(&self.store.disk, &file)?;
         }
         Ok(part)
     }
 
+    /// Fails unless the view has state. Unlike a failed sync, that does not stop the replica.
+    fn probe(&self, view: Box<dyn SaveView>) -> Result<(), SnapshotError> {
+        let stop = StopSignal::new(Arc::clone(&self.stop));
+        let mut has_state = false;
+        let probed = run_user_code(&self.progress, || state_check::probe(view, &stop).map(|found| has_state = found));
+        check_stop(&self.stop)?;
+        probed.map_err(|error| SnapshotError::NoState(error.to_string()))?;
+        if has_state { Ok(()) } else { Err(state_check::wrote_nothing()) }
+    }
+
     /// Drops the view before reporting, because the caller may immediately reopen storage that the view holds open.
     fn drop_view(&mut self) {
         let source = std::mem::replace(&mut self.prepared.source, Source::Nothing);
-        if catch_unwind(AssertUnwindSafe(|| drop(source))).is_err() {
+        let probe = self.prepared.probe.take();
+        if catch_unwind(AssertUnwindSafe(|| drop((source, probe)))).is_err() {
             tracing::error!(group = %self.header.group, "state machine view panicked on drop");
         }
     }
@@ -300,6 +341,9 @@ impl SaveJob {
     fn next(&mut self) -> Result<JobState, SnapshotError> {
         if !matches!(&self.stage, Stage::Publish(publication) if !publication.is_revocable()) {
             check_stop(&self.stop)?;
+        }
+        if let Some(view) = self.prepared.probe.take() {
+            return self.probe(view).map(|()| JobState::Again);
         }
         match std::mem::replace(&mut self.stage, Stage::Begin) {
             Stage::Sync => {

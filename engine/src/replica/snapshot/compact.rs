@@ -3,10 +3,11 @@
 //! Invariant: the log is compacted only through a snapshot whose record is durable or in the same update, and never
 //! past an entry that a pin, a fallback snapshot or a follower's install needs. A range also keeps what a follower lacks.
 
+use crate::config::COMPACTION_OVERHEAD;
 use crate::events::ReplicaEvent;
 use crate::group::admin::Reply;
 use crate::group::log::{Compacted, LogHold};
-use crate::group::snapshot::SnapshotOptions;
+use crate::group::snapshot::SnapshotRequest;
 use crate::log::pipeline::AfterDurable;
 use crate::log::reclaim::ReclaimJob;
 use crate::replica::Replica;
@@ -21,8 +22,13 @@ use std::sync::atomic::Ordering;
 
 impl Replica {
     /// Begins the compaction that goes with a new snapshot at `index`.
-    pub(super) fn compaction_point(&mut self, index: Index, options: &SnapshotOptions) -> Option<LogPos> {
-        let overhead = options.compaction_overhead.unwrap_or(self.config.compaction_overhead);
+    pub(super) fn compaction_point(&mut self, index: Index, request: &SnapshotRequest) -> Option<LogPos> {
+        let options = request.options();
+        let mut overhead = options.compaction_overhead.unwrap_or(self.config.compaction_overhead);
+        if request.is_default && overhead <= COMPACTION_OVERHEAD {
+            // Large entries would otherwise keep gigabytes.
+            overhead = overhead.min(index.0.saturating_sub(self.snapshots.recorded().0));
+        }
         let wanted = match options.compaction_index {
             Some(asked) => asked.min(index),
             None if !self.config.auto_compaction && options.compaction_overhead.is_none() => return None,

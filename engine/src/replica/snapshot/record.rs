@@ -22,6 +22,9 @@ impl Replica {
     pub(crate) fn save_ended(&mut self, cx: &mut StepContext, outcome: SaveOutcome) -> bool {
         let was_last = self.snapshots.end_save();
         let SaveOutcome { result, index, previous, request } = outcome;
+        if request.is_default && matches!(result, Ok(_) | Err(NotSaved::Failed(RequestError::Snapshot(_)))) {
+            self.snapshots.default_save_ended(result.is_ok());
+        }
         match (result, request.export_to()) {
             (Ok(saved), None) => self.record_snapshot(cx, saved, request),
             // The job that publishes the export completes its request.
@@ -72,7 +75,7 @@ impl Replica {
         self.abort_lagging_transfers(&cx.io);
         // The other members may be just behind a snapshot that only replaces a file.
         let compacts = !self.only_replaces_file(&request);
-        let compact_to = compacts.then(|| self.compaction_point(index, request.options())).flatten();
+        let compact_to = compacts.then(|| self.compaction_point(index, &request)).flatten();
         if let Some(record) = &record {
             self.snapshots.saved(record.clone(), self.sending.log_bytes());
         }

@@ -5,7 +5,7 @@ use crate::mailbox::ApplyItem;
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
 use longboat_raft::{Guard, Index, LogPos, SnapshotMeta};
-use longboat_rsm::{RequestError, SnapshotRefusal};
+use longboat_rsm::{MachineKind, RequestError, SnapshotRefusal};
 
 impl Replica {
     /// Admits a snapshot request. Returns whether the replica needs ready handling, to schedule the request's deadline.
@@ -50,7 +50,7 @@ impl Replica {
         true
     }
 
-    fn queue_save(&mut self, cx: &mut StepContext, request: SnapshotRequest) {
+    fn queue_save(&mut self, cx: &mut StepContext, mut request: SnapshotRequest) {
         let (group, replica, index) = (self.config.group, self.config.replica, self.core.handed());
         if request.is_aborted() {
             return request.refuse(&self.shared, RequestError::SnapshotAborted);
@@ -76,8 +76,21 @@ impl Replica {
         let unsaved = previous.max(self.snapshots.newest_index()).next();
         let earliest = if request.is_from_client() { index } else { unsaved.max(meta.membership.change_id) };
         tracing::debug!(%group, %replica, %index, export, "snapshot save queued");
-        let task = SaveTask { meta, previous, earliest, request };
+        if request.is_from_client() && !export {
+            self.shared.postpone_default_snapshot();
+        }
+        request.is_default = self.is_default_snapshot(&request);
+        // The application may never have meant to be saved. An on-disk state machine needs to show that only once,
+        // since its local snapshots have no state.
+        let is_proven = self.shared.machine.kind() == MachineKind::OnDisk && self.snapshots.has_saved_by_default();
+        let task = SaveTask { meta, previous, earliest, needs_state: request.is_default && !is_proven, request };
         cx.apply(&self.shared, ApplyItem::Save(Box::new(task)));
+    }
+
+    /// Whether the only purpose of the request is to bound a log that has no `snapshot_entries`.
+    fn is_default_snapshot(&self, request: &SnapshotRequest) -> bool {
+        let is_needed = request.is_from_client() || request.is_urgent || self.snapshots.is_newest_corrupt();
+        self.shared.snapshot_entries() == 0 && !is_needed && !self.only_replaces_file(request)
     }
 }
 

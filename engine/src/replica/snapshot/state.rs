@@ -22,6 +22,10 @@ pub struct SnapshotState {
     exporting: bool,
     /// The last request only replaces a file, so it compacts nothing and cannot stand in for a client's.
     only_replaces: bool,
+    /// A default snapshot has succeeded in this incarnation.
+    has_saved_by_default: bool,
+    /// A default snapshot has failed, and no snapshot was saved or installed since.
+    has_failed_by_default: bool,
     /// Bytes appended to the log when the newest snapshot was saved.
     log_bytes_saved: u64,
     /// The newest snapshot that the state machine has recovered from or saved.
@@ -50,6 +54,23 @@ impl SnapshotState {
     /// The newest snapshot, unless its files are corrupt.
     pub(super) fn intact(&self) -> Option<&SnapshotRecord> {
         self.newest().filter(|_| !self.newest_is_corrupt)
+    }
+
+    pub(super) fn is_newest_corrupt(&self) -> bool {
+        self.newest_is_corrupt
+    }
+
+    pub(super) fn has_saved_by_default(&self) -> bool {
+        self.has_saved_by_default
+    }
+
+    pub(crate) fn has_failed_by_default(&self) -> bool {
+        self.has_failed_by_default
+    }
+
+    pub(super) fn default_save_ended(&mut self, has_succeeded: bool) {
+        self.has_saved_by_default |= has_succeeded;
+        self.has_failed_by_default = !has_succeeded;
     }
 
     /// The index of the newest snapshot whose record is durable.
@@ -168,6 +189,7 @@ impl SnapshotState {
         self.may_have_files |= record.bytes > 0;
         self.newest = Some(Box::new(record));
         self.newest_is_corrupt = false;
+        self.has_failed_by_default = false;
     }
 
     pub(super) fn save_recorded(&mut self, index: Index) {

@@ -110,16 +110,14 @@ fn failed_state_machine_is_named_until_its_replica_restarts() {
 #[test]
 fn uncompacted_log_is_diagnosed_with_its_cause() {
     let node = Node::new();
-    let config = GroupConfig { disable_auto_compaction: true, ..node.config() };
-    let group = node.host.start_replica(bootstrap(&[&node]), config, List::default).unwrap();
+    let config = GroupConfig { disable_auto_compaction: true, snapshot_entries: 10_000, ..node.config() };
+    let group = node.host.start_replica(bootstrap(&[&node]), config, Sum::default).unwrap();
     let fill = |batches| (0..batches).for_each(|_| put_batch(&group, [0; 1000]));
     write(&group, 1);
-    fill(99);
+    fill(119);
     assert_eq!(node.status().problem, None);
     fill(1);
-    assert!(node.await_warning(Problem::LogNotCompacted).contains("snapshot_entries is 0"));
-    node.expect(Problem::LogNotCompacted, "holds 10000");
-    snapshot(&group);
+    assert!(node.await_warning(Problem::LogNotCompacted).contains("the log holds 12000"));
     node.expect(Problem::LogNotCompacted, "disable_auto_compaction is set");
     let pin = group.pin_log(Index(1), 10 * TIMEOUT, TIMEOUT).unwrap().wait().unwrap();
     group.request_compaction(None, TIMEOUT).unwrap().wait().unwrap();
@@ -137,8 +135,10 @@ fn log_is_held_by_an_older_snapshot_while_a_follower_is_sent_the_newer() {
     write(&group, 1);
     group.add_non_voting(b.replica(), b.id, TIMEOUT).unwrap().wait().unwrap();
     let older = snapshot(&group);
+    let pin = group.pin_log(older, 10 * TIMEOUT, TIMEOUT).unwrap().wait().unwrap();
     (0..101).for_each(|_| put_batch(&group, [0; 1000]));
     snapshot(&group);
+    drop(pin);
     a.expect(Problem::LogNotCompacted, &format!("the older snapshot at index {older} is kept"));
     b.start(ReplicaStart::Join);
     a.await_status("the transfer", |s| s.followers[0].state == FollowerState::Snapshot && s.lag > 100_000);
