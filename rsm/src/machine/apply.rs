@@ -143,6 +143,22 @@ fn decode_packed<C: Codec>(entry: &EntryRef<'_>) -> Result<C, CodecError> {
     C::decode(Payload::new(&unpacked, 0..unpacked.len()))
 }
 
+/// Drops the outputs from `first` on. Their batch is one atomic write, which has failed.
+#[cold]
+fn discard_batch<O>(outputs: &mut Vec<O>, first: usize, error: MachineError) -> MachineError {
+    let has_begun = outputs.len() > first;
+    outputs.truncate(first);
+    match error {
+        MachineError::RecoveryDeferred(reason) if has_begun => late_deferral(&reason),
+        error => error,
+    }
+}
+
+/// The error of a deferral after some command was applied. The engine would repeat the whole slice.
+pub(super) fn late_deferral(reason: &str) -> MachineError {
+    MachineError::user(format!("only a group's first command can be deferred: {reason}"))
+}
+
 /// The part of a state machine that [`Applier`] needs.
 pub(super) trait Applies {
     type Command: Codec;
@@ -423,7 +439,9 @@ impl<O: Send + 'static> Applier<O> {
         let (before, first) = (outputs.len(), commands.ahead.as_ref().map(|(index, _)| *index));
         if first.is_some() {
             commands.has_cursors = self.cursors.as_ref().is_some_and(|cursors| !cursors.is_empty());
-            machine.apply_batch(commands, outputs)?;
+            if let Err(error) = machine.apply_batch(commands, outputs) {
+                return Err(if M::HAS_STORAGE { discard_batch(outputs, before, error) } else { error });
+            }
         }
         // Replicas would diverge if a state machine skipped or miscounted commands.
         let results = outputs.len() - before;

@@ -2,7 +2,7 @@
 //!
 //! Invariants: entries are applied without duplicates or gaps; applied and durable progress are tracked separately.
 
-use super::apply::{Applier, Applies, Commands};
+use super::apply::{Applier, Applies, Commands, late_deferral};
 use super::{DynMachine, Lookups, Machine, MachineError, MachineKind, SavePart, SaveView, StopSignal, StorageState};
 use crate::codec::{Codec, OutputCodec};
 use crate::completion::AnyCompletion;
@@ -134,7 +134,7 @@ pub trait DiskMachine: Send + 'static {
     ///
     /// # Errors
     /// A group's first command may claim keys, and fail like [`DiskMachine::recover`] before it changes anything. Any other
-    /// error stops this replica.
+    /// error stops this replica. No output of a failed batch is delivered.
     fn apply_batch(
         &mut self,
         commands: &mut Commands<'_, Self::Command>,
@@ -456,8 +456,7 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
         if let Err(MachineError::RecoveryDeferred(reason)) = &applied
             && self.applier.has_results()
         {
-            // The engine would repeat the whole slice.
-            return Err(MachineError::user(format!("only a group's first command can be deferred: {reason}")));
+            return Err(late_deferral(reason));
         }
         if let Ok(last) = applied {
             self.state.applied = through.max(last);
