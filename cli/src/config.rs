@@ -25,7 +25,7 @@ pub(crate) fn run(Config::Check { file: path, json }: Config) -> Outcome<()> {
     let ConfigFile { host, options, .. } = &file;
     let expires = options.tls.as_ref().map(|tls| tls.check(host.host_id, host.deployment_id)).transpose()?;
     let (id, address) = (host.host_id, host.listen_address);
-    let is_open = options.tls.as_ref().is_none_or(|tls| tls.mode != TlsMode::Require);
+    let is_open = options.tls.as_ref().is_some_and(|tls| tls.mode != TlsMode::Require);
     if is_open && !address.ip().to_canonical().is_loopback() {
         note(format_args!("warning: {address} accepts plaintext, so anyone who reaches it can act as a peer"));
     }

@@ -46,7 +46,7 @@ pub struct DiscoveryOptions {
     pub metadata: BTreeMap<String, String>,
     /// The time between two rounds of gossip. Default: 1,000 ms. Range: 10 to 60,000 ms.
     pub gossip_interval_ms: u64,
-    /// Allows gossip over plaintext connections, so that **anyone who reaches the port can join**. Default: `false`.
+    /// Allows gossip over plaintext connections, so that anyone who reaches the port can join. Default: `false`.
     pub insecure: bool,
 }
 

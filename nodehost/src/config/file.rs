@@ -142,13 +142,19 @@ impl ConfigFile {
     }
 
     /// Like [`load`](Self::load), but also refuses likely mistakes: two hosts or two listeners at one address, a path
-    /// that needs a shell's expansion of `~` or `$`, and a journal directory that is the data directory.
+    /// that needs a shell's expansion of `~` or `$`, and a journal directory that is the data directory. It also
+    /// refuses a Raft port beyond loopback without `[tls]` or `insecure`, as the host does unless the program adds TLS.
     ///
     /// # Errors
     /// Fails like [`load`](Self::load), or for the first such mistake.
     pub fn check(path: impl AsRef<Path>) -> Result<Self, ConfigFileError> {
         let (file, mistakes) = Self::read(path.as_ref())?;
-        mistakes.into_iter().next().map_or(Ok(file), Err)
+        let exposure = file.host.check_exposure(&file.options).err().map(|error| ConfigFileError::Invalid {
+            path: path.as_ref().to_owned(),
+            line: None,
+            message: format!("host.{error}"),
+        });
+        mistakes.into_iter().chain(exposure).next().map_or(Ok(file), Err)
     }
 
     fn read(path: &Path) -> Result<(Self, Vec<ConfigFileError>), ConfigFileError> {

@@ -76,8 +76,12 @@ pub struct NodeHostConfig {
     pub host_id: HostId,
     /// The cluster's ID. Connections from hosts with a different value are rejected. Default: 0. Any value is valid.
     pub deployment_id: u64,
-    /// The address on which to accept connections from peers. Port 0 picks a free port. Default: `127.0.0.1:0`.
+    /// The address on which to accept connections from peers. Port 0 picks a free port. Beyond loopback it needs
+    /// [TLS](crate::TlsOptions) or `insecure`. Default: `127.0.0.1:0`.
     pub listen_address: SocketAddr,
+    /// Whether to listen beyond loopback without TLS, so that anyone who reaches the port can read or destroy the data.
+    /// `discovery.insecure` implies it. Default: `false`.
+    pub insecure: bool,
     /// The IP addresses of the other hosts. In a file they may also be DNS names. Use
     /// [`set_peer_address`](crate::NodeHost::set_peer_address) to change them at runtime, and
     /// [`DiscoveryOptions`](crate::DiscoveryOptions) for DNS names and gossip. Default: empty. Host IDs and ports must
@@ -172,6 +176,7 @@ impl Default for NodeHostConfig {
             host_id: HostId::ZERO,
             deployment_id: 0,
             listen_address: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
+            insecure: false,
             peers: BTreeMap::new(),
             step_workers: 0,
             apply_workers: 0,
@@ -248,6 +253,18 @@ impl NodeHostConfig {
         within("apply_stall_ms", self.apply_stall_ms, 10, 600_000)?;
         within("snapshot_stall_ms", self.snapshot_stall_ms, 10, 600_000)?;
         within("suspect_after_ms", self.suspect_after_ms, 0, 600_000)
+    }
+
+    /// Whether the Raft port may run without TLS.
+    pub(crate) fn allows_plaintext(&self, options: &options::HostOptions) -> bool {
+        self.listen_address.ip().to_canonical().is_loopback() || self.insecure || options.discovery.insecure
+    }
+
+    /// Refuses a Raft port that anyone could use. It is not part of `validate`, because a program may add its TLS or its
+    /// own transport to the settings of a file.
+    pub(crate) fn check_exposure(&self, options: &options::HostOptions) -> Result<(), ConfigError> {
+        let limit = "beyond loopback it needs [tls], or `insecure = true` under [host] on a network that you trust";
+        check(options.tls.is_some() || self.allows_plaintext(options), "listen_address", self.listen_address, limit)
     }
 
     pub(crate) fn engine(&self, options: &options::HostOptions, seed: u64, incarnation: u64) -> EngineConfig {

@@ -38,7 +38,8 @@ pub struct HostOptions {
     pub journal: JournalOptions,
     /// The resources of the log store's RocksDB.
     pub rocksdb: RocksDbOptions,
-    /// Mutual TLS between hosts. Default: `None`, which means plaintext.
+    /// Mutual TLS between hosts. Default: `None`, which means plaintext, on loopback or if the host is
+    /// [`insecure`](crate::NodeHostConfig::insecure).
     pub tls: Option<TlsOptions>,
     /// The recording of metrics, and the HTTP listener for scrapes and probes.
     pub metrics: MetricsOptions,
@@ -114,8 +115,8 @@ pub struct EndpointOptions {
     /// The address of the listener. It needs [`admin.enabled`](AdminOptions::enabled), and either TLS in any mode or
     /// `insecure`. Default: `None`, for no listener.
     pub listen_address: Option<SocketAddr>,
-    /// Whether to accept plaintext too, and to allow an endpoint without TLS. **Anyone who reaches the endpoint can
-    /// then destroy the cluster.** Default: `false`.
+    /// Whether to accept plaintext too, and to allow an endpoint without TLS. Anyone who reaches the endpoint can
+    /// then destroy the cluster. Default: `false`.
     pub insecure: bool,
     /// The address at which external clients reach this endpoint. Default: `None`, which means the address that it
     /// listens on. If that has no IP address of its own, clients use its port at the name or IP address by which peers

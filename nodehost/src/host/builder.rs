@@ -218,6 +218,9 @@ impl NodeHostBuilder {
             starts.push(start);
         }
         self.options.validate()?;
+        if self.network.transport.is_none() {
+            self.config.check_exposure(&self.options)?;
+        }
         if let Some(policy) = &self.leases {
             crate::config::within(
                 "the duration of read_leases in ms",

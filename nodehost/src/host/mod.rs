@@ -278,7 +278,7 @@ impl NodeHost {
         let factories = factory::checked(factories)?;
         network.validate(&options)?;
         let discovery = discovery::Discovery::new(&config, &options.discovery, &network)?;
-        let (tls, credentials) = tls::Tls::open(&config, options.tls.clone())?;
+        let (tls, credentials) = tls::Tls::open(&config, &options)?;
         longboat_io::allow_open_files();
         let clock: Arc<dyn Clock> = Arc::new(MonotonicClock::new());
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

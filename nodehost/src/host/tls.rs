@@ -45,6 +45,9 @@ pub enum TlsError {
     /// There is nothing to reload.
     #[error("cannot reload the certificates: TLS is off on this host")]
     Off,
+    /// The host listens beyond loopback, and is not [`insecure`](NodeHostConfig::insecure).
+    #[error("cannot turn TLS off: the host listens on {0}, and was not opened with `insecure`")]
+    Required(SocketAddr),
     /// The host does not use the built-in transport.
     #[error("cannot use TLS: this host has a custom transport")]
     CustomTransport,
@@ -58,6 +61,7 @@ pub(super) struct Tls {
     host: HostId,
     deployment_id: u64,
     address: SocketAddr,
+    allows_plaintext: bool,
     /// Held during a change, so that it and the transport agree.
     state: Mutex<State>,
 }
@@ -109,11 +113,17 @@ impl Tls {
     /// [`Tls::watch`].
     pub(super) fn open(
         config: &NodeHostConfig,
-        options: Option<TlsOptions>,
+        options: &crate::HostOptions,
     ) -> Result<(Arc<Self>, Option<Credentials>), TlsError> {
         let (host, deployment_id, address) = (config.host_id, config.deployment_id, config.listen_address);
-        let tls = Self { host, deployment_id, address, state: Mutex::default() };
-        let (state, credentials) = tls.load(options)?;
+        let tls = Self {
+            host,
+            deployment_id,
+            address,
+            allows_plaintext: config.allows_plaintext(options),
+            state: Mutex::default(),
+        };
+        let (state, credentials) = tls.load(options.tls.clone())?;
         *tls.state.lock() = state;
         Ok((Arc::new(tls), credentials))
     }
@@ -144,6 +154,9 @@ impl Tls {
         transport: Option<&Arc<TcpTransport>>,
     ) -> Result<(), TlsError> {
         let transport = transport.ok_or(TlsError::CustomTransport)?;
+        if options.is_none() && !self.allows_plaintext {
+            return Err(TlsError::Required(self.address));
+        }
         let (mut state, credentials) = self.load(options)?;
         self.start_watcher(&mut state, transport)?;
         transport.set_tls(credentials);
@@ -152,10 +165,10 @@ impl Tls {
     }
 
     fn load(&self, options: Option<TlsOptions>) -> Result<(State, Option<Credentials>), TlsError> {
-        let is_required = options.as_ref().is_some_and(|options| options.mode == TlsMode::Require);
+        let is_migrating = options.as_ref().is_some_and(|options| options.mode != TlsMode::Require);
         let loaded = options.map(|options| Files::read(&options).map(|files| (options, files))).transpose()?;
         let credentials = loaded.as_ref().map(|(options, files)| self.validate(options, files)).transpose()?;
-        if !is_required && !self.address.ip().to_canonical().is_loopback() {
+        if is_migrating && !self.address.ip().to_canonical().is_loopback() {
             tracing::warn!(
                 host = %self.host,
                 address = %self.address,
