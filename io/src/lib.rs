@@ -17,6 +17,7 @@ mod local_path;
 mod plants;
 #[allow(unsafe_code)]
 pub mod platform;
+pub mod private;
 #[cfg(feature = "sim")]
 pub mod sim;
 mod sync;

@@ -217,6 +217,10 @@ fn open_kv(disk: &SharedDisk, config: &SharedLogConfig) -> Result<Box<dyn Kv>, O
     Ok(match config.key_value {
         #[cfg(feature = "rocksdb")]
         KeyValue::RocksDb => {
+            // Another environment has its own directories.
+            if config.rocks_env.is_none() {
+                longboat_io::private::create_dir_all(&dir)?;
+            }
             Box::new(crate::kv::RebuildingKv::open(&dir, config.rocks_env.as_ref(), config.rocks_limits)?)
         }
         KeyValue::Memory => Box::new(MemKv::open(Arc::clone(disk), &dir)?),

@@ -7,7 +7,7 @@
 
 use super::{Disk, DiskFile, DiskLock};
 use crate::heap::{HUGE_PAGE_BYTES, prefer_huge_pages};
-use crate::platform;
+use crate::{platform, private};
 use rustix::fs::FlockOperation;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
@@ -50,7 +50,7 @@ pub struct RealDisk;
 
 impl Disk for RealDisk {
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        fs::create_dir_all(path)
+        private::create_dir_all(path)
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
@@ -70,7 +70,7 @@ impl Disk for RealDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        let file = OpenOptions::new().read(true).write(true).create_new(true).open(path)?;
+        let file = private::file_options().create_new(true).open(path)?;
         Ok(Box::new(RealFile::new(file, path)))
     }
 
@@ -106,7 +106,7 @@ impl Disk for RealDisk {
     }
 
     fn lock_dir(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path.join(LOCK_FILE))?;
+        let file = private::file_options().create(true).truncate(false).open(path.join(LOCK_FILE))?;
         rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
         Ok(Box::new(RealLock { file }))
     }

@@ -17,6 +17,7 @@ pub(crate) mod lifecycle;
 mod metrics;
 mod network;
 mod placement;
+mod privacy;
 mod rebalance;
 mod status;
 mod stopping;
@@ -285,6 +286,7 @@ impl NodeHost {
         let disk = storage.disk(&config);
         let log_config = SharedLogConfig { rocks_limits: options.rocksdb.limits(), ..storage.log_config(&config) };
         let log = SharedLog::open(disk.clone(), log_config)?;
+        privacy::restrict_stored(&config).map_err(longboat_logdb::OpenError::from)?;
         let checks = warnings::Checks::new(disk.clone(), &config.log(), &options.streams);
         let marker = crate::ops::backup::find_restore_marker(&disk, &config.data_dir);
         if let Some(marker) = marker.map_err(longboat_logdb::OpenError::from)? {

@@ -10,6 +10,7 @@ use super::{Batch, Order, Store, keys};
 use crate::codec::encode;
 use crate::span::Span;
 use longboat::StoreId;
+use longboat_io::private;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -71,8 +72,8 @@ impl Marker {
     fn write(&mut self, count: u32) -> io::Result<()> {
         let (dir, next) = (self.path.with_file_name(""), self.path.with_extension("next"));
         let replace = || {
-            fs::create_dir_all(&dir)?;
-            let mut file = File::create(&next)?;
+            private::create_dir_all(&dir)?;
+            let mut file = private::file_options().create(true).truncate(true).open(&next)?;
             writeln!(file, "{count}")?;
             file.sync_all()?;
             fs::rename(&next, &self.path)?;

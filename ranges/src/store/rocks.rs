@@ -75,7 +75,7 @@ impl Rocks {
         compression.begin(&db);
         let options = compression.applied_to(&options);
         let incoming = dir.join("incoming");
-        fs::create_dir_all(&incoming)?;
+        longboat_io::private::create_dir_all(&incoming)?;
         fs::read_dir(&incoming)?.try_for_each(|leftover| fs::remove_file(leftover?.path()))?;
         if let Ok(saved) = fs::read(dir.join(GARBAGE_NAME)) {
             garbage.load(&saved);

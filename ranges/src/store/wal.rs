@@ -8,6 +8,7 @@
 
 use super::rocks::{Db, Rocks};
 use super::{damage, keys};
+use longboat_io::private;
 use rocksdb::{DBRecoveryMode, ErrorKind, IteratorMode, Options, ReadOptions, WriteBatch, WriteOptions};
 use siphasher::sip::SipHasher13;
 use std::fs::{self, File, TryLockError};
@@ -187,8 +188,9 @@ fn has_corrupt_record(dir: &Path, options: &Options) -> bool {
 
 /// Opens `SYNCED`, and durably creates it and `dir` if needed.
 fn open_locked(dir: &Path) -> io::Result<File> {
-    fs::create_dir_all(dir)?;
-    let file = File::options().read(true).write(true).create(true).truncate(false).open(dir.join(FILE_NAME))?;
+    private::create_dir_all(dir)?;
+    private::restrict(dir)?;
+    let file = private::file_options().create(true).truncate(false).open(dir.join(FILE_NAME))?;
     file.try_lock().map_err(|error| match error {
         TryLockError::WouldBlock => io::Error::other("another host has it open; correct the path"),
         TryLockError::Error(error) => error,
