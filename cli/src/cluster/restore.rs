@@ -13,7 +13,7 @@ pub(super) struct Restore {
     /// A backup of this cluster: a directory, or s3://bucket/prefix. The host's process reads it.
     #[arg(long, value_name = "DIR")]
     from: PathBuf,
-    /// The groups to restore. By default, all of the backup's that are gone or were deleted.
+    /// The groups to restore. By default, all of the backup's that are lost. A deleted group must be named.
     #[arg(long, value_name = "IDS", value_delimiter = ',')]
     groups: Option<Vec<u64>>,
     /// Make every check and show the plan, but change nothing.
@@ -72,6 +72,10 @@ pub(super) fn print(out: &mut Out, report: &OnlineRestoreReport, checks_rollback
             "these groups are left alone, but do not serve: {groups}; start their replicas or run \
              `longboat cluster recover`, or else delete them and repeat the restore"
         ))?;
+    }
+    if !report.deleted.is_empty() {
+        let groups = Vec::from_iter(report.deleted.iter().map(ToString::to_string)).join(",");
+        out.line(format_args!("deleted groups are left out; to bring them back, repeat this with --groups {groups}"))?;
     }
     for gap in &report.gaps {
         out.line(format_args!("after this restore {gap}"))?;

@@ -67,6 +67,8 @@ struct Work {
     unknown: Option<GroupId>,
     /// See [`OnlineRestoreReport::unavailable`].
     unavailable: Vec<GroupId>,
+    /// See [`OnlineRestoreReport::deleted`].
+    deleted: Vec<GroupId>,
     gaps: Vec<OwnershipFault>,
     returning: Vec<GroupId>,
 }
@@ -138,7 +140,7 @@ impl Coordinator {
             // Its remedy deletes the owner, whose keys this export must then bring back.
             self.verify(manifest.groups.iter().copied().filter(|export| export.group == group).collect()).await?;
         }
-        let Work { plans, to_delete, unknown, unavailable, gaps, returning } = work?;
+        let Work { plans, to_delete, unknown, unavailable, deleted, gaps, returning } = work?;
         if !self.options.checks_rollback && self.options.founding != Some(Founding::Verified) {
             self.verify(plans.iter().filter(|plan| plan.record.is_some()).map(|plan| plan.export).collect()).await?;
         }
@@ -151,8 +153,18 @@ impl Coordinator {
             None => plans.iter().map(|plan| plan.report(plan.hosts.iter().copied())).collect(),
         };
         let existing = if self.options.groups.is_some() { 0 } else { manifest.groups.len() - plans.len() };
-        let existing = existing - unavailable.len();
-        Ok(OnlineRestoreReport { dry_run, groups, existing, unavailable, gaps, returning, to_delete, other_timeline })
+        let existing = existing - unavailable.len() - deleted.len();
+        Ok(OnlineRestoreReport {
+            dry_run,
+            groups,
+            existing,
+            unavailable,
+            deleted,
+            gaps,
+            returning,
+            to_delete,
+            other_timeline,
+        })
     }
 
     async fn census(&self, catalog: &Catalog) -> Result<Census> {
@@ -196,7 +208,7 @@ impl Coordinator {
                     to_delete.iter().for_each(|replaced| census.assume_deleted(replaced.group));
                 }
                 let planner = Planner { manifest: &manifest, census: &census, own };
-                let (selected, headers) = match select(&planner, named.as_ref(), read) {
+                let Selection { selected, headers, deleted } = match select(&planner, named.as_ref(), read) {
                     Err(OnlineRestoreError::NothingToRestore) => {
                         let keys = |export: &BackupGroup| Some((export.group, read(export).ok()?.links.keys?));
                         return Err(before.refusal(manifest.groups.iter().filter_map(keys)));
@@ -222,7 +234,7 @@ impl Coordinator {
                 let after = before.without(&to_delete).with(keys);
                 let others = manifest.groups.iter().map(|export| export.group).filter(|_| named.is_none());
                 let gaps = after.gaps_beside(plans.iter().map(|plan| plan.life.group), others);
-                Ok(Work { plans, to_delete, unknown, unavailable, gaps, returning })
+                Ok(Work { plans, to_delete, unknown, unavailable, deleted, gaps, returning })
             })
             .await
     }
@@ -445,15 +457,35 @@ fn refusal_to_report(
     later.unwrap_or(first)
 }
 
-/// The groups to restore, and their headers.
+/// The groups to restore with their headers, and the deleted groups that are left out.
+struct Selection {
+    selected: Vec<Selected>,
+    headers: Vec<Header>,
+    deleted: Vec<GroupId>,
+}
+
+/// Selects the `named` groups, or else the groups that were lost. A deleted group returns only by its ID.
 fn select(
     planner: &Planner<'_>,
     named: Option<&BTreeSet<GroupId>>,
     read: impl Fn(&BackupGroup) -> Result<Header>,
-) -> Result<(Vec<Selected>, Vec<Header>)> {
+) -> Result<Selection> {
     let selected = planner.select(named)?;
     let headers = selected.iter().map(|one| read(&one.export)).collect::<Result<Vec<_>>>()?;
-    if named.is_none() { without_merged(planner, selected, headers) } else { Ok((selected, headers)) }
+    if named.is_some() {
+        return Ok(Selection { selected, headers, deleted: Vec::new() });
+    }
+    let mut all = without_merged(planner, selected, headers);
+    let deleted = all.extract_if(.., |(one, _)| planner.was_deleted(one));
+    let deleted = Vec::from_iter(deleted.map(|(one, _)| one.export.group));
+    match (&all[..], &deleted[..]) {
+        ([], []) => Err(OnlineRestoreError::NothingToRestore),
+        ([], _) => Err(OnlineRestoreError::OnlyDeleted(deleted)),
+        _ => {
+            let (selected, headers) = all.into_iter().unzip();
+            Ok(Selection { selected, headers, deleted })
+        }
+    }
 }
 
 /// Leaves out each deleted or gone range whose keys have all been taken over by existing ranges.
@@ -461,7 +493,7 @@ fn without_merged(
     &Planner { census, manifest, .. }: &Planner<'_>,
     selected: Vec<Selected>,
     headers: Vec<Header>,
-) -> Result<(Vec<Selected>, Vec<Header>)> {
+) -> Vec<(Selected, Header)> {
     let mut all = Vec::from_iter(selected.into_iter().zip(headers));
     let is_deleted = |group| census.record(group).is_none_or(GroupRecord::is_deleted);
     let may_be_merged = |group| !census.exists(group) && (is_deleted(group) || census.merges(group));
@@ -469,7 +501,7 @@ fn without_merged(
     let absent = BTreeMap::from_iter(absent.map(|(one, header)| (one.export.group, header.links.clone())));
     let spans = Spans::new(census, &absent, Some(manifest));
     all.retain(|(one, _)| !spans.is_taken_over(one.export.group));
-    if all.is_empty() { Err(OnlineRestoreError::NothingToRestore) } else { Ok(all.into_iter().unzip()) }
+    all
 }
 
 fn first_batch(plans: &[Planned]) -> &[Planned] {

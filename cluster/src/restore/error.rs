@@ -33,6 +33,13 @@ pub enum OnlineRestoreError {
          whether the backup can replace a group, name it with --groups and add --check-rollback"
     )]
     NothingToRestore,
+    /// No groups were named, and the only groups of the backup that do not exist were deleted.
+    #[error(
+        "no group of the backup is lost, and a deleted group returns only if you name it; to bring these back, add \
+         --groups {}",
+        Vec::from_iter(.0.iter().take(100).map(ToString::to_string)).join(",")
+    )]
+    OnlyDeleted(Vec<GroupId>),
     /// A named group still has a replica with its state.
     #[error(
         "group {group} still exists, on host {host}; if it has lost its quorum, run `longboat cluster recover`, and to \

@@ -79,7 +79,7 @@ impl Default for OnlineRestoreOptions {
 }
 
 impl OnlineRestoreOptions {
-    /// Restores these groups. The default is every group of the backup that is gone **or was deleted**.
+    /// Restores these groups. The default is every group of the backup that is lost. A deleted group must be named.
     pub fn groups(self, groups: impl IntoIterator<Item = GroupId>) -> Self {
         Self { groups: Some(groups.into_iter().collect()), ..self }
     }

@@ -18,6 +18,9 @@ pub struct OnlineRestoreReport {
     /// without their state. Start or [recover](crate::Cluster::recover) them, or delete them and repeat the restore.
     #[serde(default)]
     pub unavailable: Vec<GroupId>,
+    /// The groups that were left out because they were deleted, sorted. Name them to bring them back.
+    #[serde(default)]
+    pub deleted: Vec<GroupId>,
     /// The first 100 spans that still have no owner, in the key spaces of the restored ranges, or of the whole backup if no
     /// groups were named. A retired range may yet take one back, so compare them with
     /// [`Cluster::ranges`](crate::Cluster::ranges).

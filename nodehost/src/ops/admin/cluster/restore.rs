@@ -88,6 +88,7 @@ impl From<OnlineRestoreError> for Failure {
             E::Closed => ("closed", Value::Null),
             E::NotClusterBackup => ("not_cluster_backup", Value::Null),
             E::NothingToRestore => ("nothing_to_restore", Value::Null),
+            E::OnlyDeleted(ref groups) => ("only_deleted", json!({ "groups": groups })),
             E::GroupExists { group, host } => ("group_exists", json!({ "group": group, "host": host })),
             E::LineageMismatch(group) => ("lineage_mismatch", json!({ "group": group })),
             E::ChildNotNamed { group, child } => ("child_not_named", json!({ "group": group, "child": child })),
