@@ -79,6 +79,8 @@ pub struct EngineConfig {
     pub snapshot_stall_nanos: u64,
     /// The log that all replicas together may apply between two of their default snapshots.
     pub unsaved_log_bytes_max: u64,
+    /// Whether a new cluster balances the replicas and the leaders of its factories' groups.
+    pub balances_new_cluster: bool,
     /// Whether the host begins groups only through the catalog of a cluster that was founded on request.
     pub is_strict: bool,
 }

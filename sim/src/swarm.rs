@@ -521,6 +521,7 @@ impl Swarm {
                 Some(plan) if plan.features.has(Feature::Snapshots) => 256 << 10,
                 _ => u64::MAX,
             },
+            balances_new_cluster: false,
             is_strict: self.splits.as_ref().is_some_and(|plan| plan.features.is_strict()),
         }
     }

@@ -180,6 +180,8 @@ impl Hosts {
             is_introduced: true,
             steps: Vec::new(),
         };
+        // Most tests decide where replicas and leaders are.
+        setup.options.cluster.balance = false;
         (self.configure)(&mut setup);
         setup
     }

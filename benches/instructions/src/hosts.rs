@@ -166,6 +166,7 @@ fn engine_config(host: HostId) -> EngineConfig {
         apply_stall_nanos: 1_000 * MILLI,
         snapshot_stall_nanos: 5_000 * MILLI,
         unsaved_log_bytes_max: u64::MAX,
+        balances_new_cluster: false,
         is_strict: false,
     }
 }

@@ -20,7 +20,7 @@ pub(super) struct Set {
     /// The voters of each group, from 1 to 15, or `keep` to leave each group at its size [initially: keep]
     #[arg(long, value_name = "N|keep", value_parser = replicas)]
     replicas: Option<Value>,
-    /// Move replicas to fill new hosts, even out the others and spread groups over the zones [initially: off]
+    /// Move replicas to fill new hosts, even out the others and spread groups over the zones [initially: on]
     #[arg(long, value_name = "on|off", num_args = 0..=1, default_missing_value = "on", hide_possible_values = true)]
     #[arg(value_parser = clap::builder::BoolishValueParser::new())]
     balance: Option<bool>,

@@ -164,7 +164,7 @@ pub struct Policy {
     pub replicas: Option<usize>,
     /// How long a host may be absent before its replicas are rebuilt elsewhere. The default is 10 minutes; `None` is never.
     pub repair_after: Option<Duration>,
-    /// Whether replicas move to even out the hosts. Off by default.
+    /// Whether replicas move to even out the hosts. A new cluster begins with it on, and a rebuilt catalog with it off.
     pub balance: bool,
 }
 

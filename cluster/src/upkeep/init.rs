@@ -10,7 +10,7 @@
 use super::founding::Origin;
 use crate::catalog::exchange::{Description, Exchange};
 use crate::catalog::state::Command;
-use crate::catalog::{Catalog, FACTORY, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
+use crate::catalog::{Catalog, FACTORY, PolicyChange, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
 use crate::error::PlacementError;
 use crate::identity::{ClusterId, ClusterRecord, Departures, Proposal, Stored};
 use crate::rpc::{FanOut, Method};
@@ -289,6 +289,9 @@ impl Init {
         let timeout = self.remaining().min(2 * REQUEST_TIMEOUT);
         let catalog = Catalog::new(&self.node, record);
         catalog.propose::<()>(&Command::Init(record), timeout).await?;
+        if !self.options.rebuild && self.node.host().balances_by_default() {
+            catalog.set_policy(PolicyChange::default().balance(true), timeout).await?;
+        }
         self.options.origin.fill(&catalog).await?;
         Ok(record)
     }

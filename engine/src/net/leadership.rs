@@ -53,7 +53,7 @@ impl LeadershipExchange {
         stalled: StalledWorkers,
     ) -> Time {
         let health = host.own_health();
-        let balancing = host.leadership.balancing().filter(|_| health.is_fit());
+        let balancing = host.balancing().filter(|_| health.is_fit());
         let leaders = balancing.map(|_| host.leadership.leaders());
         let current = Announced { health, stalled_mask: stalled.mask, leaders };
         if health != self.sent.health {

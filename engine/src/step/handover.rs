@@ -133,10 +133,9 @@ impl Handover {
         };
         if !self.sheds() {
             let give = |to| successors.iter().any(|&(id, host)| host == to && start(id));
-            // The catalog is no load, and each new leader starts the controller's delays again.
             let host = &replica.shared.host;
             let stays = preferred.is_some()
-                || host.factories.is_catalog(replica.shared.group)
+                || !host.balances_leader_of(replica.shared.group, replica.shared.replica)
                 || replica.shared.is_placed_by_load();
             return !stays && host.leadership.spend_quota(give);
         }

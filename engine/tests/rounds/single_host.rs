@@ -213,6 +213,7 @@ impl SingleHost {
             apply_stall_nanos: 1000 * MILLI,
             snapshot_stall_nanos: 5000 * MILLI,
             unsaved_log_bytes_max: u64::MAX,
+            balances_new_cluster: false,
             is_strict: false,
         }
     }

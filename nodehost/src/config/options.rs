@@ -158,8 +158,8 @@ impl EndpointOptions {
     }
 }
 
-/// How a host comes to belong to a cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// How a host comes to belong to a cluster, and how a new cluster begins.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct ClusterOptions {
@@ -171,6 +171,18 @@ pub struct ClusterOptions {
     /// begins groups. So the host refuses to bootstrap a group, [`Replica::split`](crate::Replica::split), imports and
     /// offline restores. An existing cluster needs a catalog first.
     pub strict: bool,
+    /// Whether a new cluster balances the groups of its factories. Default: `true`.
+    ///
+    /// This host then exchanges the leaders of those groups with its peers, and a cluster that it founds begins with
+    /// the [policy](crate::Policy::balance) of moving replicas. A cluster with a data directory of release 0.1.4 or
+    /// earlier is not new.
+    pub balance: bool,
+}
+
+impl Default for ClusterOptions {
+    fn default() -> Self {
+        Self { strict: false, balance: true }
+    }
 }
 
 /// Admission control: a replica that stays overloaded refuses proposals and reads with
@@ -371,9 +383,10 @@ impl RocksDbOptions {
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct LeadershipOptions {
-    /// Whether this host exchanges leaders with the other hosts that set this, until they lead about equally many
-    /// groups. Groups with a [preferred leader](crate::GroupConfig::preferred_leader) are counted but not moved. The
-    /// range store turns it on. Default: `false`.
+    /// Whether this host exchanges the leaders of all its groups with its peers, until they lead about equally many.
+    /// Without it, only [`cluster.balance`](ClusterOptions::balance) does that, for the groups of factories. Groups with
+    /// a [preferred leader](crate::GroupConfig::preferred_leader) are counted but not moved. The range store turns it
+    /// on. Default: `false`.
     ///
     /// In each round, a host gives some of its leaders to every fit peer that leads fewer groups. Balancing moves
     /// neither replicas nor the catalog's leader, and may undo a `transfer_leader`. A group does not quiesce while the

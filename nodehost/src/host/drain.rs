@@ -19,9 +19,9 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
 const BLOCKED: RequestError = RequestError::Timeout { stage: Stage::Queue, may_have_applied: false };
 
 impl LeadershipOptions {
-    pub(super) fn balancing(&self) -> Option<Balancing> {
+    pub(super) fn balancing(&self) -> Balancing {
         let interval_nanos = self.balance_interval_ms * 1_000_000;
-        self.balance.then_some(Balancing { interval_nanos, tolerance_percent: self.balance_tolerance_percent })
+        Balancing { interval_nanos, tolerance_percent: self.balance_tolerance_percent }
     }
 }
 

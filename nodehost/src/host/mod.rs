@@ -356,8 +356,10 @@ impl NodeHost {
         if options.metrics.slow_request_ms > 0 {
             shared.metrics.set_slow_threshold(Duration::from_millis(options.metrics.slow_request_ms));
         }
-        if let Some(balancing) = options.leadership.balancing() {
-            shared.leadership.balance(balancing);
+        if options.leadership.balance {
+            shared.leadership.balance(options.leadership.balancing());
+        } else if shared.factories.names().iter().any(|name| !shared.factories.merges(name)) {
+            shared.leadership.balance_factory_groups(options.leadership.balancing());
         }
         let listener = Mutex::new(listeners.start(&shared)?);
         starter.emit_quarantined();

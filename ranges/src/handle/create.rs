@@ -9,7 +9,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::machine::message::{Entry, Operation, Query, Target};
 use crate::machine::{RangeMachine, Replica};
 use crate::route::Deadline;
-use longboat::{Cluster, ClusterError, GroupId, HostId, InitOptions, NewGroup, OnDisk, PlacementError, PolicyChange};
+use longboat::{Cluster, ClusterError, GroupId, HostId, InitOptions, NewGroup, OnDisk, PlacementError};
 use longboat_cluster::catalog::GroupRecord;
 use siphasher::sip::SipHasher13;
 use std::ops::Range;
@@ -59,8 +59,7 @@ impl<M: RangeMachine> Ranges<M> {
         if !router.node().host().config.is_strict {
             self.await_discovery(hosts, deadline).await?;
         }
-        let report =
-            cluster.init(InitOptions::default().timeout(deadline.remaining())).await.map_err(Error::of_cluster)?;
+        cluster.init(InitOptions::default().timeout(deadline.remaining())).await.map_err(Error::of_cluster)?;
         // A range that is stopped or still loading gives no hint.
         let (machine, first) = (Some(router.factory.clone()), first_group(&router.space));
         let catalog = self.catalog(deadline.remaining()).await?;
@@ -82,7 +81,7 @@ impl<M: RangeMachine> Ranges<M> {
             return Err(Error::new(ErrorKind::Failed, detail));
         }
         if !catalog.groups.contains_key(&first) {
-            self.prepare_cluster(&cluster, report.groups == 0, deadline).await.map_err(Error::of_cluster)?;
+            self.prepare_cluster(&cluster, deadline).await.map_err(Error::of_cluster)?;
         }
         let first = NewGroup::new(first, &router.factory, hosts.iter().copied());
         let first = first.first_command::<OnDisk<Replica<M>>>(&Entry::new(&Operation::Create)?);
@@ -116,15 +115,7 @@ impl<M: RangeMachine> Ranges<M> {
     }
 
     /// Only for a key space that has never had a replica, so that no host can need an older build for it.
-    async fn prepare_cluster(
-        &self,
-        cluster: &Cluster,
-        is_empty: bool,
-        deadline: &Deadline<'_>,
-    ) -> Result<(), ClusterError> {
-        if is_empty {
-            cluster.set_policy(PolicyChange::default().balance(true), deadline.remaining()).await?;
-        }
+    async fn prepare_cluster(&self, cluster: &Cluster, deadline: &Deadline<'_>) -> Result<(), ClusterError> {
         if M::VERSION <= 1 {
             return Ok(());
         }

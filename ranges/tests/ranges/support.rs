@@ -61,6 +61,7 @@ pub(crate) fn manual_store(delay: Duration) -> RangeStore {
 }
 
 pub(crate) fn install(setup: &mut Setup, store: RangeStore) {
+    setup.options.cluster.balance = true;
     setup.builder(|builder| builder.extension(store));
 }
 

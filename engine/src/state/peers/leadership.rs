@@ -8,7 +8,7 @@ use crate::mailbox::Command;
 use crate::state::HostShared;
 use crate::status::health::{HealthCause, HostHealth};
 use crate::util::NEVER;
-use longboat_raft::{GroupId, HostId, Time, Willingness};
+use longboat_raft::{GroupId, HostId, ReplicaId, Time, Willingness};
 use longboat_rsm::Pending;
 use longboat_transport::wire::LeadershipStatus;
 use parking_lot::Mutex;
@@ -18,6 +18,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 /// The longest validity accepted for a peer's status: the longest election timeout.
 const VALID_NANOS_MAX: u64 = 600_000_000_000;
+/// A cluster whose stores were all created at this feature level or later balances by default.
+const DEFAULT_BALANCING_LEVEL: u32 = 5;
 
 /// The settings of leader balancing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +28,14 @@ pub struct Balancing {
     pub interval_nanos: u64,
     /// How many percent more leaders than a peer this host may keep.
     pub tolerance_percent: u32,
+}
+
+/// The groups whose leaders are balanced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Scope {
+    All,
+    /// In a new cluster, the groups of the application's factories. The range store has its own setting.
+    FactoryGroups,
 }
 
 /// How far a drain has come.
@@ -65,7 +75,7 @@ pub struct Leadership {
     progress: Mutex<Vec<(u64, DrainProgress)>>,
     leaders: AtomicU32,
     moved: AtomicU64,
-    balancing: OnceLock<Balancing>,
+    balancing: OnceLock<(Balancing, Scope)>,
     /// The leaders that each peer is still to be given under the current plan. No value is zero.
     quotas: Mutex<BTreeMap<HostId, u32>>,
     peers: Mutex<BTreeMap<HostId, PeerState>>,
@@ -109,11 +119,12 @@ impl Leadership {
 
     /// Enables balancing. Only the first call has an effect.
     pub fn balance(&self, balancing: Balancing) {
-        self.balancing.get_or_init(|| balancing);
+        self.balancing.get_or_init(|| (balancing, Scope::All));
     }
 
-    pub(crate) fn balancing(&self) -> Option<Balancing> {
-        self.balancing.get().copied()
+    /// Enables balancing for the groups of factories, if the host [balances by default](HostShared::balances_by_default).
+    pub fn balance_factory_groups(&self, balancing: Balancing) {
+        self.balancing.get_or_init(|| (balancing, Scope::FactoryGroups));
     }
 
     pub(crate) fn request(&self) -> u64 {
@@ -159,6 +170,27 @@ impl Leadership {
     /// Records whether a peer is connected. A broken connection shows a crash long before the peer is suspected.
     pub(crate) fn set_connected(&self, host: HostId, is_connected: bool) {
         self.peers.lock().entry(host).or_default().is_connected = is_connected;
+    }
+}
+
+impl HostShared {
+    /// Whether the cluster is new, and is to balance itself. An upgrade starts no moves.
+    pub fn balances_by_default(&self) -> bool {
+        self.config.balances_new_cluster && self.oldest_store_level() >= DEFAULT_BALANCING_LEVEL
+    }
+
+    /// The settings of leader balancing, if it is on.
+    pub(crate) fn balancing(&self) -> Option<Balancing> {
+        let &(balancing, scope) = self.leadership.balancing.get()?;
+        (scope == Scope::All || self.balances_by_default()).then_some(balancing)
+    }
+
+    /// Whether balancing may move this replica's leadership.
+    pub(crate) fn balances_leader_of(&self, group: GroupId, replica: ReplicaId) -> bool {
+        let is_of_factory = || self.factories.machine_of(group, replica).is_some_and(|it| !self.factories.merges(&it));
+        // The catalog is no load, and each new leader starts the controller's delays again.
+        !self.factories.is_catalog(group)
+            && self.leadership.balancing.get().is_some_and(|&(_, scope)| scope == Scope::All || is_of_factory())
     }
 }
 
