@@ -63,6 +63,7 @@ pub struct VerifyProgress {
 /// The result of [`Cluster::verify`].
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
+#[must_use = "replicas may differ; check the report"]
 pub struct VerifyReport {
     /// Whether no group is listed below, and no group can have been missed.
     pub verified: bool,

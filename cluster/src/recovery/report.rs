@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 /// What [`Cluster::recover`](crate::Cluster::recover) did, or would do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
+#[must_use = "groups may be gone, or have lost writes; check the report"]
 pub struct RecoveryReport {
     /// Whether nothing was changed.
     pub dry_run: bool,

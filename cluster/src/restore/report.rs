@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 /// What [`Cluster::restore`](crate::Cluster::restore) did, or would do.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
+#[must_use = "groups may be unavailable, or keys without an owner; check `is_complete`"]
 pub struct OnlineRestoreReport {
     /// Whether nothing was changed.
     pub dry_run: bool,

@@ -27,6 +27,7 @@ const INIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The result of [`Cluster::init_from_backup`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
+#[must_use = "the restore may be incomplete; check its report"]
 pub struct InitFromBackupReport {
     /// The new cluster.
     pub init: InitReport,

@@ -13,6 +13,7 @@ pub(crate) const CHECKS_MAX: usize = 16;
 
 /// A consistency report: the result of comparing the state of a group's replicas.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[must_use = "replicas may differ; check `is_equal` and `not_compared`"]
 pub struct ConsistencyReport {
     /// The index at which the replicas were compared.
     pub index: Index,

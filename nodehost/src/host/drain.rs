@@ -28,6 +28,7 @@ impl LeadershipOptions {
 /// The result of [`NodeHost::drain`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
+#[must_use = "the host may not be safe to stop; check the report"]
 pub struct DrainReport {
     /// The number of leaders that were transferred during the call.
     pub moved: u64,

@@ -39,6 +39,7 @@ pub struct ReplicaInfo {
 
 /// The result of [`NodeHost::resume_all`] and [`NodeHost::resume_with`].
 #[derive(Debug)]
+#[must_use = "replicas may have failed to start; check `failed` and `unknown`"]
 pub struct Resumed<S: Machine> {
     /// The restarted replicas that have a state machine.
     pub groups: Vec<Group<S>>,

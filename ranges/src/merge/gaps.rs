@@ -17,6 +17,9 @@ use longboat_cluster::catalog::GroupState;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// The voters with which a range survives the loss of a host.
+const VOTERS_NEEDED_MAX: usize = 3;
+
 impl<M: RangeMachine> Ranges<M> {
     /// Gives up the rows of lost ranges, so that every key has an owner again. Restore what a backup has first, and never
     /// call this during a restore, or as a matter of routine.
@@ -25,6 +28,9 @@ impl<M: RangeMachine> Ranges<M> {
     /// empty range on `hosts`, which begins at a fixed boundary. Existing ranges keep their keys, and need a quorum. A
     /// group that a recovery has reported as gone must be deleted first. After an error, repeat the call. Then remove
     /// and create the watches of those keys.
+    ///
+    /// The call is refused if `hosts` would give the new range fewer voters than the other ranges have,
+    /// up to three, although enough hosts are reachable.
     pub fn fill_gaps(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
         let (hosts, this) = (Vec::from_iter(hosts), self.clone());
         self.call(Access::Write, async move {
@@ -50,8 +56,11 @@ impl<M: RangeMachine> Ranges<M> {
         }
         let Some(gap) = first_gap(&view) else { return Ok(()) };
         self.check_catalog(&view, deadline).await?;
-        *has_effects = true;
         let retired = Vec::from_iter(view.iter().filter(|(_, range)| gap.contains(range.span.start())));
+        if retired.is_empty() {
+            self.check_voters(hosts, deadline).await?;
+        }
+        *has_effects = true;
         for (group, range) in &retired {
             self.step(**group, Step::Obey(range.version(), Verdict::Revive), STEP_TIMEOUT).await?;
         }
@@ -64,6 +73,21 @@ impl<M: RangeMachine> Ranges<M> {
             cluster.create_group(new, deadline.remaining()).await.map_err(Error::of_placement)?;
         }
         Err(Error::new(ErrorKind::Timeout, format_args!("the keys {gap} have no owner yet")))
+    }
+
+    /// Fails if the new range would survive fewer failures than its neighbours, and need not.
+    async fn check_voters(&self, hosts: &[HostId], deadline: &Deadline<'_>) -> Result<()> {
+        let node = self.router.node();
+        let groups = self.catalog(deadline.remaining()).await?.groups;
+        let others = groups.values().filter(|it| it.factory.as_ref() == Some(&self.router.factory) && !it.is_deleted());
+        let usual = others.map(|record| usize::from(record.voters)).max().unwrap_or(0);
+        let is_reachable = |host: &HostId| *host == node.rpc().id() || node.host().peer_level(*host).is_some();
+        let needed = usual.min(VOTERS_NEEDED_MAX).min(node.hosts().into_iter().filter(is_reachable).count());
+        if hosts.len() < needed {
+            let problem = format!("the new range would have only {} voters; name {needed} running hosts", hosts.len());
+            return Err(Error::new(ErrorKind::Invalid, problem));
+        }
+        Ok(())
     }
 
     /// Fails if the catalog expects a range that the view lacks. That could return beside the empty one.
