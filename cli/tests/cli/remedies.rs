@@ -487,11 +487,13 @@ fn a_replica_that_has_missed_its_removal_is_deleted() {
 #[test]
 fn a_long_log_is_compacted() {
     let hosts = Hosts::with_default_timing(1, |setup| setup.options.admin.enabled = true);
-    let config = GroupConfig { snapshot_entries: 0, compaction_overhead: 0, ..group_config(1, 1) };
+    let config = GroupConfig { snapshot_entries: 5000, disable_auto_compaction: true, ..group_config(1, 1) };
     let group = hosts[1].start_replica(bootstrap([1]), config, Sum::default).unwrap();
     put(&group, 1);
-    (0..100).for_each(|_| put_batch(&group, [0; 1000]));
-    follow(hosts.dir(1), &finding(hosts.dir(1), "log_not_compacted", "host 1"), "");
+    (0..111).for_each(|_| put_batch(&group, [0; 1000]));
+    finding(hosts.dir(1), "log_not_compacted", "host 1");
+    assert_has(&String::from_utf8_lossy(&on(hosts.dir(1), "group 1").stdout), "run `longboat compact GROUP`");
+    run_until_done(hosts.dir(1), "compact 1");
     await_clean_except(hosts.dir(1), "no_catalog");
 }
 

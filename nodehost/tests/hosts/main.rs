@@ -35,6 +35,7 @@ mod commit_notices;
 mod compressed;
 mod connections;
 mod corruption;
+mod defaults;
 mod descriptors;
 mod discovery;
 mod disk;
