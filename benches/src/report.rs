@@ -6,6 +6,7 @@ pub mod timeline;
 
 use hdrhistogram::Histogram;
 use serde::Serialize;
+use std::io::Write as _;
 
 /// Median and 99th percentile, in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
@@ -125,7 +126,9 @@ impl Report {
 
 /// Names and values as the lines of a table.
 pub fn rows(rows: &[(&str, String)]) -> String {
-    rows.iter().map(|(name, value)| format!("  {name:<32} {value:>16}\n")).collect()
+    let mut table = tabwriter::TabWriter::new(Vec::new());
+    rows.iter().try_for_each(|(name, value)| writeln!(table, "  {name}\t{value}")).expect("it writes to memory");
+    String::from_utf8(table.into_inner().expect("it writes to memory")).expect("the cells are text")
 }
 
 /// A time in seconds for a table, or `otherwise` if it was not reached.

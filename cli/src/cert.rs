@@ -184,8 +184,7 @@ impl Request {
 /// The CA's name follows from its key, so it differs between CAs and `issue` need not parse the certificate.
 fn authority(key: &KeyPair) -> Result<CertificateParams, Box<dyn Error>> {
     let id = CertificateParams::default().key_identifier(key);
-    let id: String = id.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-    let mut params = params(format!("Longboat CA {id}"), Vec::new(), CA_DAYS)?;
+    let mut params = params(format!("Longboat CA {}", hex::encode(&id[..8])), Vec::new(), CA_DAYS)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     Ok(params)

@@ -6,7 +6,6 @@ use crate::text::{Out, cell};
 use clap::{Args, Subcommand};
 use longboat::{EntryKind, GroupId, Index, ReplicaKind, StoreReader, StoreReaderError, StoredEntry, StoredGroup};
 use serde_json::{Value, json};
-use std::fmt::Write as _;
 use std::path::PathBuf;
 
 /// The bytes of a payload that the text format shows without `--full`.
@@ -244,15 +243,13 @@ const fn entry_kind(entry: &StoredEntry) -> &'static str {
 }
 
 fn entry_json(entry: &StoredEntry, committed: bool) -> Value {
-    let mut hex = String::with_capacity(2 * entry.payload.len());
-    entry.payload.iter().for_each(|byte| write!(hex, "{byte:02x}").expect("a string accepts any text"));
     json!({
         "index": entry.index.0,
         "term": entry.term.0,
         "kind": entry_kind(entry),
         "committed": committed,
         "description": entry.description,
-        "payload_hex": hex,
+        "payload_hex": hex::encode(&entry.payload),
     })
 }
 

@@ -3,8 +3,12 @@
 //! Invariant: everything printed here is escaped, because it may come from a state machine, a peer or a log.
 
 use serde_json::Value;
-use std::fmt::{Display, Write as _};
+use std::fmt::Display;
 use std::io::{self, BufWriter, StdoutLock, Write as _};
+use tabwriter::TabWriter;
+
+/// A row with a longer cell is not aligned, since every other row would be padded to its width.
+const ALIGNED_BYTES_MAX: usize = 200;
 
 /// Buffered standard output.
 pub(crate) struct Out(BufWriter<StdoutLock<'static>>);
@@ -38,18 +42,13 @@ impl Out {
 
     /// Prints aligned columns.
     pub(crate) fn table<const N: usize>(&mut self, header: [&str; N], rows: &[[String; N]]) -> crate::Outcome<()> {
-        let header = header.map(str::to_owned);
-        let all = || std::iter::once(&header).chain(rows);
-        // Formatting panics on a width above 65,535.
-        let width = |column: usize| all().map(|row| row[column].chars().count()).max().unwrap_or(0).min(200);
-        let widths: [usize; N] = std::array::from_fn(width);
-        all().try_for_each(|row| {
-            let mut line = String::new();
-            for (cell, width) in row.iter().zip(widths) {
-                write!(line, "{cell:<width$}  ")?;
-            }
-            self.line(line)
-        })
+        let mut table = TabWriter::new(&mut self.0).minwidth(0);
+        for row in std::iter::once(&header.map(str::to_owned)).chain(rows) {
+            let is_aligned = row.iter().rev().skip(1).all(|cell| cell.len() <= ALIGNED_BYTES_MAX);
+            let line = row.each_ref().map(|cell| printable(cell)).join(if is_aligned { "\t" } else { "  " });
+            writeln!(table, "{}", line.trim_end())?;
+        }
+        Ok(table.flush()?)
     }
 }
 

@@ -94,7 +94,7 @@ enum Command {
     /// Enable each planted bug in turn and check that it is detected (requires the `plant` feature).
     Mutants {
         /// Time limit of the random search for each bug, such as 10m or 30s.
-        #[arg(long, value_parser = duration, default_value = "10m")]
+        #[arg(long, value_parser = humantime::parse_duration, default_value = "10m")]
         budget: Duration,
         /// Print one line of JSON at the end.
         #[arg(long)]
@@ -109,16 +109,6 @@ enum Command {
         #[arg(long)]
         worlds: bool,
     },
-}
-
-fn duration(text: &str) -> Result<Duration, String> {
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let number: u64 = number.parse().map_err(|e| format!("{text}: {e}"))?;
-    match unit {
-        "s" | "" => Ok(Duration::from_secs(number)),
-        "m" => Ok(Duration::from_secs(60 * number)),
-        _ => Err(format!("{text}: expected minutes or seconds, such as 10m or 30s")),
-    }
 }
 
 fn seeds(text: &str) -> Result<Range<u64>, String> {

@@ -260,12 +260,9 @@ fn amount(value: f64) -> String {
 }
 
 fn table(outcomes: &[Outcome]) -> String {
-    let mut out = String::new();
-    for outcome in outcomes {
-        let shown: Vec<String> = outcome.shown().iter().map(|(name, v)| format!("{name} {}", amount(*v))).collect();
-        out.push_str(&format!("{:<40} {}\n", outcome.title, shown.join(", ")));
-    }
-    out
+    let figures =
+        |outcome: &Outcome| Vec::from_iter(outcome.shown().iter().map(|(name, v)| format!("{name} {}", amount(*v))));
+    crate::report::rows(&Vec::from_iter(outcomes.iter().map(|outcome| (&*outcome.title, figures(outcome).join(", ")))))
 }
 
 fn markdown(outcomes: &[Outcome]) -> String {
@@ -293,7 +290,7 @@ mod tests {
     #[test]
     fn the_table_shows_fields_of_nested_objects() {
         let text = table(&[outcome("failover", r#"{"create":{"leaders_s":2.0},"loss":{"leaders_s":null}}"#)]);
-        assert_eq!(text.trim_end(), format!("{:<40} created after s 2", "t"));
+        assert_eq!(text.trim_end(), "  t  created after s 2");
     }
 
     #[test]
@@ -307,6 +304,6 @@ mod tests {
     #[test]
     fn table_omits_figures_that_a_run_lacks() {
         let text = table(&[outcome("throughput", r#"{"proposals_per_s":12345.6,"reads_per_s":0.0,"p99_us":1.25}"#)]);
-        assert_eq!(text.trim_end(), format!("{:<40} proposals/s 12346, p99 us 1.250", "t"));
+        assert_eq!(text.trim_end(), "  t  proposals/s 12346, p99 us 1.250");
     }
 }

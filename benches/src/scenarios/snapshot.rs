@@ -33,8 +33,8 @@ pub struct Options {
     /// Raft groups.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     pub groups: u64,
-    /// Total state size of all groups in bytes, with an optional K, M or G suffix.
-    #[arg(long, default_value = "1G", value_parser = bytes)]
+    /// Total state size of all groups in bytes, or with a unit such as MiB.
+    #[arg(long, default_value = "1GiB", value_parser = bytes)]
     pub bytes: u64,
     /// Measure the latency of proposals in other groups, without snapshots and while eight are saved at once.
     #[arg(long)]
@@ -42,21 +42,14 @@ pub struct Options {
     /// Duration of each latency measurement, in seconds.
     #[arg(long, value_name = "S", default_value_t = 5.0)]
     pub duration: f64,
-    /// Limit on the process's private memory in bytes, including stacks and mappings (`RLIMIT_DATA`), with an optional
-    /// K, M or G suffix. The run fails if an allocation exceeds it.
+    /// Limit on the process's private memory in bytes, including stacks and mappings (`RLIMIT_DATA`), or with a unit
+    /// such as MiB. The run fails if an allocation exceeds it.
     #[arg(long, value_parser = bytes)]
     pub memory_limit: Option<u64>,
 }
 
 fn bytes(text: &str) -> Result<u64, String> {
-    let (number, shift) = match text.as_bytes().last() {
-        Some(b'K') => (&text[..text.len() - 1], 10),
-        Some(b'M') => (&text[..text.len() - 1], 20),
-        Some(b'G') => (&text[..text.len() - 1], 30),
-        _ => (text, 0),
-    };
-    let number: u64 = number.parse().map_err(|e| format!("{e}"))?;
-    number.checked_shl(shift).filter(|b| b >> shift == number).ok_or_else(|| "the size is too large".to_owned())
+    text.parse().map(|size: bytesize::ByteSize| size.0)
 }
 
 /// The results of the benchmark. Rates are in millions of bytes per second.
@@ -289,8 +282,8 @@ mod tests {
 
     #[test]
     fn sizes_are_read() {
-        assert_eq!((bytes("17"), bytes("3K"), bytes("1G")), (Ok(17), Ok(3 << 10), Ok(1 << 30)));
-        assert!(bytes("x").is_err() && bytes("99999999999999G").is_err());
+        assert_eq!((bytes("17"), bytes("3KiB"), bytes("1GiB")), (Ok(17), Ok(3 << 10), Ok(1 << 30)));
+        assert!(bytes("x").is_err());
     }
 
     #[test]

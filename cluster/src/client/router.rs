@@ -15,10 +15,7 @@ use longboat_raft::{GroupId, History, HostId, SessionId, Time};
 use longboat_rsm::Pending;
 use parking_lot::MutexGuard;
 use std::any::TypeId;
-use std::future::poll_fn;
-use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
-use std::task::Poll;
 use std::time::Duration;
 
 /// The bounds of the timeout of a search or registration, whatever that of the request which starts it.
@@ -217,16 +214,13 @@ impl Path {
     /// Waits for shared work, which may outlast the request.
     async fn within(
         &self,
-        mut outcome: Pending<Result<(), Failure>>,
+        outcome: Pending<Result<(), Failure>>,
         timeout: Duration,
         doing: &str,
     ) -> Result<(), Failure> {
-        let mut timer = self.rpc().calls().sleep(timeout.min(SHARED_TIMEOUT_MAX));
-        let race = poll_fn(|cx| match Pin::new(&mut outcome).poll(cx) {
-            Poll::Ready(outcome) => Poll::Ready(outcome),
-            Poll::Pending => Pin::new(&mut timer).poll(cx).map_ok(|()| Err(Failure::new(Cause::Timeout, doing))),
-        });
-        race.await.unwrap_or_else(|_| Err(Failure::closed()))
+        let timer = self.rpc().calls().sleep(timeout.min(SHARED_TIMEOUT_MAX));
+        let expiry = async { timer.await.map(|()| Err(Failure::new(Cause::Timeout, doing))) };
+        futures_lite::future::or(outcome, expiry).await.unwrap_or_else(|_| Err(Failure::closed()))
     }
 
     /// Makes one attempt at `target`, and updates the route. An attempt that is slow but not lost may last for `limit`.

@@ -24,10 +24,8 @@ use longboat_engine::host::recovery::StagedReplica;
 use longboat_raft::{GroupId, History, HostId, StoreId, Time};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::Poll;
 use std::time::Duration;
 
 type Result<T> = std::result::Result<T, OnlineRestoreError>;
@@ -92,14 +90,11 @@ pub(crate) async fn restore(
 
 /// Ends `work` after `timeout`. Any step can outlast its deadline, since the backup's volume may hang.
 pub(crate) async fn within<T>(node: &Node, timeout: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
-    let (mut work, mut expiry) = (pin!(work), pin!(node.sleep(timeout)));
-    std::future::poll_fn(|cx| match work.as_mut().poll(cx) {
-        Poll::Pending => expiry.as_mut().poll(cx).map(|slept| {
-            Err(slept.err().unwrap_or_else(|| ClusterError::Timeout("the restore needs more time".to_owned())).into())
-        }),
-        done => done,
-    })
-    .await
+    let expiry = async {
+        node.sleep(timeout).await?;
+        Err(ClusterError::Timeout("the restore needs more time".to_owned()).into())
+    };
+    futures_lite::future::or(work, expiry).await
 }
 
 impl Coordinator {

@@ -55,7 +55,6 @@ use longboat_raft::{GroupId, HostId, ReplicaId};
 use longboat_transport::LinkFault;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
 /// The groups that are handled before the poller gets its thread back.
@@ -380,21 +379,9 @@ impl Survey {
             let expected = listed.next_if(|(id, _)| *id == group).map(|(_, expected)| expected);
             visit(Judged::new(self, group, &sightings, expected));
             if count.is_multiple_of(SLICE_GROUPS) {
-                yield_now().await;
+                // Lets the poller run a round.
+                futures_lite::future::yield_now().await;
             }
         }
     }
-}
-
-/// Lets the poller run a round.
-async fn yield_now() {
-    let mut has_yielded = false;
-    std::future::poll_fn(|cx| {
-        if std::mem::replace(&mut has_yielded, true) {
-            return Poll::Ready(());
-        }
-        cx.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
 }

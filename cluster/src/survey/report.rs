@@ -2,7 +2,7 @@
 //!
 //! A replica takes about 30 bytes, because each distinct set of members is sent once per page.
 
-use super::{Inspection, SLICE_GROUPS, Sighting, StrayReason, Trace, seems_reduced, trace, yield_now};
+use super::{Inspection, SLICE_GROUPS, Sighting, StrayReason, Trace, seems_reduced, trace};
 use crate::catalog::FACTORY;
 use crate::{Node, rpc};
 use ahash::AHashMap;
@@ -449,7 +449,7 @@ pub(crate) async fn describe(node: &Node, request: Describe) -> Report {
             bytes += report.push(row, shape);
         }
         if (done + 1).is_multiple_of(SLICE_GROUPS) {
-            yield_now().await;
+            futures_lite::future::yield_now().await;
         }
     }
     report

@@ -82,7 +82,7 @@ fn a_bad_file_is_named_and_changes_nothing() {
         (ca_file, None, "cannot read"),
         (ca_file, Some(String::new()), "found no certificate"),
         (ca_file, Some(ca.pem.clone() + garbage), "is invalid"),
-        (ca_file, Some(ca.pem.clone() + &ca.pem[..100]), "may be truncated"),
+        (ca_file, Some(ca.pem.clone() + &ca.pem[..100]), "truncated"),
         (ca_file, Some(" ".repeat((1 << 20) + 1)), "larger than 1048576 bytes"),
         (certificate, Some(expired.chain), "has expired"),
         (certificate, Some(ca.issue_to(HostId(7)).chain), "lacks the DNS name"),
@@ -123,33 +123,31 @@ fn no_certificate_of_a_joined_file_is_dropped_silently() {
     };
     let (a, b) = (first.pem.trim_end(), second.pem.trim_end());
     for joined in [
-        format!("{a}{b}"),
-        format!("{b}{a}"),
-        format!("{a} {b}"),
-        format!("{a}\u{feff}{b}").replace('\n', "\r\n"),
+        format!("{a}\n{b}"),
+        format!("{b}\n{a}"),
+        format!("\u{feff}{a}\n\u{feff}{b}").replace('\n', "\r\n"),
         format!("{a}\n{b}").replace('\n', "\r"),
-        format!("{a}\n{b}").replace('\n', " "),
-        format!("{a}\n{b}").replace('\n', "\n  \t"),
-        format!("{a}subject=CN = CA\n---\nissuer=CN = CA{b}"),
-        format!("{a}\n{}", b.replace("CERTIFICATE", "X509 CERTIFICATE")),
-        format!("{a}{}{b}", second.issue_to(HostId(2)).key.trim_end()),
+        format!("{a}\nsubject=CN = CA\n---\nissuer=CN = CA\n{b}"),
+        format!("{a}\n{}{b}", second.issue_to(HostId(2)).key),
     ] {
         assert_eq!(check(joined.as_bytes()), Ok(()), "{joined}");
     }
-    // As PowerShell's `>>` appends it.
-    let utf16 = b.encode_utf16().flat_map(u16::to_le_bytes);
-    assert_eq!(check(&a.bytes().chain(utf16).collect::<Vec<_>>()), Ok(()));
+    // As PowerShell's `>` writes it, and as its `>>` appends it.
+    let utf16 = |text: &str| Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
+    assert_eq!(check(&utf16(&format!("\u{feff}{a}\n{b}").replace('\n', "\r\n"))), Ok(()));
+    assert_has(&check(&[a.as_bytes(), &utf16(b)].concat()).unwrap_err(), "two encodings");
 
     let commented = format!("{a}\n# {}", b.replace('\n', "\n# "));
     assert!(check(commented.as_bytes()).unwrap_err().contains("not signed by a trusted"));
+    for joined in [format!("{a}{b}"), format!("{b} {a}"), format!("{a}\n{b}").replace('\n', "\n  ")] {
+        assert_has(&check(joined.as_bytes()).expect_err(&joined), "must start its own line");
+    }
     for (appended, reason) in [
         (a[5..].to_owned(), "malformed"),
-        (a.split_once('\n').unwrap().1.to_owned(), "no BEGIN line"),
-        (a.replace("-----", "—–"), "malformed"),
-        (format!("{}\n{a}", &a[..200]), "no END line"),
+        (a.split_once('\n').unwrap().1.to_owned(), "malformed"),
+        (format!("{}\n{a}", &a[..200]), "truncated"),
         (a.replace("CERTIFICATE", "TRUSTED CERTIFICATE"), "openssl x509"),
-        (a.replace("CERTIFICATE", "PKCS7"), "openssl pkcs7"),
-        ("0\u{1}\u{2}\u{6}".to_owned(), "binary data"),
+        ("0\u{1}\u{2}\u{6}\0".to_owned(), "binary data"),
     ] {
         let error = check(format!("{b}\n{appended}").as_bytes()).expect_err(&appended);
         assert!(error.contains("ca.pem") && error.contains(reason), "{error}");
@@ -157,11 +155,11 @@ fn no_certificate_of_a_joined_file_is_dropped_silently() {
 }
 
 #[test]
-fn a_chain_and_its_key_may_share_a_file_without_newlines_between_them() {
+fn a_chain_and_its_key_may_share_a_file() {
     let (ca, dir) = (Authority::new(), temp_dir());
     let identity = ca.intermediate(SystemTime::now() + Duration::from_secs(86_400)).issue_to(HostId(1));
     let options = identity.install(dir.path(), HostId(1), &[&ca]);
-    let joined = (identity.chain + &identity.key).replace("-\n-", "--");
+    let joined = identity.chain + &identity.key;
     [&options.certificate_file, &options.key_file].iter().for_each(|path| fs::write(path, &joined).unwrap());
     options.check(HostId(1), 0).unwrap();
 }
