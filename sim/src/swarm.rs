@@ -518,7 +518,7 @@ impl Swarm {
             snapshot_stall_nanos: 5_000_000_000,
             // The mixed workload takes default snapshots after a few dozen entries.
             unsaved_log_bytes_max: match &self.splits {
-                Some(plan) if plan.features.has(Feature::Snapshots) => 256 << 10,
+                Some(plan) if plan.features.has(crate::workload::mixed::Feature::Snapshots) => 256 << 10,
                 _ => u64::MAX,
             },
             balances_new_cluster: false,

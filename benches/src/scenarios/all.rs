@@ -262,7 +262,7 @@ fn amount(value: f64) -> String {
 fn table(outcomes: &[Outcome]) -> String {
     let figures =
         |outcome: &Outcome| Vec::from_iter(outcome.shown().iter().map(|(name, v)| format!("{name} {}", amount(*v))));
-    crate::report::rows(&Vec::from_iter(outcomes.iter().map(|outcome| (&*outcome.title, figures(outcome).join(", ")))))
+    crate::report::rows(&Vec::from_iter(outcomes.iter().map(|outcome| (outcome.title, figures(outcome).join(", ")))))
 }
 
 fn markdown(outcomes: &[Outcome]) -> String {

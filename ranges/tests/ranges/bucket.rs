@@ -26,7 +26,7 @@ fn large() -> (Hosts, Vec<Row>) {
 fn assert_restores(backup: &Path, rows: &[Row]) {
     assert!(verify_backup(backup, |_| ControlFlow::Continue(())).unwrap().corrupt.is_empty());
     let new = Hosts::start(1, strict);
-    restore(&new[1], backup).unwrap();
+    let _ = restore(&new[1], backup).unwrap();
     assert!(collect(kv(&new[1]).scan(..)) == rows);
 }
 

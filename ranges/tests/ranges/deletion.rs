@@ -226,7 +226,7 @@ fn only_a_range_that_is_gone_or_deleted_needs_no_version() {
     wait_for("hidden keys", || matches!(find(&hosts), FoundRange::Hidden));
     hosts.abort(holder);
     assert!(matches!(find(&hosts), FoundRange::Hidden));
-    until("the recovery", || hosts[1].cluster().recover(RecoverOptions::new([HostId(holder)])).wait().ok());
+    let _ = until("the recovery", || hosts[1].cluster().recover(RecoverOptions::new([HostId(holder)])).wait().ok());
     wait_for("a gone range", || matches!(find(&hosts), FoundRange::None));
 }
 

@@ -122,14 +122,14 @@ fn a_repeat_leaves_groups_alone_that_were_recovered_or_lost_after_the_restore() 
     hosts.abort(1);
     hosts.abort(2);
     stop_and_remove(&hosts[3], lost);
-    run_recovery(&hosts[3], RecoverOptions::new([1, 2].map(HostId))).unwrap();
+    let _ = run_recovery(&hosts[3], RecoverOptions::new([1, 2].map(HostId))).unwrap();
 
     assert!(!finding(&hosts[3], FindingKind::Missing).remedy.contains("init --new"));
     let refusal = restore(&hosts[3], dir.path());
     assert!(matches!(refusal, Err(OnlineRestoreError::MissingSinceImport(group)) if group == lost), "{refusal:?}");
     assert!(!hosts[3].has_replica(lost));
 
-    hosts[3].cluster().restore(&dir, OnlineRestoreOptions::default()).wait().unwrap();
+    let _ = hosts[3].cluster().restore(&dir, OnlineRestoreOptions::default()).wait().unwrap();
     let repeat = restore(&hosts[3], dir.path());
     assert!(matches!(repeat, Ok(_) | Err(OnlineRestoreError::AlreadyRestored)), "{repeat:?}");
     assert_eq!(collect(kv(&hosts[3]).scan(..)), rows);
@@ -183,7 +183,7 @@ fn a_restore_whose_host_crashes_in_any_phase_is_resumed_at_another() {
     let (_, rows, dir) = backed_up();
     let phases = {
         let (hosts, (send, seen)) = (Hosts::start(3, strict), mpsc::channel());
-        hosts[1].cluster().init_from_backup(&dir, TIMEOUT, move |at| _ = send.send(at.phase)).wait().unwrap();
+        let _ = hosts[1].cluster().init_from_backup(&dir, TIMEOUT, move |at| _ = send.send(at.phase)).wait().unwrap();
         let mut phases = Vec::from_iter(seen.try_iter());
         phases.dedup();
         phases

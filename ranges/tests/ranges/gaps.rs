@@ -70,7 +70,7 @@ fn a_retired_range_does_not_serve_old_rows_once_the_owner_of_its_keys_is_deleted
         ["p", "x"].into_iter().for_each(|key| delete_range(&hosts, &kv, key));
 
         // One range's check decides on all.
-        hosts[1].cluster().restore(dir.path(), unrelated).wait().unwrap();
+        let _ = hosts[1].cluster().restore(dir.path(), unrelated).wait().unwrap();
         kv.get("x").wait().unwrap();
         assert_eq!(kv.with_timeout(BRIEF).get("p").wait().unwrap_err().kind, ErrorKind::Timeout);
         let finding = until("a finding", || {
@@ -78,7 +78,7 @@ fn a_retired_range_does_not_serve_old_rows_once_the_owner_of_its_keys_is_deleted
             findings.into_iter().find(|it| it.kind == FindingKind::RangePaused && it.cause.contains("retired"))
         });
         assert_has(&finding.remedy, "restore");
-        hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+        let _ = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
         assert_eq!(kv.get("p").wait().unwrap(), Some("new".into()));
     }
 }
@@ -99,7 +99,7 @@ fn a_restore_refuses_a_range_that_a_retired_one_would_cut_short() {
     let outcome = restore();
     assert!(matches!(outcome, Err(OnlineRestoreError::KeysOwned { owner, .. }) if owner == retired), "{outcome:?}");
     hosts[1].cluster().delete_group(retired, TIMEOUT).wait().unwrap();
-    restore().unwrap();
+    let _ = restore().unwrap();
     assert_eq!(collect(kv.scan(..)), ["d", "n", "x"].map(|key| (key.into(), "old".into())));
 }
 
@@ -182,7 +182,7 @@ fn a_frozen_source_whose_target_is_deleted_serves_no_old_rows_until_a_remedy() {
         assert_has(&finding.remedy, "fill_gaps");
         if has_backup {
             let target = OnlineRestoreOptions::default().groups([merge.target]);
-            hosts[1].cluster().restore(dir.path(), target).wait().unwrap();
+            let _ = hosts[1].cluster().restore(dir.path(), target).wait().unwrap();
         } else {
             kv.fill_gaps([HostId(1)]).wait().unwrap();
         }
@@ -198,7 +198,7 @@ fn a_key_space_that_is_restored_after_a_rebuild_serves_a_host_that_knew_a_later_
     back_up_whole(&hosts, dir.path());
     for _ in 0..2 {
         delete_range(&hosts, &first, "");
-        hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+        let _ = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
     }
     let id = hosts.add_closed();
     hosts.open(id);
@@ -209,9 +209,9 @@ fn a_key_space_that_is_restored_after_a_rebuild_serves_a_host_that_knew_a_later_
 
     hosts.abort(1);
     let cluster = hosts[id].cluster();
-    until("the recovery", || cluster.recover(RecoverOptions::new([HostId(1)])).wait().ok());
+    let _ = until("the recovery", || cluster.recover(RecoverOptions::new([HostId(1)])).wait().ok());
     until("the catalog", || cluster.init(InitOptions::default().rebuild([HostId(1)])).wait().ok());
-    cluster.restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    let _ = cluster.restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
     bystander.put("b", "new").wait().unwrap();
     assert_eq!(collect(bystander.scan(..)), [("b".into(), "new".into())]);
 }

@@ -268,7 +268,7 @@ fn a_survivor_that_has_missed_a_split_yields_to_its_child() {
     let dir = temp_dir();
     back_up_whole(&hosts, dir.path());
     hosts[1].cluster().delete_group(range_of(&kv(&hosts[1]), "n").group, TIMEOUT).wait().unwrap();
-    hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    let _ = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
     assert_eq!(collect(kv(&hosts[1]).scan(..)), rows);
 }
 

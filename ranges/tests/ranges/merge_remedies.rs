@@ -59,7 +59,7 @@ fn a_backup_after_an_online_restore_across_a_merge_can_be_restored() {
     (0..30).for_each(|_| kv.put("x", "2").wait().unwrap());
     divide(&kv, "m");
     delete_range(&hosts, &kv, "a");
-    hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    let _ = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
     kv.put("a", "3").wait().unwrap();
     assert_eq!(move_to_a_new_host(&mut hosts), rows([("a", "3"), ("x", "2")]));
 }
@@ -93,7 +93,7 @@ fn a_restored_range_yields_to_one_that_has_split_off_since_unless_that_would_lea
     kv.put("x", "new").wait().unwrap();
     let restore = |options: OnlineRestoreOptions| hosts[1].cluster().restore(dir.path(), options).wait();
     delete_range(&hosts, &kv, "a");
-    restore(OnlineRestoreOptions::default()).unwrap();
+    let _ = restore(OnlineRestoreOptions::default()).unwrap();
     assert_eq!(collect(kv.scan(..)), rows([("a", "old"), ("p", "old"), ("x", "new")]));
 
     ["p", "z"].into_iter().for_each(|key| delete_range(&hosts, &kv, key));
@@ -116,9 +116,9 @@ fn a_retired_range_without_a_quorum_stops_neither_a_write_nor_a_backup_nor_a_res
     wait_for("a complete backup", || back_up(&hosts, temp_dir().path(), BRIEF).is_complete());
 
     hosts.abort(4);
-    run_recovery(&hosts[1], RecoverOptions::new([HostId(4)])).unwrap();
+    let _ = run_recovery(&hosts[1], RecoverOptions::new([HostId(4)])).unwrap();
     delete_range(&hosts, &first, "x");
-    hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    let _ = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
     assert_eq!(collect(first.scan(..)), rows([("m", "new"), ("x", "1")]));
 }
 
@@ -319,7 +319,7 @@ fn a_restore_does_not_yield_newer_rows_to_a_range_that_has_missed_its_merge_or_t
             assert!(matches!(outcome, Err(OnlineRestoreError::KeysOwned { .. })), "{outcome:?}");
             hosts[1].cluster().delete_group(outdated.group, TIMEOUT).wait().unwrap();
         }
-        restore().unwrap();
+        let _ = restore().unwrap();
         assert_eq!(collect(survivor.scan(..)), rows([("a", "old"), ("x", "new")]));
     }
 }
@@ -338,7 +338,7 @@ fn a_restored_range_yields_to_a_recovered_one_that_has_split_off_since_the_backu
     recover(&hosts);
     let survivor = kv(&hosts[1]);
     delete_range(&hosts, &survivor, "a");
-    hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    let _ = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
     assert_eq!(collect(survivor.scan(..)), rows([("a", "old"), ("x", "new")]));
 }
 

@@ -99,7 +99,7 @@ fn a_restore_brings_back_a_range_of_which_only_the_id_was_left() {
     };
 
     hosts[1].cluster().delete_group(range_of(&first, "").group, TIMEOUT).wait().unwrap();
-    hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    let _ = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
     check(&hosts);
     hosts.restart(1);
     check(&hosts);
@@ -180,7 +180,7 @@ fn a_restore_does_not_take_the_stale_replica_of_a_merged_range_for_that_range() 
     hosts[1].cluster().delete_group(range_of(&kv(&hosts[1]), "a").group, TIMEOUT).wait().unwrap();
     hosts.open(4);
     hosts.connected();
-    hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    let _ = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
     assert_eq!(kv(&hosts[1]).get("x").wait().unwrap(), Some("old".into()));
 }
 

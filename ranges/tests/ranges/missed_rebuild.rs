@@ -58,7 +58,7 @@ fn add_member(hosts: &mut Hosts) {
 }
 
 fn restore(host: &NodeHost, dir: &Path) {
-    until("the restore", || host.cluster().restore(dir, OnlineRestoreOptions::default()).wait().ok());
+    let _ = until("the restore", || host.cluster().restore(dir, OnlineRestoreOptions::default()).wait().ok());
 }
 
 fn restore_in_place(hosts: &mut Hosts, dir: &Path, options: &RestoreOptions) {
@@ -275,7 +275,7 @@ fn a_recovery_from_before_the_rebuild_does_not_stop_a_range_that_was_restored_si
     add_member(&mut hosts);
     hosts.wipe(2);
     let recover = || hosts[1].cluster().recover(RecoverOptions::new([HostId(2)])).wait().ok();
-    until("the recovery", || recover().filter(|report| report.is_complete()));
+    let _ = until("the recovery", || recover().filter(|report| report.is_complete()));
     hosts.close(3);
     hosts.open(2);
     until("the record", || hosts[2].cluster().record());

@@ -90,7 +90,7 @@ fn a_merge_does_not_hide_that_rows_are_older_than_the_backup() {
     kv.put("n", "newest").wait().unwrap();
     back_up_whole(&hosts, newer.path());
     lose(&hosts, &["n", "x"].map(|key| range_of(&kv, key).group));
-    restore(&hosts, &older, Some(old)).unwrap();
+    let _ = restore(&hosts, &older, Some(old)).unwrap();
     assert_eq!(kv.get("n").wait().unwrap(), None);
     kv.merge_at("m").wait().unwrap();
     wait_for("the retirement", || {
@@ -137,7 +137,7 @@ fn a_range_that_has_lost_a_check_does_not_return_once_the_winner_is_lost() {
         }
         let take_back = || {
             lose(&hosts, &[first]);
-            restore(&hosts, &older, Some(first)).unwrap();
+            let _ = restore(&hosts, &older, Some(first)).unwrap();
             kv.get("a").wait().unwrap();
         };
         take_back();
@@ -146,7 +146,7 @@ fn a_range_that_has_lost_a_check_does_not_return_once_the_winner_is_lost() {
 
         lose(&hosts, &[winner]);
         take_back();
-        restore(&hosts, &newer, Some(winner)).unwrap();
+        let _ = restore(&hosts, &newer, Some(winner)).unwrap();
         assert_eq!(kv.get("x").wait().unwrap(), Some("new".into()));
     }
 }
@@ -222,7 +222,7 @@ fn a_watch_reports_a_retired_range_that_returns_in_place_of_a_restored_one() {
     put_in_child(&mut watch, "newest");
 
     lose(&hosts, &[range_of(&kv, "x").group]);
-    restore(&hosts, &backup, None).unwrap();
+    let _ = restore(&hosts, &backup, None).unwrap();
     assert_eq!(kv.get("x").wait().unwrap(), Some("middle".into()));
     assert!(next(&mut watch).is_err());
     assert!(matches!(next(&mut kv.watch("w", ..).wait().unwrap()), Ok(None)));
@@ -266,7 +266,7 @@ fn a_restored_range_does_not_outrank_a_later_one_that_is_recovered() {
     // A check and a merge raise its tenure.
     back_up_whole(&hosts, older.path());
     lose(&hosts, &[lost]);
-    restore(&hosts, &older, None).unwrap();
+    let _ = restore(&hosts, &older, None).unwrap();
     own.put("x", "saved").wait().unwrap();
     divide(&own, "k");
     merge_for_good(&hosts, "k");
@@ -281,7 +281,7 @@ fn a_restored_range_does_not_outrank_a_later_one_that_is_recovered() {
     lose(&hosts, &[filler]);
     [2, 3].into_iter().for_each(|id| hosts[id].stop_replica(later).unwrap());
     wait_for("the stop", || (2..=3).all(|id| hosts[id].replica(later).is_err()));
-    restore(&hosts, &newer, None).unwrap();
+    let _ = restore(&hosts, &newer, None).unwrap();
     [lost, catalog].into_iter().for_each(|group| catch_up(&hosts, group));
     lose_hosts_2_and_3(&mut hosts);
     recover(&hosts);

@@ -84,7 +84,7 @@ fn a_rebuilt_catalog_knows_the_lost_key_space_before_it_is_used() {
     let mut hosts = with_empty_second_host();
     let lost = hosts[2].cluster().record();
     hosts.abort(1);
-    recover(&hosts, false);
+    let _ = recover(&hosts, false);
     let _rebuild = hosts[2].cluster().init(InitOptions::default().rebuild([HostId(1)]));
     wait_for("the new catalog", || hosts[2].cluster().record() != lost);
     hosts.restart(2);

@@ -123,7 +123,7 @@ fn a_copy_of_a_running_store_is_refused_after_a_rollback() {
         copy_dir(&dir(id), &dir(&format!("old-{id}")));
     }
     hosts[1].cluster().delete_group(range_of(&own, "").group, TIMEOUT).wait().unwrap();
-    hosts[1].cluster().restore(dir("backup"), Default::default()).wait().unwrap();
+    let _ = hosts[1].cluster().restore(dir("backup"), Default::default()).wait().unwrap();
     verify(&hosts, &own);
     hosts.close_all();
 

@@ -256,7 +256,7 @@ fn a_cluster_that_is_founded_from_a_backup_needs_and_keeps_its_versions() {
     let refusal = crate::from_backup::restore(&strict(build::<1>)[1], dir.path()).unwrap_err();
     assert_has(&refusal.to_string(), "the backup needs 2");
     let new = strict(build::<3>);
-    crate::from_backup::restore(&new[1], dir.path()).unwrap();
+    let _ = crate::from_backup::restore(&new[1], dir.path()).unwrap();
     let app = handle::<Versioned<3>>(&new[1], "app");
     app.write(2).wait().unwrap();
     assert_has(&app.write(3).wait().unwrap_err().detail, "finalize");

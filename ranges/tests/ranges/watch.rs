@@ -119,7 +119,7 @@ fn a_watch_reports_a_range_that_was_restored_without_it() {
     back_up_whole(&hosts, dir.path());
     drop((kv.watch("all", ..).wait().unwrap(), kv.watch("right", "m"..).wait().unwrap()));
     hosts[1].cluster().delete_group(range_of(&kv, "x").group, TIMEOUT).wait().unwrap();
-    hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    let _ = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
     kv.put("x", "missed").wait().unwrap();
 
     (0..2).for_each(|_| assert_eq!(kv.watch("all", ..).wait().unwrap_err().kind, ErrorKind::Gap));
@@ -138,7 +138,7 @@ fn restore_without_watch(hosts: &Hosts, kv: &Ranges<Kv>) {
     back_up_whole(hosts, dir.path());
     drop(kv.watch("w", "m"..).wait().unwrap());
     hosts[1].cluster().delete_group(range_of(kv, "p").group, TIMEOUT).wait().unwrap();
-    hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    let _ = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
     kv.put("p", "missed").wait().unwrap();
 }
 
@@ -207,7 +207,7 @@ fn one_ack_covers_the_notices_of_all_restored_ranges() {
     for range in kv.list(..).wait().unwrap() {
         hosts[1].cluster().delete_group(range.group, TIMEOUT).wait().unwrap();
     }
-    hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    let _ = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
 
     let mut watch = kv.watch("w", ..).wait().unwrap();
     (0..3).for_each(|_| assert_eq!(watch.next_timeout(TIMEOUT).unwrap().unwrap().command, None));

@@ -96,7 +96,7 @@ impl Run {
     /// Follows the runbook of a rolling restart for one host, which may be down already.
     fn restart(&mut self, id: u64) -> Result<(), BoxError> {
         if self.hosts.ids().contains(&id) {
-            until("a safe drain", || self.hosts[id].drain(TIMEOUT).ok().filter(|report| report.is_safe()));
+            let _ = until("a safe drain", || self.hosts[id].drain(TIMEOUT).ok().filter(|report| report.is_safe()));
             self.hosts.close(id);
         }
         self.hosts.open(id);

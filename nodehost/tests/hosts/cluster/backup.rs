@@ -422,7 +422,7 @@ fn a_restore_onto_other_hosts_keeps_each_group_in_all_zones() {
 
 fn recover(hosts: &mut Hosts, lost: &[u64]) {
     lost.iter().for_each(|id| hosts.abort(*id));
-    run_recovery(&hosts[1], RecoverOptions::new(lost.iter().copied().map(HostId))).unwrap();
+    let _ = run_recovery(&hosts[1], RecoverOptions::new(lost.iter().copied().map(HostId))).unwrap();
 }
 
 #[test]

@@ -235,7 +235,7 @@ fn a_child_of_an_abandoned_timeline_is_refused_although_its_id_and_index_repeat(
     delete(&hosts, G);
     assert_owned(restore(&hosts, 1, &abandoned, &[CHILD]), THIRD);
     assert_owned(restore(&hosts, 1, &abandoned, &[G, CHILD]), THIRD);
-    restore(&hosts, 1, &present, &[CHILD]).unwrap();
+    let _ = restore(&hosts, 1, &present, &[CHILD]).unwrap();
 }
 
 #[test]
@@ -277,7 +277,7 @@ fn a_restore_does_not_replace_a_group_that_was_created_since_its_checks() {
     roll_back(&mut hosts, &before, false);
     let pause = Arc::new(Barrier::new(2));
     let paused = Arc::clone(&pause);
-    until("the checks", || hosts[2].cluster().restore(&after, only(&[OTHER]).dry_run(true)).wait().ok());
+    let _ = until("the checks", || hosts[2].cluster().restore(&after, only(&[OTHER]).dry_run(true)).wait().ok());
     let restoring = hosts[2].cluster().restore_with_progress(&after, only(&[OTHER]), move |at| {
         if at.phase == OnlineRestorePhase::Verify {
             (0..2).for_each(|_| _ = paused.wait());
@@ -648,7 +648,7 @@ fn a_gone_child_does_not_return_beside_a_restored_parent_that_has_its_keys() {
         reconcile(&hosts);
         reopen_on(&mut hosts, 4, &wrong);
         if is_online {
-            restore(&hosts, 1, &before, &[G]).unwrap();
+            let _ = restore(&hosts, 1, &before, &[G]).unwrap();
         } else {
             restore_offline(&mut hosts, 1, &before, G);
         }
@@ -738,7 +738,7 @@ fn a_group_that_a_restore_left_out_stays_missing_if_its_online_restore_is_interr
     let manifest = until("a backup", || attempt(&hosts, &temp_dir()).ok());
     assert!(manifest.skipped.iter().any(|skipped| skipped.group == OTHER), "{manifest:?}");
     std::fs::rename(moved, path).unwrap();
-    until("the restore", || restore(&hosts, 1, &complete, &[OTHER]).ok());
+    let _ = until("the restore", || restore(&hosts, 1, &complete, &[OTHER]).ok());
     wait_for("the finding to go", || !is_missing(&hosts, 1, OTHER));
 }
 

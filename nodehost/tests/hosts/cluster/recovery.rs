@@ -147,7 +147,7 @@ fn session_command_in_the_tail_is_applied_once() {
     let (group, series) = (hosts.group::<Sum>(survivor, G), session.begin().unwrap());
     let _pending = append(&group, || group.propose_in(&session, series, 5, TIMEOUT).unwrap());
     lost.iter().for_each(|id| hosts.abort(*id));
-    recover(&hosts, survivor, &lost);
+    let _ = recover(&hosts, survivor, &lost);
     assert_eq!(hosts.read::<Sum>(survivor, G), 5);
     assert_eq!(hosts.group::<Sum>(survivor, G).propose_in(&session, series, 5, TIMEOUT).unwrap().wait(), Ok(5));
     assert_eq!(hosts.read::<Sum>(survivor, G), 5);
@@ -351,7 +351,7 @@ fn lost_host_that_returns_is_told_and_stays_stopped() {
     hosts.create(G, "m", &[1, 2, 3]).unwrap();
     hosts.put::<List>(1, G, 1);
     [2, 3].into_iter().for_each(|id| hosts.abort(id));
-    recover(&hosts, 1, &[2, 3]);
+    let _ = recover(&hosts, 1, &[2, 3]);
     hosts.restart(1);
     hosts.open(2);
     assert_has(&until("the notice", || hosts[2].info().failed), "declared this host lost");
@@ -376,7 +376,7 @@ fn lose_strangers(mut hosts: Hosts, lost: &[u64]) {
     if hosts[1].cluster().record().is_some() {
         until("the catalog", || hosts[1].cluster().catalog(TIMEOUT).wait().ok());
     }
-    recover(&hosts, 1, lost);
+    let _ = recover(&hosts, 1, lost);
     for &id in lost {
         hosts.open(id);
         assert_has(&until("the notice", || hosts[id].info().failed), "declared this host lost");
@@ -497,7 +497,7 @@ fn lost_hosts_are_known_to_new_ones_and_block_nothing() {
     let written = (1..=3).map(applied).max().unwrap();
     wait_for("the catalog's follower", || applied(1) >= written);
     [2, 3].into_iter().for_each(|id| hosts.abort(id));
-    recover(&hosts, 1, &[2, 3]);
+    let _ = recover(&hosts, 1, &[2, 3]);
 
     for new in [hosts.add_host(), hosts.add_host()] {
         [2, 3].into_iter().for_each(|lost| add_absent_peer(&hosts[new], lost));
@@ -667,7 +667,7 @@ fn a_child_regains_its_voters_if_the_catalog_hears_of_it_only_after_its_parent_h
     let mut hosts = start::<Counters>(4);
     hosts.create(G, "m", &[1, 4]).unwrap();
     hosts.abort(4);
-    recover(&hosts, 1, &[4]);
+    let _ = recover(&hosts, 1, &[4]);
     split(&hosts, G, OTHER, 50);
     [2, 3].into_iter().for_each(|id| add_voter(&hosts, G, id));
     hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
@@ -679,7 +679,7 @@ fn a_child_regains_its_voters_if_only_the_catalog_shows_that_its_parent_has() {
     let mut hosts = start::<Counters>(5);
     hosts.create(G, "m", &[1, 5]).unwrap();
     hosts.abort(5);
-    recover(&hosts, 1, &[5]);
+    let _ = recover(&hosts, 1, &[5]);
     split(&hosts, G, OTHER, 50);
     let first = hosts[1].replica(G).unwrap().info().replica;
     [2, 3, 4].into_iter().for_each(|id| add_voter(&hosts, G, id));
@@ -698,7 +698,7 @@ fn an_empty_replica_is_deleted_once_its_recovered_group_has_given_its_id_to_anot
     hosts.finalized();
     hosts.create(G, "m", &[1, 2]).unwrap();
     hosts.abort(2);
-    recover(&hosts, 1, &[2]);
+    let _ = recover(&hosts, 1, &[2]);
     add_voter(&hosts, G, 3);
     let id = hosts[3].replica(G).unwrap().info().replica;
     hosts[4].start_replica(ReplicaStart::Join, group_config(G.0, id.0), Counters::default).unwrap();
@@ -715,7 +715,7 @@ fn a_split_just_after_a_recovery_records_the_voters_that_the_child_must_regain()
     hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
     hosts.create(G, "m", &[1, 2]).unwrap();
     hosts.abort(2);
-    recover(&hosts, 1, &[2]);
+    let _ = recover(&hosts, 1, &[2]);
     until("the split", || hosts[1].cluster().split_group(G, OTHER, "m", &[50], TIMEOUT).wait().ok());
     assert_eq!(hosts[1].cluster().catalog(TIMEOUT).wait().unwrap().groups[&OTHER].voters, 2);
 }
@@ -726,7 +726,7 @@ fn a_group_on_a_lost_host_that_is_back_is_not_unknown_to_a_host_that_has_not_met
     hosts.connected();
     hosts.finalized();
     hosts.abort(3);
-    recover(&hosts, 1, &[3]);
+    let _ = recover(&hosts, 1, &[3]);
     let unknown = || hosts[2].cluster().locate_group(G, TIMEOUT).wait().err() == Some(PlacementError::UnknownGroup(G));
     wait_for("the denial", unknown);
     hosts.network().intercept(|from, to, _| [[2, 3], [3, 2]].contains(&[from, to]));
@@ -755,7 +755,7 @@ fn a_recovered_group_that_is_then_gone_can_be_deleted_without_a_catalog() {
     let mut hosts = start::<Sum>(3);
     hosts.create(G, "m", &[2, 3]).unwrap();
     hosts.abort(3);
-    recover(&hosts, 1, &[3]);
+    let _ = recover(&hosts, 1, &[3]);
     hosts.abort(2);
     let report = recover(&hosts, 1, &[2]);
     assert_eq!(outcomes(&report), [(G, Gone)]);

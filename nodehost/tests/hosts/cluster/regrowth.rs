@@ -13,7 +13,7 @@ fn recovered() -> Hosts {
     hosts.create(PARENT, "counters", &[1, 5]).unwrap();
     hosts.abort(5);
     let options = RecoverOptions::new([HostId(5)]).timeout(TIMEOUT);
-    until("the recovery", || hosts[1].cluster().recover(options.clone()).wait().ok());
+    let _ = until("the recovery", || hosts[1].cluster().recover(options.clone()).wait().ok());
     hosts
 }
 

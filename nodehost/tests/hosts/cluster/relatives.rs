@@ -75,7 +75,7 @@ fn a_displaced_grandchild_is_not_recovered_beside_its_restored_grandparent() {
     split(&hosts, 4, G, CHILD, 50);
     split(&hosts, 4, CHILD, THIRD, 80);
     reopen_on(&mut hosts, 4, &wrong);
-    restore(&hosts, 1, &before, &[G]).unwrap();
+    let _ = restore(&hosts, 1, &before, &[G]).unwrap();
     reopen(&mut hosts, 4);
     [CHILD, THIRD].into_iter().for_each(|group| assert_not_recovered(&hosts, group, "group 1 continues from before"));
     remove(&hosts, G);
@@ -88,7 +88,7 @@ fn a_displaced_child_is_not_recovered_beside_a_child_of_its_parents_later_life()
     let ((mut hosts, before), wrong) = (start_backed_up(4, &[4]), temp_dir());
     split(&hosts, 4, G, CHILD, 50);
     reopen_on(&mut hosts, 4, &wrong);
-    restore(&hosts, 1, &before, &[G]).unwrap();
+    let _ = restore(&hosts, 1, &before, &[G]).unwrap();
     split(&hosts, 1, G, THIRD, 60);
     reopen(&mut hosts, 4);
     remove(&hosts, G);
@@ -106,7 +106,7 @@ fn a_displaced_child_is_not_recovered_while_the_parent_that_has_its_keys_is_gone
     reconcile(&hosts);
     remove(&hosts, G);
     reopen_on(&mut hosts, 4, &wrong[0]);
-    restore(&hosts, 5, &before, &[G]).unwrap();
+    let _ = restore(&hosts, 5, &before, &[G]).unwrap();
     reopen_on(&mut hosts, 5, &wrong[1]);
     reopen(&mut hosts, 4);
     assert_not_recovered(&hosts, CHILD, "group 1 may own them too");
@@ -137,7 +137,7 @@ fn split_unreported(hosts: &mut Hosts, on: &[u64]) -> Vec<TempDir> {
 fn a_child_that_the_catalog_only_reserves_does_not_return_beside_its_restored_parent() {
     let (mut hosts, before) = start_backed_up(4, &[4]);
     let _wrong = split_unreported(&mut hosts, &[4]);
-    restore(&hosts, 1, &before, &[G]).unwrap();
+    let _ = restore(&hosts, 1, &before, &[G]).unwrap();
     assert_child_returns_superseded(&mut hosts, 4);
     assert_not_recovered(&hosts, CHILD, "group 1 continues from before");
     remove(&hosts, CHILD);
@@ -168,7 +168,7 @@ fn a_child_is_not_restored_while_a_gone_parent_or_sibling_may_have_its_keys() {
     split(&hosts, 4, G, CHILD, 50);
     let after = back_up(&hosts);
     [CHILD, G].into_iter().for_each(|group| remove(&hosts, group));
-    restore(&hosts, 4, &before, &[G]).unwrap();
+    let _ = restore(&hosts, 4, &before, &[G]).unwrap();
     split(&hosts, 4, G, THIRD, 60);
     assert_owned(restore(&hosts, 1, &after, &[CHILD]), G);
     reopen_on(&mut hosts, 4, &wrong);
@@ -176,7 +176,7 @@ fn a_child_is_not_restored_while_a_gone_parent_or_sibling_may_have_its_keys() {
         assert_awaits(&hosts, &after, gone);
         delete(&hosts, gone);
     }
-    restore(&hosts, 1, &after, &[CHILD]).unwrap();
+    let _ = restore(&hosts, 1, &after, &[CHILD]).unwrap();
 }
 
 #[test]
@@ -185,9 +185,9 @@ fn a_gone_child_is_restored_alone_if_its_gone_parent_has_kept_their_split() {
     split(&hosts, 4, G, CHILD, 50);
     let after = back_up(&hosts);
     remove(&hosts, G);
-    restore(&hosts, 4, &after, &[G]).unwrap();
+    let _ = restore(&hosts, 4, &after, &[G]).unwrap();
     reopen_on(&mut hosts, 4, &wrong);
-    hosts[1].cluster().restore(&after, only(&[CHILD])).wait().unwrap();
+    let _ = hosts[1].cluster().restore(&after, only(&[CHILD])).wait().unwrap();
 }
 
 #[test]
@@ -195,7 +195,7 @@ fn an_online_restore_does_not_replace_a_group_that_has_returned_since_its_checks
     let ((mut hosts, dir), wrong) = (start_backed_up(4, &[4]), temp_dir());
     assert_eq!(hosts.put::<Counters>(4, G, 70), 2);
     reopen_on(&mut hosts, 4, &wrong);
-    until("the checks", || hosts[1].cluster().restore(&dir, only(&[G]).dry_run(true)).wait().ok());
+    let _ = until("the checks", || hosts[1].cluster().restore(&dir, only(&[G]).dry_run(true)).wait().ok());
     let gate = Arc::new(Barrier::new(2));
     let paused = Arc::clone(&gate);
     let restoring = hosts[1].cluster().restore_with_progress(&dir, only(&[G]), move |at| {
@@ -256,7 +256,7 @@ fn a_lone_restored_member_is_recovered_together_with_the_catalog() {
 fn rebuild(hosts: &mut Hosts) {
     wait_for("its record", || hosts[2].cluster().record().is_some());
     hosts.abort(1);
-    recover(hosts, 2, &[1]);
+    let _ = recover(hosts, 2, &[1]);
     hosts[2].cluster().init(InitOptions::default().rebuild([HostId(1)]).timeout(TIMEOUT)).wait().unwrap();
 }
 

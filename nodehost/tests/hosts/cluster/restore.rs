@@ -310,7 +310,7 @@ fn a_stopped_import_whose_group_serves_elsewhere_is_not_taken_for_its_only_voter
     let hosts = start_with::<Filed<Counters>>(3, true, &[1, 2, 3]);
     let dir = back_up(&hosts);
     delete(&hosts, 1, G);
-    restore(&hosts, 1, &dir, only(&[G])).unwrap();
+    let _ = restore(&hosts, 1, &dir, only(&[G])).unwrap();
     // Like a replica that was just moved away, it has only the membership of its import.
     stop(&hosts, 1, G);
     let group = &restore(&hosts, 1, &dir, only(&[G])).unwrap().groups[0];
@@ -366,7 +366,7 @@ fn parents_and_children_are_restored_only_from_one_side_of_their_split() {
     assert_eq!([G, CHILD].map(|group| span(&hosts, 1, group)), [(0, 50), (50, 80)]);
 
     [G, CHILD, THIRD].into_iter().for_each(|group| delete(&hosts, 1, group));
-    restore(&hosts, 1, &before, only(&[G])).unwrap();
+    let _ = restore(&hosts, 1, &before, only(&[G])).unwrap();
     assert_eq!(span(&hosts, 1, G), (0, 100));
     [CHILD, THIRD].into_iter().for_each(|group| assert_owned(restore(&hosts, 1, &after, only(&[group])), group, G));
 
@@ -387,12 +387,12 @@ fn children_of_two_lives_of_a_parent_are_not_restored_together() {
     split(&hosts, 1, G, CHILD, 50);
     let early = back_up(&hosts);
     [G, CHILD].into_iter().for_each(|group| delete(&hosts, 1, group));
-    restore(&hosts, 1, &before, only(&[G])).unwrap();
+    let _ = restore(&hosts, 1, &before, only(&[G])).unwrap();
     split(&hosts, 1, G, THIRD, 40);
     let late = back_up(&hosts);
     [G, THIRD].into_iter().for_each(|group| delete(&hosts, 1, group));
     for [(first, its_dir), (second, dir)] in [[(CHILD, &early), (THIRD, &late)], [(THIRD, &late), (CHILD, &early)]] {
-        restore(&hosts, 1, its_dir, only(&[first])).unwrap();
+        let _ = restore(&hosts, 1, its_dir, only(&[first])).unwrap();
         assert_owned(restore(&hosts, 1, dir, only(&[second])), second, first);
         delete(&hosts, 1, first);
     }

@@ -290,7 +290,7 @@ fn a_host_that_misses_a_second_restore_onto_fewer_hosts_stops() {
 fn a_rollback_in_place_brings_back_the_hosts_that_a_recovery_has_declared_lost() {
     let (mut hosts, dir) = start(3, &[1, 2, 3]);
     [2, 3].into_iter().for_each(|id| hosts.abort(id));
-    run_recovery(&hosts[1], RecoverOptions::new([2, 3].map(HostId)).timeout(TIMEOUT)).unwrap();
+    let _ = run_recovery(&hosts[1], RecoverOptions::new([2, 3].map(HostId)).timeout(TIMEOUT)).unwrap();
     hosts.close(1);
     restore(&hosts, &[1, 2, 3], &dir, &in_epoch(5));
     open(&mut hosts, &[1, 2, 3]);
@@ -300,7 +300,7 @@ fn a_rollback_in_place_brings_back_the_hosts_that_a_recovery_has_declared_lost()
 #[track_caller]
 fn recover(hosts: &Hosts, at: u64, lost: &[u64]) {
     let options = RecoverOptions::new(lost.iter().copied().map(HostId)).timeout(TIMEOUT);
-    until("the recovery", || hosts[at].cluster().recover(options.clone()).wait().ok());
+    let _ = until("the recovery", || hosts[at].cluster().recover(options.clone()).wait().ok());
 }
 
 #[track_caller]

@@ -125,7 +125,7 @@ fn one_voter_confirms_an_export_only_if_that_names_its_store() {
     interrupt_backup(&hosts, dir.path());
     [2, 3].into_iter().for_each(|id| hosts.close(id));
     assert_cannot_resume(&hosts, dir.path(), "until more of its voters run");
-    until("the recovery", || hosts[1].cluster().recover(RecoverOptions::new([2, 3].map(HostId))).wait().ok());
+    let _ = until("the recovery", || hosts[1].cluster().recover(RecoverOptions::new([2, 3].map(HostId))).wait().ok());
     assert_cannot_resume(&hosts, dir.path(), "group 1 has been recovered");
 }
 

@@ -121,7 +121,7 @@ fn large_groups_are_compared_one_at_a_time_even_if_they_differ() {
         sender.send((progress.done, hashed_groups.lock().unwrap().len() as u64)).unwrap();
         ControlFlow::Continue(())
     };
-    hosts[1].cluster().verify_with_progress(VerifyOptions::default(), count).wait().unwrap();
+    let _ = hosts[1].cluster().verify_with_progress(VerifyOptions::default(), count).wait().unwrap();
     let counts = Vec::from_iter(counts.try_iter());
     assert!(counts.len() == 4 && counts.iter().all(|(done, hashed)| hashed <= done), "{counts:?}");
 }

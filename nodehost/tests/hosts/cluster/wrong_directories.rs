@@ -365,7 +365,7 @@ fn the_record_of_a_twin_does_not_hide_that_the_real_group_needs_a_recovery() {
         matches!(located, Err(PlacementError::NoLeader(_) | PlacementError::Timeout(_)))
     });
     let options = RecoverOptions::new([2, 3].map(HostId)).timeout(TIMEOUT);
-    until("the recovery", || hosts[1].cluster().recover(options.clone()).wait().ok());
+    let _ = until("the recovery", || hosts[1].cluster().recover(options.clone()).wait().ok());
     assert_eq!(hosts.read::<List>(1, GROUP).first(), Some(&42));
 }
 

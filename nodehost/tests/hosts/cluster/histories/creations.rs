@@ -44,7 +44,7 @@ fn a_recovery_ends_the_creation_of_a_gone_group_so_that_it_can_be_restored() {
     (4..=6).for_each(|id| hosts.abort(id));
     assert_eq!(outcome(&recover_without(&hosts, &[4, 5, 6]), G), Some(Gone));
     assert_eq!(state(&hosts), GroupState::Live);
-    restore(&hosts, 1, &dir, &[G]).unwrap();
+    let _ = restore(&hosts, 1, &dir, &[G]).unwrap();
     assert_eq!(hosts.put::<Counters>(1, G, 70), 2);
 }
 

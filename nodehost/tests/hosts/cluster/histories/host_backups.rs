@@ -271,7 +271,7 @@ fn children_of_two_lives_in_one_backup_are_not_both_restored() {
     split_on(&hosts, 1, G, CHILD, 60);
     let first = back_up_host(&hosts);
     [CHILD, G].into_iter().for_each(|group| delete_whole(&hosts, group));
-    restore(&hosts, 1, &whole, &[G]).unwrap();
+    let _ = restore(&hosts, 1, &whole, &[G]).unwrap();
     split_on(&hosts, 1, G, THIRD, 30);
     let mixed = back_up_host(&hosts);
     mix(&first, &mixed);
@@ -338,7 +338,7 @@ fn without_a_catalog_health_reports_a_group_that_a_restore_has_left_out() {
 fn without_a_catalog_health_reports_a_recovered_group_until_it_has_regrown() {
     let mut hosts = prepare(Hosts::in_memory(5, setup), false, &[1, 2, 3]);
     [2, 3].into_iter().for_each(|id| hosts.abort(id));
-    recover_without(&hosts, &[2, 3]);
+    let _ = recover_without(&hosts, &[2, 3]);
     for voters in [2, 3] {
         wait_for("the finding", || errors(&hosts) == [(FindingKind::UnderReplicated, vec![G])]);
         grow(&hosts, voters);
@@ -479,7 +479,7 @@ fn a_child_is_restored_beside_a_later_sibling_of_their_forgotten_parent() {
     [G, CHILD].into_iter().for_each(|group| delete_whole(&hosts, group));
     let late = back_up(&hosts);
     roll_back(&mut hosts, &late, true);
-    restore(&hosts, 1, &early, &[CHILD]).unwrap();
+    let _ = restore(&hosts, 1, &early, &[CHILD]).unwrap();
     assert_eq!([hosts.put::<Counters>(1, CHILD, 70), hosts.put::<Counters>(1, THIRD, 40)], [2, 1]);
 }
 
@@ -506,7 +506,7 @@ fn the_id_of_a_forgotten_ancestor_stays_used() {
         if is_online {
             let later = back_up(&hosts);
             roll_back(&mut hosts, &before, true);
-            restore(&hosts, 1, &later, &[OTHER]).unwrap();
+            let _ = restore(&hosts, 1, &later, &[OTHER]).unwrap();
         } else {
             let later = back_up_host(&hosts);
             start_anew(&mut hosts, &later);
@@ -531,7 +531,7 @@ fn an_online_restore_fails_if_the_id_of_an_ancestor_is_taken_meanwhile() {
     delete_whole(&hosts, THIRD);
     let later = back_up(&hosts);
     roll_back(&mut hosts, &before, true);
-    until("the checks", || hosts[2].cluster().restore(&later, only(&[OTHER]).dry_run(true)).wait().ok());
+    let _ = until("the checks", || hosts[2].cluster().restore(&later, only(&[OTHER]).dry_run(true)).wait().ok());
     let gate = Arc::new(Barrier::new(2));
     let paused = gate.clone();
     let restoring = hosts[2].cluster().restore_with_progress(&later, only(&[OTHER]), move |at| {
@@ -560,7 +560,7 @@ fn reuse_during_restore(id: GroupId) {
     let later = back_up(&hosts);
     roll_back(&mut hosts, &before, true);
     groups.push(OTHER);
-    until("the checks", || hosts[2].cluster().restore(&later, only(&groups).dry_run(true)).wait().ok());
+    let _ = until("the checks", || hosts[2].cluster().restore(&later, only(&groups).dry_run(true)).wait().ok());
     let (sender, verifying) = std::sync::mpsc::channel();
     // The other calls ask this host, so it is only slowed down.
     let restoring = hosts[2].cluster().restore_with_progress(&later, only(&groups), move |at| {
@@ -586,7 +586,7 @@ fn a_refused_restore_names_the_highest_epoch_of_its_groups() {
     let dir = back_up(&hosts);
     for group in [G, OTHER, OTHER] {
         delete_whole(&hosts, group);
-        restore(&hosts, 1, &dir, &[group]).unwrap();
+        let _ = restore(&hosts, 1, &dir, &[group]).unwrap();
     }
     hosts.close(1);
     let refusal = restore_backup(&hosts.config(1), &dir, RestoreOptions::default(), proceed).unwrap_err();

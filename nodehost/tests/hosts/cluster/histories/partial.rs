@@ -31,7 +31,7 @@ fn a_kept_ancestor_from_before_the_splits_refuses_a_restored_grandchild() {
     wait_for("the stop", || hosts[1].stopped_groups().contains(&G));
     let partial = back_up_without(&hosts, G);
     [THIRD, G].into_iter().for_each(|group| delete_whole(&hosts, group));
-    restore(&hosts, 1, &before, &[G]).unwrap();
+    let _ = restore(&hosts, 1, &before, &[G]).unwrap();
     hosts.close_all();
     let refusal = restore_in_place(&hosts, 1, &partial).unwrap_err();
     assert!(matches!(&refusal, BackupError::SplitSinceBackup(splits) if splits[..] == [(G, THIRD)]), "{refusal}");
@@ -47,7 +47,7 @@ fn a_restored_ancestor_from_before_the_splits_refuses_a_kept_grandchild() {
     hosts.close(4);
     hosts.open_with(4, |s| s.config.data_dir = wrong.path().into());
     hosts.connected();
-    restore(&hosts, 1, &before, &[G]).unwrap();
+    let _ = restore(&hosts, 1, &before, &[G]).unwrap();
     hosts.close(4);
     hosts.open(4);
     hosts.connected();
@@ -66,7 +66,7 @@ fn a_kept_replica_that_was_superseded_stays_stopped() {
     hosts.close(4);
     hosts.open_with(4, |s| s.config.data_dir = wrong.path().into());
     hosts.connected();
-    restore(&hosts, 5, &before, &[G]).unwrap();
+    let _ = restore(&hosts, 5, &before, &[G]).unwrap();
     hosts.close(4);
     hosts.open(4);
     hosts.wipe(5);
@@ -90,7 +90,7 @@ fn the_lost_quorum_of_a_kept_group_does_not_serve_beside_its_recovery() {
     [4, 5].into_iter().for_each(|id| hosts.abort(id));
     let partial = back_up_without(&hosts, G);
     let options = RecoverOptions::new([HostId(4), HostId(5)]).timeout(TIMEOUT);
-    until("the recovery", || hosts[1].cluster().recover(options.clone()).wait().ok());
+    let _ = until("the recovery", || hosts[1].cluster().recover(options.clone()).wait().ok());
     let count = hosts.put::<Counters>(3, G, 70);
     hosts.close_all();
     (1..=5).for_each(|id| drop(restore_in_place(&hosts, id, &partial).unwrap()));
@@ -109,8 +109,8 @@ fn a_kept_child_stays_stopped_if_its_kept_parent_has_taken_its_keys_back() {
     await_reports(&hosts);
     hosts.abort(4);
     let partial = back_up_without(&hosts, CHILD);
-    recover_without(&hosts, &[4]);
-    restore(&hosts, 1, &before, &[G]).unwrap();
+    let _ = recover_without(&hosts, &[4]);
+    let _ = restore(&hosts, 1, &before, &[G]).unwrap();
     hosts.close_all();
     (1..=4).for_each(|id| drop(restore_in_place(&hosts, id, &partial).unwrap()));
     (1..=4).for_each(|id| hosts.open(id));
@@ -132,7 +132,7 @@ fn a_displaced_child_of_a_deleted_parent_is_not_kept() {
     split_on(&hosts, 4, G, CHILD, 50);
     await_reports(&hosts);
     let _wrong = misdirect(&mut hosts, &[4]);
-    restore(&hosts, 1, &before, &[G]).unwrap();
+    let _ = restore(&hosts, 1, &before, &[G]).unwrap();
     split_on(&hosts, 1, G, THIRD, 30);
     delete_whole(&hosts, G);
     let partial = back_up_without(&hosts, CHILD);
@@ -150,7 +150,7 @@ fn roll_back_after_recovery(on_survivor: impl FnOnce(&Hosts)) -> Hosts {
     [1, 2].into_iter().for_each(|id| stop(&hosts, id, CHILD));
     let partial = back_up_without(&hosts, CHILD);
     [1, 2].into_iter().for_each(|id| hosts.abort(id));
-    try_recover(&hosts, 3, &[1, 2]).unwrap();
+    let _ = try_recover(&hosts, 3, &[1, 2]).unwrap();
     on_survivor(&hosts);
     hosts.close(3);
     let mut options = in_place();
@@ -174,7 +174,7 @@ fn a_kept_quorum_serves_once_the_silent_host_is_declared_lost() {
     let mut hosts = roll_back_after_recovery(|_| {});
     [1, 2].into_iter().for_each(|id| hosts.open(id));
     hosts.read::<Counters>(1, G);
-    recover_without(&hosts, &[3]);
+    let _ = recover_without(&hosts, &[3]);
     assert_eq!(hosts.put::<Counters>(1, CHILD, 70), 2);
 }
 

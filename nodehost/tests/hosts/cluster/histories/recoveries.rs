@@ -46,12 +46,12 @@ fn hosts_that_serve_on_another_timeline_cannot_be_declared_lost() {
 fn a_host_that_was_declared_lost_by_mistake_can_continue_the_cluster() {
     let mut hosts = start(2, &[1, 2]);
     hosts.abort(2);
-    recover(&hosts, 1, &[2]);
+    let _ = recover(&hosts, 1, &[2]);
     hosts.add_host();
     wait_for("the notice", || hosts[3].cluster().node().host().is_banned(HostId(2)));
     [1, 3].into_iter().for_each(|id| hosts.abort(id));
     hosts.open(2);
-    recover(&hosts, 2, &[1]);
+    let _ = recover(&hosts, 2, &[1]);
     let count = hosts.put::<Counters>(2, G, 70);
     // The later recovery has not banned this host, and so believes it.
     hosts.open(3);
@@ -118,7 +118,7 @@ fn a_rebuilt_catalog_does_not_vouch_for_a_survivor_that_missed_a_restore() {
 fn a_repeated_recovery_reports_lost_writes_also_if_hosts_have_come_back_empty() {
     let mut hosts = start(3, &[1, 2, 3]);
     [2, 3].into_iter().for_each(|id| hosts.abort(id));
-    recover(&hosts, 1, &[2, 3]);
+    let _ = recover(&hosts, 1, &[2, 3]);
     for (back, lost) in [(3, &[2][..]), (2, &[])] {
         hosts.wipe(back);
         hosts.open(back);
@@ -157,7 +157,7 @@ fn a_host_of_another_deployment_at_the_address_of_a_lost_one_does_not_hold_up_th
 fn a_new_host_does_not_take_a_host_with_a_reused_id_for_lost() {
     let mut hosts = start(3, &[1, 2]);
     hosts.abort(3);
-    recover(&hosts, 1, &[3]);
+    let _ = recover(&hosts, 1, &[3]);
     hosts.add_host();
     wait_for("the notice", || hosts[4].cluster().node().host().is_banned(HostId(3)));
     // Host 4 does not meet the new store.
@@ -366,7 +366,7 @@ fn a_life_that_the_rebuilt_catalog_does_not_know_yields_to_a_later_restore() {
         let dir = back_up(&hosts);
         for _ in 0..earlier_restores {
             delete(&hosts, CHILD);
-            restore(&hosts, 1, &dir, &[CHILD]).unwrap();
+            let _ = restore(&hosts, 1, &dir, &[CHILD]).unwrap();
         }
         hosts.add_host();
         wait_for("its record", || hosts[2].cluster().record().is_some());

@@ -23,7 +23,7 @@ fn a_restore_asks_for_the_deletion_of_a_group_only_if_it_would_then_succeed() {
     assert!(matches!(restore(&hosts, 1, &before, &[G]), Err(Refusal::GroupExists { group: G, .. })));
     assert_eq!(hosts.read::<Counters>(1, G).to, 50);
     delete(&hosts, G);
-    restore(&hosts, 1, &before, &[G]).unwrap();
+    let _ = restore(&hosts, 1, &before, &[G]).unwrap();
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn undoing_a_rollback_needs_the_descendants_whose_keys_the_group_has_taken_back(
     }
     assert_eq!(check_rollback(&hosts, &after, &[G, CHILD, THIRD]).unwrap().to_delete.len(), 1);
     delete(&hosts, G);
-    restore(&hosts, 1, &after, &[G, CHILD, THIRD]).unwrap();
+    let _ = restore(&hosts, 1, &after, &[G, CHILD, THIRD]).unwrap();
     assert_eq!(hosts.put::<Counters>(1, CHILD, 70), 2);
 }
 

@@ -141,7 +141,7 @@ fn children_of_two_lives_of_a_deleted_parent_do_not_meet_on_new_disks() {
     delete_whole(&hosts, G);
     let first = back_up(&hosts);
     delete_whole(&hosts, CHILD);
-    restore(&hosts, 1, &whole, &[G]).unwrap();
+    let _ = restore(&hosts, 1, &whole, &[G]).unwrap();
     split(&hosts, G, THIRD, 30);
     delete_whole(&hosts, G);
     let second = back_up(&hosts);
@@ -151,7 +151,7 @@ fn children_of_two_lives_of_a_deleted_parent_do_not_meet_on_new_disks() {
 
     let present = back_up(&hosts);
     delete_whole(&hosts, CHILD);
-    restore(&hosts, 1, &second, &[THIRD]).unwrap();
+    let _ = restore(&hosts, 1, &second, &[THIRD]).unwrap();
     let refusal = restore(&hosts, 1, &present, &[CHILD]).unwrap_err();
     assert!(matches!(refusal, Refusal::KeysOwned { group: CHILD, owner: THIRD }), "{refusal}");
 }
@@ -267,10 +267,10 @@ fn a_parent_from_the_present_timeline_ends_a_gone_child_that_came_from_another()
     split_on(&hosts, 4, G, CHILD, 90);
     let present = back_up(&hosts);
     [CHILD, G].into_iter().for_each(|group| delete_whole(&hosts, group));
-    restore(&hosts, 4, &abandoned, &[G, CHILD]).unwrap();
+    let _ = restore(&hosts, 4, &abandoned, &[G, CHILD]).unwrap();
     await_reports(&hosts);
     let _wrong = misdirect(&mut hosts, &[4]);
-    restore(&hosts, 1, &present, &[G]).unwrap();
+    let _ = restore(&hosts, 1, &present, &[G]).unwrap();
     hosts.restart(4);
     wait_for("the child to stop", || hosts[4].stopped_groups().contains(&CHILD));
 }
@@ -309,10 +309,10 @@ fn a_parent_from_the_present_timeline_ends_a_gone_grandchild_that_came_from_anot
     split_on(&hosts, 4, G, CHILD, 80);
     let present = back_up(&hosts);
     [CHILD, G].into_iter().for_each(|group| delete_whole(&hosts, group));
-    restore(&hosts, 4, &abandoned, &[THIRD]).unwrap();
+    let _ = restore(&hosts, 4, &abandoned, &[THIRD]).unwrap();
     await_reports(&hosts);
     let _wrong = misdirect(&mut hosts, &[4]);
-    restore(&hosts, 1, &present, &[G]).unwrap();
+    let _ = restore(&hosts, 1, &present, &[G]).unwrap();
     hosts.restart(4);
     wait_for("the grandchild to stop", || hosts[4].stopped_groups().contains(&THIRD));
 }

@@ -383,7 +383,7 @@ fn a_partial_rollback_does_not_put_a_child_beside_a_kept_parent_from_before_its_
     let partial = back_up_only_child(&hosts);
     assert!(hosts[1].resume_managed().is_empty());
     [CHILD, G].into_iter().for_each(|group| delete(&hosts, 1, group));
-    restore(&hosts, 1, &before, only(&[G])).unwrap();
+    let _ = restore(&hosts, 1, &before, only(&[G])).unwrap();
     hosts.close(1);
     let mut options = RestoreOptions::default();
     (options.remove_unknown_groups, options.allow_partial) = (true, true);
