@@ -16,6 +16,21 @@ spec:
   selector: { app: longboat }
   ports: [{ name: redis, port: 6379 }, { name: endpoint, port: 7100 }]
 ---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: { name: longboat }
+spec:
+  podSelector: { matchLabels: { app: longboat } }
+  policyTypes: [Ingress]
+  ingress:
+    - from: [{ podSelector: { matchLabels: { app: longboat } } }]
+      ports: [{ port: 7000 }, { port: 7100 }]
+    # For pods in other namespaces, add a namespaceSelector beside each podSelector below.
+    - from: [{ podSelector: { matchLabels: { longboat-client: "true" } } }]
+      ports: [{ port: 6379 }, { port: 7100 }]
+    - from: [{ podSelector: { matchLabels: { longboat-monitor: "true" } } }]
+      ports: [{ port: 9100 }]
+---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: { name: longboat }
@@ -58,9 +73,11 @@ spec:
             - { name: data, mountPath: /data }
             - { name: scripts, mountPath: /etc/longboat, readOnly: true }
             - { name: tls, mountPath: /tls, readOnly: true }
+            - { name: password, mountPath: /password, readOnly: true }
       volumes:
         - { name: scripts, configMap: { name: longboat } }
         - { name: tls, secret: { secretName: longboat-tls } }
+        - { name: password, secret: { secretName: longboat-password } }
   volumeClaimTemplates:
     - metadata: { name: data }
       spec: { accessModes: [ReadWriteOnce], resources: { requests: { storage: 50Gi } } }

@@ -1,7 +1,8 @@
 #!/bin/sh
 # Starts the host of the pod named $POD. The arguments go to the server. See docs/operate/production.md.
 set -eu
-: "${DEPLOYMENT_ID:=7}" "${DATA:=/data}" "${TLS:=/tls}" "${SEED:=longboat:7000}" "${ADVERTISED:=$POD.longboat:7000}"
+: "${DEPLOYMENT_ID:=7}" "${DATA:=/data}" "${TLS:=/tls}" "${PASSWORD_FILE:=/password/password}"
+: "${SEED:=longboat:7000}" "${ADVERTISED:=$POD.longboat:7000}"
 : "${RAFT:=0.0.0.0:7000}" "${ENDPOINT:=0.0.0.0:7100}" "${METRICS:=0.0.0.0:9100}" "${CLIENTS:=0.0.0.0:6379}"
 
 id=${POD##*-}
@@ -21,4 +22,4 @@ admin = { enabled = true }
 endpoint = { listen_address = "$ENDPOINT" }
 metrics = { listen_address = "$METRICS" }
 END
-exec range_redis --config "$DATA/host.toml" --listen "$CLIENTS" --create 1,2,3 "$@"
+exec range_redis --config "$DATA/host.toml" --listen "$CLIENTS" --password-file "$PASSWORD_FILE" --create 1,2,3 "$@"

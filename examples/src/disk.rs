@@ -15,6 +15,7 @@ use rocksdb::{DB, Direction, Env, IteratorMode, Options, WriteBatch};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::ops::Deref;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -294,7 +295,8 @@ impl DiskMachine for DiskKv {
     type View = View;
 
     fn open(&mut self, _stop: &StopSignal) -> Result<Index, MachineError> {
-        fs::create_dir_all(&self.dir)?;
+        // RocksDB's files are readable by every user who can enter their directory.
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
         let name = match self.current()? {
             Some(name) => name,
             None => {

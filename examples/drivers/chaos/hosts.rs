@@ -131,6 +131,9 @@ impl Hosts {
         let id = n as u64 + 1;
         let peers = (0..HOSTS).filter(|to| *to != n).map(|to| (to as u64 + 1, self.proxies[&(n, to)].address()));
         let mut text = host_table(id, data, endpoint.raft, peers);
+        if !tls && !endpoint.raft.ip().is_loopback() {
+            text += "insecure = true\n";
+        }
         if tls {
             text += "[tls]\nca_file = 'tls/ca.pem'\n";
             text += &format!("certificate_file = 'tls/host-{id}.pem'\nkey_file = 'tls/host-{id}.key'\n");

@@ -9,6 +9,7 @@ use testkit::process::{Servers, free_addresses};
 use testkit::{TIMEOUT, assert_has, copy_dir, temp_dir, until, wait_for};
 
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy");
+const PASSWORD: &str = "oars";
 
 fn programs() -> &'static Path {
     Path::new(env!("CARGO_BIN_EXE_range_redis")).parent().unwrap()
@@ -32,6 +33,7 @@ impl Pods {
     fn new() -> Self {
         let pods = Self { servers: Servers::default(), dir: temp_dir(), addresses: free_addresses(12).unwrap() };
         copy_dir(&Path::new(DEPLOY).join("kubernetes"), pods.dir.path());
+        std::fs::write(pods.dir.path().join("password"), PASSWORD).unwrap();
         pods.run("cert init --dir tls --hosts 1,2,3,4 --deployment-id 7");
         pods
     }
@@ -47,6 +49,7 @@ impl Pods {
         command.arg(dir.join("start.sh")).env("POD", format!("longboat-{pod}"));
         command.env("PATH", format!("{}:{}", programs().display(), std::env::var("PATH").unwrap()));
         command.env("DATA", dir.join(format!("volume-{pod}"))).env("TLS", dir.join("tls"));
+        command.env("PASSWORD_FILE", dir.join("password"));
         let addresses = [
             ("SEED", self.addresses[0]),
             ("RAFT", raft),
@@ -76,6 +79,8 @@ impl Pods {
 
     fn ask(&self, pod: usize, command: &str) -> Reply {
         let mut client = until("the server", || Client::connect(self.addresses(pod)[2], TIMEOUT).ok());
+        assert!(matches!(client.ask(&[b"PING"]).unwrap(), Reply::Error(error) if error.starts_with("NOAUTH")));
+        assert_eq!(client.ask(&[b"AUTH", PASSWORD.as_bytes()]).unwrap(), Reply::Simple("OK".into()));
         client.ask(&Vec::from_iter(command.split(' ').map(str::as_bytes))).unwrap()
     }
 

@@ -200,3 +200,63 @@ fn a_front_end_serves_and_clients_take_at_most_a_quarter_of_the_hosts_files() {
     assert!(front_end.terminate().unwrap().success());
     check_log(&dir.path().join("log")).unwrap();
 }
+
+fn is_error(reply: &Reply, code: &str) -> bool {
+    matches!(reply, Reply::Error(error) if error.starts_with(code))
+}
+
+#[test]
+fn it_refuses_to_listen_beyond_loopback_without_a_usable_password() {
+    let dir = temp_dir();
+    std::fs::write(dir.path().join("empty"), "\n").unwrap();
+    std::fs::write(dir.path().join("long"), "x".repeat(1025)).unwrap();
+    for (flags, expected) in [
+        ("", "add --password-file, or --insecure"),
+        ("--password-file absent", "password in absent"),
+        ("--password-file empty", "one line"),
+        ("--password-file long", "larger than 1024 bytes"),
+        // It fails later, and before it listens.
+        ("--insecure", "absent.toml"),
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_range_redis"));
+        command.args("--config absent.toml --listen 0.0.0.0:0".split(' ')).args(flags.split_whitespace());
+        let output = command.current_dir(&dir).output().unwrap();
+        assert!(!output.status.success());
+        testkit::assert_has(&String::from_utf8_lossy(&output.stderr), expected);
+    }
+}
+
+#[test]
+fn no_command_runs_before_the_password() {
+    let dir = temp_dir();
+    let address = free_addresses(1).unwrap()[0];
+    std::fs::write(dir.path().join("host.toml"), CONFIG).unwrap();
+    std::fs::write(dir.path().join("password"), "\u{feff}oars\r\n").unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_range_redis"));
+    command.args(format!("--config host.toml --listen {address} --create 1 --password-file password").split(' '));
+    let _process = Process::server(command.current_dir(&dir), Some(&dir.path().join("log"))).unwrap();
+    let connect = || until("the server", || Client::connect(address, TIMEOUT).ok());
+    let mut owner = connect();
+    assert!(matches!(ask(&mut owner, "HELLO 2 auth default oars SETNAME owner"), Reply::Array(_)));
+    wait_for("the store", || ask(&mut owner, "SET boat long") == ok());
+
+    let mut client = connect();
+    let attempts = [
+        ("SET boat short", "NOAUTH"),
+        ("GET boat", "NOAUTH"),
+        ("HELLO 3", "NOAUTH"),
+        ("MULTI", "NOAUTH"),
+        ("AUTH oar", "WRONGPASS"),
+        ("AUTH admin oars", "WRONGPASS"),
+        ("HELLO 3 AUTH default oarsman", "WRONGPASS"),
+        ("DEL boat", "NOAUTH"),
+        ("SPLIT b", "NOAUTH"),
+    ];
+    let pipeline = String::from_iter(attempts.map(|(command, _)| format!("{command}\r\n")));
+    client.send(format!("{pipeline}AUTH oars\r\nGET boat\r\nGET boat\r\n").as_bytes()).unwrap();
+    for (command, code) in attempts {
+        let reply = client.reply().unwrap();
+        assert!(is_error(&reply, code), "{command}: {reply:?}");
+    }
+    assert_eq!([(); 3].map(|()| client.reply().unwrap()), [ok(), bulk("long"), bulk("long")]);
+}

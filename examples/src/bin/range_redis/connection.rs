@@ -2,7 +2,8 @@
 
 use crate::commands::{Store, error_reply};
 use crate::parser::Parser;
-use crate::session::Session;
+use crate::password::Password;
+use crate::session::{NOT_AUTHENTICATED, Session};
 use bytes::BytesMut;
 use longboat_examples::resp::ProtocolError;
 use rustix::process::{Resource, getrlimit};
@@ -13,6 +14,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::timeout;
 
 static CONNECTIONS: Semaphore = Semaphore::const_new(512);
 /// The bytes that all clients together may send while they do not read their replies.
@@ -21,6 +23,9 @@ static BACKLOG: Semaphore = Semaphore::const_new(256 << 20);
 const READ_BYTES: usize = 256 << 10;
 /// The standard library allows 128, and a client that finds no room tries again only after a second.
 const PENDING_CONNECTIONS_MAX: i32 = 4096;
+/// A client that has yet to send the password may hold a connection for this long, and have this many bytes buffered.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
+const LOGIN_BYTES_MAX: usize = 64 << 10;
 /// The backoff after a failed `accept`.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -37,10 +42,10 @@ fn is_reserved(descriptor: RawFd) -> bool {
     getrlimit(Resource::Nofile).current.is_some_and(|limit| descriptor as u64 >= limit - limit / 8)
 }
 
-pub(crate) async fn accept(listener: TcpListener, store: &'static Store) {
+pub(crate) async fn accept(listener: TcpListener, store: &'static Store, password: Option<&'static Password>) {
     loop {
         match listener.accept().await {
-            Ok((stream, _)) => drop(tokio::spawn(serve(stream, store))),
+            Ok((stream, _)) => drop(tokio::spawn(serve(stream, store, password))),
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection");
                 tokio::time::sleep(RETRY_DELAY).await;
@@ -49,14 +54,17 @@ pub(crate) async fn accept(listener: TcpListener, store: &'static Store) {
     }
 }
 
-async fn serve(mut stream: TcpStream, store: &'static Store) -> io::Result<()> {
+async fn serve(mut stream: TcpStream, store: &'static Store, password: Option<&'static Password>) -> io::Result<()> {
     let Some(_slot) = CONNECTIONS.try_acquire().ok().filter(|_| !is_reserved(stream.as_raw_fd())) else {
         return stream.write_all(b"-ERR max number of clients reached\r\n").await;
     };
     stream.set_nodelay(true)?;
     let mut connection = Connection { stream, input: BytesMut::new(), backlog: None };
     let mut parser = Parser::default();
-    let mut session = Session::new(store);
+    let mut session = Session::new(store, password);
+    if !timeout(LOGIN_TIMEOUT, log_in(&mut connection, &mut parser, &mut session)).await?? {
+        return Ok(());
+    }
     loop {
         let parsed = parser.fill(&mut session.waiting, &mut connection.input);
         // Sending a reply can add to the input, so only a pass without requests waits for more.
@@ -73,6 +81,24 @@ async fn serve(mut stream: TcpStream, store: &'static Store) -> io::Result<()> {
             return connection.send(&error_reply(&format!("Protocol error: {problem}").into())).await;
         }
     }
+}
+
+/// Answers requests until the client is authenticated. Returns false if the connection must close before that.
+async fn log_in(connection: &mut Connection, parser: &mut Parser, session: &mut Session) -> io::Result<bool> {
+    while !session.is_authenticated() {
+        let parsed = parser.fill(&mut session.waiting, &mut connection.input);
+        if let Some(reply) = session.next_reply().await {
+            // Unlike `send`, this reads nothing while the client does not read.
+            connection.stream.write_all(&reply).await?;
+        } else if session.has_quit || parsed.is_err() {
+            return Ok(false);
+        } else if connection.input.len() > LOGIN_BYTES_MAX {
+            return connection.stream.write_all(NOT_AUTHENTICATED).await.map(|()| false);
+        } else if connection.receive().await? == 0 {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 struct Connection {

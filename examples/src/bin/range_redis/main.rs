@@ -5,6 +5,7 @@ mod commands;
 mod connection;
 mod cursors;
 mod parser;
+mod password;
 mod replicas;
 mod session;
 
@@ -15,6 +16,7 @@ use longboat::{
     TlsOptions,
 };
 use longboat_ranges::{Kv, RangeStore, Ranges};
+use password::Password;
 use replicas::Replicas;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -53,9 +55,15 @@ struct Options {
     /// Its key.
     #[arg(long, requires = "tls_ca")]
     tls_key: Option<PathBuf>,
-    /// The address for clients.
+    /// The address for clients. Beyond loopback it needs --password-file or --insecure.
     #[arg(long)]
     listen: SocketAddr,
+    /// A file with the password that clients must send with AUTH or HELLO.
+    #[arg(long, value_name = "FILE")]
+    password_file: Option<PathBuf>,
+    /// Listen beyond loopback without a password, so that anyone who reaches the port can read or destroy the data.
+    #[arg(long, conflicts_with = "password_file")]
+    insecure: bool,
     /// Create the store on these hosts, unless it exists.
     #[arg(long, value_name = "HOST,...", value_delimiter = ',')]
     create: Vec<u64>,
@@ -95,6 +103,11 @@ impl SystemEventListener for Stop {
 fn run(options: Options) -> Result {
     #[cfg(target_os = "linux")]
     rustix::process::set_parent_process_death_signal(options.die_with_parent.then_some(rustix::process::Signal::KILL))?;
+    let password = options.password_file.as_deref().map(Password::load).transpose()?;
+    if password.is_none() && !options.insecure && !options.listen.ip().to_canonical().is_loopback() {
+        let remedy = "add --password-file, or --insecure on a network that you trust";
+        return Err(format!("anyone who reaches {} could read or destroy the data; {remedy}", options.listen).into());
+    }
     let ((stop, stopped), mut signals) = (mpsc::channel(), Signals::new([SIGTERM, SIGINT])?);
     let listeners = Listeners { system: Some(Arc::new(Stop(stop.clone()))), raft: None };
     thread::spawn(move || signals.forever().next().map(|_| stop.send(Ok(()))));
@@ -105,7 +118,7 @@ fn run(options: Options) -> Result {
         let store = RangeStore::new().space::<Kv>(SPACE).split_bytes(options.split_bytes);
         let store = store.merge_delay(Duration::from_millis(options.merge_delay_ms));
         let host = NodeHost::builder(file.host).options(file.options).listeners(listeners).extension(store).open()?;
-        let _runtime = serve(&options, Ranges::new(&host, SPACE)?, Some(Replicas(host.clone())))?;
+        let _runtime = serve(&options, password, Ranges::new(&host, SPACE)?, Some(Replicas(host.clone())))?;
         stopped.recv()??;
         return Ok(host.close(TIMEOUT)?);
     }
@@ -114,7 +127,7 @@ fn run(options: Options) -> Result {
             Err(error @ ConnectError::Timeout(_)) => tracing::warn!(%error, "waiting for the cluster"),
             opened => {
                 let connection = opened?;
-                let _runtime = serve(&options, Ranges::connect(&connection, SPACE)?, None)?;
+                let _runtime = serve(&options, password, Ranges::connect(&connection, SPACE)?, None)?;
                 return stopped.recv()?.map(|()| connection.close(TIMEOUT));
             }
         }
@@ -131,14 +144,14 @@ fn connect(options: &Options) -> std::result::Result<Connection, ConnectError> {
 }
 
 /// Serves clients until the runtime is dropped.
-fn serve(options: &Options, kv: Ranges<Kv>, replicas: Option<Replicas>) -> Result<Runtime> {
+fn serve(options: &Options, password: Option<Password>, kv: Ranges<Kv>, replicas: Option<Replicas>) -> Result<Runtime> {
     let listener = connection::listen(options.listen);
     let listener = listener.map_err(|error| format!("cannot listen on {}: {error}", options.listen))?;
     listener.set_nonblocking(true)?;
     let runtime = Runtime::new()?;
     let listener = runtime.block_on(async { TcpListener::from_std(listener) })?;
     let store = Box::leak(Box::new(Store::new(&kv, Duration::from_millis(options.timeout_ms), replicas)));
-    runtime.spawn(connection::accept(listener, store));
+    runtime.spawn(connection::accept(listener, store, password.map(|password| &*Box::leak(Box::new(password)))));
     if !options.create.is_empty() {
         runtime.spawn(create(kv, options.create.iter().copied().map(HostId).collect()));
     }

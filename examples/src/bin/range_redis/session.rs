@@ -1,9 +1,12 @@
 //! The state of one connection, and which of its commands may run at the same time.
 //!
-//! Invariant: a command starts only after each earlier command of the connection that may have the same key has ended.
+//! Invariants:
+//! - A command starts only after each earlier command of the connection that may have the same key has ended.
+//! - If the server has a password, only `AUTH`, `HELLO` and `QUIT` run before the client has sent it.
 
 use crate::commands::{Store, error_reply, is};
 use crate::parser::Request;
+use crate::password::Password;
 use bytes::Bytes;
 use longboat_examples::resp::{self, Protocol};
 use std::collections::{BTreeMap, VecDeque};
@@ -12,9 +15,12 @@ use tokio::sync::oneshot;
 /// The commands whose first argument is their only key, unless they take several.
 const WITH_ONE_KEY: [&str; 7] = ["GET", "SET", "SETNX", "INCR", "DECR", "INCRBY", "DECRBY"];
 const WITH_KEYS: [&str; 3] = ["DEL", "EXISTS", "MGET"];
+pub(crate) const NOT_AUTHENTICATED: &[u8] = b"-NOAUTH Authentication required.\r\n";
 
 pub(crate) struct Session {
     store: &'static Store,
+    password: Option<&'static Password>,
+    is_authenticated: bool,
     protocol: Protocol,
     /// Clients send a transaction without waiting for the reply to `MULTI`, so each of its commands must be refused.
     is_in_transaction: bool,
@@ -26,9 +32,11 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    pub(crate) fn new(store: &'static Store) -> Self {
+    pub(crate) fn new(store: &'static Store, password: Option<&'static Password>) -> Self {
         Self {
             store,
+            password,
+            is_authenticated: password.is_none(),
             protocol: Protocol::Two,
             is_in_transaction: false,
             has_quit: false,
@@ -37,13 +45,17 @@ impl Session {
         }
     }
 
+    pub(crate) fn is_authenticated(&self) -> bool {
+        self.is_authenticated
+    }
+
     /// Returns the next reply, or `None` if all requests are answered or the client has quit.
     pub(crate) async fn next_reply(&mut self) -> Option<Vec<u8>> {
         if self.has_quit {
             return None;
         }
         // A command that is alone needs no task.
-        if self.running.is_empty() && self.waiting.len() > 1 && !self.is_in_transaction {
+        if self.running.is_empty() && self.waiting.len() > 1 && self.is_authenticated && !self.is_in_transaction {
             self.start_together();
         }
         if let Some(reply) = self.running.pop_front() {
@@ -79,6 +91,7 @@ impl Session {
                 self.has_quit = true;
                 resp::write_simple(out, "OK");
             }
+            _ if !self.is_authenticated && name != b"AUTH" && name != b"HELLO" => out.extend(NOT_AUTHENTICATED),
             (b"MULTI", _) | (b"DISCARD", []) => {
                 self.is_in_transaction = name == b"MULTI";
                 resp::write_simple(out, "OK");
@@ -90,13 +103,14 @@ impl Session {
             _ if self.is_in_transaction => {
                 resp::write_error(out, "ERR transactions are not supported; use a plain pipeline");
             }
-            (b"HELLO", [] | [b"2" | b"3"]) => {
-                if let [version] = arguments[..] {
-                    self.protocol = if version == b"3" { Protocol::Three } else { Protocol::Two };
-                }
-                out.extend(self.protocol.hello());
-            }
-            (b"HELLO", [_]) => resp::write_error(out, "NOPROTO unsupported protocol version"),
+            (b"AUTH", &[password]) => write_outcome(out, self.log_in(b"default", password)),
+            (b"AUTH", &[user, password]) => write_outcome(out, self.log_in(user, password)),
+            (b"AUTH", _) => resp::write_error(out, "ERR wrong number of arguments for AUTH"),
+            (b"HELLO", arguments) => match self.hello(arguments) {
+                Ok(()) if self.is_authenticated => out.extend(self.protocol.hello()),
+                Ok(()) => out.extend(NOT_AUTHENTICATED),
+                Err(error) => resp::write_error(out, error),
+            },
             (b"CLIENT", [verb, ..]) if is(verb, "SETINFO") || is(verb, "SETNAME") => resp::write_simple(out, "OK"),
             (b"SELECT", [b"0"]) => resp::write_simple(out, "OK"),
             (b"PING", []) => resp::write_simple(out, "PONG"),
@@ -104,6 +118,45 @@ impl Session {
             _ => return self.store.reply(command, self.protocol).await,
         }
         reply
+    }
+
+    fn log_in(&mut self, user: &[u8], password: &[u8]) -> Result<(), &'static str> {
+        if !self.password.ok_or("ERR this server has no password")?.admits(user, password) {
+            return Err("WRONGPASS invalid username-password pair");
+        }
+        self.is_authenticated = true;
+        Ok(())
+    }
+
+    /// Handles `HELLO [VERSION [AUTH USER PASSWORD] [SETNAME NAME]]`.
+    fn hello(&mut self, arguments: &[&[u8]]) -> Result<(), &'static str> {
+        let (protocol, mut options) = match arguments {
+            [] => (self.protocol, arguments),
+            [b"2", options @ ..] => (Protocol::Two, options),
+            [b"3", options @ ..] => (Protocol::Three, options),
+            _ => return Err("NOPROTO unsupported protocol version"),
+        };
+        loop {
+            options = match options {
+                [] => break,
+                [option, user, password, rest @ ..] if is(option, "AUTH") => {
+                    self.log_in(user, password).map(|()| rest)?
+                }
+                [option, _, rest @ ..] if is(option, "SETNAME") => rest,
+                _ => return Err("ERR syntax error in the options of HELLO"),
+            };
+        }
+        if self.is_authenticated {
+            self.protocol = protocol;
+        }
+        Ok(())
+    }
+}
+
+fn write_outcome(out: &mut Vec<u8>, outcome: Result<(), &str>) {
+    match outcome {
+        Ok(()) => resp::write_simple(out, "OK"),
+        Err(error) => resp::write_error(out, error),
     }
 }
 
