@@ -636,7 +636,7 @@ fn without_timeline(hosts: &Hosts, id: u64) {
     let (start, rest): ((longboat_engine::RestorePlan, u64), _) = postcard::take_from_bytes(&file[12..]).unwrap();
     // A stage without a vote, and no hosts that have joined.
     let earlier = rest.strip_prefix(&[0; 5]).unwrap();
-    let settled = ([1u8, 0], vec![(id, start.1)]);
+    let settled = (1u8, TimelineId::ZERO, vec![(id, start.1)]);
     let body = [&postcard::to_extend(&(start, settled), Vec::new()).unwrap(), earlier].concat();
     let checksum = longboat_raft::crc::crc32c(0, &body).to_le_bytes();
     std::fs::write(path, [&file[..8], &checksum, &body].concat()).unwrap();
