@@ -11,6 +11,8 @@ use rocksdb::{Snapshot, SstFileWriter, WriteBatch};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 use std::collections::BTreeMap;
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::{hash::Hasher, io::Read, io::Write, ops::Range, path::Path, path::PathBuf, sync::Arc};
 
@@ -105,7 +107,7 @@ impl Store {
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_bytes_per_sync(1 << 20); // else the journal's syncs wait behind that of a whole SST file
-        std::fs::create_dir_all(&scratch)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(&scratch)?;
         let db = user(DB::open_cf(&options, dir.join("db"), FAMILIES))?;
         std::fs::read_dir(&scratch)?.try_for_each(|leftover| std::fs::remove_dir_all(leftover?.path()))?;
         Ok(Arc::new(Self {

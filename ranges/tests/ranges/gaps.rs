@@ -132,7 +132,10 @@ fn a_gap_is_filled_while_a_host_is_down() {
     delete_range(&hosts, &kv, "x");
     await_catalog_voters(&hosts);
     hosts.abort(3);
-    kv.fill_gaps([HostId(1)]).wait().unwrap();
+    let refusal = kv.fill_gaps([HostId(1)]).wait().unwrap_err();
+    assert_eq!(refusal.kind, ErrorKind::Invalid);
+    assert_has(&refusal.detail, "only 1 voters");
+    kv.fill_gaps([1, 2].map(HostId)).wait().unwrap();
     kv.put("x", "1").wait().unwrap();
 }
 
