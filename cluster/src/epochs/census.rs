@@ -314,11 +314,7 @@ impl Census {
 
     /// Whether the group is a range that merges, and so checks its keys in each new epoch.
     pub(crate) fn merges(&self, group: GroupId) -> bool {
-        self.factory(group).is_some_and(|factory| self.is_merging_factory(factory))
-    }
-
-    pub(crate) fn is_merging_factory(&self, factory: &str) -> bool {
-        self.merging.iter().any(|name| name == factory)
+        self.factory(group).is_some_and(|factory| self.merging.iter().any(|name| name == factory))
     }
 
     /// The last epoch that the group may have used.

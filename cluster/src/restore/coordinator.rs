@@ -128,7 +128,11 @@ impl Coordinator {
             Some(_) => Some(unfinished(&Planner { manifest: &manifest, census: &census, own: node.rpc().id() })?),
             None => self.options.groups.clone(),
         };
-        let work = self.plan(Arc::clone(&manifest), named, census).await;
+        let wanted = match named {
+            Some(groups) => Wanted::Named(groups),
+            None => Wanted::Lost { merged: merged_groups(&catalog, &manifest).await? },
+        };
+        let work = self.plan(Arc::clone(&manifest), wanted, census).await;
         if let Err(OnlineRestoreError::KeysOwned { group, .. }) = work
             && !self.options.checks_rollback
         {
@@ -179,18 +183,14 @@ impl Coordinator {
     }
 
     /// The check of a rollback plans as if the groups that it replaces were deleted.
-    async fn plan(
-        &self,
-        manifest: Arc<BackupManifest>,
-        named: Option<BTreeSet<GroupId>>,
-        mut census: Census,
-    ) -> Result<Work> {
+    async fn plan(&self, manifest: Arc<BackupManifest>, wanted: Wanted, mut census: Census) -> Result<Work> {
         let (own, checks_rollback) = (self.node.rpc().id(), self.options.checks_rollback);
         self.backup
             .read(move |dir, _| {
                 let read = |export: &BackupGroup| read_header(dir, export);
                 let (before, mut to_delete, mut unknown) = (Owners::of(&census), Vec::new(), None);
-                if let Some(named) = named.as_ref().filter(|_| checks_rollback) {
+                let named = wanted.named();
+                if let Some(named) = named.filter(|_| checks_rollback) {
                     let planner = Planner { manifest: &manifest, census: &census, own };
                     let exports = manifest.groups.iter().filter(|export| named.contains(&export.group));
                     let lineages = exports.map(|export| Ok((export.group, read(export)?.links)));
@@ -203,7 +203,7 @@ impl Coordinator {
                     to_delete.iter().for_each(|replaced| census.assume_deleted(replaced.group));
                 }
                 let planner = Planner { manifest: &manifest, census: &census, own };
-                let Selection { selected, headers, deleted } = match select(&planner, named.as_ref(), read) {
+                let Selection { selected, headers, deleted } = match select(&planner, &wanted, read) {
                     Err(OnlineRestoreError::NothingToRestore) => {
                         let keys = |export: &BackupGroup| Some((export.group, read(export).ok()?.links.keys?));
                         return Err(before.refusal(manifest.groups.iter().filter_map(keys)));
@@ -308,7 +308,7 @@ impl Coordinator {
         }
         self.check_unchanged(turn, &imported).await?;
         let planned = plans.iter().map(|plan| plan.life.group).collect();
-        self.plan(Arc::clone(manifest), Some(planned), self.census(&turn.catalog).await?).await.map(drop)
+        self.plan(Arc::clone(manifest), Wanted::Named(planned), self.census(&turn.catalog).await?).await.map(drop)
     }
 
     /// Starts each group as the only voter.
@@ -452,6 +452,32 @@ fn refusal_to_report(
     later.unwrap_or(first)
 }
 
+/// The groups that a restore asks for.
+enum Wanted {
+    Named(BTreeSet<GroupId>),
+    /// The groups that are lost. A range that has `merged` counts as deleted, since the range that took its keys may
+    /// have been deleted on purpose.
+    Lost {
+        merged: BTreeSet<GroupId>,
+    },
+}
+
+impl Wanted {
+    fn named(&self) -> Option<&BTreeSet<GroupId>> {
+        match self {
+            Self::Named(groups) => Some(groups),
+            Self::Lost { .. } => None,
+        }
+    }
+}
+
+/// The groups of the backup of which the catalog keeps only the ID.
+async fn merged_groups(catalog: &Catalog, manifest: &BackupManifest) -> Result<BTreeSet<GroupId>> {
+    let (mut records, groups) = (BTreeMap::new(), manifest.groups.iter().map(|export| export.group).collect());
+    catalog.add_merged(&mut records, groups, REQUEST_TIMEOUT).await?;
+    Ok(records.into_keys().collect())
+}
+
 /// The groups to restore with their headers, and the deleted groups that are left out.
 struct Selection {
     selected: Vec<Selected>,
@@ -459,19 +485,13 @@ struct Selection {
     deleted: Vec<GroupId>,
 }
 
-/// Selects the `named` groups, or else the groups that were lost. A deleted group returns only by its ID.
-fn select(
-    planner: &Planner<'_>,
-    named: Option<&BTreeSet<GroupId>>,
-    read: impl Fn(&BackupGroup) -> Result<Header>,
-) -> Result<Selection> {
-    let selected = planner.select(named)?;
+/// Selects the `wanted` groups. A deleted group returns only by its ID.
+fn select(planner: &Planner<'_>, wanted: &Wanted, read: impl Fn(&BackupGroup) -> Result<Header>) -> Result<Selection> {
+    let selected = planner.select(wanted.named())?;
     let headers = selected.iter().map(|one| read(&one.export)).collect::<Result<Vec<_>>>()?;
-    if named.is_some() {
-        return Ok(Selection { selected, headers, deleted: Vec::new() });
-    }
+    let Wanted::Lost { merged } = wanted else { return Ok(Selection { selected, headers, deleted: Vec::new() }) };
     let mut all = without_merged(planner, selected, headers);
-    let deleted = all.extract_if(.., |(one, _)| planner.was_deleted(one));
+    let deleted = all.extract_if(.., |(one, _)| planner.was_deleted(one, merged));
     let deleted = Vec::from_iter(deleted.map(|(one, _)| one.export.group));
     match (&all[..], &deleted[..]) {
         ([], []) => Err(OnlineRestoreError::NothingToRestore),

@@ -181,13 +181,13 @@ impl Planner<'_> {
         if selected.is_empty() { Err(OnlineRestoreError::NothingToRestore) } else { Ok(selected) }
     }
 
-    /// Whether the group was deleted on request. The catalog keeps no record of a range that has merged, whose rows must
-    /// return with the range that took them. A rebuilt catalog may have forgotten a deletion that the hosts remember.
-    pub(super) fn was_deleted(&self, one: &Selected) -> bool {
+    /// Whether the group was deleted, or is a range that has `merged`. A rebuilt catalog may have forgotten a deletion
+    /// that the hosts remember.
+    pub(super) fn was_deleted(&self, one: &Selected, merged: &BTreeSet<GroupId>) -> bool {
         let group = one.export.group;
-        let merges = one.described.factory.as_ref().is_some_and(|name| self.census.is_merging_factory(name));
-        let is_remembered = || self.census.traces(group).any(|(_, trace)| trace.deleted.is_some());
-        one.is_new() && self.census.record(group).map_or_else(|| !merges && is_remembered(), GroupRecord::is_deleted)
+        let is_remembered =
+            || merged.contains(&group) || self.census.traces(group).any(|(_, trace)| trace.deleted.is_some());
+        one.is_new() && self.census.record(group).map_or_else(is_remembered, GroupRecord::is_deleted)
     }
 
     /// The groups of the backup that are not `planned`, although no replica of their present incarnation runs with its

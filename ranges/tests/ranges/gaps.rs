@@ -10,9 +10,10 @@ use longboat::{
 };
 use longboat_ranges::testing::MergeStep::{Commit, Freeze, Reserve};
 use longboat_ranges::{ErrorKind, Kv, Ranges};
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::time::Duration;
-use testkit::{Hosts, TIMEOUT, assert_has, temp_dir, until, wait_for};
+use testkit::{Hosts, TIMEOUT, assert_has, restore_with_deleted, temp_dir, until, wait_for};
 
 const BRIEF: Duration = Duration::from_millis(300);
 
@@ -78,7 +79,7 @@ fn a_retired_range_does_not_serve_old_rows_once_the_owner_of_its_keys_is_deleted
             findings.into_iter().find(|it| it.kind == FindingKind::RangePaused && it.cause.contains("retired"))
         });
         assert_has(&finding.remedy, "restore");
-        let _ = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+        let _ = restore_with_deleted(&hosts[1], dir.path()).unwrap();
         assert_eq!(kv.get("p").wait().unwrap(), Some("new".into()));
     }
 }
@@ -95,7 +96,7 @@ fn a_restore_refuses_a_range_that_a_retired_one_would_cut_short() {
     kv.merge_at("m").wait().unwrap();
     ["x", "d"].into_iter().for_each(|key| delete_range(&hosts, &kv, key));
 
-    let restore = || hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait();
+    let restore = || restore_with_deleted(&hosts[1], dir.path());
     let outcome = restore();
     assert!(matches!(outcome, Err(OnlineRestoreError::KeysOwned { owner, .. }) if owner == retired), "{outcome:?}");
     hosts[1].cluster().delete_group(retired, TIMEOUT).wait().unwrap();
@@ -201,7 +202,7 @@ fn a_key_space_that_is_restored_after_a_rebuild_serves_a_host_that_knew_a_later_
     back_up_whole(&hosts, dir.path());
     for _ in 0..2 {
         delete_range(&hosts, &first, "");
-        let _ = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+        let _ = restore_with_deleted(&hosts[1], dir.path()).unwrap();
     }
     let id = hosts.add_closed();
     hosts.open(id);
@@ -214,7 +215,7 @@ fn a_key_space_that_is_restored_after_a_rebuild_serves_a_host_that_knew_a_later_
     let cluster = hosts[id].cluster();
     let _ = until("the recovery", || cluster.recover(RecoverOptions::new([HostId(1)])).wait().ok());
     until("the catalog", || cluster.init(InitOptions::default().rebuild([HostId(1)])).wait().ok());
-    let _ = cluster.restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    let _ = restore_with_deleted(&hosts[id], dir.path()).unwrap();
     bystander.put("b", "new").wait().unwrap();
     assert_eq!(collect(bystander.scan(..)), [("b".into(), "new".into())]);
 }
@@ -248,7 +249,7 @@ fn a_restore_names_the_keys_that_a_range_has_gained_or_lost_since_the_backup() {
     let later = restore(merged.path(), all()).unwrap_err();
     assert!(matches!(later, OnlineRestoreError::RangeHasShrunk { group, .. } if group == target), "{later}");
     hosts[1].cluster().delete_group(target, TIMEOUT).wait().unwrap();
-    assert!(restore(merged.path(), all()).unwrap().is_complete());
+    assert!(restore(merged.path(), all().groups([target])).unwrap().is_complete());
     assert_eq!(kv.get("x").wait().unwrap(), Some("new".into()));
 }
 
@@ -259,7 +260,7 @@ fn a_restore_does_not_take_a_stopped_range_for_a_gap() {
     divide(&kv, "m");
     back_up_whole(&hosts, dir.path());
     stop(&hosts, range_of(&kv, "x").group);
-    let outcome = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait();
+    let outcome = restore_with_deleted(&hosts[1], dir.path());
     assert!(matches!(outcome, Err(OnlineRestoreError::NothingToRestore)), "{outcome:?}");
 }
 
@@ -272,7 +273,7 @@ fn a_restore_does_not_overlook_a_gap_that_starts_at_a_retired_range() {
     back_up_whole(&hosts, dir.path());
     divide(&kv, "m");
     delete_range(&hosts, &kv, "x");
-    let outcome = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait();
+    let outcome = restore_with_deleted(&hosts[1], dir.path());
     assert!(matches!(outcome, Err(OnlineRestoreError::RangeHasShrunk { .. })), "{outcome:?}");
 }
 
@@ -282,7 +283,10 @@ fn a_restore_reports_the_gaps_of_every_key_space_of_its_backup() {
     let (kv, other) = (create::<Kv>(&hosts, "kv", 1), create::<Kv>(&hosts, "other", 1));
     back_up_whole(&hosts, backup.path());
     divide(&other, "m");
-    [&other, &kv].into_iter().for_each(|space| delete_range(&hosts, space, "x"));
+    delete_range(&hosts, &other, "x");
+    let lost = range_of(&kv, "x").group;
+    stop(&hosts, lost);
+    until("the removal", || hosts[1].remove_data(lost).ok()?.wait().ok());
     let report = hosts[1].cluster().restore(backup.path(), OnlineRestoreOptions::default()).wait().unwrap();
     assert_eq!(
         Vec::from_iter(report.gaps.iter().map(ToString::to_string)),
@@ -301,7 +305,7 @@ fn a_retired_range_that_would_cut_a_restored_one_short_is_noticed_if_no_range_is
     kv.merge_at("f").wait().unwrap();
     at_rest(&hosts[1], RangeState::Retired);
     ["x", "a"].into_iter().for_each(|key| delete_range(&hosts, &kv, key));
-    let restore = || hosts[1].cluster().restore(backup.path(), OnlineRestoreOptions::default()).wait();
+    let restore = || restore_with_deleted(&hosts[1], backup.path());
     let refusal = restore().unwrap_err();
     assert!(matches!(refusal, OnlineRestoreError::KeysOwned { owner, .. } if owner == retired), "{refusal}");
     hosts[1].cluster().delete_group(retired, TIMEOUT).wait().unwrap();
@@ -337,4 +341,17 @@ fn a_partial_rollback_is_refused_after_a_merge_with_a_range_that_it_lacks() {
         hosts.open(1);
         assert_eq!(collect(kv(&hosts[1]).scan(..)), [(lacked.into(), "only copy".into())]);
     }
+}
+
+#[test]
+fn the_rows_of_a_deleted_range_do_not_return_with_a_range_that_it_has_absorbed() {
+    let (hosts, dir) = (start(1, |_| manual_store(Duration::from_millis(10))), temp_dir());
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    divide(&kv, "m");
+    let groups = BTreeSet::from(["a", "x"].map(|key| range_of(&kv, key).group));
+    back_up_whole(&hosts, dir.path());
+    merge_and_forget(&hosts, 1, "m");
+    delete_range(&hosts, &kv, "x");
+    let refusal = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap_err();
+    assert!(matches!(&refusal, OnlineRestoreError::OnlyDeleted(listed) if listed.iter().eq(&groups)), "{refusal}");
 }
