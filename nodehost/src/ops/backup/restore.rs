@@ -385,6 +385,10 @@ impl Restore<'_> {
     fn read_store(&self) -> Result<Option<Stored>, BackupError> {
         let log = ReadOnlyLog::open(&self.config.data_dir, self.config.journal_dir.as_deref());
         let log = log.map_err(|error| self.failed(error))?;
+        let expected = self.config.host_id;
+        if let Some(found) = log.as_ref().map(|log| log.host).filter(|found| *found != expected) {
+            return Err(self.failed(longboat_logdb::OpenError::HostMismatch { expected, found }));
+        }
         Ok(log.map(|ReadOnlyLog { store, groups, reader, .. }| Stored { id: store, groups, reader }))
     }
 
