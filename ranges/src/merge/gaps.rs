@@ -80,7 +80,9 @@ impl<M: RangeMachine> Ranges<M> {
         let node = self.router.node();
         let groups = self.catalog(deadline.remaining()).await?.groups;
         let others = groups.values().filter(|it| it.factory.as_ref() == Some(&self.router.factory) && !it.is_deleted());
-        let usual = others.map(|record| usize::from(record.voters)).max().unwrap_or(0);
+        // The catalog learns the number of voters only some time after a range begins.
+        let voters = others.map(|record| if record.voters == 0 { record.hosts.len() } else { record.voters.into() });
+        let usual = voters.max().unwrap_or(0);
         let is_reachable = |host: &HostId| *host == node.rpc().id() || node.host().peer_level(*host).is_some();
         let needed = usual.min(VOTERS_NEEDED_MAX).min(node.hosts().into_iter().filter(is_reachable).count());
         if hosts.len() < needed {
