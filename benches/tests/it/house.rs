@@ -19,7 +19,7 @@ const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("engine", &["raft", "io", "rsm", "logdb", "transport"]),
     ("cluster", &["raft", "io", "rsm", "logdb", "transport", "engine"]),
     ("nodehost", &["raft", "io", "rsm", "logdb", "transport", "engine", "cluster"]),
-    ("ranges", &["raft", "engine", "cluster", "nodehost"]),
+    ("ranges", &["raft", "io", "engine", "cluster", "nodehost"]),
     ("testkit", &["io", "logdb", "nodehost"]),
     ("allocator", &[]),
     ("sim", &["nodehost", "raft", "io", "rsm", "logdb", "transport", "engine", "cluster"]),

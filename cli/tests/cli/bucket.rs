@@ -73,7 +73,7 @@ fn a_backup_is_taken_verified_and_restored() {
         assert_has(&refusal(hosts.dir(2), &format!("cluster backup --to {URL}")), "already holds a finished backup");
 
         text(dir, "cluster delete-group 2 --yes");
-        assert_has(&text(hosts.dir(3), &format!("cluster restore --from {URL}")), "1 restored");
+        assert_has(&text(hosts.dir(3), &format!("cluster restore --from {URL} --groups 2")), "1 restored");
         assert_eq!(hosts.read::<Sum>(2, GroupId(2)), 2);
 
         let new = empty_hosts();

@@ -70,10 +70,10 @@ fn config_check_validates_the_tls_files_and_warns_of_plaintext() {
     let tls = "[tls]\nca_file = 'ca.pem'\ncertificate_file = 'host-1.pem'\nkey_file = 'host-1.key'\n";
     for (host, tls, code, expected) in [
         (1, tls, 0, ""),
-        (1, "", 0, "192.0.2.1:7000 accepts plaintext"),
+        (1, "", 1, "192.0.2.1:7000: beyond loopback it needs [tls]"),
         (1, &format!("{tls}mode = 'dial'"), 0, "accepts plaintext"),
-        (1, &format!("{tls}mode = 'on'"), 1, ":7: tls.mode: unknown variant `on`"),
-        (1, "[tls]\nca_file = 'ca.pem'", 1, ":3: missing field `certificate_file`"),
+        (1, &format!("{tls}mode = 'on'"), 1, ":6: tls.mode: unknown variant `on`"),
+        (1, "[tls]\nca_file = 'ca.pem'", 1, ":2: missing field `certificate_file`"),
         (2, tls, 1, "lacks the DNS name host-2.deployment-0.longboat.internal"),
     ] {
         let (path, more) = (dir.path().join("host.toml"), "data_dir = 'data', listen_address = '192.0.2.1:7000'");

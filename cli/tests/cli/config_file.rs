@@ -197,7 +197,7 @@ fn check_refuses_clashing_addresses_and_shell_syntax_but_the_file_still_loads() 
     }
     for changes in [
         &[("[host.peers]", "[host.peers]\n1 = '127.0.0.1:7001'")][..],
-        &[wildcard, (third, "192.0.2.3:7001")],
+        &[wildcard, ("\"data\"", "'d'\ninsecure = true"), (third, "192.0.2.3:7001")],
         &[(top, "metrics.listen_address = '127.0.0.2:7001'")],
         &[(top, "metrics.listen_address = '127.0.0.1:0'"), (":7001", ":0")],
         &[("\"data\"", "'./~/d'")],

@@ -32,7 +32,8 @@ fn restore_brings_back_a_deleted_group_and_names_each_refusal() {
     assert_eq!(json(&dir, &check)["to_delete"], json!([{ "group": 1, "version": null }]));
     text(&dir, "cluster delete-group 1 --yes");
     assert_has(&text(&dir, &check), "if the application has merged them");
-    assert_has(&text(&dir, &format!("{restore} --dry-run")), "1 to restore, 0 restored earlier, 1 exist");
+    assert_has(&refusal(&dir, &restore), "add --groups 1");
+    assert_has(&text(&dir, &format!("{restore} --groups 1 --dry-run")), "1 to restore, 0 restored earlier");
     assert!(hosts.holders(GroupId(1)).is_empty());
     let group = &json(&dir, &format!("{restore} --groups 1"))["groups"][0];
     assert_eq!(

@@ -138,6 +138,7 @@ impl Hosts {
             text += "[tls]\nca_file = 'tls/ca.pem'\n";
             text += &format!("certificate_file = 'tls/host-{id}.pem'\nkey_file = 'tls/host-{id}.key'\n");
         }
+        text += "[cluster]\nbalance = false\n";
         text += "[group]\nelection_timeout_ms = 300\nheartbeat_interval_ms = 30\nsnapshot_entries = 500\n";
         text + &format!("compaction_overhead = {compaction_overhead}\n[leadership]\nbalance = {balance_leaders}\n")
     }
@@ -145,7 +146,7 @@ impl Hosts {
     /// Creates the catalog, and keeps its controller from changing any members. The run chooses the members of each
     /// group, and the IDs of all new replicas.
     pub(crate) fn create_catalog(&self) -> Result<(), Box<dyn Error>> {
-        for command in ["cluster init", "cluster set --repair-after off --balance off"] {
+        for command in ["cluster init", "cluster set --repair-after off"] {
             retry("the catalog", || longboat(&self.dir, &format!("{command} --data-dir host-1")))?;
         }
         Ok(())

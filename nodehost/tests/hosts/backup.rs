@@ -254,7 +254,19 @@ fn a_joint_configuration_is_restored_as_its_outcome_and_moved_members_get_unused
 }
 
 #[test]
-fn an_interrupted_backup_resumes_after_a_restart_and_replaces_corrupt_exports() {
+fn an_interrupted_backup_resumes_after_a_restart() {
+    let (node, backup) = (Node::with_groups(20), temp_dir());
+    let cancelled = node.host.backup(&backup, patient(), cancel_at(BackupPhase::Export, 5));
+    assert!(matches!(cancelled, Err(BackupError::Cancelled)), "{cancelled:?}");
+    let node = Node::resume(node.close(), 1);
+    assert!(node.host.backup(&backup, patient(), proceed).unwrap().manifest.is_complete());
+    assert_eq!(count_files(backup.path().join("groups")), 20);
+    let restored = Node::restored(&backup, 1, RestoreOptions::default());
+    (1..=20).for_each(|group| assert_eq!(restored.read(group), [group]));
+}
+
+#[test]
+fn an_interrupted_backup_resumes_and_replaces_corrupt_exports() {
     let (node, backup) = (Node::with_groups(20), temp_dir());
     let cancelled = node.host.backup(&backup, patient(), cancel_at(BackupPhase::Export, 5));
     assert!(matches!(cancelled, Err(BackupError::Cancelled)), "{cancelled:?}");
@@ -265,7 +277,6 @@ fn an_interrupted_backup_resumes_after_a_restart_and_replaces_corrupt_exports() 
     let foreign = Node::with_groups(1).host.backup(&backup, patient(), proceed);
     assert!(matches!(foreign, Err(BackupError::CannotResume { .. })), "{foreign:?}");
 
-    let node = Node::resume(node.close(), 1);
     let exports = backup.path().join("groups");
     let done = count_files(&exports);
     assert!((5..20).contains(&done), "{done}");
@@ -395,7 +406,7 @@ fn file_errors_of_export_and_import_name_their_paths() {
     node.put(1, 2);
     let data = node.close();
     let own = host_config(&data, 1);
-    assert_names(export_snapshot(&own, GroupId(1), &file).unwrap_err(), &file);
+    assert_names(export_latest_snapshot(&own, GroupId(1), &file).unwrap_err(), &file);
     let exported = export_latest_snapshot(&own, GroupId(1), dir.path()).unwrap();
     assert_eq!((exported.index, exported.last_index), (index, index.next()));
 
@@ -408,7 +419,7 @@ fn file_errors_of_export_and_import_name_their_paths() {
     assert_names(import_snapshots(&own, [import]).unwrap_err(), exported.dir.join("snapshot.meta"));
     let stored = data.path().join(format!("snapshots/1/1/snapshot-{index}/snapshot.bin"));
     flip_a_bit(&stored);
-    assert_names(export_snapshot(&own, GroupId(1), dir.path()).unwrap_err(), &stored);
+    assert_names(export_latest_snapshot(&own, GroupId(1), dir.path()).unwrap_err(), &stored);
 }
 
 /// Backs up and restores more groups than one import batch, interrupting the restore after its first batch.

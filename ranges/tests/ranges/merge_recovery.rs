@@ -1,7 +1,6 @@
 //! Backups, restores and recoveries that meet a merge.
 
 use crate::support::*;
-use longboat::OnlineRestoreOptions;
 use longboat::RangeState::Retired;
 use longboat::{
     BackupManifest, BackupOptions, GroupId, HostId, RecoverOptions, ReplicaId, RestoreOptions, restore_backup,
@@ -12,7 +11,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use testkit::{Hosts, TIMEOUT, temp_dir, until, wait_for};
+use testkit::{Hosts, TIMEOUT, restore_with_deleted, temp_dir, until, wait_for};
 
 pub(crate) fn back_up(hosts: &Hosts, dir: &Path, barrier_timeout: Duration) -> BackupManifest {
     let mut options = BackupOptions::default();
@@ -242,7 +241,7 @@ fn a_running_cluster_restores_a_merged_range_only_if_no_other_has_its_keys() {
     assert!(back_up(&hosts, temp_dir().path(), TIMEOUT).is_complete());
 
     hosts[1].cluster().delete_group(range_of(&kv, &key(2)).group, TIMEOUT).wait().unwrap();
-    let report = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    let report = restore_with_deleted(&hosts[1], dir.path()).unwrap();
     assert_eq!((report.groups.len(), collect(kv.scan(..))), (2, rows));
     assert_eq!(starts(&kv), [String::new(), key(2), key(3)]);
 }
@@ -268,7 +267,7 @@ fn a_survivor_that_has_missed_a_split_yields_to_its_child() {
     let dir = temp_dir();
     back_up_whole(&hosts, dir.path());
     hosts[1].cluster().delete_group(range_of(&kv(&hosts[1]), "n").group, TIMEOUT).wait().unwrap();
-    let _ = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    let _ = restore_with_deleted(&hosts[1], dir.path()).unwrap();
     assert_eq!(collect(kv(&hosts[1]).scan(..)), rows);
 }
 

@@ -4,13 +4,13 @@ use crate::merge_recovery::{back_up, catch_up, lose_hosts_2_and_3, merge_and_for
 use crate::support::*;
 use longboat::view::FindingKind;
 use longboat::{BackupOptions, GroupId, RestoreOptions, RestorePlacement, restore_backup};
-use longboat::{GroupState, HostId, OnlineRestoreError, OnlineRestoreOptions, RangeState, RecoverOptions, ReplicaId};
+use longboat::{GroupState, HostId, OnlineRestoreError, RangeState, RecoverOptions, ReplicaId};
 use longboat_ranges::testing::MergeStep::*;
 use longboat_ranges::{Kv, Ranges, Row};
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::time::Duration;
-use testkit::{Hosts, TIMEOUT, temp_dir, until, wait_for};
+use testkit::{Hosts, TIMEOUT, restore_with_deleted, temp_dir, until, wait_for};
 
 const SOON: Duration = Duration::from_millis(50);
 const BRIEF: Duration = Duration::from_millis(300);
@@ -59,7 +59,7 @@ fn a_backup_after_an_online_restore_across_a_merge_can_be_restored() {
     (0..30).for_each(|_| kv.put("x", "2").wait().unwrap());
     divide(&kv, "m");
     delete_range(&hosts, &kv, "a");
-    let _ = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    let _ = restore_with_deleted(&hosts[1], dir.path()).unwrap();
     kv.put("a", "3").wait().unwrap();
     assert_eq!(move_to_a_new_host(&mut hosts), rows([("a", "3"), ("x", "2")]));
 }
@@ -91,13 +91,13 @@ fn a_restored_range_yields_to_one_that_has_split_off_since_unless_that_would_lea
     merge_and_forget(&hosts, 1, "m");
     ["t", "y"].into_iter().for_each(|boundary| divide(&kv, boundary));
     kv.put("x", "new").wait().unwrap();
-    let restore = |options: OnlineRestoreOptions| hosts[1].cluster().restore(dir.path(), options).wait();
+    let restore = || restore_with_deleted(&hosts[1], dir.path());
     delete_range(&hosts, &kv, "a");
-    let _ = restore(OnlineRestoreOptions::default()).unwrap();
+    let _ = restore().unwrap();
     assert_eq!(collect(kv.scan(..)), rows([("a", "old"), ("p", "old"), ("x", "new")]));
 
     ["p", "z"].into_iter().for_each(|key| delete_range(&hosts, &kv, key));
-    let refused = restore(OnlineRestoreOptions::default());
+    let refused = restore();
     assert!(matches!(refused, Err(OnlineRestoreError::KeysOwned { .. })), "{refused:?}");
 }
 
@@ -118,7 +118,7 @@ fn a_retired_range_without_a_quorum_stops_neither_a_write_nor_a_backup_nor_a_res
     hosts.abort(4);
     let _ = run_recovery(&hosts[1], RecoverOptions::new([HostId(4)])).unwrap();
     delete_range(&hosts, &first, "x");
-    let _ = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    let _ = restore_with_deleted(&hosts[1], dir.path()).unwrap();
     assert_eq!(collect(first.scan(..)), rows([("m", "new"), ("x", "1")]));
 }
 
@@ -313,7 +313,7 @@ fn a_restore_does_not_yield_newer_rows_to_a_range_that_has_missed_its_merge_or_t
         let survivor = kv(&hosts[1]);
         // The child's generation passes that of the backup.
         ('n'..='t').for_each(|boundary| survivor.split_at(boundary.to_string()).wait().unwrap());
-        let restore = || hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait();
+        let restore = || restore_with_deleted(&hosts[1], dir.path());
         for outdated in survivor.list("m"..).wait().unwrap() {
             let outcome = restore();
             assert!(matches!(outcome, Err(OnlineRestoreError::KeysOwned { .. })), "{outcome:?}");
@@ -338,7 +338,7 @@ fn a_restored_range_yields_to_a_recovered_one_that_has_split_off_since_the_backu
     recover(&hosts);
     let survivor = kv(&hosts[1]);
     delete_range(&hosts, &survivor, "a");
-    let _ = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    let _ = restore_with_deleted(&hosts[1], dir.path()).unwrap();
     assert_eq!(collect(survivor.scan(..)), rows([("a", "old"), ("x", "new")]));
 }
 
@@ -362,6 +362,6 @@ fn a_restore_does_not_skip_a_lost_range_whose_keys_a_survivor_has_from_before_th
 
     // Its generation passes that of the backup.
     ["v", "t", "r", "p"].into_iter().for_each(|boundary| divide(&kv(&hosts[1]), boundary));
-    let outcome = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait();
+    let outcome = restore_with_deleted(&hosts[1], dir.path());
     assert!(matches!(outcome, Err(OnlineRestoreError::KeysOwned { group, .. }) if group == lost), "{outcome:?}");
 }

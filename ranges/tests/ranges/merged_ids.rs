@@ -3,16 +3,13 @@
 use crate::merge_recovery::{lose_hosts_2_and_3, merge_and_forget};
 use crate::merge_remedies::await_catalog_voters;
 use crate::support::*;
-use longboat::{
-    GroupEpoch, GroupId, GroupState, HostId, InitOptions, NodeHost, OnlineRestoreOptions, RestoreOptions,
-    restore_backup,
-};
+use longboat::{GroupEpoch, GroupId, GroupState, HostId, InitOptions, NodeHost, RestoreOptions, restore_backup};
 use longboat::{PolicyChange, RecoverOptions, ReplicaKind};
 use longboat_ranges::{Kv, RangeStore};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::time::Duration;
-use testkit::{Hosts, TIMEOUT, temp_dir, until, wait_for};
+use testkit::{Hosts, TIMEOUT, restore_with_deleted, temp_dir, until, wait_for};
 
 const SOON: Duration = Duration::from_millis(10);
 /// Many times the records that a host drops at once.
@@ -99,7 +96,7 @@ fn a_restore_brings_back_a_range_of_which_only_the_id_was_left() {
     };
 
     hosts[1].cluster().delete_group(range_of(&first, "").group, TIMEOUT).wait().unwrap();
-    let _ = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    let _ = restore_with_deleted(&hosts[1], dir.path()).unwrap();
     check(&hosts);
     hosts.restart(1);
     check(&hosts);
@@ -167,7 +164,7 @@ fn a_recovery_does_not_bring_back_a_range_that_only_the_catalog_knows_as_merged(
         [true, false].map(|dry_run| run_recovery(&hosts[1], options.clone().dry_run(dry_run)).unwrap());
     let listed = [&preview, &recovered].map(|report| Vec::from_iter(report.groups.iter().map(|it| it.group)));
     assert_eq!(listed[0], listed[1]);
-    let restored = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    let restored = restore_with_deleted(&hosts[1], dir.path()).unwrap();
     assert_eq!(kv(&hosts[1]).get("x").wait().unwrap(), Some("new".into()), "{recovered:?} {restored:?}");
 }
 
@@ -180,7 +177,7 @@ fn a_restore_does_not_take_the_stale_replica_of_a_merged_range_for_that_range() 
     hosts[1].cluster().delete_group(range_of(&kv(&hosts[1]), "a").group, TIMEOUT).wait().unwrap();
     hosts.open(4);
     hosts.connected();
-    let _ = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    let _ = restore_with_deleted(&hosts[1], dir.path()).unwrap();
     assert_eq!(kv(&hosts[1]).get("x").wait().unwrap(), Some("old".into()));
 }
 

@@ -3,14 +3,13 @@
 use crate::recovery_gaps::with_empty_second_host;
 use crate::support::*;
 use longboat::{
-    GroupEpoch, GroupId, HostId, InitOptions, NodeHost, OnlineRestoreOptions, RecoverOptions, ReplicaKind,
-    RestoreOptions, restore_backup,
+    GroupEpoch, GroupId, HostId, InitOptions, NodeHost, RecoverOptions, ReplicaKind, RestoreOptions, restore_backup,
 };
 use longboat_ranges::Kv;
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::time::Duration;
-use testkit::{Hosts, TIMEOUT, assert_has, temp_dir, until, wait_for};
+use testkit::{Hosts, TIMEOUT, assert_has, restore_with_deleted, temp_dir, until, wait_for};
 
 /// Host 1 has the catalog and the range of "x". Host 2 has the first range.
 fn with_a_range_each() -> Hosts {
@@ -58,7 +57,7 @@ fn add_member(hosts: &mut Hosts) {
 }
 
 fn restore(host: &NodeHost, dir: &Path) {
-    let _ = until("the restore", || host.cluster().restore(dir, OnlineRestoreOptions::default()).wait().ok());
+    let _ = until("the restore", || restore_with_deleted(host, dir).ok());
 }
 
 fn restore_in_place(hosts: &mut Hosts, dir: &Path, options: &RestoreOptions) {

@@ -10,7 +10,7 @@ use longboat::{Import, ImportError, ReplicaId};
 use longboat_ranges::{ErrorKind, Kv, KvCommand, Ranges, Watch};
 use std::ops::ControlFlow;
 use tempfile::TempDir;
-use testkit::{Hosts, TIMEOUT, temp_dir, voters, wait_for};
+use testkit::{Hosts, TIMEOUT, restore_with_deleted, temp_dir, voters, wait_for};
 
 /// One host, and two directories for backups.
 fn one_host() -> (Hosts, Ranges<Kv>, [TempDir; 2]) {
@@ -29,8 +29,10 @@ fn lose(hosts: &Hosts, groups: &[GroupId]) {
 }
 
 fn restore(hosts: &Hosts, dir: &TempDir, only: Option<GroupId>) -> Result<OnlineRestoreReport, OnlineRestoreError> {
-    let options = only.into_iter().fold(OnlineRestoreOptions::default(), |options, group| options.groups([group]));
-    hosts[1].cluster().restore(dir, options).wait()
+    match only {
+        Some(group) => hosts[1].cluster().restore(dir, OnlineRestoreOptions::default().groups([group])).wait(),
+        None => restore_with_deleted(&hosts[1], dir),
+    }
 }
 
 #[track_caller]

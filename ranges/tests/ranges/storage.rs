@@ -7,7 +7,7 @@ use longboat_ranges::{Kv, RangeStore};
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use testkit::{Hosts, TIMEOUT, assert_has, copy_dir, temp_dir, wait_for};
+use testkit::{Hosts, TIMEOUT, assert_has, copy_dir, restore_with_deleted, temp_dir, wait_for};
 
 #[test]
 fn a_large_range_moves_through_ingested_files_and_survives_a_restart() {
@@ -123,7 +123,7 @@ fn a_copy_of_a_running_store_is_refused_after_a_rollback() {
         copy_dir(&dir(id), &dir(&format!("old-{id}")));
     }
     hosts[1].cluster().delete_group(range_of(&own, "").group, TIMEOUT).wait().unwrap();
-    let _ = hosts[1].cluster().restore(dir("backup"), Default::default()).wait().unwrap();
+    let _ = restore_with_deleted(&hosts[1], dir("backup")).unwrap();
     verify(&hosts, &own);
     hosts.close_all();
 

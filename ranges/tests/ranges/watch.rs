@@ -3,11 +3,11 @@
 use crate::merge_recovery::merge_and_forget;
 use crate::support::*;
 use futures_core::Stream;
-use longboat::{CursorOptions, HostId, OnlineRestoreOptions, StreamError};
+use longboat::{CursorOptions, HostId, StreamError};
 use longboat_ranges::{ErrorKind, Kv, KvCommand, Ranges, Span, Watch};
 use std::pin::Pin;
 use std::time::Duration;
-use testkit::{Hosts, TIMEOUT, temp_dir, until, wait_for};
+use testkit::{Hosts, TIMEOUT, restore_with_deleted, temp_dir, until, wait_for};
 
 const BRIEF: Duration = Duration::from_millis(300);
 
@@ -119,7 +119,7 @@ fn a_watch_reports_a_range_that_was_restored_without_it() {
     back_up_whole(&hosts, dir.path());
     drop((kv.watch("all", ..).wait().unwrap(), kv.watch("right", "m"..).wait().unwrap()));
     hosts[1].cluster().delete_group(range_of(&kv, "x").group, TIMEOUT).wait().unwrap();
-    let _ = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    let _ = restore_with_deleted(&hosts[1], dir.path()).unwrap();
     kv.put("x", "missed").wait().unwrap();
 
     (0..2).for_each(|_| assert_eq!(kv.watch("all", ..).wait().unwrap_err().kind, ErrorKind::Gap));
@@ -138,7 +138,7 @@ fn restore_without_watch(hosts: &Hosts, kv: &Ranges<Kv>) {
     back_up_whole(hosts, dir.path());
     drop(kv.watch("w", "m"..).wait().unwrap());
     hosts[1].cluster().delete_group(range_of(kv, "p").group, TIMEOUT).wait().unwrap();
-    let _ = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    let _ = restore_with_deleted(&hosts[1], dir.path()).unwrap();
     kv.put("p", "missed").wait().unwrap();
 }
 
@@ -207,7 +207,7 @@ fn one_ack_covers_the_notices_of_all_restored_ranges() {
     for range in kv.list(..).wait().unwrap() {
         hosts[1].cluster().delete_group(range.group, TIMEOUT).wait().unwrap();
     }
-    let _ = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    let _ = restore_with_deleted(&hosts[1], dir.path()).unwrap();
 
     let mut watch = kv.watch("w", ..).wait().unwrap();
     (0..3).for_each(|_| assert_eq!(watch.next_timeout(TIMEOUT).unwrap().unwrap().command, None));
@@ -281,7 +281,7 @@ fn an_open_watch_notices_when_an_earlier_range_of_its_keys_is_restored() {
     assert_eq!(take(&mut watch, 1), ["x=undone"]);
 
     hosts[1].cluster().delete_group(range_of(&kv, "x").group, TIMEOUT).wait().unwrap();
-    let report = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    let report = restore_with_deleted(&hosts[1], dir.path()).unwrap();
     assert!(report.is_complete(), "{report:?}");
     kv.put("x", "later").wait().unwrap();
     // It yields the notice if it has not yet seen the merge, and so still follows the restored range.

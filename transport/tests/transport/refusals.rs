@@ -91,7 +91,7 @@ fn a_bad_frame_closes_the_connection_after_a_good_handshake() {
         frame[16..20].copy_from_slice(&crc.to_le_bytes());
         after(&frame)
     };
-    is_thrown_out(&mut two, "another type", &resealed(2, &[6]));
+    is_thrown_out(&mut two, "another type", &resealed(2, &[7]));
     is_thrown_out(&mut two, "another version", &resealed(3, &[2]));
     is_thrown_out(&mut two, "an oversized frame", &resealed(4, &u32::MAX.to_le_bytes()));
     is_thrown_out(&mut two, "an empty frame", &resealed(4, &[0; 8]));

@@ -237,6 +237,8 @@ impl Stranger {
     pub(crate) fn answer(&mut self) -> Option<RawHello> {
         let mut bytes = [0; 2048];
         let n = self.0.read(&mut bytes).ok()?;
-        RawHello::decode(bytes.get(16..n)?).ok()
+        // Frames may follow it.
+        let length = u32::from_le_bytes(bytes[8..12].try_into().unwrap()) as usize;
+        RawHello::decode(bytes[..n].get(16..16 + length)?).ok()
     }
 }

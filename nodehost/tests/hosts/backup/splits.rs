@@ -95,8 +95,8 @@ fn a_backup_that_is_resumed_after_a_split_exports_the_parent_again() {
     // The parent's export still has the child's keys, and cannot be renewed.
     shards.host(1).stop_replica(PARENT).unwrap();
     wait_for("the stop", || shards.host(1).stopped_groups() == [PARENT]);
-    let manifest = shards.host(1).backup(&backup, patient(), proceed).unwrap().manifest;
-    assert_eq!((manifest.groups.len(), causes(&manifest)), (1, vec![(CHILD.0, SkipCause::Added)]));
+    let refused = shards.host(1).backup(&backup, patient(), proceed);
+    assert!(matches!(refused, Err(BackupError::CannotResume { .. })), "{refused:?}");
 
     assert!(shards.host(1).resume_managed().is_empty());
     let report = shards.host(1).backup(&backup, patient(), proceed).unwrap();

@@ -764,7 +764,8 @@ fn a_restore_of_all_groups_names_one_whose_only_replica_is_superseded() {
     hosts.wipe(4);
     hosts.open(4);
     hosts.connected();
-    delete(&hosts, OTHER);
+    stop(&hosts, 1, OTHER);
+    until("the removal", || hosts[1].remove_data(OTHER).ok()?.wait().ok());
     let report = until("the restore", || hosts[1].cluster().restore(&dir, OnlineRestoreOptions::default()).wait().ok());
     assert_eq!((report.is_complete(), report.existing, report.unavailable), (false, 0, vec![G]));
 }

@@ -178,13 +178,13 @@ fn a_deleted_group_comes_back_with_its_voters<M: TestMachine<Query = (), Answer 
     for (at, epoch) in [(4, 2), (4, 3), (2, 4)] {
         hosts.put::<M>(hosts.leader(G), G, 71);
         delete(&hosts, 1, G);
-        let planned = restore(&hosts, at, &dir, OnlineRestoreOptions::default().dry_run(true)).unwrap();
+        let planned = restore(&hosts, at, &dir, only(&[G]).dry_run(true)).unwrap();
         assert!(hosts.holders(G).is_empty() && record(&hosts, 1, G).unwrap().is_deleted());
-        let report = restore(&hosts, at, &dir, OnlineRestoreOptions::default()).unwrap();
+        let report = restore(&hosts, at, &dir, only(&[G])).unwrap();
         for report in [&planned, &report] {
             let [group] = &report.groups[..] else { panic!("{report:?}") };
             assert_eq!((group.group, group.outcome, group.epoch.0, group.voters.len()), (G, Restored, epoch, 3));
-            assert!(report.is_complete() && report.existing == 1);
+            assert!(report.is_complete());
         }
         hosts.restart(at);
         for voter in &report.groups[0].voters {
@@ -377,7 +377,7 @@ fn parents_and_children_are_restored_only_from_one_side_of_their_split() {
     assert_owned(restore(&hosts, 1, &after, only(&[CHILD])), CHILD, sibling);
     assert_owned(restore(&hosts, 1, &after, only(&[G, CHILD])), G, sibling);
     delete(&hosts, 1, sibling);
-    assert_eq!(restore(&hosts, 1, &after, OnlineRestoreOptions::default()).unwrap().groups.len(), 3);
+    assert_eq!(restore(&hosts, 1, &after, only(&[G, CHILD, THIRD])).unwrap().groups.len(), 3);
 }
 
 #[test]
@@ -523,9 +523,14 @@ fn a_restore_without_names_passes_over_a_deleted_range_only_if_all_its_keys_have
     own(G, 0, 10);
     create(CHILD, 10, 20);
     [G, THIRD].into_iter().for_each(|group| delete(&hosts, 1, group));
-    assert_owned(restore(&hosts, 1, &dir, all.clone()), G, CHILD);
+    let listed = || match restore(&hosts, 1, &dir, all.clone()) {
+        Err(OnlineRestoreError::OnlyDeleted(groups)) => groups,
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(listed(), [G, THIRD]);
+    assert_owned(restore(&hosts, 1, &dir, only(&[G, THIRD])), G, CHILD);
     own(CHILD, 0, 20);
-    assert_eq!(Vec::from_iter(restore(&hosts, 1, &dir, all).unwrap().groups.iter().map(|one| one.group)), [THIRD]);
+    assert_eq!(listed(), [THIRD]);
 }
 
 #[test]

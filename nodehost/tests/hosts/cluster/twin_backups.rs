@@ -4,6 +4,7 @@ use super::fences::{add_catalog, begin_anew_unseen, move_replica, own_replica, w
 use longboat::*;
 use std::ops::ControlFlow;
 use std::path::Path;
+use std::time::Duration;
 use testkit::{Hosts, Sum, TIMEOUT, assert_has, group_config, temp_dir, until, wait_for};
 
 const GROUP: GroupId = GroupId(1);
@@ -87,7 +88,7 @@ fn a_backup_from_the_right_directories_is_resumed_only_on_them() {
     assert_cannot_resume(&hosts, dir.path(), "host 2 has changed its data directory");
     [2, 3].into_iter().for_each(|id| hosts.close(id));
     [2, 3].into_iter().for_each(|id| hosts.open(id));
-    assert_eq!(until("their replay", || resume(&hosts, dir.path()).ok()).groups_reused, 1);
+    assert!(until("their replay", || resume(&hosts, dir.path()).ok()).manifest.is_complete());
 }
 
 #[test]
@@ -102,23 +103,27 @@ fn the_export_of_a_release_that_records_no_stores_is_taken_again() {
 }
 
 #[test]
-fn an_export_outlasts_the_loss_of_one_directory() {
+fn a_backup_is_resumed_after_the_loss_of_one_directory() {
     let (dir, mut hosts) = (temp_dir(), with_catalog());
     interrupt_backup(&hosts, dir.path());
     hosts.wipe(3);
     hosts.open(3);
     let report = resume(&hosts, dir.path()).unwrap();
-    assert!(report.manifest.is_complete() && report.groups_reused == 1, "{report:?}");
+    assert!(report.manifest.is_complete(), "{report:?}");
 }
 
 #[test]
-fn one_voter_confirms_an_export_only_if_that_names_its_store() {
+fn one_voter_confirms_no_export() {
     let created = Hosts::start(3, |s| s.factory::<Sum>("sum"));
     created.create(GROUP, "sum", &[1, 2, 3]).unwrap();
     let (dir, mut hosts) = (temp_dir(), add_catalog(created));
     interrupt_backup(&hosts, dir.path());
     [2, 3].into_iter().for_each(|id| hosts.close(id));
-    assert_eq!(resume(&hosts, dir.path()).unwrap().groups_reused, 1);
+    let mut brief = BackupOptions::default();
+    brief.barrier_timeout = Duration::from_millis(300);
+    let attempt = || hosts[5].cluster().backup(&dir, brief.clone(), |_| ControlFlow::Continue(())).wait().err();
+    let refusal = until("the catalog", || attempt().filter(|error| !matches!(error, BackupError::Cluster(_))));
+    assert_has(&refusal.to_string(), "can be neither confirmed nor renewed");
 
     // Nothing shows whether hosts 2 and 3 have run on their own directories.
     let (dir, mut hosts) = (temp_dir(), with_catalog());

@@ -130,15 +130,16 @@ fn uncompacted_log_is_diagnosed_with_its_cause() {
 fn log_is_held_by_an_older_snapshot_while_a_follower_is_sent_the_newer() {
     let (a, b) = (Node::with(|config| config.snapshot_send_bytes_per_s = 1000), Node::new());
     connect(&[&a, &b]);
-    let config = GroupConfig { snapshots_kept: 2, ..a.config() };
-    let group = a.host.start_replica(bootstrap(&[&a]), config, List::default).unwrap();
+    let (config, probe) = (GroupConfig { snapshots_kept: 2, snapshot_entries: 200, ..a.config() }, Probe::default());
+    let machine = List::probed(&probe);
+    let group = a.host.start_replica(bootstrap(&[&a]), config, || machine).unwrap();
     write(&group, 1);
     group.add_non_voting(b.replica(), b.id, TIMEOUT).unwrap().wait().unwrap();
     let older = snapshot(&group);
-    let pin = group.pin_log(older, 10 * TIMEOUT, TIMEOUT).unwrap().wait().unwrap();
+    probe.fail(Call::Save);
     (0..101).for_each(|_| put_batch(&group, [0; 1000]));
-    snapshot(&group);
-    drop(pin);
+    probe.clear();
+    until("the newer snapshot", || group.request_snapshot(SnapshotOptions::default(), TIMEOUT).ok()?.wait().ok());
     a.expect(Problem::LogNotCompacted, &format!("the older snapshot at index {older} is kept"));
     b.start(ReplicaStart::Join);
     a.await_status("the transfer", |s| s.followers[0].state == FollowerState::Snapshot && s.lag > 100_000);

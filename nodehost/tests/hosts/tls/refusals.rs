@@ -210,7 +210,6 @@ fn plaintext_warns_unless_the_address_is_loopback() {
     let (ca, dir) = (Authority::new(), temp_dir());
     // The warning precedes binding, so an address that no machine has will do.
     for (address, mode, warns) in [
-        ("192.0.2.1:0", None, true),
         ("192.0.2.1:0", Some(TlsMode::Dial), true),
         ("192.0.2.1:0", Some(TlsMode::Require), false),
         ("127.0.0.1:0", None, false),

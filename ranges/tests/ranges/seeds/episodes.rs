@@ -91,10 +91,13 @@ impl Workload {
 
     /// Restores the ranges that are deleted. Returns a range that has some of their keys, if that prevents it.
     async fn restore_all(&self, saved: &Saved, losses: &Losses<'_>) -> Option<GroupId> {
+        let mut options = OnlineRestoreOptions::default();
         loop {
             let live = self.sim.live_groups();
             saved.spans.keys().filter(|group| !live.contains(group)).for_each(|group| losses.expect_restore(*group));
-            match self.sim.restore_at_any_host(&saved.backup, OnlineRestoreOptions::default()).await {
+            match self.sim.restore_at_any_host(&saved.backup, std::mem::take(&mut options)).await {
+                Some(Err(OnlineRestoreError::OnlyDeleted(deleted))) => options = options.groups(deleted),
+                Some(Ok(report)) if !report.deleted.is_empty() => options = options.groups(report.deleted),
                 Some(Ok(_) | Err(OnlineRestoreError::NothingToRestore | OnlineRestoreError::RangeHasShrunk { .. })) => {
                     return None;
                 }

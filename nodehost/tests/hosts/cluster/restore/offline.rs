@@ -356,7 +356,7 @@ fn a_survivor_that_missed_a_restore_with_its_catalog_is_not_whole() {
 }
 
 #[test]
-fn a_backup_that_is_resumed_after_a_recovery_lacks_a_child_whose_keys_its_parent_owns_again() {
+fn a_backup_is_not_resumed_after_a_recovery_has_returned_the_keys_of_an_export_to_its_parent() {
     let mut hosts = start(5, &[1, 4, 5]);
     hosts.read::<Counters>(1, G);
     stop(&hosts, 1, G);
@@ -368,10 +368,7 @@ fn a_backup_that_is_resumed_after_a_recovery_lacks_a_child_whose_keys_its_parent
     let dir = back_up_only_child(&hosts);
     [4, 5].into_iter().for_each(|id| hosts.abort(id));
     assert_eq!(outcomes(&recover(&hosts, 1, &[4, 5])), [(G, MayHaveLostWrites), (CHILD, Gone)]);
-    let manifest = until("the parent's export", || {
-        attempt(&hosts, &dir).ok().filter(|manifest| manifest.groups.iter().any(|export| export.group == G))
-    });
-    assert!(manifest.groups.len() == 1 && !manifest.is_complete(), "{manifest:?}");
+    wait_for("the refusal", || matches!(attempt(&hosts, &dir), Err(BackupError::CannotResume { .. })));
 }
 
 #[test]
