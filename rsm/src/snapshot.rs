@@ -50,6 +50,7 @@ pub use reader::{FileEntry, SnapshotReader};
 pub use recover::{RecoverJob, RecoverTask};
 pub use save::{Prepared, SaveJob, SaveTask, SavedSnapshot};
 pub use spool::SpoolLimits;
+pub use state_check::StateProof;
 pub use store::SnapshotStore;
 pub use transfer::{Appended, Chunk, IncomingSnapshot, OutgoingSnapshot, TransferKey};
 pub use verify::Verifier;

@@ -158,7 +158,7 @@ async fn export(
         if cancelled.load(Ordering::Relaxed) {
             break RequestError::SnapshotAborted;
         }
-        let options = SnapshotOptions::export_to(dir).allow_stale(spec.barrier.is_none());
+        let options = SnapshotOptions::export_to(dir).allow_stale(spec.barrier.is_none()).needing_state();
         match async { replica.enqueue_snapshot(options, deadline)?.await }.await {
             Ok(SnapshotOutcome::Exported { index, .. }) => return Ok(index),
             Ok(other) => unreachable!("the export of group {} resolved to {other:?}", spec.group),

@@ -330,6 +330,7 @@ impl ApplyWorker {
         assert_eq!(applied, ticket.meta.pos.index, "a stream must start at the applied index");
         let stop = Arc::new(AtomicBool::new(false));
         let live = prepare(shared, machine, Content::Full, applied).and_then(|prepared| {
+            let prepared = require_state(shared, machine, prepared)?;
             let header = SnapshotHeader {
                 group: shared.group,
                 epoch: shared.epoch(),
@@ -398,7 +399,7 @@ impl ApplyWorker {
         let mut prepared =
             durable.map_or_else(|| prepare(shared, machine, content, applied), |(_, prepared)| Ok(prepared));
         if task.needs_state {
-            prepared = prepared.and_then(|prepared| guarded(|| prepared.requiring_state(machine)));
+            prepared = prepared.and_then(|prepared| require_state(shared, machine, prepared));
         }
         match prepared {
             Ok(prepared) => {
@@ -551,6 +552,14 @@ fn prepare(
             Some(at) => Err(MachineError::user(format!("storage is ahead at index {at}; retry once that is applied"))),
             None => Prepared::new(shared.machine.shared(), machine, content),
         }
+    })
+}
+
+/// Keeps a stub's empty snapshot from standing for the state.
+fn require_state(shared: &GroupShared, machine: &mut dyn DynMachine, prepared: Prepared) -> Result<Prepared, String> {
+    guarded(|| match shared.lacking_proof(machine) {
+        Some(proof) => prepared.requiring_state(machine, proof),
+        None => Ok(prepared),
     })
 }
 

@@ -28,6 +28,9 @@ pub struct SnapshotOptions {
     /// Exports what this replica has applied, without a quorum and without waiting for a split to end. The export may
     /// then lack acknowledged writes. During a split it lacks the child's part, so export the child too.
     pub allow_stale: bool,
+    /// The request is an operator's or a backup's, and not the application's own.
+    #[doc(hidden)]
+    pub needs_state: bool,
 }
 
 impl SnapshotOptions {
@@ -52,6 +55,13 @@ impl SnapshotOptions {
     #[must_use]
     pub fn allow_stale(self, allow_stale: bool) -> Self {
         Self { allow_stale, ..self }
+    }
+
+    /// Fails the snapshot if the state machine's `save` may be a stub.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn needing_state(self) -> Self {
+        Self { needs_state: true, ..self }
     }
 
     /// Rejects conflicting options.
@@ -214,7 +224,7 @@ pub struct SaveTask {
     pub previous: Index,
     /// The earliest index that may be saved instead, if that spares the state machine a sync.
     pub earliest: Index,
-    /// Whether the save must fail unless the state machine can write its state.
+    /// Whether the save must fail if the state machine's `save` may be a stub.
     pub needs_state: bool,
     /// The request.
     pub request: SnapshotRequest,

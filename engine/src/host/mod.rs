@@ -169,6 +169,7 @@ impl<L: LogDb> Host<L> {
             transport: Arc::downgrade(&link),
             mailboxes: Mailboxes::new(&notifiers.step, &notifiers.apply),
             interner: Interner::default(),
+            state_proofs: Default::default(),
             counters: HostCounters::default(),
             metrics: Metrics::new(notifiers.step.len(), notifiers.apply.len()),
             peers: PeerTable::default(),

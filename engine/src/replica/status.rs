@@ -382,8 +382,8 @@ impl Replica {
         let (why, remedy) = match self.held_by() {
             _ if self.snapshots.has_failed_by_default() => (
                 "its last default snapshot has failed, or the state machine has saved no state".into(),
-                "read the error of `snapshot save failed` in the host's log; have `save` write the whole state, or set \
-                 snapshot_entries if that state can be empty",
+                "read the error of `snapshot save failed` in the host's log; have `save` write the whole state, and at \
+                 least one byte",
             ),
             _ if lacks_snapshot => (
                 format!("no snapshot has been saved after index {snapshot}"),

@@ -9,6 +9,7 @@ pub(crate) mod problem_log;
 pub mod registry;
 pub mod snapshots;
 pub mod stalls;
+mod state_proofs;
 mod status;
 pub mod storage_reads;
 pub mod store_writes;
@@ -65,6 +66,7 @@ pub struct HostShared {
     pub mailboxes: Mailboxes,
     /// Values that replicas have in common.
     pub interner: Interner,
+    pub(crate) state_proofs: state_proofs::StateProofs,
     /// The replicas on this host, by lifecycle state.
     pub registry: ReplicaRegistry,
     /// The state machine factories.

@@ -4,6 +4,7 @@ mod backups;
 mod balance;
 mod exposure;
 mod logs;
+mod stubs;
 
 use longboat::*;
 use std::io::{Read, Write};

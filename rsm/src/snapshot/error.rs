@@ -70,7 +70,7 @@ pub enum SnapshotError {
     #[error("the snapshot holds no state (witness or on-disk state machine); export from a running full replica")]
     Stateless,
     /// The state machine has failed to write its state for a snapshot that it did not ask for, or has written nothing.
-    #[error("the state machine cannot save its state, so its log is not compacted: {0}")]
+    #[error("the state machine cannot save its state: {0}")]
     NoState(String),
     /// The disk is nearly full. The remaining space is reserved for the log, which the host needs to make progress.
     #[error("not enough disk space for a snapshot (the rest is reserved for the log); free some space")]

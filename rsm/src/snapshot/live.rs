@@ -5,6 +5,7 @@ use super::error::SnapshotError;
 use super::external::FileCopy;
 use super::format::{Section, SnapshotHeader};
 use super::jobs::{Watched, run_user_code};
+use super::state_check::{Noting, StateProof};
 use super::transfer::{Chunk, TransferKey};
 use crate::files::{NamedFile, SnapshotFiles};
 use crate::machine::{SavePart, SaveView, StopSignal};
@@ -34,6 +35,8 @@ pub struct LiveSnapshot {
     copy: Option<FileCopy>,
     whole: bool,
     sent: bool,
+    /// The stream fails unless it has this proof when the state ends.
+    proof: Option<StateProof>,
     stop: Arc<AtomicBool>,
     progress: Arc<Progress>,
 }
@@ -85,9 +88,14 @@ impl LiveSnapshot {
             copy: None,
             whole: false,
             sent: false,
+            proof: None,
             stop,
             progress,
         })
+    }
+
+    pub(super) fn requiring(self, proof: Option<StateProof>) -> Self {
+        Self { proof, ..self }
     }
 
     /// Writes the session section, whose length is in the header. Call this before the first chunk is taken.
@@ -154,15 +162,17 @@ impl LiveSnapshot {
         let Self { view, encoder, made, stop, progress, .. } = self;
         let (mut part, mut files) = (SavePart::Done, SnapshotFiles::default());
         let signal = StopSignal::new(Arc::clone(stop));
-        let mut blocks = Blocks { encoder, made, stop };
+        let mut blocks = Noting::new(Blocks { encoder, made, stop });
         let written = run_user_code(progress, || {
             part = view.write_part_until(&mut Watched { inner: &mut blocks, progress }, &signal)?;
             if part == SavePart::Done && !signal.is_set() { view.files(&mut files) } else { Ok(()) }
         });
+        let has_state = blocks.has_state(&files);
         if self.stop.load(Ordering::Relaxed) {
             return Err(SnapshotError::Stopped);
         }
         written?;
+        self.proof.as_ref().map_or(Ok(()), |proof| proof.note(has_state, part))?;
         self.files = (part == SavePart::Done).then(|| files.into_files().into_iter());
         Ok(())
     }

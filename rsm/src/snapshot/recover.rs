@@ -13,6 +13,7 @@ use crate::machine::{DynMachine, MachineError, MachineKind, StopSignal};
 use longboat_io::{Job, JobState, Progress};
 use longboat_raft::{GroupId, Index, ReplicaId, SnapshotMeta};
 use std::fmt;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -183,7 +184,8 @@ impl RecoverJob {
     ) -> Result<(), SnapshotError> {
         let sessions = reader.sessions()?;
         let is_from_memory = reader.header().kind != MachineKind::OnDisk;
-        let mut watched = Watched { inner: &mut *reader, progress: &self.progress };
+        let mut counted = reader.take(u64::MAX);
+        let mut watched = Watched { inner: &mut counted, progress: &self.progress };
         let recovered = run_user_code(&self.progress, || {
             // Such a snapshot names no last command, so empty storage would later pass for its state.
             if is_from_memory && machine.kind() == MachineKind::OnDisk {
@@ -194,6 +196,8 @@ impl RecoverJob {
             machine.restore_sessions(&sessions)?;
             machine.recover_until(&mut watched, &StopSignal::new(Arc::clone(&self.stop)))
         });
+        let has_ignored_state =
+            counted.limit() == u64::MAX && recovered.is_ok() && matches!(reader.read(&mut [0]), Ok(1));
         self.check_stop()?;
         // Report corruption as such; the state machine only saw an I/O error.
         if let Some(failure) = reader.take_failure() {
@@ -204,6 +208,10 @@ impl RecoverJob {
         let mut dir = FilesDir { store: &self.store, path: path.to_owned(), made: false };
         let files = dir.extract(reader, machine.kind() == MachineKind::OnDisk)?;
         reader.drain()?;
+        // A stub would go on from an empty state. The bytes beside attached files may only describe them.
+        if has_ignored_state && !dir.made {
+            return Err(SnapshotError::Machine("`recover` has read nothing of what `save` wrote".to_owned()));
+        }
         let (last_command, epoch) = (reader.header().last_command, reader.header().epoch);
         run_user_code(&self.progress, || {
             machine.recover_files(&files)?;

@@ -9,7 +9,7 @@ use super::jobs::{Outcome, Report, SharedMachine, Watched, run_user_code};
 use super::live::LiveSnapshot;
 use super::publish::Publication;
 use super::spool::SpoolLimits;
-use super::state_check::{self, Noting};
+use super::state_check::{self, Noting, StateProof};
 use super::store::SnapshotStore;
 use super::writer::{SnapshotWriter, check_stop};
 use crate::cursor::imported_tables;
@@ -51,10 +51,10 @@ enum Source {
 
 /// A state machine captured at one log position, ready to be saved.
 pub struct Prepared {
-    /// The save fails unless the state machine writes some state before it ends.
-    awaits_state: bool,
-    /// A view that must have state, if the snapshot itself has none.
-    probe: Option<Box<dyn SaveView>>,
+    /// The save fails unless it has this proof when it ends.
+    proof: Option<StateProof>,
+    /// A view that must give the proof instead, if the snapshot itself has no state.
+    probe: Option<(Box<dyn SaveView>, StateProof)>,
     source: Source,
     sessions: Vec<u8>,
     last_command: Index,
@@ -84,18 +84,12 @@ impl Prepared {
             Some(descriptor) => descriptor.prepend_to(&machine.sessions()),
             None => machine.sessions(),
         };
-        Ok(Self { awaits_state: false, probe: None, source, sessions, last_command })
+        Ok(Self { proof: None, probe: None, source, sessions, last_command })
     }
 
     /// Prepares a metadata snapshot at [`DynMachine::durable_command`], which is `index`.
     pub fn at_durable(machine: &dyn DynMachine, index: Index) -> Self {
-        Self {
-            awaits_state: false,
-            probe: None,
-            source: Source::Nothing,
-            sessions: machine.sessions(),
-            last_command: index,
-        }
+        Self { proof: None, probe: None, source: Source::Nothing, sessions: machine.sessions(), last_command: index }
     }
 
     /// Prepares the first snapshot of a split's child, whose state machine is of this `kind`. `machine` is that of
@@ -115,7 +109,7 @@ impl Prepared {
             lineage.forget_prior_splits();
         }
         Self {
-            awaits_state: false,
+            proof: None,
             probe: None,
             source: Source::Child(Arc::clone(shared), split.clone()),
             sessions: lineage.prepend_to(cursors),
@@ -123,15 +117,15 @@ impl Prepared {
         }
     }
 
-    /// Makes the save fail unless the state machine writes some state. For a snapshot without state, a view is written
-    /// and discarded. `machine` is locked as for [`Prepared::new`].
+    /// Makes the save or stream fail unless it ends with `proof`. For a snapshot without state, a view is written and
+    /// discarded. `machine` is locked as for [`Prepared::new`].
     ///
     /// # Errors
     /// Fails if the state machine cannot prepare that view.
-    pub fn requiring_state(mut self, machine: &mut dyn DynMachine) -> Result<Self, MachineError> {
+    pub fn requiring_state(mut self, machine: &mut dyn DynMachine, proof: StateProof) -> Result<Self, MachineError> {
         match self.source {
-            Source::Durable(_) | Source::Nothing => self.probe = machine.prepare()?,
-            Source::Locked(_) | Source::Child(..) | Source::View(_) => self.awaits_state = true,
+            Source::Durable(_) | Source::Nothing => self.probe = machine.prepare()?.map(|view| (view, proof)),
+            Source::Locked(_) | Source::Child(..) | Source::View(_) => self.proof = Some(proof),
         }
         Ok(self)
     }
@@ -180,8 +174,9 @@ impl Prepared {
     ) -> Result<LiveSnapshot, SnapshotError> {
         self.fill_in(&mut header);
         let sessions = std::mem::take(&mut self.sessions);
+        let proof = self.proof.take();
         let view = self.into_view().ok_or(SnapshotError::Stateless)?;
-        let mut live = LiveSnapshot::new(view, header, Arc::clone(&store.disk), stop)?;
+        let mut live = LiveSnapshot::new(view, header, Arc::clone(&store.disk), stop)?.requiring(proof);
         live.write_sessions(&sessions)?;
         Ok(live)
     }
@@ -304,15 +299,13 @@ impl SaveJob {
             Source::Durable(machine) => make_durable(&mut **machine.lock(), index),
             Source::Nothing => Ok(()),
         });
-        self.prepared.awaits_state &= !watched.has_state(&files);
+        let has_state = watched.has_state(&files);
         check_stop(&self.stop)?;
         if let Some(failure) = writer.take_failure() {
             return Err(failure);
         }
         saved?;
-        if self.prepared.awaits_state && part == SavePart::Done {
-            return Err(state_check::wrote_nothing());
-        }
+        self.prepared.proof.as_ref().map_or(Ok(()), |proof| proof.note(has_state, part))?;
         for file in files.into_files() {
             writer.write_file(&self.store.disk, &file)?;
         }
@@ -320,13 +313,13 @@ impl SaveJob {
     }
 
     /// Fails unless the view has state. Unlike a failed sync, that does not stop the replica.
-    fn probe(&self, view: Box<dyn SaveView>) -> Result<(), SnapshotError> {
+    fn probe(&self, view: Box<dyn SaveView>, proof: &StateProof) -> Result<(), SnapshotError> {
         let stop = StopSignal::new(Arc::clone(&self.stop));
         let mut has_state = false;
         let probed = run_user_code(&self.progress, || state_check::probe(view, &stop).map(|found| has_state = found));
         check_stop(&self.stop)?;
         probed.map_err(|error| SnapshotError::NoState(error.to_string()))?;
-        if has_state { Ok(()) } else { Err(state_check::wrote_nothing()) }
+        proof.note(has_state, SavePart::Done)
     }
 
     /// Drops the view before reporting, because the caller may immediately reopen storage that the view holds open.
@@ -342,8 +335,8 @@ impl SaveJob {
         if !matches!(&self.stage, Stage::Publish(publication) if !publication.is_revocable()) {
             check_stop(&self.stop)?;
         }
-        if let Some(view) = self.prepared.probe.take() {
-            return self.probe(view).map(|()| JobState::Again);
+        if let Some((view, proof)) = self.prepared.probe.take() {
+            return self.probe(view, &proof).map(|()| JobState::Again);
         }
         match std::mem::replace(&mut self.stage, Stage::Begin) {
             Stage::Sync => {

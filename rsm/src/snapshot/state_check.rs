@@ -1,4 +1,4 @@
-//! Shows that a state machine writes its state, before a snapshot that it did not ask for replaces its log.
+//! Shows that a state machine writes its state, before a snapshot that it did not ask for stands for that state.
 //!
 //! A program that takes no snapshots may have a stub for `save`, which fails or writes nothing.
 
@@ -6,6 +6,29 @@ use super::error::SnapshotError;
 use crate::files::SnapshotFiles;
 use crate::machine::{MachineError, SavePart, SaveView, StopSignal};
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// Whether any state machine of one type has been seen to write state. Its `save` is then no stub, so an empty snapshot
+/// of that type stands for an empty state.
+#[derive(Clone, Debug, Default)]
+pub struct StateProof(Arc<AtomicBool>);
+
+impl StateProof {
+    /// Whether state has been seen.
+    pub fn is_given(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// Notes what a save has written so far. Fails if it has ended, and the proof is still lacking.
+    pub(super) fn note(&self, has_state: bool, part: SavePart) -> Result<(), SnapshotError> {
+        self.0.fetch_or(has_state, Ordering::Relaxed);
+        if part == SavePart::Done && !self.is_given() {
+            return Err(SnapshotError::NoState("it has written nothing".to_owned()));
+        }
+        Ok(())
+    }
+}
 
 /// A writer that notes whether it got any bytes.
 pub(super) struct Noting<W> {
@@ -47,8 +70,4 @@ pub(super) fn probe(mut view: Box<dyn SaveView>, stop: &StopSignal) -> Result<bo
         }
     }
     Ok(out.has_state(&files))
-}
-
-pub(super) fn wrote_nothing() -> SnapshotError {
-    SnapshotError::NoState("it has written nothing".to_owned())
 }

@@ -22,7 +22,8 @@ impl Replica {
     pub(crate) fn save_ended(&mut self, cx: &mut StepContext, outcome: SaveOutcome) -> bool {
         let was_last = self.snapshots.end_save();
         let SaveOutcome { result, index, previous, request } = outcome;
-        if request.is_default && matches!(result, Ok(_) | Err(NotSaved::Failed(RequestError::Snapshot(_)))) {
+        let is_unasked = request.is_default || (request.is_urgent && self.shared.snapshot_entries() == 0);
+        if is_unasked && matches!(result, Ok(_) | Err(NotSaved::Failed(RequestError::Snapshot(_)))) {
             self.snapshots.default_save_ended(result.is_ok());
         }
         match (result, request.export_to()) {

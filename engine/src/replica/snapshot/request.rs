@@ -5,7 +5,7 @@ use crate::mailbox::ApplyItem;
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
 use longboat_raft::{Guard, Index, LogPos, SnapshotMeta};
-use longboat_rsm::{MachineKind, RequestError, SnapshotRefusal};
+use longboat_rsm::{RequestError, SnapshotRefusal};
 
 impl Replica {
     /// Admits a snapshot request. Returns whether the replica needs ready handling, to schedule the request's deadline.
@@ -80,10 +80,8 @@ impl Replica {
             self.shared.postpone_default_snapshot();
         }
         request.is_default = self.is_default_snapshot(&request);
-        // The application may never have meant to be saved. An on-disk state machine needs to show that only once,
-        // since its local snapshots have no state.
-        let is_proven = self.shared.machine.kind() == MachineKind::OnDisk && self.snapshots.has_saved_by_default();
-        let task = SaveTask { meta, previous, earliest, needs_state: request.is_default && !is_proven, request };
+        let needs_state = request.is_default || request.is_urgent || request.options().needs_state;
+        let task = SaveTask { meta, previous, earliest, needs_state, request };
         cx.apply(&self.shared, ApplyItem::Save(Box::new(task)));
     }
 

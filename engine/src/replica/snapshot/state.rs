@@ -22,8 +22,6 @@ pub struct SnapshotState {
     exporting: bool,
     /// The last request only replaces a file, so it compacts nothing and cannot stand in for a client's.
     only_replaces: bool,
-    /// A default snapshot has succeeded in this incarnation.
-    has_saved_by_default: bool,
     /// A default snapshot has failed, and no snapshot was saved or installed since.
     has_failed_by_default: bool,
     /// Bytes appended to the log when the newest snapshot was saved.
@@ -60,16 +58,11 @@ impl SnapshotState {
         self.newest_is_corrupt
     }
 
-    pub(super) fn has_saved_by_default(&self) -> bool {
-        self.has_saved_by_default
-    }
-
     pub(crate) fn has_failed_by_default(&self) -> bool {
         self.has_failed_by_default
     }
 
     pub(super) fn default_save_ended(&mut self, has_succeeded: bool) {
-        self.has_saved_by_default |= has_succeeded;
         self.has_failed_by_default = !has_succeeded;
     }
 

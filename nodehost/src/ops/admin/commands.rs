@@ -34,7 +34,7 @@ pub(super) fn execute(host: &NodeHost, request: Request, line: &[u8], reply: &mu
         }
         Request::Compact { group, timeout_ms } => {
             let (replica, timeout) = (host.replica(GroupId(group))?, timeout_ms.millis());
-            replica.request_snapshot(crate::SnapshotOptions::default(), timeout)?.wait()?;
+            replica.request_snapshot(crate::SnapshotOptions::default().needing_state(), timeout)?.wait()?;
             replica.request_compaction(None, timeout)?.wait()?;
             Ok(json!({ "group": group, "first_index": describe_group(host, GroupId(group), timeout)?["first_index"] }))
         }

@@ -2,7 +2,7 @@
 //! present one.
 
 use super::pki::{Authority, Identity, expiring, named, of};
-use super::{Single, is_logged, start_tls, unique_id};
+use super::{Single, start_tls, unique_id};
 use longboat::*;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
