@@ -3,7 +3,7 @@
 use crate::Outcome;
 use crate::text::{Out, note};
 use clap::Subcommand;
-use longboat::{ConfigFile, TlsMode};
+use longboat::ConfigFile;
 use std::path::PathBuf;
 
 #[derive(Debug, Subcommand)]
@@ -25,10 +25,6 @@ pub(crate) fn run(Config::Check { file: path, json }: Config) -> Outcome<()> {
     let ConfigFile { host, options, .. } = &file;
     let expires = options.tls.as_ref().map(|tls| tls.check(host.host_id, host.deployment_id)).transpose()?;
     let (id, address) = (host.host_id, host.listen_address);
-    let is_open = options.tls.as_ref().is_some_and(|tls| tls.mode != TlsMode::Require);
-    if is_open && !address.ip().to_canonical().is_loopback() {
-        note(format_args!("warning: {address} accepts plaintext, so anyone who reaches it can act as a peer"));
-    }
     let peers = host.peers.len() + options.discovery.peers.len();
     if address.port() == 0 && peers > 0 && !options.discovery.gossip {
         note("warning: host.listen_address has no fixed port, so the peers' files cannot name this host");

@@ -64,14 +64,14 @@ fn a_refused_command_changes_nothing() {
 }
 
 #[test]
-fn config_check_validates_the_tls_files_and_warns_of_plaintext() {
+fn config_check_validates_the_tls_files_and_refuses_plaintext() {
     let dir = temp_dir();
     cert(dir.path(), "init --hosts 1").unwrap();
     let tls = "[tls]\nca_file = 'ca.pem'\ncertificate_file = 'host-1.pem'\nkey_file = 'host-1.key'\n";
     for (host, tls, code, expected) in [
         (1, tls, 0, ""),
         (1, "", 1, "192.0.2.1:7000: beyond loopback it needs [tls]"),
-        (1, &format!("{tls}mode = 'dial'"), 0, "accepts plaintext"),
+        (1, &format!("{tls}mode = 'dial'"), 1, "in the mode `require`"),
         (1, &format!("{tls}mode = 'on'"), 1, ":6: tls.mode: unknown variant `on`"),
         (1, "[tls]\nca_file = 'ca.pem'", 1, ":2: missing field `certificate_file`"),
         (2, tls, 1, "lacks the DNS name host-2.deployment-0.longboat.internal"),

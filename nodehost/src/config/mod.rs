@@ -79,8 +79,8 @@ pub struct NodeHostConfig {
     /// The address on which to accept connections from peers. Port 0 picks a free port. Beyond loopback it needs
     /// [TLS](crate::TlsOptions) or `insecure`. Default: `127.0.0.1:0`.
     pub listen_address: SocketAddr,
-    /// Whether to listen beyond loopback without TLS, so that anyone who reaches the port can read or destroy the data.
-    /// `discovery.insecure` implies it. Default: `false`.
+    /// Whether to accept plaintext beyond loopback, so that anyone who reaches the port can read or destroy the data.
+    /// The TLS modes `accept` and `dial` need it too. Default: `false`.
     pub insecure: bool,
     /// The IP addresses of the other hosts. In a file they may also be DNS names. Use
     /// [`set_peer_address`](crate::NodeHost::set_peer_address) to change them at runtime, and
@@ -255,16 +255,18 @@ impl NodeHostConfig {
         within("suspect_after_ms", self.suspect_after_ms, 0, 600_000)
     }
 
-    /// Whether the Raft port may run without TLS.
-    pub(crate) fn allows_plaintext(&self, options: &options::HostOptions) -> bool {
-        self.listen_address.ip().to_canonical().is_loopback() || self.insecure || options.discovery.insecure
+    /// Whether the Raft port may accept plaintext.
+    pub(crate) fn allows_plaintext(&self) -> bool {
+        self.listen_address.ip().to_canonical().is_loopback() || self.insecure
     }
 
     /// Refuses a Raft port that anyone could use. It is not part of `validate`, because a program may add its TLS or its
     /// own transport to the settings of a file.
     pub(crate) fn check_exposure(&self, options: &options::HostOptions) -> Result<(), ConfigError> {
-        let limit = "beyond loopback it needs [tls], or `insecure = true` under [host] on a network that you trust";
-        check(options.tls.is_some() || self.allows_plaintext(options), "listen_address", self.listen_address, limit)
+        let limit = "beyond loopback it needs [tls] in the mode `require`, or `insecure = true` under [host] on a network \
+                     that you trust";
+        let requires_tls = options.tls.as_ref().is_some_and(|tls| tls.mode == crate::TlsMode::Require);
+        check(requires_tls || self.allows_plaintext(), "listen_address", self.listen_address, limit)
     }
 
     pub(crate) fn engine(&self, options: &options::HostOptions, seed: u64, incarnation: u64) -> EngineConfig {

@@ -46,7 +46,7 @@ pub enum TlsError {
     #[error("cannot reload the certificates: TLS is off on this host")]
     Off,
     /// The host listens beyond loopback, and is not [`insecure`](NodeHostConfig::insecure).
-    #[error("cannot turn TLS off: the host listens on {0}, and was not opened with `insecure`")]
+    #[error("cannot accept plaintext: the host listens on {0}, and was not opened with `insecure`")]
     Required(SocketAddr),
     /// The host does not use the built-in transport.
     #[error("cannot use TLS: this host has a custom transport")]
@@ -116,13 +116,8 @@ impl Tls {
         options: &crate::HostOptions,
     ) -> Result<(Arc<Self>, Option<Credentials>), TlsError> {
         let (host, deployment_id, address) = (config.host_id, config.deployment_id, config.listen_address);
-        let tls = Self {
-            host,
-            deployment_id,
-            address,
-            allows_plaintext: config.allows_plaintext(options),
-            state: Mutex::default(),
-        };
+        let tls =
+            Self { host, deployment_id, address, allows_plaintext: config.allows_plaintext(), state: Mutex::default() };
         let (state, credentials) = tls.load(options.tls.clone())?;
         *tls.state.lock() = state;
         Ok((Arc::new(tls), credentials))
@@ -154,7 +149,7 @@ impl Tls {
         transport: Option<&Arc<TcpTransport>>,
     ) -> Result<(), TlsError> {
         let transport = transport.ok_or(TlsError::CustomTransport)?;
-        if options.is_none() && !self.allows_plaintext {
+        if options.as_ref().is_none_or(|options| options.mode != TlsMode::Require) && !self.allows_plaintext {
             return Err(TlsError::Required(self.address));
         }
         let (mut state, credentials) = self.load(options)?;
@@ -165,16 +160,8 @@ impl Tls {
     }
 
     fn load(&self, options: Option<TlsOptions>) -> Result<(State, Option<Credentials>), TlsError> {
-        let is_migrating = options.as_ref().is_some_and(|options| options.mode != TlsMode::Require);
         let loaded = options.map(|options| Files::read(&options).map(|files| (options, files))).transpose()?;
         let credentials = loaded.as_ref().map(|(options, files)| self.validate(options, files)).transpose()?;
-        if is_migrating && !self.address.ip().to_canonical().is_loopback() {
-            tracing::warn!(
-                host = %self.host,
-                address = %self.address,
-                "the Raft port accepts plaintext, so anyone who reaches it can act as a peer; require TLS"
-            );
-        }
         Ok((State { loaded, ..State::default() }, credentials))
     }
 

@@ -12,7 +12,7 @@ fn a_raft_port_beyond_loopback_needs_tls_or_insecure() {
     let dir = temp_dir();
     for address in ["0.0.0.0:0", "[::]:0", "192.0.2.1:7000"] {
         let config = NodeHostConfig { listen_address: address.parse().unwrap(), ..host_config(&dir, 1) };
-        assert_has(&NodeHost::open(config).unwrap_err().to_string(), "needs [tls], or `insecure = true`");
+        assert_has(&NodeHost::open(config).unwrap_err().to_string(), "or `insecure = true`");
         assert_eq!(count_files(&dir), 0);
     }
 
@@ -23,7 +23,7 @@ fn a_raft_port_beyond_loopback_needs_tls_or_insecure() {
         ConfigFile::check(&path)
     };
     assert_has(&check("").unwrap_err().to_string(), "host.listen_address is 0.0.0.0:0");
-    check("[discovery]\ninsecure = true").unwrap();
+    assert_has(&check("[discovery]\ninsecure = true").unwrap_err().to_string(), "under [host]");
     NodeHost::open(check("insecure = true").unwrap().host).unwrap().close(TIMEOUT).unwrap();
 }
 

@@ -206,18 +206,23 @@ fn an_unfinished_handshake_times_out() {
 }
 
 #[test]
-fn plaintext_warns_unless_the_address_is_loopback() {
-    let (ca, dir) = (Authority::new(), temp_dir());
-    // The warning precedes binding, so an address that no machine has will do.
-    for (address, mode, warns) in [
-        ("192.0.2.1:0", Some(TlsMode::Dial), true),
-        ("192.0.2.1:0", Some(TlsMode::Require), false),
-        ("127.0.0.1:0", None, false),
-    ] {
-        let (id, data, mut options) = (unique_id(), temp_dir(), HostOptions::default());
-        options.tls = mode.map(|mode| ca.issue_to(id).install(dir.path(), id, &[&ca]).with_mode(mode));
-        let config = NodeHostConfig { listen_address: address.parse().unwrap(), ..host_config(&data, id.0) };
-        drop(NodeHost::builder(config).options(options).open());
-        assert_eq!(is_logged(&["accepts plaintext", &format!("host={id} ")]), warns, "{address} {mode:?}");
+fn a_mode_that_accepts_plaintext_needs_insecure_beyond_loopback() {
+    let (ca, dir, data) = (Authority::new(), temp_dir(), temp_dir());
+    let id = unique_id();
+    let tls = |mode| Some(ca.issue_to(id).install(dir.path(), id, &[&ca]).with_mode(mode));
+    let open = |mode, insecure| {
+        let mut options = HostOptions::default();
+        options.tls = tls(mode);
+        let config =
+            NodeHostConfig { listen_address: "0.0.0.0:0".parse().unwrap(), insecure, ..host_config(&data, id.0) };
+        NodeHost::builder(config).options(options).open()
+    };
+    for mode in [TlsMode::Accept, TlsMode::Dial] {
+        assert_has(&open(mode, false).unwrap_err().to_string(), "`insecure = true`");
+        open(mode, true).unwrap().close(TIMEOUT).unwrap();
+    }
+    let host = open(TlsMode::Require, false).unwrap();
+    for plaintext in [None, tls(TlsMode::Dial)] {
+        assert_has(&host.set_tls(plaintext).unwrap_err().to_string(), "`insecure`");
     }
 }
