@@ -363,8 +363,8 @@ pub mod streams {
 /// before it was requested. If the group has no quorum, `allow_stale` exports what the local replica has applied.
 ///
 /// An export from a stopped host copies the newest snapshot, so it does not work for on-disk state machines.
-/// `export_snapshot` refuses if the log has commands or splits after that snapshot. `export_latest_snapshot` accepts
-/// that, and reports what the export lacks.
+/// `export_snapshot` refuses if the group has other voters, or the log has writes after that snapshot.
+/// `export_latest_snapshot` accepts both, and reports how far the log goes.
 ///
 /// # Slow volumes
 ///

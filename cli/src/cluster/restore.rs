@@ -80,7 +80,7 @@ pub(super) fn print(out: &mut Out, report: &OnlineRestoreReport, checks_rollback
     for gap in &report.gaps {
         out.line(format_args!("after this restore {gap}"))?;
     }
-    if !report.gaps.is_empty() {
+    if !report.gaps.is_empty() && report.deleted.is_empty() {
         out.line(
             "if `longboat cluster ranges` keeps showing them, repeat the restore without --groups, newest backup \
              first; keys that have split off since a backup return only with a rollback of their ancestor, which \

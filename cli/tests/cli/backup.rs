@@ -123,7 +123,7 @@ fn offline_export_is_refused_when_the_log_extends_past_the_snapshot() {
     let (data_dir, to) = (data.path().to_str().unwrap(), to.path().to_str().unwrap());
     let arguments = ["export", "--data-dir", data_dir, "--host-id", "1", "--group", "3", "--to", to, "--json"];
     let export = || longboat(&arguments);
-    expect(&export(), false, "its log has later writes");
+    expect(&export(), false, "may have later writes");
     let output = longboat(&[&arguments[..], &["--allow-stale"]].concat());
     expect(&output, true, "warning: the export ends at index");
     assert_eq!(json_of(&output)["last_index"], json_of(&output)["index"].as_u64().unwrap() + 1);

@@ -404,6 +404,9 @@ impl Attempt<'_, '_> {
         let outdated = earlier.into_iter().find(|group| !current.contains(group));
         let kept = doubtful.into_iter().find(|old| self.contents.entry(old.group) == Some(*old));
         let Some(group) = outdated.or(kept.map(|old| old.group)) else { return Ok(()) };
+        if self.source.is_gone(self.cluster.as_ref(), survey, group) {
+            return Err(self.dir.cannot_resume(format!("group {group} has been deleted since its export")));
+        }
         let cause = self.failures.get(&group).map(|failure| format!(" ({})", failure.reason)).unwrap_or_default();
         Err(self.dir.cannot_resume(format!("the export of group {group} can be neither confirmed nor renewed{cause}")))
     }

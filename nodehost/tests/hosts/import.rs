@@ -217,7 +217,9 @@ fn a_group_splits_off_another_by_its_snapshot() {
     let index = snapshot(&cluster.group(1, 9));
     cluster.close_all();
     let out = temp_dir();
-    let exported = export_snapshot(&cluster.hosts.config(1), GroupId(9), out.path()).expect("exported");
+    let refused = export_snapshot(&cluster.hosts.config(1), GroupId(9), out.path());
+    assert!(matches!(refused, Err(ExportError::Stale { .. })), "the other voters may have gone on: {refused:?}");
+    let exported = export_latest_snapshot(&cluster.hosts.config(1), GroupId(9), out.path()).expect("exported").dir;
     let info = inspect_snapshot(&exported).expect("whole");
     assert_eq!((info.group, info.meta.pos.index), (GroupId(9), index));
     let none = export_snapshot(&cluster.hosts.config(1), GroupId(1), out.path());

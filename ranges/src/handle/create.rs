@@ -25,8 +25,8 @@ const DISCOVERY_PAUSE: Duration = Duration::from_millis(50);
 impl<M: RangeMachine> Ranges<M> {
     /// Creates the key space as one range, with a replica on each of `hosts`. Its later ranges have as many replicas.
     ///
-    /// It succeeds without a change if the key space exists, so several hosts may call it, and repeat it. It turns on balancing
-    /// if the cluster has no group yet. The first time, `hosts` and all other known hosts must answer.
+    /// It succeeds without a change if the key space exists, so several hosts may call it, and repeat it.
+    /// The first time, `hosts` and all other known hosts must answer.
     /// It fails if all ranges of the key space were deleted or lost, or it has another machine.
     ///
     /// On [strict](longboat::ClusterOptions::strict) hosts this call is safe at every start, and times out until the

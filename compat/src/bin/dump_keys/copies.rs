@@ -8,8 +8,9 @@ use longboat::{
     Factory, GroupEpoch, GroupId, MachineKind, NodeHost, NodeHostConfig, PlacementError, RequestError, StoreReader,
 };
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
@@ -35,7 +36,7 @@ impl HostCopy {
     pub(crate) fn new(data: &PathBuf, journal: Option<&PathBuf>, store: Option<&PathBuf>) -> Result<Self> {
         // It fails if the host runs, and keeps the host from starting during the copy.
         let reader = StoreReader::open(data, journal.map(PathBuf::as_path))?;
-        let dir = tempfile::tempdir()?;
+        let dir = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?;
         for (name, from) in [("data", Some(data)), ("journal", journal), ("store", store)] {
             let Some(from) = from else { continue };
             copy_dir(from, &dir.path().join(name))

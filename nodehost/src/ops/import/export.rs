@@ -5,7 +5,7 @@ use crate::{ConfigError, NodeHostConfig};
 use longboat_engine::stored_lineage;
 use longboat_io::{NamedDisk, RealDisk, SharedDisk};
 use longboat_logdb::{GroupState, LogDb, LogReader, Opened};
-use longboat_raft::{EntryKind, GroupId, Index, Run};
+use longboat_raft::{EntryKind, GroupId, Index, Membership, Run};
 use longboat_rsm::lineage::SplitChild;
 use longboat_rsm::snapshot::{SnapshotError, SnapshotStore};
 use longboat_rsm::split::SplitEntry;
@@ -34,10 +34,10 @@ pub enum ExportError {
     /// The host has no replica of the group, or the replica has no snapshot.
     #[error("group {0} has no snapshot in this data directory")]
     NoSnapshot(GroupId),
-    /// The log has commands or splits after the snapshot, so the export could lack acknowledged writes.
+    /// The export could lack acknowledged writes, because the log goes on after the snapshot or the group has other voters.
     #[error(
-        "the snapshot of group {group} ends at index {index}, and its log has later writes; export from the running \
-         host, or accept their loss with --allow-stale or `export_latest_snapshot`"
+        "the snapshot of group {group} ends at index {index}, and its log or another voter may have later writes; export \
+         from a running host, or accept their loss with --allow-stale or `export_latest_snapshot`"
     )]
     #[non_exhaustive]
     Stale {
@@ -69,16 +69,16 @@ pub struct Exported {
 
 /// Exports a group's latest snapshot from a stopped host to a new subdirectory of `to`, and returns its path.
 ///
-/// The call blocks. The export holds every write that this host has stored.
+/// The call blocks. The export holds every acknowledged write.
 ///
 /// # Errors
-/// Returns [`ExportError::Stale`] if the log has writes after the snapshot. Also fails if the data directory cannot be
-/// opened, the group has no usable snapshot, or the export cannot be written.
+/// Returns [`ExportError::Stale`] if the group has other voters, or the log has writes after the snapshot. Also fails if
+/// the data directory cannot be opened, the group has no usable snapshot, or the export cannot be written.
 pub fn export_snapshot(config: &NodeHostConfig, group: GroupId, to: &Path) -> Result<PathBuf, ExportError> {
     export_stored(config, group, to, false).map(|exported| exported.dir)
 }
 
-/// Exports like [`export_snapshot`], even if the log has later writes. Returns how far the log goes past the snapshot.
+/// Exports like [`export_snapshot`], even if there may be later writes. Returns how far the log goes past the snapshot.
 ///
 /// # Errors
 /// See [`export_snapshot`].
@@ -86,10 +86,16 @@ pub fn export_latest_snapshot(config: &NodeHostConfig, group: GroupId, to: &Path
     export_stored(config, group, to, true)
 }
 
-/// Whether the log has a command or a split after `index`, or cannot show that it has none.
-fn has_writes_after(log: &dyn LogReader, state: &GroupState, mut index: Index) -> bool {
-    let is_write =
-        |run: &Run| SplitEntry::of(run).is_some() || run.entries().any(|entry| entry.kind == EntryKind::Command);
+/// Whether the group may have a command or a split after its snapshot at `index`. Only the log of a lone voter can show
+/// that it has none.
+fn may_have_writes_after(log: &dyn LogReader, state: &GroupState, mut index: Index) -> bool {
+    let members = state.snapshot.iter().map(|snapshot| &snapshot.meta.membership);
+    if members.flat_map(Membership::all_voters).any(|voter| voter != state.bootstrap.replica) {
+        return true;
+    }
+    // A change of members can add a voter.
+    let is_change = |kind| matches!(kind, EntryKind::Command | EntryKind::Config);
+    let is_write = |run: &Run| SplitEntry::of(run).is_some() || run.entries().any(|entry| is_change(entry.kind));
     while index < state.last.index {
         let runs = log.entries(state.group, index.next(), state.last.index, READ_BYTES).unwrap_or_default();
         let Some(last) = runs.last().filter(|_| !runs.iter().any(is_write)) else { return true };
@@ -115,7 +121,7 @@ fn export_stored(
     let state = groups.into_iter().find(|s| s.group == group && !s.removed);
     let newest = state.and_then(|state| Some((state.snapshot.as_ref()?.meta.pos.index, state)));
     let (index, state) = newest.ok_or(ExportError::NoSnapshot(group))?;
-    if !allows_stale && has_writes_after(&*log.reader(), &state, index) {
+    if !allows_stale && may_have_writes_after(&*log.reader(), &state, index) {
         return Err(ExportError::Stale { group, index });
     }
     let (dir, last_index) = (store.export((group, state.bootstrap.replica), index, to)?, state.last.index);

@@ -71,6 +71,15 @@ fn a_repeated_backup_fails_and_keeps_an_export_that_it_cannot_renew() {
 }
 
 #[test]
+fn a_repeated_backup_names_an_exported_group_that_was_deleted() {
+    let hosts = start();
+    let dir = temp_dir();
+    interrupt_backup(&hosts, dir.path());
+    delete(&hosts, GROUPS[0]);
+    assert_has(&back_up(&hosts, dir.path()).unwrap_err().to_string(), "group 1 has been deleted since its export");
+}
+
+#[test]
 fn a_deleted_group_is_restored_only_by_its_id() {
     let hosts = start();
     let dir = temp_dir();

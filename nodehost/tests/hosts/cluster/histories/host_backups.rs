@@ -46,7 +46,7 @@ fn a_backup_is_not_resumed_if_a_restored_sibling_may_have_the_keys_of_a_deleted_
     delete_whole(&hosts, CHILD);
     assert!(hosts[1].resume_managed().is_empty());
     let refusal = until("the refusal", || attempt_of_host(&hosts, &dir).err());
-    assert_has(&refusal.to_string(), "the export of group 2 can be neither confirmed nor renewed");
+    assert_has(&refusal.to_string(), "group 2 has been deleted since its export");
 }
 
 #[test]
