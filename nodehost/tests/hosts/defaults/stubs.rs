@@ -110,7 +110,7 @@ fn an_operator_cannot_compact_the_log_of_a_stub() {
     let hosts = Hosts::start(1, |setup| setup.options.admin.enabled = true);
     let group = start_alone(&hosts[1], 1, Stub::default());
     put(&group, 100);
-    let request = serde_json::json!({ "command": "compact", "group": 1 });
+    let request = serde_json::json!({ "command": "compact", "group": 1, "timeout_ms": 60_000 });
     let refusal = AdminClient::new(hosts.dir(1)).request(&request, TIMEOUT, drop).unwrap_err();
     assert_has(&refusal.to_string(), "it has written nothing");
     assert_eq!(group.info().first_index, Index(1));

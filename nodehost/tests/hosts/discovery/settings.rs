@@ -46,7 +46,9 @@ fn an_invalid_setting_is_reported_with_its_line() {
 #[test]
 fn a_wildcard_listen_address_needs_an_advertised_one() {
     let mut hosts = Deployment::new(false);
-    let error = hosts.try_open(1, |host| host.config.listen_address = "0.0.0.0:0".parse().unwrap()).unwrap_err();
+    let wildcard = "0.0.0.0:0".parse().unwrap();
+    let error =
+        hosts.try_open(1, |host| (host.config.listen_address, host.config.insecure) = (wildcard, true)).unwrap_err();
     assert!(matches!(error, OpenError::Config(error) if error.field == "discovery.advertised_address"));
     assert_eq!(std::fs::read_dir(&hosts.dirs[&1]).unwrap().count(), 0);
 }
