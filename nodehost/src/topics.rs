@@ -244,8 +244,8 @@ pub mod clusters {
     };
     pub use longboat_cluster::upkeep::{InitFromBackupReport, InitOptions, InitReport, StrayReplica, StrayReport};
     pub use longboat_cluster::{
-        Cluster, ClusterError, PendingCluster, StrayReason, UnverifiedGroup, VerifyOptions, VerifyOutcome,
-        VerifyProgress, VerifyReport, view,
+        Cluster, ClusterError, PendingCluster, ShardsReport, StrayReason, UnverifiedGroup, VerifyOptions,
+        VerifyOutcome, VerifyProgress, VerifyReport, view,
     };
 }
 
@@ -385,6 +385,7 @@ pub mod snapshots {
         RestorePlacement, RestoreReport, SkipCause, SkippedGroup, abandon_groups, inspect_backup, restore_backup,
         verify_backup,
     };
+    pub use crate::ops::export_reader::{ExportReader, ExportedFile};
     pub use crate::ops::import::{
         ExportError, Exported, Import, ImportError, Imported, SnapshotInfo, export_latest_snapshot, export_snapshot,
         import_snapshots, inspect_snapshot,

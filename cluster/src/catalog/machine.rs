@@ -2,6 +2,7 @@
 //!
 //! Entries, queries and snapshots are a version byte and then postcard.
 
+use super::seats::Seats;
 use super::state::{Command, Query, State};
 use super::{FACTORY, GroupRecord, Policy};
 use crate::identity::ClusterRecord;
@@ -22,6 +23,8 @@ use std::sync::Arc;
 const VERSION: u8 = 1;
 /// The version of a snapshot in which the merged groups follow the state.
 const MERGED_VERSION: u8 = 2;
+/// The version of a snapshot in which the seats follow the merged groups.
+const SEATS_VERSION: u8 = 3;
 
 pub(super) fn versioned(value: &impl Serialize) -> Bytes {
     encode(vec![VERSION], value)
@@ -41,7 +44,9 @@ pub(super) struct CatalogMachine(State);
 
 impl CatalogMachine {
     fn encode(&self) -> Bytes {
-        if self.0.merged.is_empty() {
+        if !self.0.seats.is_empty() {
+            encode(vec![SEATS_VERSION], &(&self.0, &self.0.merged, &self.0.seats))
+        } else if self.0.merged.is_empty() {
             versioned(&self.0)
         } else {
             encode(vec![MERGED_VERSION], &(&self.0, &self.0.merged))
@@ -70,12 +75,16 @@ impl StateMachine for CatalogMachine {
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError> {
         let mut bytes = Vec::new();
         input.read_to_end(&mut bytes)?;
-        let (state, merged) = match bytes.first() {
-            Some(&MERGED_VERSION) => decode_version(MERGED_VERSION, &bytes)?,
-            _ => (decode(&bytes)?, MergedGroups::default()),
+        let (state, merged, seats) = match bytes.first() {
+            Some(&SEATS_VERSION) => decode_version(SEATS_VERSION, &bytes)?,
+            Some(&MERGED_VERSION) => {
+                let (state, merged) = decode_version(MERGED_VERSION, &bytes)?;
+                (state, merged, Seats::default())
+            }
+            _ => (decode(&bytes)?, MergedGroups::default(), Seats::default()),
         };
         self.0 = state;
-        self.0.merged = merged;
+        (self.0.merged, self.0.seats) = (merged, seats);
         Ok(())
     }
 
@@ -132,5 +141,24 @@ impl MachineFactory for CatalogFactory {
         };
         let machine = CatalogMachine::default().into_dyn();
         Ok(BuiltReplica { config, machine, machine_type: TypeId::of::<CatalogMachine>() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use longboat_raft::{GroupEpoch, HostId, StoreId};
+
+    #[test]
+    fn the_entry_and_the_snapshot_with_seats_are_read_and_written_unchanged() {
+        const FIXTURE: &[u8] = include_bytes!("../../tests/fixtures/catalog-3");
+        let record = GroupRecord::live(None, GroupEpoch(1), None, vec![HostId(1), HostId(2)]);
+        let entry = versioned(&Command::TakeSeats((HostId(1), StoreId(9)), vec![(GroupId(7), record)]));
+        let (mut machine, mut recovered) = (CatalogMachine::default(), CatalogMachine::default());
+        machine.apply(Index(1), entry.clone()).expect("applies");
+        let written = [entry.clone(), machine.encode()].concat();
+        assert_eq!(written, FIXTURE);
+        recovered.recover(&mut &FIXTURE[entry.len()..]).expect("recovers");
+        assert_eq!((&recovered.0.seats, recovered.encode()), (&machine.0.seats, machine.encode()));
     }
 }

@@ -3,6 +3,7 @@
 //! Invariants: a group has an intent exactly while it is creating, splitting or deleting. Its epoch never falls. A
 //! command may be applied twice, or late, so each names the state that it expects.
 
+use super::seats::{Holder, SeatRefusal, Seats};
 use super::types::leaving;
 use super::{
     GroupPage, GroupRecord, GroupState, HostRecord, HostState, LockInfo, LockKind, Policy, PolicyChange, Summary,
@@ -114,6 +115,9 @@ pub(crate) enum Command {
     },
     /// Allocates no ID below this one.
     SkipIds(GroupId),
+    /// Gives a store its seat in all of these groups or in none, and records the new groups. An
+    /// `Option<(GroupId, SeatRefusal)>`.
+    TakeSeats(Holder, Vec<(GroupId, GroupRecord)>),
 }
 
 /// A read. Its answer is the type named here.
@@ -173,6 +177,9 @@ pub(crate) struct State {
     /// A record in `groups` overrides it. Snapshots have it after the other fields.
     #[serde(skip)]
     pub(super) merged: MergedGroups,
+    /// Snapshots have it last.
+    #[serde(skip)]
+    pub(super) seats: Seats,
 }
 
 fn output(value: impl Serialize) -> Bytes {
@@ -251,6 +258,7 @@ impl State {
             Command::MirrorMerged(merged) => self.mirror_merged(&merged),
             Command::MirrorLines(reports) => self.mirror_lines(&reports),
             Command::SkipIds(next) => self.last_id = self.last_id.max(next.0.saturating_sub(1)),
+            Command::TakeSeats(holder, groups) => return output(self.take_seats(holder, groups)),
             Command::DeleteLocked { group, history, token } => {
                 let record = GroupRecord::new(GroupState::Deleting, None, History(history));
                 let epoch = record.epoch;
@@ -325,6 +333,9 @@ impl State {
         if old.as_ref().map(|old| old.state) != record.as_ref().map(|new| new.state) {
             self.intents.remove(&group);
         }
+        if record.as_ref().is_none_or(|new| new.is_deleted() || new.epoch > FIRST_EPOCH) {
+            self.seats.close(group);
+        }
         let Some(record) = record else { return };
         let retracts = |old: GroupRecord| record.epoch > old.epoch || (record.is_deleted() && !old.is_deleted());
         self.retractions += u64::from(old.is_some_and(retracts));
@@ -371,6 +382,21 @@ impl State {
         }
         self.set(group, Some(record));
         self.intents.insert(group, (index, intent));
+        None
+    }
+
+    fn take_seats(&mut self, holder: Holder, groups: Vec<(GroupId, GroupRecord)>) -> Option<(GroupId, SeatRefusal)> {
+        let refuse =
+            |(group, new): &(GroupId, _)| Some((*group, self.seats.refusal(holder, *group, new, self.known(*group)?)?));
+        if let refusal @ Some(_) = groups.iter().find_map(refuse) {
+            return refusal;
+        }
+        for (group, record) in groups {
+            if self.known(group).is_none() {
+                self.set(group, Some(record));
+            }
+            self.seats.take(holder, group);
+        }
         None
     }
 

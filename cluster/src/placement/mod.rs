@@ -43,6 +43,7 @@ use longboat_engine::state::registry::hosted::ReplicaPage;
 use longboat_engine::util::NEVER;
 use longboat_io::{Job, JobState, Spawner};
 use longboat_raft::{GroupId, HostId, ReplicaId, Time};
+use longboat_rsm::{Pending, RequestError, SplitDone};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -243,6 +244,15 @@ impl ClusterHooks for Placement {
         if self.is_resumed.load(Ordering::SeqCst) {
             self.follow_up(from, group);
         }
+    }
+
+    fn split_recorded(
+        &self,
+        groups: (GroupId, GroupId),
+        arguments: (&str, &[u8]),
+        timeout: Duration,
+    ) -> std::result::Result<Pending<SplitDone>, RequestError> {
+        crate::split::split_recorded(&self.node().ok_or(RequestError::Stopped)?, groups, arguments, timeout)
     }
 
     fn child_started(self: Arc<Self>, group: GroupId) {

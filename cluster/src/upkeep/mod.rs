@@ -1,9 +1,11 @@
 //! Creates the catalog, and keeps it and the hosts in agreement. The catalog itself knows nothing of placement.
 //!
 //! - `init` creates it, `founding` and `from_backup` do so for a new cluster, `voters` places its replicas, and `ids` allocates from it.
+//! - `by_hand` asks it before a strict host begins a group.
 //! - `reconcile` compares a host's replicas with it, and `registration` tells it whether it has them all.
 //! - `leader` finishes what dead callers have left, and `merged` drops a host's records of merged groups.
 
+mod by_hand;
 pub(crate) mod founding;
 mod from_backup;
 mod ids;

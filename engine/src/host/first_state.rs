@@ -2,7 +2,7 @@
 
 use crate::config::FIRST_EPOCH;
 use crate::error::StartError;
-use crate::host::start::{Start, Starter};
+use crate::host::start::{Start, StartSpec, Starter};
 use crate::replica::Replica;
 use longboat_logdb::{Bootstrap, GroupState, ReadError, Record, SnapshotRecord, Update};
 use longboat_raft::{
@@ -47,6 +47,43 @@ pub(super) fn snapshot_update(replica: &Replica, hard_state: HardState) -> Optio
     Some(Update { group: replica.config.group, hard_state, record: Some(Box::new(record)), ..Update::default() })
 }
 
+impl StartSpec {
+    /// The history and the members with which this start on `host` begins a group by hand, if its replica is not stored.
+    ///
+    /// # Errors
+    /// If those members are invalid, or do not include the replica.
+    pub fn beginning(&self, host: HostId) -> Result<Option<(History, &Membership)>, StartError> {
+        let (fingerprint, members) = match &self.start {
+            Start::Bootstrap(members) => (first_fingerprint(members, None), &**members),
+            Start::Snapshot(record, fingerprint) => (*fingerprint, &record.meta.membership),
+            _ => return Ok(None),
+        };
+        check_first_members(members, self.config.group, self.config.replica, host)?;
+        Ok(Some((History::new(FIRST_EPOCH, fingerprint), members)))
+    }
+}
+
+fn check_first_members(
+    membership: &Membership,
+    group: GroupId,
+    replica: ReplicaId,
+    host: HostId,
+) -> Result<(), StartError> {
+    let here = membership.host_of(replica) == Some(host);
+    if !here || !(membership.voters.contains(&replica) || membership.learners.contains(&replica)) {
+        return Err(StartError::NotAMember { group, replica, host });
+    }
+    if membership.hosts.iter().any(|(id, member)| id.is_zero() || member.host.is_zero()) {
+        return Err(StartError::Config("a member's replica ID and host ID must not be zero".to_owned()));
+    }
+    membership.check_distinct_hosts().map_err(StartError::Config)?;
+    if !membership.is_consistent() || membership.voters.is_subset(&membership.witnesses) {
+        let text = "each member must be either voting or non-voting, and at least one voter must not be a witness";
+        return Err(StartError::Config(text.to_owned()));
+    }
+    Ok(())
+}
+
 /// The state of a new replica.
 pub(super) fn initial_state(
     start: Start,
@@ -57,19 +94,7 @@ pub(super) fn initial_state(
     let command = if let Start::Create(_, command) = &start { Some(command.clone()) } else { None };
     let membership = match start {
         Start::Bootstrap(membership) | Start::Create(membership, _) => {
-            let here = membership.host_of(replica) == Some(host);
-            if !here || !(membership.voters.contains(&replica) || membership.learners.contains(&replica)) {
-                return Err(StartError::NotAMember { group, replica, host });
-            }
-            if membership.hosts.iter().any(|(id, member)| id.is_zero() || member.host.is_zero()) {
-                return Err(StartError::Config("a member's replica ID and host ID must not be zero".to_owned()));
-            }
-            membership.check_distinct_hosts().map_err(StartError::Config)?;
-            if !membership.is_consistent() || membership.voters.is_subset(&membership.witnesses) {
-                let text =
-                    "each member must be either voting or non-voting, and at least one voter must not be a witness";
-                return Err(StartError::Config(text.to_owned()));
-            }
+            check_first_members(&membership, group, replica, host)?;
             (*membership).clone()
         }
         Start::Join => Membership::default(),

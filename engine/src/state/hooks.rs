@@ -2,8 +2,10 @@
 
 use crate::group::admin::{Changed, Replacement, Reply};
 use longboat_raft::{GroupId, HostId, ReplicaId};
+use longboat_rsm::{Pending, RequestError, SplitDone};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 /// Called on workers, so no method may block.
 pub trait ClusterHooks: Send + Sync {
@@ -27,6 +29,17 @@ pub trait ClusterHooks: Send + Sync {
         known: Option<Changed>,
         reply: Reply<Changed>,
     );
+
+    /// Has the catalog reserve the ID of a child, and splits it off its parent with this factory and argument.
+    ///
+    /// # Errors
+    /// If an argument is invalid, or the host has closed.
+    fn split_recorded(
+        &self,
+        groups: (GroupId, GroupId),
+        arguments: (&str, &[u8]),
+        timeout: Duration,
+    ) -> Result<Pending<SplitDone>, RequestError>;
 }
 
 /// The receiver of the events, if there is one.
@@ -39,7 +52,8 @@ impl Hooks {
         self.0.get_or_init(|| subscriber);
     }
 
-    pub(crate) fn get(&self) -> Option<Arc<dyn ClusterHooks>> {
+    /// The receiver, unless it is gone.
+    pub fn get(&self) -> Option<Arc<dyn ClusterHooks>> {
         self.0.get()?.upgrade()
     }
 

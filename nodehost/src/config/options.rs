@@ -168,8 +168,8 @@ pub struct ClusterOptions {
     ///
     /// Only [`InitOptions::new_cluster`](crate::InitOptions::new_cluster) and
     /// [`Cluster::init_from_backup`](crate::Cluster::init_from_backup) then found a cluster, and only its catalog
-    /// begins groups. So the host refuses to bootstrap a group, [`Replica::split`](crate::Replica::split), imports and
-    /// offline restores. An existing cluster needs a catalog first.
+    /// begins groups. So the host asks the catalog before it bootstraps or splits a group, and refuses imports and offline
+    /// restores. An existing cluster needs a catalog first.
     pub strict: bool,
     /// Whether a new cluster balances the groups of its factories. Default: `true`.
     ///

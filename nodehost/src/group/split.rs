@@ -3,7 +3,7 @@
 use crate::group::replica::Replica;
 use longboat_raft::GroupId;
 use longboat_rsm::lineage::SplitChild;
-use longboat_rsm::{Pending, RequestError, SplitDone, SplitError};
+use longboat_rsm::{Pending, RequestError, SplitDone};
 use std::time::Duration;
 
 impl Replica {
@@ -13,13 +13,14 @@ impl Replica {
     /// `machine_type`, from what [`StateMachine::save_split`](crate::StateMachine::save_split) writes there. `argument`
     /// tells the state machine which part moves, and has at most 64 KiB. Resolves once the child has committed an entry.
     ///
-    /// A [strict](crate::ClusterOptions::strict) host refuses this. Use [`Cluster::split_group`](crate::Cluster::split_group).
+    /// A [strict](crate::ClusterOptions::strict) host first has the catalog reserve the child's ID, as
+    /// [`Cluster::split_group`](crate::Cluster::split_group) does.
     ///
     /// # Errors
     /// Returns or resolves to [`RequestError::SplitRefused`] if nothing was changed.
     /// After an error for which [`RequestError::may_have_applied`] is true, the split may still happen, and then
     /// finishes by itself. Repeating the request is safe: it fails with
-    /// [`SplitError::ChildExists`] once the split has happened.
+    /// [`SplitError::ChildExists`](crate::SplitError::ChildExists) once the split has happened.
     pub fn split(
         &self,
         child: GroupId,
@@ -28,8 +29,9 @@ impl Replica {
         timeout: Duration,
     ) -> Result<Pending<SplitDone>, RequestError> {
         if self.shared.host.config.is_strict {
-            let reason = "a strict host splits groups only through the catalog; use `Cluster::split_group`";
-            return Err(RequestError::SplitRefused(SplitError::Invalid(reason.to_owned())));
+            self.shared.check_open()?;
+            let cluster = self.shared.host.hooks.get().ok_or(RequestError::Stopped)?;
+            return cluster.split_recorded((self.shared.group, child), (machine_type, argument), timeout);
         }
         longboat_cluster::split::split(&self.shared, child, machine_type, argument, timeout)
     }

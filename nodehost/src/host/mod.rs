@@ -400,7 +400,11 @@ impl NodeHost {
     }
 
     /// Starts a replica with the empty state machine that `machine` returns. Blocks while the replica's log is read.
-    /// In a cluster with a catalog, the start of a new group also waits up to 5 seconds to tell the catalog or a peer.
+    ///
+    /// A [strict](crate::ClusterOptions::strict) host that lacks the replica begins it only if the catalog agrees, for which
+    /// it waits up to 30 seconds. So the call is safe at every start: it fails with [`StartError::NotFounded`] on a host
+    /// without a cluster, and with [`StartError::SeatTaken`] on a host that has lost its data directory. Any other host
+    /// in a cluster with a catalog waits up to 5 seconds to tell the catalog or a peer of a new group.
     ///
     /// If the group's replica is stopping, this and the other calls that start replicas first wait up to 30 seconds for
     /// it. A call from a state machine's `apply` cannot wait, and returns [`StartError::AlreadyStarted`] instead.
@@ -488,11 +492,6 @@ impl NodeHost {
         if self.is_catalog(group) {
             return Err(StartError::Config(format!("group {group} is the cluster's catalog; use another ID")));
         }
-        let begins = !matches!(start, ReplicaStart::Join | ReplicaStart::Restart);
-        if begins && self.inner.shared.config.is_strict && !self.has_replica(group) {
-            let remedy = "check that its volume is mounted, and create groups with `Cluster::create_group`";
-            return Err(StartError::Config(format!("a strict host does not begin group {group} by hand; {remedy}")));
-        }
         Ok(match start {
             // Interned, because thousands of groups often have the same members.
             ReplicaStart::Bootstrap(first) => {
@@ -533,7 +532,17 @@ impl NodeHost {
         let may_be_new = |spec: &StartSpec| {
             !matches!(spec.start, Start::Join | Start::Restart) && !self.has_replica(spec.config.group)
         };
-        let _announced = specs.iter().any(may_be_new).then(|| self.inner.node.announce_start());
+        let (node, mut new) = (&self.inner.node, specs.iter().filter(|spec| may_be_new(spec)).peekable());
+        let _announced = match new.peek() {
+            None => None,
+            Some(_) if !self.inner.shared.config.is_strict => Some(node.announce_start()),
+            Some(_) if longboat_engine::is_worker_thread() => {
+                return Err(StartError::Catalog(
+                    "a state machine cannot wait for the catalog; use another thread".into(),
+                ));
+            }
+            Some(_) => longboat_cluster::blocking::block_on(node.take_seats(new)).map(|()| None)?,
+        };
         let starter = self.inner.starter().ok_or_else(closed)?;
         let _starting = self.starting();
         starter.start(specs)

@@ -1,6 +1,7 @@
 //! The operations of a whole cluster, one module for each feature.
 
 mod backup;
+mod by_hand;
 mod catalog;
 mod controller;
 mod fences;
@@ -17,6 +18,7 @@ mod repair;
 mod replacement;
 mod restore;
 mod second_faults;
+mod shards;
 mod timelines;
 mod twin_backups;
 mod verify;

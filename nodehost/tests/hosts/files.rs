@@ -76,3 +76,30 @@ fn files_of_a_state_machine_travel_in_its_snapshots() {
     cluster.start_as(1, 2, ReplicaStart::from_snapshot(&dir, voters([1]))).unwrap();
     assert_eq!(cluster.read(1, 2), expected);
 }
+
+#[test]
+fn an_export_is_read_without_a_host() {
+    let (hosts, target) = (Hosts::start(1, |_| {}), temp_dir());
+    // The file has several blocks.
+    let values = Vec::from_iter((0..5_000_000).map(|at| (at % 251) as u8));
+    let machine = Attached { dir: hosts.storage(1).to_owned(), values: values.clone(), expected: 0 };
+    let config = GroupConfig { snapshot_compression: Compression::Zstd, ..group_config(3, 1) };
+    let group = hosts[1].start_replica(bootstrap([1]), config, || machine).unwrap();
+    let length = put(&group, 9);
+    let (dir, applied) = (export(&group, &target), group.info().applied);
+    drop(hosts);
+
+    let read_all = || -> Result<_, Box<dyn std::error::Error>> {
+        let (mut reader, mut state, mut contents) = (ExportReader::open(&dir)?, Vec::new(), Vec::new());
+        assert_eq!((reader.group(), reader.index()), (GroupId(3), applied));
+        reader.read_to_end(&mut state)?;
+        let file = reader.next_file()?.unwrap();
+        assert_eq!((file.id, &file.metadata[..], file.bytes), (7, &b"the list"[..], length));
+        reader.read_to_end(&mut contents)?;
+        assert_eq!(reader.next_file()?, None);
+        Ok((state, contents))
+    };
+    assert!(read_all().unwrap() == (length.to_le_bytes().to_vec(), [&values[..], &[9]].concat()));
+    flip_a_bit(&dir.join("snapshot.bin"));
+    assert_has(&read_all().unwrap_err().to_string(), "corrupt");
+}

@@ -229,7 +229,7 @@ fn a_cluster_becomes_strict_host_by_host() {
 }
 
 #[test]
-fn a_strict_host_begins_groups_only_through_its_catalog() {
+fn a_strict_host_refuses_an_offline_restore() {
     let mut hosts = Hosts::start(1, |setup| {
         strict(setup);
         setup.factory::<Sum>("sum");
@@ -237,12 +237,8 @@ fn a_strict_host_begins_groups_only_through_its_catalog() {
     let (group, dir) = (GroupId(1), temp_dir());
     assert_has(&hosts.create(group, "sum", &[1]).unwrap_err().to_string(), "no cluster");
     found(&hosts[1]).unwrap();
-    let by_hand = hosts[1].start_replica(bootstrap([1]), group_config(2, 1), Sum::default);
-    assert_has(&by_hand.unwrap_err().to_string(), "strict");
     hosts.create(group, "sum", &[1]).unwrap();
     hosts.put::<Sum>(1, group, 5);
-    let split = hosts[1].replica(group).unwrap().split(GroupId(3), "sum", &[], TIMEOUT);
-    assert_has(&split.unwrap_err().to_string(), "strict");
 
     back_up_whole(&hosts, dir.path());
     hosts.put::<Sum>(1, group, 2);

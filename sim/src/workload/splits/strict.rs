@@ -3,17 +3,19 @@
 //! Checked: hosts without their volumes begin nothing; a host of another cluster exchanges no frame; and a cluster that is
 //! founded from a backup continues exactly from it, although callers and hosts fail meanwhile.
 
-use super::catalog::{LEDGER, LONG_TIMEOUT, RETRY_NANOS, SUBJECT};
+use super::catalog::{LEDGER, LONG_TIMEOUT, Ledgers, RETRY_NANOS, SUBJECT};
 use super::context::{RunningHost, all, both, next_poll};
 use super::restore::UNDONE_NANOS;
 use super::{Backup, Context, SECOND};
 use crate::check::timelines::Outsider;
 use crate::workload::mixed::Feature;
 use longboat::{InitOptions, NewGroup, OnlineRestoreError};
-use longboat_raft::HostId;
+use longboat_engine::{MachineFactory, Start, StartSpec};
+use longboat_raft::{HostId, Member, Membership, ReplicaId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::Arc;
 use std::task::Poll;
 
 #[derive(Clone, Copy, Debug)]
@@ -79,11 +81,22 @@ impl Context {
         let options = InitOptions::default().timeout(timeout);
         let inits = [options.clone(), options.rebuild(lost)].map(|options| host.cluster().init(options));
         let group = NewGroup::new(SUBJECT, LEDGER, members.iter().copied()).unreachable_hosts_max(usize::MAX);
-        while_running(&host, both(all(inits), host.node.placement().create_group(group, timeout))).await;
+        let begins = both(host.node.placement().create_group(group, timeout), self.try_to_bootstrap(&host, members));
+        while_running(&host, both(all(inits), begins)).await;
         if host.cluster().record().is_some() || !host.shared.registry.groups().is_empty() {
             self.oracle.violate(format!("host {id} has begun a cluster or a group without its volume"));
         }
         Some(())
+    }
+
+    async fn try_to_bootstrap(&self, host: &RunningHost, members: &BTreeSet<HostId>) {
+        let id = host.shared.config.host;
+        let voters = members.iter().map(|host| (ReplicaId(host.0), Member { host: *host, store: StoreId::ZERO }));
+        let built = Ledgers(Arc::clone(&self.swarm)).build(SUBJECT, ReplicaId(id.0), false).expect("it cannot fail");
+        let spec = StartSpec::of(Start::Bootstrap(Arc::new(Membership::from_voters(voters))), built);
+        if host.node.take_seats([&spec]).await.is_ok() {
+            self.oracle.violate(format!("host {id} may bootstrap a group without its volume"));
+        }
     }
 
     /// The host keeps its directory, and only claims another ID. So the checkers see a partition.

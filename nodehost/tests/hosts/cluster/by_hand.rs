@@ -1,0 +1,182 @@
+//! A strict host begins a group by hand only if the catalog agrees.
+
+use longboat::*;
+use testkit::*;
+
+const GROUP: GroupId = GroupId(1);
+
+fn strict(setup: &mut Setup) {
+    setup.options.cluster.strict = true;
+    setup.factory::<Counters>("counters");
+}
+
+pub(super) fn found(hosts: &Hosts) {
+    hosts.connected();
+    hosts[1].cluster().init(InitOptions::default().new_cluster()).wait().unwrap();
+}
+
+/// What a program does at every start.
+fn start(hosts: &Hosts, id: u64, members: impl IntoIterator<Item = u64>) -> Result<Group<Sum>, StartError> {
+    hosts[id].start_replica(bootstrap(members), group_config(GROUP.0, id), Sum::default)
+}
+
+/// A new cluster whose first three hosts have begun the group at once. It holds 5.
+fn with_group(count: u64) -> Hosts {
+    let hosts = Hosts::start(count, strict);
+    found(&hosts);
+    std::thread::scope(|scope| {
+        for id in 1..=3 {
+            let hosts = &hosts;
+            scope.spawn(move || start(hosts, id, 1..=3).unwrap());
+        }
+    });
+    hosts.put::<Sum>(1, GROUP, 5);
+    (1..=3).for_each(|id| assert_eq!(hosts.read::<Sum>(id, GROUP), 5));
+    hosts
+}
+
+fn record(hosts: &Hosts, group: GroupId) -> Option<GroupRecord> {
+    hosts[1].cluster().group_record(group, TIMEOUT).wait().unwrap()
+}
+
+#[test]
+fn the_catalog_records_a_group_before_it_begins_and_a_late_member_takes_its_seat() {
+    let hosts = Hosts::start(3, strict);
+    assert!(matches!(start(&hosts, 1, 1..=3), Err(StartError::NotFounded)));
+    found(&hosts);
+    assert!(matches!(start(&hosts, 1, 2..=3), Err(StartError::NotAMember { .. })));
+    assert_eq!(record(&hosts, GROUP), None);
+
+    start(&hosts, 1, 1..=3).unwrap();
+    let recorded = record(&hosts, GROUP).unwrap();
+    assert_eq!((recorded.state, recorded.hosts, recorded.voters), (GroupState::Live, [1, 2, 3].map(HostId).into(), 3));
+    start(&hosts, 2, 1..=3).unwrap();
+    hosts.put::<Sum>(1, GROUP, 5);
+    assert_eq!(read(&start(&hosts, 3, 1..=3).unwrap()), 5);
+    wait_for("clean health", || hosts[1].cluster().health(TIMEOUT).wait().unwrap().findings.is_empty());
+}
+
+#[test]
+fn hosts_without_their_volumes_begin_nothing() {
+    for empty in [&[2, 3][..], &[1, 2, 3]] {
+        let (mut hosts, root) = (with_group(3), temp_dir());
+        hosts.close_all();
+        for &id in empty {
+            hosts.open_with(id, |setup| setup.config.data_dir = root.path().join(id.to_string()));
+        }
+        for &id in empty {
+            let refusal = start(&hosts, id, 1..=3).unwrap_err().to_string();
+            ["volumes", "cluster init --new"].into_iter().for_each(|advice| assert_has(&refusal, advice));
+        }
+        hosts.close_all();
+        (1..=3).for_each(|id| hosts.open(id));
+        (1..=3).for_each(|id| drop(start(&hosts, id, 1..=3).unwrap()));
+        assert_eq!(hosts.read::<Sum>(1, GROUP), 5);
+    }
+}
+
+#[test]
+fn a_stored_replica_restarts_without_the_catalog() {
+    let mut hosts = with_group(3);
+    hosts.close_all();
+    hosts.open(1);
+    start(&hosts, 1, 1..=3).unwrap();
+}
+
+#[test]
+fn a_wiped_host_is_refused_its_old_group_and_stays_up_for_the_repair() {
+    let mut hosts = with_group(3);
+    hosts.wipe(3);
+    hosts.open(3);
+    hosts.connected();
+    assert!(matches!(start(&hosts, 3, 1..=3), Err(StartError::SeatTaken(GROUP))));
+    assert_eq!(put(&start_alone(&hosts[3], 2, Sum::default()), 1), 1, "another group may begin");
+
+    let joined = hosts[3].start_replica(ReplicaStart::Join, group_config(GROUP.0, 4), Sum::default).unwrap();
+    wait_for("the new store", || (1..=2).all(|id| hosts[id].peer_store(HostId(3)) == Some(hosts[3].info().store)));
+    let member = hosts[1].replica(GROUP).unwrap();
+    until("the repair", || member.replace_replica(ReplicaId(3), ReplicaId(4), HostId(3), TIMEOUT).ok()?.wait().ok());
+    assert_eq!(read(&joined), 5);
+}
+
+#[test]
+fn new_hosts_cannot_extend_the_initial_members() {
+    let hosts = with_group(5);
+    for id in [4, 5] {
+        assert!(matches!(start(&hosts, id, 3..=5), Err(StartError::OriginMismatch(GROUP))));
+        assert!(!hosts[id].has_replica(GROUP));
+    }
+}
+
+#[test]
+fn a_deleted_group_and_a_factory_group_cannot_be_begun() {
+    let (hosts, created) = (Hosts::start(2, strict), GroupId(2));
+    found(&hosts);
+    [GROUP, created].into_iter().for_each(|group| _ = hosts.create(group, "counters", &[1]).unwrap());
+    hosts[1].cluster().delete_group(GROUP, TIMEOUT).wait().unwrap();
+    assert!(matches!(start(&hosts, 2, [2]), Err(StartError::GroupDeleted(GROUP))));
+    let refused = hosts[2].start_replica(bootstrap([2]), group_config(created.0, 2), Sum::default);
+    assert!(matches!(refused, Err(StartError::OriginMismatch(_))), "{refused:?}");
+}
+
+#[test]
+fn a_start_that_has_failed_after_the_answer_of_the_catalog_can_be_repeated() {
+    let mut hosts = Hosts::start(1, strict);
+    found(&hosts);
+    let refused = hosts[1].start_witness(bootstrap([1]), group_config(GROUP.0, 1));
+    assert!(matches!(refused, Err(StartError::KindMismatch { .. })) && record(&hosts, GROUP).is_some());
+    hosts.abort(1);
+    hosts.open(1);
+    assert_eq!(put(&start(&hosts, 1, [1]).unwrap(), 5), 5);
+}
+
+#[test]
+fn a_group_begins_from_an_export() {
+    let (mut hosts, dir, copy) = (with_group(3), temp_dir(), GroupId(2));
+    let exported = export(&hosts[1].replica(GROUP).unwrap(), &dir);
+    let start = |hosts: &Hosts, id| {
+        let start = ReplicaStart::from_snapshot(&exported, voters(1..=3));
+        hosts[id].start_replica(start, group_config(copy.0, id), Sum::default)
+    };
+    (1..=3).for_each(|id| drop(start(&hosts, id).unwrap()));
+    assert_eq!(hosts.put::<Sum>(2, copy, 1), 6);
+    assert_eq!(record(&hosts, copy).unwrap().state, GroupState::Live);
+    hosts.wipe(3);
+    hosts.open(3);
+    hosts.connected();
+    assert!(matches!(start(&hosts, 3), Err(StartError::SeatTaken(_))));
+}
+
+#[test]
+fn a_replica_splits_through_the_catalog() {
+    let (hosts, child, taken) = (Hosts::start(2, strict), GroupId(2), GroupId(3));
+    found(&hosts);
+    hosts.create(taken, "counters", &[2]).unwrap();
+    let parent = start_alone(&hosts[1], GROUP.0, hosts.machine::<Counters>(1, GROUP));
+    put(&parent, 70);
+    let split = |child| parent.split(child, "counters", &[50], TIMEOUT).unwrap().wait();
+    assert!(matches!(split(taken), Err(RequestError::SplitRefused(SplitError::ChildExists { .. }))));
+    split(child).unwrap();
+    assert_eq!(record(&hosts, child).unwrap().parent, Some(GROUP));
+    assert_eq!(hosts.put::<Counters>(1, child, 70), 2);
+}
+
+#[test]
+fn more_groups_than_one_entry_of_the_catalog_holds_begin_in_one_call() {
+    let hosts = Hosts::start(1, strict);
+    found(&hosts);
+    hosts[1].start_replicas((1..=5000).map(|group| (bootstrap([1]), group_config(group, 1), Sum::default()))).unwrap();
+    assert_eq!(hosts[1].cluster().catalog(TIMEOUT).wait().unwrap().summary.groups, 5000);
+}
+
+#[test]
+fn an_upgraded_cluster_must_be_finalized_first() {
+    let mut hosts = Hosts::start(0, strict);
+    let id = hosts.add_closed();
+    older_store(&hosts.config(id));
+    hosts.open(id);
+    found(&hosts);
+    assert!(matches!(start(&hosts, 1, [1]), Err(StartError::NotFinalized)));
+    hosts[1].finalize_upgrade().unwrap();
+    start(&hosts, 1, [1]).unwrap();
+}
