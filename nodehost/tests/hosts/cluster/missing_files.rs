@@ -152,6 +152,8 @@ fn a_recovery_does_not_count_a_group_as_healthy_whose_voters_have_all_lost_their
     for id in 1..=2 {
         std::fs::remove_dir_all(hosts.dir(id).join("snapshots")).unwrap();
         hosts.open(id);
+        let diagnoses = || hosts[id].replica(GROUP).unwrap().status().unwrap().wait().unwrap().diagnoses;
+        wait_for("the loss to show", || diagnoses().iter().any(|found| found.problem == Problem::StateLost));
     }
     let report = until("the recovery", || {
         hosts[1].cluster().recover(RecoverOptions::new([HostId(3)]).timeout(TIMEOUT)).wait().ok()
