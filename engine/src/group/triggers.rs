@@ -4,7 +4,8 @@
 //! snapshot outweighs both that snapshot and the replica's share of the host's limit.
 
 use crate::group::{GroupShared, reason};
-use longboat_raft::{EntryKind, Index, Run};
+use crate::state::state_proofs::{asks_for_snapshots, has_command};
+use longboat_raft::{Index, Run};
 use longboat_rsm::DynMachine;
 use longboat_rsm::snapshot::StateProof;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,8 +24,8 @@ pub(super) struct Triggers {
     snapshot_at: AtomicU64,
     /// The weight of the entries that were applied since the last snapshot was due.
     unsaved_bytes: AtomicU64,
-    /// A group with default snapshots has applied a command since this replica started.
-    has_commands: AtomicBool,
+    /// The state machine has applied a command or has recovered some state. Commands count only while `save` may be a stub.
+    may_have_state: AtomicBool,
     notify_at: AtomicU64,
 }
 
@@ -34,7 +35,7 @@ impl Triggers {
             snapshot_entries,
             snapshot_at: AtomicU64::new(NEVER),
             unsaved_bytes: AtomicU64::new(0),
-            has_commands: AtomicBool::new(false),
+            may_have_state: AtomicBool::new(false),
             notify_at: AtomicU64::new(NEVER),
         }
     }
@@ -64,13 +65,18 @@ impl GroupShared {
         (self.host.config.unsaved_log_bytes_max / shares).max(self.published.snapshot_bytes())
     }
 
-    /// The proof that a snapshot must give if the application has not asked for it. There is none if the application
-    /// has set `snapshot_entries`, and so means to be saved, or if no command can have changed the state.
+    /// The proof that a snapshot must give if the application has not asked for it.
     pub(crate) fn lacking_proof(&self, machine: &dyn DynMachine) -> Option<StateProof> {
-        let has_stored = || machine.storage().is_some_and(|storage| !storage.last_command.is_zero());
-        let has_commands = self.triggers.has_commands.load(Ordering::Relaxed) || has_stored();
-        let is_in_doubt = self.triggers.snapshot_entries == 0 && has_commands;
-        is_in_doubt.then(|| self.host.state_proofs.lacking(self.machine.machine_type))?
+        let may_have_state = self.triggers.may_have_state.load(Ordering::Relaxed)
+            || machine.storage().is_some_and(|storage| !storage.last_command.is_zero())
+            || !machine.lineage().children().is_empty();
+        let is_in_doubt = may_have_state && !asks_for_snapshots(self.triggers.snapshot_entries);
+        is_in_doubt.then(|| self.host.lacking_proof(self.group, self.replica, self.machine.machine_type))?
+    }
+
+    /// Notes that the state machine may no longer be as it was built.
+    pub(crate) fn note_state(&self) {
+        self.triggers.may_have_state.store(true, Ordering::Relaxed);
     }
 
     /// Makes a snapshot due after the next entry.
@@ -80,21 +86,20 @@ impl GroupShared {
 
     /// Requests a periodic snapshot if one is due at the end of a run.
     pub(crate) fn check_snapshot_due(&self, run: &Run) {
-        let last = run.last();
+        let (last, Triggers { snapshot_entries, may_have_state, .. }) = (run.last(), &self.triggers);
+        if !asks_for_snapshots(*snapshot_entries) && !may_have_state.load(Ordering::Relaxed) && has_command(run) {
+            self.note_state();
+        }
         if self.is_default_snapshot_due(run) || last.0 >= self.triggers.snapshot_at.load(Ordering::Relaxed) {
             self.schedule_snapshot(last);
             self.ready(reason::SNAPSHOT_DUE);
         }
     }
 
-    /// Takes note of a run that was applied.
+    /// Adds the weight of a run that was applied.
     fn is_default_snapshot_due(&self, run: &Run) -> bool {
         if self.triggers.snapshot_entries > 0 {
             return false;
-        }
-        let has_commands = &self.triggers.has_commands;
-        if !has_commands.load(Ordering::Relaxed) && run.entries().any(|entry| entry.kind == EntryKind::Command) {
-            has_commands.store(true, Ordering::Relaxed);
         }
         let weight = run.encoded_len() as u64 + run.count() as u64 * ENTRY_WEIGHT_BYTES;
         let before = self.triggers.unsaved_bytes.fetch_add(weight, Ordering::Relaxed);

@@ -192,7 +192,7 @@ impl Replica {
         let intervals = u64::from(self.config.snapshots_kept) + 1;
         let exceeds = |every: u64| excess.saturating_sub(every.saturating_mul(intervals)) >= EXCESS_ENTRIES_MAX;
         if self.shared.snapshot_entries() > 0 {
-            return exceeds(self.shared.snapshot_entries());
+            return self.snapshots.has_failed_by_default() || exceeds(self.shared.snapshot_entries());
         }
         let unsaved = self.snapshots.unsaved_bytes(self.sending.log_bytes());
         // The limit takes a lock, so it is read only for a log that could exceed it.
@@ -383,7 +383,7 @@ impl Replica {
             _ if self.snapshots.has_failed_by_default() => (
                 "its last default snapshot has failed, or the state machine has saved no state".into(),
                 "read the error of `snapshot save failed` in the host's log; have `save` write the whole state, and at \
-                 least one byte",
+                 least one byte that `recover` reads",
             ),
             _ if lacks_snapshot => (
                 format!("no snapshot has been saved after index {snapshot}"),

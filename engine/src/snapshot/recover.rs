@@ -68,6 +68,7 @@ impl SnapshotIo {
             }
             shared.job_done(MachineJob::Alone);
         };
+        let replica = Arc::clone(shared);
         let job = RecoverJob::new(RecoverTask {
             machine: Arc::clone(shared.machine.shared()),
             group: shared.group,
@@ -77,7 +78,8 @@ impl SnapshotIo {
             store: self.store.clone(),
             stop: shared.new_recovery(),
             on_done: Box::new(on_done),
-        });
+        })
+        .on_state(move || replica.note_state());
         self.spawn_watched(shared, HeldPermit::Nothing, job);
     }
 

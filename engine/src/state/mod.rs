@@ -9,7 +9,7 @@ pub(crate) mod problem_log;
 pub mod registry;
 pub mod snapshots;
 pub mod stalls;
-mod state_proofs;
+pub(crate) mod state_proofs;
 mod status;
 pub mod storage_reads;
 pub mod store_writes;

@@ -50,6 +50,7 @@ pub struct RecoverJob {
     store: SnapshotStore,
     stop: Arc<AtomicBool>,
     progress: Arc<Progress>,
+    on_state: Box<dyn Fn() + Send>,
 }
 
 /// A directory of extracted external files, removed on drop.
@@ -105,7 +106,13 @@ impl RecoverJob {
     pub fn new(task: RecoverTask) -> Self {
         let RecoverTask { machine, group, replica, index, older, store, stop, on_done } = task;
         let (outcome, progress) = (Outcome::new(on_done), Arc::default());
-        Self { outcome, machine, group, replica, index, older, store, stop, progress }
+        Self { outcome, machine, group, replica, index, older, store, stop, progress, on_state: Box::new(|| {}) }
+    }
+
+    /// Calls `on_state` before the job reports, if the state machine has loaded a snapshot that is not empty.
+    #[must_use]
+    pub fn on_state(self, on_state: impl Fn() + Send + 'static) -> Self {
+        Self { on_state: Box::new(on_state), ..self }
     }
 
     /// Recovers from the newest intact snapshot.
@@ -196,8 +203,8 @@ impl RecoverJob {
             machine.restore_sessions(&sessions)?;
             machine.recover_until(&mut watched, &StopSignal::new(Arc::clone(&self.stop)))
         });
-        let has_ignored_state =
-            counted.limit() == u64::MAX && recovered.is_ok() && matches!(reader.read(&mut [0]), Ok(1));
+        let has_read = counted.limit() < u64::MAX;
+        let has_ignored_state = !has_read && recovered.is_ok() && matches!(reader.read(&mut [0]), Ok(1));
         self.check_stop()?;
         // Report corruption as such; the state machine only saw an I/O error.
         if let Some(failure) = reader.take_failure() {
@@ -211,6 +218,8 @@ impl RecoverJob {
         // A stub would go on from an empty state. The bytes beside attached files may only describe them.
         if has_ignored_state && !dir.made {
             return Err(SnapshotError::Machine("`recover` has read nothing of what `save` wrote".to_owned()));
+        } else if has_read || dir.made {
+            (self.on_state)();
         }
         let (last_command, epoch) = (reader.header().last_command, reader.header().epoch);
         run_user_code(&self.progress, || {

@@ -13,9 +13,10 @@ use crate::host::load_log::READ_BYTES;
 use crate::host::open_machine::{Opened, StartPoint};
 use crate::host::restart_check::memberships;
 use crate::host::split::prepare_child;
-use crate::host::start::Starter;
+use crate::host::start::{StartSpec, Starter};
 use crate::host::stored::is_blank;
 use crate::state::peers::recoveries::NewEpoch;
+use crate::state::state_proofs::{asks_for_snapshots, has_command};
 use longboat_io::{Job, JobState, STEP_BYTES};
 use longboat_logdb::{GroupState, ReadError, SnapshotRecord};
 use longboat_raft::{GroupId, Guard, Index, LogPos, Member, Membership, ReplicaId, Run, SnapshotMeta};
@@ -25,8 +26,10 @@ use longboat_rsm::snapshot::{
 use longboat_rsm::split::{SplitBegin, SplitEntry, is_stored, replay_run};
 use longboat_rsm::{MachineError, MachineKind, WitnessMachine, panic_text};
 use parking_lot::Mutex;
+use std::any::TypeId;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// The pause before a job that waits for the disk takes another step.
@@ -53,13 +56,16 @@ struct Replay<'a> {
     starter: &'a Starter,
     config: &'a ReplicaConfig,
     machine: SharedMachine,
+    machine_type: TypeId,
+    /// The state machine may no longer be as it was built.
+    may_have_state: Arc<AtomicBool>,
 }
 
 impl Starter {
     /// Returns the record of the saved snapshot. The state machine in `opened` is at that snapshot afterwards.
     pub(super) fn replay(
         &self,
-        config: &ReplicaConfig,
+        StartSpec { config, machine_type, .. }: &StartSpec,
         opened: &mut Opened,
         old: &GroupState,
         new: NewEpoch,
@@ -70,7 +76,8 @@ impl Starter {
             return Err(ReplayError::Failed(reason.clone()));
         }
         let machine = Arc::new(Mutex::new(std::mem::replace(&mut opened.machine, Box::new(WitnessMachine))));
-        let replay = Replay { starter: self, config, machine };
+        let replay =
+            Replay { starter: self, config, machine, machine_type: *machine_type, may_have_state: Arc::default() };
         let result = std::panic::catch_unwind(AssertUnwindSafe(|| replay.run(start, old, new)));
         std::mem::swap(&mut opened.machine, &mut *replay.machine.lock());
         let record = result.unwrap_or_else(|panic| Err(ReplayError::Failed(panic_text(&*panic))));
@@ -96,6 +103,7 @@ impl Replay<'_> {
             })?;
             for run in runs {
                 self.apply(&run, old.hard_state.commit)?;
+                self.may_have_state.fetch_or(has_command(&run) || SplitEntry::of(&run).is_some(), Ordering::Relaxed);
                 applied = run.last();
             }
         }
@@ -107,7 +115,15 @@ impl Replay<'_> {
         if kind == MachineKind::OnDisk {
             machine.resume_at(index, Index::ZERO)?;
         }
-        let prepared = Prepared::new(&self.machine, &mut **machine, content)?;
+        let mut prepared = Prepared::new(&self.machine, &mut **machine, content)?;
+        // This snapshot replaces the last copy of the log.
+        if content == Content::Full
+            && self.may_have_state.load(Ordering::Relaxed)
+            && !asks_for_snapshots(self.config.snapshot_entries)
+            && let Some(proof) = self.starter.host.lacking_proof(old.group, new.replica, self.machine_type)
+        {
+            prepared = prepared.requiring_state(&mut **machine, proof)?;
+        }
         drop(machine);
         let base = old.snapshot.as_ref().map_or(&old.bootstrap.membership, |snapshot| &snapshot.meta.membership);
         let former = memberships(&*self.starter.reader, old, base).unwrap_or_else(|| vec![base.clone()]);
@@ -128,7 +144,9 @@ impl Replay<'_> {
         let older = store.list(group, replica)?.into_iter().rev().filter(|at| (old.start.index..newest).contains(at));
         let (machine, older, stop) = (Arc::clone(&self.machine), older.collect(), Arc::default());
         let task = |on_done| RecoverTask { machine, group, replica, index: newest, older, store, stop, on_done };
-        match self.finish(|on_done| RecoverJob::new(task(on_done))) {
+        let may_have_state = Arc::clone(&self.may_have_state);
+        let on_state = move || may_have_state.store(true, Ordering::Relaxed);
+        match self.finish(|on_done| RecoverJob::new(task(on_done)).on_state(on_state)) {
             Ok(used) => Ok(used.pos.index),
             Err(error) if error.is_unusable() => Err(ReplayError::Lost(error.to_string())),
             Err(error) => Err(error.into()),

@@ -11,6 +11,7 @@ use crate::replica::snapshot::state::SnapshotState;
 use crate::snapshot::SnapshotIo;
 use crate::snapshot::save::report_failure;
 use crate::state::metrics::Counted;
+use crate::state::state_proofs::asks_for_snapshots;
 use longboat_logdb::{Record, SnapshotRecord, Update};
 use longboat_raft::{Index, LogPos, SnapshotMeta, sometimes};
 use longboat_rsm::snapshot::SavedSnapshot;
@@ -22,7 +23,8 @@ impl Replica {
     pub(crate) fn save_ended(&mut self, cx: &mut StepContext, outcome: SaveOutcome) -> bool {
         let was_last = self.snapshots.end_save();
         let SaveOutcome { result, index, previous, request } = outcome;
-        let is_unasked = request.is_default || (request.is_urgent && self.shared.snapshot_entries() == 0);
+        let is_unasked =
+            request.is_default || (request.is_urgent && !asks_for_snapshots(self.shared.snapshot_entries()));
         if is_unasked && matches!(result, Ok(_) | Err(NotSaved::Failed(RequestError::Snapshot(_)))) {
             self.snapshots.default_save_ended(result.is_ok());
         }

@@ -45,6 +45,35 @@ impl<const SAVES: bool, const RECOVERS: bool> StateMachine for Register<SAVES, R
     }
 }
 
+/// One type for a state machine with a real `save`, and for another with a stub.
+struct Either {
+    saves: bool,
+    register: Whole,
+}
+
+impl StateMachine for Either {
+    type Command = u64;
+    type Output = ();
+    type Query = ();
+    type Answer = u64;
+
+    fn apply(&mut self, index: Index, value: u64) -> Result<(), MachineError> {
+        self.register.apply(index, value)
+    }
+
+    fn lookup(&self, (): ()) -> Result<u64, MachineError> {
+        self.register.lookup(())
+    }
+
+    fn save(&self, out: &mut dyn Write) -> Result<(), MachineError> {
+        if self.saves { self.register.save(out) } else { Ok(()) }
+    }
+
+    fn recover(&mut self, input: &mut dyn Read) -> Result<(), MachineError> {
+        self.register.recover(input)
+    }
+}
+
 /// Two hosts of a cluster, of which the first has the group.
 fn start(factory: fn() -> Factory) -> Hosts {
     let hosts = Hosts::start(2, move |setup| setup.factories.push(factory()));
@@ -95,14 +124,68 @@ fn a_new_member_gets_no_stream_of_a_stub_on_disk() {
     assert_eq!(hosts[2].replica(GROUP).unwrap().info().applied, Index::ZERO);
 }
 
-#[test]
-fn a_backup_skips_a_group_with_a_stub() {
-    let hosts = start(factory::<Stub>);
-    assert!(back_up(&hosts).is_complete(), "no command has changed the state");
-    hosts.put::<Stub>(1, GROUP, 100);
-    let skipped = back_up(&hosts).skipped;
-    assert_eq!(Vec::from_iter(skipped.iter().map(|it| (it.group, it.cause))), [(GROUP, SkipCause::ExportFailed)]);
+#[track_caller]
+fn assert_backup_skips(hosts: &Hosts, group: GroupId) {
+    let skipped = back_up(hosts).skipped;
+    assert_eq!(Vec::from_iter(skipped.iter().map(|it| (it.group, it.cause))), [(group, SkipCause::ExportFailed)]);
     assert_has(&skipped[0].reason, "it has written nothing");
+}
+
+#[test]
+fn a_backup_skips_a_group_with_a_stub_even_if_its_snapshots_are_turned_off() {
+    let turned_off =
+        || factory::<Stub>().config(|_| GroupConfig { snapshot_entries: i64::MAX as u64, ..Default::default() });
+    for factory in [factory::<Stub>, turned_off] {
+        let hosts = start(factory);
+        assert!(back_up(&hosts).is_complete(), "no command has changed the state");
+        hosts.put::<Stub>(1, GROUP, 100);
+        assert_backup_skips(&hosts, GROUP);
+    }
+}
+
+#[test]
+fn a_state_that_came_from_a_snapshot_is_not_taken_for_empty() {
+    let (hosts, dir, copy) = (start(factory::<Whole>), temp_dir(), GroupId(2));
+    hosts.put::<Whole>(1, GROUP, 100);
+    let start = ReplicaStart::from_snapshot(export(&hosts[1].replica(GROUP).unwrap(), &dir), voters([1]));
+    let group = hosts[1].start_replica(start, group_config(copy.0, 1), Register::<false, true>::default).unwrap();
+    assert_eq!(read(&group), 100);
+    assert_backup_skips(&hosts, copy);
+}
+
+#[test]
+fn the_save_of_one_factory_does_not_vouch_for_another_of_the_same_type() {
+    let hosts = Hosts::start(1, |setup| {
+        for (name, saves) in [("stub", false), ("real", true)] {
+            setup.factories.push(Factory::new(name, move |_, _| Ok(Either { saves, register: Whole::default() })));
+        }
+    });
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    for (group, name) in [(GROUP, "stub"), (GroupId(2), "real")] {
+        hosts.create(group, name, &[1]).unwrap();
+        hosts.put::<Either>(1, group, 100);
+    }
+    (0..2).for_each(|_| assert_backup_skips(&hosts, GROUP));
+}
+
+#[test]
+fn a_recovery_keeps_the_log_of_a_stub_until_its_save_is_real() {
+    let mut hosts = Hosts::start(2, |setup| setup.factories.push(factory::<Stub>()));
+    hosts.connected();
+    hosts.finalized();
+    hosts.create(GROUP, "m", &[1, 2]).unwrap();
+    hosts.put::<Stub>(1, GROUP, 100);
+    hosts.abort(2);
+    let recover = |hosts: &Hosts| {
+        until("the recovery", || hosts[1].cluster().recover(RecoverOptions::new([HostId(2)])).wait().ok())
+    };
+    let report = recover(&hosts);
+    assert!(!report.is_complete());
+    assert_has(&format!("{report:?}"), "it has written nothing");
+    hosts.close(1);
+    hosts.open_with(1, |setup| setup.factories = vec![factory::<Whole>()]);
+    assert!(recover(&hosts).is_complete());
+    assert_eq!(hosts.read::<Whole>(1, GROUP), 100);
 }
 
 #[test]
