@@ -109,7 +109,7 @@ enum Snapshot {
         /// Existing directory in which to create the export's directory.
         #[arg(long, value_name = "DIR")]
         to: PathBuf,
-        /// Export the snapshot although it lacks the later writes in the log.
+        /// Export the snapshot although the log or another voter may have later writes.
         #[arg(long)]
         allow_stale: bool,
         /// Print one line of JSON.

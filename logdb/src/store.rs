@@ -251,7 +251,9 @@ fn create(
     lock_journal(disk, config, locks)?;
     if recovery::holds_records(disk, &journal)? {
         return Err(OpenError::Corrupt(format!(
-            "{} contains a journal, but its `store` file is missing",
+            "{} contains a journal, but the `store` file is missing in {}; if you have moved the data away, move the \
+             journal too",
+            journal.display(),
             dir.display()
         )));
     }
