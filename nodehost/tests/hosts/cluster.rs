@@ -18,7 +18,6 @@ mod repair;
 mod replacement;
 mod restore;
 mod second_faults;
-mod shards;
 mod timelines;
 mod twin_backups;
 mod verify;

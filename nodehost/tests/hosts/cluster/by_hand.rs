@@ -10,7 +10,7 @@ fn strict(setup: &mut Setup) {
     setup.factory::<Counters>("counters");
 }
 
-pub(super) fn found(hosts: &Hosts) {
+fn found(hosts: &Hosts) {
     hosts.connected();
     hosts[1].cluster().init(InitOptions::default().new_cluster()).wait().unwrap();
 }
