@@ -30,7 +30,7 @@ pub struct MachineHandle {
     /// Where the state machine was allocated, for prefetching without its lock.
     address: usize,
     prefetch_bytes: u16,
-    pub(super) machine_type: TypeId,
+    machine_type: TypeId,
     kind: MachineKind,
     pub(crate) batch_size: BatchSize,
     lost: AtomicBool,

@@ -8,6 +8,7 @@ use crate::state::state_proofs::{asks_for_snapshots, has_command};
 use longboat_raft::{Index, Run};
 use longboat_rsm::DynMachine;
 use longboat_rsm::snapshot::StateProof;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// The weight of an entry beyond its size. Replaying an entry takes about as long as saving this many bytes.
@@ -26,6 +27,7 @@ pub(super) struct Triggers {
     unsaved_bytes: AtomicU64,
     /// The state machine has applied a command or has recovered some state. Commands count only while `save` may be a stub.
     may_have_state: AtomicBool,
+    proof: OnceLock<StateProof>,
     notify_at: AtomicU64,
 }
 
@@ -36,6 +38,7 @@ impl Triggers {
             snapshot_at: AtomicU64::new(NEVER),
             unsaved_bytes: AtomicU64::new(0),
             may_have_state: AtomicBool::new(false),
+            proof: OnceLock::new(),
             notify_at: AtomicU64::new(NEVER),
         }
     }
@@ -71,7 +74,8 @@ impl GroupShared {
             || machine.storage().is_some_and(|storage| !storage.last_command.is_zero())
             || !machine.lineage().children().is_empty();
         let is_in_doubt = may_have_state && !asks_for_snapshots(self.triggers.snapshot_entries);
-        is_in_doubt.then(|| self.host.lacking_proof(self.group, self.replica, self.machine.machine_type))?
+        let proof = || self.triggers.proof.get_or_init(|| self.host.state_proof(self.group, self.replica));
+        is_in_doubt.then(proof).filter(|proof| !proof.is_given()).cloned()
     }
 
     /// Notes that the state machine may no longer be as it was built.

@@ -207,7 +207,7 @@ impl Starter {
             return Err(StartError::Machine { group: spec.config.group, reason });
         }
         for (spec, opened) in &mut specs {
-            opened.recovered = self.begin_epoch(spec, opened)?.map(Box::new);
+            opened.recovered = self.begin_epoch(&spec.config, opened)?.map(Box::new);
         }
         let _one_at_a_time = self.starting.lock();
         let mut room = self.host.budgets.memory().start_budget();

@@ -1,23 +1,24 @@
 //! Tells a stub for `save`, which writes nothing, from a state that is empty.
 //!
-//! Invariant: a snapshot that the application has not asked for is empty only if its replica can have no state, or a
-//! state machine of the same type and factory has written state on this host.
+//! Invariant: a snapshot that the application has not asked for is empty only if its replica can have no state, or
+//! that replica or another replica of its factory has written state since the host opened.
 
 use crate::state::HostShared;
 use ahash::AHashMap;
 use longboat_raft::{EntryKind, GroupId, ReplicaId, Run};
 use longboat_rsm::snapshot::StateProof;
 use parking_lot::Mutex;
-use std::any::TypeId;
 
-/// One proof per type and factory. One type may wrap several state machines.
+/// An application that sets `snapshot_entries` to this or more means that it wants no snapshots.
+const NEVER_ENTRIES: u64 = 1_000_000_000;
+
+/// One proof per factory. A type proves nothing, since it may wrap several state machines.
 #[derive(Debug, Default)]
-pub(crate) struct StateProofs(Mutex<AHashMap<(TypeId, Option<String>), StateProof>>);
+pub(crate) struct StateProofs(Mutex<AHashMap<String, StateProof>>);
 
-/// Whether an application with this `snapshot_entries` has asked for periodic snapshots, and so has no stub. The manual
-/// gives `i64::MAX` as the value that turns snapshots off.
+/// Whether an application with this `snapshot_entries` has asked for periodic snapshots, and so has no stub.
 pub(crate) const fn asks_for_snapshots(snapshot_entries: u64) -> bool {
-    snapshot_entries > 0 && snapshot_entries < i64::MAX as u64
+    snapshot_entries > 0 && snapshot_entries < NEVER_ENTRIES
 }
 
 pub(crate) fn has_command(run: &Run) -> bool {
@@ -25,9 +26,9 @@ pub(crate) fn has_command(run: &Run) -> bool {
 }
 
 impl HostShared {
-    /// The proof that the state machine of a replica has yet to give.
-    pub(crate) fn lacking_proof(&self, group: GroupId, replica: ReplicaId, machine_type: TypeId) -> Option<StateProof> {
-        let key = (machine_type, self.factories.machine_of(group, replica));
-        Some(self.state_proofs.0.lock().entry(key).or_default()).filter(|proof| !proof.is_given()).cloned()
+    /// The proof of the replica's factory, or a new proof if it has no factory.
+    pub(crate) fn state_proof(&self, group: GroupId, replica: ReplicaId) -> StateProof {
+        let of_factory = |name| self.state_proofs.0.lock().entry(name).or_default().clone();
+        self.factories.machine_of(group, replica).map(of_factory).unwrap_or_default()
     }
 }

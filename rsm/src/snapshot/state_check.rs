@@ -9,8 +9,8 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Whether any state machine of one type has been seen to write state. Its `save` is then no stub, so an empty snapshot
-/// of that type stands for an empty state.
+/// Whether a state machine has been seen to write state. Its `save` is then no stub, so an empty snapshot stands for an
+/// empty state.
 #[derive(Clone, Debug, Default)]
 pub struct StateProof(Arc<AtomicBool>);
 

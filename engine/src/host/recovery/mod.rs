@@ -15,6 +15,7 @@ mod report;
 pub use import::StagedReplica;
 pub use report::ReplicaLog;
 
+use crate::config::ReplicaConfig;
 use crate::error::StartError;
 use crate::events::ReplicaEvent;
 use crate::group::GroupShared;
@@ -45,14 +46,19 @@ impl Starter {
     }
 
     /// The state in which a starting replica begins a new epoch, if it has one to begin.
-    pub(super) fn begin_epoch(&self, spec: &StartSpec, opened: &mut Opened) -> Result<Option<GroupState>, StartError> {
-        let config = &spec.config;
+    pub(super) fn begin_epoch(
+        &self,
+        config: &ReplicaConfig,
+        opened: &mut Opened,
+    ) -> Result<Option<GroupState>, StartError> {
         let (group, old) = (config.group, self.host.registry.stored(config.group));
         let pending = self.host.stores.recoveries.pending(group, old.as_ref());
         let Some(new) = pending.filter(|new| new.replica == config.replica && !config.witness) else { return Ok(None) };
         let record = match (self.first_snapshot(group, new).map_err(|error| failed(group, error))?, &old) {
             (Some(record), _) => record,
-            (None, Some(old)) if !new.is_child => self.replay(spec, opened, old, new).map_err(|e| failed(group, e))?,
+            (None, Some(old)) if !new.is_child => {
+                self.replay(config, opened, old, new).map_err(|e| failed(group, e))?
+            }
             (None, _) => return Ok(None),
         };
         let (pos, epoch, replica) = (record.meta.pos, new.epoch, new.replica);

@@ -13,7 +13,7 @@ use crate::host::load_log::READ_BYTES;
 use crate::host::open_machine::{Opened, StartPoint};
 use crate::host::restart_check::memberships;
 use crate::host::split::prepare_child;
-use crate::host::start::{StartSpec, Starter};
+use crate::host::start::Starter;
 use crate::host::stored::is_blank;
 use crate::state::peers::recoveries::NewEpoch;
 use crate::state::state_proofs::{asks_for_snapshots, has_command};
@@ -26,7 +26,6 @@ use longboat_rsm::snapshot::{
 use longboat_rsm::split::{SplitBegin, SplitEntry, is_stored, replay_run};
 use longboat_rsm::{MachineError, MachineKind, WitnessMachine, panic_text};
 use parking_lot::Mutex;
-use std::any::TypeId;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -56,7 +55,6 @@ struct Replay<'a> {
     starter: &'a Starter,
     config: &'a ReplicaConfig,
     machine: SharedMachine,
-    machine_type: TypeId,
     /// The state machine may no longer be as it was built.
     may_have_state: Arc<AtomicBool>,
 }
@@ -65,7 +63,7 @@ impl Starter {
     /// Returns the record of the saved snapshot. The state machine in `opened` is at that snapshot afterwards.
     pub(super) fn replay(
         &self,
-        StartSpec { config, machine_type, .. }: &StartSpec,
+        config: &ReplicaConfig,
         opened: &mut Opened,
         old: &GroupState,
         new: NewEpoch,
@@ -76,8 +74,7 @@ impl Starter {
             return Err(ReplayError::Failed(reason.clone()));
         }
         let machine = Arc::new(Mutex::new(std::mem::replace(&mut opened.machine, Box::new(WitnessMachine))));
-        let replay =
-            Replay { starter: self, config, machine, machine_type: *machine_type, may_have_state: Arc::default() };
+        let replay = Replay { starter: self, config, machine, may_have_state: Arc::default() };
         let result = std::panic::catch_unwind(AssertUnwindSafe(|| replay.run(start, old, new)));
         std::mem::swap(&mut opened.machine, &mut *replay.machine.lock());
         let record = result.unwrap_or_else(|panic| Err(ReplayError::Failed(panic_text(&*panic))));
@@ -120,8 +117,8 @@ impl Replay<'_> {
         if content == Content::Full
             && self.may_have_state.load(Ordering::Relaxed)
             && !asks_for_snapshots(self.config.snapshot_entries)
-            && let Some(proof) = self.starter.host.lacking_proof(old.group, new.replica, self.machine_type)
         {
+            let proof = self.starter.host.state_proof(old.group, new.replica);
             prepared = prepared.requiring_state(&mut **machine, proof)?;
         }
         drop(machine);

@@ -80,7 +80,7 @@ impl Replica {
             self.shared.postpone_default_snapshot();
         }
         request.is_default = self.is_default_snapshot(&request);
-        let needs_state = request.is_default || request.is_urgent || request.options().needs_state;
+        let needs_state = !request.is_from_client() || request.options().needs_state;
         let task = SaveTask { meta, previous, earliest, needs_state, request };
         cx.apply(&self.shared, ApplyItem::Save(Box::new(task)));
     }

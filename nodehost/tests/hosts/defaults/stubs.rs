@@ -91,6 +91,12 @@ fn add_member(hosts: &Hosts, group: GroupId) -> PendingPlacement<ReplicaChange> 
     hosts[1].cluster().add_replica(group, HostId(2), ReplicaKind::Voter, None, TIMEOUT)
 }
 
+/// Whether the host has counted a failure of this operation on a snapshot.
+fn has_failed(host: &NodeHost, operation: &str) -> bool {
+    let is_count = |line: &&str| line.starts_with("longboat_snapshot_failures_total") && line.contains(operation);
+    host.metrics().lines().filter(is_count).any(|line| !line.ends_with(" 0"))
+}
+
 fn back_up(hosts: &Hosts) -> BackupManifest {
     let dir = temp_dir();
     hosts[1].cluster().backup(&dir, BackupOptions::default(), |_| ControlFlow::Continue(())).wait().unwrap().manifest
@@ -117,10 +123,7 @@ fn a_new_member_gets_no_stream_of_a_stub_on_disk() {
     let hosts = start(|| Factory::new("m", |_, _| Ok(OnDisk(Unfinished::default()))).on_delete(|_, _| Ok(())));
     hosts.put::<OnDisk<Unfinished>>(1, GROUP, 100);
     let _waiting = add_member(&hosts, GROUP);
-    let is_failure = |line: &str| {
-        line.starts_with("longboat_snapshot_failures_total") && line.contains("send") && !line.ends_with(" 0")
-    };
-    wait_for("the failure of the stream", || hosts[1].metrics().lines().any(is_failure));
+    wait_for("the failure of the stream", || has_failed(&hosts[1], "send"));
     assert_eq!(hosts[2].replica(GROUP).unwrap().info().applied, Index::ZERO);
 }
 
@@ -134,7 +137,7 @@ fn assert_backup_skips(hosts: &Hosts, group: GroupId) {
 #[test]
 fn a_backup_skips_a_group_with_a_stub_even_if_its_snapshots_are_turned_off() {
     let turned_off =
-        || factory::<Stub>().config(|_| GroupConfig { snapshot_entries: i64::MAX as u64, ..Default::default() });
+        || factory::<Stub>().config(|_| GroupConfig { snapshot_entries: u32::MAX.into(), ..Default::default() });
     for factory in [factory::<Stub>, turned_off] {
         let hosts = start(factory);
         assert!(back_up(&hosts).is_complete(), "no command has changed the state");
@@ -169,6 +172,38 @@ fn the_save_of_one_factory_does_not_vouch_for_another_of_the_same_type() {
 }
 
 #[test]
+fn the_save_of_one_group_without_a_factory_vouches_for_no_other() {
+    let hosts = Hosts::start(1, |_| {});
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    for (group, saves) in [(GROUP.0, false), (2, true)] {
+        put(&start_alone(&hosts[1], group, Either { saves, register: Whole::default() }), 100);
+    }
+    (0..2).for_each(|_| assert_backup_skips(&hosts, GROUP));
+}
+
+#[test]
+fn a_corrupt_snapshot_is_not_replaced_by_that_of_a_stub() {
+    let (mut hosts, dir, copy) = (start(factory::<Whole>), temp_dir(), GroupId(2));
+    hosts.put::<Whole>(1, GROUP, 100);
+    let exported = export(&hosts[1].replica(GROUP).unwrap(), &dir);
+    let start = |hosts: &Hosts, id| {
+        let start = ReplicaStart::from_snapshot(&exported, voters([1, 2]));
+        hosts[id].start_replica(start, group_config(copy.0, id), Register::<false, true>::default).unwrap()
+    };
+    let [leader, _] = [1, 2].map(|id| start(&hosts, id));
+    (1..=2).for_each(|id| assert_eq!(hosts.read::<Register<false, true>>(id, copy), 100));
+    hosts.close(2);
+    let index = leader.info().snapshot_index;
+    for id in 1..=2 {
+        flip_a_bit(&hosts.dir(id).join(format!("snapshots/{copy}/{id}/snapshot-{index}/snapshot.bin")));
+    }
+    hosts.open(2);
+    let follower = start(&hosts, 2);
+    wait_for("the failure of the replacement", || has_failed(&hosts[1], "save"));
+    assert_eq!((leader.info().snapshot_index, follower.info().snapshots_installed), (index, 0));
+}
+
+#[test]
 fn a_recovery_keeps_the_log_of_a_stub_until_its_save_is_real() {
     let mut hosts = Hosts::start(2, |setup| setup.factories.push(factory::<Stub>()));
     hosts.connected();
@@ -200,7 +235,7 @@ fn an_operator_cannot_compact_the_log_of_a_stub() {
 }
 
 #[test]
-fn an_empty_state_is_copied_before_the_first_command_and_once_its_type_has_saved_state() {
+fn an_empty_state_is_copied_before_the_first_command_and_once_its_factory_has_saved_state() {
     let hosts = start(factory::<Whole>);
     let [untouched, emptied] = [2, 3].map(GroupId);
     [untouched, emptied].into_iter().for_each(|group| _ = hosts.create(group, "m", &[1]).unwrap());
