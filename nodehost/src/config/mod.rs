@@ -17,6 +17,7 @@ pub(crate) mod rocksdb_options;
 use longboat_engine::{EngineConfig, ReplicaConfig, StartError};
 use longboat_raft::{GroupId, HostId, ReplicaId};
 use longboat_rsm::snapshot::Compression;
+use longboat_transport::tcp::tls::TlsMode;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -265,7 +266,7 @@ impl NodeHostConfig {
     pub(crate) fn check_exposure(&self, options: &options::HostOptions) -> Result<(), ConfigError> {
         let limit = "beyond loopback it needs [tls] in the mode `require`, or `insecure = true` under [host] on a network \
                      that you trust";
-        let requires_tls = options.tls.as_ref().is_some_and(|tls| tls.mode == crate::TlsMode::Require);
+        let requires_tls = options.tls.as_ref().is_some_and(|tls| tls.mode == TlsMode::Require);
         check(requires_tls || self.allows_plaintext(), "listen_address", self.listen_address, limit)
     }
 
