@@ -80,9 +80,9 @@ impl Seats {
 
 #[cfg(test)]
 mod tests {
-    use super::super::state::{Command, State};
-    use super::super::{GroupState, Intent};
     use super::*;
+    use crate::catalog::state::{Command, State};
+    use crate::catalog::{GroupState, Intent};
     use longboat_raft::{GroupEpoch, Index};
 
     const GROUP: GroupId = GroupId(7);
