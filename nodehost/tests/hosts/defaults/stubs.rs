@@ -1,4 +1,4 @@
-//! A stub for `save` or `recover` never costs the state, and a state that is really empty is no stub.
+//! A snapshot that the application has not asked for never loses the state to a stub for `save` or `recover`.
 
 use super::Unfinished;
 use longboat::*;
