@@ -129,8 +129,12 @@ pub enum ReplicaEvent {
         /// The index of the membership change that removed it, or of a later one.
         change: Index,
     },
-    /// The replica stopped because an import moved the group to a later epoch on other replicas. Its data can be
-    /// removed.
+    /// A restore or a rollback has stored this replica, and no factory manages it. Start it, as with `resume_all`.
+    Restored {
+        /// The group's new epoch.
+        epoch: GroupEpoch,
+    },
+    /// The replica stopped because a restore or a recovery has moved the group to a later epoch.
     Superseded {
         /// The group's epoch.
         by: GroupEpoch,

@@ -239,8 +239,8 @@ pub mod clusters {
         GroupRecovery, RecoverOptions, RecoveryOutcome, RecoveryPhase, RecoveryProgress, RecoveryReport,
     };
     pub use longboat_cluster::restore::{
-        OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport,
-        PendingRestore, ReplacedGroup, RestoreOutcome, RestoredGroup,
+        KeptState, OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase, OnlineRestoreProgress,
+        OnlineRestoreReport, PendingRestore, ReplacedGroup, RestoreOutcome, RestoredGroup,
     };
     pub use longboat_cluster::upkeep::{InitFromBackupReport, InitOptions, InitReport, StrayReplica, StrayReport};
     pub use longboat_cluster::{

@@ -5,7 +5,7 @@ use crate::Outcome;
 use crate::text::{Out, cell, items};
 use longboat::OnlineRestoreReport;
 use serde_json::{Value, json};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -16,10 +16,12 @@ pub(super) struct Init {
     /// Found a new cluster on this host and all that it knows. They must be empty. Strict hosts wait for this.
     #[arg(long, conflicts_with = "rebuild")]
     new: bool,
-    /// Fill the new cluster from this cluster backup, a directory or s3://bucket/prefix, which the host's process reads.
-    /// Repeat the command to resume.
+    /// Fill the new cluster from this backup, export or directory of exports: a path or s3://bucket/prefix, which the
+    /// host's process reads. Repeat the command to resume.
     #[arg(long, value_name = "DIR", requires = "new")]
     from: Option<PathBuf>,
+    #[command(flatten)]
+    source: restore::Source,
     /// Replace a catalog that has no quorum by a new one, built from what the hosts have. This resets the policy.
     #[arg(long)]
     rebuild: bool,
@@ -34,7 +36,7 @@ pub(super) struct Init {
 impl Init {
     pub(super) fn run(self, host: &Session) -> Outcome<bool> {
         if let Some(from) = &self.from {
-            return init_from(host, from, self.timeout.unwrap_or(RESTORE_TIMEOUT));
+            return init_from(host, self.source.args(host, from, self.timeout.unwrap_or(RESTORE_TIMEOUT))?);
         }
         let timeout_ms = self.timeout.unwrap_or(TIMEOUT).as_millis() as u64;
         let args = json!({ "new": self.new, "rebuild": self.rebuild, "lost": self.lost, "timeout_ms": timeout_ms });
@@ -51,15 +53,14 @@ impl Init {
     }
 }
 
-fn init_from(host: &Session, from: &Path, timeout: Duration) -> Outcome<bool> {
-    let args = json!({ "dir": host.target().backup_location(from)?, "timeout_ms": timeout.as_millis() as u64 });
+fn init_from(host: &Session, args: Value) -> Outcome<bool> {
     let (groups, mut fields) = host.request_rows("init_from", args)?;
     fields["restore"]["groups"] = groups.into();
     let report: OnlineRestoreReport = serde_json::from_value(fields["restore"].clone())?;
     host.print(&fields, |out| {
         out.line("founded a new cluster from the backup")?;
         print(out, &fields["init"])?;
-        restore::print(out, &report, false)
+        restore::print(out, &report)
     })?;
     Ok(report.is_complete())
 }

@@ -4,13 +4,13 @@ use super::Session;
 use crate::text::Out;
 use crate::{Outcome, time_within};
 use longboat::{OnlineRestoreReport, ReplacedGroup, RestoreOutcome, RestoredGroup};
-use serde_json::json;
-use std::path::PathBuf;
+use serde_json::{Value, json};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Restore {
-    /// A backup of this cluster: a directory, or s3://bucket/prefix. The host's process reads it.
+    /// A backup, an export or a directory of exports: a path, or s3://bucket/prefix. The host's process reads it.
     #[arg(long, value_name = "DIR")]
     from: PathBuf,
     /// The groups to restore. By default, all of the backup's that are lost. A deleted group must be named.
@@ -19,32 +19,57 @@ pub(super) struct Restore {
     /// Make every check and show the plan, but change nothing.
     #[arg(long)]
     dry_run: bool,
-    /// Check that the backup can replace these groups, and print the deletions that must come first. Changes nothing.
+    /// Replace these groups although they exist. Their later writes are lost, except in a copy on their hosts.
     #[arg(long, requires = "groups")]
-    check_rollback: bool,
+    rollback: bool,
+    #[command(flatten)]
+    source: Source,
     /// How long the restore may take.
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = time_within(1, 604_800_000))]
     timeout: Duration,
 }
 
+/// The flags that `cluster init --new --from` has too.
+#[derive(Debug, clap::Args)]
+pub(super) struct Source {
+    /// The hosts that may get the restored replicas. By default, any host.
+    #[arg(long, value_name = "HOSTS", value_delimiter = ',', requires = "from")]
+    onto: Option<Vec<u64>>,
+    /// The factory of the groups for which neither the backup nor the catalog names one. Exports name none.
+    #[arg(long, value_name = "NAME", requires = "from")]
+    factory: Option<String>,
+    /// Accept a backup that lacks groups. They stay missing until you restore or delete them.
+    #[arg(long, requires = "from")]
+    allow_partial: bool,
+}
+
+impl Source {
+    pub(super) fn args(&self, host: &Session, from: &Path, timeout: Duration) -> Outcome<Value> {
+        Ok(json!({
+            "dir": host.target().backup_location(from)?,
+            "hosts": self.onto,
+            "factory": self.factory,
+            "allow_partial": self.allow_partial,
+            "timeout_ms": timeout.as_millis() as u64,
+        }))
+    }
+}
+
 impl Restore {
     pub(super) fn run(self, host: &Session) -> Outcome<bool> {
-        let args = json!({
-            "dir": host.target().backup_location(&self.from)?,
-            "groups": self.groups,
-            "dry_run": self.dry_run,
-            "check_rollback": self.check_rollback,
-            "timeout_ms": self.timeout.as_millis() as u64,
-        });
+        let mut args = self.source.args(host, &self.from, self.timeout)?;
+        args["groups"] = self.groups.into();
+        args["dry_run"] = self.dry_run.into();
+        args["rollback"] = self.rollback.into();
         let (groups, mut fields) = host.request_rows("restore", args)?;
         fields["groups"] = groups.into();
         let report: OnlineRestoreReport = serde_json::from_value(fields.clone())?;
-        host.print(&fields, |out| print(out, &report, self.check_rollback))?;
+        host.print(&fields, |out| print(out, &report))?;
         Ok(report.is_complete())
     }
 }
 
-pub(super) fn print(out: &mut Out, report: &OnlineRestoreReport, checks_rollback: bool) -> Outcome<()> {
+pub(super) fn print(out: &mut Out, report: &OnlineRestoreReport) -> Outcome<()> {
     let verb = if report.dry_run { "to restore" } else { "restored" };
     let row = |group: &RestoredGroup| {
         let outcome = if group.outcome == RestoreOutcome::Resumed { "restored earlier" } else { verb };
@@ -63,7 +88,7 @@ pub(super) fn print(out: &mut Out, report: &OnlineRestoreReport, checks_rollback
     if earlier > 0 {
         out.line(
             "groups that were restored earlier keep their writes since then; to roll them back again, name them with \
-             --groups and add --check-rollback",
+             --groups and add --rollback",
         )?;
     }
     if !report.unavailable.is_empty() {
@@ -83,8 +108,7 @@ pub(super) fn print(out: &mut Out, report: &OnlineRestoreReport, checks_rollback
     if !report.gaps.is_empty() && report.deleted.is_empty() {
         out.line(
             "if `longboat cluster ranges` keeps showing them, repeat the restore without --groups, newest backup \
-             first; keys that have split off since a backup return only with a rollback of their ancestor, which \
-             --check-rollback checks",
+             first; keys that have split off since a backup return only with a rollback of their ancestor",
         )?;
     }
     for group in &report.returning {
@@ -102,19 +126,32 @@ pub(super) fn print(out: &mut Out, report: &OnlineRestoreReport, checks_rollback
              of it",
         )?;
     }
-    if checks_rollback && report.groups.iter().any(|group| !group.is_range) {
+    if !report.replaced.is_empty() && report.groups.iter().any(|group| !group.is_range) {
         out.line(
             "warning: outside the range store, only the splits of these groups were checked; if the application has \
              merged them or moved their keys since the backup, name every group that had those keys then, and also \
              delete those that have them now",
         )?;
     }
-    if !report.to_delete.is_empty() {
-        out.line("first delete these groups, which loses their writes since the backup, and then repeat this check:")?;
+    for ReplacedGroup { group, kept, .. } in &report.replaced {
+        let Some(kept) = kept else {
+            out.line(format_args!("group {group} {} replaced", if report.dry_run { "is to be" } else { "was" }))?;
+            continue;
+        };
+        let files = Vec::from_iter(kept.export.iter().chain(&kept.log).map(|path| path.display().to_string()));
+        out.line(format_args!(
+            "group {group} was replaced; host {} keeps its old state in {}",
+            kept.host,
+            files.join(" and ")
+        ))?;
     }
-    for ReplacedGroup { group, version, .. } in &report.to_delete {
-        let condition = version.map(|version| format!(" --if-version {version}")).unwrap_or_default();
-        out.line(format_args!("  longboat cluster delete-group {group}{condition}"))?;
+    let stored = Vec::from_iter(report.groups.iter().filter(|it| !it.stored.is_empty()).map(|it| it.group.to_string()));
+    if !stored.is_empty() {
+        out.line(format_args!(
+            "no factory manages these groups, so they serve once the application starts their replicas, as with \
+             `resume_all` or a restart of its hosts: {}",
+            stored.join(",")
+        ))?;
     }
     if report.dry_run { out.line("dry run: nothing was changed") } else { Ok(()) }
 }

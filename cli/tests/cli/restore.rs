@@ -27,12 +27,16 @@ fn restore_brings_back_a_deleted_group_and_names_each_refusal() {
         assert_eq!((output.status.code(), &crate::json_of(&output)["error"]["kind"]), (Some(1), &json!(kind)));
     }
 
-    let check = format!("{restore} --groups 1 --check-rollback");
-    assert_has(&text(&dir, &check), "\n  longboat cluster delete-group 1\n");
-    assert_eq!(json(&dir, &check)["to_delete"], json!([{ "group": 1, "version": null }]));
+    let rollback = format!("{restore} --groups 2 --rollback");
+    assert_eq!(hosts.put::<Sum>(1, GroupId(2), 1), 6);
+    assert_eq!(json(&dir, &format!("{rollback} --dry-run"))["replaced"], json!([{ "group": 2, "kept": null }]));
+    let rolled_back = text(&dir, &rollback);
+    assert_has(&rolled_back, "rolled-back/2-before-epoch-2/snapshot-2-");
+    assert_has(&rolled_back, "if the application has merged them");
+    assert_eq!(hosts.read::<Sum>(3, GroupId(2)), 5);
+
     text(&dir, "cluster delete-group 1 --yes");
-    assert_has(&text(&dir, &check), "if the application has merged them");
-    assert_has(&refusal(&dir, &restore), "add --groups 1");
+    assert_has(&text(&dir, &restore), "repeat this with --groups 1");
     assert_has(&text(&dir, &format!("{restore} --groups 1 --dry-run")), "1 to restore, 0 restored earlier");
     assert!(hosts.holders(GroupId(1)).is_empty());
     let group = &json(&dir, &format!("{restore} --groups 1"))["groups"][0];
@@ -42,7 +46,7 @@ fn restore_brings_back_a_deleted_group_and_names_each_refusal() {
     );
     assert_eq!(hosts.put::<Sum>(3, GroupId(1), 1), 6);
     let repeated = text(hosts.dir(2), &restore);
-    assert_has(&repeated, "0 restored, 1 restored earlier");
+    assert_has(&repeated, "0 restored, 2 restored earlier");
     assert_has(&repeated, "keep their writes since then");
 
     text(&dir, "cluster delete-group 2 --yes");

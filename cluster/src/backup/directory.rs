@@ -14,10 +14,10 @@ use longboat_io::{Disk, DiskFile, DiskLock, NamedDisk, RealDisk, SharedDisk, che
 use longboat_raft::{GroupId, Index};
 use longboat_rsm::lineage::Lineage;
 use longboat_rsm::snapshot::{Content, SnapshotError, SnapshotReader, export_path, open_export_anywhere};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 pub(super) const MANIFEST: &str = "manifest";
 pub(super) const LOCK: &str = "LOCK";
@@ -61,12 +61,14 @@ pub struct BackupDir {
     path: PathBuf,
     /// What `disk` wraps, if that is a bucket.
     bucket: Option<Arc<dyn RemoteDisk>>,
+    /// Where each export is, if the directory has plain exports in place of a backup.
+    plain: OnceLock<BTreeMap<GroupId, PathBuf>>,
 }
 
 impl BackupDir {
     /// A directory on `disk`. Touches no file.
     pub fn new(disk: &SharedDisk, path: &Path) -> Self {
-        Self { disk: NamedDisk::wrap(disk), path: path.to_owned(), bucket: None }
+        Self { disk: NamedDisk::wrap(disk), path: path.to_owned(), bucket: None, plain: OnceLock::new() }
     }
 
     /// A directory on `disk`, or a prefix if `path` is the URL of one. Sends no request, but may block.
@@ -114,7 +116,8 @@ impl BackupDir {
     }
 
     pub(super) fn export(&self, name: ExportName) -> PathBuf {
-        export_path(&self.exports(name.stale), name.group, name.index)
+        let plain = self.plain.get().and_then(|plain| plain.get(&name.group)).cloned();
+        plain.unwrap_or_else(|| export_path(&self.exports(name.stale), name.group, name.index))
     }
 
     /// Creates the directory if necessary, and locks it for writing. Leaves a foreign directory untouched.
@@ -279,6 +282,25 @@ impl BackupDir {
             }
         }
         Ok(())
+    }
+
+    /// Reads the manifest of a finished backup, or describes the plain exports that the directory has instead.
+    pub(crate) fn read_source(&self) -> Result<BackupManifest, BackupError> {
+        let plain = if self.has_manifest()? { BTreeMap::new() } else { super::plain::find(&self.disk, &self.path)? };
+        if plain.is_empty() {
+            return self.read_finished_manifest();
+        }
+        super::plain::manifest(&self.disk, self.plain.get_or_init(|| plain))
+    }
+
+    /// Whether [`Self::read_source`] has found plain exports.
+    pub(crate) fn is_plain(&self) -> bool {
+        self.plain.get().is_some()
+    }
+
+    /// Opens one of the [`FILES`] of an export.
+    pub(crate) fn open_file(&self, name: ExportName, file: &str) -> io::Result<Box<dyn DiskFile>> {
+        self.disk.open_read(&self.export(name).join(file))
     }
 
     /// The parent and the children that an export names.

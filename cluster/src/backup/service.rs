@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// The files of an export.
-pub(super) const FILES: [&str; 2] = ["snapshot.bin", "snapshot.meta"];
+pub(crate) const FILES: [&str; 2] = ["snapshot.bin", "snapshot.meta"];
 /// The bytes per reply. Appends share the lane, and wait behind them.
 pub(super) const CHUNK_BYTES: u64 = 256 << 10;
 /// The most spools of a host: those of four backups.

@@ -1,6 +1,7 @@
 //! Reads and changes the catalog from any host.
 
 use super::machine::{CatalogMachine, versioned};
+use super::rollback::{ROLLBACK_LEVEL, Rollback};
 use super::state::{Command, Intent, Query, Unfinished};
 use super::{Contents, GroupPage, GroupRecord, HostState, Policy, PolicyChange, RETRY_PAUSE, Result, Summary};
 use crate::client::{ClientError, ClientErrorKind};
@@ -113,6 +114,14 @@ impl Catalog {
             }
             all.extend(page);
         }
+    }
+
+    /// Reads the rollback that has begun. Call this after another request, whose answer tells the cluster's level.
+    pub(crate) async fn rollback(&self, timeout: Duration) -> Result<Option<Rollback>> {
+        if self.node.host().finalized_level() < ROLLBACK_LEVEL {
+            return Ok(None);
+        }
+        self.read(&Query::Rollback, timeout).await
     }
 
     /// Changes the policy, and returns the result.

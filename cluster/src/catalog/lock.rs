@@ -89,6 +89,10 @@ impl CatalogLock {
         self.catalog.change(&command, timeout).await
     }
 
+    pub(crate) fn token(&self) -> u64 {
+        *self.token
+    }
+
     fn unlock(&self) -> Command {
         Command::Unlock(*self.token, Index(u64::MAX))
     }

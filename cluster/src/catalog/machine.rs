@@ -23,7 +23,7 @@ use std::sync::Arc;
 const VERSION: u8 = 1;
 /// The version of a snapshot in which the merged groups follow the state.
 const MERGED_VERSION: u8 = 2;
-/// The version of a snapshot in which the seats follow the merged groups.
+/// The version of a snapshot in which the seats and any rollback follow the merged groups.
 const SEATS_VERSION: u8 = 3;
 
 pub(super) fn versioned(value: &impl Serialize) -> Bytes {
@@ -44,8 +44,8 @@ pub(super) struct CatalogMachine(State);
 
 impl CatalogMachine {
     fn encode(&self) -> Bytes {
-        if !self.0.seats.is_empty() {
-            encode(vec![SEATS_VERSION], &(&self.0, &self.0.merged, &self.0.seats))
+        if !self.0.seats.is_empty() || self.0.rollback.is_some() {
+            encode(vec![SEATS_VERSION], &(&self.0, &self.0.merged, &self.0.seats, &self.0.rollback))
         } else if self.0.merged.is_empty() {
             versioned(&self.0)
         } else {
@@ -75,16 +75,16 @@ impl StateMachine for CatalogMachine {
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError> {
         let mut bytes = Vec::new();
         input.read_to_end(&mut bytes)?;
-        let (state, merged, seats) = match bytes.first() {
+        let (state, merged, seats, rollback) = match bytes.first() {
             Some(&SEATS_VERSION) => decode_version(SEATS_VERSION, &bytes)?,
             Some(&MERGED_VERSION) => {
                 let (state, merged) = decode_version(MERGED_VERSION, &bytes)?;
-                (state, merged, Seats::default())
+                (state, merged, Seats::default(), None)
             }
-            _ => (decode(&bytes)?, MergedGroups::default(), Seats::default()),
+            _ => (decode(&bytes)?, MergedGroups::default(), Seats::default(), None),
         };
         self.0 = state;
-        (self.0.merged, self.0.seats) = (merged, seats);
+        (self.0.merged, self.0.seats, self.0.rollback) = (merged, seats, rollback);
         Ok(())
     }
 
@@ -147,15 +147,19 @@ impl MachineFactory for CatalogFactory {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::catalog::rollback::Rollback;
     use longboat_raft::{GroupEpoch, HostId, StoreId};
 
     #[test]
-    fn the_entry_and_the_snapshot_with_seats_are_read_and_written_unchanged() {
+    fn the_entry_and_the_snapshot_with_seats_and_a_rollback_are_read_and_written_unchanged() {
         const FIXTURE: &[u8] = include_bytes!("../../tests/fixtures/catalog-3");
         let record = GroupRecord::live(None, GroupEpoch(1), None, vec![HostId(1), HostId(2)]);
         let entry = versioned(&Command::TakeSeats((HostId(1), StoreId(9)), vec![(GroupId(7), record)]));
         let (mut machine, mut recovered) = (CatalogMachine::default(), CatalogMachine::default());
         machine.apply(Index(1), entry.clone()).expect("applies");
+        let (ended, records) =
+            ([(GroupId(7), GroupEpoch(2))].into(), vec![(GroupId(8), GroupRecord::deleted(GroupEpoch(1), 3))]);
+        machine.0.rollback = Some(Rollback { token: 5, ended, hosts: [HostId(2)].into(), records });
         let written = [entry.clone(), machine.encode()].concat();
         assert_eq!(written, FIXTURE);
         recovered.recover(&mut &FIXTURE[entry.len()..]).expect("recovers");

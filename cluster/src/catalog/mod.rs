@@ -1,6 +1,6 @@
 //! The catalog: one replicated group that records the cluster's groups, hosts and policy. See `docs/internals/catalog.md`.
 //!
-//! - `types`, `state`, `seats`, `machine`: its contents, the rules for changing them, and the state machine.
+//! - `types`, `state`, `seats`, `rollback`, `machine`: its contents, the rules for changing them, and the state machine.
 //! - `exchange`: how a host knows which group is the catalog. `access` and `lock` send requests to it.
 //!
 //! Whatever also needs placement is in [`upkeep`](crate::upkeep).
@@ -14,6 +14,7 @@ mod api;
 pub(crate) mod exchange;
 pub(crate) mod lock;
 mod machine;
+pub(crate) mod rollback;
 pub(crate) mod seats;
 pub(crate) mod state;
 mod types;

@@ -3,6 +3,7 @@
 //! Invariants: a group has an intent exactly while it is creating, splitting or deleting. Its epoch never falls. A
 //! command may be applied twice, or late, so each names the state that it expects.
 
+use super::rollback::Rollback;
 use super::seats::{Holder, SeatRefusal, Seats};
 use super::types::leaving;
 use super::{
@@ -118,6 +119,13 @@ pub(crate) enum Command {
     /// Gives a store its seat in all of these groups or in none, and records the new groups. An
     /// `Option<(GroupId, SeatRefusal)>`.
     TakeSeats(Holder, Vec<(GroupId, GroupRecord)>),
+    /// Records a rollback, if it holds the lock and its groups have only these children. A `bool`: whether it is recorded.
+    BeginRollback(Rollback, Vec<GroupId>),
+    /// Ends the rollback with this token. Its records take effect if the old replicas have `stopped`.
+    EndRollback {
+        token: u64,
+        stopped: bool,
+    },
 }
 
 /// A read. Its answer is the type named here.
@@ -135,6 +143,8 @@ pub(crate) enum Query {
     Compare(Vec<(GroupId, GroupRecord)>),
     /// A [`MergedGroups`]: those of these groups of which only the ID is kept.
     Merged(Vec<GroupId>),
+    /// An `Option<Rollback>`.
+    Rollback,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -177,9 +187,11 @@ pub(crate) struct State {
     /// A record in `groups` overrides it. Snapshots have it after the other fields.
     #[serde(skip)]
     pub(super) merged: MergedGroups,
-    /// Snapshots have it last.
+    /// Snapshots have these two last.
     #[serde(skip)]
     pub(super) seats: Seats,
+    #[serde(skip)]
+    pub(super) rollback: Option<Rollback>,
 }
 
 fn output(value: impl Serialize) -> Bytes {
@@ -251,6 +263,7 @@ impl State {
                 let held = self.locks.iter_mut().find(|lock| lock.token == token && lock.granted);
                 return output(held.map(|lock| lock.renewed = index).is_some());
             }
+            Command::Unlock(token, _) if self.rollback.as_ref().is_some_and(|it| it.token == token) => {}
             Command::Unlock(token, seen) => {
                 self.locks.retain(|lock| lock.token != token || lock.renewed > seen);
                 self.grant();
@@ -259,6 +272,8 @@ impl State {
             Command::MirrorLines(reports) => self.mirror_lines(&reports),
             Command::SkipIds(next) => self.last_id = self.last_id.max(next.0.saturating_sub(1)),
             Command::TakeSeats(holder, groups) => return output(self.take_seats(holder, groups)),
+            Command::BeginRollback(rollback, children) => return output(self.begin_rollback(rollback, &children)),
+            Command::EndRollback { token, stopped } => self.end_rollback(token, stopped),
             Command::DeleteLocked { group, history, token } => {
                 let record = GroupRecord::new(GroupState::Deleting, None, History(history));
                 let epoch = record.epoch;
@@ -304,6 +319,7 @@ impl State {
                 let compare = |(group, report): &(_, _)| self.compare(*group, report);
                 output(Vec::from_iter(reports.iter().map(|report| compare(report).err().unwrap_or(Comparison::New))))
             }
+            Query::Rollback => output(&self.rollback),
             Query::Merged(groups) => {
                 output(self.merged.among(groups.into_iter().filter(|group| !self.groups.contains_key(group))))
             }
@@ -398,6 +414,32 @@ impl State {
             self.seats.take(holder, group);
         }
         None
+    }
+
+    fn begin_rollback(&mut self, rollback: Rollback, children: &[GroupId]) -> bool {
+        if let Some(begun) = &self.rollback {
+            return begun.token == rollback.token;
+        }
+        let is_possible = self.locks.iter().any(|lock| lock.token == rollback.token && lock.granted)
+            && rollback.children(&self.groups).is_some_and(|found| found == children)
+            && self.would_take(&rollback);
+        self.rollback = is_possible.then_some(rollback);
+        is_possible
+    }
+
+    /// Whether no other life has overtaken a group that the rollback restores or deletes.
+    fn would_take(&self, rollback: &Rollback) -> bool {
+        let is_overtaken = |(group, record): &(GroupId, GroupRecord)| {
+            matches!(merge(self.known(*group), record), Err(Comparison::Superseded | Comparison::Clash))
+        };
+        !rollback.records.iter().any(is_overtaken)
+    }
+
+    fn end_rollback(&mut self, token: u64, stopped: bool) {
+        let ended = self.rollback.take_if(|rollback| rollback.token == token);
+        if let Some(rollback) = ended.filter(|rollback| stopped && self.would_take(rollback)) {
+            rollback.records.iter().for_each(|(group, record)| self.mirror(*group, record));
+        }
     }
 
     /// Moves a creation to the stores of its repeat, or else ends it and returns the record of the lost group.

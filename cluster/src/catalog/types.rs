@@ -217,6 +217,8 @@ pub enum LockKind {
     Backup,
     /// An application's operation across groups.
     Operation,
+    /// The rollback of groups to a backup.
+    Rollback,
 }
 
 /// A holder of the catalog's lock, or a caller that waits for it.

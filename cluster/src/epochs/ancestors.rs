@@ -18,7 +18,7 @@ use std::sync::Arc;
 pub const ANCESTORS: List = List::new("ancestors");
 
 /// Has a host durably refuse new groups with these IDs.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct KeepAncestors(pub(crate) BTreeSet<GroupId>);
 
 impl Method for KeepAncestors {

@@ -319,7 +319,7 @@ impl Admission {
 
     /// Checks the groups in a turn, and records the incarnations that pass. Returns the groups that may serve.
     async fn record(&mut self, catalog: &Catalog) -> Result<Vec<(GroupId, GroupRecord)>, OnlineRestoreError> {
-        let lock = turn::take(&self.node, catalog).await?;
+        let lock = turn::take(&self.node, catalog, crate::catalog::LockKind::Operation).await?;
         let found = self.judge(Census::take(&self.node, Some(catalog)).await?).await?;
         lock.check(REQUEST_TIMEOUT).await?;
         self.provenance.recorded.extend(found.admitted.iter().map(|(group, _)| *group));

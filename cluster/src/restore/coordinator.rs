@@ -1,40 +1,38 @@
-//! The calling host's side of an online restore.
+//! The calling host's side of a restore.
 
-use super::gaps::Owners;
-use super::grow::grow;
-use super::plan::{Header, Planned, Planner, Selected};
+use super::plan::{Planned, Planner};
 use super::reader::BackupReader;
-use super::service::{Clear, Revive};
-use super::spans::Spans;
+use super::service::{Clear, Revive, ask};
+use super::staging::Install;
+use super::work::{Wanted, Work, unfinished};
 use super::{
-    Founding, OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport,
-    REQUEST_TIMEOUT, RETRY_PAUSE, ReplacedGroup, RestoredGroup, turn,
+    Founding, GROUPS_AT_ONCE, KeptState, OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase,
+    OnlineRestoreProgress, OnlineRestoreReport, REQUEST_TIMEOUT, RETRY_PAUSE, ReplacedGroup, RestoredGroup, at_a_time,
+    rollback, send, turn,
 };
-use crate::backup::{BackupDir, BackupGroup, BackupManifest, check_cluster};
-use crate::catalog::{Catalog, CatalogLock, Command, GroupRecord, GroupState};
+use crate::backup::{BackupGroup, BackupManifest, check_cluster};
+use crate::catalog::rollback::ROLLBACK_LEVEL;
+use crate::catalog::{Catalog, CatalogLock, Command, GroupRecord, GroupState, LockKind};
 use crate::epochs::ancestors::KeepAncestors;
 use crate::epochs::census::Census;
-use crate::ownership::OwnershipFault;
+use crate::error::PlacementError;
 use crate::rpc::{FanOut, Method};
-use crate::survey::Links;
 use crate::timing::CONNECT_GRACE;
 use crate::{ClusterError, Node};
-use longboat_engine::Starter;
-use longboat_engine::host::recovery::StagedReplica;
-use longboat_raft::{GroupId, History, HostId, StoreId, Time};
+use longboat_raft::{GroupEpoch, GroupId, History, HostId, ReplicaId, StoreId, Time};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 type Result<T> = std::result::Result<T, OnlineRestoreError>;
 
-/// A batch ends at this many groups, or once its exports have this many bytes. Its groups grow at the same time.
+/// A batch ends at this many groups, or once its exports have this many bytes. Its groups begin together.
 const BATCH_GROUPS: usize = 64;
 const BATCH_BYTES: u64 = 256 << 20;
 /// The most IDs that one entry of the catalog reserves.
 const BATCH_RECORDS: usize = 1024;
+/// The most groups that a rollback names or replaces. One entry of the catalog has them all.
+const ROLLBACK_GROUPS_MAX: usize = 10_000;
 
 pub(crate) type Reporter = Box<dyn Fn(OnlineRestoreProgress) + Send + Sync>;
 
@@ -44,47 +42,41 @@ struct Coordinator {
     options: OnlineRestoreOptions,
     progress: Reporter,
     deadline: Time,
-    /// Something may have changed.
-    has_begun: AtomicBool,
+    effect: parking_lot::Mutex<Effect>,
+}
+
+/// What a failure leaves behind.
+#[derive(Clone, Copy)]
+enum Effect {
+    None,
+    /// Something may have changed, and a repeat goes on.
+    Begun,
+    /// The catalog may record a rollback, which its leader finishes.
+    Rollback,
 }
 
 /// The cluster, while this restore has its turn.
 struct Turn {
     catalog: Catalog,
     lock: CatalogLock,
-    hosts: BTreeSet<HostId>,
-    /// The stores on which they ran during the checks.
+    /// The hosts, and the stores on which they ran during the checks.
     stores: BTreeMap<HostId, StoreId>,
-}
-
-/// What a restore is to do, and what it leaves alone.
-struct Work {
-    plans: Vec<Planned>,
-    to_delete: Vec<ReplacedGroup>,
-    /// One of those that is a range, and cannot tell its keys.
-    unknown: Option<GroupId>,
-    /// See [`OnlineRestoreReport::unavailable`].
-    unavailable: Vec<GroupId>,
-    /// See [`OnlineRestoreReport::deleted`].
-    deleted: Vec<GroupId>,
-    gaps: Vec<OwnershipFault>,
-    returning: Vec<GroupId>,
 }
 
 pub(crate) async fn restore(
     node: Arc<Node>,
-    dir: PathBuf,
+    backup: BackupReader,
     options: OnlineRestoreOptions,
+    deadline: Time,
     progress: Reporter,
 ) -> Result<OnlineRestoreReport> {
-    let deadline = node.rpc().after(options.timeout);
-    let backup = within(&node, options.timeout, BackupReader::open(Arc::clone(&node), dir)).await?;
-    let coordinator = Coordinator { node, backup, options, progress, deadline, has_begun: AtomicBool::new(false) };
-    let outcome = within(&coordinator.node, coordinator.node.rpc().until(deadline), coordinator.run());
-    outcome.await.map_err(|error| match error {
-        OnlineRestoreError::Closed => error,
-        _ if coordinator.has_begun.load(Ordering::Relaxed) => OnlineRestoreError::Interrupted(Box::new(error)),
-        _ => error,
+    let coordinator = Coordinator { node, backup, options, progress, deadline, effect: Effect::None.into() };
+    let outcome = within(&coordinator.node, coordinator.node.rpc().until(deadline), coordinator.run()).await;
+    outcome.map_err(|error| match *coordinator.effect.lock() {
+        _ if matches!(error, OnlineRestoreError::Closed) => error,
+        Effect::None => error,
+        Effect::Begun => OnlineRestoreError::Interrupted(Box::new(error)),
+        Effect::Rollback => OnlineRestoreError::RollbackUnfinished(Box::new(error)),
     })
 }
 
@@ -99,71 +91,84 @@ pub(crate) async fn within<T>(node: &Node, timeout: Duration, work: impl Future<
 
 impl Coordinator {
     async fn run(&self) -> Result<OnlineRestoreReport> {
-        let (node, dry_run) = (&self.node, self.options.dry_run || self.options.checks_rollback);
-        if self.options.groups.as_ref().map_or(self.options.checks_rollback, BTreeSet::is_empty) {
+        let (node, options, manifest) = (&self.node, &self.options, self.backup.manifest());
+        if options.groups.as_ref().map_or(options.is_rollback, BTreeSet::is_empty) {
             return Err(ClusterError::Invalid("the list of groups to restore is empty".to_owned()).into());
         }
-        let manifest = Arc::new(self.backup.read(|dir, _| Ok(dir.read_finished_manifest()?)).await?);
-        let cluster = manifest.cluster.as_ref().ok_or(OnlineRestoreError::NotClusterBackup)?;
         self.report(OnlineRestorePhase::Check, 0, manifest.groups.len());
         let catalog = node.find_catalog(REQUEST_TIMEOUT).await?;
         let is_origin = catalog.record().cluster.is_founded_from(Some(manifest.id));
         if !is_origin {
-            check_cluster(&manifest, catalog.record().cluster)?;
+            check_cluster(manifest, catalog.record().cluster)?;
         }
-        let lock = match dry_run {
-            true => turn::yield_to_others(node, &catalog, None).await.map(|()| None)?,
-            false => Some(turn::take(node, &catalog).await?),
-        };
-        if let Some(named) = self.options.groups.as_ref().filter(|_| self.options.checks_rollback) {
+        let lock = self.take_lock(&catalog).await?;
+        if let Some(named) = options.groups.as_ref().filter(|_| options.is_rollback) {
             // First, since the remedies of later refusals delete groups.
-            self.verify(manifest.groups.iter().copied().filter(|export| named.contains(&export.group)).collect())
-                .await?;
+            self.verify(|export| named.contains(&export.group)).await?;
         }
-        let census = self.census(&catalog).await?;
-        let other_timeline = !is_origin && !cluster.is_of(census.timeline);
-        let hosts = census.offers.keys().copied().collect();
-        let stores = census.offers.iter().map(|(host, offer)| (*host, offer.facts.store)).collect();
-        let named = match self.options.founding {
-            Some(_) => Some(unfinished(&Planner { manifest: &manifest, census: &census, own: node.rpc().id() })?),
-            None => self.options.groups.clone(),
+        let mut census = self.census(&catalog).await?;
+        if lock.is_some() {
+            // The replicas of an interrupted restore must not appear during this one.
+            let install = || Install { awaited: Vec::new(), discards: true };
+            self.ask_all(census.offers.keys().copied(), install).await?;
+            census = self.census(&catalog).await?;
+        }
+        if let Some(host) = options.hosts.iter().flatten().find(|host| !census.offers.contains_key(host)) {
+            return Err(PlacementError::UnknownHost(*host).into());
+        }
+        let other_timeline = !is_origin && manifest.cluster.as_ref().is_some_and(|it| !it.is_of(census.timeline));
+        let stores = stores_of(&census);
+        let named = match options.founding {
+            Some(_) => Some(unfinished(&Planner { manifest, census: &census, own: node.rpc().id(), options })?),
+            None => options.groups.clone(),
         };
         let wanted = match named {
             Some(groups) => Wanted::Named(groups),
-            None => Wanted::Lost { merged: merged_groups(&catalog, &manifest).await? },
+            None => Wanted::Lost { merged: merged_groups(&catalog, manifest).await? },
         };
-        let work = self.plan(Arc::clone(&manifest), wanted, census).await;
-        if let Err(OnlineRestoreError::KeysOwned { group, .. }) = work
-            && !self.options.checks_rollback
-        {
-            // Its remedy deletes the owner, whose keys this export must then bring back.
-            self.verify(manifest.groups.iter().copied().filter(|export| export.group == group).collect()).await?;
-        }
-        let Work { plans, to_delete, unknown, unavailable, deleted, gaps, returning } = work?;
-        if !self.options.checks_rollback && self.options.founding != Some(Founding::Verified) {
-            self.verify(plans.iter().filter(|plan| plan.record.is_some()).map(|plan| plan.export).collect()).await?;
-        }
-        // Last, since its remedy deletes the range.
-        if let Some(group) = unknown {
-            return Err(OnlineRestoreError::KeysUnknown(group));
-        }
-        let groups = match lock {
-            Some(lock) => self.carry_out(Turn { catalog, lock, hosts, stores }, &manifest, &plans).await?,
-            None => plans.iter().map(|plan| plan.report(plan.hosts.iter().copied())).collect(),
+        let mut work = self.check(wanted, census).await?;
+        let (groups, mut kept) = match lock.map(|lock| Turn { catalog, lock, stores }) {
+            Some(turn) => self.carry_out(turn, &mut work).await?,
+            None => (work.plans.iter().map(|plan| plan.report(|_| false)).collect(), BTreeMap::new()),
         };
-        let existing = if self.options.groups.is_some() { 0 } else { manifest.groups.len() - plans.len() };
-        let existing = existing - unavailable.len() - deleted.len();
+        let Work { plans, replaced, unavailable, deleted, gaps, returning } = work;
+        let existing = if options.groups.is_some() { 0 } else { manifest.groups.len() - plans.len() };
         Ok(OnlineRestoreReport {
-            dry_run,
+            dry_run: options.dry_run,
             groups,
-            existing,
+            existing: existing - unavailable.len() - deleted.len(),
             unavailable,
             deleted,
             gaps,
             returning,
-            to_delete,
+            replaced: replaced
+                .groups
+                .into_iter()
+                .map(|group| ReplacedGroup { group, kept: kept.remove(&group) })
+                .collect(),
             other_timeline,
         })
+    }
+
+    /// A dry run takes none.
+    async fn take_lock(&self, catalog: &Catalog) -> Result<Option<CatalogLock>> {
+        let locks = catalog.summary(REQUEST_TIMEOUT).await?.locks;
+        if self.options.is_rollback && self.node.host().finalized_level() < ROLLBACK_LEVEL {
+            return Err(ClusterError::NotFinalized.into());
+        }
+        if let Some(lock) = locks.iter().find(|lock| lock.kind == LockKind::Rollback)
+            && catalog.rollback(REQUEST_TIMEOUT).await?.is_some()
+        {
+            // The reason why it cannot finish says more than its caller does.
+            let waiting = rollback::take_over(catalog).await;
+            waiting.map_err(|error| OnlineRestoreError::RollbackUnfinished(Box::new(error.into())))?;
+            return Err(OnlineRestoreError::InProgress(lock.host));
+        }
+        if self.options.dry_run {
+            return turn::yield_to_others(&self.node, catalog, None).await.map(|()| None);
+        }
+        let kind = if self.options.is_rollback { LockKind::Rollback } else { LockKind::Operation };
+        turn::take(&self.node, catalog, kind).await.map(Some)
     }
 
     async fn census(&self, catalog: &Catalog) -> Result<Census> {
@@ -182,62 +187,42 @@ impl Coordinator {
         }
     }
 
-    /// The check of a rollback plans as if the groups that it replaces were deleted.
-    async fn plan(&self, manifest: Arc<BackupManifest>, wanted: Wanted, mut census: Census) -> Result<Work> {
-        let (own, checks_rollback) = (self.node.rpc().id(), self.options.checks_rollback);
-        self.backup
-            .read(move |dir, _| {
-                let read = |export: &BackupGroup| read_header(dir, export);
-                let (before, mut to_delete, mut unknown) = (Owners::of(&census), Vec::new(), None);
-                let named = wanted.named();
-                if let Some(named) = named.filter(|_| checks_rollback) {
-                    let planner = Planner { manifest: &manifest, census: &census, own };
-                    let exports = manifest.groups.iter().filter(|export| named.contains(&export.group));
-                    let lineages = exports.map(|export| Ok((export.group, read(export)?.links)));
-                    let lineages = lineages.collect::<Result<BTreeMap<_, _>>>()?;
-                    lineages.keys().try_for_each(|group| planner.check_lineage(*group, &lineages))?;
-                    let keys = Vec::from_iter(lineages.into_values().filter_map(|links| links.keys));
-                    to_delete = planner.replaced(named, &keys);
-                    unknown =
-                        to_delete.iter().find(|it| it.version.is_none() && census.merges(it.group)).map(|it| it.group);
-                    to_delete.iter().for_each(|replaced| census.assume_deleted(replaced.group));
-                }
-                let planner = Planner { manifest: &manifest, census: &census, own };
-                let Selection { selected, headers, deleted } = match select(&planner, &wanted, read) {
-                    Err(OnlineRestoreError::NothingToRestore) => {
-                        let keys = |export: &BackupGroup| Some((export.group, read(export).ok()?.links.keys?));
-                        return Err(before.refusal(manifest.groups.iter().filter_map(keys)));
-                    }
-                    selection => selection?,
-                };
-                let new = selected.iter().zip(&headers).filter(|(one, _)| one.is_new());
-                let keys = Vec::from_iter(
-                    new.filter_map(|(one, header)| Some((one.export.group, header.links.keys.clone()?))),
-                );
-                let plan = |census: &Census| {
-                    let planner = Planner { manifest: &manifest, census, own };
-                    // The backup need not be intact in what is not restored.
-                    let plans = planner.plan(&selected, &headers, |export| dir.lineage(export.name()).ok())?;
-                    before.check_kept(&to_delete, &keys).map(|()| plans)
-                };
-                let plans = match plan(&census) {
-                    Ok(plans) => plans,
-                    Err(refusal) => return Err(refusal_to_report(refusal, census, plan)),
-                };
-                let unavailable = if named.is_none() { planner.unavailable(&plans) } else { Vec::new() };
-                let returning = before.returning(&to_delete, &keys);
-                let after = before.without(&to_delete).with(keys);
-                let others = manifest.groups.iter().map(|export| export.group).filter(|_| named.is_none());
-                let gaps = after.gaps_beside(plans.iter().map(|plan| plan.life.group), others);
-                Ok(Work { plans, to_delete, unknown, unavailable, deleted, gaps, returning })
-            })
-            .await
+    /// Plans the restore, and verifies its exports.
+    async fn check(&self, wanted: Wanted, census: Census) -> Result<Work> {
+        let (work, is_verified) = (
+            self.plan(wanted, census).await,
+            self.options.is_rollback || self.options.founding == Some(Founding::Verified),
+        );
+        match &work {
+            _ if is_verified => {}
+            // Its remedy deletes the owner, whose keys this export must then bring back.
+            Err(OnlineRestoreError::KeysOwned { group, .. }) => self.verify(|export| export.group == *group).await?,
+            Err(_) => {}
+            Ok(work) => {
+                let new =
+                    BTreeSet::from_iter(work.plans.iter().filter(|plan| plan.record.is_some()).map(|it| it.life.group));
+                self.verify(|export| new.contains(&export.group)).await?;
+            }
+        }
+        work
     }
 
-    async fn verify(&self, exports: Vec<BackupGroup>) -> Result<()> {
+    async fn plan(&self, wanted: Wanted, census: Census) -> Result<Work> {
+        let (manifest, own, options) = (Arc::clone(self.backup.manifest()), self.node.rpc().id(), self.options.clone());
+        let work = self.backup.read(move |dir| Work::plan(dir, &wanted, census, (&manifest, own, &options))).await?;
+        if self.options.is_rollback && work.plans.len().max(work.replaced.groups.len()) > ROLLBACK_GROUPS_MAX {
+            let text = format!("one rollback replaces at most {ROLLBACK_GROUPS_MAX} groups; name fewer");
+            return Err(ClusterError::Invalid(text).into());
+        }
+        // Last, since its remedy deletes the range.
+        work.replaced.unknown.map_or(Ok(work), |group| Err(OnlineRestoreError::KeysUnknown(group)))
+    }
+
+    async fn verify(&self, is_needed: impl Fn(&BackupGroup) -> bool) -> Result<()> {
+        let exports = Vec::from_iter(self.backup.manifest().groups.iter().copied().filter(is_needed));
         for (done, &export) in exports.iter().enumerate() {
             self.report(OnlineRestorePhase::Verify, done, exports.len());
-            self.backup.read(move |dir, _| Ok(dir.verify(&export)?)).await?;
+            self.backup.read(move |dir| Ok(dir.verify(&export)?)).await?;
         }
         Ok(())
     }
@@ -245,33 +230,29 @@ impl Coordinator {
     async fn carry_out(
         &self,
         turn: Turn,
-        manifest: &Arc<BackupManifest>,
-        plans: &[Planned],
-    ) -> Result<Vec<RestoredGroup>> {
-        self.reserve(&turn.catalog, plans).await?;
-        self.keep_ids(&turn, manifest, plans).await?;
-        let mut groups = Vec::new();
-        while groups.len() < plans.len() {
-            self.report(OnlineRestorePhase::Restore, groups.len(), plans.len());
-            let batch = first_batch(&plans[groups.len()..]);
-            self.import(&turn, &Vec::from_iter(batch.iter().filter(|plan| plan.record.is_some()))).await?;
-            self.has_begun.store(true, Ordering::Relaxed);
-            let revive = Revive(batch.iter().map(|plan| (plan.life.group, plan.life.epoch())).collect());
-            for (_, outcome) in FanOut::new(turn.hosts.clone(), |host| self.ask(host, &revive)).all().await {
-                outcome?;
-            }
-            let growing = batch.iter().cloned().map(|plan| {
-                let (node, deadline) = (Arc::clone(&self.node), self.deadline);
-                self.node.run(async move { grow(&node, &plan, deadline).await })
-            });
-            for (plan, voters) in batch.iter().zip(Vec::from_iter(growing)) {
-                groups.push(plan.report(voters.await?));
-                self.report(OnlineRestorePhase::Restore, groups.len(), plans.len());
-            }
+        work: &mut Work,
+    ) -> Result<(Vec<RestoredGroup>, BTreeMap<GroupId, KeptState>)> {
+        self.reserve(&turn.catalog, &work.plans).await?;
+        self.keep_ids(&turn, &work.plans).await?;
+        let (mut groups, mut kept, total) = (Vec::new(), BTreeMap::new(), work.plans.len());
+        if self.options.is_rollback {
+            self.stage(&Vec::from_iter(&work.plans), 0, total).await?;
+            kept = self.roll_back(&turn, work).await?;
+            groups = self.install(&turn, &work.plans).await?;
+            // The old replicas on other hosts are only strays now.
+            let _ = self.clear(work.replaced.leftovers.iter().copied()).await;
         }
+        while groups.len() < total {
+            let batch = first_batch(&work.plans[groups.len()..]);
+            let new = Vec::from_iter(batch.iter().filter(|plan| plan.record.is_some()));
+            self.stage(&new, groups.len(), total).await?;
+            self.record(&turn, &new).await?;
+            groups.extend(self.install(&turn, batch).await?);
+        }
+        self.report(OnlineRestorePhase::Restore, total, total);
         // The groups are recorded and serve, so the lock has done its work even if it has expired since.
         let _ = turn.lock.release(REQUEST_TIMEOUT).await;
-        Ok(groups)
+        Ok((groups, kept))
     }
 
     /// Keeps new groups from taking the IDs that the catalog does not know, as after a rollback. It accepts a record of
@@ -282,7 +263,7 @@ impl Coordinator {
         if groups.is_empty() {
             return Ok(());
         }
-        self.has_begun.store(true, Ordering::Relaxed);
+        *self.effect.lock() = Effect::Begun;
         for batch in groups.chunks(BATCH_RECORDS) {
             let records = batch.iter().map(|group| (*group, reserved.clone())).collect();
             catalog.propose::<()>(&Command::Mirror(records), REQUEST_TIMEOUT).await?;
@@ -297,108 +278,150 @@ impl Coordinator {
 
     /// Has all hosts refuse new groups with the IDs on which the plans rely, and then repeats every check. A group may
     /// have taken such an ID since the first checks, and may even have disappeared again and left a child.
-    async fn keep_ids(&self, turn: &Turn, manifest: &Arc<BackupManifest>, plans: &[Planned]) -> Result<()> {
+    async fn keep_ids(&self, turn: &Turn, plans: &[Planned]) -> Result<()> {
         let imported = Vec::from_iter(plans.iter().filter(|plan| plan.record.is_some()));
         let kept = KeepAncestors(imported.iter().flat_map(|plan| &plan.kept_ids).copied().collect());
         if kept.0.is_empty() {
             return Ok(());
         }
-        for (_, outcome) in FanOut::new(turn.hosts.clone(), |host| self.ask(host, &kept)).all().await {
-            outcome?;
+        self.ask_all(turn.stores.keys().copied(), || kept.clone()).await?;
+        // A rollback repeats its checks anyway.
+        if !self.options.is_rollback {
+            self.check_unchanged(turn, &imported).await?;
+            self.plan(named(plans), self.census(&turn.catalog).await?).await?;
         }
-        self.check_unchanged(turn, &imported).await?;
-        let planned = plans.iter().map(|plan| plan.life.group).collect();
-        self.plan(Arc::clone(manifest), Wanted::Named(planned), self.census(&turn.catalog).await?).await.map(drop)
+        Ok(())
     }
 
-    /// Starts each group as the only voter.
-    async fn import(&self, turn: &Turn, plans: &[&Planned]) -> Result<()> {
-        if plans.is_empty() {
-            return Ok(());
+    /// Sends the exports to their hosts. `done` of the `total` groups precede them.
+    async fn stage(&self, plans: &[&Planned], done: usize, total: usize) -> Result<()> {
+        for (at, few) in plans.chunks(BATCH_GROUPS).enumerate() {
+            self.report(OnlineRestorePhase::Restore, done + at * BATCH_GROUPS, total);
+            let sent =
+                Vec::from_iter(few.iter().map(|plan| send::stage(&self.node, &self.backup, plan, self.deadline)));
+            at_a_time(GROUPS_AT_ONCE, sent).await.into_iter().collect::<Result<()>>()?;
         }
-        let mut staged = Vec::new();
-        for &&Planned { export, life, .. } in plans {
-            let stage = move |dir: &BackupDir, starter: &Starter| {
-                let copy = starter.stage_import(dir.open(&export)?, life);
-                Ok(copy.map_err(|error| dir.unusable(export.name(), error))?)
-            };
-            staged.push(self.backup.read(stage).await?);
+        Ok(())
+    }
+
+    /// Records the lives of staged groups that do not exist.
+    async fn record(&self, turn: &Turn, plans: &[&Planned]) -> Result<()> {
+        if !plans.is_empty() {
+            self.check_unchanged(turn, plans).await?;
+            turn.lock.check(REQUEST_TIMEOUT).await?;
         }
-        self.check_unchanged(turn, plans).await?;
-        turn.lock.check(REQUEST_TIMEOUT).await?;
-        self.has_begun.store(true, Ordering::Relaxed);
-        for &host in &turn.hosts {
-            let leftovers = plans.iter().flat_map(|plan| {
-                let here = plan.leftovers.iter().filter(move |(at, ..)| *at == host);
-                here.map(|&(_, replica, epoch)| (plan.life.group, replica, epoch))
-            });
-            let clear = Clear(leftovers.collect());
-            if !clear.0.is_empty() {
-                self.ask(host, &clear).await?;
+        *self.effect.lock() = Effect::Begun;
+        let leftovers = plans.iter().flat_map(|plan| {
+            plan.leftovers.iter().map(|&(host, replica, epoch)| (host, plan.life.group, replica, epoch))
+        });
+        self.clear(Vec::from_iter(leftovers)).await?;
+        let records = Vec::from_iter(plans.iter().flat_map(|plan| plan.records()));
+        if !records.is_empty() {
+            turn.catalog.propose::<()>(&Command::Mirror(records), REQUEST_TIMEOUT).await?;
+        }
+        self.check_recorded(turn, plans).await
+    }
+
+    /// Replaces the groups by their staged exports. They have served, split and moved since the plan, so it is made again.
+    async fn roll_back(&self, turn: &Turn, work: &mut Work) -> Result<BTreeMap<GroupId, KeptState>> {
+        let rollback = loop {
+            let census = self.census(&turn.catalog).await?;
+            check_stores(turn, &census)?;
+            let latest = self.plan(named(&work.plans), census).await?;
+            let Work { plans, .. } = std::mem::replace(work, latest);
+            for (staged, plan) in plans.into_iter().zip(&mut work.plans) {
+                if staged.life.history != plan.life.history {
+                    return Err(overtaken(plan.life.group));
+                }
+                *plan = staged.displacing(std::mem::take(&mut plan.displaced));
+            }
+            turn.lock.check(REQUEST_TIMEOUT).await?;
+            if let Some((rollback, children)) = work.rollback(turn.lock.token()) {
+                let earlier = std::mem::replace(&mut *self.effect.lock(), Effect::Rollback);
+                let begin = Command::BeginRollback(rollback.clone(), children);
+                if turn.catalog.propose(&begin, REQUEST_TIMEOUT).await? {
+                    break rollback;
+                }
+                *self.effect.lock() = earlier;
+            }
+            self.node.sleep(RETRY_PAUSE).await?;
+        };
+        let kept = rollback::switch(&turn.catalog, &rollback, self.deadline).await?;
+        let outcome = self.check_recorded(turn, &Vec::from_iter(&work.plans)).await;
+        if matches!(outcome, Err(OnlineRestoreError::Cluster(ClusterError::Invalid(_)))) {
+            *self.effect.lock() = Effect::Begun;
+        }
+        outcome.map(|()| kept)
+    }
+
+    async fn check_recorded(&self, turn: &Turn, plans: &[&Planned]) -> Result<()> {
+        for plan in plans {
+            let record = turn.catalog.group(plan.life.group, REQUEST_TIMEOUT).await?;
+            if record.is_none_or(|record| record.is_deleted() || record.history() != plan.life.history) {
+                return Err(overtaken(plan.life.group));
             }
         }
-        let records = plans.iter().filter_map(|plan| Some((plan.life.group, plan.record.clone()?)));
-        let records = records.chain(plans.iter().flat_map(|plan| plan.displaced.clone())).collect();
-        turn.catalog.propose::<()>(&Command::Mirror(records), REQUEST_TIMEOUT).await?;
-        for (plan, staged) in plans.iter().zip(staged) {
-            self.start(&turn.catalog, plan, staged).await?;
+        Ok(())
+    }
+
+    /// Has the hosts turn their exports into replicas, and waits until each group whose replicas all run has a leader.
+    async fn install(&self, turn: &Turn, plans: &[Planned]) -> Result<Vec<RestoredGroup>> {
+        let revive = Revive(plans.iter().map(|plan| (plan.life.group, plan.life.epoch())).collect());
+        let revived = self.ask_all(turn.stores.keys().copied(), || revive.clone()).await;
+        let awaited = Vec::from_iter(plans.iter().map(|plan| (plan.life.group, plan.life.history.0)));
+        let hosts =
+            BTreeSet::from_iter(plans.iter().flat_map(Planned::hosts).filter(|it| turn.stores.contains_key(it)));
+        let running = self.ask_all(hosts, || Install { awaited: awaited.clone(), discards: false }).await?;
+        // The groups of a rollback existed, so no other host must forget their deletion.
+        if !self.options.is_rollback {
+            revived?;
+        }
+        let running =
+            BTreeSet::from_iter(running.iter().flat_map(|(host, all)| all.iter().map(|group| (*group, *host))));
+        let groups =
+            Vec::from_iter(plans.iter().map(|plan| plan.report(|host| running.contains(&(plan.life.group, host)))));
+        for group in groups.iter().filter(|group| group.stored.is_empty()) {
+            self.node.placement().locate_group(group.group, REQUEST_TIMEOUT).await?;
+        }
+        Ok(groups)
+    }
+
+    /// Deletes these replicas of earlier lives.
+    async fn clear(&self, replicas: impl IntoIterator<Item = (HostId, GroupId, ReplicaId, GroupEpoch)>) -> Result<()> {
+        let mut by_host = BTreeMap::<_, Vec<_>>::new();
+        for (host, group, replica, epoch) in replicas {
+            by_host.entry(host).or_default().push((group, replica, epoch));
+        }
+        for (host, replicas) in by_host {
+            ask(&self.node, host, Clear(replicas), self.deadline).await?;
         }
         Ok(())
     }
 
     /// Fails if a recovery has touched these groups or their ancestors since the plan. A recovery takes no lock, since the
     /// catalog may be down. One that begins later finds the restored groups.
-    ///
-    /// Also fails if a host is on another directory now, since that directory may have any of the groups that seemed
-    /// gone.
     async fn check_unchanged(&self, turn: &Turn, plans: &[&Planned]) -> Result<()> {
         let own = plans.iter().map(|plan| (plan.life.group, plan.last_epoch));
         let expected = Vec::from_iter(own.chain(plans.iter().filter_map(|plan| plan.ancestor)));
         let groups = expected.iter().map(|(group, _)| *group).collect();
-        let census = Census::of_hosts(&self.node, turn.hosts.clone(), Some(&groups)).await?.complete()?;
-        let has_moved = |host: &&HostId| turn.stores.get(*host) != Some(&census.offers[*host].facts.store);
-        if let Some(host) = census.offers.keys().find(has_moved) {
-            return Err(ClusterError::Invalid(format!(
-                "host {host} has changed its data directory during the restore; repeat the restore if groups are \
-                 still gone"
-            ))
-            .into());
-        }
+        let census =
+            Census::of_hosts(&self.node, turn.stores.keys().copied().collect(), Some(&groups)).await?.complete()?;
+        check_stores(turn, &census)?;
         let advanced = expected.into_iter().find(|(group, epoch)| census.last_epoch(*group) > *epoch);
-        // The hosts answer at different moments, so a moving group can seem gone. A group that is started by hand asks
-        // the catalog for nothing.
+        // The hosts answer at different moments, so a moving group can seem gone.
         let has_appeared = |plan: &&&Planned| !census.hosts_with_state(plan.life.group).is_subset(&plan.earlier_hosts);
         let appeared = || plans.iter().find(has_appeared).map(|plan| plan.life.group);
         advanced.map(|(group, _)| group).or_else(appeared).map_or(Ok(()), |group| Err(overtaken(group)))
     }
 
-    async fn start(&self, catalog: &Catalog, plan: &Planned, staged: StagedReplica) -> Result<()> {
-        let (group, factory, placement) = (plan.life.group, plan.factory.clone(), self.node.placement());
-        let record = catalog.group(group, REQUEST_TIMEOUT).await?;
-        if record.is_none_or(|record| record.is_deleted() || record.history() != plan.life.history) {
-            return Err(overtaken(group));
-        }
-        let claim = placement.claim(group, self.node.rpc().after(REQUEST_TIMEOUT)).await?;
-        let start = move |_: &BackupDir, starter: &Starter| {
-            let _claim = claim;
-            Ok(starter.start_import(staged, &factory))
-        };
-        let started = self.backup.read(start).await?;
-        started.map_err(|error| ClusterError::Failed { host: self.node.rpc().id(), reason: error.to_string() })?;
-        tracing::info!(%group, epoch = %plan.life.epoch(), index = %plan.export.index, "restored from a backup");
-        Ok(())
-    }
-
-    async fn ask<M: Method<Reply = std::result::Result<(), ClusterError>>>(
+    /// Waits for all answers, and then returns the first error.
+    async fn ask_all<T, M: Method<Reply = std::result::Result<T, ClusterError>>>(
         &self,
-        host: HostId,
-        request: &M,
-    ) -> Result<()> {
-        let reply = self.node.rpc().ask(host, request, REQUEST_TIMEOUT).await;
-        match reply.map_err(|error| ClusterError::of_call(host, error))? {
-            Err(ClusterError::Closed) if host != self.node.rpc().id() => Err(ClusterError::Unreachable(host).into()),
-            reply => Ok(reply?),
-        }
+        hosts: impl IntoIterator<Item = HostId>,
+        request: impl Fn() -> M,
+    ) -> Result<BTreeMap<HostId, T>> {
+        let answers = FanOut::new(hosts, |host| ask(&self.node, host, request(), self.deadline)).all().await;
+        answers.into_iter().map(|(host, answer)| Ok((host, answer?))).collect()
     }
 
     fn report(&self, phase: OnlineRestorePhase, done: usize, total: usize) {
@@ -406,69 +429,22 @@ impl Coordinator {
     }
 }
 
-/// The groups of the backup that the cluster which was founded from it still awaits. Not those that it has deleted
-/// or recovered since. Fails if one was imported and is missing, since a volume may have its later writes.
-fn unfinished(planner: &Planner<'_>) -> Result<BTreeSet<GroupId>> {
-    let Planner { manifest, census, .. } = planner;
-    let is_awaited = |group: &GroupId| {
-        let live = census.record(*group).filter(|record| record.state == GroupState::Live);
-        live.is_some_and(|record| record.is_regrowing || record.is_unimported())
-    };
-    let is_live = |group| census.record(group).is_some_and(|record| record.state == GroupState::Live);
-    let is_lost = |group: &GroupId| is_live(*group) && !is_awaited(group) && census.holders(*group).is_empty();
-    if let Some(group) = manifest.groups.iter().map(|export| export.group).find(is_lost) {
-        return Err(OnlineRestoreError::MissingSinceImport(group));
-    }
-    let exports = manifest.groups.iter().filter(|export| is_awaited(&export.group) && !planner.is_continued(export));
-    let groups = BTreeSet::from_iter(exports.map(|export| export.group));
-    if groups.is_empty() { Err(OnlineRestoreError::AlreadyRestored) } else { Ok(groups) }
+fn named(plans: &[Planned]) -> Wanted {
+    Wanted::Named(plans.iter().map(|plan| plan.life.group).collect())
 }
 
-fn read_header(dir: &BackupDir, export: &BackupGroup) -> Result<Header> {
-    let mut reader = dir.open(export)?;
-    let (lineage, keys) = reader.lineage_and_descriptor().map_err(|error| dir.unusable(export.name(), error))?;
-    Ok(Header { links: Links::new(&lineage, keys), members: reader.header().meta.membership.clone() })
+fn stores_of(census: &Census) -> BTreeMap<HostId, StoreId> {
+    census.offers.iter().map(|(host, offer)| (*host, offer.facts.store)).collect()
 }
 
-/// The remedy for a conflict with a descendant is to delete it. So that is reported only if the plan would succeed without
-/// such descendants, and otherwise the refusal that would remain.
-fn refusal_to_report(
-    first: OnlineRestoreError,
-    mut census: Census,
-    plan: impl Fn(&Census) -> Result<Vec<Planned>>,
-) -> OnlineRestoreError {
-    let mut later = None;
-    while let &OnlineRestoreError::KeysOwned { group, owner } = later.as_ref().unwrap_or(&first) {
-        let descends = |own: &Links| own.keys.is_none() && own.line(owner).any(|(_, (above, _), _)| above == group);
-        if !census.lineages(owner).any(descends) {
-            break;
-        }
-        census.assume_deleted(owner);
-        match plan(&census) {
-            Ok(_) => return first,
-            Err(refusal) => later = Some(refusal),
-        }
-    }
-    later.unwrap_or(first)
-}
-
-/// The groups that a restore asks for.
-enum Wanted {
-    Named(BTreeSet<GroupId>),
-    /// The groups that are lost. A range that has `merged` counts as deleted, since the range that took its keys may
-    /// have been deleted on purpose.
-    Lost {
-        merged: BTreeSet<GroupId>,
-    },
-}
-
-impl Wanted {
-    fn named(&self) -> Option<&BTreeSet<GroupId>> {
-        match self {
-            Self::Named(groups) => Some(groups),
-            Self::Lost { .. } => None,
-        }
-    }
+/// Fails if a host is on another directory now. That directory lacks the staged exports, and may have groups that seemed gone.
+fn check_stores(turn: &Turn, census: &Census) -> Result<()> {
+    let has_moved = |(host, store): &(HostId, StoreId)| turn.stores.get(host).is_some_and(|earlier| earlier != store);
+    let Some((host, _)) = stores_of(census).into_iter().find(has_moved) else { return Ok(()) };
+    let text = format!(
+        "host {host} has changed its data directory during the restore; repeat the restore if it is still needed"
+    );
+    Err(ClusterError::Invalid(text).into())
 }
 
 /// The groups of the backup of which the catalog keeps only the ID.
@@ -476,47 +452,6 @@ async fn merged_groups(catalog: &Catalog, manifest: &BackupManifest) -> Result<B
     let (mut records, groups) = (BTreeMap::new(), manifest.groups.iter().map(|export| export.group).collect());
     catalog.add_merged(&mut records, groups, REQUEST_TIMEOUT).await?;
     Ok(records.into_keys().collect())
-}
-
-/// The groups to restore with their headers, and the deleted groups that are left out.
-struct Selection {
-    selected: Vec<Selected>,
-    headers: Vec<Header>,
-    deleted: Vec<GroupId>,
-}
-
-/// Selects the `wanted` groups. A deleted group returns only by its ID.
-fn select(planner: &Planner<'_>, wanted: &Wanted, read: impl Fn(&BackupGroup) -> Result<Header>) -> Result<Selection> {
-    let selected = planner.select(wanted.named())?;
-    let headers = selected.iter().map(|one| read(&one.export)).collect::<Result<Vec<_>>>()?;
-    let Wanted::Lost { merged } = wanted else { return Ok(Selection { selected, headers, deleted: Vec::new() }) };
-    let mut all = without_merged(planner, selected, headers);
-    let deleted = all.extract_if(.., |(one, _)| planner.was_deleted(one, merged));
-    let deleted = Vec::from_iter(deleted.map(|(one, _)| one.export.group));
-    match (&all[..], &deleted[..]) {
-        ([], []) => Err(OnlineRestoreError::NothingToRestore),
-        ([], _) => Err(OnlineRestoreError::OnlyDeleted(deleted)),
-        _ => {
-            let (selected, headers) = all.into_iter().unzip();
-            Ok(Selection { selected, headers, deleted })
-        }
-    }
-}
-
-/// Leaves out each deleted or gone range whose keys have all been taken over by existing ranges.
-fn without_merged(
-    &Planner { census, manifest, .. }: &Planner<'_>,
-    selected: Vec<Selected>,
-    headers: Vec<Header>,
-) -> Vec<(Selected, Header)> {
-    let mut all = Vec::from_iter(selected.into_iter().zip(headers));
-    let is_deleted = |group| census.record(group).is_none_or(GroupRecord::is_deleted);
-    let may_be_merged = |group| !census.exists(group) && (is_deleted(group) || census.merges(group));
-    let absent = all.iter().filter(|(one, _)| may_be_merged(one.export.group));
-    let absent = BTreeMap::from_iter(absent.map(|(one, header)| (one.export.group, header.links.clone())));
-    let spans = Spans::new(census, &absent, Some(manifest));
-    all.retain(|(one, _)| !spans.is_taken_over(one.export.group));
-    all
 }
 
 fn first_batch(plans: &[Planned]) -> &[Planned] {

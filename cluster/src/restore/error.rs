@@ -6,8 +6,8 @@ use crate::error::PlacementError;
 use crate::ownership::OwnershipFault;
 use longboat_raft::{GroupId, HostId};
 
-/// The error of [`Cluster::restore`](crate::Cluster::restore). Only [`Interrupted`](Self::Interrupted) and
-/// [`Closed`](Self::Closed) can follow a change.
+/// The error of [`Cluster::restore`](crate::Cluster::restore). Only [`Interrupted`](Self::Interrupted),
+/// [`RollbackUnfinished`](Self::RollbackUnfinished) and [`Closed`](Self::Closed) can follow a change.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OnlineRestoreError {
@@ -20,17 +20,12 @@ pub enum OnlineRestoreError {
     /// The calling host has closed or failed.
     #[error("this host is closed; repeat the restore at any host")]
     Closed,
-    /// The backup is that of one host, which names neither its cluster nor the groups' factories.
-    #[error(
-        "this is the backup of a host; use one of `longboat cluster backup`, or `longboat restore` on stopped hosts"
-    )]
-    NotClusterBackup,
     /// No groups were named, and all of the backup's exist, or are ranges whose keys others own.
     #[error(
         "every group of the backup exists, or other ranges own its keys, so there is nothing to restore; if some have \
          lost their quorum, run `longboat cluster recover`; if a merged range is gone, delete it; if health \
-         reports a gap, this backup lacks those keys too, so use an older one; and to check \
-         whether the backup can replace a group, name it with --groups and add --check-rollback"
+         reports a gap, this backup lacks those keys too, so use an older one; and to replace a \
+         group by the backup, name it with --groups and add --rollback"
     )]
     NothingToRestore,
     /// No groups were named, and the only groups of the backup that do not exist were deleted.
@@ -43,7 +38,7 @@ pub enum OnlineRestoreError {
     /// A named group still has a replica with its state.
     #[error(
         "group {group} still exists, on host {host}; if it has lost its quorum, run `longboat cluster recover`, and to \
-         replace it by the backup, repeat this with --check-rollback"
+         replace it by the backup, repeat this with --rollback"
     )]
     GroupExists {
         /// The group.
@@ -78,8 +73,8 @@ pub enum OnlineRestoreError {
     KeysUnknown(GroupId),
     /// A range that a rollback replaces has keys that no export of the named ranges has.
     #[error(
-        "range {group} has other keys than those to roll back, as after a merge or an earlier rollback, so after its \
-         deletion and this restore {gap}; to keep those, split it there with `split_at`, and to roll them back too, \
+        "range {group} has other keys than those to roll back, as after a merge or an earlier rollback, so after \
+         this rollback {gap}; to keep those, split it there with `split_at`, and to roll them back too, \
          also name the ranges that had them in the backup"
     )]
     RangeHasGrown {
@@ -92,7 +87,7 @@ pub enum OnlineRestoreError {
     #[error(
         "{gap}, and the backup has them in range {group}, which still exists but does not serve them; if `longboat \
          cluster ranges` keeps showing that gap, only a rollback of that range brings them back, and its later writes \
-         are then lost; check it first with `--groups {group} --check-rollback`"
+         are then lost; run it with `--groups {group} --rollback`"
     )]
     RangeHasShrunk {
         /// The range.
@@ -125,10 +120,7 @@ pub enum OnlineRestoreError {
         /// A group of its family, or another range.
         relative: GroupId,
     },
-    /// No factory managed the group when it was backed up.
-    #[error("no factory manages group {0}; restore it with `longboat restore` on stopped hosts")]
-    Unmanaged(GroupId),
-    /// The calling host, or one that is needed for another voter, lacks the group's factory.
+    /// A host that is needed for a voter lacks the group's factory.
     #[error("host {host} lacks the factory {factory:?} of group {group}; register it there")]
     MissingFactory {
         /// The group.
@@ -138,20 +130,23 @@ pub enum OnlineRestoreError {
         /// The host.
         host: HostId,
     },
-    /// The calling host cannot take the group's first replica.
-    #[error("this host cannot take group {group}: {reason}; run the restore at another host")]
-    HostRefuses {
-        /// The group.
-        group: GroupId,
-        /// Why.
-        reason: String,
-    },
+    /// No host can take a replica of the group.
+    #[error(
+        "no host can take group {0}: each is leaving, has a quarantined replica of it, or is not among those named \
+         with --onto"
+    )]
+    NoHost(GroupId),
     /// The group has no epoch left.
     #[error("group {0} has used its last epoch")]
     NoEpochLeft(GroupId),
     /// Another restore is running.
     #[error("another restore is running at host {0}; wait for it to finish")]
     InProgress(HostId),
+    /// A rollback has begun to stop its groups, and has not finished on every host. The cluster goes on with it.
+    #[error(
+        "a rollback has begun, and the cluster finishes it by itself, so do not repeat it; it is held up because {0}"
+    )]
+    RollbackUnfinished(#[source] Box<OnlineRestoreError>),
     /// The restore began, and did not finish. Some groups may serve already.
     #[error("the restore was interrupted: {0}; repeat it at any host to continue")]
     Interrupted(#[source] Box<OnlineRestoreError>),
@@ -167,11 +162,9 @@ pub enum OnlineRestoreError {
          `longboat cluster restore` with the newest backup, which restores all missing groups"
     )]
     MissingSinceImport(GroupId),
-    /// A cluster is founded only from a complete backup. The text has the first thing that this one lacks.
-    #[error(
-        "the backup is incomplete: {0}; use a complete one, or follow \"Restore on empty disks\" in \
-         docs/operate/other-clusters.md with --allow-partial"
-    )]
+    /// The backup lacks groups or keys, and [that was not allowed](super::OnlineRestoreOptions::allow_partial). The text has
+    /// the first thing that it lacks.
+    #[error("the backup is incomplete: {0}; use a complete backup, or add --allow-partial")]
     IncompleteBackup(String),
 }
 

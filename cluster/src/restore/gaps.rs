@@ -3,8 +3,8 @@
 //! A range's span may have grown or shrunk since the backup, so having every group does not mean having every key. A
 //! retired range owns nothing here, although it may yet take its keys back.
 
+use super::OnlineRestoreError;
 use super::spans::meets;
-use super::{OnlineRestoreError, ReplacedGroup};
 use crate::epochs::census::Census;
 use crate::ownership::{FAULTS_MAX, OwnershipFault, gaps};
 use longboat_raft::GroupId;
@@ -54,9 +54,9 @@ impl Owners {
 
     /// The first retired ranges that may serve again after the restore of these `exports`, unless they are `deleted` first.
     /// Such a range has no successor, and overlaps or follows an export, or another that returns.
-    pub(super) fn returning(&self, deleted: &[ReplacedGroup], exports: &[(GroupId, RangeDescriptor)]) -> Vec<GroupId> {
+    pub(super) fn returning(&self, deleted: &[GroupId], exports: &[(GroupId, RangeDescriptor)]) -> Vec<GroupId> {
         let gaps = self.clone().without(deleted).gaps();
-        let is_replaced = |group| deleted.iter().any(|it| it.group == group) || exports.iter().any(|it| it.0 == group);
+        let is_replaced = |group| deleted.contains(&group) || exports.iter().any(|it| it.0 == group);
         let is_retired = |group, keys: &RangeDescriptor| keys.state == RangeState::Retired && !is_replaced(group);
         let mut retired = Vec::from_iter(self.ranges.iter().filter(|(group, keys)| is_retired(**group, keys)));
         retired.sort_by_key(|(_, keys)| (&keys.start, keys.generation));
@@ -80,10 +80,10 @@ impl Owners {
     }
 
     /// Becomes what it would be after the deletion of these groups.
-    pub(super) fn without(mut self, deleted: &[ReplacedGroup]) -> Self {
+    pub(super) fn without(mut self, deleted: &[GroupId]) -> Self {
         // A key space that is left without ranges is still one gap.
         for replaced in deleted {
-            self.ranges.entry(replaced.group).and_modify(|keys| keys.state = RangeState::Retired);
+            self.ranges.entry(*replaced).and_modify(|keys| keys.state = RangeState::Retired);
         }
         self
     }
@@ -92,11 +92,11 @@ impl Owners {
     /// at different moments, so one may since have merged into a replaced one.
     pub(super) fn check_kept(
         &self,
-        replaced: &[ReplacedGroup],
+        replaced: &[GroupId],
         exports: &[(GroupId, RangeDescriptor)],
     ) -> Result<(), OnlineRestoreError> {
         let gaps = gaps(exports.iter().map(|(group, keys)| (*group, keys)));
-        for &ReplacedGroup { group, .. } in replaced {
+        for &group in replaced {
             if let Some(keys) = self.ranges.get(&group)
                 && let Some(gap) = first_met(&gaps, keys)
             {

@@ -1,60 +1,89 @@
-//! Brings single groups back into a running cluster: from a cluster backup.
+//! Brings groups back into a running cluster, from any backup or from exports.
 //!
 //! Only the running cluster knows which epochs and keys are in use. A census asks it, and `lineage` and `spans` decide
-//! whether a key would have two owners. `plan` and `coordinator` then restore the groups.
+//! whether a key would have two owners. `plan` and `members` choose the new lives, and the `coordinator` then
 //!
-//! The calling host of an online restore stores nothing of its own, so repeating the call resumes it. For each batch it
-//!
-//! 1. copies the exports, and has all hosts delete what is left of the groups' earlier incarnations;
-//! 2. records the new incarnations in the catalog;
-//! 3. starts each as the only voter, and adds the others.
+//! 1. sends each export to the hosts of its members (`send`), which verify and keep it (`staging`);
+//! 2. in a `rollback`, has all old replicas stopped and copied (`retire`);
+//! 3. records the new lives in the catalog;
+//! 4. has the hosts turn their exports into replicas. A host that misses this does so by itself.
 //!
 //! Invariants:
 //! - Nothing changes until every check has passed and every export is verified.
-//! - An incarnation is recorded before it serves. Checking and recording it happen in one `turn`, which excludes other
-//!   restores.
-//! - An epoch has one import: its origin names the importing host, and an attempt that finds no replica takes a new epoch.
+//! - A life is recorded before it serves. Checking and recording it happen in one `turn`, which excludes other restores.
+//! - An epoch has one export: its origin names that export and the calling host, and an attempt that finds no replica
+//!   takes a new epoch.
 //! - No replica is deleted that may have a write which the cluster still wants.
 
 pub(crate) mod coordinator;
 mod error;
 mod gaps;
-mod grow;
 pub(crate) mod lineage;
+mod members;
 mod plan;
 pub(crate) mod reader;
 mod report;
+mod retire;
+pub(crate) mod rollback;
+mod send;
 pub(crate) mod service;
 pub mod source;
 mod spans;
+pub(crate) mod staging;
 pub(crate) mod turn;
+mod work;
 
 pub use error::OnlineRestoreError;
 pub use report::{
-    OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport, ReplacedGroup, RestoreOutcome, RestoredGroup,
+    KeptState, OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport, ReplacedGroup, RestoreOutcome,
+    RestoredGroup,
 };
 pub(crate) use service::serve;
 
 use crate::Cluster;
 use crate::epochs::REQUEST_TIMEOUT;
 use crate::pending::pending_task;
-use longboat_raft::GroupId;
+use longboat_raft::{GroupId, HostId};
+use reader::BackupReader;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 /// The pause before something is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
+/// The groups that a host copies at a time. Each can occupy a thread of the snapshot pool, which has at least four.
+const GROUPS_AT_ONCE: usize = 3;
+
+/// Runs at most `limit` of the tasks at a time, and returns their results in the order in which they end.
+async fn at_a_time<F: Future>(limit: usize, tasks: Vec<F>) -> Vec<F::Output> {
+    let (mut waiting, mut running, mut results) = (tasks.into_iter(), Vec::new(), Vec::new());
+    std::future::poll_fn(|cx| {
+        loop {
+            running.extend(waiting.by_ref().take(limit - running.len()).map(Box::pin));
+            running.retain_mut(|task| task.as_mut().poll(cx).map(|result| results.push(result)).is_pending());
+            if waiting.len() == 0 || running.len() == limit {
+                return if running.is_empty() { Poll::Ready(()) } else { Poll::Pending };
+            }
+        }
+    })
+    .await;
+    results
+}
+
 /// The options of [`Cluster::restore`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "pass it to `Cluster::restore`"]
 pub struct OnlineRestoreOptions {
-    groups: Option<BTreeSet<GroupId>>,
-    dry_run: bool,
-    checks_rollback: bool,
-    timeout: Duration,
+    pub(crate) groups: Option<BTreeSet<GroupId>>,
+    pub(crate) hosts: Option<BTreeSet<HostId>>,
+    pub(crate) factory: Option<String>,
+    pub(crate) dry_run: bool,
+    pub(crate) is_rollback: bool,
+    pub(crate) allows_partial: bool,
+    pub(crate) timeout: Duration,
     founding: Option<Founding>,
 }
 
@@ -70,8 +99,11 @@ impl Default for OnlineRestoreOptions {
     fn default() -> Self {
         Self {
             groups: None,
+            hosts: None,
+            factory: None,
             dry_run: false,
-            checks_rollback: false,
+            is_rollback: false,
+            allows_partial: false,
             timeout: Duration::from_secs(3600),
             founding: None,
         }
@@ -89,10 +121,31 @@ impl OnlineRestoreOptions {
         Self { dry_run, ..self }
     }
 
-    /// Makes a dry run of the named groups' rollback, and reports [what to delete](OnlineRestoreReport::to_delete) first.
-    /// The checks assume those deletions, and cover groups that this backup has restored before.
-    pub fn check_rollback(self, checks_rollback: bool) -> Self {
-        Self { checks_rollback, ..self }
+    /// Replaces the [named groups](Self::groups) although they exist. **Their writes since the backup are lost**, except
+    /// in [a copy](OnlineRestoreReport::replaced) that their hosts keep. A range is rolled back with all keys that it had
+    /// in the backup, whichever ranges have those keys now.
+    ///
+    /// The groups serve until the backup is staged on their hosts. A failure before that leaves them as they are, and
+    /// after that the catalog's leader finishes the rollback. It needs a finalized upgrade, and replaces at most 10,000 groups.
+    pub fn rollback(self, is_rollback: bool) -> Self {
+        Self { is_rollback, ..self }
+    }
+
+    /// Places the replicas only on these hosts. By default any host may get one. A group stays on its former hosts as far
+    /// as the zones allow.
+    pub fn hosts(self, hosts: impl IntoIterator<Item = HostId>) -> Self {
+        Self { hosts: Some(hosts.into_iter().collect()), ..self }
+    }
+
+    /// Has this factory manage the groups for which neither the backup nor the catalog names one. Exports and host
+    /// backups name none.
+    pub fn factory(self, name: impl Into<String>) -> Self {
+        Self { factory: Some(name.into()), ..self }
+    }
+
+    /// Accepts a backup that lacks groups. They stay missing, until you restore them from another backup or delete them.
+    pub fn allow_partial(self, allows_partial: bool) -> Self {
+        Self { allows_partial, ..self }
     }
 
     /// Limits the whole call. The default is one hour.
@@ -107,12 +160,16 @@ impl OnlineRestoreOptions {
 }
 
 impl Cluster {
-    /// Brings back gone or deleted groups from the [cluster backup](Self::backup) in `dir` on this host, while all
-    /// other groups keep serving. **The restored groups lack the writes that were acknowledged after the backup.**
+    /// Brings back lost or deleted groups, or [rolls groups back](OnlineRestoreOptions::rollback), while all other groups
+    /// keep serving. **The restored groups lack the writes that were acknowledged after the backup.**
     ///
-    /// Every host must answer, unless it is retired or was declared lost. Each group starts in a new epoch with a voter on
-    /// this host, and the call resolves once it has its other voters. If there are too few hosts for that, the report is
-    /// not [complete](OnlineRestoreReport::is_complete).
+    /// `dir` is on this host. It has a [backup](Self::backup) of any release, an export, or one export for each of several
+    /// groups. This host sends each export to the hosts of the group's new members, so it needs no space for them.
+    ///
+    /// Every host must answer, unless it is retired or was declared lost. Each group starts in a new epoch, and keeps its
+    /// witnesses and non-voting members. If there are too few hosts for its voters, the report is not
+    /// [complete](OnlineRestoreReport::is_complete). The call resolves once the groups with a factory serve. The other
+    /// groups are only [stored](RestoredGroup::stored), for the application to start.
     ///
     /// Nothing changes until all checks have passed. If the call fails later, repeat it at any host that has the backup.
     ///
@@ -128,8 +185,13 @@ impl Cluster {
         options: OnlineRestoreOptions,
         progress: impl Fn(OnlineRestoreProgress) + Send + Sync + 'static,
     ) -> PendingRestore<OnlineRestoreReport> {
-        let task = coordinator::restore(Arc::clone(&self.node), dir.as_ref().to_owned(), options, Box::new(progress));
-        PendingRestore::spawn(&self.node.host().calls, task)
+        let (node, dir) = (Arc::clone(&self.node), dir.as_ref().to_owned());
+        let deadline = node.rpc().after(options.timeout);
+        PendingRestore::spawn(&self.node.host().calls, async move {
+            let backup =
+                coordinator::within(&node, options.timeout, BackupReader::open(Arc::clone(&node), dir)).await?;
+            coordinator::restore(node, backup, options, deadline, Box::new(progress)).await
+        })
     }
 }
 

@@ -1,20 +1,23 @@
 //! Decides which groups an online restore brings back, in which epochs and on which hosts. Makes no calls.
 
 use super::lineage::Family;
+use super::members::{Placer, Shape};
 use super::source::SourceBackup;
 use super::spans::claims_any;
-use super::{OnlineRestoreError, ReplacedGroup, RestoreOutcome, RestoredGroup};
+use super::{OnlineRestoreError, OnlineRestoreOptions, RestoreOutcome, RestoredGroup};
 use crate::backup::{BackupError, BackupGroup, BackupManifest, ClusterGroup};
-use crate::catalog::{Contents, GroupRecord, GroupState, HostState};
+use crate::catalog::{Contents, GroupRecord, GroupState};
 use crate::epochs::census::Census;
+use crate::ownership::KeySpace;
 use crate::survey::Links;
+use longboat_engine::host::recovery::Import;
 use longboat_engine::{EPOCH_MAX, HostedReplica, HostedState};
 use longboat_raft::quorum::is_blocked;
 use longboat_raft::{
-    Fingerprint, GroupEpoch, GroupId, GroupIdentity, History, HostId, Membership, ReplicaId, stable_hash,
+    Fingerprint, GroupEpoch, GroupId, GroupIdentity, History, HostId, Membership, ReplicaId, SnapshotMeta, stable_hash,
 };
+use longboat_rsm::RangeDescriptor;
 use longboat_rsm::lineage::{Lineage, nonces_agree};
-use longboat_rsm::{RangeDescriptor, RangeState};
 use std::collections::{BTreeMap, BTreeSet};
 
 type Result<T> = std::result::Result<T, OnlineRestoreError>;
@@ -23,18 +26,18 @@ type Result<T> = std::result::Result<T, OnlineRestoreError>;
 #[derive(Clone)]
 pub(super) struct Planned {
     pub(super) export: BackupGroup,
-    pub(super) factory: String,
+    factory: Option<String>,
     pub(super) life: GroupIdentity,
     is_range: bool,
     /// The catalog's record of the new incarnation. `None` if an earlier call has imported it.
     pub(super) record: Option<GroupRecord>,
     /// It is to be imported, and neither the catalog nor a host knows its ID.
     pub(super) is_unrecorded: bool,
-    /// The hosts that are to have its voters, in the order in which they get them.
-    pub(super) hosts: Vec<HostId>,
-    pub(super) voters_wanted: usize,
+    /// The position of its export, and its members.
+    meta: SnapshotMeta,
+    voters_wanted: usize,
     /// The hosts that have answered that they lack the replica of a voter which an earlier call has added.
-    pub(super) lost_voters: Vec<HostId>,
+    lost_voters: Vec<HostId>,
     /// The hosts that had state of an earlier incarnation during the checks.
     pub(super) earlier_hosts: BTreeSet<HostId>,
     /// The last epoch that the group was known to have used then.
@@ -50,18 +53,45 @@ pub(super) struct Planned {
 }
 
 impl Planned {
-    pub(super) fn report(&self, voters: impl IntoIterator<Item = HostId>) -> RestoredGroup {
-        let BackupGroup { group, index, stale, .. } = self.export;
-        let outcome = if self.record.is_some() { RestoreOutcome::Restored } else { RestoreOutcome::Resumed };
-        let voters = voters.into_iter().filter(|host| !self.lost_voters.contains(host));
-        let (epoch, voters) = (self.life.epoch(), Vec::from_iter(BTreeSet::from_iter(voters)));
+    /// What the export is to become on each host.
+    pub(super) fn imports(&self) -> BTreeMap<HostId, Import> {
+        let (group, history) = (self.life.group, self.life.history.0);
+        let import =
+            |replica| Import { group, history, replica, meta: self.meta.clone(), factory: self.factory.clone() };
+        self.meta.membership.hosts.iter().map(|(replica, member)| (member.host, import(*replica))).collect()
+    }
+
+    /// The records that begin its life, and end the groups that it displaces.
+    pub(super) fn records(&self) -> impl Iterator<Item = (GroupId, GroupRecord)> {
+        self.record.iter().map(|record| (self.life.group, record.clone())).chain(self.displaced.iter().cloned())
+    }
+
+    /// The same plan, with the groups that it displaces by a later census.
+    pub(super) fn displacing(self, displaced: Vec<(GroupId, GroupRecord)>) -> Self {
+        Self { displaced, ..self }
+    }
+
+    pub(super) fn hosts(&self) -> BTreeSet<HostId> {
+        self.meta.membership.hosts.values().map(|member| member.host).collect()
+    }
+
+    /// `is_running` says whether a host runs its replica.
+    pub(super) fn report(&self, is_running: impl Fn(HostId) -> bool) -> RestoredGroup {
+        let (BackupGroup { group, index, stale, .. }, members) = (self.export, &self.meta.membership);
+        let hosts_of = |replicas: &BTreeSet<ReplicaId>| {
+            let hosts = BTreeSet::from_iter(replicas.iter().filter_map(|replica| members.host_of(*replica)));
+            Vec::from_iter(hosts.into_iter().filter(|host| !self.lost_voters.contains(host)))
+        };
+        let unmanaged = hosts_of(&members.replicas().filter(|_| self.factory.is_none()).collect());
         RestoredGroup {
             group,
-            outcome,
-            epoch,
+            outcome: if self.record.is_some() { RestoreOutcome::Restored } else { RestoreOutcome::Resumed },
+            epoch: self.life.epoch(),
             index,
             stale,
-            voters,
+            voters: hosts_of(&members.voters),
+            witnesses: hosts_of(&members.witnesses),
+            stored: unmanaged.into_iter().filter(|host| !is_running(*host)).collect(),
             voters_wanted: self.voters_wanted,
             is_range: self.is_range,
         }
@@ -71,7 +101,8 @@ impl Planned {
 /// A group to restore, or to resume.
 pub(super) struct Selected {
     pub(super) export: BackupGroup,
-    described: ClusterGroup,
+    /// What a cluster backup says of it.
+    described: Option<ClusterGroup>,
     /// The replica with the newest membership, if an earlier call has imported the group.
     imported: Option<HostedReplica>,
 }
@@ -86,7 +117,7 @@ impl Selected {
 /// What an export says of its group.
 pub(super) struct Header {
     pub(super) links: Links,
-    pub(super) members: Membership,
+    pub(super) meta: SnapshotMeta,
 }
 
 pub(super) struct Planner<'a> {
@@ -95,20 +126,19 @@ pub(super) struct Planner<'a> {
     pub(super) census: &'a Census,
     /// The calling host.
     pub(super) own: HostId,
+    pub(super) options: &'a OnlineRestoreOptions,
 }
 
 impl Planner<'_> {
     /// What a rollback of the `named` groups replaces: those that exist, also from an earlier import, and all ranges with
-    /// any of the `keys` of their exports. Retired ranges go first, since they could return with later rows.
-    pub(super) fn replaced(&self, named: &BTreeSet<GroupId>, keys: &[RangeDescriptor]) -> Vec<ReplacedGroup> {
+    /// any of the `keys` of their exports.
+    pub(super) fn replaced(&self, named: &BTreeSet<GroupId>, keys: &[RangeDescriptor]) -> Vec<GroupId> {
         let census = self.census;
         let is_starting = |record: &GroupRecord| matches!(record.state, GroupState::Creating | GroupState::Splitting);
         let exists = |group| !census.holders(group).is_empty() || census.record(group).is_some_and(is_starting);
         let is_named = |group: GroupId| named.contains(&group) && exists(group);
         let has_keys = |group| census.descriptor(group).is_some_and(|own| keys.iter().any(|it| claims_any(it, own)));
-        let mut groups = Vec::from_iter(census.groups().into_iter().filter(|it| is_named(*it) || has_keys(*it)));
-        groups.sort_by_key(|group| census.descriptor(*group).is_none_or(|own| own.state != RangeState::Retired));
-        groups.into_iter().map(|group| ReplacedGroup { group, version: census.version(group) }).collect()
+        census.groups().into_iter().filter(|it| is_named(*it) || has_keys(*it)).collect()
     }
 
     /// Fails unless the lineages show that the `named` exports have all keys of `group`, which is one of them, and of the
@@ -162,15 +192,16 @@ impl Planner<'_> {
         let is_gone = |group| self.census.record(group).is_some_and(|record| record.state == GroupState::Live);
         let mut skipped = self.manifest.skipped.clone();
         skipped.retain(|skipped| is_gone(skipped.group) && self.census.holders(skipped.group).is_empty());
-        if named.is_none() && !skipped.is_empty() {
+        if named.is_none() && !skipped.is_empty() && !self.options.allows_partial {
             return Err(BackupError::Partial(skipped).into());
         }
         let mut selected = Vec::new();
-        let described = self.manifest.cluster.iter().flat_map(|cluster| &cluster.groups);
-        for (export, described) in self.manifest.groups.iter().zip(described) {
+        for (export, described) in self.described() {
             if named.is_none_or(|named| named.contains(&export.group)) {
                 match self.earlier_import(export) {
-                    Ok(imported) => selected.push(Selected { export: *export, described: described.clone(), imported }),
+                    Ok(imported) => {
+                        selected.push(Selected { export: *export, described: described.cloned(), imported })
+                    }
                     Err(host) if named.is_some() => {
                         return Err(OnlineRestoreError::GroupExists { group: export.group, host });
                     }
@@ -179,6 +210,12 @@ impl Planner<'_> {
             }
         }
         if selected.is_empty() { Err(OnlineRestoreError::NothingToRestore) } else { Ok(selected) }
+    }
+
+    /// Each export, with what a cluster backup says of it.
+    fn described(&self) -> impl Iterator<Item = (&BackupGroup, Option<&ClusterGroup>)> {
+        let cluster = self.manifest.cluster.as_ref();
+        self.manifest.groups.iter().enumerate().map(move |(at, export)| (export, cluster.map(|it| &it.groups[at])))
     }
 
     /// Whether the group was deleted, or is a range that has `merged`. A rebuilt catalog may have forgotten a deletion
@@ -205,11 +242,10 @@ impl Planner<'_> {
     /// The exports whose parents do not exist or have no export, so that only these exports can say which incarnation
     /// of the parent has split them off.
     fn orphans(&self) -> impl Iterator<Item = &BackupGroup> {
-        let described = self.manifest.cluster.iter().flat_map(|cluster| &cluster.groups);
         let is_exported = |group| self.manifest.groups.binary_search_by_key(&group, |export| export.group).is_ok();
         let is_orphan =
             move |one: &ClusterGroup| one.parent.is_some_and(|it| !self.census.exists(it) || !is_exported(it));
-        self.manifest.groups.iter().zip(described).filter(move |(_, one)| is_orphan(one)).map(|(export, _)| export)
+        self.described().filter(move |(_, one)| one.is_none_or(is_orphan)).map(|(export, _)| export)
     }
 
     /// The replica of the incarnation that an earlier call has begun from this export. Fails with a host of any other
@@ -252,31 +288,41 @@ impl Planner<'_> {
         voters.filter(|host| !has_it(host)).collect()
     }
 
-    /// Plans the selected groups. `headers` is parallel to them, and `lineage` reads that of any export.
+    /// Plans the selected groups. `headers` is parallel to them, and `lineage` reads that of any export of a backup. Plain
+    /// exports have no such function, since they need not have existed side by side. `current` has the members of the
+    /// groups that a rollback replaces.
     pub(super) fn plan(
         &self,
         selected: &[Selected],
         headers: &[Header],
-        lineage: impl Fn(&BackupGroup) -> Option<Lineage>,
+        current: &BTreeMap<GroupId, Membership>,
+        lineage: Option<impl Fn(&BackupGroup) -> Option<Lineage>>,
     ) -> Result<Vec<Planned>> {
         let new = selected.iter().zip(headers).filter(|(one, _)| one.is_new());
         let restored: BTreeMap<_, _> = new.map(|(one, header)| (one.export.group, header.links.clone())).collect();
         let orphans = BTreeSet::from_iter(self.orphans().map(|export| export.group));
-        let lineage = |export: &BackupGroup| orphans.contains(&export.group).then(|| lineage(export))?;
-        let sources = [SourceBackup::new(self.manifest, restored.keys().copied().collect(), lineage)];
+        let sources = Vec::from_iter(lineage.map(|lineage| {
+            let lineage = |export: &BackupGroup| orphans.contains(&export.group).then(|| lineage(export))?;
+            SourceBackup::new(self.manifest, restored.keys().copied().collect(), lineage)
+        }));
         let family = Family::new(self.census, Some(self.manifest), &sources, &restored);
-        let (mut loads, mut displaced) = (BTreeMap::new(), family.displaced());
-        for group in self.census.groups() {
-            self.census.holders(group).iter().for_each(|holder| *loads.entry(holder.host).or_default() += 1);
-        }
+        let (mut placer, mut displaced) = (Placer::new(self.census, self.options.hosts.as_ref()), family.displaced());
         let one = |(selected, header): (&Selected, &Header)| {
             let Selected { export, described, imported } = selected;
-            let group = export.group;
-            let factory = described.factory.clone().ok_or(OnlineRestoreError::Unmanaged(group))?;
+            let (group, exported, factory) = (export.group, &header.meta.membership, self.factory(selected, header));
             let former = self.census.record(group).and_then(GroupRecord::former_voters).map(usize::from);
-            let wanted = self.catalog().summary.policy.replicas.or(former).or(described.regrows_to);
-            let voters_wanted = wanted.unwrap_or(header.members.voters.len());
-            let hosts = self.hosts(selected, &factory, voters_wanted, &mut loads)?;
+            let policy = self.catalog().summary.policy.replicas.filter(|_| factory.is_some());
+            let wanted = policy.or(former).or(described.as_ref().and_then(|described| described.regrows_to));
+            let voters_wanted = wanted.unwrap_or(exported.voters.len());
+            let shape = Shape {
+                group,
+                factory: factory.as_deref(),
+                voters: voters_wanted,
+                exported,
+                current: current.get(&group),
+            };
+            let membership =
+                imported.as_ref().map_or_else(|| placer.place(&shape), |own| Ok(own.membership.clone()))?;
             let life = imported.as_ref().map_or_else(|| self.next_life(export), |replica| Ok(replica.identity()))?;
             let (record, is_unrecorded, leftovers, ancestor) = Default::default();
             let mut plan = Planned {
@@ -286,7 +332,7 @@ impl Planner<'_> {
                 is_range: header.links.keys.is_some(),
                 record,
                 is_unrecorded,
-                hosts,
+                meta: SnapshotMeta { pos: header.meta.pos, membership },
                 voters_wanted,
                 lost_voters: imported.as_ref().map(|replica| self.lost_voters(replica)).unwrap_or_default(),
                 earlier_hosts: self.census.hosts_with_state(group),
@@ -298,7 +344,7 @@ impl Planner<'_> {
             };
             if imported.is_none() {
                 plan.ancestor = family
-                    .check(group, Some(&plan.factory))?
+                    .check(group, plan.factory.as_deref())?
                     .map(|ancestor| (ancestor, self.census.last_epoch(ancestor)));
                 let removable = self.replicas(group).filter(|(_, replica)| is_removable(replica));
                 plan.leftovers = removable.map(|(host, replica)| (host, replica.replica, replica.epoch)).collect();
@@ -308,6 +354,15 @@ impl Planner<'_> {
             Ok(plan)
         };
         selected.iter().zip(headers).map(one).collect()
+    }
+
+    /// The factory that is to manage the group. That of a range is named after its key space.
+    fn factory(&self, Selected { export, described, .. }: &Selected, header: &Header) -> Option<String> {
+        let known = described.as_ref().and_then(|described| described.factory.as_deref());
+        let known = known.or_else(|| self.census.factory(export.group)).or(self.options.factory.as_deref());
+        let is_offered = |name: &String| self.census.offers.values().any(|offer| offer.setup.machines.contains(name));
+        let of_range = header.links.keys.as_ref().map(|keys| format!("{}{}", KeySpace::FACTORY_PREFIX, keys.space));
+        known.map(str::to_owned).or(of_range.filter(is_offered))
     }
 
     /// Fails if a group is being created with the ID of an ancestor.
@@ -336,61 +391,16 @@ impl Planner<'_> {
         GroupIdentity::new(export.group, History::new(epoch, Fingerprint::of(&Membership::default(), Some(origin))))
     }
 
-    /// What the only voter will report, so that the controller grows the group if the call is interrupted.
+    /// What its hosts will report. The controller adds the voters that it lacks.
     fn record(&self, plan: &Planned, header: &Header) -> GroupRecord {
-        let mut record = GroupRecord::new(GroupState::Live, Some(plan.factory.clone()), plan.life.history);
-        (record.hosts, record.change_id) = (vec![self.own], header.members.change_id);
-        (record.voters, record.is_regrowing) = (1, plan.voters_wanted > 1);
+        let (mut record, members) =
+            (GroupRecord::new(GroupState::Live, plan.factory.clone(), plan.life.history), &plan.meta.membership);
+        record.hosts = members.hosts.values().map(|member| member.host).collect();
+        record.change_id = members.change_id;
+        record.voters = u8::try_from(members.voters.len()).unwrap_or(u8::MAX);
+        record.is_regrowing = plan.voters_wanted > members.voters.len();
         record.parent = header.links.parent.map(|(parent, _)| parent);
         record
-    }
-
-    /// Chooses the voters' hosts: in as many zones as possible, then the group's former ones, then the least loaded.
-    fn hosts(
-        &self,
-        Selected { export, described, imported }: &Selected,
-        factory: &str,
-        wanted: usize,
-        loads: &mut BTreeMap<HostId, usize>,
-    ) -> Result<Vec<HostId>> {
-        let group = export.group;
-        let missing = |host| OnlineRestoreError::MissingFactory { group, factory: factory.to_owned(), host };
-        let has_factory = |host: &HostId| self.census.offers[host].setup.machines.iter().any(|name| name == factory);
-        let mut chosen = match (imported, self.refusal(self.own, group)) {
-            (Some(HostedReplica { membership, .. }), _) => {
-                // The target of a move adds no voter.
-                let added = membership.promotions.iter().filter(|(_, replaced)| replaced.is_none());
-                let voters = membership.voters.iter().chain(added.map(|(new, _)| new));
-                voters.filter_map(|voter| membership.host_of(*voter)).collect()
-            }
-            (None, Some(reason)) => return Err(OnlineRestoreError::HostRefuses { group, reason: reason.to_owned() }),
-            (None, None) if !has_factory(&self.own) => return Err(missing(self.own)),
-            (None, None) => vec![self.own],
-        };
-        let zone = |host: &HostId| self.catalog().summary.hosts.get(host).and_then(|record| record.zone.as_ref());
-        while chosen.len() < wanted {
-            let in_zone =
-                |host| chosen.iter().filter(|other| zone(host).is_some() && zone(other) == zone(host)).count();
-            let cost = |host| (!has_factory(host), in_zone(host), !described.hosts.contains(host), loads.get(host));
-            let free = self.census.offers.keys().filter(|h| !chosen.contains(h) && self.refusal(**h, group).is_none());
-            let Some(&host) = free.min_by_key(|host| cost(*host)) else { break };
-            if !has_factory(&host) {
-                return Err(missing(host));
-            }
-            chosen.push(host);
-        }
-        chosen.iter().for_each(|host| *loads.entry(*host).or_default() += 1);
-        Ok(chosen)
-    }
-
-    /// Why a host takes no replica of the group.
-    fn refusal(&self, host: HostId, group: GroupId) -> Option<&'static str> {
-        let is_leaving = self.catalog().summary.hosts.get(&host).is_some_and(|host| host.state != HostState::Active);
-        if is_leaving || self.census.offers[&host].facts.is_leaving {
-            return Some("it refuses new replicas");
-        }
-        let is_occupied = self.replicas(group).any(|(at, replica)| at == host && !is_removable(replica));
-        is_occupied.then_some("it has a replica of it that is quarantined, or that no factory manages")
     }
 
     fn replicas(&self, group: GroupId) -> impl Iterator<Item = (HostId, &HostedReplica)> {
@@ -403,6 +413,6 @@ impl Planner<'_> {
 }
 
 /// Only an operator deletes a replica that is corrupt, or whose storage no factory can delete.
-fn is_removable(replica: &HostedReplica) -> bool {
+pub(super) fn is_removable(replica: &HostedReplica) -> bool {
     replica.machine.is_some() && replica.state != HostedState::Quarantined
 }

@@ -4,9 +4,8 @@
 
 use super::OnlineRestoreError;
 use crate::Node;
-use crate::backup::{BackupDir, BackupError};
-use longboat_engine::Starter;
-use std::path::{Path, PathBuf};
+use crate::backup::{BackupDir, BackupError, BackupManifest};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
@@ -17,8 +16,14 @@ const TURN_PAUSE: Duration = Duration::from_millis(20);
 
 type Result<T> = std::result::Result<T, OnlineRestoreError>;
 
-/// Dropping it ends the jobs that wait for its bucket.
+/// The source of a restore.
 pub(crate) struct BackupReader {
+    dir: Opened,
+    manifest: Arc<BackupManifest>,
+}
+
+/// Dropping it ends the jobs that wait for its bucket.
+struct Opened {
     node: Arc<Node>,
     dir: Arc<BackupDir>,
 }
@@ -31,27 +36,38 @@ struct BucketJobs(AtomicUsize);
 struct Turn(Arc<BucketJobs>);
 
 impl BackupReader {
-    /// Locates the backup on the pool, since the client of a bucket reads files as it starts.
+    /// Locates the backup, and reads its manifest.
     pub(crate) async fn open(node: Arc<Node>, path: PathBuf) -> Result<Self> {
+        // On the pool, since the client of a bucket reads files as it starts.
         let located = node.placement().on_pool(move |_, starter| Ok(BackupDir::locate(starter.export_disk(), &path)));
         let dir = Arc::new(located.await?.map_err(BackupError::from)?);
-        Ok(Self { node, dir })
+        let dir = Opened { node, dir };
+        let manifest = Arc::new(dir.read(|dir| Ok(dir.read_source()?)).await?);
+        Ok(Self { dir, manifest })
     }
 
-    pub(crate) fn path(&self) -> &Path {
-        self.dir.path()
+    /// That of the backup, or a description of the plain exports.
+    pub(crate) fn manifest(&self) -> &Arc<BackupManifest> {
+        &self.manifest
     }
 
-    /// Runs `work`, which may block. Fails if the bucket has failed, even if `work` has passed over that.
+    /// See [`Opened::read`].
     pub(crate) async fn read<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&BackupDir, &Starter) -> Result<T> + Send + 'static,
+        work: impl FnOnce(&BackupDir) -> Result<T> + Send + 'static,
     ) -> Result<T> {
+        self.dir.read(work).await
+    }
+}
+
+impl Opened {
+    /// Runs `work`, which may block. Fails if the bucket has failed, even if `work` has passed over that.
+    async fn read<T: Send + 'static>(&self, work: impl FnOnce(&BackupDir) -> Result<T> + Send + 'static) -> Result<T> {
         let (dir, turn) =
             (Arc::clone(&self.dir), if self.dir.is_bucket() { Some(self.take_turn().await?) } else { None });
-        let job = self.node.placement().on_pool(move |_, starter| {
+        let job = self.node.placement().on_pool(move |_, _| {
             let _turn = turn;
-            Ok(work(&dir, starter))
+            Ok(work(&dir))
         });
         let outcome = job.await?;
         self.dir.check_available()?;
@@ -67,7 +83,7 @@ impl BackupReader {
     }
 }
 
-impl Drop for BackupReader {
+impl Drop for Opened {
     fn drop(&mut self) {
         self.dir.cancel();
     }

@@ -1,8 +1,9 @@
 //! The progress and the result of an online restore.
 
-use crate::ownership::{OwnershipFault, RangeVersion};
+use crate::ownership::OwnershipFault;
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index};
 use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
 
 /// What [`Cluster::restore`](crate::Cluster::restore) did, or would do.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,23 +32,38 @@ pub struct OnlineRestoreReport {
     /// If another backup has later rows of their keys, restore those first.
     #[serde(default)]
     pub returning: Vec<GroupId>,
-    /// In the [check of a rollback](crate::restore::OnlineRestoreOptions::check_rollback): the named groups that exist,
-    /// and all other ranges that have keys of their exports. They must be deleted before the restore, in this order.
+    /// In a [rollback](crate::restore::OnlineRestoreOptions::rollback): the named groups that existed, and all other
+    /// ranges that had keys of their exports. Those other ranges are deleted.
     #[serde(default)]
-    pub to_delete: Vec<ReplacedGroup>,
+    pub replaced: Vec<ReplacedGroup>,
     /// Whether the backup is of another timeline: it precedes a restore of this cluster, or was taken from a copy of it.
     #[serde(default)]
     pub other_timeline: bool,
 }
 
 /// A group whose writes since the backup a rollback gives up.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ReplacedGroup {
     /// The group.
     pub group: GroupId,
-    /// If it is a range, the version that was checked. Pass it to [`Cluster::delete_range`](crate::Cluster::delete_range).
-    pub version: Option<RangeVersion>,
+    /// The latest copy of its old state. Each of its hosts has a copy. `None` in a dry run, or if it had no state.
+    pub kept: Option<KeptState>,
+}
+
+/// A copy of a group's state from before a rollback. It is in a host's data directory, until you delete it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct KeptState {
+    /// The host.
+    pub host: HostId,
+    /// The directory of an export, to which you can roll the group back again.
+    pub export: Option<PathBuf>,
+    /// The last index that the export covers, or zero.
+    pub index: Index,
+    /// The file with the commands that the replica's log had after that index, if there were any. Each line is a JSON
+    /// object with `index`, `term` and the `command` in hexadecimal. They may not have been committed.
+    pub log: Option<PathBuf>,
 }
 
 impl OnlineRestoreReport {
@@ -76,6 +92,13 @@ pub struct RestoredGroup {
     pub stale: bool,
     /// The hosts of its voters, sorted.
     pub voters: Vec<HostId>,
+    /// Those of them that have a witness.
+    #[serde(default)]
+    pub witnesses: Vec<HostId>,
+    /// The hosts on which its replica is stored but does not run, because no factory manages it. The application starts
+    /// those replicas, as with `resume_all`.
+    #[serde(default)]
+    pub stored: Vec<HostId>,
     /// The number of voters that it should have: the policy's, or else its former one.
     pub voters_wanted: usize,
     /// Whether its export has a range descriptor. Of other groups, only the splits are checked, and not the keys.
@@ -114,6 +137,6 @@ pub enum OnlineRestorePhase {
     Check,
     /// Every byte of the exports is checked.
     Verify,
-    /// The groups are imported, and get their voters.
+    /// The exports are sent to their hosts, and become replicas.
     Restore,
 }

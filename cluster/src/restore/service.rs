@@ -3,7 +3,7 @@
 use crate::rpc::{Context, Method};
 use crate::{ClusterError, Node};
 use longboat_engine::{EpochOrder, ReplicaEvent};
-use longboat_raft::{GroupEpoch, GroupId, History, ReplicaId};
+use longboat_raft::{GroupEpoch, GroupId, History, HostId, ReplicaId, Time};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ impl Method for Clear {
 }
 
 /// Forgets the deletions of incarnations before these epochs, since the groups are back.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Revive(pub(crate) Vec<(GroupId, GroupEpoch)>);
 
 impl Method for Revive {
@@ -40,6 +40,21 @@ pub(crate) fn serve(node: &Node) {
     node.serve(end);
     node.serve(clear);
     node.serve(revive);
+    node.serve(super::retire::serve);
+    super::staging::serve(node);
+}
+
+/// Makes a request of a restore. It fails before the deadline if the host stops answering.
+pub(super) async fn ask<T, M>(node: &Node, host: HostId, request: M, deadline: Time) -> Result<T>
+where
+    M: Method<Reply = Result<T>>,
+{
+    let reply = node.rpc().ask(host, &request, node.rpc().until(deadline));
+    drop(request);
+    match reply.await.map_err(|error| ClusterError::of_call(host, error))? {
+        Err(ClusterError::Closed) if host != node.rpc().id() => Err(ClusterError::Unreachable(host)),
+        reply => reply,
+    }
 }
 
 async fn end(node: Arc<Node>, End(lives): End, call: Context) -> Result<()> {

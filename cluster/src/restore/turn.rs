@@ -1,19 +1,23 @@
 //! Lets one restore run at a time, and never during a cluster backup.
 //!
 //! A restore holds the catalog's lock as an operation. Operations share it, so each restore yields to those that precede
-//! it in the lock's queue.
+//! it in the lock's queue. A rollback excludes the other operations too, since a merge would move its keys.
 
 use super::{OnlineRestoreError, REQUEST_TIMEOUT, RETRY_PAUSE};
-use crate::Node;
-use crate::catalog::{Catalog, CatalogLock, LockInfo, LockKind};
+use crate::catalog::{Catalog, CatalogLock, LockInfo, LockKind, Summary};
+use crate::{ClusterError, Node};
+use longboat_raft::GroupId;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 /// The start of a restore's name in the queue.
 const HOLDER_PREFIX: &str = "longboat restore ";
 
 /// Takes the lock, unless another restore is running.
-pub(crate) async fn take(node: &Node, catalog: &Catalog) -> Result<CatalogLock, OnlineRestoreError> {
+pub(crate) async fn take(node: &Node, catalog: &Catalog, kind: LockKind) -> Result<CatalogLock, OnlineRestoreError> {
     let holder = format!("{HOLDER_PREFIX}{:016x}", node.token());
-    let lock = catalog.lock(LockKind::Operation, &holder, REQUEST_TIMEOUT).await?;
+    let lock = catalog.lock(kind, &holder, REQUEST_TIMEOUT).await?;
     yield_to_others(node, catalog, Some(&holder)).await?;
     Ok(lock)
 }
@@ -34,5 +38,33 @@ pub(crate) async fn yield_to_others(
         }
         seen = Some(rival);
         node.sleep(RETRY_PAUSE).await?;
+    }
+}
+
+/// Whether a restore has the lock, or waits for it.
+pub(super) fn is_restoring(summary: &Summary) -> bool {
+    summary.locks.iter().any(|lock| lock.holder.starts_with(HOLDER_PREFIX))
+}
+
+/// The groups whose replicas on this host a task is retiring or installing.
+#[derive(Default)]
+pub(super) struct GroupTurns(Mutex<BTreeSet<GroupId>>);
+
+/// One task's hold on a group.
+pub(super) struct GroupTurn(Arc<GroupTurns>, GroupId);
+
+impl GroupTurns {
+    pub(super) async fn take(node: &Node, group: GroupId) -> Result<GroupTurn, ClusterError> {
+        let turns = node.extension_state::<Self>();
+        while !turns.0.lock().insert(group) {
+            node.sleep(RETRY_PAUSE / 5).await?;
+        }
+        Ok(GroupTurn(turns, group))
+    }
+}
+
+impl Drop for GroupTurn {
+    fn drop(&mut self) {
+        self.0.0.lock().remove(&self.1);
     }
 }

@@ -91,6 +91,11 @@ async fn current_parent(
     deadline: Time,
 ) -> Result<Parent, RequestError> {
     let rpc = node.rpc();
+    // Before the record, since the end of a rollback changes that.
+    let rollback = catalog.rollback(rpc.until(deadline) / 2).await.map_err(refusal)?;
+    if rollback.is_some_and(|rollback| rollback.ended.contains_key(&parent)) {
+        return Err(RequestError::Superseded);
+    }
     let record = catalog.group(parent, rpc.until(deadline) / 2).await.map_err(refusal)?;
     let latest = record.map_or(FIRST_EPOCH, |record| record.epoch);
     let (epoch, found) = match splittable(node.host(), parent) {

@@ -5,11 +5,10 @@
 //! - A catalog that is founded from a backup lists all its groups before it is established, so none is created anew.
 
 use crate::backup::ClusterManifest;
-use crate::catalog::state::Command;
+use crate::catalog::state::{Command, SEQUENTIAL_IDS_MAX};
 use crate::catalog::{Catalog, GroupRecord, PolicyChange, REQUEST_TIMEOUT, Result};
 use crate::rpc::Method;
 use crate::{ClusterError, Node};
-use longboat_engine::state::registry::factories::FIRST_VERSION;
 use longboat_raft::{GroupId, HostId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -60,8 +59,11 @@ pub(super) enum Origin {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Seed {
     pub(super) backup: u64,
-    pub(super) manifest: ClusterManifest,
-    /// The exported groups, which count as missing until they are restored.
+    /// Exports and host backups have none.
+    pub(super) manifest: Option<ClusterManifest>,
+    /// The factories that the hosts need, each with its version.
+    pub(super) factories: BTreeMap<String, u32>,
+    /// The groups that the backup has or names, which count as missing until they are restored.
     pub(super) groups: Vec<(GroupId, GroupRecord)>,
 }
 
@@ -92,15 +94,18 @@ impl Origin {
     /// Gives a catalog that is not established yet its first contents. This can be repeated.
     pub(super) async fn fill(&self, catalog: &Catalog) -> Result<()> {
         let Self::Backup(seed) = self else { return Ok(()) };
-        let records = Vec::from_iter(seed.groups.iter().cloned().chain(seed.manifest.deletions()));
+        let records = Vec::from_iter(
+            seed.groups.iter().cloned().chain(seed.manifest.iter().flat_map(ClusterManifest::deletions)),
+        );
         for batch in records.chunks(BATCH_RECORDS) {
             catalog.propose::<()>(&Command::Mirror(batch.to_vec()), REQUEST_TIMEOUT).await?;
         }
         // Past the IDs that the old cluster has allocated since, and those that follow its marks.
-        let next = seed.manifest.next_id;
+        let last = seed.groups.iter().map(|(group, _)| *group).filter(|group| group.0 < SEQUENTIAL_IDS_MAX).max();
+        let next = seed.manifest.as_ref().map(|manifest| manifest.next_id).or(last).unwrap_or_default();
         let next = super::ids::next_start(next, catalog.node.token()).unwrap_or(next);
         catalog.propose::<()>(&Command::SkipIds(next), REQUEST_TIMEOUT).await?;
-        let policy = seed.manifest.policy();
+        let Some(policy) = seed.manifest.as_ref().map(ClusterManifest::policy) else { return Ok(()) };
         let change = PolicyChange::default().replicas(policy.replicas).repair_after(policy.repair_after);
         catalog.set_policy(change.balance(policy.balance), REQUEST_TIMEOUT).await.map(drop)
     }
@@ -113,8 +118,7 @@ impl Seed {
         if !founder.is_strict {
             return refuse("is not strict; set `strict = true` under `[cluster]` on all hosts".to_owned());
         }
-        for name in self.manifest.groups.iter().filter_map(|group| group.factory.as_ref()) {
-            let needed = self.manifest.versions.get(name).copied().unwrap_or(FIRST_VERSION);
+        for (name, &needed) in &self.factories {
             match founder.factories.get(name) {
                 None => return refuse(format!("lacks the backup's factory {name:?}")),
                 Some(own) if *own < needed => {

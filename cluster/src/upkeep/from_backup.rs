@@ -6,6 +6,7 @@ use super::founding::{Origin, Seed};
 use super::init::{self, InitOptions, InitReport};
 use crate::backup::{BackupDir, BackupManifest};
 use crate::catalog::{GroupRecord, REQUEST_TIMEOUT};
+use crate::error::PlacementError;
 use crate::restore::coordinator::{self, Reporter};
 use crate::restore::reader::BackupReader;
 use crate::restore::{
@@ -13,6 +14,8 @@ use crate::restore::{
     PendingRestore,
 };
 use crate::{Cluster, ClusterError, Node};
+use longboat_engine::config::FIRST_EPOCH;
+use longboat_engine::state::registry::factories::FIRST_VERSION;
 use longboat_raft::Time;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -36,12 +39,12 @@ pub struct InitFromBackupReport {
 }
 
 impl Cluster {
-    /// Founds a new cluster on this host and all that it knows, from the [cluster backup](Self::backup) in `dir` on this host.
-    /// They must be strict and empty, and have the backup's factories. The cluster gets a new ID, so it never talks to the
-    /// hosts of the old one.
+    /// Founds a new cluster on this host and all that it knows, from `dir` on this host. That has whatever
+    /// [`restore`](Self::restore) takes. The hosts must be empty, and have the backup's factories. The cluster gets a new ID,
+    /// so it never talks to the hosts of the old cluster.
     ///
     /// Nothing changes unless the backup is complete and intact. If the call fails later, repeat it at any host that has the
-    /// backup. Every group gets its first replica on the calling host, which needs the disk space for that.
+    /// backup.
     ///
     /// `dir` may be the URL of a [bucket](crate::backup::BackupLocation::Bucket), which this host alone reads.
     ///
@@ -52,11 +55,27 @@ impl Cluster {
         timeout: Duration,
         progress: impl Fn(OnlineRestoreProgress) + Send + Sync + 'static,
     ) -> PendingRestore<InitFromBackupReport> {
+        self.init_from_backup_with(dir, OnlineRestoreOptions::default().timeout(timeout), progress)
+    }
+
+    /// Like [`init_from_backup`](Self::init_from_backup), with the hosts, the factory and the timeout in `options`. They can
+    /// also allow a backup that lacks groups. A list of groups, a dry run and a rollback are refused.
+    pub fn init_from_backup_with(
+        &self,
+        dir: impl AsRef<Path>,
+        options: OnlineRestoreOptions,
+        progress: impl Fn(OnlineRestoreProgress) + Send + Sync + 'static,
+    ) -> PendingRestore<InitFromBackupReport> {
         let (node, dir) = (Arc::clone(&self.node), dir.as_ref().to_owned());
-        let deadline = node.rpc().after(timeout);
+        let deadline = node.rpc().after(options.timeout);
         PendingRestore::spawn(&self.node.host().calls, async move {
-            let backup = coordinator::within(&node, timeout, BackupReader::open(Arc::clone(&node), dir)).await?;
-            Source { node, backup, deadline }.run(Box::new(progress)).await
+            if options.groups.is_some() || options.dry_run || options.is_rollback {
+                let text = "a new cluster gets all groups of its backup, and has no dry run or rollback";
+                return Err(ClusterError::Invalid(text.to_owned()).into());
+            }
+            let backup =
+                coordinator::within(&node, options.timeout, BackupReader::open(Arc::clone(&node), dir)).await?;
+            Source { node, backup, options, deadline }.run(Box::new(progress)).await
         })
     }
 }
@@ -64,17 +83,27 @@ impl Cluster {
 struct Source {
     node: Arc<Node>,
     backup: BackupReader,
+    options: OnlineRestoreOptions,
     deadline: Time,
 }
 
 impl Source {
     async fn run(self, progress: Reporter) -> Result<InitFromBackupReport> {
-        let node = &self.node;
-        let manifest = self.read(|dir| Ok(dir.read_finished_manifest()?)).await?;
-        check_complete(&manifest)?;
+        let (node, manifest) = (&self.node, Arc::clone(self.backup.manifest()));
+        if !self.options.allows_partial {
+            check_complete(&manifest)?;
+        }
+        if let Some(host) = self.options.hosts.iter().flatten().find(|host| !node.hosts().contains(host)) {
+            return Err(PlacementError::UnknownHost(*host).into());
+        }
+        let versions = manifest.cluster.as_ref().map(|cluster| cluster.versions.clone()).unwrap_or_default();
+        let described = manifest.cluster.iter().flat_map(|cluster| &cluster.groups);
+        let factories = described.filter_map(|group| group.factory.clone()).chain(self.options.factory.clone());
+        let factories = factories.map(|name| (name.clone(), versions.get(&name).copied().unwrap_or(FIRST_VERSION)));
         let mut seed = Seed {
             backup: manifest.id,
-            manifest: manifest.cluster.clone().ok_or(OnlineRestoreError::NotClusterBackup)?,
+            manifest: manifest.cluster.clone(),
+            factories: factories.collect(),
             groups: Vec::new(),
         };
         let founding = match node.find_catalog(REQUEST_TIMEOUT).await {
@@ -85,7 +114,6 @@ impl Source {
                 Founding::Verified
             }
         };
-        let versions = seed.manifest.versions.clone();
         let options = InitOptions::default().origin(Origin::Backup(Arc::new(seed)));
         let init = init::run(Arc::clone(node), options.timeout(self.remaining().min(INIT_TIMEOUT))).await?;
         if !versions.is_empty() {
@@ -93,8 +121,8 @@ impl Source {
                 crate::versions::raise_all(node, &node.hosts(), &versions, node.rpc().after(REQUEST_TIMEOUT)).await;
             raised.map_err(|error| OnlineRestoreError::Interrupted(Box::new(error.into())))?;
         }
-        let options = OnlineRestoreOptions::default().founding(founding).timeout(self.remaining());
-        match coordinator::restore(Arc::clone(node), self.backup.path().to_owned(), options, progress).await {
+        let options = self.options.founding(founding);
+        match coordinator::restore(self.node, self.backup, options, self.deadline, progress).await {
             Ok(restore) => Ok(InitFromBackupReport { init, restore }),
             // The backup has no group, or a concurrent call has restored them.
             Err(OnlineRestoreError::AlreadyRestored) if founding == Founding::Verified => {
@@ -111,28 +139,33 @@ impl Source {
         }
     }
 
-    /// Checks every export, and adds its record to `seed`.
+    /// Checks every export, and adds its record to `seed`. The groups that the backup lacks get a record too, so that
+    /// none of them begins empty.
     async fn verify(&self, manifest: &BackupManifest, seed: &mut Seed, progress: &Reporter) -> Result<()> {
         let total = manifest.groups.len();
-        for (done, (&export, described)) in manifest.groups.iter().zip(&seed.manifest.groups).enumerate() {
+        for (done, &export) in manifest.groups.iter().enumerate() {
             progress(OnlineRestoreProgress { phase: OnlineRestorePhase::Verify, done, total });
-            let factory = described.factory.clone().ok_or(OnlineRestoreError::Unmanaged(export.group))?;
-            let voters = self.read(move |dir| {
+            let header = self.read(move |dir| {
                 dir.verify(&export)?;
-                Ok(dir.open(&export)?.header().meta.membership.voters.len())
+                let parent = dir.lineage(export.name()).map_err(|error| dir.unusable(export.name(), error))?.parent();
+                Ok((dir.open(&export)?.header().meta.membership.voters.len(), parent.map(|split| split.parent)))
             });
-            let voters = described.regrows_to.unwrap_or(voters.await?);
-            let mut record =
-                GroupRecord::live(Some(factory), export.epoch, described.parent, vec![self.node.rpc().id()]);
-            record.voters = u8::try_from(voters).unwrap_or(u8::MAX);
+            let ((voters, parent), described) = (header.await?, manifest.cluster.as_ref().map(|it| &it.groups[done]));
+            let (factory, parent) =
+                (described.and_then(|it| it.factory.clone()), described.and_then(|it| it.parent).or(parent));
+            let mut record = GroupRecord::live(factory, export.epoch, parent, vec![self.node.rpc().id()]);
+            record.voters = u8::try_from(described.and_then(|it| it.regrows_to).unwrap_or(voters)).unwrap_or(u8::MAX);
             seed.groups.push((export.group, record));
         }
+        let lacked = manifest.skipped.iter().filter(|skipped| !skipped.is_displaced());
+        seed.groups
+            .extend(lacked.map(|skipped| (skipped.group, GroupRecord::live(None, FIRST_EPOCH, None, Vec::new()))));
         Ok(())
     }
 
     /// Runs blocking work on the snapshot pool, until the deadline.
     async fn read<T: Send + 'static>(&self, work: impl FnOnce(&BackupDir) -> Result<T> + Send + 'static) -> Result<T> {
-        coordinator::within(&self.node, self.remaining(), self.backup.read(|dir, _| work(dir))).await
+        coordinator::within(&self.node, self.remaining(), self.backup.read(work)).await
     }
 
     fn remaining(&self) -> Duration {

@@ -5,7 +5,7 @@
 
 use crate::Node;
 use crate::catalog::state::{Command, Intent, Unfinished};
-use crate::catalog::{Catalog, HostState, REQUEST_TIMEOUT, Result};
+use crate::catalog::{Catalog, HostState, LockKind, REQUEST_TIMEOUT, Result};
 use crate::error::PlacementError;
 use longboat_raft::{GroupId, HostId, Index, Term, Time};
 use std::collections::BTreeMap;
@@ -26,6 +26,8 @@ struct Duties {
     locks: BTreeMap<(u64, Index), Time>,
     /// Each running attempt holds a clone.
     attempts: Arc<()>,
+    /// The same for a rollback, of which one attempt runs at a time.
+    rollbacks: Arc<()>,
 }
 
 pub(super) async fn run(node: Arc<Node>) {
@@ -47,7 +49,13 @@ impl Duties {
     async fn round(&mut self, catalog: &Catalog) -> Result<()> {
         let (rpc, summary) = (catalog.node.rpc(), catalog.summary(REQUEST_TIMEOUT).await?);
         let earlier = std::mem::take(&mut self.locks);
-        for lock in summary.locks {
+        let has_rollback = summary.locks.iter().any(|lock| lock.kind == LockKind::Rollback);
+        let rollback = if has_rollback { catalog.rollback(REQUEST_TIMEOUT).await? } else { None };
+        if rollback.is_some() && Arc::strong_count(&self.rollbacks) == 1 {
+            catalog.node.spawn(finish_rollback(catalog.clone(), Arc::clone(&self.rollbacks)));
+        }
+        // A recorded rollback keeps its lock.
+        for lock in summary.locks.into_iter().filter(|lock| rollback.as_ref().is_none_or(|it| it.token != lock.token)) {
             let key = (lock.token, lock.renewed);
             if *self
                 .locks
@@ -82,6 +90,14 @@ impl Duties {
             }
         }
         Ok(())
+    }
+}
+
+async fn finish_rollback(catalog: Catalog, _permit: Arc<()>) {
+    if catalog.node.sleep(catalog.node.timing().takeover_delay).await.is_ok()
+        && let Err(error) = crate::restore::rollback::take_over(&catalog).await
+    {
+        tracing::warn!(%error, "cannot finish a rollback yet, so its groups do not serve");
     }
 }
 

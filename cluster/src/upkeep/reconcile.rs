@@ -204,6 +204,11 @@ pub(super) async fn run(node: Arc<Node>) {
         if last.replace(identity) != Some(identity) {
             reconciler = Reconciler::default();
         }
+        if let Err(error) = crate::restore::staging::tidy(&catalog).await
+            && matches!(error, ClusterError::Failed { .. })
+        {
+            tracing::warn!(%error, "cannot finish an interrupted restore");
+        }
         if let Err(error) = reconciler.round(&catalog).await {
             tracing::debug!(%error, "cannot compare this host's replicas with the catalog");
         }

@@ -207,9 +207,12 @@ impl GroupShared {
         self.host.budgets.disk().refuses_deletions().map_or(Ok(()), Err)
     }
 
-    /// Refuses commands and reads while the replica is overloaded. Administrative requests are exempt.
+    /// Refuses commands and reads while the replica is overloaded or ending. Administrative requests are exempt.
     #[inline]
     pub(crate) fn admit(&self, requests: usize) -> Result<(), RequestError> {
+        if self.is_ending.load(Ordering::Relaxed) {
+            return Err(RequestError::Superseded);
+        }
         if self.backlog.admit(requests) { Ok(()) } else { Err(RequestError::Busy) }
     }
 

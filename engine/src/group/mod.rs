@@ -95,6 +95,8 @@ pub struct GroupShared {
     machine_users: MachineUsers,
     /// Set once the replica is asked to stop or is removed.
     stopping: AtomicBool,
+    /// Set once a rollback is about to stop the replica.
+    is_ending: AtomicBool,
     is_placed_by_load: AtomicBool,
     /// The session limit that registrations from this replica carry.
     sessions_max: u32,
@@ -217,6 +219,7 @@ impl GroupShared {
             machine: MachineHandle::new(parts.machine, parts.machine_type),
             machine_users: MachineUsers::default(),
             stopping: AtomicBool::new(false),
+            is_ending: AtomicBool::new(false),
             is_placed_by_load: AtomicBool::new(false),
             sessions_max: parts.sessions_max,
             cold: Mutex::new(cold),
@@ -295,6 +298,11 @@ impl GroupShared {
     /// Records the slot into which the replica was loaded.
     pub fn loaded(&self, at: SlotRef) {
         self.enlist(self.flags.loaded(at));
+    }
+
+    /// Refuses all further commands and reads as superseded. The replica can still be exported.
+    pub fn begin_ending(&self) {
+        self.is_ending.store(true, Ordering::SeqCst);
     }
 
     /// Fails all further requests with `error`.

@@ -119,7 +119,7 @@ pub(super) fn initial_state(
 
 /// The state of a replica that starts from a snapshot. Only the snapshot holds the members, so an interrupted start
 /// leaves a joining replica, which decides nothing.
-fn state_of(record: SnapshotRecord, history: History, group: GroupId, replica: ReplicaId) -> GroupState {
+pub(super) fn state_of(record: SnapshotRecord, history: History, group: GroupId, replica: ReplicaId) -> GroupState {
     let (pos, epoch, fingerprint) = (record.meta.pos, history.epoch(), history.fingerprint());
     GroupState {
         group,

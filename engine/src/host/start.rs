@@ -100,7 +100,7 @@ pub fn first_candidate(group: GroupId, membership: &Membership) -> Option<Replic
 /// Starts and stops replicas of one host.
 pub struct Starter {
     pub(crate) host: Arc<HostShared>,
-    writer: Arc<WriterInbox>,
+    pub(super) writer: Arc<WriterInbox>,
     pub(crate) reader: Arc<dyn LogReader>,
     /// Serializes starts, which read a group's stored state and replace it later.
     starting: Mutex<()>,

@@ -153,7 +153,7 @@ impl WritePipeline {
         let next = Batch { seq: seq + 1, tokens: Vec::with_capacity(self.open.tokens.len()), ..Batch::default() };
         self.sealed.push_back(std::mem::replace(&mut self.open, next));
         let (updates, held) = (std::mem::take(&mut self.updates), self.held.take());
-        let batch = SealedBatch { worker: Some(self.worker), seq, bytes, updates, first_writes: Vec::new(), held };
+        let batch = SealedBatch { worker: Some(self.worker), seq, bytes, updates, held, ..SealedBatch::default() };
         self.updates = self.writer.exchange(batch);
     }
 

@@ -6,6 +6,7 @@
 //! - Nothing is released after the store's first failure.
 
 use crate::config::{HOUSEKEEPING_NANOS, UNSYNCED_BYTES_MAX};
+use crate::group::admin::Reply;
 use crate::group::reason;
 use crate::log::first_write::{FIRST_WRITES_MAX, FirstWrite};
 use crate::log::inbox::WriterInbox;
@@ -54,6 +55,8 @@ pub struct SealedBatch {
     pub first_writes: Vec<FirstWrite>,
     /// The frames to send once the batch is durable.
     pub held: Vec<OutFrame>,
+    /// Resolved once the batch is durable.
+    pub durable: Option<Reply<()>>,
 }
 
 struct Waiting {
@@ -64,6 +67,7 @@ struct Waiting {
     bytes: u64,
     worker: Option<usize>,
     worker_seq: u64,
+    durable: Option<Reply<()>>,
     held: Vec<OutFrame>,
 }
 
@@ -150,6 +154,7 @@ impl<L: LogDb> LogWriter<L> {
                 bytes: batch.bytes,
                 worker: batch.worker,
                 worker_seq: batch.seq,
+                durable: batch.durable,
                 held: batch.held,
             };
             if plant::is("ack-before-durable") {
@@ -193,6 +198,9 @@ impl<L: LogDb> LogWriter<L> {
         let held = self.waiting.range_mut(..durable).flat_map(|batch| batch.held.drain(..));
         Self::send(&*self.transport, OutFrame::merge(held.collect()));
         for batch in self.waiting.drain(..durable) {
+            if let Some(mut reply) = batch.durable {
+                reply.resolve(Ok(()));
+            }
             if let Some(worker) = batch.worker {
                 let inbox = self.host.mailboxes.step(worker);
                 let wanted = inbox.durable.reached(batch.worker_seq);

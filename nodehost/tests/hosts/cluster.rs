@@ -17,6 +17,8 @@ mod relatives;
 mod repair;
 mod replacement;
 mod restore;
+mod restore_sources;
+mod rollback;
 mod second_faults;
 mod timelines;
 mod twin_backups;

@@ -26,19 +26,17 @@ fn delete(hosts: &Hosts, group: GroupId, version: RangeVersion) -> Result<(), Cl
 }
 
 fn check(hosts: &Hosts, backup: &Path, groups: &[GroupId]) -> Result<Vec<ReplacedGroup>, OnlineRestoreError> {
-    let options = OnlineRestoreOptions::default().groups(groups.iter().copied()).check_rollback(true);
-    hosts[1].cluster().restore(backup, options).wait().map(|report| report.to_delete)
+    let options = OnlineRestoreOptions::default().groups(groups.iter().copied()).rollback(true).dry_run(true);
+    hosts[1].cluster().restore(backup, options).wait().map(|report| report.replaced)
 }
 
-/// Follows the runbook, and returns the groups that it has deleted.
+/// Returns the groups that the rollback has replaced.
 pub(crate) fn roll_back(hosts: &Hosts, backup: &Path, groups: &[GroupId]) -> Vec<GroupId> {
     at_rest(&hosts[1], RangeState::Retired);
-    let replaced = check(hosts, backup, groups).unwrap();
-    replaced.iter().for_each(|it| delete(hosts, it.group, it.version.unwrap()).unwrap());
-    assert_eq!(check(hosts, backup, groups).unwrap(), []);
-    let options = OnlineRestoreOptions::default().groups(groups.iter().copied());
-    assert!(hosts[1].cluster().restore(backup, options).wait().unwrap().is_complete());
-    replaced.iter().map(|it| it.group).collect()
+    let options = OnlineRestoreOptions::default().groups(groups.iter().copied()).rollback(true);
+    let report = hosts[1].cluster().restore(backup, options).wait().unwrap();
+    assert!(report.is_complete() && report.replaced.iter().all(|it| it.kept.is_some()), "{report:?}");
+    report.replaced.iter().map(|it| it.group).collect()
 }
 
 fn put_all(kv: &Ranges<Kv>, value: &str) {
@@ -62,9 +60,9 @@ fn two_ranges() -> (Hosts, Ranges<Kv>, [GroupId; 2], TempDir) {
 }
 
 #[test]
-fn a_range_that_merges_after_the_check_of_its_rollback_is_not_deleted() {
+fn a_range_that_merges_after_its_version_was_read_is_not_deleted() {
     let (hosts, kv, [target, source], backup) = two_ranges();
-    let checked = check(&hosts, backup.path(), &[target]).unwrap()[0].version.unwrap();
+    let checked = version(&hosts, target);
     let of_source = version(&hosts, source);
     kv.merge_at("m").wait().unwrap();
     assert_eq!(delete(&hosts, target, checked), Err(ClusterError::RangeChanged(target)));
@@ -88,7 +86,7 @@ fn a_rollback_replaces_the_ranges_that_have_split_off_or_retired_also_the_second
         if has_merged {
             kv.merge_at("f").wait().unwrap();
         }
-        assert_eq!(roll_back(&hosts, backup.path(), &[first]), [child, first]);
+        assert_eq!(roll_back(&hosts, backup.path(), &[first]), [first, child]);
         assert_eq!(get_all(&kv), ["old", "old", "new"]);
     }
 }
@@ -104,7 +102,7 @@ fn a_rollback_is_refused_if_any_range_reaches_beyond_it_or_cannot_tell() {
         let refusal = check(&hosts, backup.path(), &[named]).unwrap_err();
         assert!(matches!(refusal, OnlineRestoreError::RangeHasGrown { group, .. } if group == child), "{refusal}");
     }
-    assert_eq!(roll_back(&hosts, backup.path(), &[first, second]), [second, child, first]);
+    assert_eq!(roll_back(&hosts, backup.path(), &[first, second]), [first, second, child]);
     assert_eq!(get_all(&kv), ["old"; 3]);
 
     stop(&hosts, first);
@@ -254,7 +252,7 @@ fn the_check_names_a_retired_range_that_the_rollback_brings_back() {
     at_rest(&hosts[1], RangeState::Retired);
     hosts[1].cluster().delete_group(range_of(&kv, "x").group, TIMEOUT).wait().unwrap();
     let returning = |groups: &[GroupId]| {
-        let options = OnlineRestoreOptions::default().groups(groups.iter().copied()).check_rollback(true);
+        let options = OnlineRestoreOptions::default().groups(groups.iter().copied()).rollback(true).dry_run(true);
         hosts[1].cluster().restore(backup.path(), options).wait().unwrap().returning
     };
     assert_eq!((returning(&[first]), returning(&[first, second])), (vec![second], vec![]));

@@ -233,11 +233,11 @@ fn a_restore_names_the_keys_that_a_range_has_gained_or_lost_since_the_backup() {
     let restore = |dir: &std::path::Path, options| hosts[1].cluster().restore(dir, options).wait();
     let (all, gap) = (OnlineRestoreOptions::default, r#"no group owns the keys "m".. of "kv""#);
 
-    let alone = restore(apart.path(), all().groups([target]).check_rollback(true)).unwrap_err();
+    let alone = restore(apart.path(), all().groups([target]).rollback(true).dry_run(true)).unwrap_err();
     assert!(matches!(alone, OnlineRestoreError::RangeHasGrown { group, .. } if group == target), "{alone}");
     assert_has(&alone.to_string(), gap);
-    let both = restore(apart.path(), all().groups([target, source]).check_rollback(true)).unwrap();
-    assert_eq!(Vec::from_iter(both.to_delete.iter().map(|it| it.group)), [target]);
+    let both = restore(apart.path(), all().groups([target, source]).rollback(true).dry_run(true)).unwrap();
+    assert_eq!(Vec::from_iter(both.replaced.iter().map(|it| it.group)), [target]);
     assert_eq!(Vec::from_iter(both.groups.iter().map(|it| it.is_range)), [true, true]);
 
     hosts[1].cluster().delete_group(target, TIMEOUT).wait().unwrap();

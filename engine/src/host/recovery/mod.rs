@@ -9,10 +9,12 @@
 //! - A replica whose epoch an accepted order has ended never runs in it again.
 
 mod import;
+mod remains;
 mod replay;
 mod report;
 
-pub use import::StagedReplica;
+pub use import::Import;
+pub use remains::StoppedState;
 pub use report::ReplicaLog;
 
 use crate::config::ReplicaConfig;

@@ -239,6 +239,13 @@ impl ReplicaRegistry {
         states.into_iter().for_each(|state| self.store(&mut stopped, state));
     }
 
+    /// Registers an imported replica as stopped, in place of any tombstone.
+    pub(crate) fn add_imported(&self, state: GroupState) {
+        let mut stopped = self.stopped.lock();
+        self.tombstones.lock().remove(state.group);
+        stopped.insert(state.group, state);
+    }
+
     fn store(&self, stopped: &mut AHashMap<GroupId, GroupState>, state: GroupState) {
         if state.removed {
             self.tombstones.lock().insert(state.group, &state.bootstrap);

@@ -3,8 +3,8 @@
 use super::super::request::ExportTimeout;
 use super::{Failure, Progress, Reply};
 use crate::{
-    BackupError, BackupLocation, GroupId, InitFromBackupReport, NodeHost, OnlineRestoreError, OnlineRestoreOptions,
-    OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport,
+    BackupError, BackupLocation, GroupId, HostId, InitFromBackupReport, NodeHost, OnlineRestoreError,
+    OnlineRestoreOptions, OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport,
 };
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -17,39 +17,45 @@ use std::sync::Arc;
 pub(super) struct Restore {
     dir: PathBuf,
     groups: Option<Vec<GroupId>>,
+    hosts: Option<Vec<HostId>>,
+    factory: Option<String>,
+    #[serde(default)]
     dry_run: bool,
     #[serde(default)]
-    check_rollback: bool,
+    rollback: bool,
+    #[serde(default)]
+    allow_partial: bool,
     timeout_ms: ExportTimeout,
+}
+
+impl Restore {
+    fn parts(self) -> Result<(PathBuf, OnlineRestoreOptions), Failure> {
+        check_absolute(&self.dir)?;
+        let options = OnlineRestoreOptions::default().dry_run(self.dry_run).rollback(self.rollback);
+        let options = options.allow_partial(self.allow_partial).timeout(self.timeout_ms.millis());
+        let options = self.groups.into_iter().fold(options, OnlineRestoreOptions::groups);
+        let options = self.hosts.into_iter().fold(options, OnlineRestoreOptions::hosts);
+        Ok((self.dir, self.factory.into_iter().fold(options, OnlineRestoreOptions::factory)))
+    }
 }
 
 /// Sends the groups as rows, and returns the rest of the report.
 pub(super) fn restore(host: &NodeHost, args: Restore, reply: &mut Reply) -> Result<OnlineRestoreReport, Failure> {
-    check_absolute(&args.dir)?;
-    let options = OnlineRestoreOptions::default().dry_run(args.dry_run).timeout(args.timeout_ms.millis());
-    let options =
-        args.groups.into_iter().fold(options.check_rollback(args.check_rollback), OnlineRestoreOptions::groups);
+    let (dir, options) = args.parts()?;
     let latest = Arc::new(Mutex::new(None));
     let shown = Arc::clone(&latest);
-    let restore = host.cluster().restore_with_progress(args.dir, options, move |at| *latest.lock() = Some(at));
+    let restore = host.cluster().restore_with_progress(dir, options, move |at| *latest.lock() = Some(at));
     let mut report = reply.wait_with(restore, || shown.lock().map(describe))?;
     reply.rows(&std::mem::take(&mut report.groups))?;
     Ok(report)
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct InitFrom {
-    dir: PathBuf,
-    timeout_ms: ExportTimeout,
-}
-
 /// Sends the groups as rows, and returns the rest of the report.
-pub(super) fn init_from(host: &NodeHost, args: InitFrom, reply: &mut Reply) -> Result<InitFromBackupReport, Failure> {
-    check_absolute(&args.dir)?;
+pub(super) fn init_from(host: &NodeHost, args: Restore, reply: &mut Reply) -> Result<InitFromBackupReport, Failure> {
+    let (dir, options) = args.parts()?;
     let latest = Arc::new(Mutex::new(None));
     let shown = Arc::clone(&latest);
-    let init = host.cluster().init_from_backup(args.dir, args.timeout_ms.millis(), move |at| *latest.lock() = Some(at));
+    let init = host.cluster().init_from_backup_with(dir, options, move |at| *latest.lock() = Some(at));
     let mut report = reply.wait_with(init, || shown.lock().map(describe))?;
     reply.rows(&std::mem::take(&mut report.restore.groups))?;
     Ok(report)
@@ -78,7 +84,7 @@ impl From<OnlineRestoreError> for Failure {
             E::Backup(error) => match *error {
                 BackupError::NoSuchGroup(group) => ("no_such_group", json!({ "group": group })),
                 BackupError::Partial(skipped) => {
-                    let message = "the backup lacks some groups that are gone; name those that it has with --groups";
+                    let message = "the backup lacks some groups that are gone; name those that it has with --groups, or add --allow-partial";
                     let groups = Vec::from_iter(skipped.iter().map(|skipped| skipped.group));
                     return Self { details: json!({ "groups": groups }), ..Self::new("partial", message) };
                 }
@@ -86,7 +92,6 @@ impl From<OnlineRestoreError> for Failure {
             },
             E::Cluster(error) => return error.into(),
             E::Closed => ("closed", Value::Null),
-            E::NotClusterBackup => ("not_cluster_backup", Value::Null),
             E::NothingToRestore => ("nothing_to_restore", Value::Null),
             E::OnlyDeleted(ref groups) => ("only_deleted", json!({ "groups": groups })),
             E::GroupExists { group, host } => ("group_exists", json!({ "group": group, "host": host })),
@@ -99,16 +104,16 @@ impl From<OnlineRestoreError> for Failure {
             E::RelativeUnavailable { group, relative } => {
                 ("relative_unavailable", json!({ "group": group, "relative": relative }))
             }
-            E::Unmanaged(group) => ("unmanaged", json!({ "group": group })),
             E::MissingFactory { group, factory, host } => {
                 ("missing_factory", json!({ "group": group, "factory": factory, "host": host }))
             }
-            E::HostRefuses { group, .. } => ("host_refuses", json!({ "group": group })),
+            E::NoHost(group) => ("no_host", json!({ "group": group })),
             E::NoEpochLeft(group) => ("no_epoch_left", json!({ "group": group })),
             E::InProgress(host) => ("in_progress", json!({ "host": host })),
             E::IncompleteBackup(_) => ("partial", Value::Null),
             E::MissingSinceImport(group) => ("missing_since_import", json!({ "group": group })),
             E::AlreadyRestored => ("already_restored", Value::Null),
+            E::RollbackUnfinished(_) => ("rollback_unfinished", Value::Null),
             E::Interrupted(_) => ("interrupted", Value::Null),
             _ => ("failed", Value::Null),
         };

@@ -3,7 +3,7 @@
 use super::*;
 
 fn check_rollback(hosts: &Hosts, dir: &TempDir, groups: &[GroupId]) -> Result<OnlineRestoreReport, Refusal> {
-    until("a decision", || match hosts[1].cluster().restore(dir, only(groups).check_rollback(true)).wait() {
+    until("a decision", || match hosts[1].cluster().restore(dir, only(groups).rollback(true).dry_run(true)).wait() {
         Err(Refusal::RelativeUnavailable { .. }) => None,
         outcome => Some(outcome),
     })
@@ -19,7 +19,7 @@ fn a_restore_asks_for_the_deletion_of_a_group_only_if_it_would_then_succeed() {
     let check = || check_rollback(&hosts, &before, &[G]);
     assert_owned(check(), CHILD);
     delete(&hosts, CHILD);
-    assert_eq!(Vec::from_iter(check().unwrap().to_delete.iter().map(|it| (it.group, it.version))), [(G, None)]);
+    assert_eq!(Vec::from_iter(check().unwrap().replaced.iter().map(|it| it.group)), [G]);
     assert!(matches!(restore(&hosts, 1, &before, &[G]), Err(Refusal::GroupExists { group: G, .. })));
     assert_eq!(hosts.read::<Counters>(1, G).to, 50);
     delete(&hosts, G);
@@ -54,7 +54,7 @@ fn a_rollback_does_not_replace_a_group_that_has_only_the_id_of_the_export() {
         let present = back_up(&hosts);
         let refused = check_rollback(&hosts, &abandoned, &[G, CHILD]);
         assert!(matches!(refused, Err(Refusal::LineageMismatch(CHILD))), "{refused:?}");
-        assert_eq!(check_rollback(&hosts, &present, &[G, CHILD]).unwrap().to_delete.len(), 2);
+        assert_eq!(check_rollback(&hosts, &present, &[G, CHILD]).unwrap().replaced.len(), 2);
     }
 }
 
@@ -70,7 +70,7 @@ fn undoing_a_rollback_needs_the_descendants_whose_keys_the_group_has_taken_back(
         let refused = check_rollback(&hosts, &after, named);
         assert!(matches!(refused, Err(Refusal::ChildNotNamed { group: G, child }) if child == missing), "{refused:?}");
     }
-    assert_eq!(check_rollback(&hosts, &after, &[G, CHILD, THIRD]).unwrap().to_delete.len(), 1);
+    assert_eq!(check_rollback(&hosts, &after, &[G, CHILD, THIRD]).unwrap().replaced.len(), 1);
     delete(&hosts, G);
     let _ = restore(&hosts, 1, &after, &[G, CHILD, THIRD]).unwrap();
     assert_eq!(hosts.put::<Counters>(1, CHILD, 70), 2);
@@ -96,9 +96,9 @@ fn a_rollback_goes_on_after_its_deletion_although_a_child_was_given_up_before_th
     split(&hosts, G, CHILD, 50);
     delete(&hosts, CHILD);
     let backup = back_up(&hosts);
-    assert_eq!(check_rollback(&hosts, &backup, &[G]).unwrap().to_delete.len(), 1);
+    assert_eq!(check_rollback(&hosts, &backup, &[G]).unwrap().replaced.len(), 1);
     delete(&hosts, G);
-    assert!(check_rollback(&hosts, &backup, &[G]).unwrap().to_delete.is_empty());
+    assert!(check_rollback(&hosts, &backup, &[G]).unwrap().replaced.is_empty());
 }
 
 /// Counters whose snapshot has many blocks, so that reading its header does not verify it.

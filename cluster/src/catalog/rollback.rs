@@ -1,0 +1,33 @@
+//! The catalog's record of a rollback that has begun. Pure and deterministic.
+//!
+//! Invariant: while a rollback is recorded, it holds the lock, so no merge or backup runs.
+
+use super::{GroupRecord, GroupState};
+use longboat_raft::{GroupEpoch, GroupId, HostId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The feature level from which the catalog records rollbacks.
+pub(crate) const ROLLBACK_LEVEL: u32 = 5;
+
+/// What is left to do once the exports of a rollback are staged.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Rollback {
+    /// The token of its lock.
+    pub(crate) token: u64,
+    /// The groups to stop, each with the epoch before which it ends.
+    pub(crate) ended: BTreeMap<GroupId, GroupEpoch>,
+    /// The hosts that were known to have replicas of those groups.
+    pub(crate) hosts: BTreeSet<HostId>,
+    /// The records that take effect once those replicas have stopped.
+    pub(crate) records: Vec<(GroupId, GroupRecord)>,
+}
+
+impl Rollback {
+    /// The recorded children of the groups to stop, or `None` while a child is being split off.
+    pub(crate) fn children(&self, groups: &BTreeMap<GroupId, GroupRecord>) -> Option<Vec<GroupId>> {
+        let is_child = |record: &GroupRecord| record.parent.is_some_and(|parent| self.ended.contains_key(&parent));
+        let children = groups.iter().filter(|(_, record)| is_child(record) && !record.is_deleted());
+        children.map(|(child, record)| (record.state != GroupState::Splitting).then_some(*child)).collect()
+    }
+}

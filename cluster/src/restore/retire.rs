@@ -1,0 +1,174 @@
+//! A host's part in a rollback: it stops its old replicas for good, and keeps a copy of their state.
+//!
+//! Invariant: the copy is durable before the host replies. It has every write that this host has acknowledged, in its
+//! export or else in its log.
+
+use super::report::KeptState;
+use super::turn::GroupTurns;
+use super::{GROUPS_AT_ONCE, RETRY_PAUSE, at_a_time};
+use crate::epochs::orders::{accept, on_pool, stop_earlier};
+use crate::rpc::{Context, Method};
+use crate::{ClusterError, Node};
+use longboat_engine::host::recovery::StoppedState;
+use longboat_engine::{EpochOrder, GroupShared, ReplicaEvent, SnapshotOptions, Starter};
+use longboat_io::SharedDisk;
+use longboat_raft::{EntryKind, GroupEpoch, GroupId, HostId, Index, Time};
+use longboat_rsm::snapshot::export_path;
+use longboat_rsm::{MachineKind, RequestError, SnapshotRefusal};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+type Result<T> = std::result::Result<T, ClusterError>;
+
+/// The directory of the copies, within a data directory. An operator deletes them.
+const DIR: &str = "rolled-back";
+const LOG: &str = "log.jsonl";
+/// How long the requests in flight may take before the export begins. Without a quorum they never finish.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Stops the replicas that are in an earlier epoch than the given one. This can be repeated.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Retire(pub(super) BTreeMap<GroupId, GroupEpoch>);
+
+/// What a host has found of one group.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Retired {
+    /// Its replica ran until this request.
+    pub(super) was_running: bool,
+    /// A recovery has chosen the rollback's epoch, or a later epoch.
+    pub(super) is_overtaken: bool,
+    /// The hosts of the members that the replica knew.
+    pub(super) members: BTreeSet<HostId>,
+    pub(super) kept: Option<KeptState>,
+}
+
+impl Method for Retire {
+    const ID: u8 = 148;
+    type Reply = Result<Vec<(GroupId, Retired)>>;
+}
+
+pub(super) async fn serve(node: Arc<Node>, Retire(groups): Retire, call: Context) -> Result<Vec<(GroupId, Retired)>> {
+    let node = &node;
+    let each = groups
+        .into_iter()
+        .map(|(group, epoch)| async move { Ok((group, retire(node, group, epoch, call.deadline).await?)) });
+    at_a_time(GROUPS_AT_ONCE, Vec::from_iter(each)).await.into_iter().collect()
+}
+
+async fn retire(node: &Arc<Node>, group: GroupId, epoch: GroupEpoch, deadline: Time) -> Result<Retired> {
+    let (host, _turn) = (node.host(), GroupTurns::take(node, group).await?);
+    let is_rival = |order: &EpochOrder| order.has_replica() && order.epoch >= epoch;
+    let mut retired = Retired {
+        is_overtaken: host.stores.recoveries.order(group).is_some_and(|it| is_rival(&it)),
+        ..Retired::default()
+    };
+    let dir = node.local().dir.path(DIR).join(format!("{group}-before-epoch-{epoch}"));
+    let is_old = !retired.is_overtaken && host.hosted_replica(group).is_some_and(|own| own.epoch < epoch);
+    if is_old {
+        let running = host.group(group).filter(|own| !own.is_stopping());
+        if let Some(own) = &running {
+            export(node, own, &dir, deadline).await?;
+        }
+        retired.is_overtaken =
+            accept(node, vec![EpochOrder::ending(group, epoch)], deadline).await?.iter().any(is_rival);
+        // An order spares a replica that is joining.
+        stop_earlier(node, vec![(group, epoch)], deadline).await?;
+        retired.was_running = running.inspect(|own| own.emit(|| ReplicaEvent::Superseded { by: epoch })).is_some();
+    }
+    let id = node.rpc().id();
+    on_pool(node, move |starter| {
+        if let Some(stopped) = starter.stopped_state(group).filter(|_| is_old) {
+            retired.members = stopped.member_hosts();
+            keep_rest(starter, &stopped, group, &dir)?;
+        }
+        Ok(Retired { kept: describe(starter.export_disk(), id, group, &dir)?, ..retired })
+    })
+    .await
+}
+
+/// Exports a running replica, which takes no more requests. A failure counts only if the state is nowhere else.
+async fn export(node: &Node, own: &Arc<GroupShared>, dir: &Path, deadline: Time) -> Result<()> {
+    own.begin_ending();
+    let drained_by = node.rpc().after(DRAIN_TIMEOUT);
+    while !own.poll_drained() && node.rpc().now() < drained_by {
+        node.sleep(RETRY_PAUSE / 10).await?;
+    }
+    let path = dir.to_owned();
+    // An earlier attempt may have left an older export.
+    let prepare = move |starter: &Starter| {
+        starter.export_disk().remove_dir_all(&path)?;
+        create_durably(starter.export_disk(), &path)
+    };
+    on_pool(node, prepare).await?;
+    let error = loop {
+        let options = SnapshotOptions::export_to(dir).allow_stale(true).needing_state();
+        match async { own.enqueue_snapshot(options, deadline)?.await }.await {
+            Ok(_) => return Ok(()),
+            Err(RequestError::Busy) if node.rpc().now() < deadline => node.sleep(RETRY_PAUSE).await?,
+            Err(error) => break error,
+        }
+    };
+    let has_no_state =
+        matches!(error, RequestError::StateLost | RequestError::SnapshotRefused(SnapshotRefusal::NothingApplied));
+    if own.machine.kind() != MachineKind::OnDisk || has_no_state || own.is_closed() {
+        return Ok(());
+    }
+    let reason = format!("cannot keep the old state of group {} in {}: {error}", own.group, dir.display());
+    Err(ClusterError::Failed { host: node.rpc().id(), reason })
+}
+
+fn create_durably(disk: &SharedDisk, dir: &Path) -> io::Result<()> {
+    disk.create_dir_all(dir)?;
+    dir.ancestors().take(3).try_for_each(|dir| disk.sync_dir(dir))
+}
+
+/// Keeps the newest snapshot if there is no export, and then the commands that the export lacks.
+fn keep_rest(starter: &Starter, stopped: &StoppedState<'_>, group: GroupId, dir: &Path) -> io::Result<()> {
+    let disk = starter.export_disk();
+    create_durably(disk, dir)?;
+    let index = match exported_index(disk, group, dir)? {
+        Some(index) => index,
+        None => stopped.export_snapshot(dir).map_err(io::Error::other)?.unwrap_or_default(),
+    };
+    let (path, mut log) = (dir.join(LOG), None);
+    if disk.exists(&path)? {
+        disk.remove_file(&path)?;
+    }
+    for runs in stopped.log_after(index) {
+        let entries = runs.iter().flat_map(|run| run.entries());
+        let mut lines = String::new();
+        for entry in entries.filter(|entry| entry.index > index && entry.kind == EntryKind::Command) {
+            let unpacked = longboat_rsm::packed::unpack(&entry).map_err(io::Error::other)?;
+            let command = hex::encode(unpacked.as_deref().unwrap_or(entry.payload));
+            lines += &format!("{}\n", json!({ "index": entry.index, "term": entry.term, "command": command }));
+        }
+        if !lines.is_empty() {
+            let file = match &mut log {
+                Some(file) => file,
+                None => log.insert(disk.create(&path)?),
+            };
+            file.write_all_at(lines.as_bytes(), file.len()?)?;
+        }
+    }
+    log.map_or(Ok(()), |mut file| file.sync_data())?;
+    if disk.list(dir)?.is_empty() { disk.remove_dir_all(dir) } else { disk.sync_dir(dir) }
+}
+
+fn exported_index(disk: &SharedDisk, group: GroupId, dir: &Path) -> io::Result<Option<Index>> {
+    let index_of = |name: &Path| name.to_str()?.strip_prefix(&format!("snapshot-{group}-"))?.parse().ok().map(Index);
+    Ok(disk.list(dir)?.iter().filter_map(|name| index_of(name)).max())
+}
+
+fn describe(disk: &SharedDisk, host: HostId, group: GroupId, dir: &Path) -> io::Result<Option<KeptState>> {
+    if !disk.exists(dir)? {
+        return Ok(None);
+    }
+    let (index, dir) = (exported_index(disk, group, dir)?, std::path::absolute(dir)?);
+    let (export, log) = (index.map(|index| export_path(&dir, group, index)), dir.join(LOG));
+    Ok(Some(KeptState { host, index: index.unwrap_or_default(), export, log: disk.exists(&log)?.then_some(log) }))
+}

@@ -1,0 +1,81 @@
+//! Finishes a rollback that the catalog records. Its caller does that, and so does the catalog's leader.
+//!
+//! Invariant: the new lives are recorded only once every old replica has stopped for good, or its host has left the
+//! cluster. So two lives of a group never serve together.
+
+use super::REQUEST_TIMEOUT;
+use super::report::KeptState;
+use super::retire::Retire;
+use super::service::ask;
+use super::staging::Install;
+use crate::ClusterError;
+use crate::catalog::rollback::Rollback;
+use crate::catalog::{Catalog, Command};
+use crate::identity::Departures;
+use crate::rpc::FanOut;
+use longboat_raft::{GroupId, HostId, Time};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+type Result<T> = std::result::Result<T, ClusterError>;
+
+/// How long one attempt of the catalog's leader may take. It includes the exports of the old state.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+
+/// Does what the caller of the recorded rollback may have left undone.
+pub(crate) async fn take_over(catalog: &Catalog) -> Result<()> {
+    let Some(rollback) = catalog.rollback(REQUEST_TIMEOUT).await? else { return Ok(()) };
+    let (node, deadline) = (&catalog.node, catalog.node.rpc().after(ATTEMPT_TIMEOUT));
+    switch(catalog, &rollback, deadline).await?;
+    // A host that misses this installs its exports once the lock is free.
+    FanOut::new(node.hosts(), |host| ask(node, host, Install::default(), deadline)).all().await;
+    Ok(())
+}
+
+/// Stops the old replicas, and records the new lives unless a recovery has overtaken the rollback. Returns the latest
+/// copy of each group's old state.
+pub(super) async fn switch(
+    catalog: &Catalog,
+    rollback: &Rollback,
+    deadline: Time,
+) -> Result<BTreeMap<GroupId, KeptState>> {
+    let (node, request) = (&catalog.node, Retire(rollback.ended.clone()));
+    let (mut members, mut kept) = (rollback.hosts.clone(), BTreeMap::<GroupId, KeptState>::new());
+    let (mut is_overtaken, mut was_running) = (false, true);
+    // A group can gain a member until its last replica stops, so the last round must find none that runs.
+    while std::mem::take(&mut was_running) && !is_overtaken {
+        let hosts = staying(catalog, &members | &node.hosts()).await?;
+        let mut absent = BTreeSet::new();
+        for (host, answer) in FanOut::new(hosts, |host| ask(node, host, request.clone(), deadline)).all().await {
+            let groups = match answer {
+                Err(ClusterError::Unreachable(_)) => {
+                    absent.insert(host);
+                    continue;
+                }
+                answer => answer?,
+            };
+            for (group, retired) in groups {
+                is_overtaken |= retired.is_overtaken;
+                was_running |= retired.was_running || !retired.members.is_subset(&members);
+                members.extend(retired.members);
+                let rank = |copy: &KeptState| (copy.index, copy.log.is_some());
+                let is_later = |copy: &KeptState| kept.get(&group).is_none_or(|known| rank(known) < rank(copy));
+                let later = retired.kept.filter(is_later);
+                kept.extend(later.map(|copy| (group, copy)));
+            }
+        }
+        if !absent.is_disjoint(&members) && !is_overtaken {
+            return Err(ClusterError::HostsUnreachable { hosts: Vec::from_iter(&absent & &members) });
+        }
+    }
+    let end = Command::EndRollback { token: rollback.token, stopped: !is_overtaken };
+    catalog.propose::<()>(&end, REQUEST_TIMEOUT).await.map(|()| kept)
+}
+
+/// Those of `hosts` that are neither retired nor declared lost.
+async fn staying(catalog: &Catalog, mut hosts: BTreeSet<HostId>) -> Result<BTreeSet<HostId>> {
+    let mut departures = Departures::known_to(catalog.node.rpc());
+    departures.add_recorded(&catalog.summary(REQUEST_TIMEOUT).await?.hosts);
+    hosts.retain(|host| *host == catalog.node.rpc().id() || !departures.has_left(*host));
+    Ok(hosts)
+}
