@@ -130,7 +130,7 @@ fn a_partial_backup_founds_a_cluster_on_request_and_its_missing_group_does_not_b
     old.create(G, "m", &[1]).unwrap();
     old.put::<Sum>(1, G, 5);
     start_by_hand::<Sum>(&old, OTHER, &[1]);
-    old[1].close_replica(OTHER, TIMEOUT).unwrap();
+    old[1].close_replica(OTHER).unwrap().wait().unwrap();
     let mut brief = BackupOptions::default();
     brief.barrier_timeout = std::time::Duration::from_secs(2);
     let report = old[1].cluster().backup(&dir, brief, |_| ControlFlow::Continue(())).wait().unwrap();
@@ -168,8 +168,7 @@ fn witnesses_and_non_voting_members_keep_their_roles_and_the_calling_host_stores
 fn an_export_of_many_parts_arrives_whole() {
     let (old, dir) = (founded::<List>(1), temp_dir());
     old.create(G, "m", &[1]).unwrap();
-    let mut random = driven::Rng::new(1);
-    let values = Vec::from_iter((0..600_000).map(|_| random.next_u64()));
+    let values = Vec::from_iter((0..600_000u64).map(|at| at.wrapping_mul(0x9E37_79B9_7F4A_7C15)));
     values.chunks(10_000).for_each(|part| put_batch(&old.group::<List>(1, G), part.iter().copied()));
     export(&old[1].replica(G).unwrap(), &dir);
     let hosts = empty::<List>(2);

@@ -35,7 +35,9 @@ fn diverged<M: TestMachine>(count: u64, on: &[u64]) -> (Hosts, TempDir) {
 /// Waits until these hosts run the group's second epoch with the backup's state.
 fn await_rolled_back(hosts: &Hosts, on: &[u64]) {
     for &id in on {
-        wait_for("the new epoch", || hosts[id].replica(G).is_ok_and(|own| own.info().epoch == GroupEpoch(2)));
+        wait_for("the new epoch", || {
+            hosts[id].cluster().node().host().group(G).is_some_and(|own| own.epoch() == GroupEpoch(2))
+        });
     }
     on.iter().for_each(|id| assert_eq!(hosts.read::<Sum>(*id, G), 5));
 }
@@ -117,7 +119,7 @@ fn a_group_whose_machines_have_failed_keeps_its_snapshot_and_log() {
     let leader = hosts.leader(G);
     assert!(hosts.group::<Sum>(leader, G).propose(0xab, TIMEOUT).unwrap().wait().is_err());
     wait_for("the failure", || hosts[leader].stopped_groups() == [G]);
-    (1..=3).for_each(|id| _ = hosts[id].close_replica(G, TIMEOUT));
+    (1..=3).for_each(|id| _ = hosts[id].close_replica(G).map(Pending::wait));
     (1..=3).for_each(|id| hosts.probe(id).clear());
     let report = roll_back(&hosts, 1, &dir).unwrap();
     await_rolled_back(&hosts, &[1, 2, 3]);
@@ -223,7 +225,7 @@ fn a_group_does_not_split_once_its_rollback_is_recorded() {
 
     let dir = back_up(&hosts);
     let pending = begin_held(&hosts, 1, &dir);
-    assert!(hosts[3].cluster().split_group(G, GroupId(9), "m", &[20], TIMEOUT).unwrap().wait().is_err());
+    assert!(hosts[3].cluster().split_group(G, GroupId(9), "m", &[20], TIMEOUT).wait().is_err());
     hosts.probe(2).release();
     assert!(pending.wait().unwrap().is_complete() && hosts.holders(GroupId(9)).is_empty());
 }
