@@ -9,7 +9,7 @@ use super::service::{
     PeekMerged,
 };
 use crate::catalog::exchange::Exchange;
-use crate::catalog::{Catalog, Command, GroupRecord, GroupState};
+use crate::catalog::{Catalog, Command, GroupRecord, GroupState, LockKind};
 use crate::ownership::KeySpace;
 use crate::rpc::{FanOut, Method};
 use crate::survey::{Consult, Detail, Scope, Survey};
@@ -136,7 +136,7 @@ impl Coordinator {
                 }
                 if is_recorded {
                     self.complete_catalog(&listing).await?;
-                    if self.end_lost_creations(&listing).await? {
+                    if self.end_lost_creations(&listing).await? || self.await_rollback().await? {
                         continue;
                     }
                 }
@@ -177,6 +177,22 @@ impl Coordinator {
             }
         }
         Ok(())
+    }
+
+    /// Lets the catalog's leader finish a rollback that has waited for the lost hosts, and returns whether it has. A rollback
+    /// that takes longer is overtaken: its groups continue with their old state.
+    async fn await_rollback(&self) -> Result<bool> {
+        let (catalog, rpc) = (self.node.catalog()?, self.node.rpc());
+        let until = rpc.after((4 * self.node.timing().lock_lease).min(rpc.until(self.deadline) / 4));
+        let mut has_waited = false;
+        while catalog.summary(CATALOG_TIMEOUT).await?.locks.iter().any(|lock| lock.kind == LockKind::Rollback) {
+            if rpc.now() >= until {
+                return Ok(false);
+            }
+            has_waited = true;
+            self.node.sleep(self.node.timing().tick).await?;
+        }
+        Ok(has_waited)
     }
 
     /// Records as live the groups that were being created on stores which are lost now, so that they are missing until they

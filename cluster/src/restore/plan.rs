@@ -71,8 +71,10 @@ impl Planned {
         Self { displaced, ..self }
     }
 
+    /// The hosts of its members, except the members that are being added.
     pub(super) fn hosts(&self) -> BTreeSet<HostId> {
-        self.meta.membership.hosts.values().map(|member| member.host).collect()
+        let members = &self.meta.membership;
+        members.hosts.iter().filter(|(id, _)| !members.promotions.contains_key(id)).map(|(_, it)| it.host).collect()
     }
 
     /// `is_running` says whether a host runs its replica.

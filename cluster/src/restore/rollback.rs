@@ -13,7 +13,7 @@ use crate::catalog::rollback::Rollback;
 use crate::catalog::{Catalog, Command};
 use crate::identity::Departures;
 use crate::rpc::FanOut;
-use longboat_raft::{GroupId, HostId, Time};
+use longboat_raft::{GroupId, HostId, Index, Time};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -29,6 +29,7 @@ pub(crate) async fn take_over(catalog: &Catalog) -> Result<()> {
     switch(catalog, &rollback, deadline).await?;
     // A host that misses this installs its exports once the lock is free.
     FanOut::new(node.hosts(), |host| ask(node, host, Install::default(), deadline)).all().await;
+    catalog.finish(Command::Unlock(rollback.token, Index(u64::MAX))).await;
     Ok(())
 }
 

@@ -1,13 +1,19 @@
 //! Every host's side of a restore. Each request is idempotent.
 
+use super::RETRY_PAUSE;
 use crate::rpc::{Context, Method};
 use crate::{ClusterError, Node};
 use longboat_engine::{EpochOrder, ReplicaEvent};
 use longboat_raft::{GroupEpoch, GroupId, History, HostId, ReplicaId, Time};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use std::time::Duration;
 
 type Result<T> = std::result::Result<T, ClusterError>;
+
+/// How long a request is awaited before its host is asked whether it has arrived.
+const PROBE_DELAY: Duration = Duration::from_secs(2);
+const ATTEMPTS_MAX: usize = 3;
 
 /// Deletes what is left of earlier incarnations: these replicas, if they are still in these epochs.
 #[derive(Serialize, Deserialize)]
@@ -44,16 +50,23 @@ pub(crate) fn serve(node: &Node) {
     super::staging::serve(node);
 }
 
-/// Makes a request of a restore. It fails before the deadline if the host stops answering.
+/// Makes a request of a restore, and repeats it if it is lost. It fails before the deadline if the host stays silent.
 pub(super) async fn ask<T, M>(node: &Node, host: HostId, request: M, deadline: Time) -> Result<T>
 where
     M: Method<Reply = Result<T>>,
 {
-    let reply = node.rpc().ask(host, &request, node.rpc().until(deadline));
-    drop(request);
-    match reply.await.map_err(|error| ClusterError::of_call(host, error))? {
-        Err(ClusterError::Closed) if host != node.rpc().id() => Err(ClusterError::Unreachable(host)),
-        reply => reply,
+    let (rpc, mut attempts) = (node.rpc(), 0);
+    loop {
+        attempts += 1;
+        let reply = rpc.attempt(host, &request, PROBE_DELAY.min(rpc.until(deadline)), rpc.until(deadline));
+        match reply.await {
+            Err(error) if error.is_transient() && attempts < ATTEMPTS_MAX && rpc.now() < deadline => {
+                node.sleep(RETRY_PAUSE).await?;
+            }
+            Err(error) => return Err(ClusterError::of_call(host, error)),
+            Ok(Err(ClusterError::Closed)) if host != rpc.id() => return Err(ClusterError::Unreachable(host)),
+            Ok(reply) => return reply,
+        }
     }
 }
 

@@ -117,6 +117,7 @@ fn bad_exports_and_options_found_nothing() {
     assert_has(&refusal(options().hosts([HostId(9)])), "9");
     assert_has(&refusal(options().factory("other")), "lacks the backup's factory");
     let one = std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()).min().unwrap();
+    std::fs::create_dir(dir.path().join("copy")).unwrap();
     copy_dir(&one, &dir.path().join("copy"));
     assert_has(&refusal(options()), "both exports of group 1");
     std::fs::remove_dir_all(dir.path().join("copy")).unwrap();
