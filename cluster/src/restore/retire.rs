@@ -5,14 +5,14 @@
 
 use super::report::KeptState;
 use super::turn::GroupTurns;
-use super::{GROUPS_AT_ONCE, RETRY_PAUSE, at_a_time};
+use super::{GROUPS_AT_ONCE, REQUEST_TIMEOUT, RETRY_PAUSE, at_a_time};
 use crate::epochs::orders::{accept, on_pool, stop_earlier};
 use crate::rpc::{Context, Method};
 use crate::{ClusterError, Node};
 use longboat_engine::host::recovery::StoppedState;
 use longboat_engine::{EpochOrder, GroupShared, ReplicaEvent, SnapshotOptions, Starter};
 use longboat_io::SharedDisk;
-use longboat_raft::{EntryKind, GroupEpoch, GroupId, HostId, Index, Time};
+use longboat_raft::{EntryKind, GroupEpoch, GroupId, HostId, Index};
 use longboat_rsm::snapshot::export_path;
 use longboat_rsm::{MachineKind, RequestError, SnapshotRefusal};
 use serde::{Deserialize, Serialize};
@@ -30,6 +30,8 @@ const DIR: &str = "rolled-back";
 const LOG: &str = "log.jsonl";
 /// How long the requests in flight may take before the export begins. Without a quorum they never finish.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long one export may take. It goes on if its caller gives up.
+pub(super) const EXPORT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Stops the replicas that are in an earlier epoch than the given one. This can be repeated.
 #[derive(Clone, Serialize, Deserialize)]
@@ -52,15 +54,13 @@ impl Method for Retire {
     type Reply = Result<Vec<(GroupId, Retired)>>;
 }
 
-pub(super) async fn serve(node: Arc<Node>, Retire(groups): Retire, call: Context) -> Result<Vec<(GroupId, Retired)>> {
+pub(super) async fn serve(node: Arc<Node>, Retire(groups): Retire, _: Context) -> Result<Vec<(GroupId, Retired)>> {
     let node = &node;
-    let each = groups
-        .into_iter()
-        .map(|(group, epoch)| async move { Ok((group, retire(node, group, epoch, call.deadline).await?)) });
+    let each = groups.into_iter().map(|(group, epoch)| async move { Ok((group, retire(node, group, epoch).await?)) });
     at_a_time(GROUPS_AT_ONCE, Vec::from_iter(each)).await.into_iter().collect()
 }
 
-async fn retire(node: &Arc<Node>, group: GroupId, epoch: GroupEpoch, deadline: Time) -> Result<Retired> {
+async fn retire(node: &Arc<Node>, group: GroupId, epoch: GroupEpoch) -> Result<Retired> {
     let (host, _turn) = (node.host(), GroupTurns::take(node, group).await?);
     let is_rival = |order: &EpochOrder| order.has_replica() && order.epoch >= epoch;
     let mut retired = Retired {
@@ -72,8 +72,9 @@ async fn retire(node: &Arc<Node>, group: GroupId, epoch: GroupEpoch, deadline: T
     if is_old {
         let running = host.group(group).filter(|own| !own.is_stopping());
         if let Some(own) = &running {
-            export(node, own, &dir, deadline).await?;
+            export(node, own, &dir).await?;
         }
+        let deadline = node.rpc().after(REQUEST_TIMEOUT);
         retired.is_overtaken =
             accept(node, vec![EpochOrder::ending(group, epoch)], deadline).await?.iter().any(is_rival);
         // An order spares a replica that is joining.
@@ -92,7 +93,7 @@ async fn retire(node: &Arc<Node>, group: GroupId, epoch: GroupEpoch, deadline: T
 }
 
 /// Exports a running replica, which takes no more requests. A failure counts only if the state is nowhere else.
-async fn export(node: &Node, own: &Arc<GroupShared>, dir: &Path, deadline: Time) -> Result<()> {
+async fn export(node: &Node, own: &Arc<GroupShared>, dir: &Path) -> Result<()> {
     own.begin_ending();
     let drained_by = node.rpc().after(DRAIN_TIMEOUT);
     while !own.poll_drained() && node.rpc().now() < drained_by {
@@ -105,6 +106,7 @@ async fn export(node: &Node, own: &Arc<GroupShared>, dir: &Path, deadline: Time)
         create_durably(starter.export_disk(), &path)
     };
     on_pool(node, prepare).await?;
+    let deadline = node.rpc().after(EXPORT_TIMEOUT);
     let error = loop {
         let options = SnapshotOptions::export_to(dir).allow_stale(true).needing_state();
         match async { own.enqueue_snapshot(options, deadline)?.await }.await {

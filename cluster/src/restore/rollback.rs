@@ -5,7 +5,7 @@
 
 use super::REQUEST_TIMEOUT;
 use super::report::KeptState;
-use super::retire::Retire;
+use super::retire::{EXPORT_TIMEOUT, Retire};
 use super::service::ask;
 use super::staging::Install;
 use crate::ClusterError;
@@ -15,17 +15,13 @@ use crate::identity::Departures;
 use crate::rpc::FanOut;
 use longboat_raft::{GroupId, HostId, Index, Time};
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 type Result<T> = std::result::Result<T, ClusterError>;
-
-/// How long one attempt of the catalog's leader may take. It includes the exports of the old state.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Does what the caller of the recorded rollback may have left undone.
 pub(crate) async fn take_over(catalog: &Catalog) -> Result<()> {
     let Some(rollback) = catalog.rollback(REQUEST_TIMEOUT).await? else { return Ok(()) };
-    let (node, deadline) = (&catalog.node, catalog.node.rpc().after(ATTEMPT_TIMEOUT));
+    let (node, deadline) = (&catalog.node, catalog.node.rpc().after(EXPORT_TIMEOUT));
     switch(catalog, &rollback, deadline).await?;
     // A host that misses this installs its exports once the lock is free.
     FanOut::new(node.hosts(), |host| ask(node, host, Install::default(), deadline)).all().await;

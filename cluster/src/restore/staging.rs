@@ -183,7 +183,7 @@ pub(crate) async fn tidy(catalog: &Catalog) -> Result<()> {
 async fn install_and_start(
     node: Arc<Node>,
     Install { awaited, discards }: Install,
-    call: Context,
+    _: Context,
 ) -> Result<Vec<GroupId>> {
     let writes = in_area(&node, |area, _| Ok(area.activity.0.lock().writes)).await?;
     install_recorded(&node.find_catalog(REQUEST_TIMEOUT).await?).await?;
@@ -199,9 +199,6 @@ async fn install_and_start(
         }
         let Some(own) = node.host().group(group).filter(|own| own.history() == History(history)) else { continue };
         while !own.is_closed() && own.published.applied() < own.published.snapshot() && !own.witness {
-            if node.rpc().now() >= call.deadline {
-                return Err(ClusterError::Timeout(format!("host {} is still loading group {group}", node.rpc().id())));
-            }
             node.sleep(RETRY_PAUSE / 5).await?;
         }
         // A replica that has just been moved away is no failure.

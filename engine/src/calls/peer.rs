@@ -166,14 +166,17 @@ impl Peer {
         pings
     }
 
-    /// Forgets the pings, because the transport knows better.
-    pub(super) fn reset_pings(&mut self) {
-        self.pings = Pings::default();
+    /// Forgets the pings, because the transport knows better. While a watched call waits they still count, since a
+    /// custom transport reports no broken connection.
+    pub(super) fn ping_refused(&mut self) {
+        if !self.has_watched_calls() {
+            self.pings = Pings::default();
+        }
     }
 
     /// Forgets what was known of the peer's previous connection.
     pub(super) fn connected(&mut self) {
-        self.reset_pings();
+        self.pings = Pings::default();
         self.closing_until = Time::ZERO;
     }
 

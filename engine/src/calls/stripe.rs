@@ -132,7 +132,7 @@ impl Stripe {
         let ping = CallKind::Request { service: PING_SERVICE, timeout_nanos: 0 };
         for to in pinged {
             if send_control(transport, to, self.ping_id, ping) == Sent::Unreachable {
-                self.with_known(to, Peer::reset_pings);
+                self.with_known(to, Peer::ping_refused);
             }
         }
         fail(ended, CallError::Disconnected);
