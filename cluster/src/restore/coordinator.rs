@@ -339,10 +339,14 @@ impl Coordinator {
             if let Some((rollback, children)) = work.rollback(turn.lock.token()) {
                 let earlier = std::mem::replace(&mut *self.effect.lock(), Effect::Rollback);
                 let begin = Command::BeginRollback(rollback.clone(), children);
-                if turn.catalog.propose(&begin, REQUEST_TIMEOUT).await? {
-                    break rollback;
+                match turn.catalog.propose(&begin, REQUEST_TIMEOUT).await {
+                    Ok(true) => break rollback,
+                    Err(error @ (ClusterError::Timeout(_) | ClusterError::Closed)) => return Err(error.into()),
+                    refused => {
+                        *self.effect.lock() = earlier;
+                        refused?;
+                    }
                 }
-                *self.effect.lock() = earlier;
             }
             self.node.sleep(RETRY_PAUSE).await?;
         };
