@@ -15,7 +15,6 @@ mod cluster;
 mod config;
 mod confirm;
 mod live;
-mod members;
 mod progress;
 mod rebalance;
 mod report;
@@ -26,9 +25,7 @@ mod text;
 mod top;
 
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
-use longboat::{
-    GroupEpoch, GroupId, HostId, Import, ImportError, InitialMembers, NodeHostConfig, ReplicaId, SnapshotInfo,
-};
+use longboat::{GroupId, HostId, NodeHostConfig, SnapshotInfo};
 use std::error::Error;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -67,17 +64,10 @@ enum Tool {
     Log(store::Log),
     /// Measure a directory's sync latency and throughput; fail if its disk does not suit a journal.
     Checkdisk(checkdisk::CheckDisk),
-    /// Back up every group of a running host, or check a backup.
-    ///
-    /// The backup holds every write that was acknowledged before it began. Groups that cannot be backed up are listed,
-    /// and make the command fail. Repeat the command to resume an interrupted or incomplete backup.
+    /// Inspect and verify backups. `longboat cluster backup` takes them.
+    #[command(subcommand)]
     Backup(backup::Backup),
-    /// Restore a backup into the data directory of a new or stopped host.
-    ///
-    /// Run this with the same backup and members on every host, then start the hosts. Writes made after the backup are
-    /// lost. If the command is interrupted, run it again.
-    Restore(backup::restore::Restore),
-    /// Export, inspect, verify and import snapshots.
+    /// Export, inspect and verify snapshots.
     #[command(subcommand)]
     Snapshot(Snapshot),
     /// Check configuration files.
@@ -134,31 +124,6 @@ enum Snapshot {
         #[arg(long)]
         json: bool,
     },
-    /// Import snapshots into a stopped host to restore groups that lost their quorum.
-    ///
-    /// Run this with the same exports and members on every member's host, then start the hosts. It replaces the groups'
-    /// local data, so writes made after the export are lost. Replicas of the old membership are rejected if they
-    /// return. Either all exports are imported or none is. If the command is interrupted, run it again.
-    Import {
-        #[command(flatten)]
-        host: Host,
-        /// This host's replica ID in each group.
-        #[arg(long)]
-        replica: u64,
-        /// New members of the groups. A replica that moves to another host needs a new ID.
-        #[arg(long, value_name = "ID=HOST[:witness|:non-voting],..", value_parser = members::parse)]
-        members: InitialMembers,
-        /// New epoch, the same on every host. Increase it each time you restore from the same export [default: the
-        /// export's epoch + 1]
-        #[arg(long)]
-        epoch: Option<u64>,
-        /// Export directories.
-        #[arg(required = true, value_name = "DIR")]
-        dirs: Vec<PathBuf>,
-        /// Print one line of JSON per snapshot.
-        #[arg(long)]
-        json: bool,
-    },
 }
 
 /// Identifies a stopped host.
@@ -197,7 +162,6 @@ fn main() -> ExitCode {
         Tool::Log(command) => store::dump(command).map(|()| true),
         Tool::Checkdisk(check) => checkdisk::run(&check),
         Tool::Backup(command) => backup::run(&command),
-        Tool::Restore(command) => backup::restore::run(command).map(|()| true),
         Tool::Snapshot(snapshot) => run(snapshot),
         Tool::Config(config) => config::run(config).map(|()| true),
         Tool::Cert(cert) => cert::run(cert).map(|()| true),
@@ -271,18 +235,6 @@ fn run(snapshot: Snapshot) -> Result<bool, Box<dyn Error>> {
         }
         Snapshot::Inspect { dirs, json } => each(&dirs, json, show::inspected),
         Snapshot::Verify { dirs, json } => each(&dirs, json, show::verified),
-        Snapshot::Import { host, replica, members, epoch, dirs, json } => {
-            let import = |dir: &PathBuf| {
-                let import = Import::new(dir, ReplicaId(replica), members.clone());
-                epoch.iter().fold(import, |import, epoch| import.in_epoch(GroupEpoch(*epoch)))
-            };
-            let done =
-                longboat::import_snapshots(&host.config(), dirs.iter().map(import)).map_err(|error| match error {
-                    ImportError::EpochTaken { found, .. } => format!("{error} (--epoch {})", found.0 + 1),
-                    _ => error.to_string(),
-                })?;
-            Out::with(|out| done.iter().try_for_each(|imported| show::imported(out, imported, json))).map(|()| true)
-        }
     }
 }
 

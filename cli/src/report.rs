@@ -181,8 +181,6 @@ fn section<const N: usize>(
 pub(crate) fn state(status: &Value) -> String {
     if !status["failed"].is_null() {
         format!("failed: {}", cell(&status["failed"]))
-    } else if let problem @ Value::Object(_) = &status["timeline"]["problem"] {
-        format!("waiting: {}; {}", cell(&problem["cause"]), cell(&problem["remedy"]))
     } else if !status["fenced"].is_null() {
         format!("fenced: {}", cell(&status["fenced"]["message"]))
     } else if status["excluded"] == "no cluster" && status["disconnected"].is_null() {

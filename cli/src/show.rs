@@ -2,7 +2,7 @@
 
 use crate::Outcome;
 use crate::text::{Out, note};
-use longboat::{Exported, Imported, MachineKind, ReplicaKind, SnapshotError, SnapshotInfo, SplitChild};
+use longboat::{Exported, MachineKind, ReplicaKind, SnapshotError, SnapshotInfo, SplitChild};
 use serde_json::{Value, json};
 use std::path::Path;
 
@@ -85,13 +85,13 @@ pub(crate) fn exported(out: &mut Out, dir: &Path, stale: Option<&Exported>, json
     if last_index > index {
         note(format_args!(
             "warning: the export ends at index {index}, but the log goes to {last_index}, so acknowledged writes may be \
-             missing; to include them, start the host and run `longboat backup`"
+             missing; to include them, start the host and run `longboat cluster backup`"
         ));
     }
     for SplitChild { child, index, .. } in later_splits {
         note(format_args!(
-            "warning: group {child} split off at index {index}, and the export still has its part, so do not import both; \
-             to export both halves, start the host and run `longboat backup --allow-stale`"
+            "warning: group {child} split off at index {index}, and the export still has its part, so do not restore both; \
+             to export both halves, start the host and run `longboat cluster backup --allow-stale`"
         ));
     }
     if json {
@@ -119,25 +119,4 @@ pub(crate) fn damaged(out: &mut Out, dir: &Path, error: &SnapshotError, json: bo
     }
     note(format_args!("longboat: {}: {error}", dir.display()));
     Ok(())
-}
-
-pub(crate) fn imported_fields(imported: &Imported) -> Value {
-    let Imported { group, replica, index, epoch, was_done, .. } = imported;
-    json!({
-        "group": group.0,
-        "replica": replica.0,
-        "index": index.0,
-        "epoch": epoch.0,
-        "was_done": was_done,
-    })
-}
-
-/// Reports an imported replica.
-pub(crate) fn imported(out: &mut Out, imported: &Imported, json: bool) -> Outcome<()> {
-    let Imported { group, replica, index, epoch, was_done, .. } = imported;
-    if json {
-        return out.json(&imported_fields(imported));
-    }
-    let done = if *was_done { "already imported" } else { "imported" };
-    out.line(format!("group {group}: replica {replica} {done} at index {index} in epoch {epoch}"))
 }

@@ -146,7 +146,6 @@ fn group_json(group: &StoredGroup) -> Value {
 
 fn group_row(group: &StoredGroup) -> [String; 10] {
     let (first, last) = (group.first_index, group.last_index);
-    // The syntax of `snapshot import --members`.
     let members = group.members.iter().map(|member| match member.kind {
         ReplicaKind::Voter => format!("{}={}", member.replica, member.host),
         kind => format!("{}={}:{}", member.replica, member.host, kind_of(kind)),

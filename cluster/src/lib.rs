@@ -20,8 +20,7 @@
 //! 10. [`fenced`]: tells a host that its peers ignore its replicas. [`rebalance`]: carries out the planner's steps.
 //!     [`controller`]: does so without an operator. [`restart`]: whether a host can stop. [`upkeep`]: creates the catalog,
 //!     and keeps it and the hosts in agreement. [`view`]: the cluster's health. [`monitor`]: the sources of metrics.
-//! 11. [`legacy`]: checks offline restores.
-//! 12. [`Node`] and [`Cluster`] assemble these.
+//! 11. [`Node`] and [`Cluster`] assemble these.
 #![forbid(unsafe_code)]
 
 pub mod backup;
@@ -36,7 +35,6 @@ pub mod external;
 pub mod fenced;
 mod handle;
 pub mod identity;
-pub mod legacy;
 mod locate;
 pub mod monitor;
 mod node;

@@ -30,7 +30,6 @@ pub struct Node {
     pub(crate) catalog: OnceLock<crate::catalog::Local>,
     pub(crate) strays: Mutex<crate::upkeep::Strays>,
     pub(crate) registration: crate::upkeep::Registration,
-    pub(crate) refusals: crate::legacy::Refusals,
     /// The managed replicas that could not be restarted.
     pub(crate) unstarted: Mutex<BTreeSet<(GroupId, ReplicaId)>>,
     pub(crate) sizes: crate::rebalance::Sizes,
@@ -62,7 +61,6 @@ impl Node {
             catalog: OnceLock::new(),
             strays: Mutex::default(),
             registration: Default::default(),
-            refusals: Default::default(),
             unstarted: Mutex::default(),
             sizes: Default::default(),
             decommissions: Default::default(),

@@ -18,7 +18,6 @@ const LAYERS: &[&[&str]] = &[
     &["epochs"],
     &["backup", "recovery", "restore"],
     &["fenced", "rebalance", "controller", "restart", "upkeep", "view", "monitor"],
-    &["legacy"],
     &["handle", "node"],
 ];
 

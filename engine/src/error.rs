@@ -26,13 +26,6 @@ pub enum StartError {
     /// The data directory has no replica of the group to restart.
     #[error("group {0} has no replica in this data directory")]
     NotFound(GroupId),
-    /// The group exists, but a restore gave this host no replica of it. Bootstrapping it would create an empty group with
-    /// the same ID.
-    #[error(
-        "group {0} was not restored on this host, and bootstrapping it would hide its data; restore it from a backup \
-         that has it, join it, or give up its data with `longboat backup abandon`"
-    )]
-    NotRestored(GroupId),
     /// The host is strict, and has neither founded nor joined a cluster. Repeat the call once it has.
     #[error(
         "this host belongs to no cluster yet; check that the volumes with the data directories are mounted, and that the \

@@ -85,7 +85,7 @@
 //! | Membership and leadership | [`Replica::change_membership`], [`Replica::replace_replica`], [`Replica::transfer_leader`] |
 //! | Commands and snapshots from serde or prost types | `Postcard` and `StateFormat` (feature `postcard`), `Prost` (feature `prost`) |
 //! | Testing your state machine | the `testing` module (feature `testing`) |
-//! | Snapshots, backup and disaster recovery | [`Replica::request_snapshot`], [`NodeHost::backup`], [`restore_backup`], [`import_snapshots`] |
+//! | Snapshots, backup and disaster recovery | [`Replica::request_snapshot`], [`Cluster::backup`], [`Cluster::restore`], [`Cluster::init_from_backup`] |
 //! | Cluster backups in S3 | [`BackupLocation`] (feature `s3`) |
 //! | Splitting a group | [`Replica::split`], [`Cluster::split_group`], [`StateMachine::check_split`] |
 //! | DNS names, seeds and gossip | [`DiscoveryOptions`], [`NodeHost::hosts`] |
@@ -122,11 +122,9 @@ pub use bytes;
 pub mod driven {
     pub use crate::config::memory_limit::share as memory_share;
     pub use crate::config::rocksdb_options::check as check_rocksdb_options;
-    pub use crate::host::backup_on;
     pub use crate::host::extension::ExtensionParts;
     pub use crate::host::factory::checked as checked_factories;
-    pub use crate::ops::backup::{BackupSource, restore_into, restore_on};
-    pub use crate::ops::import::import_into;
+    pub use longboat_cluster::backup::BackupSource;
     pub use longboat_cluster::timing::Timing;
     pub use longboat_raft::Rng;
 }

@@ -143,7 +143,7 @@ pub mod clients {
 ///
 /// To repair any other mismatch, stop the wrong replica, call `remove_data`, start it with `Join` under a new ID, and
 /// call `replace_replica` or `add_voter`. If the rejected replica has the data that you want, start it on its host
-/// without peers, export it, and import that export on every member.
+/// without peers, export it, and roll the group back to that export with `Cluster::restore`.
 ///
 /// ## Limits of the check
 ///
@@ -281,7 +281,7 @@ pub mod clusters {
 /// range of the range store lists only its last 64 children, and any list may lack the splits that a cluster made
 /// below feature level 2.
 ///
-/// An imported or restored group keeps its lineage. A witness has none, nor has a group that starts with
+/// A restored group keeps its lineage. A witness has none, nor has a group that starts with
 /// `ReplicaStart::from_snapshot`.
 ///
 /// The lineage also identifies up to 32 earlier ancestors and 256 of their splits. Restores and `cluster health` use
@@ -328,10 +328,10 @@ pub mod sharding {
 /// An idle stream means that the group has no new changes: a replica confirms that every 2 seconds, without waking a
 /// quiesced group.
 ///
-/// # Imports
+/// # Restores
 ///
-/// An imported group repeats the changes that were unacknowledged at its export. If a consumer has processed changes
-/// that the import undid, it must start from a copy of the state again.
+/// A restored group repeats the changes that were unacknowledged at its export. If a consumer has processed changes
+/// that the restore undid, it must start from a copy of the state again.
 ///
 /// # Limits
 ///
@@ -355,7 +355,7 @@ pub mod streams {
     pub use longboat_rsm::cursor::{ChangeKind, CursorInfo, StreamPosition};
 }
 
-/// Snapshots, exports, imports, backups and restores.
+/// Snapshots, exports, backups and restores.
 ///
 /// # Exports
 ///
@@ -379,16 +379,13 @@ pub mod streams {
 /// A process cannot end while one of its threads is blocked on a frozen volume, and keeps its open files and sockets
 /// until then. To restart meanwhile, close the host and then your own listeners and storage before you exit.
 pub mod snapshots {
-    pub use crate::ops::backup::{
-        BackupError, BackupGroup, BackupLocation, BackupManifest, BackupOptions, BackupPhase, BackupProgress,
-        BackupReport, BackupVerification, ClusterGroup, ClusterManifest, PendingBackup, RestoreOptions,
-        RestorePlacement, RestoreReport, SkipCause, SkippedGroup, abandon_groups, inspect_backup, restore_backup,
-        verify_backup,
-    };
+    pub use crate::ops::export::{ExportError, Exported, export_latest_snapshot, export_snapshot};
     pub use crate::ops::export_reader::{ExportReader, ExportedFile};
-    pub use crate::ops::import::{
-        ExportError, Exported, Import, ImportError, Imported, SnapshotInfo, export_latest_snapshot, export_snapshot,
-        import_snapshots, inspect_snapshot,
+    pub use crate::ops::snapshot_info::{SnapshotInfo, inspect_snapshot};
+    pub use longboat_cluster::backup::{
+        BackupError, BackupGroup, BackupLocation, BackupManifest, BackupOptions, BackupPhase, BackupProgress,
+        BackupReport, BackupVerification, ClusterGroup, ClusterManifest, PendingBackup, SkipCause, SkippedGroup,
+        inspect_backup, verify_backup,
     };
     pub use longboat_engine::{SnapshotOptions, SnapshotOutcome};
     pub use longboat_io::check_local_path;
@@ -419,7 +416,7 @@ pub mod networking {
 /// | Files | Where they are |
 /// | --- | --- |
 /// | RocksDB, unless a `LogBackend` is set | `data_dir/kv` on the operating system's file system. **It holds log entries**, so an encrypting file system also needs a back end. |
-/// | Exports, backups, the sources of imports, and files named by `save_files` | The operating system's file system, if their path is outside `data_dir` and `journal_dir`. Paths are compared as written. |
+/// | Exports, backups, and files named by `save_files` | The operating system's file system, if their path is outside `data_dir` and `journal_dir`. Paths are compared as written. |
 /// | TLS and configuration files, and the admin socket | The operating system's file system. The socket needs `data_dir` to exist there. |
 /// | The storage of a `DiskMachine` or a `LogBackend` | Wherever you put it. |
 ///
@@ -442,9 +439,8 @@ pub mod networking {
 ///
 /// # Offline tools
 ///
-/// The `longboat` command and the functions that take only a `NodeHostConfig`, such as `import_snapshots` and
-/// `export_snapshot`, use the default storage. They cannot open a store on custom storage. Export through the running
-/// host, and import with `NodeHostBuilder::import_snapshots`.
+/// The `longboat` command and the functions that take only a `NodeHostConfig`, such as `export_snapshot`, use the default
+/// storage. They cannot open a store on custom storage. Export through the running host instead.
 pub mod storage {
     pub use crate::ops::disk_check::{DiskReport, check_disk};
     pub use crate::ops::store_reader::{

@@ -108,17 +108,6 @@ impl FaultPlan {
         self.deferred.retain(|(_, what)| matches!(what, Deferred::Stop { .. } | Deferred::RestoreDiskSpeed { .. }));
     }
 
-    /// Resumes the run's transient faults until `ends`.
-    pub(crate) fn begin_again(&mut self, now: Time, ends: Time) {
-        self.kinds.retain(|kind| TRANSIENT.contains(kind));
-        if self.kinds.is_empty() {
-            return;
-        }
-        self.every_nanos = self.every_nanos.min(RESUMED_INTERVAL_NANOS_MAX);
-        self.lasts_nanos = self.lasts_nanos.min(RESUMED_DURATION_NANOS_MAX);
-        (self.next, self.ends) = (now.plus_nanos(1 + self.rng.below(2 * self.every_nanos)), ends);
-    }
-
     /// Counts a fault that took effect.
     pub(crate) fn strike(&mut self) {
         self.made += 1;

@@ -188,8 +188,6 @@ pub struct Swarm {
     pub snapshots_kept: u32,
     /// The run lasts minutes.
     pub is_long: bool,
-    /// The run ends with an import.
-    pub imports: bool,
     pub(crate) log_cache_bytes_max: usize,
     pub(crate) log_memory_bytes_max: u64,
     /// The byte limit of one group's queue. The last accepted command may exceed it.
@@ -277,7 +275,6 @@ impl Swarm {
             compaction_overhead: *rng.pick(&[0, 3, 20, 100]),
             snapshots_kept: 1,
             is_long: false,
-            imports: false,
             log_cache_bytes_max: *rng.pick(&[0, 4 << 10, 64 << 10, 4 << 20]),
             log_memory_bytes_max: 1 << 30,
             queue_bytes_max: 4 << 20,

@@ -3,7 +3,6 @@
 pub mod client;
 pub mod consumers;
 pub mod gray;
-pub(crate) mod import;
 pub mod leadership;
 pub(crate) mod maintenance;
 mod mistakes;

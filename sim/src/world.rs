@@ -101,8 +101,6 @@ pub struct World {
     next_traffic_check: Time,
     /// Whether clients make random requests.
     pub busy: bool,
-    /// The group and host of a replica that an import left out, which no longer counts as part of the group.
-    pub(crate) left_out: Option<(GroupId, HostId)>,
     started: Time,
     steps: u64,
     trace: Trace,
@@ -145,7 +143,8 @@ impl World {
         swarm.draw_machines(&mut Rng::new(seed.rotate_left(40) ^ MACHINES));
         if let Some(breadth) = &mut breadth {
             swarm.draw_views(breadth);
-            swarm.draw_import(breadth);
+            // An unused draw, so that regression seeds keep their configurations.
+            breadth.chance(400);
             swarm.draw_memory(breadth);
             swarm.draw_errors(breadth);
             swarm.draw_local_reads(breadth);
@@ -217,7 +216,6 @@ impl World {
             requests: rng.fork(),
             next_request: started,
             next_traffic_check: started,
-            left_out: None,
             started,
             steps: 0,
             trace,
@@ -418,8 +416,7 @@ impl World {
         if let Some(complaint) = host.complaint() {
             self.around.oracle.violate(complaint);
         }
-        // One that has missed a restore runs on until its operator comes, and meanwhile records why it has stopped.
-        if host.has_failed() && !host.is_failing && !host.is_replaced() {
+        if host.has_failed() && !host.is_failing {
             let id = host.id;
             self.say(|_| format!("host {id}: its log store failed"));
             if self.around.swarm.operations.is_on() {

@@ -72,7 +72,7 @@ pub const SNAPSHOT_QUEUE_BYTES_MAX: usize = 4 << 20;
 /// The first delay after a failed attempt to connect, in milliseconds; it doubles from attempt to attempt.
 pub const RECONNECT_MS_MIN: u64 = 100;
 /// The longest delay between attempts to connect, in milliseconds.
-pub const RECONNECT_MS_MAX: u64 = 3_000;
+const RECONNECT_MS_MAX: u64 = 3_000;
 /// The timeout for connecting and completing the handshake, in milliseconds.
 pub const HANDSHAKE_MS_MAX: u64 = 5_000;
 /// How long closing waits for a poll that is under way, which closes by itself when it ends.

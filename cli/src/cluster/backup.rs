@@ -1,8 +1,10 @@
-//! `longboat cluster backup`: backs up every group and the catalog.
+//! `longboat cluster backup`: backs up the groups and the catalog.
 
-use crate::Outcome;
-use crate::backup::{Limits, report};
-use std::path::PathBuf;
+use crate::backup::report;
+use crate::{Outcome, text, time_within};
+use serde_json::json;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Backup {
@@ -10,13 +12,46 @@ pub(super) struct Backup {
     /// It may be s3://bucket/prefix, for which that process needs the credentials.
     #[arg(long, value_name = "DIR")]
     to: PathBuf,
-    #[command(flatten)]
-    limits: Limits,
+    /// Back up only these groups. Founding a cluster from such a backup needs --allow-partial [default: all]
+    #[arg(long, value_name = "ID,..", value_delimiter = ',')]
+    groups: Vec<u64>,
+    /// How long each group may take to pass its read barrier, at most 1h.
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = time_within(1, 3_600_000))]
+    timeout: Duration,
+    /// How long each group's export may take, at most 7d.
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = time_within(1, 604_800_000))]
+    export_timeout: Duration,
+    /// Export groups whose read barrier times out, such as those without a quorum. They may lack acknowledged writes.
+    #[arg(long)]
+    allow_stale: bool,
 }
 
 impl Backup {
     pub(super) fn run(self, host: &super::Session) -> Outcome<bool> {
-        let (dir, args) = self.limits.request(host.target(), host.target().backup_location(&self.to)?)?;
-        report(&dir, host.request("backup", args)?, self.limits.allow_stale, false, host.is_json())
+        let dir = host.target().backup_location(&self.to)?;
+        host.target().data_dir().map_or(Ok(()), |data_dir| check_place(dir.as_ref(), data_dir))?;
+        let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        let mut args = json!({
+            "dir": dir,
+            "timeout_ms": millis(self.timeout),
+            "export_timeout_ms": millis(self.export_timeout),
+            "allow_stale": self.allow_stale,
+        });
+        // A host of release 0.1.4 refuses the field.
+        if !self.groups.is_empty() {
+            args["groups"] = self.groups.into();
+        }
+        report(dir.as_ref(), host.request("backup", args)?, self.allow_stale, host.is_json())
     }
+}
+
+/// Refuses a backup directory that the host would delete, and warns of any other inside its data directory.
+fn check_place(dir: &Path, data_dir: &Path) -> Outcome<()> {
+    let is_in = |outer: &Path| std::path::absolute(outer).is_ok_and(|outer| dir.starts_with(outer));
+    if let Some(own) = ["exports", "snapshots"].map(|name| data_dir.join(name)).iter().find(|own| is_in(own)) {
+        return Err(format!("the host deletes what it does not need in {own:?}; use another directory").into());
+    } else if is_in(data_dir) {
+        text::note("warning: the backup is inside the data directory, and would be lost with it; move it away");
+    }
+    Ok(())
 }

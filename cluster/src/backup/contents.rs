@@ -6,7 +6,6 @@
 
 use super::directory::{BackupDir, ExportName};
 use super::{BackupGroup, BackupManifest};
-use crate::ownership::claims::Branches;
 use crate::ownership::{OwnershipFault, ownership_faults};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_raft::{GroupId, Membership};
@@ -90,7 +89,7 @@ impl Contents {
 
     /// The groups without descriptors that are exported beside a later incarnation of an ancestor, which owns their
     /// keys again. Each group is paired with that ancestor.
-    pub(super) fn undone_splits(&self) -> impl Iterator<Item = (GroupId, GroupId)> {
+    fn undone_splits(&self) -> impl Iterator<Item = (GroupId, GroupId)> {
         let is_undone = |&(link, child): &(SplitParent, GroupId)| {
             let parent = self.exports.get(&link.parent).filter(|it| it.descriptor.is_none() && link.nonce != 0);
             let may_lag = |entry: BackupGroup| entry.stale && entry.epoch == FIRST_EPOCH;
@@ -100,34 +99,17 @@ impl Contents {
         exports.filter_map(move |(&group, own)| Some((group, own.lineage.descent(group).find(is_undone)?.0.parent)))
     }
 
-    /// Describes the exports without descriptors that may hold the same keys. Unless it `counts_stale` ones, an ancestor that
-    /// may merely lag is ignored.
-    pub(super) fn lineage_faults(&self, counts_stale: bool) -> impl Iterator<Item = String> {
-        let undone = self.undone_splits().filter(move |(_, it)| counts_stale || !self.exports[it].entry.stale);
-        let undone =
-            undone.map(|(group, ancestor)| format!("group {ancestor} holds the keys of its descendant {group}"));
+    /// Describes the exports without descriptors that may hold the same keys.
+    pub(super) fn lineage_faults(&self) -> impl Iterator<Item = String> {
+        let undone = self
+            .undone_splits()
+            .map(|(group, ancestor)| format!("group {ancestor} holds the keys of its descendant {group}"));
         let plain = self.exports().filter(|export| export.descriptor.is_none());
         let forks =
             crate::ownership::forks::among(plain.map(|export| (export.entry.group, &export.lineage))).into_iter();
         undone.chain(forks.map(|(ancestor, [one, other])| {
             format!("groups {one} and {other} descend from two histories of group {ancestor}")
         }))
-    }
-
-    /// Finds an export whose incarnation `is_over`, and the export of a restored group that descends from another child
-    /// of a common ancestor. That ancestor has no export to show that a single incarnation made both splits.
-    pub(super) fn possible_heir(&self, is_over: impl Fn(BackupGroup) -> bool) -> Option<(GroupId, GroupId)> {
-        let exports = || self.exports().filter(|export| export.descriptor.is_none());
-        let splits = exports().flat_map(|export| export.lineage.descent(export.entry.group));
-        let parents = BTreeMap::from_iter(splits.map(|(link, child)| (child, link.parent)));
-        let over = exports().filter(|export| is_over(export.entry)).map(|export| export.entry.group);
-        let over = Branches::new(over, |group| parents.get(&group).copied());
-        exports().filter(|export| export.entry.epoch > FIRST_EPOCH).find_map(|export| {
-            let heir = export.entry.group;
-            let mut unproven =
-                export.lineage.descent(heir).filter(|(link, _)| !self.exports.contains_key(&link.parent));
-            unproven.find_map(|(link, child)| Some((over.beside(link.parent, child, |_| false)?, heir)))
-        })
     }
 
     /// The ranges that were exported in the middle of a merge or a check.
@@ -179,15 +161,12 @@ impl Contents {
         self.exports.insert(export.entry.group, export);
     }
 
-    /// Adds the children that new exports name, unless `is_gone` holds for them. Returns the children that were not
-    /// known before.
-    pub(super) fn add_children(&mut self, is_gone: impl Fn(&Export, SplitChild) -> bool) -> Vec<GroupId> {
-        let mut added = Vec::new();
+    /// Adds the children that new exports name, unless `is_gone` holds for them.
+    pub(super) fn add_children(&mut self, is_gone: impl Fn(&Export, SplitChild) -> bool) {
         for export in self.exports.values_mut() {
             let live = std::mem::take(&mut export.children).into_iter().filter(|split| !is_gone(export, *split));
-            added.extend(live.map(|split| split.child).filter(|child| self.known.insert(*child)));
+            self.known.extend(live.map(|split| split.child));
         }
-        added
     }
 
     /// Leaves out the groups whose keys the export of an ancestor holds: it is stale, or a recovery has undone the split

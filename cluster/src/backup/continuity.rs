@@ -84,12 +84,11 @@ impl SeenStores {
         !self.seen.contains(&HostStore { host, store: StoreId::ZERO })
     }
 
-    /// `exporter` is the host whose store has given all exports, if there is one.
-    pub(super) fn judge(&self, export: &Export, exporter: Option<HostId>, survey: &Inventory) -> Verdict {
+    pub(super) fn judge(&self, export: &Export, survey: &Inventory) -> Verdict {
         let Export { entry, members, .. } = export;
         let group = entry.group;
         // The catalog learns of a new epoch only after it has begun.
-        if survey.epoch(group) > Some(entry.epoch) && !survey.is_unchecked(group) {
+        if survey.epoch(group) > Some(entry.epoch) {
             return Verdict::Refuse(superseded(group));
         }
         let Some(current) = survey.members(group, entry.epoch).filter(|_| !entry.stale) else { return Verdict::Keep };
@@ -100,10 +99,9 @@ impl SeenStores {
         let has_changed = |id| is_on(id, &|host| self.has_changed(host));
         let has_stayed =
             |id| !has_changed(id) && is_on(id, &|host| survey.last_change(group, host, id) >= Some(members.change_id));
-        // A replica was part of the exported group if it gave the export, is named there by its store, or was in the quorum.
+        // A replica was part of the exported group if the export names its store, or if it was in the quorum.
         let names_stores = members.hosts.keys().all(|id| recorded_store(members, *id).is_some());
-        let was_part = |id| names_stores || members.host_of(id) == exporter;
-        let is_confirmed = members.hosts.keys().any(|id| has_stayed(*id) && was_part(*id))
+        let is_confirmed = (names_stores && members.hosts.keys().any(|id| has_stayed(*id)))
             || is_blocked(members, |id| has_stayed(id) && is_on(id, &|host| self.was_always_known(host)));
         if is_confirmed && !is_blocked(members, has_changed) && !have_other_stores(members, current) {
             return Verdict::Keep;

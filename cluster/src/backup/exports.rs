@@ -6,14 +6,12 @@ use super::directory::{BackupDir, ExportName};
 use super::remote::{Remote, Sources};
 use super::wait::{RETRY_DELAY, Waiter};
 use super::{BackupError, BackupPhase, SkipCause, SkippedGroup};
-use longboat_engine::{GroupShared, HostShared};
-use longboat_engine::{SnapshotOptions, SnapshotOutcome};
+use longboat_engine::{HostShared, SnapshotOptions, SnapshotOutcome};
 use longboat_raft::{GroupEpoch, GroupId, Index};
 use longboat_rsm::RequestError;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -34,19 +32,12 @@ pub(super) struct ExportSpec {
     pub(super) timeout: Duration,
 }
 
-/// Where to export it.
-#[derive(Clone)]
-pub(super) enum Site<'a> {
-    Local(Arc<GroupShared>),
-    /// On any host.
-    Cluster(&'a Remote, Sources),
-}
-
 /// A group to export.
 #[derive(Clone)]
 pub(super) struct Task<'a> {
     pub(super) spec: ExportSpec,
-    pub(super) site: Site<'a>,
+    pub(super) remote: &'a Remote,
+    pub(super) sources: Sources,
 }
 
 /// Runs the exports of one backup.
@@ -93,13 +84,9 @@ impl<'a> Exporter<'a> {
         }
         .await;
         self.cancelled.store(true, Ordering::Relaxed);
-        for task in running.values() {
-            match &task.site {
-                Site::Local(replica) => drop(replica.abort_snapshots()),
-                // Another host aborts its export when the fetch ends.
-                Site::Cluster(_, sources) if sources.holders.first() != Some(&self.host.config.host) => {}
-                Site::Cluster(..) => drop(self.host.group(task.spec.group).map(|replica| replica.abort_snapshots())),
-            }
+        // Another host aborts its export when the fetch ends.
+        for task in running.values().filter(|task| task.sources.holders.first() == Some(&self.host.config.host)) {
+            _ = self.host.group(task.spec.group).map(|replica| replica.abort_snapshots());
         }
         for _ in 0..ABORT_TICKS + in_flight.len() {
             if !in_flight.is_empty() {
@@ -109,13 +96,8 @@ impl<'a> Exporter<'a> {
         outcome
     }
 
-    async fn request(&self, Task { spec, site }: &Task<'_>) -> Result<Index, SkippedGroup> {
-        match site {
-            Site::Local(replica) => {
-                export(replica, *spec, &self.dir.exports(spec.barrier.is_none()), &self.cancelled).await
-            }
-            Site::Cluster(remote, sources) => remote.export(*spec, sources, self.dir, &self.cancelled).await,
-        }
+    async fn request(&self, Task { spec, remote, sources }: &Task<'_>) -> Result<Index, SkippedGroup> {
+        remote.export(*spec, sources, self.dir, &self.cancelled).await
     }
 
     fn read_back(&self, task: &Task<'_>, index: Index) -> Result<Export, SkippedGroup> {
@@ -144,15 +126,6 @@ pub(super) async fn export_here(
     if spec.barrier.is_some() && (applied < spec.barrier || replica.epoch() != spec.epoch) {
         barrier::pass(&replica, spec.barrier_timeout).await?;
     }
-    export(&replica, spec, dir, cancelled).await
-}
-
-async fn export(
-    replica: &Arc<GroupShared>,
-    spec: ExportSpec,
-    dir: &Path,
-    cancelled: &AtomicBool,
-) -> Result<Index, SkippedGroup> {
     let deadline = replica.deadline_after(spec.timeout);
     let error = loop {
         if cancelled.load(Ordering::Relaxed) {

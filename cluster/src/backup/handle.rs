@@ -20,7 +20,8 @@ impl Cluster {
     ///
     /// Each group passes a read barrier on one of its replicas, whose export is fetched and read back. So a complete
     /// backup holds every write that was acknowledged before it began, in exactly one export. A group that cannot be
-    /// backed up does not fail the call: check [`is_complete`](super::BackupManifest::is_complete).
+    /// backed up does not fail the call: check [`is_complete`](super::BackupManifest::is_complete). To back up only
+    /// some groups, set [`BackupOptions::groups`]. The groups need no factory.
     ///
     /// `dir` must be new or empty, and its parent must exist. If it holds an interrupted or incomplete backup of this
     /// cluster, that backup is resumed, whichever host began it.
@@ -43,8 +44,8 @@ impl Cluster {
             let (id, disk): (_, SharedDisk) = (u64::from_le_bytes(longboat_io::random()?), Arc::new(RealDisk));
             let (host, path) = (Arc::clone(node.host()), dir.clone());
             supervise(&host, &dir, &mut progress, move |progress| {
-                let source = BackupSource::of_node(&node, node.host().watch_disk(&disk), id, unix_s);
-                block_on(source.back_up_cluster(&node, &path, &options, progress))
+                let source = BackupSource { disk: node.host().watch_disk(&disk), node, new_id: id, unix_s };
+                block_on(source.back_up(&path, &options, progress))
             })
         };
         let thread = thread::Builder::new().name("lb-backup".to_owned());

@@ -1,19 +1,20 @@
 //! The groups that a backup must account for, and where each can be exported.
 
-use super::error::list;
 use super::manifest::ClusterGroup;
 use super::scope::ClusterScope;
 use super::wait::{TICK, Waiter, deadline};
-use super::{BackupError, BackupSource, SkipCause, SkippedGroup};
+use super::{BackupError, SkipCause, SkippedGroup};
+use crate::Node;
 use crate::catalog::GroupRecord;
 use crate::ownership::{KeySpace, OwnershipFault};
-use crate::survey::{Consult, Copies, Difference, Scope, Sighting, Survey};
+use crate::survey::{Consult, Copies, Scope, Sighting, Survey};
 use crate::timing::CALL_TIMEOUT;
 use longboat_engine::ReplicaRole;
 use longboat_raft::quorum::is_blocked;
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, Index, Membership, Relation, ReplicaId, stable_hash};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How long hosts are asked again if they could not hide a group.
@@ -22,20 +23,14 @@ const GRACE: Duration = Duration::from_secs(1);
 /// The groups of the cluster, as far as a survey has found them.
 pub(super) struct Inventory {
     groups: BTreeMap<GroupId, Location>,
-    /// The groups that the catalog lists, and no host that answered has.
-    unseen: BTreeSet<GroupId>,
-    /// The groups that have no replicas but those of an offline restore which may not serve.
-    held_back: BTreeSet<GroupId>,
     /// The hosts that were asked.
     hosts: Vec<HostId>,
     /// The hosts that did not answer.
     silent: BTreeSet<HostId>,
     /// The hosts that could hide a group, or have lost one unnoticed.
     hiding: BTreeSet<HostId>,
-    /// The silent hosts whose groups no catalog lists.
-    unlisted: BTreeSet<HostId>,
     is_conclusive: bool,
-    /// The key spaces that the hosts expect, for a backup of the cluster.
+    /// The key spaces that the hosts expect.
     spaces: BTreeSet<KeySpace>,
 }
 
@@ -45,16 +40,13 @@ struct Location {
     applied: Index,
     /// What each holder had applied when it reported, or this host before the survey.
     applied_by_all: Index,
-    /// The hosts of the newest membership.
-    hosts: BTreeSet<HostId>,
     epoch: GroupEpoch,
     factory: Option<String>,
-    is_unchecked: bool,
     /// The running full replicas of that epoch.
     holders: Vec<Holder>,
-    /// The replicas that one with a newer membership has removed or fenced. They may have begun the group anew, and then
-    /// pass a barrier.
-    excluded: BTreeMap<HostId, ReplicaId>,
+    /// The hosts of the replicas that a replica with a newer membership has removed or fenced. They may have begun the
+    /// group anew, and then pass a barrier.
+    excluded: Vec<HostId>,
     /// The newest membership, unless all replicas of that epoch are joining.
     members: Option<Membership>,
     /// The replicas of those members that none has fenced, and that have not fenced a quorum, with their last changes.
@@ -94,11 +86,6 @@ impl Location {
             leads: replica.leads(),
             applied: replica.row.applied,
         };
-        let hosts = match newest {
-            Some(newest) => newest.shape.members.hosts.values().map(|member| member.host).collect(),
-            // They are joining, and know no members yet.
-            None => replicas.iter().map(|replica| replica.host).collect(),
-        };
         let members = newest.filter(|newest| newest.row.epoch() == epoch);
         let members = members.map(|it| Membership { change_id: it.row.change_id, ..it.shape.members.clone() });
         let ignores_quorum =
@@ -121,33 +108,31 @@ impl Location {
             members,
             applied: replicas.iter().map(|replica| replica.row.applied).max()?,
             applied_by_all: Index::ZERO,
-            hosts,
             epoch,
             factory: current().find_map(|replica| replica.shape.machine.clone()),
-            is_unchecked: replicas.iter().all(|replica| replica.row.is_unchecked),
             holders: current().filter(|replica| can_export(replica)).map(|replica| holder(replica)).collect(),
-            excluded: current().filter(|it| is_excluded(it)).map(|it| (it.host, it.row.replica)).collect(),
+            excluded: current().filter(|it| is_excluded(it)).map(|it| it.host).collect(),
         })
     }
 }
 
 impl Inventory {
+    /// Surveys the hosts. While a silent host could hide a group, it repeats that for up to `patience`.
     pub(super) async fn run(
-        source: &BackupSource,
-        cluster: Option<&ClusterScope>,
-        timeout: Duration,
+        node: &Arc<Node>,
+        cluster: &ClusterScope,
+        patience: Duration,
         waiter: &mut Waiter<'_>,
     ) -> Result<Self, BackupError> {
-        let (host, node) = (&source.host, source.placement.node().ok_or(BackupError::HostStopped)?);
-        let retry_until = deadline(host, node.timing().inventory_retry.min(timeout));
-        // A backup of the cluster has read the catalog's groups already.
-        let catalog = if cluster.is_some() { Consult::IfSilent(CALL_TIMEOUT) } else { Consult::Always(CALL_TIMEOUT) };
-        let scope = Scope { grace: GRACE.min(timeout), ..Scope::new(CALL_TIMEOUT, catalog) };
+        let host = node.host();
+        let retry_until = deadline(host, node.timing().inventory_retry.min(patience));
+        // The backup has read the catalog's groups already.
+        let scope = Scope { grace: GRACE.min(patience), ..Scope::new(CALL_TIMEOUT, Consult::IfSilent(CALL_TIMEOUT)) };
         // A replica that has just started may not have recovered its snapshot yet.
         let snapshots: BTreeMap<_, _> =
             host.registry.running().iter().map(|own| (own.group, own.published.snapshot())).collect();
         let (survey, hiding) = loop {
-            let survey = waiter.one(Survey::take(&node, &scope)).await?.map_err(|_| BackupError::HostStopped)?;
+            let survey = waiter.one(Survey::take(node, &scope)).await?.map_err(|_| BackupError::HostStopped)?;
             let hiding = Some(survey.hiding(Copies::Quorum)).filter(|hosts| !hosts.is_empty());
             let hiding = hiding.unwrap_or_else(|| survey.unconfirmed());
             if hiding.is_empty() || host.clock.now() >= retry_until {
@@ -155,22 +140,15 @@ impl Inventory {
             }
             drop(waiter.one(host.calls.sleep(TICK)).await?);
         };
-        let (mut groups, mut held_back) = (BTreeMap::new(), BTreeSet::new());
+        let mut groups = BTreeMap::new();
         // A host that was away may still have a replica of a deleted group.
         let exists = |Sighting { row, .. }: &Sighting<'_>| {
             let life = GroupIdentity::new(row.group, row.history());
-            cluster.is_none_or(|cluster| !cluster.is_deleted(life) && !cluster.is_twin(life))
+            !cluster.is_deleted(life) && !cluster.is_twin(life)
         };
         let locating = survey.each_group(|judged| {
-            let mut replicas: Vec<_> =
+            let replicas: Vec<_> =
                 judged.sightings.iter().filter(|replica| !judged.is_catalog() && exists(replica)).collect();
-            // An offline restore replaces nothing until it has been checked.
-            if replicas.iter().any(|replica| !replica.row.is_unchecked) {
-                replicas.retain(|replica| !replica.row.is_unchecked);
-            }
-            if judged.differences.iter().any(|difference| matches!(difference, Difference::Restored(..))) {
-                held_back.insert(judged.group);
-            }
             let Some(mut location) = Location::of(&replicas) else { return };
             let own = snapshots.get(&judged.group).copied().unwrap_or_default();
             location.applied = location.applied.max(own);
@@ -180,22 +158,8 @@ impl Inventory {
         });
         waiter.one(locating).await?;
         let (silent, is_conclusive) = (survey.silent(), survey.is_conclusive(Copies::Quorum));
-        let unseen = survey.unseen().into_keys().filter(|_| cluster.is_none()).collect();
-        let spaces = match cluster {
-            Some(_) => waiter.one(KeySpace::list(&node, &survey, CALL_TIMEOUT)).await?,
-            None => BTreeSet::new(),
-        };
-        Ok(Self {
-            groups,
-            unseen,
-            held_back,
-            hosts: survey.reports.keys().copied().collect(),
-            unlisted: survey.unlisted(&silent),
-            silent,
-            hiding,
-            is_conclusive,
-            spaces,
-        })
+        let spaces = waiter.one(KeySpace::list(node, &survey, CALL_TIMEOUT)).await?;
+        Ok(Self { groups, hosts: survey.reports.keys().copied().collect(), silent, hiding, is_conclusive, spaces })
     }
 
     /// The faults of the key spaces of which no range is among the `exported` groups, and whose first group is deleted, so
@@ -211,21 +175,8 @@ impl Inventory {
         self.groups.keys().copied()
     }
 
-    pub(super) fn unseen(&self) -> &BTreeSet<GroupId> {
-        &self.unseen
-    }
-
-    pub(super) fn held_back(&self) -> &BTreeSet<GroupId> {
-        &self.held_back
-    }
-
     pub(super) fn has(&self, group: GroupId) -> bool {
         self.groups.contains_key(&group)
-    }
-
-    /// Whether all the group's replicas are of an offline restore that has not been admitted. It may share keys with others.
-    pub(super) fn is_unchecked(&self, group: GroupId) -> bool {
-        self.held_back.contains(&group) || self.groups.get(&group).is_some_and(|location| location.is_unchecked)
     }
 
     /// The latest epoch of the group's replicas.
@@ -247,8 +198,8 @@ impl Inventory {
         holders.into_iter().map(|holder| holder.host).collect()
     }
 
-    /// The replicas whose barriers prove nothing.
-    pub(super) fn excluded(&self, group: GroupId) -> BTreeMap<HostId, ReplicaId> {
+    /// The hosts of the replicas whose barriers prove nothing.
+    pub(super) fn excluded(&self, group: GroupId) -> Vec<HostId> {
         self.groups.get(&group).map(|location| location.excluded.clone()).unwrap_or_default()
     }
 
@@ -275,10 +226,6 @@ impl Inventory {
         self.hosts.iter().copied()
     }
 
-    pub(super) fn has_member_on(&self, group: GroupId, host: HostId) -> bool {
-        self.groups.get(&group).is_some_and(|location| location.hosts.contains(&host))
-    }
-
     /// The splits of `group` up to this index happened before the reports of all hosts that got their children.
     pub(super) fn applied_by_all(&self, group: GroupId) -> Index {
         self.groups.get(&group).map_or(Index::ZERO, |location| location.applied_by_all)
@@ -293,9 +240,9 @@ impl Inventory {
         self.silent.iter().copied().collect()
     }
 
-    /// The silent hosts that could hide a group. If `is_doubtful`, any can whose groups no catalog lists.
-    pub(super) fn unreachable(&self, is_doubtful: bool) -> Vec<HostId> {
-        Vec::from_iter(if is_doubtful { &self.hiding | &self.unlisted } else { self.hiding.clone() })
+    /// The silent hosts that could hide a group.
+    pub(super) fn unreachable(&self) -> Vec<HostId> {
+        self.hiding.iter().copied().collect()
     }
 
     /// Whether a group that the survey lacks is on no host.
@@ -306,25 +253,5 @@ impl Inventory {
     /// Whether another survey could not find an older group, even once more peers have addresses.
     pub(super) fn is_conclusive(&self) -> bool {
         self.is_conclusive
-    }
-
-    /// Explains a group that has no replica on `host`.
-    pub(super) fn explain(&self, group: GroupId, host: HostId) -> SkippedGroup {
-        let (cause, reason) = match self.groups.get(&group) {
-            Some(location) if location.hosts.contains(&host) => {
-                (SkipCause::Missing, "its member on this host has no replica; wait for one, or start it".to_owned())
-            }
-            Some(location) => {
-                (SkipCause::Elsewhere, format!("it is on hosts {}; back up one of them", list(location.hosts.iter())))
-            }
-            None if self.silent.is_empty() && self.unseen.contains(&group) => {
-                (SkipCause::Missing, "the catalog lists it, and no host has it; restore or delete it".to_owned())
-            }
-            None if self.silent.is_empty() => {
-                (SkipCause::Missing, "no host has it; if it was deleted, repeat the backup".to_owned())
-            }
-            None => (SkipCause::Missing, format!("it may be on the unreachable hosts {}", list(self.silent.iter()))),
-        };
-        SkippedGroup::new(group, cause, reason)
     }
 }

@@ -17,10 +17,10 @@ const UNIX_S_MAX: u64 = 253_402_300_799;
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct BackupManifest {
-    /// The backup's random ID. Only hosts restored from the same backup form a group together.
+    /// The backup's random ID.
     #[serde(with = "hex")]
     pub id: u64,
-    /// The host that was backed up.
+    /// The host that began the backup.
     #[serde(with = "host")]
     pub host: HostId,
     /// That host's store ID.
@@ -33,7 +33,7 @@ pub struct BackupManifest {
     pub finished_unix_s: Option<u64>,
     /// The groups in the backup, sorted by ID.
     pub groups: Vec<BackupGroup>,
-    /// The other groups of the host and of its cluster, sorted by ID.
+    /// The other groups of the cluster, sorted by ID.
     pub skipped: Vec<SkippedGroup>,
     /// The hosts that did not list their groups, if they could have some that no other host knows. Sorted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -46,7 +46,7 @@ pub struct BackupManifest {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[doc(hidden)]
     pub lineage: bool,
-    /// The catalog, if this is a backup of the cluster. `host` is then the host that began it.
+    /// The catalog. `None` in the backup of a single host, which releases up to 0.1.4 write.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterManifest>,
 }
@@ -176,28 +176,28 @@ pub struct SkippedGroup {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum SkipCause {
-    /// The local replica is a witness, which has no state.
+    /// In the backup of a host, the replica was a witness, which has no state.
     Witness,
     /// No quorum confirmed the read barrier in time.
     NoQuorum,
-    /// The local replica did not catch up with the read barrier in time.
+    /// The replica did not catch up with the read barrier in time.
     Lagging,
-    /// The local replica is not running.
+    /// The replica is not running.
     Stopped,
-    /// The local replica has failed or is quarantined.
+    /// The replica has failed or is quarantined.
     Failed,
     /// The export could not be written or read back.
     ExportFailed,
-    /// The group has no member on this host.
+    /// The group was [not selected](SkippedGroup::is_unselected) or, in the backup of a host, had no member there.
     Elsewhere,
-    /// The group has a member on this host that has no replica yet, or it was found on no host.
+    /// The group was found on no host.
     Missing,
     /// The group appeared during the backup, and may have been split off a group after that one's export.
     Added,
 }
 
 impl SkipCause {
-    /// Returns whether only a backup of another host can hold the group.
+    /// Returns whether only another backup can hold the group, so that resuming this backup would not add it.
     pub fn needs_other_host(self) -> bool {
         matches!(self, Self::Witness | Self::Elsewhere)
     }
@@ -207,6 +207,14 @@ impl SkippedGroup {
     /// Part of the format: readers recognize such a group by this text.
     pub(crate) const DISPLACED: &str =
         "a restore or a recovery may have returned its keys to an ancestor; see `longboat cluster health`";
+
+    /// Part of the format too.
+    pub(crate) const UNSELECTED: &str = "it was not selected";
+
+    /// Returns whether the backup was limited to [other groups](crate::backup::BackupOptions::groups).
+    pub fn is_unselected(&self) -> bool {
+        self.reason == Self::UNSELECTED
+    }
 
     /// Whether other groups had the keys of this one.
     #[doc(hidden)]
@@ -222,7 +230,12 @@ impl SkippedGroup {
 impl BackupManifest {
     /// Returns whether the backup is finished and holds every group of the cluster, each with a read barrier.
     pub fn is_complete(&self) -> bool {
-        self.is_final() && self.skipped.is_empty() && self.ownership_faults.is_empty()
+        self.has_all_selected() && self.skipped.is_empty()
+    }
+
+    /// Like [`is_complete`](Self::is_complete), but ignores the groups that were [not selected](SkippedGroup::is_unselected).
+    pub fn has_all_selected(&self) -> bool {
+        self.is_final() && self.skipped.iter().all(SkippedGroup::is_unselected) && self.ownership_faults.is_empty()
     }
 
     /// Returns the total size of the snapshot files.

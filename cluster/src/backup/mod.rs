@@ -1,5 +1,4 @@
 //! Takes and verifies backups: directories, or prefixes in a bucket, with one export per group and a manifest. See `docs/reference/backup.md`.
-//! A restore works on a stopped host, and so is not in this crate.
 //!
 //! Invariants:
 //! - A finished manifest lists every group that a host or an export names, as exported or as skipped. It lists only
@@ -17,7 +16,6 @@ mod directory;
 mod error;
 mod exports;
 mod handle;
-mod import_error;
 mod inventory;
 mod location;
 mod manifest;
@@ -33,13 +31,12 @@ pub use create::{BackupOptions, BackupReport, BackupSource};
 pub use directory::{BackupDir, ExportName};
 pub use error::BackupError;
 pub use handle::PendingBackup;
-pub use import_error::ImportError;
 pub use location::BackupLocation;
 pub use manifest::{BackupGroup, BackupManifest, ClusterGroup, ClusterManifest, SkipCause, SkippedGroup};
-pub use progress::{BackupPhase, BackupProgress, Reporter};
-pub use scope::{check_cluster, restored_catalog};
+pub use progress::{BackupPhase, BackupProgress};
+pub(crate) use scope::check_cluster;
 pub use service::serve;
-pub use supervise::supervise;
+use supervise::supervise;
 pub use verify::{BackupVerification, inspect_backup, verify_backup};
 
 /// The directory, within a data directory, of the exports that are in transit.

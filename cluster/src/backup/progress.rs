@@ -4,7 +4,7 @@ use super::BackupError;
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
 
-/// A phase of a backup, verification or restore.
+/// A phase of a backup or a verification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -15,11 +15,9 @@ pub enum BackupPhase {
     Barrier,
     /// Writing exports and reading them back.
     Export,
-    /// Importing exports into the data directory.
-    Import,
 }
 
-/// The progress of the current phase of a backup, verification or restore.
+/// The progress of the current phase of a backup or a verification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct BackupProgress {
@@ -43,25 +41,19 @@ impl BackupProgress {
 }
 
 /// Counts progress and calls the user's callback. Every method fails if the callback cancels.
-pub struct Reporter<'a> {
+pub(super) struct Reporter<'a> {
     callback: &'a mut dyn FnMut(BackupProgress) -> ControlFlow<()>,
     progress: BackupProgress,
 }
 
-impl std::fmt::Debug for Reporter<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.progress.fmt(f)
-    }
-}
-
 impl<'a> Reporter<'a> {
     /// Reports to `callback`.
-    pub fn new(callback: &'a mut dyn FnMut(BackupProgress) -> ControlFlow<()>) -> Self {
+    pub(super) fn new(callback: &'a mut dyn FnMut(BackupProgress) -> ControlFlow<()>) -> Self {
         Self { callback, progress: BackupProgress::START }
     }
 
     /// Begins a phase.
-    pub fn begin(&mut self, phase: BackupPhase, groups_total: usize) -> Result<(), BackupError> {
+    pub(super) fn begin(&mut self, phase: BackupPhase, groups_total: usize) -> Result<(), BackupError> {
         self.expect(phase, groups_total);
         if groups_total == 0 { Ok(()) } else { self.tick() }
     }
@@ -74,7 +66,7 @@ impl<'a> Reporter<'a> {
     }
 
     /// Counts a group.
-    pub fn group_done(&mut self, bytes: u64) -> Result<(), BackupError> {
+    pub(super) fn group_done(&mut self, bytes: u64) -> Result<(), BackupError> {
         self.progress.groups_done += 1;
         self.progress.bytes_done = self.progress.bytes_done.saturating_add(bytes);
         self.tick()

@@ -1,4 +1,4 @@
-//! What a cluster backup takes from the catalog, and what a restored catalog takes from the backup.
+//! What a cluster backup takes from the catalog, and what a founding takes from the backup.
 //!
 //! Invariant: a backup finishes only if no operation has held the catalog's lock since its first attempt began.
 
@@ -7,12 +7,11 @@ use super::manifest::{ClusterGroup, ClusterManifest, DeletedGroup};
 use super::remote::Remote;
 use super::{BackupError, BackupManifest};
 use crate::catalog::{self, Catalog, CatalogLock, GroupRecord, GroupState, LockKind, Policy};
-use crate::identity::{ClusterId, ClusterRecord};
-use crate::ownership::left_out;
+use crate::identity::ClusterId;
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::state::registry::factories::FIRST_VERSION;
-use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, Relation};
+use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, Relation};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,8 +33,6 @@ pub(super) struct ClusterScope {
     /// The catalog as it was last read.
     contents: catalog::Contents,
     epoch: GroupEpoch,
-    /// The groups that a restore has left out, and that have not existed since.
-    pub(super) left_out: BTreeSet<GroupId>,
 }
 
 impl ClusterScope {
@@ -46,11 +43,8 @@ impl ClusterScope {
         let lock = catalog.lock(LockKind::Backup, &format!("a backup at host {}", node.rpc().id()), timeout).await?;
         catalog.take_in_new_hosts(timeout).await?;
         let (contents, epoch) = read(node, &catalog, timeout).await?;
-        let hosts = Vec::from_iter(node.hosts().into_iter().filter(|host| !node.rpc().is_unreachable(*host)));
-        let listed = left_out::listed(node, hosts, TIMEOUT_MIN).await;
-        let left_out = left_out::unrecorded(&catalog, &contents, listed, timeout).await?;
         let remote = Remote::new(Arc::clone(node), seed);
-        Ok(Self { remote, node: Arc::clone(node), catalog, timeout, _lock: lock, contents, epoch, left_out })
+        Ok(Self { remote, node: Arc::clone(node), catalog, timeout, _lock: lock, contents, epoch })
     }
 
     /// Reads the catalog again.
@@ -67,12 +61,11 @@ impl ClusterScope {
     }
 
     pub(super) fn is_live(&self, group: GroupId) -> bool {
-        let record = self.record(group).filter(|record| record.state != GroupState::Reserved);
-        record.map_or_else(|| self.left_out.contains(&group), GroupRecord::has_begun)
+        self.record(group).is_some_and(|record| record.state != GroupState::Reserved && record.has_begun())
     }
 
     pub(super) fn live(&self) -> impl Iterator<Item = GroupId> {
-        self.contents.groups.keys().chain(&self.left_out).copied().filter(|group| self.is_live(*group))
+        self.contents.groups.keys().copied().filter(|group| self.is_live(*group))
     }
 
     /// Whether the catalog has given the group ID of this incarnation to another group.
@@ -176,30 +169,11 @@ async fn read(
 ///
 /// # Errors
 /// [`BackupError::ClusterMismatch`] if it is one of another cluster.
-pub fn check_cluster(manifest: &BackupManifest, found: ClusterId) -> Result<(), BackupError> {
+pub(crate) fn check_cluster(manifest: &BackupManifest, found: ClusterId) -> Result<(), BackupError> {
     match manifest.cluster.as_ref().map(|cluster| ClusterId(cluster.id)).filter(|backup| *backup != found) {
         Some(backup) => Err(BackupError::ClusterMismatch { backup, found }),
         None => Ok(()),
     }
-}
-
-/// The record and the state of a restored catalog. `restored` has each group's new epoch and hosts.
-pub fn restored_catalog(
-    manifest: &ClusterManifest,
-    restored: &BTreeMap<GroupId, (GroupEpoch, Vec<HostId>)>,
-) -> (ClusterRecord, Vec<u8>) {
-    let record =
-        ClusterRecord { cluster: ClusterId(manifest.id), generation: manifest.generation, group: manifest.catalog };
-    let live = manifest.groups.iter().filter_map(|group| {
-        let (epoch, hosts) = restored.get(&group.group)?.clone();
-        let mut record = GroupRecord::live(group.factory.clone(), epoch, group.parent, hosts);
-        if let Some(voters) = group.regrows_to {
-            (record.voters, record.is_regrowing) = (u8::try_from(voters).unwrap_or(u8::MAX), true);
-        }
-        Some((group.group, record))
-    });
-    let record = record.restored();
-    (record, catalog::restored_state(record, manifest.policy(), manifest.next_id, live.chain(manifest.deletions())))
 }
 
 impl ClusterManifest {

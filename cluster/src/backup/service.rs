@@ -6,7 +6,6 @@
 use super::exports::{ExportSpec, export_here};
 use super::{SkipCause, SkippedGroup, barrier};
 use crate::Node;
-use crate::ownership::left_out::Unrestored;
 use crate::rpc::Method;
 use longboat_io::SharedDisk;
 use longboat_raft::{GroupEpoch, GroupId, Index, Time};
@@ -117,11 +116,6 @@ pub fn serve(node: &Arc<Node>, disk: SharedDisk, dir: PathBuf) {
     {
         tracing::warn!(dir = %dir.display(), %error, "cannot remove the exports of an interrupted backup");
     }
-    node.serve(|node: Arc<Node>, Unrestored, _| async move {
-        let mut groups = node.placement().on_pool(|_, starter| Ok(starter.unrestored())).await.unwrap_or_default();
-        groups.retain(|group| !node.host().factories.is_deleted(*group));
-        groups
-    });
     let service = Arc::new(Service { disk, dir, spools: Mutex::default() });
     node.serve(|node: Arc<Node>, Barrier { group, epoch }, call| async move {
         let replica = barrier::full_replica(node.host(), group, epoch)?;

@@ -23,7 +23,7 @@ type Callback<'a> = &'a mut dyn FnMut(BackupProgress) -> ControlFlow<()>;
 /// # Errors
 /// Those of `backup`. If it is cancelled or the host stops during a stall, this returns at once, and the backup ends
 /// when its directory responds.
-pub fn supervise(
+pub(super) fn supervise(
     host: &HostShared,
     dir: &Path,
     progress: Callback<'_>,

@@ -2,10 +2,9 @@
 //!
 //! Entries, queries and snapshots are a version byte and then postcard.
 
+use super::FACTORY;
 use super::seats::Seats;
 use super::state::{Command, Query, State};
-use super::{FACTORY, GroupRecord, Policy};
-use crate::identity::ClusterRecord;
 use crate::rpc::encode;
 use bytes::Bytes;
 use longboat_engine::config::CATALOG_GROUPS;
@@ -91,16 +90,6 @@ impl StateMachine for CatalogMachine {
     fn state_hash(&self) -> Option<u64> {
         Some(crc32c(0, &self.encode()).into())
     }
-}
-
-/// The body of a snapshot of a catalog with these groups, and no hosts, intents or locks.
-pub fn restored_state(
-    record: ClusterRecord,
-    policy: Policy,
-    next_id: GroupId,
-    groups: impl IntoIterator<Item = (GroupId, GroupRecord)>,
-) -> Vec<u8> {
-    versioned(&State::restored(record, policy, next_id, groups)).into()
 }
 
 /// The factory of the catalog's replicas.

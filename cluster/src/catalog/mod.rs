@@ -21,7 +21,7 @@ mod types;
 pub use access::Catalog;
 pub use lock::CatalogLock;
 pub use longboat_engine::config::CATALOG_FACTORY as FACTORY;
-pub use machine::{factory, restored_state};
+pub use machine::factory;
 pub(crate) use state::{Command, Intent, RECOVERED_VOTERS};
 pub use types::{
     Contents, GroupPage, GroupRecord, GroupState, HostRecord, HostState, LockInfo, LockKind, Policy, PolicyChange,

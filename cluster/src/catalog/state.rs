@@ -187,24 +187,6 @@ fn output(value: impl Serialize) -> Bytes {
 }
 
 impl State {
-    pub(crate) fn restored(
-        record: ClusterRecord,
-        policy: Policy,
-        next_id: GroupId,
-        groups: impl IntoIterator<Item = (GroupId, GroupRecord)>,
-    ) -> Self {
-        let mut state = Self { record, policy, last_id: next_id.0.saturating_sub(1), ..Self::default() };
-        for (group, mut record) in groups {
-            record.state = match record.state {
-                GroupState::Deleting | GroupState::Deleted => GroupState::Deleted,
-                GroupState::Live => GroupState::Live,
-                _ => continue,
-            };
-            state.set(group, Some(record));
-        }
-        state
-    }
-
     pub(crate) fn apply(&mut self, index: Index, command: Command) -> Bytes {
         match command {
             Command::Init(record) => {
@@ -689,7 +671,8 @@ mod tests {
     #[test]
     fn a_hundred_thousand_groups_are_read_in_pages() {
         let groups = (1..=100_000).chain([u64::MAX]).map(|id| (GroupId(id), record(Live, 1, id >> 16)));
-        let mut state = State::restored(ClusterRecord::default(), Policy::default(), GroupId(1), groups);
+        let mut state = State::default();
+        groups.for_each(|(group, record)| state.set(group, Some(record)));
         let (mut after, mut read) = (None, Vec::new());
         while read.is_empty() || after.is_some() {
             let page: GroupPage = postcard::from_bytes(&state.lookup(Query::Groups(after))).expect("decodes");

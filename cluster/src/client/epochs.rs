@@ -3,8 +3,6 @@
 //! Those may share no host with the imported group, and then never hear of it. So a host with imported replicas tells
 //! their epochs to every host that connects, as `Locate` requests. A host that learns of a later epoch than its replica's,
 //! in this way or from a client's search, refuses all clients of that replica until it restarts.
-//!
-//! Invariant: no client learns the epoch of a restored replica that has yet to be checked. It may never replace the group.
 
 use super::message::{Action, Request};
 use crate::timing::CALL_TIMEOUT;
@@ -52,20 +50,11 @@ impl LaterEpochs {
 
 /// The epoch in which the local replica supersedes earlier ones. One without members does not: its import was interrupted.
 pub(super) fn superseding(host: &HostShared, group: GroupId) -> Option<GroupEpoch> {
-    let replica = host.hosted_replica(group).filter(|_| !host.registry.unchecked.contains(group))?;
+    let replica = host.hosted_replica(group)?;
     (!replica.is_blank()).then_some(replica.epoch)
 }
 
-/// Announces restored replicas that have passed their checks.
-pub(crate) fn announce_checked(
-    host: &Arc<HostShared>,
-    hosts: impl IntoIterator<Item = HostId>,
-    groups: Arc<[GroupId]>,
-) {
-    hosts.into_iter().for_each(|to| host.calls.spawn(announce(Arc::clone(host), to, Arc::clone(&groups))));
-}
-
-/// Announces the imported replicas to `hosts`, and to each host that connects. Imports happen while a host is closed.
+/// Announces the stored replicas of later epochs to `hosts`, and to each host that connects.
 pub(super) fn announce_imports(host: &Arc<HostShared>, hosts: Vec<HostId>) {
     let is_imported = |epoch| epoch > FIRST_EPOCH;
     let mut groups = host.registry.filter_stored(|s| is_imported(s.bootstrap.history().epoch()).then_some(s.group));

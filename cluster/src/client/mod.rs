@@ -17,8 +17,6 @@ mod router;
 mod server;
 mod versions;
 
-pub(crate) use epochs::announce_checked;
-
 pub use error::{ClientError, ClientErrorKind};
 pub use pending::{PendingRequest, PendingRequests};
 pub use server::CommandFilter;

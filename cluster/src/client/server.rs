@@ -152,7 +152,7 @@ impl Server {
             let cause = if exists { Cause::Unavailable } else { Cause::NoReplica };
             return Err(Failure::new(cause, self.host.not_running(request.group)));
         };
-        if !replica.witness && !self.is_unchecked(&replica) {
+        if !replica.witness {
             note_epoch(replica.history().epoch());
         }
         self.check(name, &replica, request).map(|machine| (replica, machine))
@@ -163,9 +163,6 @@ impl Server {
         replica.check_open().map_err(Failure::refused)?;
         if replica.witness {
             return Err(Failure::new(Cause::Unavailable, "the replica is a witness"));
-        }
-        if self.is_unchecked(replica) {
-            return Err(Failure::new(Cause::Unavailable, "the replica was restored, and has yet to be checked"));
         }
         let history = replica.history();
         let latest = self.later_epochs.latest(request, history.epoch());
@@ -178,11 +175,6 @@ impl Server {
             return Err(Failure::new(Cause::SessionExpired, "the group was imported or recreated"));
         }
         Ok(machine)
-    }
-
-    /// A replica counts as checked from its first leader on, so only one without a leader needs the lock.
-    fn is_unchecked(&self, replica: &GroupShared) -> bool {
-        replica.leader().is_none() && self.host.registry.unchecked.contains(replica.group)
     }
 
     fn machine_type(&self, name: &str, replica: &GroupShared) -> Result<MachineType, Failure> {

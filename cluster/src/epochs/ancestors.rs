@@ -1,5 +1,6 @@
 //! Keeps the IDs of restored groups' ancestors in use on every host, since the cluster may have no other record of them.
-//! An online restore adds the groups themselves, so that none is bootstrapped before its import.
+//! An online restore adds the groups themselves, so that none is bootstrapped before its import. The groups that an
+//! offline restore of an earlier release has left out count too.
 
 use super::List;
 use super::census::Census;
@@ -13,9 +14,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
-
-/// The groups from which restored ones descend. Their IDs stay used.
-pub const ANCESTORS: List = List::new("ancestors");
 
 /// Has a host durably refuse new groups with these IDs.
 #[derive(Serialize, Deserialize)]
@@ -34,7 +32,7 @@ pub(crate) fn absent(census: &Census, group: GroupId, links: &Links) -> Vec<Grou
 
 /// Loads the recorded IDs, and serves the calls that add some.
 pub(crate) fn start(node: &Node, file: PeerFile) -> io::Result<()> {
-    node.host().registry.ancestors.add_restored(ANCESTORS.read(&file)?);
+    node.host().registry.ancestors.add_restored(&List::ANCESTORS.read(&file)? | &List::UNRESTORED.read(&file)?);
     let file = Arc::new(Mutex::new(file));
     node.serve(move |node, KeepAncestors(groups), _| {
         let file = Arc::clone(&file);
@@ -42,7 +40,7 @@ pub(crate) fn start(node: &Node, file: PeerFile) -> io::Result<()> {
             node.host().registry.ancestors.add_restored(groups.clone());
             let written = node.placement().on_pool(move |_, _| {
                 let file = file.lock();
-                Ok(ANCESTORS.read(&file).and_then(|known| ANCESTORS.write(&file, &(&known | &groups))))
+                Ok(List::ANCESTORS.read(&file).and_then(|known| List::ANCESTORS.write(&file, &(&known | &groups))))
             });
             written.await?.map_err(|error| ClusterError::Failed { host: node.rpc().id(), reason: error.to_string() })
         }

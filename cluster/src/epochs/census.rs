@@ -20,7 +20,6 @@ pub(crate) struct Census {
     pub(crate) offers: BTreeMap<HostId, Report>,
     /// The hosts that have not.
     pub(crate) unreachable: BTreeSet<HostId>,
-    pub(crate) departures: Departures,
     pub(crate) timeline: TimelineId,
     traces: BTreeMap<GroupId, BTreeMap<HostId, Trace>>,
     /// The last epoch that a recovery has chosen for each group, also as the child of another.
@@ -35,14 +34,6 @@ pub(crate) struct Holder<'a> {
     pub(crate) host: HostId,
     pub(crate) replica: &'a HostedReplica,
     pub(crate) trace: &'a Trace,
-}
-
-impl Holder<'_> {
-    /// Whether the replica has stopped permanently, because its host knows of a later incarnation.
-    pub(crate) fn has_ended(self) -> bool {
-        let ends = |order: &EpochOrder| !order.has_replica() && order.epoch > self.replica.epoch;
-        self.replica.state != HostedState::Running && self.trace.order.as_ref().is_some_and(ends)
-    }
 }
 
 impl Census {
@@ -69,7 +60,7 @@ impl Census {
             let ranges = Vec::from_iter(census.traces.keys().copied().filter(|group| census.merges(*group)));
             catalog.add_merged(&mut contents.groups, ranges, REQUEST_TIMEOUT).await?;
         }
-        Ok(Self { catalog: contents, departures, ..census })
+        Ok(Self { catalog: contents, ..census })
     }
 
     /// Asks these hosts, about all groups or `only` some.
@@ -131,18 +122,6 @@ impl Census {
         self.holders(group).into_iter().filter_map(|holder| holder.trace.links.as_ref())
     }
 
-    /// How many of the group's recorded hosts have not answered, and how many voters it has.
-    pub(crate) fn silent_voters(&self, group: GroupId) -> Option<(usize, usize)> {
-        let record = self.record(group)?;
-        let silent = record.hosts.iter().filter(|host| self.unreachable.contains(host)).count();
-        Some((silent, record.former_voters().map_or(record.hosts.len(), usize::from).min(record.hosts.len())))
-    }
-
-    /// Whether a host that has answered knows of a catalog.
-    pub(crate) fn has_catalog(&self) -> bool {
-        self.offers.values().any(|offer| offer.setup.has_catalog)
-    }
-
     /// The groups that a host or the catalog knows.
     pub(crate) fn groups(&self) -> BTreeSet<GroupId> {
         self.traces.keys().chain(self.catalog.iter().flat_map(|catalog| catalog.groups.keys())).copied().collect()
@@ -150,12 +129,6 @@ impl Census {
 
     pub(crate) fn record(&self, group: GroupId) -> Option<&GroupRecord> {
         self.catalog.as_ref()?.groups.get(&group)
-    }
-
-    /// The group's record, if the record describes this incarnation.
-    pub(crate) fn record_of(&self, life: GroupIdentity) -> Option<&GroupRecord> {
-        let record = self.record(life.group).filter(|record| !record.is_displaced());
-        record.filter(|record| life.relation_to(record.identity(life.group)) == Relation::Same)
     }
 
     pub(crate) fn traces(&self, group: GroupId) -> impl Iterator<Item = (HostId, &Trace)> {
@@ -171,27 +144,13 @@ impl Census {
         self.replicas(group).filter(|holder| has_state(holder.replica)).map(|holder| holder.host).collect()
     }
 
-    /// The latest epoch that a recovery or a restore has begun for the group, or in which it has ended the earlier ones.
-    pub(crate) fn begun_epoch(&self, group: GroupId) -> GroupEpoch {
-        let ordered = self.traces(group).filter_map(|(_, trace)| Some(trace.order.as_ref()?.epoch));
-        let checked = self.replicas(group).filter(|holder| has_state(holder.replica) && !holder.trace.is_unchecked);
-        ordered.chain(checked.map(|holder| holder.replica.epoch)).fold(FIRST_EPOCH, GroupEpoch::max)
-    }
-
-    /// The group's replicas with state, in its latest epoch that has any. An admitted incarnation takes precedence over
-    /// any other.
+    /// The group's replicas with state, in its latest epoch that has any.
     pub(crate) fn holders(&self, group: GroupId) -> Vec<Holder<'_>> {
         let all = self.replicas(group);
-        let mut holders = Vec::from_iter(all.filter(|holder| has_state(holder.replica) && self.counts(*holder)));
-        let best = holders.iter().map(|holder| (self.is_admitted(*holder), holder.replica.epoch)).max();
-        holders.retain(|holder| Some((self.is_admitted(*holder), holder.replica.epoch)) == best);
+        let mut holders = Vec::from_iter(all.filter(|holder| has_state(holder.replica) && !self.is_deleted(*holder)));
+        let best = holders.iter().map(|holder| holder.replica.epoch).max();
+        holders.retain(|holder| Some(holder.replica.epoch) == best);
         holders
-    }
-
-    /// Whether the replica's incarnation has passed the checks of a restore, or needed none. Without a catalog, other
-    /// incarnations have holders too: those holders can block a group, but prove nothing in its favour.
-    pub(crate) fn is_admitted(&self, Holder { replica, trace, .. }: Holder<'_>) -> bool {
-        !trace.is_unchecked || self.record_of(replica.identity()).is_some()
     }
 
     /// Whether the group exists, but no replica of its present incarnation runs with its state.
@@ -226,49 +185,10 @@ impl Census {
         members.filter(move |holder| holder.replica.identity().relation_to(life) == Relation::Same)
     }
 
-    /// The replicas of the group's other incarnations, if the hosts that have answered leave such an incarnation a
-    /// quorum.
-    pub(crate) fn rivals(&self, life: GroupIdentity) -> Vec<Holder<'_>> {
-        let all = self.replicas(life.group).filter(|holder| !holder.has_ended());
-        let is_of = |holder: &Holder<'_>, life| holder.replica.identity().relation_to(life) == Relation::Same;
-        let others = Vec::from_iter(all.filter(|holder| !is_of(holder, life) && self.counts(*holder)));
-        let may_serve = |rival: &Holder<'_>| {
-            let (members, life) = (&rival.replica.membership, rival.replica.identity());
-            let may_have_it = |host: &HostId| {
-                !self.offers.contains_key(host) || others.iter().any(|other| other.host == *host && is_of(other, life))
-            };
-            let voters = members.voters.iter().filter_map(|voter| members.host_of(*voter));
-            2 * voters.filter(may_have_it).count() > members.voters.len()
-        };
-        others.iter().copied().filter(may_serve).collect()
-    }
-
-    /// The hosts with the state of an earlier incarnation that nothing has ended, whether or not that incarnation has a
-    /// quorum.
-    pub(crate) fn predecessors(&self, life: GroupIdentity) -> impl Iterator<Item = HostId> + '_ {
-        let earlier = self.replicas(life.group).filter(move |holder| holder.replica.epoch < life.epoch());
-        let kept = earlier.filter(|holder| has_state(holder.replica) && !holder.has_ended() && self.counts(*holder));
-        kept.filter(|holder| !holder.trace.is_unchecked).map(|holder| holder.host)
-    }
-
-    /// The hosts that have not answered, and on which the catalog places another incarnation of the group.
-    pub(crate) fn silent_rivals(&self, life: GroupIdentity) -> impl Iterator<Item = HostId> + '_ {
-        let record = self.record(life.group).filter(|record| !record.is_deleted());
-        let other = record.filter(|record| life.relation_to(record.identity(life.group)) != Relation::Same);
-        other.into_iter().flat_map(|record| record.hosts.iter().copied()).filter(|host| self.unreachable.contains(host))
-    }
-
-    /// Whether the replica's incarnation has begun, and was not deleted. A catalog overrules the records of hosts.
-    fn counts(&self, holder: Holder<'_>) -> bool {
-        let (group, life) = (holder.replica.group, holder.replica.identity());
-        if self.catalog.is_none() {
-            let mut deleted = self.traces(group).filter_map(|(_, trace)| trace.deleted.as_ref());
-            return !deleted.any(|deleted| life.ends_with(GroupIdentity::new(group, History(deleted.history))));
-        }
-        match self.record(group) {
-            Some(record) if record.is_deleted() && life.ends_with(record.identity(group)) => false,
-            _ => self.is_admitted(holder),
-        }
+    /// Whether the catalog records the deletion of the replica's incarnation.
+    fn is_deleted(&self, Holder { replica, .. }: Holder<'_>) -> bool {
+        let record = self.record(replica.group).filter(|record| record.is_deleted());
+        record.is_some_and(|record| replica.identity().ends_with(record.identity(replica.group)))
     }
 
     /// Whether the group has a holder, is being split off, or may be on a host that has not answered. A recorded child
@@ -297,8 +217,8 @@ impl Census {
             let is_open = |record: &GroupRecord| matches!(record.state, GroupState::Splitting | GroupState::Reserved);
             self.record(*child).map_or(!is_range, is_open) && !self.traces(*child).any(|(_, trace)| is_seen(trace))
         };
-        let checked = self.traces(group).map(|(_, trace)| trace).filter(|trace| !trace.is_unchecked);
-        checked.flat_map(move |trace| trace.children().filter(is_unborn).chain(trace.seeding.iter().copied()))
+        let traces = self.traces(group).map(|(_, trace)| trace);
+        traces.flat_map(move |trace| trace.children().filter(is_unborn).chain(trace.seeding.iter().copied()))
     }
 
     /// The last epoch that a recovery has chosen for the group, even if it was interrupted before that began.

@@ -9,7 +9,6 @@ pub(crate) mod census;
 mod list;
 pub(crate) mod orders;
 
-pub use ancestors::ANCESTORS;
 pub use list::List;
 
 use std::time::Duration;

@@ -18,7 +18,7 @@ const EPOCHS_PER_GENERATION: u64 = 1000;
 /// The limit for all of them together. The result fits in a signed 16-bit number.
 const EARLIER_EPOCHS_MAX: u64 = 30_000;
 
-/// The random ID that a cluster gets when it is initialized. Offline restores and rebuilds keep it.
+/// The random ID that a cluster gets when it is initialized. Rebuilds keep it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u128);
 
@@ -65,13 +65,6 @@ pub struct ClusterRecord {
 }
 
 impl ClusterRecord {
-    /// The record of a cluster that is restored from a backup with this one.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn restored(self) -> Self {
-        Self { generation: self.generation.saturating_add(1), ..self }
-    }
-
     pub(crate) fn id(self) -> CatalogId {
         CatalogId { cluster: self.cluster.0, generation: self.generation, group: self.group }
     }

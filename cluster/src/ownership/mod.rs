@@ -11,7 +11,6 @@ pub(crate) mod claims;
 mod deletion;
 mod faults;
 pub mod forks;
-pub(crate) mod left_out;
 mod merged;
 mod spaces;
 
@@ -41,8 +40,6 @@ pub(crate) struct Problems {
     pub(crate) faults: Vec<OwnershipFault>,
     /// The ranges that have stayed in a state in which nobody serves their keys.
     pub(crate) paused: Vec<(GroupId, RangeState)>,
-    /// The groups that a partial restore has left out.
-    pub(crate) left_out: BTreeSet<GroupId>,
 }
 
 /// The result of [`Cluster::ranges`].
@@ -117,9 +114,8 @@ fn stopped(survey: &Survey) -> Vec<GroupId> {
 pub(crate) async fn faults(node: &Arc<Node>, first: &Survey, timeout: Duration) -> Result<Problems, ClusterError> {
     let paused = lasting(node, Ranges::of(first).paused(), timeout).await?;
     let paused = paused.into_iter().map(|(group, descriptor)| (group, descriptor.state)).collect();
-    let left_out = left_out::find(node, first, timeout / 2).await;
     // A gap at a retired range is among the pauses.
-    Ok(Problems { faults: confirmed_faults(node, first, &BTreeSet::new(), timeout).await?, paused, left_out })
+    Ok(Problems { faults: confirmed_faults(node, first, &BTreeSet::new(), timeout).await?, paused })
 }
 
 /// Those of the `paused` ranges that stay so for [`PAUSE_MAX`].

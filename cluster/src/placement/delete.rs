@@ -200,7 +200,6 @@ async fn find(op: &Operation, group: GroupId) -> Result<(DeletedGroup, Remains, 
         }
         // A host that has not answered may have the group, and must then have its factory.
         let failure = found.failures().next();
-        let has_catalog = catalog.is_some();
         let catalog = catalog.filter(|_| failure.is_none() || !op.awaits_connections());
         let record = match &catalog {
             Some(catalog) => catalog.group(group, op.remaining()).await?,
@@ -213,7 +212,7 @@ async fn find(op: &Operation, group: GroupId) -> Result<(DeletedGroup, Remains, 
         } else if failure.is_none() {
             // A recovery reports a group as gone if an earlier recovery has continued it.
             let recovered = op.placement.host.stores.recoveries.order(group).map(|order| order.used_epoch());
-            if recovered.is_some() || is_named_here(&op.placement, group, has_catalog).await? {
+            if recovered.is_some() || is_named_here(&op.placement, group).await? {
                 let deleted = DeletedGroup::new(recovered.unwrap_or(FIRST_EPOCH).into());
                 return Ok((deleted, Remains::default(), catalog));
             }
@@ -239,14 +238,13 @@ fn first_remains(placement: &Placement, found: &Survey, history: History) -> Rem
 }
 
 /// Whether a replica on this host has split the group off, or has begun to. Nothing else may name a child that no host
-/// has. With a catalog, a group that a restore has left out counts too.
-async fn is_named_here(placement: &Arc<Placement>, group: GroupId, has_catalog: bool) -> Result<bool> {
+/// has.
+async fn is_named_here(placement: &Arc<Placement>, group: GroupId) -> Result<bool> {
     placement
         .on_pool(move |this, starter| {
             let lineage = |parent| starter.readable_lineage(parent).unwrap_or_else(|| starter.known_lineage(parent));
             let has_split = |parent| lineage(parent).children().iter().any(|split| split.child == group);
-            let is_left_out = has_catalog && starter.unrestored().contains(&group);
-            Ok(is_left_out || this.host.registry.groups().into_iter().any(has_split))
+            Ok(this.host.registry.groups().into_iter().any(has_split))
         })
         .await
 }

@@ -267,7 +267,9 @@ impl Placement {
     /// Restarts the stopped managed replicas, and finishes interrupted deletions. Blocks, and returns the failures.
     pub fn resume(self: &Arc<Self>) -> Vec<(GroupId, StartError)> {
         let mut failures = Vec::new();
-        if let Some((starter, catalog)) = self.starter.upgrade().zip(self.host.factories.catalog()) {
+        // An unfinished offline restore may have ordered deletions, and its data must stay exportable.
+        let starter = self.starter.upgrade().filter(|_| !self.host.stores.timeline.is_held_back());
+        if let Some((starter, catalog)) = starter.zip(self.host.factories.catalog()) {
             let replaced = BTreeMap::from_iter(starter.delete_replaced());
             for group in catalog.groups().into_iter().filter(|group| !replaced.contains_key(group)) {
                 let Some(_claim) = self.try_claim(group) else { continue };

@@ -5,8 +5,7 @@ use super::keys::KeyCheck;
 use super::plan::{Listing, Planner, Step};
 use super::report::{GroupRecovery, RecoveryOutcome, RecoveryPhase, RecoveryProgress, RecoveryReport};
 use super::service::{
-    Accept, Ban, Check, Checked, Date, Discard, Execute, Inspect, Inspected, LastStarts, Minorities, PAGE_GROUPS, Peek,
-    PeekMerged,
+    Accept, Ban, Check, Checked, Date, Discard, Execute, Inspect, Inspected, LastStarts, PAGE_GROUPS, Peek, PeekMerged,
 };
 use crate::catalog::exchange::Exchange;
 use crate::catalog::{Catalog, Command, GroupRecord, GroupState};
@@ -15,7 +14,6 @@ use crate::rpc::{FanOut, Method};
 use crate::survey::{Consult, Detail, Scope, Survey};
 use crate::{ClusterError, Node, ownership};
 use longboat_engine::EpochOrder;
-use longboat_engine::HostShared;
 use longboat_engine::calls::CallError;
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, Time};
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,10 +28,8 @@ type Records = BTreeMap<GroupId, GroupRecord>;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a survivor that is busy or starting is asked again for its groups.
 pub(super) const LIST_GRACE: Duration = Duration::from_secs(3);
-/// The pause between two surveys of the ranges, or of the restored groups that wait.
+/// The pause between two surveys of the ranges.
 pub(super) const SURVEY_PAUSE: Duration = Duration::from_millis(250);
-/// How long those groups may take to be admitted, which is two pauses of their hosts' checks.
-const ADMISSION_GRACE: Duration = Duration::from_secs(10);
 /// How long a catalog with a quorum may take to list the groups.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most rounds of orders. A later round replaces a replica whose state was lost, or recovers a late child.
@@ -53,10 +49,6 @@ struct Coordinator {
     survivors: BTreeSet<HostId>,
     /// See [`Listing::cut_off`].
     cut_off: BTreeSet<HostId>,
-    /// The groups that were restored offline on too few hosts, and had not been admitted at the start, with those hosts.
-    minorities: BTreeSet<(GroupId, HostId)>,
-    /// Those that no check has admitted or refused since.
-    undecided: BTreeSet<(GroupId, HostId)>,
     deadline: Time,
     /// The orders that this call has tried to carry out.
     tried: BTreeSet<(GroupId, GroupEpoch)>,
@@ -106,8 +98,8 @@ impl Coordinator {
         let lost = &options.lost | &node.host().banned_hosts();
         let survivors = &node.hosts() - &options.lost;
         let deadline = node.rpc().after(options.timeout);
-        let (cut_off, minorities, undecided, tried, failures) = Default::default();
-        Self { progress, node, options, lost, survivors, cut_off, minorities, undecided, deadline, tried, failures }
+        let (cut_off, tried, failures) = Default::default();
+        Self { progress, node, options, lost, survivors, cut_off, deadline, tried, failures }
     }
 
     async fn run(mut self) -> Result<RecoveryReport> {
@@ -117,12 +109,9 @@ impl Coordinator {
         self.check_one_cluster().await?;
         self.check_names().await?;
         self.cut_off = self.find_cut_off().await?;
-        self.minorities = self.find_minorities().await?;
-        self.undecided = self.minorities.clone();
         if !self.options.dry_run {
             self.ban(&ban).await?;
         }
-        let mut has_waited = false;
         for round in 0.. {
             let (listing, mut catalog) = self.list_with_catalog().await?;
             let is_recorded = listing.records().is_some() && has_quorum(&catalog);
@@ -139,11 +128,6 @@ impl Coordinator {
                     if self.end_lost_creations(&listing).await? {
                         continue;
                     }
-                }
-                if !has_waited && self.unadmitted(&listing).next().is_some() {
-                    self.await_admissions(&listing).await?;
-                    has_waited = true;
-                    continue;
                 }
             }
             let suspects = listing.suspects().into_iter().map(|group| (group, None));
@@ -202,32 +186,6 @@ impl Coordinator {
         let found = self.plan(listing, live.map(|(group, _)| (*group, None)).collect()).await?;
         records.retain(|(group, _)| found.get(group).is_none_or(|step| matches!(step, Step::Gone)));
         self.mirror(&self.node.catalog()?, &records).await
-    }
-
-    async fn find_minorities(&self) -> Result<BTreeSet<(GroupId, HostId)>> {
-        let (request, mut minorities) = (Minorities, BTreeSet::new());
-        let replies = FanOut::new(self.survivors.clone(), |host| self.ask(host, &request)).all().await;
-        for (host, groups) in replies {
-            minorities.extend(groups?.into_iter().map(|group| (group, host)));
-        }
-        Ok(minorities)
-    }
-
-    /// Those of the undecided minorities that are all that is left of their groups.
-    fn unadmitted<'a>(&'a self, listing: &'a Listing) -> impl Iterator<Item = (GroupId, HostId)> + 'a {
-        self.undecided.iter().copied().filter(|(group, _)| !listing.has_state(*group))
-    }
-
-    /// Gives their hosts time to check them, now that the hosts for which they wait are declared lost.
-    async fn await_admissions(&mut self, listing: &Listing) -> Result<()> {
-        let until = self.node.rpc().after(ADMISSION_GRACE).min(self.deadline);
-        loop {
-            self.undecided = &self.minorities & &self.find_minorities().await?;
-            if self.unadmitted(listing).next().is_none() || self.node.rpc().now() >= until {
-                return Ok(());
-            }
-            self.node.sleep(SURVEY_PAUSE).await?;
-        }
     }
 
     async fn ban(&self, ban: &Ban) -> Result<()> {
@@ -355,7 +313,6 @@ impl Coordinator {
                 || host.is_banned(named)
                 || !host.last_store_of(named).is_zero()
                 || directory.iter().any(|entry| entry.host == named)
-                || has_waiting_member(host, named)
                 || is_listed(named)
         };
         match self.options.lost.iter().find(|named| !is_known(**named)) {
@@ -439,12 +396,7 @@ impl Coordinator {
                     self.share_deletions(listing, &found, &deleted).await?;
                 }
                 let deletions = self.deletions(group, listing.deletions_needed(group, &found)).await?;
-                let mut step = self.planner(listing).step(group, found, stopped, &deletions, &deleted);
-                // The group's incarnation has begun only for this recovery, and lacks the writes after its backup.
-                if let Step::Propose(order) = &mut step {
-                    order.is_whole &= !self.minorities.contains(&(group, order.host));
-                }
-                steps.insert(group, step);
+                steps.insert(group, self.planner(listing).step(group, found, stopped, &deletions, &deleted));
             }
         }
         Ok(steps)
@@ -794,19 +746,15 @@ impl Coordinator {
                         None => " (at a host of its parent, if it has one)".to_owned(),
                     };
                     let delete = format!("`longboat cluster delete-group {group}`{place}");
-                    let restore = if place.is_empty() { "`longboat cluster restore`" } else { "`longboat restore`" };
+                    let init = if place.is_empty() { "" } else { " (after `longboat cluster init`)" };
+                    let restore = format!("`longboat cluster restore`{init}");
                     let remedy = match owners.get(&group) {
                         _ if is_catalog => "run `longboat cluster init --rebuild`, and repeat the recovery".to_owned(),
                         Some(owner) => format!(
                             "group {owner} owns its keys again, as before their split; run {delete}, or delete group \
                              {owner} and restore both with {restore}"
                         ),
-                        None => {
-                            format!(
-                                "run {restore}, or {delete}; if it was restored offline, see its host's log, and repeat the \
-                                 recovery"
-                            )
-                        }
+                        None => format!("run {restore}, or {delete}"),
                     };
                     let space = listing.spaces.iter().find(|space| space.first == group);
                     let role = space.map(|space| format!(", the first range of {:?}", space.name)).unwrap_or_default();
@@ -822,16 +770,6 @@ impl Coordinator {
         for (&group, reason) in &self.failures {
             groups.insert(group, without(group, RecoveryOutcome::NotRecovered, Some(reason.clone())));
         }
-        for (group, host) in self.unadmitted(listing) {
-            if self.options.dry_run {
-                let outcome = without(group, RecoveryOutcome::MayHaveLostWrites, None);
-                groups.insert(group, GroupRecovery { host: Some(host), ..outcome });
-            } else {
-                let reason =
-                    format!("its offline restore still waits; see the log of host {host}, and repeat the recovery");
-                groups.insert(group, without(group, RecoveryOutcome::NotRecovered, Some(reason)));
-            }
-        }
         if self.options.dry_run {
             groups.extend(steps.values().filter_map(Step::order).flat_map(recovered));
         }
@@ -846,10 +784,4 @@ fn recovered(order: &EpochOrder) -> impl Iterator<Item = (GroupId, GroupRecovery
         let outcome = if is_whole { RecoveryOutcome::Whole } else { RecoveryOutcome::MayHaveLostWrites };
         (group, GroupRecovery { group, outcome, host: Some(order.host), epoch: Some(epoch), reason: None })
     })
-}
-
-/// Whether an unchecked replica has a member on that host.
-fn has_waiting_member(host: &HostShared, on: HostId) -> bool {
-    let mut memberships = host.registry.unchecked.groups().into_iter().filter_map(|it| host.registry.membership(it));
-    memberships.any(|(_, members)| members.hosts.values().any(|member| member.host == on))
 }

@@ -82,7 +82,7 @@ impl KeyCheck<'_> {
         let spaces = &self.listing.spaces;
         let exists = |own: &Sighting<'_>| {
             let record = self.listing.record(own.row.group);
-            !own.row.is_unchecked && !record.is_some_and(|it| it.is_deleted() && it.epoch >= own.row.epoch())
+            !record.is_some_and(|it| it.is_deleted() && it.epoch >= own.row.epoch())
         };
         let replicas = Vec::from_iter(survey.sightings().filter(exists));
         let mut ranges = newest_descriptors(&replicas);

@@ -749,10 +749,10 @@ impl Planner<'_> {
 
     /// What to do about a child that keeps its ancestor from being recovered.
     fn split_remedy(&self, ancestor: GroupId, child: GroupId) -> String {
-        let restore = match self.listing.records() {
-            Some(_) => format!("delete group {ancestor} too and restore both with `longboat cluster restore`"),
-            None => "restore both with `longboat restore`".to_owned(),
-        };
-        format!("run `longboat cluster delete-group {child}` and repeat the recovery, or {restore}")
+        let init = if self.listing.records().is_some() { "" } else { " (after `longboat cluster init`)" };
+        format!(
+            "run `longboat cluster delete-group {child}` and repeat the recovery, or delete group {ancestor} too and \
+             restore both with `longboat cluster restore`{init}"
+        )
     }
 }

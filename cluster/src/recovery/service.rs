@@ -1,7 +1,4 @@
 //! A survivor's side of a recovery. Every request is idempotent.
-//!
-//! A restored replica that the cluster has yet to admit is no survivor: it has replaced the member that was here. It may
-//! be admitted at any moment, so a recovery of its group takes a later epoch.
 
 use crate::catalog::GroupPage;
 use crate::catalog::state::Query;
@@ -138,9 +135,9 @@ pub(super) struct PeekMerged {
     pub(super) groups: Vec<GroupId>,
 }
 
-/// Asks for the groups that were restored offline, and that wait because too few of their members have the restore.
+/// A coordinator of release 0.1.4 asks every survivor for its unfinished offline restores. A host that serves has none.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Minorities;
+struct Minorities;
 
 /// Answers recoveries, and tells the hosts that connect of the bans and their date: a banned one must stop, and a new
 /// one lacks them.
@@ -242,8 +239,7 @@ async fn inspect(node: Arc<Node>, Inspect { groups }: Inspect, call: Context) ->
         groups.iter().filter_map(|(group, epoch)| Some((*group, epoch.filter(|epoch| is_new(*group, *epoch))?)));
     stop_earlier(&node, stops.collect(), call.deadline).await?;
     let mut states = Vec::new();
-    for (group, stopped) in groups {
-        let is_waiting = host.registry.unchecked.contains(group);
+    for (group, _) in groups {
         let state = loop {
             let (running, stored) = host.registry.find(group);
             let Some(running) = running else { break stored };
@@ -258,18 +254,16 @@ async fn inspect(node: Arc<Node>, Inspect { groups }: Inspect, call: Context) ->
             }
             pause(&node, call.deadline, group).await?;
         };
-        states.push((group, state, is_waiting, stopped.is_some()));
+        states.push((group, state));
     }
     let describe = move |starter: &Starter| {
-        let one = |(group, state, is_waiting, is_ending): (GroupId, Option<longboat_logdb::GroupState>, bool, bool)| {
+        let one = |(group, state): (GroupId, Option<longboat_logdb::GroupState>)| {
             let mut destroyed = state.as_ref().map(|state| state.bootstrap.gone.clone()).unwrap_or_default();
-            let is_unusable = |state: &longboat_logdb::GroupState| is_waiting || state.quarantined.is_some();
-            destroyed.extend(state.iter().filter(|state| is_unusable(state)).map(|state| state.bootstrap.replica));
-            let restored = state.as_ref().filter(|_| is_waiting && is_ending).map(|state| state.bootstrap.epoch);
-            let log = state.filter(|s| !s.removed && !is_unusable(s)).map(|state| starter.describe_log(state));
+            destroyed.extend(state.iter().filter(|s| s.quarantined.is_some()).map(|state| state.bootstrap.replica));
+            let log = state.filter(|s| !s.removed && s.quarantined.is_none()).map(|state| starter.describe_log(state));
             let recoveries = &host.stores.recoveries;
             let successor = recoveries.successor(group).filter(|by| log.as_ref().is_some_and(|log| log.epoch < *by));
-            let ending = successor.or(restored).map(|by| EpochOrder::ending(group, by));
+            let ending = successor.map(|by| EpochOrder::ending(group, by));
             let orders = ending.into_iter().chain(recoveries.order(group));
             let order = orders.max_by_key(|order| order.epoch);
             Inspected { group, log, destroyed, is_deleted: host.factories.is_deleted(group), order }
@@ -346,6 +340,6 @@ async fn peek_merged(node: Arc<Node>, PeekMerged { groups }: PeekMerged, _: Cont
     node.catalog()?.read_locally(&Query::Merged(groups)).await
 }
 
-async fn minorities(node: Arc<Node>, _: Minorities, _: Context) -> Result<Vec<GroupId>> {
-    Ok(node.refusals.in_minority(node.host()))
+async fn minorities(_: Arc<Node>, _: Minorities, _: Context) -> Result<Vec<GroupId>> {
+    Ok(Vec::new())
 }

@@ -514,7 +514,7 @@ fn without_merged(
     let may_be_merged = |group| !census.exists(group) && (is_deleted(group) || census.merges(group));
     let absent = all.iter().filter(|(one, _)| may_be_merged(one.export.group));
     let absent = BTreeMap::from_iter(absent.map(|(one, header)| (one.export.group, header.links.clone())));
-    let spans = Spans::new(census, &absent, Some(manifest));
+    let spans = Spans::new(census, &absent, manifest);
     all.retain(|(one, _)| !spans.is_taken_over(one.export.group));
     all
 }

@@ -38,8 +38,7 @@ struct Source<'a> {
 /// The splits among all groups that the cluster, the backup or a restored group knows.
 pub(crate) struct Family<'a> {
     census: &'a Census,
-    /// That of an online restore.
-    manifest: Option<&'a BackupManifest>,
+    manifest: &'a BackupManifest,
     /// The exports may be of another timeline, which may have used the same epochs, and split into the same IDs at other keys.
     may_be_foreign: bool,
     sources: Vec<Source<'a>>,
@@ -69,7 +68,7 @@ pub(crate) struct Family<'a> {
 impl<'a> Family<'a> {
     pub(crate) fn new(
         census: &'a Census,
-        manifest: Option<&'a BackupManifest>,
+        manifest: &'a BackupManifest,
         backups: &'a [SourceBackup],
         restored: &'a BTreeMap<GroupId, Links>,
     ) -> Self {
@@ -117,14 +116,12 @@ impl<'a> Family<'a> {
         let branches = Branches::new(existing.into_iter().chain(restored.keys().copied()), parent);
         let claims = census.catalog.as_ref().map(|catalog| Claims::new(&catalog.groups, parent)).unwrap_or_default();
         (family.branches, family.claims) = (branches, claims);
-        if manifest.is_some() || family.has_timelines() {
-            family.untraced = family.find_untraced();
-        }
+        family.untraced = family.find_untraced();
         family
     }
 
-    /// Whether an incarnation of the group has passed these checks, or needed none, and descends from the same splits
-    /// as the restored groups. Those splits then conflict with no existing group.
+    /// Whether the group descends from the same splits as the restored groups. Those splits then conflict with no
+    /// existing group.
     fn vouches(&self, group: GroupId) -> bool {
         let is_same = |(child, (parent, _), nonce): (GroupId, (GroupId, Index), u32)| {
             self.parents.get(&child).is_some_and(|(known, _)| *known == parent)
@@ -137,7 +134,7 @@ impl<'a> Family<'a> {
             links.line(group).all(is_same) && !(is_root && self.nonces.contains_key(&last))
         };
         let holders = self.census.holders(group);
-        holders.iter().any(|holder| self.census.is_admitted(*holder) && holder.trace.links.as_ref().is_some_and(agrees))
+        holders.iter().any(|holder| holder.trace.links.as_ref().is_some_and(agrees))
     }
 
     /// Looks for absent groups that are younger than the backup, and of which nothing says whether they had a parent.
@@ -182,7 +179,7 @@ impl<'a> Family<'a> {
                 self.parents.extend(children.into_iter().map(|child| (*child, (group, None))));
             }
         }
-        let exported = self.manifest.iter().flat_map(|manifest| &manifest.cluster).flat_map(|cluster| &cluster.groups);
+        let exported = self.manifest.cluster.iter().flat_map(|cluster| &cluster.groups);
         self.parents.extend(exported.filter_map(|export| Some((export.group, (export.parent?, None)))));
         self.parents.extend(groups.iter().filter_map(|group| Some((*group, (census.record(*group)?.parent?, None)))));
         let restored = Vec::from_iter(self.restored.iter().map(|(group, links)| (*group, links)));
@@ -210,7 +207,6 @@ impl<'a> Family<'a> {
     /// Checks one of the restored groups. Returns the existing ancestor on whose state the answer rests, if there is one.
     pub(crate) fn check(&self, group: GroupId, factory: Option<&str>) -> Result<Option<GroupId>, OnlineRestoreError> {
         let own = &self.restored[&group];
-        // First, since a caller may choose not to wait for a range's relatives.
         if own.keys.is_some() {
             self.spans.check(group, factory)?;
         }
@@ -239,10 +235,7 @@ impl<'a> Family<'a> {
                 return Ok(None);
             } else if self.census.exists(parent) {
                 self.check_ancestor(group, parent, child)?;
-                // Otherwise nothing has compared that ancestor with the other owners.
-                if self.census.holders(parent).iter().any(|holder| self.census.is_admitted(*holder)) {
-                    return Ok(Some(parent));
-                }
+                return Ok(Some(parent));
             }
             if let Some(owner) = self.forked(group, parent, child).or_else(|| self.rival(parent, child)) {
                 return Err(OnlineRestoreError::KeysOwned { group, owner });
@@ -313,9 +306,8 @@ impl<'a> Family<'a> {
     /// An existing group that may have split off `last` in an earlier incarnation, if this timeline has never heard of
     /// that split.
     fn possible_ancestor(&self, last: GroupId, factory: Option<&str>) -> Option<GroupId> {
-        let (census, mut exports) = (self.census, self.manifest.iter().flat_map(|manifest| &manifest.groups));
+        let (census, mut exports) = (self.census, self.manifest.groups.iter());
         let is_known = self.roots.contains(&last)
-            || census.catalog.is_none()
             || census.record(last).is_some()
             || self.inhabited.contains(&last)
             || exports.any(|export| export.group == last);
@@ -335,9 +327,8 @@ impl<'a> Family<'a> {
         if holders.iter().filter_map(|holder| holder.trace.links.as_ref()).any(|links| self.has_split(links, child)) {
             return Ok(());
         }
-        let is_current = |Holder { replica, trace, .. }: &Holder<'_>| {
-            trace.is_loaded && (trace.is_unchecked || replica.leader == Some(replica.replica))
-        };
+        let is_current =
+            |Holder { replica, trace, .. }: &Holder<'_>| trace.is_loaded && replica.leader == Some(replica.replica);
         Err(conflict(group, ancestor, holders.iter().any(is_current)))
     }
 
@@ -358,13 +349,13 @@ impl<'a> Family<'a> {
     }
 
     fn exported_epoch(&self, group: GroupId) -> Option<GroupEpoch> {
-        let exports = &self.manifest?.groups;
+        let exports = &self.manifest.groups;
         exports.binary_search_by_key(&group, |export| export.group).ok().map(|at| exports[at].epoch)
     }
 
     /// An owner that descends from another history of `parent` than the restored `group`, which is below `child`.
     fn forked(&self, group: GroupId, parent: GroupId, child: GroupId) -> Option<GroupId> {
-        let may_serve = |owner| self.census.current_holders(owner).iter().any(|it| self.census.is_admitted(*it));
+        let may_serve = |owner| !self.census.current_holders(owner).is_empty();
         let mut rivals = self.forks.rivals(group, &self.restored[&group], parent).into_iter();
         rivals.find(|owner| may_serve(*owner) || !self.vouched.contains(&child))
     }

@@ -264,7 +264,7 @@ impl Planner<'_> {
         let orphans = BTreeSet::from_iter(self.orphans().map(|export| export.group));
         let lineage = |export: &BackupGroup| orphans.contains(&export.group).then(|| lineage(export))?;
         let sources = [SourceBackup::new(self.manifest, restored.keys().copied().collect(), lineage)];
-        let family = Family::new(self.census, Some(self.manifest), &sources, &restored);
+        let family = Family::new(self.census, self.manifest, &sources, &restored);
         let (mut loads, mut displaced) = (BTreeMap::new(), family.displaced());
         for group in self.census.groups() {
             self.census.holders(group).iter().for_each(|holder| *loads.entry(holder.host).or_default() += 1);

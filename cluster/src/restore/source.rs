@@ -4,11 +4,10 @@ use crate::backup::{BackupGroup, BackupManifest, ClusterManifest};
 use longboat_engine::TimelineId;
 use longboat_raft::{GroupEpoch, GroupId};
 use longboat_rsm::lineage::{Lineage, SplitParent};
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What the check of restored groups needs to know of their backup, which may be out of reach by then.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// What the check of restored groups needs to know of their backup.
+#[derive(Clone, Debug)]
 pub struct SourceBackup {
     /// The groups that were restored from it.
     pub(crate) groups: BTreeSet<GroupId>,
@@ -18,16 +17,11 @@ pub struct SourceBackup {
     /// The nonces of the splits that created those groups and their ancestors, as far as they were read.
     pub(crate) nonces: BTreeMap<GroupId, u32>,
     /// The groups that a host's backup has left to those of other hosts.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) elsewhere: BTreeSet<GroupId>,
-    /// The restore has named neither groups nor new members, so it must replace no incarnation that other hosts have.
-    #[serde(default)]
-    pub(crate) yields: bool,
 }
 
 /// The number in a manifest that counts from the ID of its timeline.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug)]
 enum TimelineMark {
     /// Of a cluster's backup.
     Operations(u64),
@@ -60,20 +54,7 @@ impl SourceBackup {
             epochs,
             nonces: splits.map(|(split, child)| (child, split.nonce)).collect(),
             elsewhere: manifest.skipped.iter().filter(|it| it.cause.needs_other_host()).map(|it| it.group).collect(),
-            yields: false,
         }
-    }
-
-    /// Says whether its groups must replace no incarnation that other hosts have.
-    #[must_use]
-    pub fn yielding(self, yields: bool) -> Self {
-        Self { yields, ..self }
-    }
-
-    /// Keeps only these of its restored groups. Returns `None` if none is left.
-    pub fn restricted_to(mut self, groups: &BTreeSet<GroupId>) -> Option<Self> {
-        self.groups.retain(|group| groups.contains(group));
-        (!self.groups.is_empty()).then_some(self)
     }
 
     /// Whether it was taken on this timeline.
@@ -94,32 +75,4 @@ pub fn disowned(manifest: &BackupManifest, lineages: &BTreeMap<GroupId, Lineage>
         !stale.contains(&link.parent) && lineages.get(&link.parent).is_some_and(|parent| !parent.has_split(link, child))
     };
     lineages.iter().filter_map(|(&group, own)| Some((group, own.descent(group).find(is_undone)?.0.parent))).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::epochs::List;
-    use longboat_engine::PeerFile;
-    use std::path::Path;
-    use std::sync::Arc;
-
-    #[test]
-    fn a_stored_list_of_source_backups_is_read() {
-        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
-        let list = List::<SourceBackup>::new("source-backups");
-        let items = list.read(&PeerFile::new(Arc::new(longboat_io::RealDisk), &dir)).expect("is intact");
-        let source = |group, timeline| SourceBackup {
-            groups: [GroupId(group)].into(),
-            timeline,
-            epochs: [(GroupId(7), GroupEpoch(3))].into(),
-            nonces: [(GroupId(7), 9)].into(),
-            elsewhere: BTreeSet::new(),
-            yields: false,
-        };
-        assert_eq!(
-            items,
-            [source(2, TimelineMark::Operations(u64::MAX - 1)), source(4, TimelineMark::BackupId(5))].into()
-        );
-    }
 }

@@ -30,7 +30,7 @@ pub(super) struct Spans {
 impl Spans {
     /// A range from a `backup` that checks its keys may share some with existing ones, if it loses only keys that have
     /// owners: it yields all from the first of those on. Their rows must be the newer ones.
-    pub(super) fn new(census: &Census, restored: &BTreeMap<GroupId, Links>, backup: Option<&BackupManifest>) -> Self {
+    pub(super) fn new(census: &Census, restored: &BTreeMap<GroupId, Links>, backup: &BackupManifest) -> Self {
         let mut spans = Self::default();
         let mut all = Vec::from_iter(restored.iter().filter_map(|(group, links)| Some((*group, links.keys.as_ref()?))));
         if all.is_empty() {
@@ -50,7 +50,7 @@ impl Spans {
         let is_owned =
             |keys: &RangeDescriptor| spaces.contains(&keys.space) && !gaps.iter().any(|gap| meets(gap, keys));
         spans.taken_over = new.iter().filter(|(_, keys)| is_owned(keys)).map(|(group, _)| *group).collect();
-        let yielding = existing.iter().filter(|(group, _)| backup.is_some() && census.merges(*group));
+        let yielding = existing.iter().filter(|(group, _)| census.merges(*group));
         let yielding = BTreeSet::from_iter(yielding.map(|(_, keys)| &keys.space));
         let kept = |keys: &RangeDescriptor| {
             let (mut kept, met) = (keys.clone(), Vec::from_iter(gaps.iter().filter(|gap| meets(gap, keys)).take(2)));
@@ -72,7 +72,7 @@ impl Spans {
             let cutting = existing.iter().find(|(_, other)| would_cut_short(other, keys, &gaps));
             spans.overlaps.extend(cutting.map(|(other, _)| (*group, *other)));
         }
-        backup.into_iter().for_each(|backup| spans.refuse_outdated(census, backup, restored, &existing));
+        spans.refuse_outdated(census, backup, restored, &existing);
         spans
     }
 

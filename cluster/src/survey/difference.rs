@@ -1,6 +1,6 @@
 //! The ways in which a group differs from the policy. Health prints them, and the controller works them off.
 
-use super::{BrokenLink, Fault, StrayReason, Survey};
+use super::{BrokenLink, Fault, Survey};
 use longboat_engine::Problem;
 use longboat_raft::HostId;
 use longboat_transport::LinkFault;
@@ -45,8 +45,6 @@ pub(crate) enum Difference {
     /// one that does not take it.
     Lopsided(Option<HostId>),
     Electing,
-    /// The member on this host was restored offline, and does not campaign until the cluster has checked it.
-    Unchecked(HostId),
     /// A restore or a recovery of an ancestor has ended it.
     Displaced,
     /// The catalog expects it, but has no record of its hosts.
@@ -66,8 +64,6 @@ pub(crate) enum Difference {
     Stray(HostId),
     /// The same, and the host will delete it, because it was removed and a factory manages it.
     Leftover(HostId),
-    /// The host has a replica from an offline restore that was refused, or waits for the other members' hosts.
-    Restored(HostId, StrayReason),
     /// Any of these, while the members may lack the state that it has.
     Reserve(HostId),
     /// The host has a former member that has fenced every quorum of the voters that it knows.
@@ -122,7 +118,7 @@ impl Difference {
             Self::CatchingUp | Self::FewVoters { .. } | Self::Resize { .. } | Self::Crowded { .. } | Self::Electing => {
                 None
             }
-            Self::Leftover(host) | Self::Restored(host, _) | Self::Unchecked(host) => Some(host),
+            Self::Leftover(host) => Some(host),
             Self::Lopsided(refusing) => refusing,
             Self::Creating | Self::Deleting | Self::Joint | Self::Displaced | Self::Unplaced | Self::Reduced { .. } => {
                 None
@@ -221,14 +217,9 @@ impl Difference {
                 "wait, since host {host} deletes it by itself; if this stays for minutes, check its log, and {}",
                 Self::Outsider(host).remedy()
             ),
-            Self::Restored(host, _) => format!(
-                "to finish the restore, do what the log of host {host} names; to give it up, which needs a catalog, {}",
-                Self::Stray(host).remedy()
-            ),
             Self::Displaced => "if that ancestor serves its keys, run `longboat cluster delete-group GROUP`; otherwise run \
                                 `longboat cluster restore` with a backup".to_owned(),
             Self::Unplaced => "run `longboat cluster restore` with a backup, or `longboat cluster delete-group GROUP`".to_owned(),
-            Self::Unchecked(host) => format!("wait for the check; if this stays, do what the log of host {host} names"),
             Self::Electing => Problem::NoLeader.remedy().to_owned(),
             Self::Lopsided(None) => "add a host in another zone, and run `longboat rebalance`".to_owned(),
             Self::Lopsided(Some(host)) => format!(
@@ -281,7 +272,6 @@ impl Difference {
             Self::Twin(host) => format!("host {host} has a different group with the same ID"),
             Self::Unplaced => "no host has reported it since the catalog was rebuilt, restored or recovered".to_owned(),
             Self::Displaced => "a restore or a recovery may have returned its keys to an ancestor".to_owned(),
-            Self::Restored(host, reason) => format!("host {host} keeps a replica that does not serve: {reason}"),
             Self::Outsider(host) | Self::Stray(host) | Self::Leftover(host) | Self::Reserve(host) => {
                 format!("host {host} keeps a replica that is not a member")
             }
@@ -289,7 +279,6 @@ impl Difference {
                 "host {host} keeps a former member that may have the only copy of the earlier writes, because the hosts \
                  of most voters have run on other data directories"
             ),
-            Self::Unchecked(host) => format!("the restored replica on host {host} has not passed its checks yet"),
             Self::Electing => "no election has succeeded yet".to_owned(),
             Self::Lopsided(None) => Self::Crowded { is_lost: false, is_fatal: true }.cause(survey),
             Self::Lopsided(Some(host)) => format!(

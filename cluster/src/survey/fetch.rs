@@ -80,5 +80,9 @@ async fn pages(node: &Node, host: HostId, relay: Option<HostId>, scope: &Scope) 
         report.extend(page(Some(after)).await?);
         report.next.take_if(|next| *next <= after);
     }
+    report.rows.retain(|row| !row.is_unchecked);
+    for (_, trace) in report.traces.iter_mut().filter(|(_, trace)| trace.is_unchecked) {
+        (trace.replica, trace.links) = (None, None);
+    }
     Ok(report)
 }

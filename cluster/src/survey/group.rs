@@ -21,7 +21,7 @@ const IMPAIRMENTS: &[Problem] =
 named_enum! {
     /// The condition of a group. The more serious of two compares as less.
     Condition {
-        /// The catalog lists it or it was restored offline, but no host that answered has a replica that may serve.
+        /// The catalog lists it, but no host that answered has a replica that may serve.
         Missing = "missing",
         /// Too few of its voters run, or they cannot reach each other.
         NoQuorum = "no_quorum",
@@ -235,7 +235,7 @@ impl<'a> Judged<'a> {
 
     /// Whether a replica has applied a change that the newest membership lacks. One of the two has begun the group anew.
     fn has_diverged(&self, Sighting { row, shape, .. }: &Sighting<'_>) -> bool {
-        let has_changed = !row.change_id.is_zero() && !row.is_unchecked && !shape.is_catalog();
+        let has_changed = !row.change_id.is_zero() && !shape.is_catalog();
         has_changed
             && self.newest.is_some_and(|newest| {
                 Relation::of(row.history(), newest.row.history()) == Relation::Same
@@ -431,10 +431,7 @@ impl<'a> Judged<'a> {
         let blank =
             |s: &Sighting<'_>| s.row.problem.map_or(Difference::Stopped(s.host), |p| Difference::Reported(s.host, p));
         let away = |&host: &HostId| survey.report(host).map_or(absence(survey, host), |_| Difference::Absent(host));
-        let held_back = || survey.held_back.get(&self.group).into_iter().flatten();
-        self.differences.extend(held_back().map(|&(host, reason)| Difference::Restored(host, reason)));
         let hosts = expected.into_iter().flat_map(|expected| &expected.hosts);
-        let hosts = hosts.filter(|host| held_back().all(|(other, _)| other != *host));
         self.differences.extend(hosts.filter(|host| self.sightings.iter().all(|s| s.host != **host)).map(away));
         self.differences.extend(self.sightings.iter().map(blank));
         self.differences.extend(expected.is_some_and(|it| it.is_displaced).then_some(Difference::Displaced));
@@ -500,8 +497,7 @@ impl<'a> Judged<'a> {
             let is_isolated = isolated().count() * 2 > running().count();
             found.extend(BTreeSet::from_iter(running().flat_map(|member| cuts(member.host))));
             found.extend(isolated().chain(reporting(IMPAIRMENTS)));
-            let unchecked = self.held().find(|s| s.row.is_unchecked).map(|s| Difference::Unchecked(s.host));
-            found.extend(found.is_empty().then_some(unchecked.unwrap_or(Difference::Electing)));
+            found.extend(found.is_empty().then_some(Difference::Electing));
             return if is_isolated { Condition::NoQuorum } else { Condition::NoLeader };
         };
         found.extend(cuts(leader.host));

@@ -89,7 +89,6 @@ impl Survey {
                 all.only_copies.extend(strays.iter().filter(|_| judged.is_fragile()).map(|host| (*host, id)));
             }
             let Some(newest) = judged.newest else {
-                all.missing.extend(self.held_back.contains_key(&id).then_some((id, strays)));
                 let Some(record) = self.listing.expected(id).filter(|record| !record.is_changing) else { return };
                 all.only_copies
                     .extend(record.hosts.iter().filter(|host| self.ready(**host).is_some()).map(|host| (*host, id)));

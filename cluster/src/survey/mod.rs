@@ -133,8 +133,6 @@ pub(crate) struct Survey {
     smallest_group: Option<usize>,
     /// The groups that exist according to the catalog, and of which no host that answered has a current replica.
     unseen: BTreeSet<GroupId>,
-    /// The replicas whose offline restore is refused, or waits for another incarnation of the group to end.
-    held_back: BTreeMap<GroupId, Vec<(HostId, StrayReason)>>,
     /// Those of the absent members and of the former members of crowded groups that have a tombstone.
     tombstones: BTreeSet<(GroupId, ReplicaId)>,
     /// The groups whose tombstones are not all known.
@@ -168,7 +166,6 @@ impl Survey {
             zones: BTreeMap::new(),
             smallest_group: None,
             unseen: BTreeSet::new(),
-            held_back: BTreeMap::new(),
             tombstones: BTreeSet::new(),
             untraced: BTreeSet::new(),
             unspread: BTreeSet::new(),
@@ -199,7 +196,6 @@ impl Survey {
         let unanswered = survey.coverage().unanswered.into_iter();
         survey.link_faults = unanswered.filter_map(|host| Some((host, node.host().link_fault(host)?))).collect();
         survey.zones = survey.find_zones();
-        survey.held_back = survey.find_held_back();
         let linked = survey.ready_hosts().filter(|_| scope.checks_links).collect();
         let mesh = Mesh::ask(node, linked, (scope.timeout / 8).min(LINK_PATIENCE_MAX), false);
         survey.inquire(node, scope.timeout / 4).await;
@@ -347,28 +343,13 @@ impl Survey {
         self.staying_zones().filter(|(_, zone)| zone.is_none()).map(|(host, _)| *host).collect()
     }
 
-    fn find_held_back(&self) -> BTreeMap<GroupId, Vec<(HostId, StrayReason)>> {
-        let mut groups = BTreeMap::<_, Vec<_>>::new();
-        for (host, report) in self.answers() {
-            for &(group, reason) in &report.strays {
-                if matches!(reason, StrayReason::RestoreRefused | StrayReason::RestoreWaiting) {
-                    groups.entry(group).or_default().push((host, reason));
-                }
-            }
-        }
-        groups
-    }
-
     /// Judges every group that a host or the catalog has, in the order of their IDs.
     pub(crate) async fn each_group(&self, mut visit: impl FnMut(Judged<'_>)) {
         let mut unread: Vec<_> = self.answers().map(|(host, report)| (host, report, &report.rows[..])).collect();
         let (mut listed, mut sightings) = (self.listing.groups.iter().peekable(), Vec::new());
-        let mut held_back = self.held_back.keys().copied().peekable();
         for count in 1usize.. {
             let reported = unread.iter().filter_map(|(_, _, rows)| rows.first()).map(|row| row.group);
-            let reported = reported.chain(held_back.peek().copied());
             let Some(group) = reported.chain(listed.peek().map(|(group, _)| *group)).min() else { return };
-            held_back.next_if_eq(&group);
             sightings.clear();
             for (host, report, rows) in &mut unread {
                 if let Some((row, rest)) = rows.split_first().filter(|(row, _)| row.group == group) {

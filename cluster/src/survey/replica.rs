@@ -19,10 +19,10 @@ pub enum StrayReason {
     Removed,
     /// Its group has the ID of another, which the catalog recorded first. It keeps running, and is never removed.
     Clash,
-    /// It was restored offline, and does not serve because another group owns its keys, or its epoch was used before.
-    RestoreRefused,
-    /// It was restored offline, and replaces its live group once the hosts of all its members run with that restore.
-    RestoreWaiting,
+    /// A host of release 0.1.4 keeps it from an unfinished offline restore. That release has two such reasons.
+    #[doc(hidden)]
+    #[serde(other)]
+    Unfinished,
 }
 
 impl fmt::Display for StrayReason {
@@ -32,8 +32,7 @@ impl fmt::Display for StrayReason {
             Self::Deleted => "its group was deleted",
             Self::Removed => "removed from its group",
             Self::Clash => "another group has the same ID",
-            Self::RestoreRefused => "its restore is refused; see the host's log",
-            Self::RestoreWaiting => "its restore replaces the live group once all its hosts run; see the host's log",
+            Self::Unfinished => "its offline restore is unfinished",
         })
     }
 }

@@ -151,7 +151,7 @@ pub(crate) struct Row {
     pub(crate) change_id: Index,
     pub(crate) role: ReplicaRole,
     pub(crate) applied: Index,
-    /// It was restored offline, and has never served.
+    /// A host of release 0.1.4 has it from an unfinished offline restore. A survey ignores such a row.
     pub(crate) is_unchecked: bool,
     /// It descends from a split by a restored or recovered group. Needs [`Detail::Ranges`].
     pub(crate) may_be_forked: bool,
@@ -444,7 +444,6 @@ pub(crate) async fn describe(node: &Node, request: Describe) -> Report {
                 row.may_be_forked = host.group(*group).is_some_and(|own| crate::nonce::may_be_forked(&own.lineage()));
                 row.add_range(node);
             }
-            row.is_unchecked = host.registry.unchecked.contains(*group);
             summary.iter().for_each(|summary| row.examine(node, summary, &shape));
             bytes += report.push(row, shape);
         }

@@ -20,10 +20,10 @@ const PAGE_CHILDREN: usize = 65_536;
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Trace {
     pub(crate) replica: Option<HostedReplica>,
-    /// The replica was restored offline, and has never served.
+    /// A host of release 0.1.4 has the replica from an unfinished offline restore. A survey ignores such a replica.
     pub(crate) is_unchecked: bool,
-    /// A check has refused it since.
-    pub(crate) is_refused: bool,
+    /// Keeps the position of a field of that release.
+    unused: bool,
     /// The replica runs and has caught up since its start, so that its splits and any descriptor are known.
     pub(crate) is_loaded: bool,
     /// The replica has no state until another group on its host gives up its keys.
@@ -127,15 +127,15 @@ impl Trace {
     }
 
     fn of_lives(node: &Node, starter: &Starter, group: GroupId) -> Self {
-        let (host, is_refused) = (node.host(), node.refusals.is_refused(node.host(), group));
-        let (is_unchecked, replica) = (host.registry.unchecked.contains(group), host.hosted_replica(group));
+        let host = node.host();
+        let replica = host.hosted_replica(group);
         // Before the lineage, which names a child once it is seeded.
         let (seeding, loaded) = (host.splits.seeded_by(group), loaded(host, group));
         let last = match host.registry.find(group) {
             (Some(running), _) => running.published.last().max(running.published.snapshot()),
             (None, stored) => stored.map_or(Index::ZERO, |state| state.last.index),
         };
-        let is_loaded = loaded.as_ref().is_some_and(|own| is_unchecked || own.published.has_caught_up());
+        let is_loaded = loaded.as_ref().is_some_and(|own| own.published.has_caught_up());
         let keys = loaded.as_ref().and_then(|own| own.descriptor()).map(Arc::unwrap_or_clone);
         let links =
             replica.as_ref().and_then(|_| starter.readable_lineage(group)).map(|lineage| Links::new(&lineage, keys));
@@ -144,13 +144,12 @@ impl Trace {
         let nonces = remains.iter().flat_map(Remains::nonces).collect();
         let deleted = host.factories.deleted(group).map(|life| DeletedLife { history: life.history, children, nonces });
         let order = host.stores.recoveries.order(group);
-        Self { replica, is_unchecked, is_refused, is_loaded, links, seeding, last, deleted, order, ..Self::default() }
+        Self { replica, is_loaded, links, seeding, last, deleted, order, ..Self::default() }
     }
 
-    /// A restored replica that the cluster has yet to admit is no survivor.
     fn of_survivor(node: &Node, starter: &Starter, group: GroupId, is_deferred: bool) -> Self {
         let host = node.host();
-        let replica = host.hosted_replica(group).filter(|_| !host.registry.unchecked.contains(group));
+        let replica = host.hosted_replica(group);
         let links = replica.as_ref().map(|_| Links::new(&starter.known_lineage(group), None));
         // A recovery needs none, and its pages cannot end early.
         let links = links.map(|links| Links { prior_splits: BTreeSet::new(), ..links });
@@ -184,9 +183,7 @@ pub(crate) async fn describe(node: Arc<Node>, request: Describe) -> Option<Repor
 fn page(node: &Node, starter: &Starter, request: &Describe) -> Report {
     let (host, mut report) = (node.host(), Report::of_host(node));
     let (mut groups, is_recovery) = (request.groups(host), request.detail == Detail::Survivors);
-    if is_recovery {
-        groups.retain(|group| !host.registry.unchecked.contains(*group));
-    } else {
+    if !is_recovery {
         groups.extend(host.factories.deletions().into_iter().map(|(group, _)| group));
     }
     let all = groups.into_iter().chain(host.stores.recoveries.groups());

@@ -111,10 +111,7 @@ async fn remove_data(catalog: &Catalog, stray: StrayReplica) -> Result<bool> {
                 || placement.locate_group(stray.group, REQUEST_TIMEOUT).await.is_ok_and(succeeds)
         }
         StrayReason::Deleted => true,
-        StrayReason::Clash => false,
-        StrayReason::RestoreRefused | StrayReason::RestoreWaiting => {
-            catalog.node.host().registry.unchecked.contains(stray.group)
-        }
+        StrayReason::Clash | StrayReason::Unfinished => false,
     };
     if may_remove {
         placement.remove_obsolete(stray.group, stray.replica, stray.epoch).await?;
@@ -182,16 +179,9 @@ impl Node {
                 stray.reason == StrayReason::Removed && may_be_only_copy(own.replica, &own.membership, &own.fenced);
             (own.replica, own.epoch) == (stray.replica, stray.epoch) && !is_needed
         };
-        let mut strays = {
-            let mut compared = self.strays.lock();
-            compared.retain(|_, stray| is_here(stray));
-            compared.clone()
-        };
-        for (HostedReplica { group, replica, epoch, .. }, reason) in self.refusals.replicas(self.host()) {
-            let host = self.rpc().id();
-            strays.insert(group, StrayReplica { host, group, replica, epoch, reason });
-        }
-        strays.into_values().collect()
+        let mut strays = self.strays.lock();
+        strays.retain(|_, stray| is_here(stray));
+        strays.values().copied().collect()
     }
 }
 
@@ -382,13 +372,12 @@ async fn remove_replaced(catalog: &Catalog, replicas: &[HostedReplica]) -> Resul
     Ok(())
 }
 
-/// Compares the reports with the catalog, and commits those that are new, except for unchecked restores.
+/// Compares the reports with the catalog, and commits those that are new.
 async fn report(catalog: &Catalog, reports: Vec<(GroupId, GroupRecord)>) -> Result<Vec<Comparison>> {
     let query = Query::Compare(reports.clone());
     let comparisons: Vec<Comparison> = catalog.read(&query, 2 * REQUEST_TIMEOUT).await?;
     let new = reports.into_iter().zip(&comparisons).filter(|(_, comparison)| **comparison == Comparison::New);
-    let mut new = Vec::from_iter(new.map(|(report, _)| report));
-    new.retain(|(group, _)| !catalog.node.host().registry.unchecked.contains(*group));
+    let new = Vec::from_iter(new.map(|(report, _)| report));
     if new.is_empty() {
         return Ok(comparisons);
     }

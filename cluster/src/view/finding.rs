@@ -19,8 +19,7 @@ named_enum! {
     /// A kind of finding.
     FindingKind {
         /// Groups are [missing](super::Condition::Missing): the catalog lists them, but no host that answered has them.
-        /// Check `data_dir` on their hosts before you restore or delete them. A group is also missing if all its
-        /// replicas belong to an offline restore that was refused.
+        /// Check `data_dir` on their hosts before you restore or delete them.
         Missing = "missing",
         /// Groups have [no quorum](super::Condition::NoQuorum), and do not serve.
         NoQuorum = "no_quorum",
@@ -44,9 +43,8 @@ named_enum! {
         /// Groups are [impaired](super::Condition::Impaired): a replica is stalled, has lost its state or has a full
         /// disk.
         Impaired = "impaired",
-        /// A host keeps replicas that are no longer members, or that belong to an unfinished offline restore. Follow
-        /// the printed remedy. Keep a replica while its group has no leader or a member lacks its state: it may be the
-        /// only copy.
+        /// A host keeps replicas that are no longer members. Follow the printed remedy. Keep a replica while its group
+        /// has no leader or a member lacks its state: it may be the only copy.
         StaleReplica = "stale_replica",
         /// Logs are longer than their settings explain. The remedy depends on the cause.
         LogNotCompacted = "log_not_compacted",

@@ -39,7 +39,6 @@ impl Finding {
         // A stray replica is in the way of a new one.
         let has_strays = |host| survey.report(host).is_some_and(|it| !it.strays.is_empty());
         let is_blocked = |cause: &Difference| matches!(*cause, Difference::Absent(host) | Difference::Lost(host) if has_strays(host));
-        let restored = causes.iter().find(|cause| matches!(cause, Difference::Displaced | Difference::Restored(..)));
         let may_return = causes.iter().any(|cause| matches!(cause, Difference::Unanswered(_)));
         let is_declared = !may_return && causes.iter().any(|cause| matches!(cause, Difference::DeclaredLost(_)));
         let mut away = BTreeSet::from_iter(away.filter_map(|cause| cause.host()));
@@ -61,7 +60,8 @@ impl Finding {
                 "check `data_dir` on {lacking}, and restart on the directory that has the group; if the data is lost for \
                  good, run `longboat cluster restore` with a backup, or `longboat cluster delete-group GROUP`"
             ),
-            FindingKind::Missing if !may_return => restored.unwrap_or(&Difference::Unplaced).remedy(),
+            FindingKind::Missing if !may_return && causes.contains(&Difference::Displaced) => Difference::Displaced.remedy(),
+            FindingKind::Missing if !may_return => Difference::Unplaced.remedy(),
             FindingKind::NoQuorum if is_declared => {
                 "run `longboat cluster recover`, which says what is left of them".to_owned()
             }
@@ -228,9 +228,6 @@ impl Health {
             for &(group, reason) in &report.strays {
                 let (kind, difference) = match reason {
                     StrayReason::Clash => (FindingKind::Clash, Difference::Twin(host)),
-                    StrayReason::RestoreRefused | StrayReason::RestoreWaiting => {
-                        (FindingKind::StaleReplica, Difference::Restored(host, reason))
-                    }
                     _ if tally.fragile.contains(&group) => (FindingKind::StaleReplica, Difference::Reserve(host)),
                     _ => (FindingKind::StaleReplica, Difference::Stray(host)),
                 };

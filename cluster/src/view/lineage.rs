@@ -49,7 +49,7 @@ pub(super) async fn overlaps(node: &Arc<Node>, survey: &Survey, timeout: Duratio
 fn find(survey: &Survey) -> Overlaps {
     let mut traces = BTreeMap::<GroupId, Vec<(&Trace, &HostedReplica)>>::new();
     for (group, trace) in survey.answers().flat_map(|(_, report)| &report.traces) {
-        if let Some(replica) = trace.replica.as_ref().filter(|_| !trace.is_unchecked) {
+        if let Some(replica) = &trace.replica {
             traces.entry(*group).or_default().push((trace, replica));
         }
     }

@@ -70,8 +70,9 @@ pub struct HostParts<L: LogDb> {
     pub transport: Arc<dyn Transport>,
 }
 
-/// The replica ID in the tombstone of a group that a restore has undone. The host treats the group as never stored.
-pub const FORGOTTEN: longboat_raft::ReplicaId = longboat_raft::ReplicaId(0xFFF2 << 48);
+/// The replica ID in the tombstone of a group that an offline restore has undone. The host treats the group as never
+/// stored.
+const FORGOTTEN: longboat_raft::ReplicaId = longboat_raft::ReplicaId(0xFFF2 << 48);
 
 /// One notifier per thread, shared by the workers that it runs.
 #[derive(Debug)]

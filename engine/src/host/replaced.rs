@@ -1,7 +1,7 @@
-//! Deletes the state machine's storage of a replica that an import has replaced by one with another ID.
+//! Deletes the state machine's storage of a replica that an offline import has replaced by a replica with another ID.
 //!
-//! The import runs without the application, so it leaves a marker in the former replica's snapshot directory. That
-//! directory stays until the storage is deleted.
+//! Releases up to 0.1.4 ran that import without the application, and left a marker in the former replica's snapshot
+//! directory. That directory stays until the storage is deleted.
 //!
 //! Invariant: storage is deleted only while no replica of its group relies on any. A factory may ignore the replica's ID.
 

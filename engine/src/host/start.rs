@@ -31,10 +31,9 @@ use longboat_raft::{
 use longboat_rsm::{DynMachine, Pending, RequestError, WitnessMachine};
 use parking_lot::Mutex;
 use std::any::TypeId;
-use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 
 /// The election timeouts that a write may take before a leader considers its disk stalled. One would suffice for a
 /// single slow disk, but if all are slow a new leader would be no better.
@@ -106,8 +105,6 @@ pub struct Starter {
     starting: Mutex<()>,
     /// Groups whose state machine is being opened, to exclude concurrent opens.
     opening: Mutex<AHashSet<GroupId>>,
-    /// The groups that exist, but that a restore has left out of this data directory.
-    unrestored: OnceLock<BTreeSet<GroupId>>,
     /// The replicas that an import has replaced, and whose storage has yet to be deleted.
     pub(super) replaced: Mutex<Vec<(GroupId, ReplicaId)>>,
     /// The number of replica starts since the host started.
@@ -153,7 +150,6 @@ impl Starter {
             reader,
             starting: Mutex::default(),
             opening: Mutex::default(),
-            unrestored: OnceLock::new(),
             replaced: Mutex::new(replaced),
             incarnations: AtomicU64::default(),
             loaders,
@@ -164,16 +160,6 @@ impl Starter {
     /// Returns a file of the log store that was deleted or moved under this host. Blocks.
     pub fn missing_log_file(&self) -> Option<PathBuf> {
         self.reader.missing_file()
-    }
-
-    /// Refuses to bootstrap a new replica of these groups. Only the first call has an effect.
-    pub fn set_unrestored(&self, groups: BTreeSet<GroupId>) {
-        self.unrestored.get_or_init(|| groups);
-    }
-
-    /// The groups of [`Self::set_unrestored`], sorted.
-    pub fn unrestored(&self) -> Vec<GroupId> {
-        self.unrestored.get().into_iter().flatten().copied().collect()
     }
 
     /// The groups that the store holds and that are not running, sorted.
@@ -329,11 +315,8 @@ impl Starter {
             Some(state) if is_recovered => (state, true),
             // A crash during a start from a snapshot may have left only the first record.
             Some(state) if !(state.removed || has_snapshot && is_blank(&state)) => (state, false),
-            _ if given.is_some() && self.unrestored.get().is_some_and(|groups| groups.contains(&group)) => {
-                return Err(StartError::NotRestored(group));
-            }
             _ if given.is_some() && self.host.registry.ancestors.is_restored(group) => {
-                tracing::warn!(%group, "not bootstrapping a group from which restored groups descend; use a new group ID");
+                tracing::warn!(%group, "not bootstrapping a group whose ID a restored backup has used; restore or join it, or use a new group ID");
                 return Err(StartError::Removed { group, replica: id });
             }
             former => {

@@ -313,9 +313,7 @@ impl Replica {
     #[inline]
     pub fn publish(&self) {
         let (p, core) = (&self.shared.published, &self.core);
-        if p.set_leader(core.term(), core.leader()) && core.leader().is_some() {
-            self.shared.host.registry.unchecked.remove(self.config.group);
-        }
+        p.set_leader(core.term(), core.leader());
         self.publish_commit();
         update(&p.start, core.start().index.0);
         // Chunks whose clients have all timed out stay tracked until their fate is known, which needs a quorum.

@@ -69,14 +69,6 @@ pub(crate) fn remove_orphans(
     replaced
 }
 
-/// Has the host delete the replica's storage once it opens with another replica of the group.
-///
-/// # Errors
-/// If the marker cannot be made durable.
-pub fn mark_replaced(store: &SnapshotStore, group: GroupId, replica: ReplicaId) -> Result<(), SnapshotError> {
-    store.distrust_storage(group, replica, REPLACED)
-}
-
 /// Whether a replica that is not stored may have left storage behind.
 fn may_be_replaced(store: &SnapshotStore, group: GroupId, replica: ReplicaId) -> bool {
     store.distrusts_storage(group, replica, REPLACED).unwrap_or(true)

@@ -121,7 +121,7 @@ impl Problem {
             Self::StateLost => {
                 "none while a leader can send a snapshot; if every replica has logged that its state is obsolete, delete \
                  the other group that has its keys and restart one host; otherwise run `longboat cluster \
-                 delete-group` and `cluster restore`, or without a catalog or a factory `longboat restore`"
+                 delete-group` and `cluster restore`"
             }
             Self::DiskFull => "add disk space, or run `longboat compact GROUP` for the groups with long logs",
             Self::NoAddress => {

@@ -1,12 +1,12 @@
-//! What a host reports about its timeline: the history that the last restore of its cluster has started.
+//! What a host reports about its timeline: the history that the last offline restore of its cluster has started.
 
 use crate::status::named_enum;
 use longboat_raft::HostId;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The random ID that the hosts of a restored cluster agree on. It is zero before the first restore, and serializes as
-/// 16 hexadecimal digits.
+/// The random ID of a cluster that a release up to 0.1.4 has restored offline. It is zero for any other cluster, and
+/// serializes as 16 hexadecimal digits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct TimelineId(pub(crate) u64);
@@ -46,7 +46,7 @@ named_enum! {
     TimelineState {
         /// It serves with the hosts of its timeline.
         Serving = "serving",
-        /// It is restored, and elects no leader until a majority of the restored hosts have agreed on a timeline.
+        /// An earlier release has restored it offline, and has not finished that. It does not serve.
         Waiting = "waiting",
         /// It has missed a restore, and has stopped serving.
         Replaced = "replaced",
@@ -75,7 +75,7 @@ impl fmt::Display for TimelineProblem {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct TimelineStatus {
-    /// The timeline. `None` while the host waits for one.
+    /// The timeline. `None` if the host was restored, and has never joined a timeline.
     pub id: Option<TimelineId>,
     /// Whether the host serves.
     pub state: TimelineState,

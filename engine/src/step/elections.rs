@@ -9,7 +9,7 @@
 //! campaigns, but after all others, and leaves a quarter of the permits free for them. Deferred replicas are examined again
 //! whenever a suspicion changes.
 //!
-//! Invariant: a replica that wants to campaign is queued, unless it is an unchecked restore. Entries may be stale, and are checked when their turn comes.
+//! Invariant: a replica that wants to campaign is queued. Entries may be stale, and are checked when their turn comes.
 
 use crate::replica::Replica;
 use crate::replica::flow::Campaign;
@@ -66,10 +66,6 @@ impl Elections {
 
     #[inline(never)]
     fn enqueue(&mut self, peers: &PeerTable, replica: &mut Replica) {
-        let (registry, group) = (&replica.shared.host.registry, replica.config.group);
-        if registry.unchecked.contains(group) || registry.kept.contains(group) {
-            return;
-        }
         let has_quorum = may_reach_quorum(peers, replica);
         if !has_quorum {
             // These failures will say nothing once its quorum is back.

@@ -69,8 +69,7 @@ impl StepWorker {
         let own = self.table.replica(slot);
         // A replica without members supersedes nothing: its import was interrupted, or it has not been contacted yet.
         let has_history = !own.core.membership().hosts.is_empty();
-        // Nor does a restored one that the cluster may yet refuse.
-        if epoch < own.history.epoch() && has_history && !self.host.registry.unchecked.contains(own.config.group) {
+        if epoch < own.history.epoch() && has_history {
             let superseded = StoppedReplica { group: own.config.group, epoch: own.history.epoch(), replica, as_of };
             self.cx.outbound.push_gone(host, superseded);
         }

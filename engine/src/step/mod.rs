@@ -179,11 +179,7 @@ impl StepWorker {
         let busy = self.table.has_active();
         self.settle_applied(now);
         self.handle_active(now);
-        // Without a leader nothing is served, and the logs stay as the restore has left them.
-        let may_campaign = !self.host.stores.timeline.is_waiting();
-        if may_campaign {
-            self.start_campaigns(now);
-        }
+        self.start_campaigns(now);
         self.run_deferred();
         self.admission.review_due(now, &mut self.table);
         self.backpressure.end_round(now, &self.host.budgets, &mut self.table);
@@ -197,7 +193,7 @@ impl StepWorker {
         let deadlines = [
             self.timers.next(),
             self.convoy.deadline(),
-            self.elections.deadline().filter(|_| may_campaign),
+            self.elections.deadline(),
             self.wakeups.next(),
             self.cx.outbound.due(),
             self.handover.deadline(),

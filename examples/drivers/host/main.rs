@@ -107,12 +107,7 @@ fn bootstrap(store: &Store, members: &[u64]) -> Result {
         let start = ReplicaStart::bootstrap(members.iter().map(|id| (ReplicaId(*id), HostId(*id))));
         match store.start_replica(start, GroupConfig { group, replica: ReplicaId(own), ..store.template.clone() }) {
             // The replica has moved away, an invitation came first, or a restore put the group on other hosts.
-            Err(
-                StartError::Removed { .. }
-                | StartError::BeingRemoved(_)
-                | StartError::AlreadyStarted(_)
-                | StartError::NotRestored(_),
-            ) => {}
+            Err(StartError::Removed { .. } | StartError::BeingRemoved(_) | StartError::AlreadyStarted(_)) => {}
             started => started?,
         }
     }

@@ -35,7 +35,7 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(1);
 /// [`NodeHost`](crate::NodeHost), with the same guarantees, and calls each group's leader directly. It stays connected to the
 /// [endpoint](crate::EndpointOptions) of every host, while hosts restart, join and leave.
 ///
-/// It uses only the cluster that it has met first, and does not follow that through an offline restore. Open a new one then.
+/// It uses only the cluster that it has met first. Open a new connection to a cluster that was founded from a backup.
 ///
 /// The handle is cheap to clone, and one is enough for a process. It has two threads, and needs no runtime. Dropping the last
 /// clone closes it, so keep one for as long as you use its clients.

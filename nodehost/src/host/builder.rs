@@ -4,15 +4,11 @@ use super::extension::{Extension, ExtensionParts};
 use super::network::NetworkParts;
 use super::storage::Storage;
 use super::{NodeHost, OpenError};
-use crate::ops::import::import_into_host;
-use crate::{
-    Factory, FileSystem, HostOptions, Import, ImportError, Imported, Listeners, LogBackend, NodeHostConfig, TlsOptions,
-};
+use crate::{Factory, FileSystem, HostOptions, Listeners, LogBackend, NodeHostConfig, TlsOptions};
 use longboat_cluster::timing::Timing;
 use longboat_engine::PeerFile;
 use longboat_engine::config::LeasePolicy;
-use longboat_io::NamedDisk;
-use longboat_logdb::{CustomBackend, SharedLog};
+use longboat_logdb::CustomBackend;
 use longboat_raft::{GroupId, LEASE_NANOS_MAX};
 use std::any::Any;
 use std::sync::Arc;
@@ -191,18 +187,6 @@ impl NodeHostBuilder {
     pub fn log_backend(mut self, backend: Arc<dyn LogBackend>) -> Self {
         self.storage.backend = Some(CustomBackend(backend));
         self
-    }
-
-    /// Runs [`import_snapshots`](crate::import_snapshots) on this builder's file system and log back end, while the host
-    /// is closed. Creates the store if there is none, even if an import is then rejected.
-    ///
-    /// # Errors
-    /// See [`import_snapshots`](crate::import_snapshots).
-    pub fn import_snapshots(&self, imports: impl IntoIterator<Item = Import>) -> Result<Vec<Imported>, ImportError> {
-        self.config.validate()?;
-        let disk = NamedDisk::wrap(&self.storage.disk(&self.config));
-        let opened = SharedLog::open(Arc::clone(&disk), self.storage.log_config(&self.config))?;
-        import_into_host(opened, &disk, &self.config, Vec::from_iter(imports))
     }
 
     /// Opens the host like [`NodeHost::open`].

@@ -1,4 +1,4 @@
-//! Operations on many replicas of a host: listing, restarting, waiting for readiness and exporting.
+//! Operations on many replicas of a host: listing, restarting, and waiting for readiness.
 
 use crate::after;
 use crate::config::GroupConfig;
@@ -6,11 +6,10 @@ use crate::group::Group;
 use crate::group::members::ReplicaStart;
 use crate::group::replica::Replica;
 use crate::host::NodeHost;
-use longboat_engine::{SnapshotOptions, SnapshotOutcome, StartError, StoredReplica};
+use longboat_engine::{StartError, StoredReplica};
 use longboat_raft::{GroupId, Index, ReplicaId, ReplicaKind};
-use longboat_rsm::{Machine, MachineKind, Pending, RequestError, Stage};
-use std::collections::{BTreeSet, VecDeque};
-use std::path::Path;
+use longboat_rsm::{Machine, MachineKind};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// The polling interval of `wait_ready`.
@@ -176,43 +175,6 @@ impl NodeHost {
             }
             std::thread::sleep(POLL_INTERVAL);
         }
-    }
-
-    /// Exports a snapshot of each group to its own subdirectory of `dir`.
-    ///
-    /// Blocks until all exports finish or `timeout` elapses, and returns the results in the order of `groups`.
-    ///
-    /// Each export holds every acknowledged write, so it needs its group's quorum. To export a group without a quorum,
-    /// call [`Replica::request_snapshot`] with [`allow_stale`](SnapshotOptions::allow_stale()).
-    ///
-    /// At most [`snapshot_saves_max`](crate::NodeHostConfig::snapshot_saves_max) exports are requested at a time,
-    /// because a [`StateMachine`](crate::StateMachine) applies nothing while its export is queued.
-    pub fn export_groups(
-        &self,
-        groups: impl IntoIterator<Item = GroupId>,
-        dir: &Path,
-        timeout: Duration,
-    ) -> Vec<(GroupId, Result<SnapshotOutcome, RequestError>)> {
-        let until = after(timeout);
-        let ask = |group| -> Result<Pending<SnapshotOutcome>, RequestError> {
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                // A submitted export would still run after its timeout.
-                return Err(RequestError::Timeout { stage: Stage::Queue, may_have_applied: false });
-            }
-            self.replica(group)?.request_snapshot(SnapshotOptions::export_to(dir), left)
-        };
-        let at_once = self.saves_at_once();
-        let (mut asked, mut done) = (VecDeque::with_capacity(at_once), Vec::new());
-        let end = |(group, pending): (GroupId, Result<Pending<_>, _>)| (group, pending.and_then(Pending::wait));
-        for group in groups {
-            if asked.len() == at_once {
-                done.extend(asked.pop_front().map(end));
-            }
-            asked.push_back((group, ask(group)));
-        }
-        done.extend(asked.into_iter().map(end));
-        done
     }
 
     /// The application's stopped replicas.

@@ -46,9 +46,7 @@ impl NodeHost {
         // Without gossip, a decommission ends with a host that takes no replicas and runs none.
         let has_left = shared.factories.refuses_new_replicas() && shared.registry.running_count() == 0;
         let reports = FenceReports::of(&self.inner.node);
-        if shared.stores.timeline.is_waiting() {
-            Some("waiting")
-        } else if has_left || tcp.is_some_and(|tcp| tcp.is_retired()) {
+        if has_left || tcp.is_some_and(|tcp| tcp.is_retired()) {
             Some("retired")
         } else if reports.is_fenced() {
             Some("fenced")

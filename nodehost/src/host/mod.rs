@@ -1,7 +1,6 @@
 //! `NodeHost`: opening a host, starting and stopping replicas, peers and statistics.
 
 mod admin;
-mod backup;
 mod builder;
 mod catch_up;
 mod client;
@@ -16,6 +15,7 @@ mod health;
 pub(crate) mod lifecycle;
 mod metrics;
 mod network;
+mod offline_restore;
 mod placement;
 mod privacy;
 mod rebalance;
@@ -28,7 +28,6 @@ mod tls;
 mod upgrade;
 mod warnings;
 
-pub use backup::backup_on;
 pub use builder::NodeHostBuilder;
 pub(crate) use close::wait_until;
 pub use discovery::{HostConflict, KnownHost};
@@ -42,7 +41,6 @@ use crate::group::Group;
 use crate::group::members::ReplicaStart;
 use crate::group::replica::Replica;
 use crate::host::events::Listeners;
-use longboat_cluster::legacy::Introduction;
 use longboat_cluster::timing::Timing;
 use longboat_cluster::{Cluster, Node};
 use longboat_engine::events::SnapshotTransfer;
@@ -80,9 +78,6 @@ pub enum OpenError {
     /// The listen address could not be bound.
     #[error(transparent)]
     Bind(#[from] longboat_transport::BindError),
-    /// A [restore](crate::restore_backup) into the data directory was interrupted. The path is its marker file.
-    #[error("{0} marks an interrupted restore; repeat the restore before opening the host")]
-    RestoreInterrupted(std::path::PathBuf),
     /// A thread could not be spawned.
     #[error("cannot spawn the host's threads: {0}")]
     Threads(#[from] std::io::Error),
@@ -202,7 +197,7 @@ pub struct HostInfo {
     pub events_dropped: u64,
     /// The reason the host stopped serving, if its log store failed.
     pub failed: Option<String>,
-    /// The history that the last restore of the cluster has started, and the peers that are refused for having another.
+    /// The history that the last offline restore of the cluster has started, and the peers that are refused for having another.
     #[serde(default)]
     pub timeline: TimelineStatus,
 }
@@ -259,6 +254,9 @@ impl NodeHost {
     /// This raises the process's open file limit to the system's maximum, because the journal and connections need many
     /// file descriptors. It also sets 24 aside, so that the journal can grow while the process has no others.
     ///
+    /// A directory with an unfinished offline restore of an earlier release opens, but does not serve:
+    /// [`HostInfo::failed`] has the remedy.
+    ///
     /// # Errors
     /// Fails if the configuration is invalid, the address cannot be bound, or the data directory belongs to another
     /// host, is in use, is corrupt or has an unsupported format.
@@ -288,18 +286,19 @@ impl NodeHost {
         let log = SharedLog::open(disk.clone(), log_config)?;
         privacy::restrict_stored(&config).map_err(longboat_logdb::OpenError::from)?;
         let checks = warnings::Checks::new(disk.clone(), &config.log(), &options.streams);
-        let marker = crate::ops::backup::find_restore_marker(&disk, &config.data_dir);
-        if let Some(marker) = marker.map_err(longboat_logdb::OpenError::from)? {
-            return Err(OpenError::RestoreInterrupted(marker));
-        }
         strict::record(&disk, &config, &log, options.cluster.strict)?;
         let store = log.store;
         let file = PeerFile::new(disk.clone(), &config.data_dir);
         let incarnations = Incarnations::begin(file.clone(), store, since_epoch.as_nanos() as u64, log.place)?;
         let incarnation = incarnations.incarnation();
-        let unrestored = crate::ops::backup::read_unrestored(&file).map_err(longboat_logdb::OpenError::from)?;
         let placement_file = PlacementFile::open(file.clone()).map_err(longboat_logdb::OpenError::from)?;
-        crate::ops::import::end_deletions(&placement_file, &log.groups);
+        offline_restore::end_deletions(&placement_file, &log.groups);
+        let stores = PeerStores::open(file.clone()).map_err(longboat_logdb::OpenError::from)?;
+        if offline_restore::is_unfinished(&disk, &config.data_dir, &log.groups)
+            .map_err(longboat_logdb::OpenError::from)?
+        {
+            stores.timeline.hold_back();
+        }
         let gossiped = discovery.load(&file)?;
         let local = Identity { deployment_id: config.deployment_id, host: config.host_id, store, incarnation };
         let transport =
@@ -323,7 +322,7 @@ impl NodeHost {
             config: engine,
             clock,
             log,
-            stores: PeerStores::open(file.clone()).map_err(longboat_logdb::OpenError::from)?,
+            stores,
             incarnations,
             snapshots: snapshots.clone(),
             spawner: Arc::new(spawner.clone()),
@@ -334,7 +333,6 @@ impl NodeHost {
         let host = Host::new(parts, &notifiers);
         let (shared, starter, writer) =
             (Arc::clone(&host.shared), Arc::clone(&host.starter), Arc::clone(&host.writer_inbox));
-        starter.set_unrestored(unrestored);
         let node = Node::new(&host, timing, discovery.lister(config.host_id, &transport));
         longboat_cluster::backup::serve(&node, disk.clone(), config.data_dir.join(longboat_cluster::backup::SPOOL_DIR));
         shared.factories.install([vec![longboat_cluster::catalog::factory()], factories].concat(), placement_file);
@@ -346,12 +344,6 @@ impl NodeHost {
         let versions = longboat_cluster::versions::start(&node, file.clone());
         versions.map_err(longboat_logdb::OpenError::from)?.map_err(OpenError::OlderFactory)?;
         node.start_catalog(file.clone(), options.discovery.zone.clone()).map_err(longboat_logdb::OpenError::from)?;
-        let introduction = match (options.discovery.gossip, options.discovery.seeds.is_empty()) {
-            (false, _) => Introduction::Named,
-            (true, false) => Introduction::Seeds,
-            (true, true) => Introduction::Dialled,
-        };
-        longboat_cluster::legacy::start(&node, file.clone(), introduction).map_err(longboat_logdb::OpenError::from)?;
         shared.metrics.set_recording(options.metrics.record_requests);
         if options.metrics.slow_request_ms > 0 {
             shared.metrics.set_slow_threshold(Duration::from_millis(options.metrics.slow_request_ms));
@@ -652,11 +644,6 @@ impl NodeHost {
     /// lost store ID and is permanently fenced.
     pub fn peer_store(&self, host: HostId) -> Option<StoreId> {
         self.inner.shared.stores.standing(host).map(|standing| standing.store)
-    }
-
-    /// Returns the maximum number of concurrent snapshot saves.
-    pub(crate) fn saves_at_once(&self) -> usize {
-        self.inner.shared.config.snapshot_saves_max.max(1)
     }
 
     /// Returns the address on which this host listens for peers.

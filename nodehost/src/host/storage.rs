@@ -35,3 +35,16 @@ impl std::fmt::Debug for Storage {
         f.debug_struct("Storage").field("file_system", &file_system).field("backend", &backend).finish()
     }
 }
+
+impl NodeHostConfig {
+    /// Returns the log store's configuration.
+    pub(crate) fn log(&self) -> SharedLogConfig {
+        SharedLogConfig {
+            journal_dir: self.journal_dir.clone(),
+            segment_bytes: self.journal_segment_bytes,
+            journal_bytes_max: self.journal_bytes_max,
+            ballast_bytes: if self.disk_reserve_bytes == 0 { 0 } else { self.journal_segment_bytes / 4 },
+            ..SharedLogConfig::new(&self.data_dir, self.host_id)
+        }
+    }
+}

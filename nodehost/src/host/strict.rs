@@ -5,8 +5,7 @@
 use super::OpenError;
 use crate::NodeHostConfig;
 use longboat_cluster::identity::read_record;
-use longboat_cluster::legacy::unchecked::UNCHECKED;
-use longboat_engine::{PeerFile, PeerStores};
+use longboat_engine::PeerFile;
 use longboat_io::SharedDisk;
 use longboat_logdb::{Opened, SharedLog};
 use std::io;
@@ -41,9 +40,7 @@ pub(super) fn record(
 
 fn obstacle(file: &PeerFile, log: &Opened<SharedLog>) -> io::Result<Option<&'static str>> {
     let has_cluster = read_record(file)?.is_some();
-    Ok(if PeerStores::open(file.clone())?.timeline.is_waiting() || !UNCHECKED.read(file)?.is_empty() {
-        Some("it was restored offline, and has not served since; start it without `strict` until it does")
-    } else if !has_cluster && log.groups.iter().any(|group| !group.removed) {
+    Ok(if !has_cluster && log.groups.iter().any(|group| !group.removed) {
         Some("it has replicas, but belongs to no cluster; start it without `strict`, and run `longboat cluster init`")
     } else {
         None

@@ -5,7 +5,7 @@
 
 use crate::group::members::{self, MemberInfo};
 use bytes::Bytes;
-use longboat_cluster::legacy::unchecked::{ID_LISTS, SOURCE_BACKUPS, SOURCES};
+use longboat_cluster::epochs::List;
 use longboat_engine::{Incarnations, PeerFile, stored_lineage};
 use longboat_io::ReadOnlyDisk;
 use longboat_logdb::{GroupState, OpenError, REPLICA_NOT_KNOWN, ReadError, ReadOnlyLog};
@@ -310,10 +310,7 @@ impl StoreReader {
         longboat_cluster::identity::read_record(file)?;
         longboat_cluster::versions::verify(file)?;
         longboat_engine::Recoveries::open(file.clone())?;
-        super::backup::read_unrestored(file)?;
-        SOURCES.read(file)?;
-        SOURCE_BACKUPS.read(file)?;
-        ID_LISTS.into_iter().try_for_each(|list| list.read(file).map(drop))
+        List::ALL.into_iter().try_for_each(|list| list.read(file).map(drop))
     }
 
     fn state(&self, group: GroupId) -> Result<&GroupState, StoreReaderError> {

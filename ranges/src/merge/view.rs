@@ -66,12 +66,7 @@ fn list(host: &HostShared, space: &Space) -> Vec<(GroupId, GroupEpoch)> {
     let machine = Some(space.factory.clone());
     for group in host.factories.catalog().map(|file| file.groups()).unwrap_or_default() {
         let replica = host.hosted_replica(group).filter(|own| own.machine == machine && !own.is_blank());
-        // A restore that the cluster has yet to admit serves nothing, and then makes a check of its own.
-        if host.registry.unchecked.contains(group) && replica.as_ref().is_none_or(|own| own.leader.is_none()) {
-            groups.remove(&group);
-        } else {
-            groups.extend(replica.map(|own| (group, own.epoch)));
-        }
+        groups.extend(replica.map(|own| (group, own.epoch)));
     }
     Vec::from_iter(groups)
 }

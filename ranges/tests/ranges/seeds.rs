@@ -38,7 +38,7 @@ fn run_all(seeds: impl IntoIterator<Item = u64>) -> BTreeMap<&'static str, u64> 
     for seed in seeds {
         let (Report { violation, counts: general, .. }, mut counts) = run(seed);
         let outcomes = general.outcomes;
-        counts.extend([("faults", general.faults), ("outages", outcomes.outages), ("outsiders", outcomes.outsiders)]);
+        counts.extend([("faults", general.faults), ("outages", outcomes.outages)]);
         println!("seed {seed}: {} ms, {:?}, {counts:?}", general.nanos / 1_000_000, general.features);
         counts.into_iter().for_each(|(event, count)| *totals.entry(event).or_default() += count);
         if let Some(violation) = violation {

@@ -12,7 +12,6 @@
 //!
 //! Only the first violation is kept, since later ones follow from it.
 
-mod imports;
 mod leaders;
 mod promises;
 #[cfg(test)]
@@ -32,9 +31,7 @@ use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::replica::Replica;
 use longboat_engine::{ConsistencyReport, GroupShared};
 use longboat_logdb::{GroupState, Seq, Update};
-use longboat_raft::{
-    EntryKind, GroupEpoch, GroupId, HardState, HostId, Index, LogPos, Membership, ReplicaId, Run, Term,
-};
+use longboat_raft::{EntryKind, GroupId, HardState, HostId, Index, LogPos, Membership, ReplicaId, Run, Term};
 use longboat_rsm::{RequestError, packed};
 use longboat_transport::wire;
 use parking_lot::Mutex;
@@ -95,16 +92,10 @@ struct Group {
     applied: BTreeMap<HostId, Index>,
     /// The shadows of copied directories, as of the copy.
     copies: BTreeMap<HostId, Shadow>,
-    /// The host of the replica that an import left out. That replica still belongs to the previous epoch's history.
-    straggler: Option<HostId>,
     /// The group has several histories on purpose, and its scenario checks it.
     exempt: bool,
     /// The group splits. Its entries and memberships are not tracked here, because a child's log has no beginning.
     splits: bool,
-    /// The epoch that a restore of its cluster has given it.
-    restored: Option<GroupEpoch>,
-    /// The model's state at the group's export.
-    exported: Option<imports::Exported>,
 }
 
 #[derive(Debug, Default)]
@@ -180,7 +171,7 @@ impl Group {
 
     fn match_log(&mut self, host: HostId, written: &[(Index, Mark)]) -> Result<(), String> {
         // A witness has no payloads, so its hashes differ. A previous epoch may have other entries in the same terms.
-        if self.witnesses.contains(&host) || self.straggler == Some(host) || self.splits {
+        if self.witnesses.contains(&host) || self.splits {
             return Ok(());
         }
         for (index, mark) in written {
@@ -317,10 +308,10 @@ fn forgets_vote(before: HardState, after: HardState) -> bool {
 }
 
 impl Oracle {
-    /// Runs `check` unless the replica on `host` was left out of an import or a restore.
+    /// Runs `check` unless the replica on `host` runs on a wrong directory.
     fn with_replica(&self, group: GroupId, host: HostId, check: impl FnOnce(&mut Group) -> Result<(), String>) {
         if !self.timelines.is_outsider(host) {
-            self.with(group, |g| if g.straggler == Some(host) { Ok(()) } else { check(g) });
+            self.with(group, check);
         }
     }
 
@@ -552,6 +543,11 @@ impl Oracle {
         });
     }
 
+    /// Begins the history of every group anew, for a cluster that is founded from a backup and has no ordinary groups.
+    pub(crate) fn begin_anew(&self) {
+        self.state.lock().groups.values_mut().for_each(|group| *group = Group { splits: true, ..Group::default() });
+    }
+
     /// Checks a replica after its worker's round.
     pub fn observe(&self, host: HostId, replica: &Replica) {
         let (applied, is_open) = (replica.shared.published.applied(), self.state.lock().is_open);
@@ -560,7 +556,7 @@ impl Oracle {
                 g.tells(Term(0), replica.core.start().index);
             }
             // A recovery begins a history with its own terms and indexes. Its workload checks the group from then on.
-            g.exempt = g.splits && replica.shared.epoch() > g.restored.unwrap_or(FIRST_EPOCH);
+            g.exempt = g.splits && replica.shared.epoch() > FIRST_EPOCH;
             if g.exempt { Ok(()) } else { g.observe(host, &replica.core, applied) }
         });
     }
@@ -666,7 +662,6 @@ impl Oracle {
     /// Records that `host` runs a replica of the group from its next start on.
     pub fn placed(&self, host: HostId, group: GroupId, witness: bool) {
         self.with(group, |g| {
-            g.straggler.take_if(|straggler| *straggler == host);
             if witness {
                 g.witnesses.insert(host)
             } else {

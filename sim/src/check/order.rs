@@ -26,11 +26,6 @@ impl ProposalOrder {
             ))
         })
     }
-
-    /// Forgets a group's writes, because an import reuses their positions.
-    pub(crate) fn forget(&mut self, group: GroupId) {
-        self.0.retain(|(_, of), _| *of != group);
-    }
 }
 
 #[cfg(test)]

@@ -215,20 +215,6 @@ impl Fold {
             && self.bootstrap_record.as_deref() == Some(&state.bootstrap)
             && self.snapshot.as_deref() == state.snapshot.as_ref()
     }
-
-    /// The state of an imported replica, which has no entries. `start_chain` is the hash of the log through its start.
-    pub fn imported(state: &GroupState, start_chain: u64) -> Self {
-        Self {
-            exists: true,
-            replica: state.bootstrap.replica,
-            hard: state.hard_state,
-            start: state.start,
-            start_chain,
-            entries: VecDeque::new(),
-            bootstrap_record: Some(Box::new(state.bootstrap.clone())),
-            snapshot: state.snapshot.clone().map(Box::new),
-        }
-    }
 }
 
 /// The model of one replica's store: its durable state and its pending updates.

@@ -28,7 +28,7 @@ use longboat_cluster::timing::Timing;
 use longboat_engine::state::HostShared;
 use longboat_engine::{
     GroupShared, Host, HostParts, Incarnations, MachineFactory, Notifiers, PeerFile, PeerStores, PlacementFile,
-    QuarantinedReplica, Start, StartError, StartSpec, StorePosition, TimelineState,
+    QuarantinedReplica, Start, StartError, StartSpec, StorePosition,
 };
 use longboat_io::Clock;
 use longboat_io::sim::SimDisk;
@@ -316,9 +316,6 @@ impl SimHost {
         if host.shared.is_banned(self.id) || host.shared.stores.timeline.exclusion.is_excluded() {
             return self.refuse("host-refused-as-lost");
         }
-        if is_outsider && host.shared.timeline_status().state == TimelineState::Replaced {
-            return self.refuse("host-refused-as-replaced");
-        }
         if self.serves_backups {
             longboat_cluster::backup::serve(&node, self.process(), "/spool".into());
         }
@@ -515,7 +512,6 @@ impl SimHost {
         };
         StartSpec {
             start: match placed {
-                Placed { imported: true, .. } => Start::Restart,
                 Placed { joins: true, .. } => Start::Join,
                 _ => Start::Bootstrap(first()),
             },
@@ -556,12 +552,6 @@ impl SimHost {
             Arc::downgrade(&shared)
         };
         self.lived.drain(..).map(end).collect()
-    }
-
-    /// Whether its process has learned that it has missed a restore, as the workload has arranged.
-    pub(crate) fn is_replaced(&self) -> bool {
-        let knows = |running: &Incarnation| running.host.shared.timeline_status().state == TimelineState::Replaced;
-        self.around.oracle.timelines.is_outsider(self.id) && self.incarnation.as_deref().is_some_and(knows)
     }
 
     /// Whether the host has lost data without the operator noticing.

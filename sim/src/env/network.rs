@@ -286,11 +286,6 @@ impl Network {
         }
     }
 
-    /// Finds two hosts whose connection has a partly received frame.
-    pub fn in_mid_frame(&self) -> Option<(HostId, HostId)> {
-        self.net.lock().in_mid_frame()
-    }
-
     /// Limits the bandwidth from `from` to `to`. Zero lifts the limit.
     pub fn set_bandwidth(&self, from: HostId, to: HostId, bytes_per_s: u64) {
         let mut net = self.net.lock();

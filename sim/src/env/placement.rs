@@ -20,8 +20,6 @@ pub struct Placed {
     pub told: bool,
     /// It will never be a member.
     pub useless: bool,
-    /// It was imported, and has its membership from the import.
-    pub imported: bool,
     /// It is quarantined because of corruption, and never runs again.
     pub corrupted: bool,
 }
@@ -29,8 +27,8 @@ pub struct Placed {
 impl Placed {
     /// An initial member.
     pub fn first(replica: ReplicaId) -> Self {
-        let (told, useless, imported, corrupted) = (false, false, false, false);
-        Self { replica, joins: false, witness: false, wanted: true, told, useless, imported, corrupted }
+        let (told, useless, corrupted) = (false, false, false);
+        Self { replica, joins: false, witness: false, wanted: true, told, useless, corrupted }
     }
 
     /// A replica that joins later.
@@ -40,14 +38,6 @@ impl Placed {
 }
 
 impl SimHost {
-    /// Passes a replica's state machine storage on to another replica of the group.
-    pub(crate) fn hand_storage_on(&self, group: GroupId, from: ReplicaId, to: ReplicaId) {
-        let mut storages = self.storages.lock();
-        if let Some(storage) = storages.remove(&(group, from)) {
-            storages.insert((group, to), storage);
-        }
-    }
-
     /// Stops one replica while the process keeps running.
     pub fn stop_replica(&self, group: GroupId) {
         if let Some(incarnation) = &self.incarnation {

@@ -5,7 +5,6 @@
 use crate::check::splits::SplitOracle;
 use crate::hash::Hash64;
 use crate::swarm::Swarm;
-use crate::workload::mixed::Feature;
 use bytes::{BufMut, BytesMut};
 use longboat_engine::{BuiltReplica, MachineFactory, ReplicaConfig};
 use longboat_raft::sometimes;
@@ -442,12 +441,6 @@ fn erase<S: Machine>(machine: S) -> (Box<dyn DynMachine>, TypeId) {
 impl MachineFactory for ShardFactory {
     fn name(&self) -> &str {
         MACHINE
-    }
-
-    /// A host's backup records no factories.
-    fn adopts(&self, group: GroupId) -> bool {
-        let features = self.swarm.splits.as_ref().map(|plan| plan.features).unwrap_or_default();
-        is_shard(group) && features.has(Feature::Restore) && !features.has(Feature::Catalog)
     }
 
     fn build(&self, group: GroupId, replica: ReplicaId, witness: bool) -> Result<BuiltReplica, String> {

@@ -3,12 +3,9 @@
 /// Each fault, the required behaviour, and its tests.
 pub(super) const FAULTS: &[(&str, &str, &[&str])] = &[
     (
-        "replicas restored from different exports",
+        "replicas started from different exports",
         "The odd replica stops and keeps its data; both sides report an event.",
-        &[
-            "a_replica_imported_from_a_newer_export_stops_and_keeps_its_data",
-            "a_replica_started_from_a_newer_export_stops_and_keeps_its_data",
-        ],
+        &["a_replica_started_from_a_newer_export_stops_and_keeps_its_data"],
     ),
     (
         "bootstrap list extended on restart",
@@ -43,7 +40,7 @@ pub(super) const FAULTS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "two members on one host",
-        "The change, bootstrap or import is refused.",
+        "The change or bootstrap is refused.",
         &["second_member_on_a_host_is_refused_at_every_replica", "initial_members_that_share_a_host_are_refused"],
     ),
     ("promoting a fenced member", "The change is refused.", &["a_fenced_member_cannot_be_promoted"]),

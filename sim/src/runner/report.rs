@@ -89,12 +89,8 @@ pub struct Totals {
     pub features: BTreeMap<String, u64>,
     /// Groups that were recovered from a lost quorum.
     pub recoveries: u64,
-    /// Restores after which the cluster lived on.
-    pub restores: u64,
     /// Outages of a host during which every group served.
     pub outages: u64,
-    /// Hosts that missed a restore or got another, and were kept out.
-    pub outsiders: u64,
     /// Groups that were restored into the running cluster.
     pub online_restores: u64,
     /// Starts of a majority without their volumes.
@@ -131,9 +127,7 @@ impl Totals {
             self.sessions += o.sessions;
             self.attempts += o.attempts;
             self.recoveries += o.recoveries;
-            self.restores += o.restores;
             self.outages += o.outages;
-            self.outsiders += o.outsiders;
             self.online_restores += o.online_restores;
             self.empty_starts += o.empty_starts;
             self.foreign_hosts += o.foreign_hosts;
@@ -171,9 +165,7 @@ impl Totals {
             archiving,
             features,
             recoveries,
-            restores,
             outages,
-            outsiders,
             online_restores,
             empty_starts,
             foreign_hosts,
@@ -200,9 +192,7 @@ impl Totals {
         self.archiving += archiving;
         features.iter().for_each(|(name, seeds)| *self.features.entry(name.clone()).or_default() += seeds);
         self.recoveries += recoveries;
-        self.restores += restores;
         self.outages += outages;
-        self.outsiders += outsiders;
         self.online_restores += online_restores;
         self.empty_starts += empty_starts;
         self.foreign_hosts += foreign_hosts;
@@ -239,9 +229,7 @@ impl Totals {
             "archiving": self.archiving,
             "features": self.features,
             "recoveries": self.recoveries,
-            "restores": self.restores,
             "outages": self.outages,
-            "outsiders": self.outsiders,
             "online_restores": self.online_restores,
             "empty_starts": self.empty_starts,
             "foreign_hosts": self.foreign_hosts,

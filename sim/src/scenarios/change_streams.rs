@@ -218,7 +218,7 @@ pub fn a_group_with_a_waiting_consumer_quiesces() {
     scene.finish(3);
 }
 
-/// Random runs with consumers, faults, membership changes and imports.
+/// Random runs with consumers, faults and membership changes.
 pub fn random_faults_lose_and_invent_no_change() {
     let has_consumers = |seed: &u64| World::drawn(*seed, true).1.consumers.is_some();
     let mut received = 0;

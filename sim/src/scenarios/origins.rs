@@ -6,38 +6,15 @@
 use crate::machines::in_memory::{Add, Ledger};
 use crate::swarm::Swarm;
 use crate::{Trace, World};
-use longboat::{Import, InitialMembers};
-use longboat_engine::{GroupShared, SnapshotOptions, SnapshotOutcome, Start, StartError, StartSpec};
-use longboat_logdb::SharedLog;
+use longboat_engine::{GroupShared, Start, StartError, StartSpec};
 use longboat_raft::{GroupId, HostId, Member, Membership, ProposeOptions, ReplicaId, Rng};
-use longboat_rsm::snapshot::SnapshotStore;
 use longboat_rsm::{Machine, RequestError};
 use std::any::TypeId;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const SECOND: u64 = 1_000_000_000;
 const GROUP: GroupId = GroupId(9);
 const HOSTS: [u64; 3] = [1, 2, 3];
-
-/// Three hosts import their own exports, the third a newer one. Only the third stops, and the others quiesce.
-pub fn a_replica_restored_from_another_export_stops_and_the_majority_continues() {
-    for seed in 1..=3 {
-        let mut world = world(seed);
-        let replicas = HOSTS.map(|host| start(&world, host, bootstrap(3)).expect("starts"));
-        write(&mut world, &replicas);
-        let [first, second] = [0, 1].map(|at| export(&mut world, &replicas[at]));
-        write(&mut world, &replicas);
-        let exports = [first, second, export(&mut world, &replicas[2])];
-        for (host, dir) in HOSTS.into_iter().zip(exports) {
-            world.stop(HostId(host), false, 0);
-            import(&world, host, &dir);
-        }
-        pass(&mut world, SECOND);
-        let replicas = HOSTS.map(|host| start(&world, host, Start::Restart).expect("starts"));
-        expect_stopped(&mut world, &replicas[2..], &replicas[..2]);
-    }
-}
 
 /// A one-member group with data is restarted with three members. That is refused, and the two new replicas stop.
 pub fn new_hosts_with_an_extended_bootstrap_list_stop() {
@@ -109,26 +86,4 @@ fn write(world: &mut World, replicas: &[Arc<GroupShared>]) {
     let _pending = replicas[0].enqueue::<Ledger>(commands, ProposeOptions::default(), deadline).expect("accepted");
     pass(world, SECOND);
     assert!(replicas.iter().all(|replica| applied(replica) >= before + 5), "{}", world.describe(GROUP));
-}
-
-fn export(world: &mut World, replica: &GroupShared) -> PathBuf {
-    let to = Path::new("/data/import");
-    world.hosts[replica.replica.0 as usize - 1].disk.process().create_dir_all(to).expect("created");
-    let pending = replica.enqueue_snapshot(SnapshotOptions::export_to(to), world.now().plus_nanos(5 * SECOND));
-    pass(world, 5 * SECOND);
-    match crate::workload::import::poll(&mut pending.expect("accepted")) {
-        Some(Ok(SnapshotOutcome::Exported { dir, .. })) => dir,
-        other => panic!("no export: {other:?}"),
-    }
-}
-
-fn import(world: &World, id: u64, dir: &Path) {
-    let host = &world.hosts[id as usize - 1];
-    host.disk.set_delays(0, 0);
-    let disk = host.disk.process();
-    let log = SharedLog::open(Arc::clone(&disk), world.around.swarm.store(host.id, host.store_seed())).expect("opens");
-    let store = SnapshotStore::new(Arc::clone(&disk), "/data/snapshots".into());
-    let import = Import::new(dir, ReplicaId(id), InitialMembers::voters(HOSTS.map(|id| (ReplicaId(id), HostId(id)))));
-    longboat::driven::import_into(log, &store, &disk, host.id, [import]).expect("imported");
-    host.disk.kill();
 }

@@ -125,12 +125,8 @@ pub struct Outcomes {
     pub exports: u64,
     /// Groups that continued in a new epoch after a lost quorum.
     pub recoveries: u64,
-    /// Restores after which the cluster lived on.
-    pub restores: u64,
     /// Outages of a host during which every group served.
     pub outages: u64,
-    /// Hosts that missed a restore or got another, and were kept out.
-    pub outsiders: u64,
     /// Groups that were restored into the running cluster.
     pub online_restores: u64,
     /// Starts of a majority without their volumes.

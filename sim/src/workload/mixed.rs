@@ -40,9 +40,9 @@ pub enum Feature {
     Moves,
     /// The catalog and the controller.
     Catalog,
-    /// Backups throughout the run, each restored into a new directory.
+    /// Backups throughout the run, if there is a catalog. The exports of each backup are checked.
     Backups,
-    /// The cluster is restored from a backup, and keeps running.
+    /// All directories are deleted, and a cluster is founded from a backup, if there is a catalog.
     Restore,
     /// Hosts are lost for good, and the cluster is recovered.
     Recovery,
@@ -50,10 +50,6 @@ pub enum Feature {
     GrayFaults,
     /// A host stays down until every group has served without it.
     Outages,
-    /// Hosts miss the restore of a cluster with a catalog, and return.
-    AbsentHosts,
-    /// Hosts get other options in the restore of a cluster with a catalog.
-    OtherPlans,
     /// Deleted and gone groups are restored into the running cluster, if it has a catalog.
     OnlineRestores,
     /// Each restore and recovery happens twice.
@@ -66,7 +62,7 @@ pub enum Feature {
 
 impl Feature {
     /// Every feature, with its name and the number of seeds in 1,000 that draw it.
-    const ALL: [(Self, &str, u32); 21] = [
+    const ALL: [(Self, &str, u32); 19] = [
         (Self::Reads, "reads", 600),
         (Self::InlineReads, "inline-reads", 600),
         (Self::BoundedReads, "bounded-reads", 500),
@@ -82,15 +78,13 @@ impl Feature {
         (Self::Recovery, "recovery", 250),
         (Self::GrayFaults, "gray-faults", 400),
         (Self::Outages, "outages", 700),
-        (Self::AbsentHosts, "absent-hosts", 500),
-        (Self::OtherPlans, "other-plans", 500),
         (Self::OnlineRestores, "online-restores", 400),
         (Self::Repeats, "repeats", 350),
         (Self::Strict, "strict", 500),
         (Self::ForeignHosts, "foreign-hosts", 500),
     ];
     /// The later features are drawn from a copy of the generator, so that old seeds keep their configurations.
-    const FIRST_COUNT: usize = 19;
+    const FIRST_COUNT: usize = 17;
 }
 
 /// A set of features.
@@ -111,6 +105,11 @@ impl Features {
     /// Whether the hosts are strict.
     pub(crate) fn is_strict(self) -> bool {
         self.has(Feature::Strict) && self.has(Feature::Catalog)
+    }
+
+    /// Whether a new cluster is founded from a backup.
+    pub(crate) fn founds_from_backup(self) -> bool {
+        self.has(Feature::Restore) && self.is_strict()
     }
 
     /// The names of its features.
@@ -195,7 +194,7 @@ impl Swarm {
             // The bound is measured on the host's clock.
             self.faults.retain(|kind| *kind != FaultKind::ClockBack);
         }
-        if features.has(Feature::Recovery) || features.restores_online() {
+        if features.has(Feature::Recovery) || features.restores_online() || features.founds_from_backup() {
             self.make_disks_prompt();
         }
         self.faults.push(FaultKind::PowerLoss);

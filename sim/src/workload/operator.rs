@@ -170,7 +170,7 @@ fn has_uncommitted_entries(core: &Core) -> bool {
 impl World {
     /// The hosts on which a replica of the group is placed, running or not.
     pub(crate) fn hosts_of(&self, group: GroupId) -> Vec<HostId> {
-        let has = |h: &&SimHost| h.replicas.contains_key(&group) && self.left_out != Some((group, h.id));
+        let has = |h: &&SimHost| h.replicas.contains_key(&group);
         self.hosts.iter().filter(has).map(|h| h.id).collect()
     }
 

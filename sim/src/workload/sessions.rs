@@ -151,15 +151,6 @@ impl Sessions {
         if clients.is_empty() { Self::none() } else { Self { rng, permille, clients } }
     }
 
-    /// Discards the sessions and open commands of a group's clients.
-    pub(crate) fn forget(&mut self, group: GroupId) {
-        for client in self.clients.iter_mut().filter(|client| client.group == group) {
-            client.session = client.sessionless.then(ClientSession::noop);
-            client.registering = false;
-            client.open.clear();
-        }
-    }
-
     /// Picks a random client and its next action.
     pub(crate) fn next(&mut self) -> (usize, Act) {
         let at = self.rng.below(self.clients.len() as u64) as usize;

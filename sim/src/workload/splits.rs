@@ -17,7 +17,6 @@ mod extension;
 mod health;
 mod online;
 mod operator;
-mod outsiders;
 mod reads;
 mod remote;
 mod restore;
@@ -53,9 +52,8 @@ pub const SEED_STRIDE: u64 = 4;
 /// From this seed on, those that leave this remainder also delete groups and use the engine's client.
 pub const FIRST_DELETION_SEED: u64 = 3_000_000;
 const DELETION_REMAINDER: u64 = 2;
-/// From this seed on, those that leave this remainder also back up and restore.
-pub const FIRST_BACKUP_SEED: u64 = 3_000_000;
-const BACKUP_REMAINDER: u64 = 1;
+/// From that seed on, those that leave this remainder split groups too.
+const SPLIT_REMAINDER: u64 = 1;
 /// From this seed on, those that leave this remainder run the catalog and the controller.
 pub const FIRST_CATALOG_SEED: u64 = 4_000_000;
 const CATALOG_REMAINDER: u64 = 3;
@@ -71,8 +69,6 @@ const TASK_NANOS_MAX: u64 = 90 * SECOND;
 const CLIENTS: usize = 4;
 /// Several, so that their requests race, and so that one lost request does not idle the run.
 const OPERATORS: usize = 4;
-/// Several, because a backup of a host without a quorum waits for its timeouts.
-const BACKUP_OPERATORS: usize = 2;
 
 /// Faults that destroy data or need the ordinary operator. [`SplitPlan::wipe`] takes their place.
 pub(crate) const EXCLUDED_FAULTS: [FaultKind; 6] = [
@@ -128,9 +124,9 @@ impl Swarm {
     /// Adds a sharded store to some of the high seeds. One ordinary group remains, without an operator.
     pub(crate) fn draw_splits(&mut self, seed: u64) {
         let deletes = seed >= FIRST_DELETION_SEED && seed % SEED_STRIDE == DELETION_REMAINDER;
-        let mut backs_up = seed >= FIRST_BACKUP_SEED && seed % SEED_STRIDE == BACKUP_REMAINDER;
+        let splits = seed >= FIRST_DELETION_SEED && seed % SEED_STRIDE == SPLIT_REMAINDER;
         let has_catalog = seed >= FIRST_CATALOG_SEED && seed % SEED_STRIDE == CATALOG_REMAINDER;
-        if !deletes && !backs_up && !has_catalog && (seed < FIRST_SEED || !seed.is_multiple_of(SEED_STRIDE)) {
+        if !deletes && !splits && !has_catalog && (seed < FIRST_SEED || !seed.is_multiple_of(SEED_STRIDE)) {
             return;
         }
         let mut rng = Rng::new(seed.rotate_left(20) ^ 0x5B11_7ED5);
@@ -144,11 +140,9 @@ impl Swarm {
         let mishap = has_catalog.then(|| turn.map_or_else(|| Mishap::draw(&mut rng), Mishap::in_turn));
         if let Some(mishap) = mishap {
             self.hosts = mishap.hosts().unwrap_or_else(|| rng.between(4, 5));
-            // A recovery may lose the writes that a backup is checked for.
-            backs_up = turn.is_some() && mishap != Mishap::LostQuorum;
             self.groups[0].1 = vec![HostId(1), HostId(2)];
         }
-        (self.operations, self.imports, self.is_long) = (Operations::default(), false, false);
+        (self.operations, self.is_long) = (Operations::default(), false);
         // A split takes several round trips and an election.
         self.timeout_nanos = self.timeout_nanos.max(6 * self.election_timeout_nanos);
         self.fault_nanos = rng.between(6, 14) * SECOND;
@@ -162,7 +156,7 @@ impl Swarm {
             // The ordinary group only has to stay available.
             self.request_every_nanos = self.request_every_nanos.max(100 * MILLI);
         }
-        if mishap == Some(Mishap::LostQuorum) {
+        if matches!(mishap, Some(Mishap::LostQuorum | Mishap::Reimport)) {
             self.make_disks_prompt();
         }
         self.faults.retain(|kind| !EXCLUDED_FAULTS.contains(kind));
@@ -182,6 +176,8 @@ impl Swarm {
         if let Some((wiped, _)) = wipe {
             self.groups[0].1 = (1..=self.hosts).map(HostId).filter(|host| *host != wiped).collect();
         }
+        // A recovery may lose the writes that a backup is checked for.
+        let backs_up = turn.is_some() && mishap.is_some_and(|mishap| mishap != Mishap::LostQuorum);
         let features = [
             (Feature::Snapshots, true),
             (Feature::Splits, true),
@@ -252,9 +248,8 @@ impl Splits {
                 (0..share(OPERATORS)).for_each(|_| splits.spawn(context.clone().operate(every_nanos)));
             }
         }
-        if has(Feature::Backups) {
-            (0..if has(Feature::Catalog) { 1 } else { share(BACKUP_OPERATORS) })
-                .for_each(|_| splits.spawn(context.clone().back_up_and_restore()));
+        if has(Feature::Backups) && has(Feature::Catalog) {
+            splits.spawn(context.clone().take_backups());
         }
         if has(Feature::Client) {
             splits.tasks.extend(remote::tasks(&context, share(CLIENTS)));

@@ -37,9 +37,6 @@ impl World {
             self.progress();
             self.come_to_rest(woken);
         }
-        if self.around.swarm.imports && !self.around.oracle.is_violated() {
-            self.import_one();
-        }
     }
 
     /// Checks that every group acknowledges a write.

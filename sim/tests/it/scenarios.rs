@@ -41,7 +41,6 @@ scenario_tests! {
     disk_full::a_host_whose_disk_is_nearly_full_refuses_commands_and_nothing_else,
     disk_full::a_follower_whose_disk_is_full_holds_nobody_up_and_catches_up,
     gray::a_voter_and_a_witness_outlive_a_paused_leader,
-    origins::a_replica_restored_from_another_export_stops_and_the_majority_continues,
     origins::new_hosts_with_an_extended_bootstrap_list_stop,
     health::a_host_with_a_hung_disk_and_a_backlog_loses_its_leaders,
     health::a_host_with_a_stuck_worker_loses_its_leaders,

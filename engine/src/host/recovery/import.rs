@@ -69,7 +69,6 @@ impl Starter {
             .map_err(failed)?;
         let saved = snapshot.publish().map_err(failed)?;
         let record = SnapshotRecord { meta: saved.meta, bytes: saved.bytes, resets_log: true };
-        self.host.registry.unchecked.remove(group);
         self.start(vec![StartSpec::of(Start::Import(Box::new(record), history), built)]).map(drop)
     }
 

@@ -1,17 +1,18 @@
-//! Keeps apart the histories of a cluster before and after a restore. See `docs/internals/timelines.md`.
+//! Keeps apart the histories of a cluster before and after an offline restore, which releases up to 0.1.4 make.
+//! See `docs/internals/timelines.md`.
 //!
 //! Every frame passes one gate, above whatever transport the host has. Only *statements*, in which hosts describe their
 //! stores, cross it between timelines. They also come with the refusal of a handshake, so they reach retired hosts.
 //!
 //! Invariants:
-//! - A frame is delivered only if it carries the receiver's timeline. A host that has none yet delivers nothing.
+//! - A frame is delivered only if it carries the receiver's timeline. A host that is held back delivers nothing.
 //! - The engine hears of a process before its first frame. A restored host hears only of processes on its timeline.
 //! - A record is durable before it is stated or acted on.
 
 mod admission;
-mod agreement;
 mod dismissal;
 mod gate;
+mod precedence;
 mod problems;
 mod writer;
 
@@ -19,24 +20,22 @@ pub(crate) use dismissal::Dismissal;
 pub(crate) use gate::Gate;
 
 use crate::state::HostShared;
-use crate::state::peers::timeline::record::{self, Ban, Notice, REPLACED, Record, Stage, Statement, TIMELINE};
-use crate::state::peers::timeline::{Routes, nonce};
+use crate::state::peers::timeline::Routes;
+use crate::state::peers::timeline::record::{self, Ban, Notice, REPLACED, Record, Statement, TIMELINE};
 use crate::status::timeline::{TimelineId, TimelineState, TimelineStatus};
 use bytes::Bytes;
 use dismissal::DismissalJob;
 use longboat_io::Spawner;
-use longboat_raft::{HostId, StoreId, Time, stable_hash};
+use longboat_raft::{HostId, StoreId, Time};
 use longboat_transport::wire::timeline::{self as wire, Opened};
 use longboat_transport::{FrameSink, Lane, NOTICE_BYTES_MAX, Transport};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use writer::Write;
 
 /// The time between two statements to a peer that is not on the host's timeline, and between two attempts at a write.
 const REPEAT_NANOS: u64 = 250_000_000;
-/// How long the lowest host waits for the first ballot to progress. Higher hosts and later ballots wait multiples.
-const PATIENCE_NANOS: u64 = 1_000_000_000;
 /// How long a replaced or lost host waits for its disk before it tells the application.
 const RECORDING_NANOS: u64 = 10_000_000_000;
 /// The time between two statements to a lost host that has not said that it has stopped.
@@ -44,7 +43,7 @@ const REMINDER_NANOS: u64 = 500_000_000;
 /// The earlier timelines in a notice that had to be shortened.
 const EARLIER_SHORT: usize = 4;
 
-/// The receiving half of the gate, which also moves the store onto a timeline. Runs on the poller.
+/// The receiving half of the gate, which also moves an empty store onto a timeline. Runs on the poller.
 pub(crate) struct Gatekeeper {
     host: Arc<HostShared>,
     gate: Arc<Gate>,
@@ -56,14 +55,12 @@ pub(crate) struct Gatekeeper {
     peers: BTreeMap<HostId, Peer>,
     /// What the hosts that refuse this one's handshake have said. It can only stop this host.
     refusers: BTreeMap<HostId, Notice>,
-    /// The host has had a [`Dismissal`].
+    /// The host has had a [`Dismissal`], or is held back.
     is_lost: bool,
     /// Whether anything has happened since the last review.
     has_news: bool,
     repeat_at: Option<Time>,
     reminded_at: Time,
-    /// When the agreement last made progress, or lacked a majority.
-    progress_at: Time,
     /// Set while the host is halted to record its successor.
     recording_until: Option<Time>,
     /// When a lost host fails, even if its dismissal is not recorded yet.
@@ -94,29 +91,25 @@ impl Default for Peer {
 }
 
 impl Gatekeeper {
-    /// Opens the gate, or fails the host if its timeline has been replaced.
+    /// Opens the gate, or fails the host if it is held back or its timeline has been replaced.
     pub(crate) fn new(host: Arc<HostShared>, gate: Arc<Gate>, pool: Arc<dyn Spawner>) -> Self {
         let (record, successor) = (host.stores.timeline.record.clone(), host.stores.timeline.successor.clone());
-        let waiting = record.iter().filter(|record| record.timeline().is_none());
-        let others = waiting.flat_map(|record| &record.plan.hosts).filter(|other| **other != host.config.host);
-        let peers = others.map(|other| (*other, Peer::default())).collect();
-        let (has_news, progress_at) = (record.is_some(), host.clock.now());
+        let (has_news, reminded_at) = (record.is_some(), host.clock.now());
         let keeper = Self {
             refusers: BTreeMap::new(),
-            is_lost: Dismissal::of(&host).is_some(),
+            is_lost: Dismissal::of(&host).is_some() || host.stores.timeline.is_held_back(),
             host,
             gate,
             pool,
             record,
             successor,
             unwritten: None,
-            peers,
+            peers: BTreeMap::new(),
             has_news,
             repeat_at: None,
-            reminded_at: progress_at,
+            reminded_at,
             recording_until: None,
             dismissing: None,
-            progress_at,
         };
         keeper.open_routes();
         keeper.publish();
@@ -157,9 +150,10 @@ impl Gatekeeper {
         self.repeat_at.into_iter().chain(self.dismissing.map(|(until, _)| until)).min()
     }
 
-    /// The timeline whose frames pass. There is none while the host agrees on one, or adopts one.
+    /// The timeline whose frames pass. There is none while the host is held back, or adopts a timeline.
     fn timeline(&self) -> Option<TimelineId> {
         match (&self.record, &self.unwritten) {
+            _ if self.host.stores.timeline.is_held_back() => None,
             (Some(record), _) => record.timeline(),
             (None, Some((Change::Record(_), _))) => None,
             (None, _) => Some(TimelineId::ZERO),
@@ -203,12 +197,11 @@ impl Gatekeeper {
         if !said.is_replaced && said.cluster == cluster && said.timeline() != self.timeline() {
             self.host.links.stated_apart(self.host.clock.now(), from);
         }
-        let (host, own_store) = (self.host.config.host, self.host.incarnations.store());
         let own = self.notice(from, store);
-        if !self.is_lost && agreement::is_lost(host, own_store, &own, theirs) {
+        if !self.is_lost && precedence::is_lost(self.host.incarnations.store(), &own, theirs) {
             self.host.halt_as_lost();
             self.dismiss(Dismissal::Banned);
-        } else if let Some(catalog) = theirs.catalog.filter(|_| agreement::serve_together(&own, theirs)) {
+        } else if let Some(catalog) = theirs.catalog.filter(|_| precedence::serve_together(&own, theirs)) {
             self.host.hear_of_catalog(from, catalog);
         }
     }
@@ -234,10 +227,6 @@ impl Gatekeeper {
         self.gate.link.send(to, Lane::Control, &[wire::statement(&record::encode(&(wants_reply, notice)))]);
     }
 
-    fn heard(&self) -> Vec<(HostId, &Statement)> {
-        self.peers.iter().filter_map(|(host, peer)| Some((*host, &peer.said.as_ref()?.statement))).collect()
-    }
-
     /// The statements that can show this host's timeline to be replaced.
     fn rivals(&self) -> Vec<(HostId, &Statement)> {
         let stated = self.peers.iter().filter_map(|(host, peer)| Some((host, peer.said.as_ref()?)));
@@ -258,9 +247,7 @@ impl Gatekeeper {
 
     /// Makes up for lost statements and a failed write.
     fn repeat(&mut self) {
-        if self.timeline().is_some() {
-            self.peers.retain(|host, peer| peer.is_reported || self.gate.knows(*host));
-        }
+        self.peers.retain(|host, peer| peer.is_reported || self.gate.knows(*host));
         self.peers.iter().filter(|(_, peer)| !self.knows(peer)).for_each(|(host, _)| self.state(*host, true));
         if let Some((change, _)) = self.unwritten.take_if(|(_, write)| write.outcome() == Some(false)) {
             self.write(change);
@@ -289,14 +276,10 @@ impl Gatekeeper {
         let has_ended = self.unwritten.as_ref().is_none_or(|(_, write)| write.outcome().is_some());
         self.has_news |= self.recording_until.take_if(|until| has_ended || *until <= now).is_some();
         let Some((change, _)) = self.unwritten.take_if(|(_, write)| write.outcome() == Some(true)) else { return };
-        (self.has_news, self.progress_at, self.recording_until) = (true, now, None);
+        (self.has_news, self.recording_until) = (true, None);
         let Change::Record(record) = change else { return };
-        let (cluster, stage) = (record.plan.cluster, record.stage);
-        match self.record.replace(record) {
-            Some(former) if former.stage == stage => return,
-            Some(_) => {}
-            None => self.host.stores.timeline.end_adoption(cluster),
-        }
+        self.host.stores.timeline.end_adoption(record.plan.cluster);
+        self.record = Some(record);
         self.peers.iter().for_each(|(host, peer)| self.state(*host, !self.knows(peer)));
         self.report(sink);
     }
@@ -312,73 +295,27 @@ impl Gatekeeper {
             tracing::warn!(host = %problem.host, cause = problem.cause, remedy = problem.remedy, "peer is on another timeline");
             sink.connect_failed(problem.host, &problem.cause);
         }
-        let is_busy = self.unwritten.is_some() || self.peers.values().any(|peer| !self.knows(peer));
-        if is_busy || self.timeline().is_none() {
+        if self.unwritten.is_some() || self.peers.values().any(|peer| !self.knows(peer)) {
             self.repeat_at.get_or_insert(now.plus_nanos(REPEAT_NANOS));
         }
     }
 
     fn next_change(&mut self, now: Time) -> Option<Change> {
-        let is_writing = self.unwritten.is_some();
-        // A host that serves must stop for a successor even if a write of its record hangs.
-        if self.successor.is_some() || self.is_lost || (is_writing && self.timeline().is_none()) {
+        if self.successor.is_some() || self.is_lost || self.unwritten.is_some() {
             return None;
         }
         let (host, store) = (self.host.config.host, self.host.incarnations.store());
-        let (proposes, heard) = (self.proposes(now), self.heard());
-        let serving = heard.iter().find_map(|(_, said)| said.serving());
+        let serving = self.peers.values().find_map(|peer| peer.said.as_ref()?.statement.serving());
         if let Some(theirs) = serving.filter(|_| self.record.is_none() && self.host.stores.timeline.begin_adoption()) {
-            return Some(Change::Record(agreement::adopt(host, nonce(store, 0), theirs)));
+            return Some(Change::Record(precedence::adopt(host, store, theirs)));
         }
-        let statement = self.statement();
-        if let Some((peer, said)) = agreement::successor(host, &statement, &self.rivals()) {
-            // It stops at once, also with a full disk. The peers tell it again after a restart.
-            self.host.halt(&problems::replaced(host, (peer, said)).to_string());
-            self.successor = Some((peer, said.clone()));
-            self.recording_until = Some(now.plus_nanos(RECORDING_NANOS));
-            self.peers.keys().for_each(|peer| self.state(*peer, false));
-            return self.successor.clone().map(Change::Successor);
-        }
-        let own = self.record.as_ref().filter(|_| !is_writing)?;
-        let shared = heard.iter().find_map(|(_, said)| agreement::shared_timeline(host, &statement, said));
-        if let Some(id) = shared {
-            return Some(Change::Record(Record { stage: Stage::Settled(id), ..own.clone() }));
-        }
-        let random = TimelineId(stable_hash([own.nonce, self.host.config.incarnation]).max(1));
-        // A host that the plan does not name may be permanently lost.
-        let matters = |(peer, _): &(HostId, _)| own.plan.hosts.contains(peer) || self.peers[peer].is_connected;
-        let heard = Vec::from_iter(heard.into_iter().filter(matters));
-        Some(agreement::advance(host, own, &heard, proposes, random)).filter(|next| next != own).map(Change::Record)
-    }
-
-    /// The connected peers that wait for a timeline with the same plan, and have a vote in it.
-    fn fellows(&self) -> BTreeSet<HostId> {
-        let is_fellow = |host, peer: &Peer| {
-            let (own, theirs) = (self.record.as_ref()?, peer.said.as_ref()?.statement.record.as_ref()?);
-            let is_alike = own.has_plan_of(theirs) && own.plan.hosts.contains(&host);
-            (is_alike && peer.is_connected && peer.timeline.is_none()).then_some(host)
-        };
-        self.peers.iter().filter_map(|(host, peer)| is_fellow(*host, peer)).collect()
-    }
-
-    /// A peer that has fallen silent still counts, since it may only be restarting.
-    fn is_outgrown(&self, own: &Record) -> bool {
-        agreement::is_outgrown(own, &self.heard())
-    }
-
-    /// Whether to begin a ballot: the lowest host of a majority does first, and any host when the agreement is stuck.
-    /// The other hosts get time to connect, since they may have another plan, or serve.
-    fn proposes(&mut self, now: Time) -> bool {
-        let Some((own, vote)) = self.record.as_ref().and_then(|own| Some((own, agreement::vote_of(own)?))) else {
-            return false;
-        };
-        let fellows = self.fellows();
-        if !own.plan.is_majority(fellows.iter().copied().chain([self.host.config.host])) || self.is_outgrown(own) {
-            self.progress_at = now;
-            return false;
-        }
-        let (rank, round) = (fellows.range(..self.host.config.host).count() as u64, u64::from(vote.promised.round));
-        now.nanos_since(self.progress_at) >= PATIENCE_NANOS.saturating_mul(rank + round.max(1))
+        let (peer, said) = precedence::successor(host, &self.statement(), &self.rivals())?;
+        // It stops at once, also with a full disk. The peers tell it again after a restart.
+        self.host.halt(&problems::replaced(host, (peer, said)).to_string());
+        self.successor = Some((peer, said.clone()));
+        self.recording_until = Some(now.plus_nanos(RECORDING_NANOS));
+        self.peers.keys().for_each(|peer| self.state(*peer, false));
+        self.successor.clone().map(Change::Successor)
     }
 
     /// Tells the senders and the engine which peers are on the host's timeline.
@@ -413,31 +350,25 @@ impl Gatekeeper {
             return self.host.timeline_status();
         }
         let (host, own) = (self.host.config.host, self.statement());
-        let strangers = self.peers.iter().filter(|(_, peer)| !self.admits(peer));
+        let is_held_back = self.host.stores.timeline.is_held_back();
+        let strangers = self.peers.iter().filter(|(_, peer)| !is_held_back && !self.admits(peer));
         let refusal = |(id, peer): (&HostId, &Peer)| {
             let said = peer.said.as_ref()?;
             let given_up = self.given_up(*id, said).map(|record| problems::given_up(*id, record));
             given_up.or_else(|| problems::refusal((host, &own), (*id, &said.statement)))
         };
         let refused: Vec<_> = strangers.filter_map(refusal).collect();
-        let (state, problem) = match (&self.successor, &self.record) {
-            (Some((peer, said)), _) => (TimelineState::Replaced, Some(problems::replaced(host, (*peer, said)))),
-            (None, Some(record)) if record.timeline().is_none() && self.is_outgrown(record) && !refused.is_empty() => {
-                (TimelineState::Waiting, Some(problems::outgrown(host, &refused[0])))
-            }
-            (None, Some(record)) if record.timeline().is_none() => {
-                (TimelineState::Waiting, Some(problems::waiting(host, &record.plan, &self.fellows(), &refused)))
-            }
-            (None, _) => (TimelineState::Serving, None),
+        let (state, problem) = match &self.successor {
+            Some((peer, said)) => (TimelineState::Replaced, Some(problems::replaced(host, (*peer, said)))),
+            None if is_held_back => (TimelineState::Waiting, Some(problems::held_back(host))),
+            None => (TimelineState::Serving, None),
         };
         let status = TimelineStatus { id: own.timeline(), state, problem: problem.clone(), refused };
         let before = self.host.stores.timeline.set_status(status);
         match (problem, own.timeline()) {
-            (Some(problem), Some(_)) => self.host.fail_as_replaced(&problem),
-            (Some(problem), None) if before.state != state => tracing::info!("{}", problem.cause),
+            (Some(problem), _) => self.host.fail_by_timeline(&problem),
             (None, Some(id)) if before.id != Some(id) => {
-                tracing::info!(timeline = %id, "serving on the timeline of a restore");
-                self.host.mailboxes.wake_step_workers();
+                tracing::info!(timeline = %id, "serving on the timeline of a restore")
             }
             _ => {}
         }

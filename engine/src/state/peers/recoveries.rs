@@ -209,25 +209,6 @@ impl Recoveries {
         })
     }
 
-    /// Forgets the orders of all groups but the `kept` ones, since a restore has undone the epochs that they began.
-    ///
-    /// # Errors
-    /// If the file cannot be written. Nothing has changed then.
-    pub fn forget_orders(&self, kept: &BTreeSet<GroupId>) -> io::Result<()> {
-        self.change(|contents| {
-            contents.orders.retain(|group, _| kept.contains(group));
-            contents.confirmed.retain(|group, _| kept.contains(group));
-        })
-    }
-
-    /// Lifts the bans of the hosts that the restore of a whole cluster brings back.
-    ///
-    /// # Errors
-    /// If the file cannot be written. Nothing has changed then.
-    pub fn lift_bans(&self, hosts: &BTreeSet<HostId>) -> io::Result<()> {
-        self.change(|contents| contents.banned.retain(|(host, _)| !hosts.contains(host)))
-    }
-
     /// The group's latest order.
     pub fn order(&self, group: GroupId) -> Option<EpochOrder> {
         self.contents.read().orders.get(&group).cloned()

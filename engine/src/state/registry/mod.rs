@@ -18,7 +18,6 @@ pub mod merged;
 pub mod placement_file;
 pub mod splits;
 mod tombstones;
-mod unchecked;
 mod unstarted;
 
 use crate::error::StartError;
@@ -35,7 +34,6 @@ use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use tombstones::Tombstones;
-pub use unchecked::Unchecked;
 
 /// The replicas of a host, by lifecycle state.
 #[derive(Default)]
@@ -53,10 +51,6 @@ pub struct ReplicaRegistry {
     quarantined: Mutex<AHashMap<GroupId, Quarantined>>,
     /// The replicas that stopped without being asked to or being removed.
     failed: Mutex<BTreeMap<GroupId, Failure>>,
-    /// The restored replicas that must not campaign yet.
-    pub unchecked: Unchecked,
-    /// The replicas that a rollback has kept, and that must not campaign yet either.
-    pub kept: Unchecked,
     /// The groups from which the replicas descend.
     pub ancestors: ancestors::Ancestors,
 }

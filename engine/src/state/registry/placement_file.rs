@@ -365,19 +365,6 @@ impl PlacementFile {
         state.note(group, has_changed);
     }
 
-    /// Records a restored replica, and its factory if it has one. The deletion of an earlier incarnation stays
-    /// recorded.
-    pub fn restore(&self, group: GroupId, replica: ReplicaId, factory: Option<String>, witness: bool) {
-        self.set_replica(group, factory.map(|machine| Managed { replica, machine, witness, deleting: None }));
-    }
-
-    /// Has the next start delete the storage of a replica that a restore removes. `adopted` stands in for its record.
-    pub fn discard(&self, group: GroupId, adopted: Option<(ReplicaId, String)>) {
-        let adopted = adopted.map(|(replica, machine)| Managed { replica, machine, witness: false, deleting: None });
-        let managed = self.replica(group).or(adopted);
-        self.set_replica(group, managed.map(|managed| Managed { deleting: Some(DISCARDED), ..managed }));
-    }
-
     /// Forgets the deletions that a restore undoes.
     pub fn retain_deletions(&self, keep: impl Fn(GroupId) -> bool) {
         let groups: Vec<_> = self.state.lock().records.deleted.keys().copied().collect();

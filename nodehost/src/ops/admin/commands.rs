@@ -65,14 +65,6 @@ pub(super) fn execute(host: &NodeHost, request: Request, line: &[u8], reply: &mu
             Ok(json!({ "host": host.id().0, "tls": status::tls(host) }))
         }
         Request::Transfer { group, to, timeout_ms } => transfer(host, GroupId(group), to, timeout_ms.millis()),
-        Request::Backup { dir, timeout_ms, export_timeout_ms, allow_stale } => {
-            let (barrier_timeout, export_timeout) = (timeout_ms.millis(), export_timeout_ms.millis());
-            let mut options = crate::BackupOptions::default();
-            options.barrier_timeout = barrier_timeout;
-            options.export_timeout = export_timeout;
-            options.allow_stale = allow_stale;
-            super::backup::run(host, dir.as_ref(), options, reply)
-        }
         Request::Rebalance { options } => rebalance::run(host, Goal::Rebalance, &options, reply),
         Request::Decommission { host: id, options } => {
             rebalance::run(host, Goal::Decommission(HostId(id)), &options, reply)

@@ -5,7 +5,6 @@
 //! error. To add a command, add a variant in `request` and an arm in `commands`.
 
 mod address;
-mod backup;
 mod client;
 mod cluster;
 mod commands;

@@ -10,7 +10,7 @@ pub(crate) const REQUEST_BYTES_MAX: usize = 64 << 10;
 /// How long a command may wait for the cluster, in milliseconds: at most an hour.
 pub(crate) type Timeout = Within<1, 3_600_000>;
 
-/// How long one group's export or move may take, in milliseconds: at most a week.
+/// How long a move, a restore or a recovery may take, in milliseconds: at most a week.
 pub(crate) type ExportTimeout = Within<1, 604_800_000>;
 
 /// A validated request.
@@ -60,12 +60,6 @@ pub(crate) enum Request {
         args: Unparsed,
     },
     ReloadTls {},
-    Backup {
-        dir: String,
-        timeout_ms: Timeout,
-        export_timeout_ms: ExportTimeout,
-        allow_stale: bool,
-    },
     Rebalance {
         #[serde(default)]
         options: Moves,

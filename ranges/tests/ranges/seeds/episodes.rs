@@ -25,7 +25,7 @@ impl Workload {
             Episode::Lag => _ = self.lag().await,
             Episode::OnlineRestore => self.delete_and_restore().await,
             Episode::Rebuild => self.count("rejoined hosts", self.sim.rebuild_and_rejoin().await),
-            Episode::Restore => return self.restore_cluster().await,
+            Episode::Restore => self.restore_cluster().await,
             Episode::Recovery => return self.lose_and_recover().await,
         }
         BTreeSet::new()
@@ -50,7 +50,8 @@ impl Workload {
         saved
     }
 
-    async fn restore_cluster(&self) -> BTreeSet<HostId> {
+    async fn restore_cluster(&self) {
+        self.sim.await_catalog_voters().await;
         let saved = self.outdated_backup().await;
         let roll_back = || {
             let now = self.begin_disturbance();
@@ -61,13 +62,11 @@ impl Workload {
                     .unwrap();
             }
             self.owners.replace(Owners::default());
-            let mut backups = self.backups.borrow_mut();
-            let at = backups.iter().position(|other| Rc::ptr_eq(other, &saved)).unwrap();
-            backups.truncate(at + 1);
+            // They are those of the old cluster.
+            self.backups.take();
         };
-        let emptied = self.sim.restore_cluster_from(&saved.backup, roll_back).await;
+        self.sim.found_cluster_from(&saved.backup, roll_back).await;
         self.end_disturbance("restores").await;
-        emptied
     }
 
     /// Deletes a range, and any that are in the way, and restores at two hosts at once.

@@ -2,8 +2,7 @@
 
 use super::{Key, Lengths, SplitOracle, State};
 use longboat::BackupManifest;
-use longboat_logdb::GroupState;
-use longboat_raft::{GroupId, HostId, Index};
+use longboat_raft::{GroupId, Index};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The reference history as of a complete backup. Later restores and recoveries may replace the ends of its lists.
@@ -32,9 +31,15 @@ impl SplitOracle {
         Checkpoint { state: self.state.lock().clone(), lengths, exported }
     }
 
-    /// Continues the reference history from a backup, whose restore has left these `stores`.
-    pub(crate) fn roll_back(&self, backup: &Checkpoint, stores: &BTreeMap<HostId, Vec<GroupState>>) {
-        self.oracle.restored(stores);
+    /// Begins the checks of Raft's invariants anew, without the groups that a new cluster restores from this backup.
+    pub(crate) fn begin_anew(&self, restored: impl IntoIterator<Item = GroupId>) {
+        self.oracle.begin_anew();
+        restored.into_iter().for_each(|group| self.oracle.exempt(group));
+    }
+
+    /// Continues the reference history from a backup, whose groups a new cluster restores one after the other.
+    pub(crate) fn begin_founding(&self, backup: &Checkpoint) {
+        self.begin_anew(backup.exported.keys().copied());
         let mut state = self.state.lock();
         let undone = std::mem::replace(&mut *state, backup.state.clone());
         // Clients still have routes to later groups.
@@ -46,16 +51,7 @@ impl SplitOracle {
         state.continue_from(&backup.lengths, |parent, _, index| backup.predates(parent, index));
         state.decisions.retain(|(parent, index), _| !backup.predates(*parent, *index));
         state.hashes.retain(|(group, index), _| !backup.predates(*group, *index));
-    }
-
-    /// Begins the checks of Raft's invariants anew, for a workload that has its own reference history.
-    pub(crate) fn restored(&self, stores: &BTreeMap<HostId, Vec<GroupState>>) {
-        self.oracle.restored(stores);
-    }
-
-    /// Records the replicas of a host that gets the cluster's last restore after the others have started.
-    pub(crate) fn restored_late(&self, host: HostId, replicas: &[GroupState]) {
-        self.oracle.restored_host(host, replicas);
+        state.is_restoring = true;
     }
 
     /// The owners of the keys that a group has in a backup: itself and its later descendants. `None` if a recovery has
@@ -88,13 +84,6 @@ impl SplitOracle {
         state.decisions.retain(|(parent, _), _| *parent != group);
         state.hashes.retain(|(of, _), _| *of != group);
         (state.is_restoring, state.era) = (true, state.era + 1);
-    }
-
-    /// Continues the reference history from a backup, whose groups a new cluster restores one after the other.
-    pub(crate) fn begin_founding(&self, backup: &Checkpoint) {
-        self.roll_back(backup, &BTreeMap::new());
-        backup.exported.keys().for_each(|group| self.oracle.exempt(*group));
-        self.state.lock().is_restoring = true;
     }
 
     /// Records that the group's restore has succeeded.

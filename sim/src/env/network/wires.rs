@@ -158,12 +158,6 @@ impl Net {
         }
     }
 
-    /// Finds two hosts whose connection has a partly received frame.
-    pub(super) fn in_mid_frame(&self) -> Option<(HostId, HostId)> {
-        let ends = self.wires.ends.values().find(|ends| is_in_mid_frame(ends))?;
-        Some((ends[0].host, ends[1].host))
-    }
-
     /// Resets every connection between two hosts. Returns whether one had a partly received frame.
     pub(super) fn break_between(&mut self, one: HostId, other: HostId) -> bool {
         let between = |ends: &[End; 2]| {

@@ -66,7 +66,7 @@ pub(crate) enum Mishap {
     Outages,
     /// The catalog is rebuilt while the three are down, one of them with the only copy of a group.
     Rebuild,
-    /// It is down during a deletion, and another host imports the deleted group.
+    /// It is down during a deletion, and the deleted group is restored.
     Reimport,
     /// Two or all of the three are lost for good, and the cluster is recovered.
     LostQuorum,
@@ -119,8 +119,6 @@ pub(crate) struct Facts {
     pub(super) awaited: RefCell<String>,
     /// The complete backups that episodes have taken, oldest first.
     pub(super) backups: RefCell<Vec<Rc<SavedBackup>>>,
-    /// The keys of the groups that the last restore of the cluster has put in too few zones.
-    pub(super) crowded: RefCell<BTreeSet<u8>>,
     /// The IDs that any incarnation of the catalog has allocated.
     pub(super) allocated: RefCell<BTreeSet<GroupId>>,
     /// The voters that [`SUBJECT`] must end with, if it must exist. It then has a write.
@@ -271,7 +269,7 @@ impl Context {
             Mishap::WipedInitiator => {}
             Mishap::Outages => self.interrupt_operations().await,
             Mishap::Rebuild => self.rebuild_without_a_copy().await,
-            Mishap::Reimport => self.import_deleted_group().await,
+            Mishap::Reimport => self.restore_deleted_group().await,
             Mishap::LostQuorum => {
                 // Splits and moves come first.
                 self.pause(2 * SECOND).await;
@@ -290,10 +288,8 @@ impl Context {
     pub(super) async fn await_restored_catalog(&self) {
         self.facts.created.take();
         self.facts.deleted.take();
-        // A host that the backup does not name starts without a record.
         let record = || self.hosts().iter().find_map(|host| host.cluster().record());
-        self.wait_until(|| if self.has(Feature::Catalog) { record().is_some() } else { !self.hosts().is_empty() })
-            .await;
+        self.wait_until(|| record().is_some()).await;
         self.facts.record.set(record());
     }
 

@@ -220,9 +220,7 @@ impl Context {
         total.splits += own.splits;
         total.exports += own.exports;
         total.recoveries += own.recoveries;
-        total.restores += own.restores;
         total.outages += own.outages;
-        total.outsiders += own.outsiders;
         total.online_restores += own.online_restores;
         total.empty_starts += own.empty_starts;
         total.foreign_hosts += own.foreign_hosts;

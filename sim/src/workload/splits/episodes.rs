@@ -29,7 +29,7 @@ const VOTERS: usize = 3;
 pub enum Episode {
     /// A host misses changes of groups, and returns.
     Lag,
-    /// The cluster is restored from a backup.
+    /// All directories are deleted, and a new cluster is founded from a backup.
     Restore,
     /// Hosts are lost, and the cluster is recovered.
     Recovery,
@@ -44,7 +44,7 @@ pub enum Episode {
 enum Flaw {
     TooFewVoters,
     LostMember(HostId),
-    /// The target of an unfinished move: it is lost, or a restore has dropped its promotion.
+    /// The target of an unfinished move: it is lost, or has no promotion.
     NonVoter(ReplicaId),
 }
 
@@ -53,7 +53,7 @@ impl Context {
         let run = async |episode| {
             match episode {
                 Episode::Lag => _ = self.lag().await,
-                Episode::Restore => return self.restore_cluster().await,
+                Episode::Restore => _ = self.found_from_backup().await,
                 Episode::OnlineRestore => _ = self.delete_and_restore().await,
                 Episode::Rebuild => _ = self.rebuild_and_rejoin().await,
                 Episode::Recovery => return self.lose_and_recover().await,
@@ -68,7 +68,7 @@ impl Context {
         self.await_set_up().await;
         let mut episodes = vec![Episode::Lag; if self.is_extension { 1 } else { 2 }];
         for _ in 0..=usize::from(self.has(Feature::Repeats)) {
-            episodes.extend(self.has(Feature::Restore).then_some(Episode::Restore));
+            episodes.extend(self.features.founds_from_backup().then_some(Episode::Restore));
             episodes.extend(self.has(Feature::Recovery).then_some(Episode::Recovery));
             episodes.extend(self.features.restores_online().then_some(Episode::OnlineRestore));
         }

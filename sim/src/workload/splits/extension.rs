@@ -4,13 +4,10 @@
 
 use super::{Backup, Context};
 use longboat_cluster::ownership::ownership_faults;
-use longboat_logdb::SharedLog;
 use longboat_raft::{GroupId, HostId};
-use longboat_rsm::snapshot::SnapshotStore;
 use longboat_rsm::{RangeDescriptor, RangeState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
-use std::io::Read;
 use std::sync::Arc;
 
 impl Context {
@@ -68,31 +65,24 @@ impl Context {
         self.oracle.unchecked_group(group);
     }
 
-    /// Restores the cluster, and calls `roll_back` while all hosts are down. Returns the hosts that were emptied later.
-    pub async fn restore_cluster_from(&self, backup: &Backup, roll_back: impl FnOnce()) -> BTreeSet<HostId> {
-        let roll_back = |stores: &_| {
-            self.oracle.restored(stores);
+    /// Deletes all directories, calls `roll_back` while all hosts are down, and founds a new cluster from the backup.
+    pub async fn found_cluster_from(&self, backup: &Backup, roll_back: impl FnOnce()) {
+        let roll_back = || {
+            self.oracle.begin_anew(backup.manifest.groups.iter().map(|export| export.group));
             roll_back();
         };
-        let emptied = self.restore_hosts(backup, true, roll_back).await;
+        self.found_anew(backup, roll_back).await;
         // The backup may be older than the run's short repair delay.
         self.set_policy().await;
-        emptied
     }
 
-    /// Restores a complete backup into a new directory, and returns the saved state of each range there.
+    /// The saved state of each range in a backup.
     pub fn saved_states(&self, backup: &Backup) -> Result<BTreeMap<GroupId, Vec<u8>>, Box<dyn Error>> {
-        let (disk, log) = self.restore_on_new_disk(&self.swarm, backup)?.ok_or("its restore is refused")?;
-        let (store, mut states) = (SnapshotStore::new(disk.process(), log.data_dir.join("snapshots")), BTreeMap::new());
-        let described = Vec::from_iter(backup.manifest.cluster.iter().flat_map(|cluster| &cluster.groups));
-        let is_range = |group| {
-            described.iter().any(|it| it.group == group && it.factory.as_deref() != Some(super::catalog::LEDGER))
-        };
-        for state in SharedLog::open(disk.process(), log)?.groups.into_iter().filter(|state| is_range(state.group)) {
-            let snapshot = state.snapshot.ok_or("a restored group has no snapshot")?;
-            let mut reader = store.open(state.group, state.bootstrap.replica, snapshot.meta.pos.index)?;
-            reader.sessions()?;
-            reader.read_to_end(states.entry(state.group).or_default())?;
+        let mut states = self.exported_states(backup)?;
+        for described in backup.manifest.cluster.iter().flat_map(|cluster| &cluster.groups) {
+            if described.factory.as_deref() == Some(super::catalog::LEDGER) {
+                states.remove(&described.group);
+            }
         }
         Ok(states)
     }

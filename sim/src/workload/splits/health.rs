@@ -7,8 +7,6 @@ use super::context::RunningHost;
 use crate::workload::mixed::Feature;
 use longboat::Cluster;
 use longboat::view::{CatalogAccess, Condition, Finding, FindingKind, Health, HostCondition, HostView, Severity};
-use longboat_cluster::planner::Goal;
-use longboat_logdb::GroupState;
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Membership, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -66,7 +64,6 @@ impl Context {
             });
             let has_lost_spread = members.voters.len() as u64 == ZONES
                 && !members.removed.is_empty()
-                && !self.is_misplaced(group)
                 && self.is_crowded(&host, &health, group);
             if !lacks_voters && !has_lost_spread {
                 continue;
@@ -90,11 +87,6 @@ impl Context {
             is_settled.then(|| (group, (newest.epoch(), Membership::clone(&members))))
         };
         self.oracle.live_groups().into_iter().filter_map(settled).collect()
-    }
-
-    /// Whether the restore of a cluster has put the group's keys in too few zones.
-    fn is_misplaced(&self, group: GroupId) -> bool {
-        self.oracle.keys_of(group).iter().any(|key| self.facts.crowded.borrow().contains(key))
     }
 
     /// Whether health says that it lacks the catalog, and that none of the group's hosts is up.
@@ -123,28 +115,7 @@ impl Context {
         if reported != crowded {
             return Err(format!("health reports {reported:?} as crowded, but {crowded:?} are"));
         }
-        if crowded.is_empty() {
-            return Ok(());
-        }
-        // The controller must spread a group again, unless a restore has crowded it. That takes the finding's remedy.
-        if !crowded.iter().all(|group| self.is_misplaced(**group)) {
-            return Err(format!("groups {crowded:?} have not regained their spread"));
-        }
-        let outcome = self.on(&host.shared, host.execute(Goal::Rebalance)).await;
-        let what = format!("groups {crowded:?} were restored in too few zones, and a rebalance gave {outcome:?}");
-        self.say(what.clone());
-        Err(what)
-    }
-
-    /// Notes the keys of the groups that the restore of a cluster has put in too few zones.
-    pub(super) fn note_crowded(&self, stores: &BTreeMap<HostId, Vec<GroupState>>) {
-        let has_crowd = |members: &Membership| {
-            let hosts = members.voters.iter().filter_map(|id| members.host_of(*id));
-            BTreeSet::from_iter(hosts.map(zone_of)).len() < members.voters.len()
-        };
-        let restored = stores.values().flatten();
-        let crowded = restored.filter(|state| state.snapshot.as_ref().is_some_and(|it| has_crowd(&it.meta.membership)));
-        self.facts.crowded.replace(crowded.flat_map(|state| self.oracle.keys_of(state.group)).collect());
+        if crowded.is_empty() { Ok(()) } else { Err(format!("groups {crowded:?} have not regained their spread")) }
     }
 
     async fn health(&self, host: &RunningHost) -> Option<Health> {

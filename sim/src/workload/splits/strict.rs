@@ -1,18 +1,15 @@
-//! The mistakes that strict hosts and the handshake refuse, and the founding of a new cluster from a backup.
+//! The mistakes that strict hosts and the handshake refuse.
 //!
-//! Checked: hosts without their volumes begin nothing; a host of another cluster exchanges no frame; and a cluster that is
-//! founded from a backup continues exactly from it, although callers and hosts fail meanwhile.
+//! Checked: hosts without their volumes begin nothing, and a host of another cluster exchanges no frame.
 
-use super::catalog::{LEDGER, LONG_TIMEOUT, Ledgers, RETRY_NANOS, SUBJECT};
+use super::catalog::{LEDGER, Ledgers, RETRY_NANOS, SUBJECT};
 use super::context::{RunningHost, all, both, next_poll};
-use super::restore::UNDONE_NANOS;
-use super::{Backup, Context, SECOND};
-use crate::check::timelines::Outsider;
+use super::{Context, SECOND};
 use crate::workload::mixed::Feature;
-use longboat::{InitOptions, NewGroup, OnlineRestoreError};
+use longboat::{InitOptions, NewGroup};
 use longboat_engine::{MachineFactory, Start, StartSpec};
 use longboat_raft::{HostId, Member, Membership, ReplicaId, StoreId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,19 +19,14 @@ use std::task::Poll;
 pub(super) enum Mistake {
     UnmountedVolumes,
     ForeignHost,
-    /// All directories are deleted, so that only a backup is left.
-    DeletedCluster,
 }
 
 impl Context {
     pub(super) fn draw_mistakes(&self) -> Vec<Mistake> {
         let (is_strict, has_catalog) = (self.features.is_strict(), self.has(Feature::Catalog));
-        // An extension keeps backups of the first cluster.
-        let restores = self.has(Feature::Restore) && self.features.restores_online() && !self.is_extension;
         let drawn = [
             (Mistake::UnmountedVolumes, is_strict),
             (Mistake::ForeignHost, self.has(Feature::ForeignHosts) && has_catalog && self.swarm.streams.is_some()),
-            (Mistake::DeletedCluster, is_strict && restores),
         ];
         drawn.into_iter().filter(|(_, is_drawn)| *is_drawn).map(|(mistake, _)| mistake).collect()
     }
@@ -45,7 +37,6 @@ impl Context {
         match mistake {
             Mistake::UnmountedVolumes => self.start_without_volumes().await,
             Mistake::ForeignHost => self.run_foreign_host().await,
-            Mistake::DeletedCluster => _ = self.found_from_backup().await,
         }
     }
 
@@ -71,7 +62,7 @@ impl Context {
         self.facts.unmounted.replace(hosts.clone());
         next_poll().await;
         self.drop_frames();
-        self.oracle.timelines().begin(BTreeMap::from_iter(hosts.into_iter().map(|host| (host, Outsider::Unmounted))));
+        self.oracle.timelines().begin(hosts);
     }
 
     /// Does what a program or an operator may do at each start, or on a finding's advice.
@@ -113,42 +104,6 @@ impl Context {
         self.hold([id]).await;
         self.oracle.timelines().set_foreign(None);
         self.facts.held.take();
-    }
-
-    async fn found_from_backup(&self) -> Option<()> {
-        let saved = self.take_complete_backup().await?;
-        self.pause(UNDONE_NANOS).await;
-        self.hold(self.all_hosts()).await;
-        self.pause_requests().await;
-        self.wipe(self.all_hosts().collect()).await;
-        self.oracle.begin_founding(&saved.history);
-        // They are those of the old cluster.
-        self.facts.backups.take();
-        self.drop_frames();
-        self.facts.held.take();
-        both(self.insist_on_founding(&saved.backup), self.insist_on_founding(&saved.backup)).await;
-        self.oracle.end_restore();
-        self.await_restored_catalog().await;
-        self.outcomes.borrow_mut().foundings += 1;
-        self.resume_requests();
-        Some(())
-    }
-
-    async fn insist_on_founding(&self, backup: &Backup) {
-        loop {
-            self.pause(RETRY_NANOS).await;
-            let Some(host) = self.any_host() else { continue };
-            let id = host.shared.config.host;
-            if backup.write_to(&self.disk(id).0).is_err() {
-                continue;
-            }
-            let outcome =
-                self.on(&host.shared, host.cluster().init_from_backup(&backup.dir, LONG_TIMEOUT, |_| {})).await;
-            self.awaits(format!("host {id}: the founding from a backup gave {outcome:?}"));
-            if matches!(outcome, Some(Ok(_) | Err(OnlineRestoreError::AlreadyRestored))) {
-                return;
-            }
-        }
     }
 }
 

@@ -128,11 +128,6 @@ impl Exclusion {
         self.file.write(EXCLUDED.name, &EXCLUDED.encode(&missed))
     }
 
-    /// Removes the files from the store of a stopped host.
-    pub(super) fn forget(&self) -> io::Result<()> {
-        [EXCLUDED.name, REJOIN].into_iter().try_for_each(|name| self.file.remove(name))
-    }
-
     /// Notes the store's durable records of its catalog, and of one that is being built.
     pub fn note_catalogs(&self, established: Option<CatalogId>, proposed: Option<CatalogId>) {
         let mut own = self.catalogs.lock();

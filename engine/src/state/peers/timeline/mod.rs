@@ -1,29 +1,25 @@
-//! A host's timeline, as its threads share it and as a restore changes it. `net::timeline` has the protocol.
+//! A host's timeline, as its threads share it. `net::timeline` has the protocol.
 //!
 //! Invariants:
-//! - A store leaves its timeline only by a restore, unless it belongs to no cluster, or its plan has started one.
-//! - A store that waits for a timeline has no replica that has run.
+//! - A store never leaves its timeline, unless it belongs to no cluster. Only releases up to 0.1.4 start timelines.
+//! - A store whose offline restore is unfinished runs no replica, and exchanges nothing but statements.
 
 mod exclusion;
 pub(crate) mod record;
 
 pub use exclusion::{CatalogId, Exclusion};
-pub use record::RestorePlan;
 
 use crate::state::HostShared;
 use crate::state::peers::fencing::PeerFile;
 use crate::status::timeline::{TimelineId, TimelineProblem, TimelineStatus};
-use longboat_raft::{HostId, StoreId, stable_hash};
+use longboat_raft::HostId;
 use longboat_transport::Affiliation;
 use parking_lot::{Mutex, RwLock};
-use record::{DECIDED, REPLACED, Record, Stage, Statement, TIMELINE, Vote};
+use record::{DECIDED, REPLACED, Record, Statement, TIMELINE};
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-
-/// The most earlier timelines that a record lists. The hosts of others are recognized by a majority.
-pub(crate) const EARLIER_MAX: usize = 256;
 
 /// The timeline of a host's store.
 pub struct Timeline {
@@ -42,7 +38,8 @@ pub struct Timeline {
     routes: RwLock<Routes>,
     /// Spares frames the lock: the host is on timeline zero, and knows of no peer that is not.
     is_plain: AtomicBool,
-    is_waiting: AtomicBool,
+    /// An earlier release has restored the store offline, and has not finished that.
+    is_held_back: AtomicBool,
     /// The hosts that frames were dropped for, since the poller last looked.
     wanted: Mutex<BTreeSet<HostId>>,
     status: Mutex<TimelineStatus>,
@@ -73,7 +70,7 @@ impl Timeline {
         let (record, successor) = (TIMELINE.read(&file)?, REPLACED.read(&file)?);
         let belonging = record.as_ref().map_or(Belonging::None, |record| Belonging::Cluster(record.plan.cluster));
         Ok(Self {
-            is_waiting: AtomicBool::new(record.as_ref().is_some_and(|record| record.timeline().is_none())),
+            is_held_back: AtomicBool::new(record.as_ref().is_some_and(|record| record.timeline().is_none())),
             decided_at: AtomicU64::new(DECIDED.read(&file)?.unwrap_or(0)),
             deciding: Mutex::default(),
             exclusion: Exclusion::open(file.clone())?,
@@ -94,9 +91,15 @@ impl Timeline {
         self.status.lock().clone()
     }
 
-    /// Whether the host is restored and has no timeline yet. Its replicas do not campaign meanwhile.
-    pub fn is_waiting(&self) -> bool {
-        self.is_waiting.load(SeqCst)
+    /// Keeps the host from serving, because an earlier release has left an offline restore unfinished. Call it before
+    /// the host is built. A restored store that has joined no timeline is held back without this call.
+    pub fn hold_back(&self) {
+        self.is_held_back.store(true, SeqCst);
+    }
+
+    /// Whether the store has an unfinished offline restore.
+    pub fn is_held_back(&self) -> bool {
+        self.is_held_back.load(SeqCst)
     }
 
     /// Notes that the host belongs to a cluster, so that it stays on its timeline. Returns false if it is just leaving
@@ -121,37 +124,6 @@ impl Timeline {
         let cluster = self.established.get().copied().or_else(restored)?;
         let plan = self.record.as_ref().map_or(0, |record| record.plan.digest);
         Some(Affiliation { cluster, plan, timeline: timeline.map(TimelineId::bits) })
-    }
-
-    /// Whether a stopped host's last restore had this plan, and it has missed no restore or rebuild since.
-    pub fn has_plan(&self, plan: &RestorePlan) -> bool {
-        let is_current = self.successor.is_none() && !self.exclusion.is_excluded();
-        is_current && self.record.as_ref().is_some_and(|record| record.plan.digest == plan.digest)
-    }
-
-    /// Whether a stopped host was last restored from this backup, or is on a timeline that `has_taken_it`.
-    pub fn continues(&self, backup: u64, has_taken_it: impl Fn(TimelineId) -> bool) -> bool {
-        let Some(record) = &self.record else { return has_taken_it(TimelineId::ZERO) };
-        // A store that waits has not run since it left a timeline, but does not record which of several was the last.
-        let left = record.earlier.first().copied().filter(|_| record.earlier.len() == 1);
-        record.plan.backup == backup || record.timeline().or(left).is_some_and(has_taken_it)
-    }
-
-    /// Records a restore in the store of a stopped host. If the store has belonged to the cluster, [bind](Self::bind) it
-    /// first.
-    ///
-    /// # Errors
-    /// If a file cannot be written. The restore must then be repeated.
-    pub fn restore(&self, store: StoreId, plan: RestorePlan) -> io::Result<()> {
-        let former = self.record.as_ref();
-        let nonce = nonce(store, former.map_or(0, |former| former.nonce));
-        let left = former.map_or(self.cluster().map(|_| TimelineId::ZERO), Record::timeline);
-        let earlier = left.into_iter().chain(former.into_iter().flat_map(|former| former.earlier.iter().copied()));
-        let earlier = earlier.take(EARLIER_MAX).collect();
-        let record = Record { plan, nonce, stage: Stage::Agreeing(Vote::default()), joined: [].into(), earlier };
-        self.file.write(TIMELINE.name, &TIMELINE.encode(&record))?;
-        self.exclusion.forget()?;
-        self.file.remove(REPLACED.name)
     }
 
     /// The date of the cluster's last restore or recovery, in nanoseconds since 1970. Zero if none is known.
@@ -225,14 +197,8 @@ impl Timeline {
 
     /// Returns the former status.
     pub(crate) fn set_status(&self, status: TimelineStatus) -> TimelineStatus {
-        self.is_waiting.store(status.id.is_none(), SeqCst);
         std::mem::replace(&mut self.status.lock(), status)
     }
-}
-
-/// A number that differs for each store, and for each restore into it.
-pub(crate) fn nonce(store: StoreId, former: u64) -> u64 {
-    stable_hash([(store.0 >> 64) as u64, store.0 as u64, former])
 }
 
 impl std::fmt::Debug for Timeline {
@@ -252,10 +218,8 @@ impl HostShared {
         self.stores.timeline.status()
     }
 
-    pub(crate) fn fail_as_replaced(&self, problem: &TimelineProblem) {
+    pub(crate) fn fail_by_timeline(&self, problem: &TimelineProblem) {
         let reason = problem.to_string();
-        self.stop_serving(&reason, || {
-            tracing::error!(reason, "this host has missed a restore, and has stopped serving")
-        });
+        self.stop_serving(&reason, || tracing::error!(reason, "this host does not serve because of a restore"));
     }
 }

@@ -16,15 +16,14 @@ use std::marker::PhantomData;
 pub(crate) const TIMELINE: StoredFile<Record> = StoredFile {
     name: "timeline",
     magic: *b"LBTIMEL1",
-    remedy: "move the data directory away and keep it, and restore the host or start it empty",
+    remedy: "move the data directory away and keep it, and start the host empty",
     contents: PhantomData,
 };
 /// The host that has shown this store's timeline to be replaced, and what it said.
 pub(crate) const REPLACED: StoredFile<(HostId, Statement)> = StoredFile {
     name: "replaced",
     magic: *b"LBREPLA1",
-    remedy: "the host has missed a restore, so move the data directory away and keep it, and restore the host or \
-             start it empty",
+    remedy: "the host has missed a restore, so move the data directory away and keep it, and start it empty",
     contents: PhantomData,
 };
 /// The rebuilt catalog that this store has missed.
@@ -39,19 +38,17 @@ pub(crate) const EXCLUDED: StoredFile<CatalogId> = StoredFile {
 pub(crate) const DECIDED: StoredFile<u64> =
     StoredFile { name: "decided", magic: *b"LBDECID1", remedy: "delete it", contents: PhantomData };
 
-/// What the restore of a whole cluster makes of a backup. Hosts that are to serve together need the same.
+/// The offline restore of a whole cluster, by a release up to 0.1.4.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestorePlan {
-    /// The cluster's ID.
-    pub cluster: u128,
-    /// The backup's ID.
-    pub backup: u64,
+pub(crate) struct RestorePlan {
+    pub(crate) cluster: u128,
+    pub(crate) backup: u64,
     /// A hash of the backup's ID, the hosts, and every group's members and epoch. It alone identifies the plan.
-    pub digest: u64,
+    pub(crate) digest: u64,
     /// The hosts of the restored cluster.
-    pub hosts: BTreeSet<HostId>,
-    /// The flags of `longboat restore` that give this plan, for messages.
-    pub flags: String,
+    pub(crate) hosts: BTreeSet<HostId>,
+    /// The flags of the command, for messages.
+    pub(crate) flags: String,
 }
 
 impl RestorePlan {
@@ -78,41 +75,24 @@ pub(crate) struct Record {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Stage {
-    /// No replica has run since the restore.
-    Agreeing(Vote),
+    /// No replica has run since the restore. The fields are the host's promise and acceptance in the choice of a
+    /// timeline, which only releases up to 0.1.4 make.
+    Agreeing(Ballot, Option<(Ballot, TimelineId)>),
     Settled(TimelineId),
 }
 
-/// The state of an acceptor in single-decree Paxos.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Vote {
-    pub(crate) promised: Ballot,
-    pub(crate) accepted: Option<(Ballot, TimelineId)>,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Ballot {
-    pub(crate) round: u32,
-    pub(crate) proposer: HostId,
-}
+/// A round, and the host that has begun it.
+type Ballot = (u32, HostId);
 
 impl Record {
     pub(crate) fn timeline(&self) -> Option<TimelineId> {
         if let Stage::Settled(id) = self.stage { Some(id) } else { None }
     }
 
-    pub(crate) fn has_plan_of(&self, other: &Self) -> bool {
-        self.plan.digest == other.plan.digest
-    }
-
-    /// Whether `host` has been on this timeline, and was restored again to get `theirs`.
-    pub(crate) fn has_outlived(&self, host: HostId, theirs: &Self) -> bool {
-        self.joined.get(&host).is_some_and(|nonce| *nonce != theirs.nonce)
-    }
-
     /// Whether `host`, which has this record, is known to have been on the timeline of `former` before.
     pub(crate) fn has_left(&self, host: HostId, former: &Self) -> bool {
-        former.has_outlived(host, self) || former.timeline().is_some_and(|id| self.earlier.contains(&id))
+        let is_restored_again = former.joined.get(&host).is_some_and(|nonce| *nonce != self.nonce);
+        is_restored_again || former.timeline().is_some_and(|id| self.earlier.contains(&id))
     }
 }
 
@@ -123,12 +103,12 @@ pub(crate) struct Statement {
     pub(crate) cluster: Option<u128>,
     /// Its durable record. A store that no restore has touched has none.
     pub(crate) record: Option<Record>,
-    /// It has stopped serving, because a later timeline has replaced its own.
+    /// It has stopped serving: it is replaced or lost, or its restore is unfinished.
     pub(crate) is_replaced: bool,
 }
 
 impl Statement {
-    /// `None` until the host has agreed on one.
+    /// `None` if the host was restored, and has never joined a timeline.
     pub(crate) fn timeline(&self) -> Option<TimelineId> {
         self.record.as_ref().map_or(Some(TimelineId::ZERO), Record::timeline)
     }

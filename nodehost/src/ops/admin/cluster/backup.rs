@@ -1,10 +1,11 @@
 //! `cluster backup`. The backup is cancelled when its client disconnects.
 
 use super::{Failure, Progress, Reply};
-use crate::{BackupError, BackupLocation, BackupOptions, BackupProgress, NodeHost};
+use crate::{BackupError, BackupLocation, BackupOptions, BackupProgress, GroupId, NodeHost};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ pub(super) struct Backup {
     timeout_ms: u32,
     export_timeout_ms: u32,
     allow_stale: bool,
+    groups: Option<BTreeSet<GroupId>>,
 }
 
 pub(super) fn backup(host: &NodeHost, args: Backup, reply: &mut Reply) -> Result<Value, Failure> {
@@ -28,6 +30,7 @@ pub(super) fn backup(host: &NodeHost, args: Backup, reply: &mut Reply) -> Result
     options.barrier_timeout = Duration::from_millis(args.timeout_ms.into());
     options.export_timeout = Duration::from_millis(args.export_timeout_ms.into());
     options.allow_stale = args.allow_stale;
+    options.groups = args.groups;
     let latest = Arc::new(Mutex::new(None));
     let shown = Arc::clone(&latest);
     let backup = host.cluster().backup(&args.dir, options, move |progress| {

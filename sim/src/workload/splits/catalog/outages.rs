@@ -3,9 +3,9 @@
 use super::{Context, LEDGER, LONG_TIMEOUT, MILLI, RETRY_NANOS, SECOND, SUBJECT, VICTIM};
 use crate::machines::in_memory::{Add, Ledger};
 use crate::workload::splits::context::both;
-use longboat::{InitOptions, InitialMembers, NewGroup, PlacementError, RestoreOptions, RestorePlacement};
+use longboat::{InitOptions, NewGroup, OnlineRestoreOptions, PlacementError};
 use longboat_engine::config::FIRST_EPOCH;
-use longboat_raft::{HostId, ProposeOptions, ReplicaId};
+use longboat_raft::{HostId, ProposeOptions};
 use longboat_rsm::{Pending, PendingBatch};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -14,8 +14,6 @@ use std::path::Path;
 /// A majority of five hosts, without those of the run's ordinary group.
 pub(super) const MAJORITY: [HostId; 3] = [VICTIM, HostId(4), HostId(5)];
 const OUTAGES: usize = 3;
-/// The host and the replica that import the deleted group.
-const IMPORTER: (ReplicaId, HostId) = (ReplicaId(99), HostId(4));
 
 impl Context {
     /// Returns once these hosts are down.
@@ -103,7 +101,7 @@ impl Context {
         self.set_policy().await;
     }
 
-    pub(super) async fn import_deleted_group(&self) {
+    pub(super) async fn restore_deleted_group(&self) {
         self.wait_until(|| self.can_lose_victim()).await;
         self.create_subject(&[HostId(1), HostId(2), VICTIM]).await;
         let backup = loop {
@@ -114,7 +112,7 @@ impl Context {
                 break backup;
             }
         };
-        // Without the victim, the catalog's leader repeats the deletion during and after the import.
+        // Without the victim, the catalog's leader repeats the deletion while the restore begins.
         if self.rng().chance(500) {
             self.hold([VICTIM]).await;
         }
@@ -125,14 +123,17 @@ impl Context {
             }
         };
         self.insist("the deletion", delete).await;
-        let mut options = RestoreOptions::default();
-        (options.groups, options.allow_unknown_groups) = (Some([SUBJECT].into()), true);
-        options.placement = RestorePlacement::Members(InitialMembers::voters([IMPORTER]));
-        self.hold([IMPORTER.1]).await;
-        self.restore_host(IMPORTER.1, &backup, &options).await;
-        self.facts.held.borrow_mut().remove(&IMPORTER.1);
-        self.pause(SECOND).await;
-        self.facts.held.take();
+        let restore = async {
+            let options = OnlineRestoreOptions::default().groups([SUBJECT]);
+            while !matches!(self.restore_at_any_host(&backup, options.clone()).await, Some(Ok(_))) {
+                self.pause(RETRY_NANOS).await;
+            }
+        };
+        let release = async {
+            self.pause(SECOND).await;
+            self.facts.held.take();
+        };
+        both(restore, release).await;
         // A replica that has missed the deletion is superseded now, and only an operator removes its data.
         let is_clean = |host: HostId| {
             self.host(host)

@@ -55,12 +55,8 @@ impl Context {
         let lost = self.draw_lost_hosts();
         // Hosts that have all just begun on empty directories could not tell that the cluster has had a catalog.
         self.awaits(format!("only the hosts {lost:?} know of the catalog"));
-        // And restored hosts that have yet to agree on a timeline may be no majority without the lost ones.
-        let knows_catalog = |host: &RunningHost| {
-            !lost.contains(&host.shared.config.host)
-                && host.cluster().record().is_some()
-                && host.shared.timeline_status().id.is_some()
-        };
+        let knows_catalog =
+            |host: &RunningHost| !lost.contains(&host.shared.config.host) && host.cluster().record().is_some();
         self.wait_until(|| !self.has(Feature::Catalog) || self.hosts().iter().any(knows_catalog)).await;
         self.facts.rejoining.borrow_mut().retain(|host| !lost.contains(host));
         self.hold(lost.clone()).await;

@@ -1,10 +1,9 @@
 //! Exports a group's newest snapshot from a stopped host.
 
-use super::{has_store, open_store};
 use crate::{ConfigError, NodeHostConfig};
 use longboat_engine::stored_lineage;
 use longboat_io::{NamedDisk, RealDisk, SharedDisk};
-use longboat_logdb::{GroupState, LogDb, LogReader, Opened};
+use longboat_logdb::{GroupState, LogDb, LogReader, Opened, SharedLog};
 use longboat_raft::{EntryKind, GroupId, Index, Membership, Run};
 use longboat_rsm::lineage::SplitChild;
 use longboat_rsm::snapshot::{SnapshotError, SnapshotStore};
@@ -14,6 +13,8 @@ use std::sync::Arc;
 
 /// The bytes of entries that are read at once.
 const READ_BYTES: usize = 1 << 20;
+/// The last file written when a log store is created (docs/internals/log-format.md). Without it, there is no store.
+const STORE_FILE: &str = "store";
 
 /// The error returned by [`export_snapshot`].
 #[derive(Debug, thiserror::Error)]
@@ -62,8 +63,8 @@ pub struct Exported {
     pub index: Index,
     /// The last index in the replica's log. The export lacks the entries after `index`, which may be acknowledged writes.
     pub last_index: Index,
-    /// The splits among those entries. The export still has these children's parts, so do not import it beside them.
-    /// To export both halves, start the host and take a backup with [`allow_stale`](crate::BackupOptions::allow_stale).
+    /// The splits among those entries. The export still has these children's parts, so do not restore it beside them.
+    /// To export both halves, start the host and export each with [`allow_stale`](crate::SnapshotOptions::allow_stale()).
     pub later_splits: Vec<SplitChild>,
 }
 
@@ -113,10 +114,11 @@ fn export_stored(
     config.validate()?;
     longboat_io::check_local_path(to).map_err(SnapshotError::Io)?;
     let disk = NamedDisk::wrap(&(Arc::new(RealDisk) as SharedDisk));
-    if !has_store(&disk, config)? {
+    // Opening a mistaken directory would create a store.
+    if !disk.exists(&config.data_dir.join(STORE_FILE)).map_err(longboat_logdb::OpenError::from)? {
         return Err(ExportError::NoStore { dir: config.data_dir.clone() });
     }
-    let Opened { mut log, groups, .. } = open_store(config, &disk)?;
+    let Opened { mut log, groups, .. } = SharedLog::open(Arc::clone(&disk), config.log())?;
     let store = SnapshotStore::new(disk, config.data_dir.join("snapshots"));
     let state = groups.into_iter().find(|s| s.group == group && !s.removed);
     let newest = state.and_then(|state| Some((state.snapshot.as_ref()?.meta.pos.index, state)));
