@@ -24,25 +24,6 @@ const DEAD_DISK_NANOS: u64 = 60_000 * MILLI;
 const READS_MAX: u64 = 60;
 /// The most files that a process can still open under a descriptor limit.
 const HANDLES_LEFT_MAX: u64 = 3;
-/// Upper bounds on the mean interval between faults and on their duration once they resume, in nanoseconds.
-const RESUMED_INTERVAL_NANOS_MAX: u64 = 400 * MILLI;
-const RESUMED_DURATION_NANOS_MAX: u64 = 1_000 * MILLI;
-
-/// Faults that lose no data and heal on their own. Only these resume at the end of a run.
-const TRANSIENT: [FaultKind; 12] = [
-    FaultKind::Cut,
-    FaultKind::Partition,
-    FaultKind::IsolateLeader,
-    FaultKind::Kill,
-    FaultKind::PowerLoss,
-    FaultKind::KillThenPowerLoss,
-    FaultKind::Blackout,
-    FaultKind::Pause,
-    FaultKind::Suspend,
-    FaultKind::Reset,
-    FaultKind::SlowLink,
-    FaultKind::Close,
-];
 
 /// A deferred action: the second half of a fault, or its end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -16,7 +16,7 @@ use std::io;
 use std::sync::Arc;
 
 /// Has a host durably refuse new groups with these IDs.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct KeepAncestors(pub(crate) BTreeSet<GroupId>);
 
 impl Method for KeepAncestors {

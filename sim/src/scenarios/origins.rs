@@ -14,7 +14,6 @@ use std::sync::Arc;
 
 const SECOND: u64 = 1_000_000_000;
 const GROUP: GroupId = GroupId(9);
-const HOSTS: [u64; 3] = [1, 2, 3];
 
 /// A one-member group with data is restarted with three members. That is refused, and the two new replicas stop.
 pub fn new_hosts_with_an_extended_bootstrap_list_stop() {
