@@ -2,7 +2,7 @@
 
 import unittest
 
-from check_cli import parse_help
+from check_cli import parse_help, read_removals, removal_problems
 from check_samples import compile_error, fenced, problems, program, read_list
 
 PAGE = """
@@ -49,6 +49,21 @@ class Checks(unittest.TestCase):
             (problems(broken, {}, changelog), "is not listed"),
             (problems({}, listed, changelog), "but compiles"),
             (problems(broken, listed, ""), "lacks its line"),
+        ]:
+            [problem] = found
+            self.assertIn(expected, problem)
+
+    def test_a_command_may_go_only_with_its_line_of_the_changelog(self) -> None:
+        listed = read_removals("# A comment\ntool load: Run `tool init`\n")
+        old = {"tool", "tool load", "tool load --from VALUE", "tool loads"}
+        new = {"tool", "tool loads"}
+        changelog = "- Run\n  `tool init` instead."
+        self.assertEqual(list(removal_problems(old, new, listed, changelog)), [])
+        for found, expected in [
+            (removal_problems(old, {"tool"}, listed, changelog), "tool loads is removed"),
+            (removal_problems(old, new | {"tool load"}, listed, changelog), "but exists"),
+            (removal_problems(new, new, listed, changelog), "never released"),
+            (removal_problems(old, new, listed, ""), "lacks its line"),
         ]:
             [problem] = found
             self.assertIn(expected, problem)

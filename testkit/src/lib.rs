@@ -34,7 +34,7 @@ pub use older_store::older_store;
 pub use probe::{Call, Probe};
 pub use process::Process;
 pub use requests::{export, put, put_batch, read, read_once, snapshot, start_alone, write};
-pub use restore::restore_with_deleted;
+pub use restore::{complete_backup, restore_with_deleted, with_a_catalog};
 pub use states::{Counters, KEYS, List, Shard, Sum};
 pub use system::{await_closed_store, copy_dir, count_files, flip_a_bit, has_files, relay, temp_dir, tunnel};
 pub use wait::{SetOnDrop, TIMEOUT, assert_has, until, wait_for};

@@ -50,6 +50,7 @@ fn every_kind_of_command_works_with_an_administrators_certificate() {
     let (dir, host) = secure_host();
     host.start_replicas([spec(1, 1, 1, Sum::default())]).unwrap();
     host.wait_ready(TIMEOUT).unwrap();
+    with_a_catalog(&host);
     let backup = dir.path().join("backup");
     for (words, text) in [
         ("status --json", "\"host\":1"),
@@ -58,13 +59,13 @@ fn every_kind_of_command_works_with_an_administrators_certificate() {
         ("cluster hosts --json", "\"host\":1"),
         ("rebalance --dry-run --json", "\"steps\""),
         ("cert reload", "TLS files loaded"),
-        (&format!("backup --json --to {}", backup.display()), "\"ok\":true"),
+        (&format!("cluster backup --json --to {}", backup.display()), "\"ok\":true"),
     ] {
         expect(&remote(&dir, &host, &format!("{words} {TLS}")), true, text);
     }
-    expect(&remote(&dir, &host, &format!("backup --to backup {TLS}")), false, "give its absolute path");
+    expect(&remote(&dir, &host, &format!("cluster backup --to backup {TLS}")), false, "give its absolute path");
     let own = dir.path().join("data/snapshots/backup");
-    expect(&remote(&dir, &host, &format!("backup --to {} {TLS}", own.display())), false, "the host deletes");
+    expect(&remote(&dir, &host, &format!("cluster backup --to {} {TLS}", own.display())), false, "the host deletes");
 }
 
 #[test]

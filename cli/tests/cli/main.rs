@@ -101,24 +101,12 @@ fn export(data: &Path, to: &Path) -> PathBuf {
 }
 
 #[test]
-fn snapshot_is_exported_inspected_verified_and_imported_elsewhere() {
-    let (data, to, other) = (made(), temp_dir(), temp_dir());
+fn snapshot_is_exported_inspected_and_verified() {
+    let (data, to) = (made(), temp_dir());
     let dir = export(data.path(), to.path());
     let dir = dir.to_str().unwrap();
     expect(&longboat(&["inspect", dir]), true, "replica 1 on host 1, voter");
     expect(&longboat(&["verify", dir]), true, "ok, group 3");
-
-    let into = other.path().to_str().unwrap();
-    let import = ["import", "--data-dir", into, "--host-id", "2", "--replica", "2", "--members", "2=2", dir];
-    expect(&longboat(&import.map(|arg| if arg == "2=2" { "2=2,3=2" } else { arg })), false, "both on host 2");
-    expect(&longboat(&import), true, "in epoch 2");
-    expect(&longboat(&import), true, "already imported");
-    let host = host(other.path(), 2);
-    let group = start(&host, ReplicaStart::Restart, 2);
-    assert_eq!(group.read((), TIMEOUT).unwrap().wait(), Ok(42), "what the snapshot stands for");
-    expect(&longboat(&import), false, "in use");
-    drop(group);
-    host.close(TIMEOUT).unwrap();
 }
 
 #[test]
@@ -140,16 +128,9 @@ fn a_directory_that_is_no_host_s_is_refused_and_left_as_it_was() {
 fn corruption_and_mistakes_are_refused_with_their_cause() {
     let (data, to) = (made(), temp_dir());
     let dir = export(data.path(), to.path());
-    let into = temp_dir();
-    let (into, data) = (into.path().to_str().unwrap(), data.path().to_str().unwrap());
+    let data = data.path().to_str().unwrap();
     let path = dir.as_path();
     let dir = path.to_str().unwrap();
-    let import = |members| {
-        longboat(&["import", "--data-dir", into, "--host-id", "2", "--replica", "2", "--members", members, dir])
-    };
-    expect(&import("2=5"), false, "does not include replica 2 on host 2");
-    assert_eq!(count_files(Path::new(into)), 0, "no store is made for whom it was not meant");
-    expect(&import("two"), false, "ID=HOST");
     let file = path.join("snapshot.bin");
     let mut bytes = std::fs::read(&file).unwrap();
     let at = bytes.len() / 2;
@@ -159,7 +140,6 @@ fn corruption_and_mistakes_are_refused_with_their_cause() {
     let verified = longboat(&["verify", "--json", dir]);
     let line = json_of(&verified);
     assert_eq!((verified.status.success(), &line["ok"]), (false, &false.into()));
-    expect(&import("2=2"), false, "corrupt");
     let to = to.path().to_str().unwrap();
     expect(
         &longboat(&["export", "--data-dir", data, "--host-id", "1", "--group", "9", "--to", to]),

@@ -40,7 +40,6 @@ fn every_command_escapes_paths_and_prints_valid_json_for_them() {
             ("snapshot inspect @/export --json", 0),
             ("snapshot export --data-dir @/data --host-id 1 --group 3 --allow-stale --to @", 0),
             ("snapshot export --data-dir @/data --host-id 1 --group 3 --allow-stale --to @ --json", 0),
-            ("snapshot import --data-dir @/new --host-id 1 --replica 1 --members 1=1 @/none", 1),
             ("store inspect --data-dir @/data", 0),
             ("store verify --data-dir @/data", 0),
             ("config check @/host.toml", 0),

@@ -126,7 +126,8 @@ fn the_command_gives_up_on_a_host_that_does_not_answer() {
     // These may be silent for up to an hour at a host that works.
     let start = std::time::Instant::now();
     std::thread::scope(|scope| {
-        let timed = ["cluster health", "cluster recover --yes", "drain", "group 1", "rebalance", "backup --to x"];
+        let timed =
+            ["cluster health", "cluster recover --yes", "drain", "group 1", "rebalance", "cluster backup --to x"];
         for command in timed.into_iter().chain(["status --check", "groups", "decommission 2 --undo"]) {
             let dir = dir.path();
             scope.spawn(move || assert_has(&refusal(dir, &format!("{command} --timeout 2s")), "timed out"));

@@ -38,29 +38,19 @@ pub(crate) struct Holder<'a> {
 
 impl Census {
     /// Asks the catalog, and every host that is neither retired nor lost.
-    pub(crate) async fn take(node: &Arc<Node>, catalog: Option<&Catalog>) -> Result<Self, ClusterError> {
-        let mut contents = match catalog {
-            Some(catalog) => Some(catalog.contents(REQUEST_TIMEOUT).await?),
-            None => None,
-        };
+    pub(crate) async fn take(node: &Arc<Node>, catalog: &Catalog) -> Result<Self, ClusterError> {
+        let mut contents = catalog.contents(REQUEST_TIMEOUT).await?;
         let (mut hosts, mut departures) = (node.hosts(), Departures::known_to(node.rpc()));
-        if let Some(contents) = &contents {
-            hosts.extend(contents.summary.hosts.keys());
-            // A restored catalog names hosts that have yet to start.
-            hosts.extend(
-                contents.groups.values().filter(|record| !record.is_deleted()).flat_map(|record| &record.hosts),
-            );
-            departures.add_recorded(&contents.summary.hosts);
-        }
+        hosts.extend(contents.summary.hosts.keys());
+        hosts.extend(contents.groups.values().filter(|record| !record.is_deleted()).flat_map(|record| &record.hosts));
+        departures.add_recorded(&contents.summary.hosts);
         hosts.retain(|host| *host == node.rpc().id() || !departures.has_left(*host));
         let census = Self::of_hosts(node, hosts, None).await?;
-        if let (Some(catalog), Some(contents)) = (catalog, &mut contents) {
-            // A new epoch on a host of another cluster would supersede that cluster's group.
-            node.check_one_cluster(REQUEST_TIMEOUT).await?;
-            let ranges = Vec::from_iter(census.traces.keys().copied().filter(|group| census.merges(*group)));
-            catalog.add_merged(&mut contents.groups, ranges, REQUEST_TIMEOUT).await?;
-        }
-        Ok(Self { catalog: contents, ..census })
+        // A new epoch on a host of another cluster would supersede that cluster's group.
+        node.check_one_cluster(REQUEST_TIMEOUT).await?;
+        let ranges = Vec::from_iter(census.traces.keys().copied().filter(|group| census.merges(*group)));
+        catalog.add_merged(&mut contents.groups, ranges, REQUEST_TIMEOUT).await?;
+        Ok(Self { catalog: Some(contents), ..census })
     }
 
     /// Asks these hosts, about all groups or `only` some.

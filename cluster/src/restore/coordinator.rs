@@ -174,7 +174,7 @@ impl Coordinator {
     async fn census(&self, catalog: &Catalog) -> Result<Census> {
         let (rpc, grace) = (self.node.rpc(), self.node.rpc().after(CONNECT_GRACE.min(self.options.timeout / 2)));
         loop {
-            match Census::take(&self.node, Some(catalog)).await?.complete() {
+            match Census::take(&self.node, catalog).await?.complete() {
                 Err(ClusterError::HostsUnreachable { .. }) if rpc.now() < grace => {
                     self.node.sleep(4 * RETRY_PAUSE).await?
                 }

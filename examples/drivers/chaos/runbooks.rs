@@ -39,11 +39,11 @@ pub(crate) fn run(old: &Path, dir: &Path, clients: u64, seed: u64) -> Result {
         println!("{name}");
     }
     let backup_start = registers::nanos(epoch);
-    longboat(dir, "backup --data-dir data-1 --to backup")?;
+    longboat(dir, "cluster backup --data-dir data-1 --to backup")?;
     let backup_end = registers::nanos(epoch);
     longboat(dir, "backup verify backup")?;
     await_operations(&load)?;
-    println!("backed up a host");
+    println!("backed up the cluster");
 
     let mut keys = load.finish();
     note(&mut keys, before);
@@ -149,13 +149,8 @@ fn move_host(cluster: &mut Cluster) -> Result {
 
 fn restore(dir: &Path) -> Result<Cluster> {
     let mut cluster = Cluster::new(dir, RESTORED_HOSTS)?;
-    for host in RESTORED_HOSTS {
-        longboat(dir, &format!("restore --from backup --data-dir data-{host} --host-id {host} --hosts 1=4,2=5,3=6"))?;
-        cluster.start(host)?;
-        // An operator takes a while to reach the next host. The wait must not be logged as an error.
-        if host == RESTORED_HOSTS[0] {
-            cluster.await_log(host, "a restored group does not serve")?;
-        }
-    }
+    cluster.await_founding();
+    RESTORED_HOSTS.into_iter().try_for_each(|host| cluster.start(host))?;
+    longboat(dir, "cluster init --new --from backup --data-dir data-4")?;
     Ok(cluster)
 }

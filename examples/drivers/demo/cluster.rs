@@ -59,8 +59,8 @@ struct Host {
 pub(crate) struct Cluster {
     binary: PathBuf,
     dir: PathBuf,
-    /// The hosts that have every group from the start.
-    members: String,
+    /// The hosts that bootstrap every group, unless the groups are to be restored.
+    members: Option<String>,
     groups: u16,
     hosts: Vec<Host>,
     servers: Servers,
@@ -74,9 +74,9 @@ pub(crate) struct Alone {
 }
 
 impl Alone {
-    /// Returns the number of running replicas, if the host replies.
-    pub(crate) fn running(&self) -> Option<u16> {
-        fields(self.resp)?.get("groups")?.parse().ok()
+    /// Whether the host answers for every group.
+    pub(crate) fn serves(&self) -> bool {
+        answers(self.resp)
     }
 }
 
@@ -91,24 +91,26 @@ pub(crate) fn ports<const N: usize>(ids: [u64; N]) -> Result<Ports, Box<dyn Erro
 impl Cluster {
     /// Starts all hosts. `resp` are the clients' ports; free ones are taken when there are none.
     pub(crate) fn start(dir: &Path, plan: Plan, resp: Option<[u16; HOSTS]>) -> Result<Self, Box<dyn Error>> {
-        Self::start_as(dir, plan, resp, [1, 2, 3], ports([1, 2, 3])?)
+        Self::start_as(dir, plan, resp, ports([1, 2, 3])?, true)
     }
 
-    /// Like [`Cluster::start`], with the given host IDs. Every host in `raft` is a peer.
+    /// Like [`Cluster::start`], for the three hosts in `raft`. Unless they bootstrap, they wait to be founded.
     pub(crate) fn start_as(
         dir: &Path,
         plan: Plan,
         resp: Option<[u16; HOSTS]>,
-        ids: [u64; HOSTS],
         raft: Ports,
+        bootstraps: bool,
     ) -> Result<Self, Box<dyn Error>> {
+        let ids = Vec::from_iter(raft.keys().copied());
         let binary = sibling("test_host")?;
         let resp: Vec<_> = match resp {
             Some(ports) => Vec::from(ports),
             None => free_ports(HOSTS)?,
         };
-        for id in ids {
-            std::fs::write(dir.join(format!("host-{id}.toml")), config(id, &raft, &plan))?;
+        let strict = if bootstraps { "" } else { "[cluster]\nstrict = true\n" };
+        for &id in &ids {
+            std::fs::write(dir.join(format!("host-{id}.toml")), config(id, &raft, &plan) + strict)?;
         }
         let host = |(id, port): (u64, &u16)| Host {
             id,
@@ -116,8 +118,8 @@ impl Cluster {
             before: Stats::default(),
             now: Stats::default(),
         };
-        let hosts = ids.into_iter().zip(&resp).map(host).collect();
-        let members = ids.map(|id| id.to_string()).join(",");
+        let hosts = ids.iter().copied().zip(&resp).map(host).collect();
+        let members = bootstraps.then(|| Vec::from_iter(ids.iter().map(u64::to_string)).join(","));
         let servers = Servers::default();
         let mut cluster = Self { binary, dir: dir.to_owned(), members, groups: plan.groups, hosts, servers };
         for n in 0..HOSTS {
@@ -144,7 +146,8 @@ impl Cluster {
         let Host { id, resp, .. } = &self.hosts[n];
         let mut command = Command::new(&self.binary);
         command.arg("--config").arg(self.dir.join(format!("host-{id}.toml"))).args(["--listen", &resp.to_string()]);
-        command.args(["--groups", &self.groups.to_string(), "--members", &self.members]);
+        command.args(["--groups", &self.groups.to_string()]);
+        command.args(self.members.iter().flat_map(|members| ["--members", members]));
         // The hosts would warn of every fault that the demo causes.
         if std::env::var_os("RUST_LOG").is_none() {
             command.env("RUST_LOG", "error");
@@ -169,7 +172,7 @@ impl Cluster {
     pub(crate) fn wait_ready(&mut self) -> Result<Duration, Box<dyn Error>> {
         let start = Instant::now();
         for n in 0..HOSTS {
-            while !self.answers(n) {
+            while !answers(self.hosts[n].resp) {
                 self.check_running()?;
                 if start.elapsed() > READY_WITHIN {
                     return Err(format!("host {} is not ready after {READY_WITHIN:?}", n + 1).into());
@@ -178,11 +181,6 @@ impl Cluster {
             }
         }
         Ok(start.elapsed())
-    }
-
-    fn answers(&self, n: usize) -> bool {
-        let asked = Client::connect(self.hosts[n].resp, READY_WITHIN).and_then(|mut client| client.ask(&[b"DBSIZE"]));
-        matches!(asked, Ok(Reply::Integer(_)))
     }
 
     /// Fails if a host has exited unexpectedly.
@@ -213,6 +211,11 @@ impl Cluster {
     pub(crate) fn busiest_leader(&self) -> usize {
         (0..HOSTS).max_by_key(|&n| self.hosts[n].now.groups_led).expect("there are hosts")
     }
+}
+
+fn answers(address: SocketAddr) -> bool {
+    let asked = Client::connect(address, READY_WITHIN).and_then(|mut client| client.ask(&[b"DBSIZE"]));
+    matches!(asked, Ok(Reply::Integer(_)))
 }
 
 fn config(id: u64, raft: &Ports, plan: &Plan) -> String {

@@ -25,7 +25,7 @@ struct Options {
     /// Run the cluster on client ports 6401 to 6403, without load or faults, until Enter is pressed.
     #[arg(long, conflicts_with = "torture")]
     serve: bool,
-    /// Lose two of the three hosts, then recover on new hosts from exported snapshots.
+    /// Lose two of the three hosts, then found a new cluster from exported snapshots.
     #[arg(long, conflicts_with_all = ["torture", "serve"])]
     repair: bool,
     /// Number of concurrent clients.

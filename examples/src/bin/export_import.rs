@@ -1,10 +1,10 @@
-//! Backs up a group with an export, loses its only host, and restores the group on a new one.
+//! Backs up a group with an export, loses its only host, and restores the group in a new cluster.
 
 #![forbid(unsafe_code)]
 
 use longboat::{
-    GroupConfig, GroupId, HostId, Import, Index, InitialMembers, MachineError, NodeHost, NodeHostConfig, ReplicaId,
-    ReplicaStart, SnapshotOptions, SnapshotOutcome, StateMachine,
+    GroupConfig, GroupId, HostId, HostOptions, Index, MachineError, NodeHost, NodeHostConfig, ReplicaId, ReplicaStart,
+    SnapshotOptions, SnapshotOutcome, StateMachine,
 };
 use std::error::Error;
 use std::io::{Read, Write};
@@ -69,13 +69,16 @@ fn main() -> Result<(), Box<dyn Error>> {
     host.close(TIMEOUT)?;
     std::fs::remove_dir_all(host_config(1).data_dir)?;
 
-    // Import before the host is opened. With more members, each host imports the same export with the same list.
-    let members = InitialMembers::voters([(ReplicaId(2), HostId(2))]);
-    longboat::import_snapshots(&host_config(2), [Import::new(export, ReplicaId(2), members)])?;
+    // With more hosts, open them all first. The call sends the export to each host that gets a replica.
+    let mut options = HostOptions::default();
+    options.cluster.strict = true;
+    let host = NodeHost::builder(host_config(2)).options(options).open()?;
+    let report = host.cluster().init_from_backup(export, TIMEOUT, |_| {}).wait()?;
+    println!("restored in epoch {}", report.restore.groups[0].epoch);
 
-    let host = NodeHost::open(host_config(2))?;
+    // No factory manages the group, so its replica is only stored. It has the ID of its host.
     let group = host.start_replica(ReplicaStart::Restart, group_config(2), Notes::default)?;
-    group.propose(", and after the import".to_owned(), TIMEOUT)?.wait()?;
+    group.propose(", and after the restore".to_owned(), TIMEOUT)?.wait()?;
     println!("host 2 reads: {}", group.read((), TIMEOUT)?.wait()?);
     Ok(host.close(TIMEOUT)?)
 }

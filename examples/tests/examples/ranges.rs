@@ -2,9 +2,9 @@
 
 use longboat::testing::CommandBatch;
 use longboat::{
-    ChangeKind, Client, ClientSession, CursorOptions, DiskMachine, Factory, GroupConfig, GroupId, HostId, Import,
-    Index, InitialMembers, MachineError, MachineKind, NewGroup, OnDisk, PlacementError, Postcard, ReplicaId,
-    ReplicaKind, RequestError, SavePart, SnapshotOptions, SnapshotOutcome, Split, SplitMethod, StopSignal, StoreReader,
+    ChangeKind, Client, ClientSession, CursorOptions, DiskMachine, Factory, GroupConfig, GroupId, HostId, Index,
+    MachineError, MachineKind, NewGroup, OnDisk, PlacementError, Postcard, ReplicaId, ReplicaKind, RequestError,
+    SavePart, SnapshotOptions, SnapshotOutcome, Split, SplitMethod, StopSignal, StoreReader,
 };
 use longboat_examples::range::{Command, END, Query, RangeKv, Reply, Store};
 use std::sync::Arc;
@@ -259,10 +259,10 @@ fn a_data_directory_tells_what_it_needs_of_the_store() {
     let bounds = reader.storage_bounds(PARENT).unwrap();
     assert!(!bounds.contains(&Index::ZERO) && bounds.contains(&saved) && bounds.contains(&index), "{bounds:?}");
 
-    // An import replaces the storage.
+    // A restore replaces the storage.
     let id = hosts.add_closed();
-    let members = InitialMembers::voters([(ReplicaId(id), HostId(id))]);
-    longboat::import_snapshots(&hosts.config(id), [Import::new(dir, ReplicaId(id), members)]).unwrap();
+    hosts.found_from(&[id], dir);
+    hosts.close(id);
     let reader = StoreReader::open(hosts.dir(id), None).unwrap();
     assert!(!reader.needs_own_storage(PARENT));
     assert_eq!(reader.storage_bounds(PARENT), None);

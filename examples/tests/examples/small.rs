@@ -28,7 +28,8 @@ fn export_import_restores_the_state_at_the_export() {
     let expected = [
         "exported 17 bytes of state",
         "host 1 reads: before the export, and after it",
-        "host 2 reads: before the export, and after the import",
+        "restored in epoch 2",
+        "host 2 reads: before the export, and after the restore",
     ];
     assert_eq!(lines(env!("CARGO_BIN_EXE_export_import")), expected);
 }

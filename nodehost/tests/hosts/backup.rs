@@ -1,20 +1,22 @@
-//! Backup and restore of whole hosts.
+//! The directory of a backup: its exports, its resumption and its verification.
 
 mod crashes;
 mod frozen;
 mod manifest;
-mod partial;
 mod splits;
 
 use crate::descriptors::with_descriptors;
+use longboat::driven::BackupSource;
 use longboat::*;
+use longboat_io::{RealDisk, SharedDisk};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use testkit::*;
 
-pub(crate) fn proceed(_: BackupProgress) -> ControlFlow<()> {
+fn proceed(_: BackupProgress) -> ControlFlow<()> {
     ControlFlow::Continue(())
 }
 
@@ -28,19 +30,26 @@ fn patient() -> BackupOptions {
     options
 }
 
-/// Takes a complete backup.
-pub(crate) fn back_up(host: &NodeHost) -> TempDir {
-    let dir = temp_dir();
-    let manifest = host.backup(&dir, patient(), proceed).unwrap().manifest;
-    assert!(manifest.is_complete(), "{:?}", manifest.skipped);
-    dir
+/// Makes one attempt on this thread, which `Cluster::backup` would make on another.
+fn attempt_on(
+    disk: SharedDisk,
+    host: &NodeHost,
+    dir: &Path,
+    options: &BackupOptions,
+    mut progress: impl FnMut(BackupProgress) -> ControlFlow<()>,
+) -> Result<BackupReport, BackupError> {
+    let node = Arc::clone(with_a_catalog(host).node());
+    let source = BackupSource { node, disk, new_id: 7, unix_s: || 1 };
+    longboat_cluster::blocking::block_on(source.back_up(dir, options, &mut progress))
 }
 
-fn moving(hosts: &[(u64, u64)]) -> RestoreOptions {
-    let mut options = RestoreOptions::default();
-    let map = hosts.iter().map(|&(old, new)| (HostId(old), (new > 0).then_some(HostId(new))));
-    options.placement = RestorePlacement::Hosts(map.collect());
-    options
+fn attempt(
+    host: &NodeHost,
+    dir: impl AsRef<Path>,
+    options: BackupOptions,
+    progress: impl FnMut(BackupProgress) -> ControlFlow<()>,
+) -> Result<BackupReport, BackupError> {
+    attempt_on(Arc::new(RealDisk), host, dir.as_ref(), &options, progress)
 }
 
 /// A host with its own directory.
@@ -60,10 +69,13 @@ impl Node {
         node
     }
 
-    fn restored(backup: &TempDir, id: u64, options: RestoreOptions) -> Self {
-        let dir = temp_dir();
-        restore_backup(&host_config(&dir, id), backup, options, proceed).unwrap();
-        Self::resume(dir, id)
+    /// A new cluster of one host.
+    fn restored(backup: &TempDir, options: OnlineRestoreOptions) -> Result<Self, OnlineRestoreError> {
+        let (dir, mut strict) = (temp_dir(), HostOptions::default());
+        strict.cluster.strict = true;
+        let host = NodeHost::builder(host_config(&dir, 9)).options(strict).open().unwrap();
+        let _ = host.cluster().init_from_backup_with(backup, options, |_| {}).wait()?;
+        Ok(Self::resume(Self { host, dir }.close(), 9))
     }
 
     fn resume(dir: TempDir, id: u64) -> Self {
@@ -91,8 +103,12 @@ impl Node {
     }
 }
 
-fn connect(nodes: &[Node]) {
-    testkit::connect(nodes.iter().map(|node| &node.host));
+fn restored(backup: &TempDir) -> Node {
+    Node::restored(backup, OnlineRestoreOptions::default()).unwrap()
+}
+
+fn partial() -> OnlineRestoreOptions {
+    OnlineRestoreOptions::default().allow_partial(true)
 }
 
 fn snapshot_file(backup: &TempDir, at: usize) -> PathBuf {
@@ -110,24 +126,19 @@ fn causes(manifest: &BackupManifest) -> Vec<(u64, SkipCause)> {
 }
 
 #[test]
-fn a_backup_of_a_lagging_host_has_every_acknowledged_write_and_restores_on_other_hosts() {
+fn a_backup_of_a_lagging_host_has_every_acknowledged_write() {
     let mut cluster = Groups::start(3, 0);
+    with_a_catalog(&cluster[1]);
     (1..=3).for_each(|group| assert_eq!(cluster.put(3, group, 0), 1));
     cluster.close(3);
     for group in 1..=3 {
         cluster.leader(group);
         cluster.put_all(1, group, (1..20).map(|value| value * group));
     }
-    // Host 3 returns without knowing its peers, so it cannot catch up before its barriers have begun.
-    cluster.open_with(3, |host| host.is_introduced = false);
-    cluster.start_replicas(3);
+    cluster.open(3);
     let (backup, mut seen) = (temp_dir(), Vec::new());
-    let report = cluster[3].backup(&backup, patient(), |progress| {
+    let report = attempt(&cluster[3], &backup, patient(), |progress| {
         seen.push(progress);
-        if seen.len() == 2 {
-            assert_eq!(progress.groups_done, 0, "no barrier passes without a quorum");
-            testkit::connect(cluster.iter());
-        }
         proceed(progress)
     });
     let manifest = report.unwrap().manifest;
@@ -138,29 +149,8 @@ fn a_backup_of_a_lagging_host_has_every_acknowledged_write_and_restores_on_other
     let found = verify_backup(&backup, proceed).unwrap();
     assert!(found.corrupt.is_empty() && found.manifest == manifest);
 
-    let nodes = [7, 8, 9].map(|id| Node::restored(&backup, id, moving(&[(1, 7), (2, 8), (3, 9)])));
-    connect(&nodes);
-    for group in 1..=3 {
-        nodes[0].put(group, 1000);
-        let expected: Vec<u64> = (0..20).map(|value| value * group).chain([1000]).collect();
-        nodes.iter().for_each(|node| assert_eq!(node.read(group), expected));
-        let members: Vec<_> = nodes[1].group(group).members().iter().map(|m| (m.replica.0, m.host.0)).collect();
-        assert_eq!(members, [(7, 7), (8, 8), (9, 9)]);
-    }
-}
-
-#[test]
-fn hosts_restored_from_different_backups_do_not_mix_even_if_the_state_is_equal() {
-    let source = Node::with_groups(1);
-    let (first, second) = (back_up(&source.host), back_up(&source.host));
-    let mut options = RestoreOptions::default();
-    options.placement = RestorePlacement::Members(voters(4..=6));
-    let nodes = [(&first, 4), (&first, 5), (&second, 6)].map(|(from, id)| Node::restored(from, id, options.clone()));
-    let odd = nodes[2].group(1);
-    connect(&nodes);
-    wait_for("the rejection", || odd.stale_read(()) == Err(RequestError::OriginMismatch));
-    nodes[0].put(1, 2);
-    assert_eq!(nodes[1].read(1), [1, 2]);
+    let node = restored(&backup);
+    (1..=3).for_each(|group| assert_eq!(node.read(group), Vec::from_iter((0..20).map(|value| value * group))));
 }
 
 #[test]
@@ -178,68 +168,50 @@ fn groups_that_cannot_be_backed_up_are_reported_and_added_by_a_later_attempt() {
     // Group 3 always waits for the whole timeout. If another group exceeds it too, the next attempt adds that one.
     let mut options = BackupOptions::default();
     options.barrier_timeout = Duration::from_millis(500);
-    let attempt = |groups| {
-        let manifest = host.backup(&backup, options.clone(), proceed).unwrap().manifest;
+    let with = |groups| {
+        let manifest = attempt(host, &backup, options.clone(), proceed).unwrap().manifest;
         (manifest.groups.len() == groups && causes(&manifest).contains(&(3, SkipCause::NoQuorum))).then_some(manifest)
     };
-    let first = until("group 1", || attempt(1));
+    let first = until("group 1", || with(1));
     let others = [(3, SkipCause::NoQuorum), (4, SkipCause::Witness), (5, SkipCause::Failed)];
     assert_eq!(causes(&first), [&[(2, SkipCause::Stopped)], &others[..]].concat());
     assert!(!first.is_complete() && inspect_backup(&backup).unwrap() == first);
 
-    let target = temp_dir();
-    let refused = restore_backup(&host_config(&target, 1), &backup, RestoreOptions::default(), proceed);
-    assert!(matches!(&refused, Err(BackupError::Partial(skipped)) if *skipped == first.skipped), "{refused:?}");
-    assert_eq!(count_files(&target), 0);
+    let refused = Node::restored(&backup, OnlineRestoreOptions::default()).err();
+    assert!(matches!(refused, Some(OnlineRestoreError::IncompleteBackup(_))), "{refused:?}");
 
     host.start_replica(ReplicaStart::Restart, config(2), List::default).unwrap();
-    let second = until("group 2", || attempt(2));
+    let second = until("group 2", || with(2));
     assert_eq!((causes(&second), second.id, second.groups[0]), (others.to_vec(), first.id, first.groups[0]));
-    let mut partial = RestoreOptions::default();
-    partial.allow_partial = true;
-    let restored = Node::restored(&backup, 1, partial);
+    let restored = Node::restored(&backup, partial()).unwrap();
     assert_eq!((restored.host.replicas().len(), restored.read(1), restored.read(2)), (2, vec![1], vec![2]));
 }
 
 #[test]
 fn a_survivor_without_a_quorum_is_backed_up_as_stale_on_request() {
-    let mut cluster = Groups::start(1, 0);
+    let cluster = Groups::start(1, 0);
+    with_a_catalog(&cluster[1]);
     cluster.put(1, 1, 7);
-    (2..=3).for_each(|i| cluster.close(i));
+    (2..=3).for_each(|i| cluster[i].stop_replica(GroupId(1)).unwrap());
+    wait_for("the stops", || (2..=3).all(|i| cluster[i].stopped_groups() == [GroupId(1)]));
     let (backup, mut options) = (temp_dir(), BackupOptions::default());
     (options.barrier_timeout, options.allow_stale) = (Duration::from_millis(200), true);
-    let manifest = cluster.host(1).backup(&backup, options, proceed).unwrap().manifest;
+    let manifest = attempt(cluster.host(1), &backup, options, proceed).unwrap().manifest;
     assert!(manifest.skipped.is_empty() && manifest.groups[0].stale && !manifest.is_complete(), "{manifest:?}");
-    assert_eq!(Node::restored(&backup, 1, moving(&[(1, 1), (2, 0), (3, 0)])).read(1), [7]);
+    assert_eq!(restored(&backup).read(1), [7]);
 
-    cluster.open(2);
+    cluster.start_replicas(2);
     cluster.put(1, 1, 8);
-    let report = cluster.host(1).backup(&backup, patient(), proceed).unwrap();
+    let report = attempt(cluster.host(1), &backup, patient(), proceed).unwrap();
     assert!(report.manifest.is_complete() && report.groups_reused == 0, "{report:?}");
     assert_eq!(count_files(backup.path().join("stale")), 0);
-    assert_eq!(Node::restored(&backup, 1, moving(&[(1, 1), (2, 0), (3, 0)])).read(1), [7, 8]);
+    assert_eq!(restored(&backup).read(1), [7, 8]);
 }
 
 #[test]
-fn a_witness_is_restored_as_a_witness() {
-    let cluster = Groups::start(0, 0);
-    let start = bootstrap(1..=2).and_witness(ReplicaId(3), HostId(3));
-    for i in 1..=2 {
-        cluster.host(i).start_replica(start.clone(), cluster.config(i, 1), List::default).unwrap();
-    }
-    cluster.put(1, 1, 7);
-    let backup = back_up(cluster.host(1));
-    // Without host 2, a write needs the witness.
-    let nodes = [1, 3].map(|id| Node::restored(&backup, id, RestoreOptions::default()));
-    connect(&nodes);
-    assert_eq!(nodes[1].host.replicas()[0].kind, Some(ReplicaKind::Witness));
-    nodes[0].put(1, 8);
-    assert_eq!(nodes[0].read(1), [7, 8]);
-}
-
-#[test]
-fn a_joint_configuration_is_restored_as_its_outcome_and_moved_members_get_unused_ids() {
+fn a_joint_configuration_is_restored() {
     let cluster = Groups::start(1, 0);
+    with_a_catalog(&cluster[1]);
     cluster.put(1, 1, 7);
     let group = cluster.group(1, 1);
     let change = ConfigChange::new().add_non_voting(ReplicaId(2), HostId(2)).remove(ReplicaId(3)).explicit();
@@ -247,51 +219,49 @@ fn a_joint_configuration_is_restored_as_its_outcome_and_moved_members_get_unused
         let _outcome = group.change_membership(change.clone(), TIMEOUT).unwrap().wait();
         group.membership().is_joint()
     });
-    let restored = Node::restored(&back_up(cluster.host(1)), 3, moving(&[(1, 3), (2, 9)]));
-    let members: Vec<_> = restored.group(1).members().iter().map(|m| (m.replica.0, m.host.0, m.kind)).collect();
-    assert_eq!(members, [(4, 3, ReplicaKind::Voter), (9, 9, ReplicaKind::NonVoting)]);
-    assert_eq!(restored.read(1), [7]);
+    assert_eq!(restored(&complete_backup(cluster.host(1))).read(1), [7]);
 }
 
 #[test]
 fn an_interrupted_backup_resumes_after_a_restart() {
     let (node, backup) = (Node::with_groups(20), temp_dir());
-    let cancelled = node.host.backup(&backup, patient(), cancel_at(BackupPhase::Export, 5));
+    let cancelled = attempt(&node.host, &backup, patient(), cancel_at(BackupPhase::Export, 5));
     assert!(matches!(cancelled, Err(BackupError::Cancelled)), "{cancelled:?}");
     let node = Node::resume(node.close(), 1);
-    assert!(node.host.backup(&backup, patient(), proceed).unwrap().manifest.is_complete());
+    assert!(attempt(&node.host, &backup, patient(), proceed).unwrap().manifest.is_complete());
     assert_eq!(count_files(backup.path().join("groups")), 20);
-    let restored = Node::restored(&backup, 1, RestoreOptions::default());
+    let restored = restored(&backup);
     (1..=20).for_each(|group| assert_eq!(restored.read(group), [group]));
 }
 
 #[test]
 fn an_interrupted_backup_resumes_and_replaces_corrupt_exports() {
     let (node, backup) = (Node::with_groups(20), temp_dir());
-    let cancelled = node.host.backup(&backup, patient(), cancel_at(BackupPhase::Export, 5));
+    let cancelled = attempt(&node.host, &backup, patient(), cancel_at(BackupPhase::Export, 5));
     assert!(matches!(cancelled, Err(BackupError::Cancelled)), "{cancelled:?}");
     assert!(matches!(verify_backup(&backup, proceed), Err(BackupError::Unfinished(_))));
-    let target = temp_dir();
-    let refused = restore_backup(&host_config(&target, 1), &backup, RestoreOptions::default(), proceed);
-    assert!(matches!(refused, Err(BackupError::Unfinished(_))), "{refused:?}");
-    let foreign = Node::with_groups(1).host.backup(&backup, patient(), proceed);
-    assert!(matches!(foreign, Err(BackupError::CannotResume { .. })), "{foreign:?}");
+    let refused = Node::restored(&backup, partial()).err();
+    assert!(
+        matches!(&refused, Some(OnlineRestoreError::Backup(error)) if matches!(**error, BackupError::Unfinished(_)))
+    );
+    let foreign = attempt(&Node::with_groups(1).host, &backup, patient(), proceed);
+    assert!(matches!(foreign, Err(BackupError::ClusterMismatch { .. })), "{foreign:?}");
 
     let exports = backup.path().join("groups");
     let done = count_files(&exports);
     assert!((5..20).contains(&done), "{done}");
     flip_a_bit(&std::fs::read_dir(&exports).unwrap().next().unwrap().unwrap().path().join("snapshot.bin"));
     std::fs::create_dir(exports.join("snapshot-20-2-1-99.tmp")).unwrap();
-    let report = node.host.backup(&backup, patient(), proceed).unwrap();
+    let report = attempt(&node.host, &backup, patient(), proceed).unwrap();
     assert_eq!((report.manifest.is_complete(), report.groups_reused, count_files(&exports)), (true, done - 1, 20));
-    let restored = Node::restored(&backup, 1, RestoreOptions::default());
+    let restored = restored(&backup);
     (1..=20).for_each(|group| assert_eq!(restored.read(group), [group]));
 }
 
 #[test]
 fn a_backup_fails_if_its_host_closes() {
     let (node, backup) = (Node::with_groups(3), temp_dir());
-    let outcome = node.host.backup(&backup, patient(), |progress| {
+    let outcome = attempt(&node.host, &backup, patient(), |progress| {
         node.host.close(TIMEOUT).unwrap();
         proceed(progress)
     });
@@ -302,31 +272,31 @@ fn a_backup_fails_if_its_host_closes() {
 #[test]
 fn unsuitable_backup_directories_are_refused_and_left_alone() {
     let (node, dir) = (Node::with_groups(1), temp_dir());
-    let attempt = |path: &Path| node.host.backup(path, patient(), proceed).unwrap_err();
+    let refusal = |path: &Path| attempt(&node.host, path, patient(), proceed).unwrap_err();
     let file = dir.path().join("notes");
     std::fs::write(&file, "mine").unwrap();
-    assert!(matches!(attempt(dir.path()), BackupError::NotEmpty(_)));
-    assert!(matches!(attempt(&dir.path().join("a/b")), BackupError::NoParent(_)));
-    assert_names(attempt(&file), &file);
+    assert!(matches!(refusal(dir.path()), BackupError::NotEmpty(_)));
+    assert!(matches!(refusal(&dir.path().join("a/b")), BackupError::NoParent(_)));
+    assert_names(refusal(&file), &file);
     assert_eq!(count_files(&dir), 1);
     let new = dir.path().join("new");
-    let report = node.host.backup(&new, patient(), |progress| {
-        assert!(matches!(attempt(&new), BackupError::InUse(_)));
+    let report = attempt(&node.host, &new, patient(), |progress| {
+        assert!(matches!(refusal(&new), BackupError::InUse(_)));
         proceed(progress)
     });
-    assert!(matches!(attempt(&new), BackupError::AlreadyFinished(_)));
+    assert!(matches!(refusal(&new), BackupError::AlreadyFinished(_)));
     assert_eq!(inspect_backup(&new).unwrap(), report.unwrap().manifest);
 }
 
 #[test]
-fn corrupt_missing_and_substituted_exports_are_named_and_nothing_is_restored() {
+fn corrupt_missing_and_substituted_exports_are_named() {
     let node = Node::with_groups(4);
-    let backup = back_up(&node.host);
+    let backup = complete_backup(&node.host);
     // Another cluster's export of group 3, with the same name and size.
     let other = Node::with_groups(0);
     start_alone(&other.host, 3, List::default());
     other.put(3, 99);
-    let (other, files) = (back_up(&other.host), [0, 1, 2].map(|at| snapshot_file(&backup, at)));
+    let (other, files) = (complete_backup(&other.host), [0, 1, 2].map(|at| snapshot_file(&backup, at)));
     flip_a_bit(&files[0]);
     std::fs::remove_file(&files[1]).unwrap();
     for name in ["snapshot.bin", "snapshot.meta"] {
@@ -336,67 +306,21 @@ fn corrupt_missing_and_substituted_exports_are_named_and_nothing_is_restored() {
     assert_eq!(corrupt.iter().map(|(group, _)| group.0).collect::<Vec<_>>(), [1, 2, 3]);
     corrupt.iter().zip(&files).for_each(|((_, error), file)| assert_names(error, file.parent().unwrap()));
 
-    let target = temp_dir();
+    (1..=4).for_each(|group| node.put(group, 9));
+    node.host.finalize_upgrade().unwrap();
     let restore = |groups: &[u64]| {
-        let mut options = RestoreOptions::default();
-        options.groups = Some(groups.iter().copied().map(GroupId).collect());
-        restore_backup(&host_config(&target, 1), &backup, options, proceed)
+        let options = OnlineRestoreOptions::default().groups(groups.iter().copied().map(GroupId)).rollback(true);
+        node.host.cluster().restore(&backup, options).wait()
     };
-    (1..=3).for_each(|group| assert!(matches!(restore(&[group, 4]), Err(BackupError::Export { .. }))));
-    assert!(matches!(restore(&[4, 5]), Err(BackupError::NoSuchGroup(GroupId(5)))));
-    assert_eq!(count_files(&target), 0);
-    assert_eq!(restore(&[4]).unwrap().restored.len(), 1);
-    assert_eq!(Node::resume(target, 1).read(4), [4]);
+    (1..=3)
+        .for_each(|group| assert_names(restore(&[group, 4]).unwrap_err(), files[group as usize - 1].parent().unwrap()));
+    assert_eq!(node.read(4), [4, 9]);
+    assert_eq!(restore(&[4]).unwrap().groups.len(), 1);
+    assert_eq!(Node::resume(node.close(), 1).read(4), [4]);
 }
 
 #[test]
-fn a_restore_over_existing_groups_needs_a_later_epoch_each_time() {
-    let node = Node::with_groups(1);
-    let (first, second) = (back_up(&node.host), back_up(&node.host));
-    node.put(1, 2);
-    let own = host_config(&node.dir, 1);
-    let restore = |backup: &TempDir, epoch: Option<u64>| {
-        let mut options = RestoreOptions::default();
-        options.epoch = epoch.map(GroupEpoch);
-        restore_backup(&own, backup, options, proceed).map(|report| report.restored[0].was_done)
-    };
-    assert!(restore(&first, None).unwrap_err().to_string().contains("in use"));
-    let dir = node.close();
-    assert_eq!((restore(&first, None).unwrap(), restore(&first, None).unwrap()), (false, true));
-    assert!(restore(&second, None).unwrap_err().to_string().contains("already reached epoch 2"));
-    assert!(!restore(&second, Some(3)).unwrap());
-    assert_eq!(Node::resume(dir, 1).read(1), [1]);
-}
-
-#[test]
-fn a_second_restore_of_the_same_backup_fails_once_the_group_has_run() {
-    let node = Node::with_groups(1);
-    let (backup, own) = (back_up(&node.host), host_config(&node.dir, 1));
-    let (mut dir, mut options) = (node.close(), RestoreOptions::default());
-    for epoch in 2..=3 {
-        restore_backup(&own, &backup, options.clone(), proceed).unwrap();
-        let node = Node::resume(dir, 1);
-        assert_eq!(node.read(1), [1]);
-        node.put(1, 2);
-        dir = node.close();
-        let error = restore_backup(&own, &backup, options.clone(), proceed).unwrap_err().to_string();
-        assert!(error.contains(&format!("already reached epoch {epoch}")), "{error}");
-        options.epoch = Some(GroupEpoch(epoch + 1));
-    }
-    assert_eq!(Node::resume(dir, 1).read(1), [1, 2]);
-}
-
-#[test]
-fn a_mistaken_host_id_or_map_creates_nothing() {
-    let (backup, target) = (back_up(&Node::with_groups(1).host), temp_dir());
-    let restore = |options| restore_backup(&host_config(&target, 4), &backup, options, proceed).unwrap_err();
-    assert!(matches!(restore(RestoreOptions::default()), BackupError::NothingToRestore(HostId(4))));
-    assert!(matches!(restore(moving(&[(2, 4)])), BackupError::HostMap(_)));
-    assert_eq!(count_files(&target), 0);
-}
-
-#[test]
-fn file_errors_of_export_and_import_name_their_paths() {
+fn file_errors_of_exports_name_their_paths() {
     let (node, dir) = (Node::with_groups(1), temp_dir());
     let (file, missing) = (dir.path().join("file"), dir.path().join("missing"));
     std::fs::write(&file, "").unwrap();
@@ -412,22 +336,17 @@ fn file_errors_of_export_and_import_name_their_paths() {
 
     assert_names(inspect_snapshot(&missing).unwrap_err(), missing.join("snapshot.bin"));
     assert_names(inspect_backup(&missing).unwrap_err(), missing.join("manifest"));
-    let import = Import::new(&exported.dir, ReplicaId(1), voters([1]));
-    let under_a_file = NodeHostConfig { data_dir: file.join("data"), ..own.clone() };
-    assert_names(import_snapshots(&under_a_file, [import.clone()]).unwrap_err(), &file);
-    std::fs::remove_file(exported.dir.join("snapshot.meta")).unwrap();
-    assert_names(import_snapshots(&own, [import]).unwrap_err(), exported.dir.join("snapshot.meta"));
     let stored = data.path().join(format!("snapshots/1/1/snapshot-{index}/snapshot.bin"));
     flip_a_bit(&stored);
     assert_names(export_latest_snapshot(&own, GroupId(1), dir.path()).unwrap_err(), &stored);
 }
 
-/// Backs up and restores more groups than one import batch, interrupting the restore after its first batch.
-fn round_trip(groups: u64, target: &TempDir) {
+/// Backs up and restores more groups than one batch.
+fn round_trip(groups: u64) {
     let node = Node::with_groups(groups);
     let timed = |what: &str, begun: Instant| println!("{what} of {groups} groups: {:.1?}", begun.elapsed());
     let begun = Instant::now();
-    let backup = back_up(&node.host);
+    let backup = complete_backup(&node.host);
     timed("backup", begun);
     node.close();
     let begun = Instant::now();
@@ -435,30 +354,31 @@ fn round_trip(groups: u64, target: &TempDir) {
     assert!(found.corrupt.is_empty() && found.manifest.groups.len() as u64 == groups);
     timed("verification", begun);
 
-    let (own, options) = (host_config(target, 2), moving(&[(1, 2)]));
-    let cancelled = restore_backup(&own, &backup, options.clone(), cancel_at(BackupPhase::Import, 260));
-    assert!(matches!(cancelled, Err(BackupError::Cancelled)), "{cancelled:?}");
-    assert!(matches!(NodeHost::open(own.clone()), Err(OpenError::RestoreInterrupted(_))));
-    let mut subset = options.clone();
-    subset.groups = Some([GroupId(1)].into());
-    assert!(matches!(restore_backup(&own, &backup, subset, proceed), Err(BackupError::RestoreMismatch(_))));
     let begun = Instant::now();
-    let restored = restore_backup(&own, &backup, options, proceed).unwrap().restored;
-    timed("resumed restore", begun);
-    assert_eq!((restored.len() as u64, restored.iter().filter(|group| group.was_done).count()), (groups, 256));
-    let host = NodeHost::open(own).unwrap();
-    let started = host.resume_all(&group_config(0, 0), |_, _| List::default()).groups;
-    assert_eq!(started.len() as u64, groups);
-    started.iter().for_each(|group| assert_eq!(group.read((), TIMEOUT).unwrap().wait(), Ok(vec![group.id().0])));
+    let node = restored(&backup);
+    timed("restore", begun);
+    (1..=groups).for_each(|group| assert_eq!(node.read(group), [group]));
 }
 
 #[test]
 fn more_groups_than_descriptors_are_backed_up_and_restored() {
-    with_descriptors(160, |dir| round_trip(320, dir));
+    with_descriptors(160, |_| round_trip(320));
 }
 
 #[test]
 #[ignore = "writes and syncs 30,000 files"]
 fn ten_thousand_groups_are_backed_up_and_restored_within_1024_descriptors() {
-    with_descriptors(1024, |dir| round_trip(10_000, dir));
+    with_descriptors(1024, |_| round_trip(10_000));
+}
+
+#[test]
+fn a_corrupt_list_of_unrestored_groups_keeps_the_host_closed() {
+    const LIST: &[u8] = include_bytes!("../../../fuzz/corpus/unchecked/unrestored-1");
+    let dir = Node::resume(temp_dir(), 1).close();
+    let file = dir.path().join("unrestored");
+    std::fs::write(&file, &LIST[..LIST.len() - 2]).unwrap();
+    assert_names(NodeHost::open(host_config(&dir, 1)).unwrap_err(), &file);
+    std::fs::write(&file, LIST).unwrap();
+    let refused = Node::resume(dir, 1).host.start_replica(bootstrap([1]), group_config(7, 1), List::default);
+    assert!(matches!(refused, Err(StartError::Removed { .. })), "{refused:?}");
 }

@@ -133,8 +133,8 @@ fn survives_the_replacement_of_every_replica<K: Kind>() {
     expect(&mut resumed, 1..12);
 }
 
-fn reports_an_import_as_a_new_epoch<K: Kind>() {
-    let ((mut cluster, cursor), target) = (start::<K>(), temp_dir());
+fn reports_a_rollback_as_a_new_epoch<K: Kind>() {
+    let ((cluster, cursor), target) = (start::<K>(), temp_dir());
     create(&cursor);
     put_all(&cluster, 1, 0..2);
     let dir = export(&cluster.group(1, 1), &target);
@@ -143,9 +143,7 @@ fn reports_an_import_as_a_new_epoch<K: Kind>() {
     let mut stream = cursor.changes(TIMEOUT);
     expect(&mut stream, 0..6);
 
-    (1..=3).for_each(|id| cluster.close(id));
-    import_snapshots(&cluster.hosts.config(1), [Import::new(dir, ReplicaId(1), voters([1]))]).unwrap();
-    cluster.hosts.open(1);
+    cluster.roll_back(GROUP, dir, &[1]);
     cluster.start_replica(1, 1).unwrap();
     put_all(&cluster, 1, 50..51);
     let change = next(&mut stream).unwrap();
@@ -175,7 +173,7 @@ for_each_kind! {
     List:
     survives_leader_changes_compaction_and_restarts,
     survives_the_replacement_of_every_replica,
-    reports_an_import_as_a_new_epoch,
+    reports_a_rollback_as_a_new_epoch,
     a_new_group_starts_from_an_export_without_its_cursors,
 }
 

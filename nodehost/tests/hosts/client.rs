@@ -289,7 +289,7 @@ fn a_cut_off_host_reaches_the_group_after_the_partition_heals() {
 }
 
 #[test]
-fn replicas_that_an_import_left_behind_refuse_clients() {
+fn clients_follow_a_group_that_is_rolled_back_on_another_host() {
     let (mut cluster, clients) = start();
     assert_eq!(clients[0].propose(GROUP, &7, TIMEOUT).wait(), Ok(1));
     let target = temp_dir();
@@ -298,10 +298,9 @@ fn replicas_that_an_import_left_behind_refuse_clients() {
     until("a read barrier", || replica.read_index(TIMEOUT).ok()?.wait().ok());
     let dir = export(&replica, &target);
 
-    // The new epoch shares no host with the old one, which keeps its quorum.
-    let new = cluster.add_closed();
-    import_snapshots(&cluster.hosts.config(new), [Import::new(dir, ReplicaId(new), voters([new]))]).unwrap();
-    cluster.hosts.open(new);
+    // The new epoch shares no host with the old one.
+    let new = cluster.add_host();
+    cluster.roll_back(GROUP, dir, &[new]);
     let imported = cluster.host(new).client::<Bag>("bag").unwrap();
     cluster.host(new).start_replica(ReplicaStart::Restart, cluster.config(new, 1), Bag::default).unwrap();
     assert_eq!(imported.propose(GROUP, &9, TIMEOUT).wait(), Ok(2));

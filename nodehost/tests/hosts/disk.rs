@@ -174,15 +174,15 @@ fn an_on_disk_machine_has_no_sessions() {
 }
 
 #[test]
-fn an_import_rolls_the_storage_back_once() {
+fn a_rollback_rolls_the_storage_back_once() {
     let mut disks = start(1, 0);
     disks.put_all(1, 1, 0..100);
     let target = temp_dir();
     let dir = export(&disks.group(1, 1), &target);
     disks.put_all(1, 1, 100..150);
-    (1..=3).for_each(|i| disks.close(i));
     assert!(bytes(disks.storage(1)) > 100 * 8);
-    import_snapshots(&disks.hosts.config(1), [Import::new(&dir, ReplicaId(1), voters([1]))]).expect("imported");
+    disks.roll_back(GroupId(1), &dir, &[1]);
+    disks.close(1);
     for round in 0..3 {
         disks.hosts.open(1);
         put(&disks.start_replica(1, 1).expect("starts"), 1000 + round);
@@ -212,13 +212,11 @@ fn closed_host_has_closed_all_storage() {
 fn a_restored_backup_replaces_storage_that_is_ahead_of_it_or_empty() {
     let mut disks = start(1, 0);
     disks.put_all(1, 1, 0..10);
-    let backup = crate::backup::back_up(&disks[2]);
+    let backup = complete_backup(&disks[2]);
     disks.put_all(1, 1, 10..20);
+    disks.roll_back(GroupId(1), &backup, &[1, 2, 3]);
     (1..=3).for_each(|i| disks.close(i));
     std::fs::remove_file(storage(&disks, 3, 1)).unwrap();
-    for i in 1..=3 {
-        restore_backup(&disks.hosts.config(i), &backup, RestoreOptions::default(), crate::backup::proceed).unwrap();
-        disks.open(i);
-    }
+    (1..=3).for_each(|i| disks.open(i));
     (1..=3).for_each(|i| assert_eq!(disks.read(i, 1), Vec::from_iter(0..10)));
 }

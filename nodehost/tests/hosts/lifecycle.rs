@@ -68,23 +68,6 @@ fn wait_ready_names_groups_without_a_leader() {
 }
 
 #[test]
-fn groups_are_exported_together() {
-    let cluster = Groups::start(3, 0);
-    for g in 1..=3 {
-        cluster.put(1, g, 10 + g);
-        // An export has what the local replica has applied.
-        cluster.group(2, g).read_index(TIMEOUT).unwrap().wait().unwrap();
-    }
-    let target = temp_dir();
-    let outcomes = cluster.host(2).export_groups((1..=4).map(GroupId), target.path(), TIMEOUT);
-    for (group, outcome) in &outcomes[..3] {
-        let Ok(SnapshotOutcome::Exported { dir, .. }) = outcome else { panic!("{outcome:?}") };
-        assert_eq!(inspect_snapshot(dir).expect("whole").group, *group);
-    }
-    assert_eq!(outcomes[3], (GroupId(4), Err(RequestError::GroupNotFound(GroupId(4)))));
-}
-
-#[test]
 fn a_host_that_has_all_time_to_close_is_closed() {
     let dir = temp_dir();
     for _ in 0..3 {

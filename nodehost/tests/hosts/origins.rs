@@ -81,15 +81,6 @@ fn export(values: &[u64]) -> (PathBuf, TempDir) {
     (testkit::export(&group, &to), to)
 }
 
-type Restore = fn(u64, &[u64], InitialMembers) -> (Node, Group<List>);
-
-fn imported(id: u64, values: &[u64], members: InitialMembers) -> (Node, Group<List>) {
-    let (dir, export) = (temp_dir(), export(values));
-    import_snapshots(&host_config(&dir, id), [Import::new(&export.0, ReplicaId(id), members)]).unwrap();
-    let node = Node::open(id, dir);
-    let group = node.start(ReplicaStart::Restart);
-    (node, group)
-}
 
 fn from_snapshot(id: u64, values: &[u64], members: InitialMembers) -> (Node, Group<List>) {
     let (node, export) = (Node::new(id), export(values));
@@ -97,9 +88,9 @@ fn from_snapshot(id: u64, values: &[u64], members: InitialMembers) -> (Node, Gro
     (node, group)
 }
 
-fn only_the_third_stops(restore: Restore, odd: &[u64], members: &InitialMembers) {
-    let [(one, a), (two, b)] = [1, 2].map(|id| restore(id, &[1], members.clone()));
-    let (three, c) = restore(3, odd, members.clone());
+fn only_the_third_stops(odd: &[u64], members: &InitialMembers) {
+    let [(one, a), (two, b)] = [1, 2].map(|id| from_snapshot(id, &[1], members.clone()));
+    let (three, c) = from_snapshot(3, odd, members.clone());
     connect([&one, &two, &three]);
     write(&a, 9);
     three.expect_rejected(&c);
@@ -120,18 +111,13 @@ fn only_the_third_stops(restore: Restore, odd: &[u64], members: &InitialMembers)
 }
 
 #[test]
-fn a_replica_imported_from_a_newer_export_stops_and_keeps_its_data() {
-    only_the_third_stops(imported, &[1, 2, 3, 4, 5, 6], &voters(1..=3));
-}
-
-#[test]
 fn a_replica_started_from_a_newer_export_stops_and_keeps_its_data() {
-    only_the_third_stops(from_snapshot, &[1, 2, 3, 4, 5, 6], &voters(1..=3));
+    only_the_third_stops(&[1, 2, 3, 4, 5, 6], &voters(1..=3));
 }
 
 #[test]
 fn a_non_voting_member_with_other_state_at_the_same_index_stops() {
-    only_the_third_stops(imported, &[2], &voters(1..=2).and_non_voting(ReplicaId(3), HostId(3)));
+    only_the_third_stops(&[2], &voters(1..=2).and_non_voting(ReplicaId(3), HostId(3)));
 }
 
 #[test]

@@ -147,7 +147,7 @@ fn a_back_end_refuses_a_file_system_without_its_journal() {
 }
 
 #[test]
-fn exports_are_real_files_and_can_be_imported() {
+fn exports_are_real_files_and_can_be_restored() {
     let (root, fs) = (temp_dir(), MemoryFs::new());
     let (old, new) = (root.path().join("old"), root.path().join("new"));
     let host = in_memory(&fs, &old, 1).open().unwrap();
@@ -160,12 +160,11 @@ fn exports_are_real_files_and_can_be_imported() {
 
     let export = root.path().read_dir().unwrap().next().unwrap().unwrap().path();
     assert_eq!(inspect_snapshot(&export).unwrap().group, GroupId(1));
-    let import = Import::new(export, ReplicaId(1), voters([1]));
-    let file = root.path().join("file");
-    std::fs::write(&file, "").unwrap();
-    let refused = builder(&file.join("data"), 1).import_snapshots([import.clone()]).unwrap_err().to_string();
-    assert!(refused.contains(file.to_str().unwrap()), "{refused}");
-    in_memory(&fs, &new, 1).import_snapshots([import]).unwrap();
+    let mut strict = HostOptions::default();
+    strict.cluster.strict = true;
+    let host = in_memory(&fs, &new, 1).options(strict).open().unwrap();
+    let _ = host.cluster().init_from_backup(export, TIMEOUT, |_| {}).wait().unwrap();
+    host.close(TIMEOUT).unwrap();
     assert_eq!(append(in_memory(&fs.after_power_loss(), &new, 1), 2), [1, 2]);
 }
 

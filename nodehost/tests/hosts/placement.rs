@@ -136,7 +136,7 @@ fn member_is_added_beside_a_fenced_one_on_a_wiped_host() {
 #[test]
 fn initial_members_that_share_a_host_are_refused() {
     let cluster = Groups::start(0, 0);
-    let (group, exports, target) = (sole_member(&cluster), temp_dir(), temp_dir());
+    let (group, exports) = (sole_member(&cluster), temp_dir());
     cluster.put(1, 1, 5);
     let dir = export(&group, &exports);
     for add in [InitialMembers::and_voter, InitialMembers::and_witness, InitialMembers::and_non_voting] {
@@ -144,10 +144,7 @@ fn initial_members_that_share_a_host_are_refused() {
         let start = |start| cluster.host(1).start_replica(start, cluster.config(1, 2), List::default).unwrap_err();
         let errors = [
             start(ReplicaStart::Bootstrap(members.clone())).to_string(),
-            start(ReplicaStart::from_snapshot(&dir, members.clone())).to_string(),
-            import_snapshots(&host_config(&target, 1), vec![Import::new(&dir, ReplicaId(1), members)])
-                .unwrap_err()
-                .to_string(),
+            start(ReplicaStart::from_snapshot(&dir, members)).to_string(),
         ];
         assert!(errors.iter().all(|error| error.contains("replicas 2 and 7 are both on host 2")), "{errors:?}");
         assert!(!cluster.host(1).has_replica(GroupId(2)));

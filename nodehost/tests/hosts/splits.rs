@@ -16,7 +16,7 @@ use shards::{CHILD, Kind, PARENT, Shards, TYPE, config};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
-use survivors::a_stale_backup_has_both_halves;
+use survivors::stale_exports_have_both_halves;
 use testkit::*;
 
 for_each_kind!(
@@ -27,7 +27,7 @@ for_each_kind!(
     a_lagging_replica_catches_up_through_the_log_or_a_snapshot,
     a_refused_split_changes_nothing_also_on_replay,
     a_member_that_needs_a_snapshot_completes_the_quorum_in_mid_split,
-    a_stale_backup_has_both_halves,
+    stale_exports_have_both_halves,
     replicas_know_their_children_after_replays_and_snapshots,
 );
 

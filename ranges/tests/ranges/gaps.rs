@@ -6,7 +6,6 @@ use crate::support::*;
 use longboat::view::FindingKind;
 use longboat::{
     BackupOptions, HostId, InitOptions, OnlineRestoreError, OnlineRestoreOptions, RangeState, RecoverOptions,
-    RestoreOptions, restore_backup,
 };
 use longboat_ranges::testing::MergeStep::{Commit, Freeze, Reserve};
 use longboat_ranges::{ErrorKind, Kv, Ranges};
@@ -35,13 +34,8 @@ fn create_makes_no_first_range_beside_restored_ones_that_do_not_run() {
         let manifest = hosts[1].cluster().backup(dir.path(), options.clone(), proceed).wait().ok()?.manifest;
         manifest.groups.iter().any(|export| export.group == kept && !export.stale).then_some(dir)
     });
-    hosts.wipe(1);
-    let mut options = RestoreOptions::default();
-    options.allow_partial = true;
-    restore_backup(&hosts.config(1), backup.path(), options, proceed).unwrap();
-    longboat::abandon_groups(&hosts.config(1), [lost]).unwrap();
-
-    hosts.open(1);
+    let _ = hosts.try_found_from(&[1], &backup, OnlineRestoreOptions::default().allow_partial(true)).unwrap();
+    hosts[1].cluster().delete_group(lost, TIMEOUT).wait().unwrap();
     let restored = kv(&hosts[1]);
     restored.create([HostId(1)]).wait().unwrap();
     assert_eq!(collect(restored.scan("k"..)), rows);
@@ -333,12 +327,9 @@ fn a_partial_rollback_is_refused_after_a_merge_with_a_range_that_it_lacks() {
         hosts.restart(1);
         kv(&hosts[1]).release_boundary("k").wait().unwrap();
         merge_and_forget(&hosts, 1, "k");
-        hosts.close(1);
-        let mut options = RestoreOptions::default();
-        options.allow_partial = true;
-        let refusal = restore_backup(&hosts.config(1), backup.path(), options, proceed).unwrap_err();
-        assert!(matches!(&refusal, longboat::BackupError::PartialRanges(_)), "{refusal}");
-        hosts.open(1);
+        let options = OnlineRestoreOptions::default().groups([held_group]).rollback(true).allow_partial(true);
+        let refusal = hosts[1].cluster().restore(&backup, options).wait().unwrap_err();
+        assert!(matches!(refusal, OnlineRestoreError::RangeHasGrown { .. }), "{refusal}");
         assert_eq!(collect(kv(&hosts[1]).scan(..)), [(lacked.into(), "only copy".into())]);
     }
 }

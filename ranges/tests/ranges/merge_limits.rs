@@ -3,7 +3,6 @@
 use crate::support::*;
 use longboat::RangeState::{Retired, Serving};
 use longboat::{BackupOptions, FileSystem, HealthCause, HostId, LockKind, OsFileSystem, ReplicaKind};
-use longboat::{RestoreOptions, restore_backup};
 use longboat_ranges::testing::ManualMerge;
 use longboat_ranges::testing::MergeStep::*;
 use longboat_ranges::{ErrorKind, Kv};
@@ -171,8 +170,8 @@ fn below_the_disk_reserve_paused_ranges_return_to_service() {
     at_rest(&hosts[1], Retired);
 
     // Restored ranges check their keys.
+    hosts.found_from(&[1], &dir);
     hosts.close(1);
-    restore_backup(&hosts.config(1), dir.path(), RestoreOptions::default(), |_| ControlFlow::Continue(())).unwrap();
     open_below_reserve(&mut hosts);
     assert_eq!(collect(kv(&hosts[1]).scan(..)), rows);
 }

@@ -2,9 +2,7 @@
 
 use crate::support::*;
 use longboat::RangeState::Retired;
-use longboat::{
-    BackupManifest, BackupOptions, GroupId, HostId, RecoverOptions, ReplicaId, RestoreOptions, restore_backup,
-};
+use longboat::{BackupManifest, BackupOptions, GroupId, HostId, RecoverOptions, ReplicaId};
 use longboat_ranges::Kv;
 use longboat_ranges::testing::MergeStep::*;
 use std::ops::ControlFlow;
@@ -66,11 +64,7 @@ fn a_backup_without_the_lock_is_complete_only_once_the_merge_has_ended() {
     // The restore undoes a later merge.
     first.merge_at(key(6)).wait().unwrap();
     fill(&first, 0..10, 5);
-    hosts.close(1);
-    let mut options = RestoreOptions::default();
-    options.remove_unknown_groups = true;
-    restore_backup(&hosts.config(1), dir.path(), options, |_| ControlFlow::Continue(())).unwrap();
-    hosts.open(1);
+    hosts.found_from(&[1], &dir);
     let restored = kv(&hosts[1]);
     assert_eq!((collect(restored.scan(..)), starts(&restored).len()), (rows.clone(), 2));
     restored.merge_at(key(6)).wait().unwrap();

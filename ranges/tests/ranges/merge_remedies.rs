@@ -3,7 +3,7 @@
 use crate::merge_recovery::{back_up, catch_up, lose_hosts_2_and_3, merge_and_forget, recover, with_sources_apart};
 use crate::support::*;
 use longboat::view::FindingKind;
-use longboat::{BackupOptions, GroupId, RestoreOptions, RestorePlacement, restore_backup};
+use longboat::{BackupOptions, GroupId};
 use longboat::{GroupState, HostId, OnlineRestoreError, RangeState, RecoverOptions, ReplicaId};
 use longboat_ranges::testing::MergeStep::*;
 use longboat_ranges::{Kv, Ranges, Row};
@@ -39,11 +39,8 @@ pub(crate) fn await_catalog_voters(hosts: &Hosts) -> GroupId {
 fn move_to_a_new_host(hosts: &mut Hosts) -> Vec<Row> {
     let dir = temp_dir();
     back_up_whole(hosts, dir.path());
-    hosts.close_all();
-    let (id, mut options) = (hosts.add_closed(), RestoreOptions::default());
-    options.placement = RestorePlacement::Onto([HostId(id)].into());
-    restore_backup(&hosts.config(id), dir.path(), options, |_| ControlFlow::Continue(())).unwrap();
-    hosts.open(id);
+    let id = hosts.add_closed();
+    hosts.found_from(&[id], &dir);
     collect(kv(&hosts[id]).scan(..))
 }
 

@@ -3,11 +3,10 @@
 use crate::merge_recovery::{lose_hosts_2_and_3, merge_and_forget};
 use crate::merge_remedies::await_catalog_voters;
 use crate::support::*;
-use longboat::{GroupEpoch, GroupId, GroupState, HostId, InitOptions, NodeHost, RestoreOptions, restore_backup};
+use longboat::{ GroupId, GroupState, HostId, InitOptions, NodeHost};
 use longboat::{PolicyChange, RecoverOptions, ReplicaKind};
 use longboat_ranges::{Kv, RangeStore};
 use std::collections::BTreeSet;
-use std::ops::ControlFlow;
 use std::time::Duration;
 use testkit::{Hosts, TIMEOUT, restore_with_deleted, temp_dir, until, wait_for};
 
@@ -101,11 +100,7 @@ fn a_restore_brings_back_a_range_of_which_only_the_id_was_left() {
     hosts.restart(1);
     check(&hosts);
 
-    hosts.close(1);
-    let mut options = RestoreOptions::default();
-    (options.remove_unknown_groups, options.epoch) = (true, Some(GroupEpoch(3)));
-    restore_backup(&hosts.config(1), dir.path(), options, |_| ControlFlow::Continue(())).unwrap();
-    hosts.open(1);
+    hosts.found_from(&[1], &dir);
     check(&hosts);
     assert!(!hosts[1].cluster().node().host().factories.is_merged(source));
 }

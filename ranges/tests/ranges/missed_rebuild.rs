@@ -2,11 +2,8 @@
 
 use crate::recovery_gaps::with_empty_second_host;
 use crate::support::*;
-use longboat::{
-    GroupEpoch, GroupId, HostId, InitOptions, NodeHost, RecoverOptions, ReplicaKind, RestoreOptions, restore_backup,
-};
+use longboat::{GroupEpoch, GroupId, HostId, InitOptions, NodeHost, RecoverOptions, ReplicaKind};
 use longboat_ranges::Kv;
-use std::ops::ControlFlow;
 use std::path::Path;
 use std::time::Duration;
 use testkit::{Hosts, TIMEOUT, assert_has, restore_with_deleted, temp_dir, until, wait_for};
@@ -60,21 +57,18 @@ fn restore(host: &NodeHost, dir: &Path) {
     let _ = until("the restore", || restore_with_deleted(host, dir).ok());
 }
 
-fn restore_in_place(hosts: &mut Hosts, dir: &Path, options: &RestoreOptions) {
-    let ids = hosts.ids();
-    hosts.close_all();
-    for id in ids {
-        restore_backup(&hosts.config(id), dir, options.clone(), |_| ControlFlow::Continue(())).unwrap();
-        hosts.open(id);
-    }
-}
-
 /// Backs up all ranges in an epoch above those that a restore skips, so that one after a rebuild uses an epoch again.
 fn back_up_in_a_high_epoch(hosts: &mut Hosts, dir: &Path) {
-    let (first, mut options) = (temp_dir(), RestoreOptions::default());
-    options.epoch = Some(GroupEpoch(60_000));
-    back_up_whole(hosts, first.path());
-    restore_in_place(hosts, first.path(), &options);
+    let (first, scratch, exports) = (testkit::complete_backup(&hosts[1]), temp_dir(), temp_dir());
+    let store = longboat_rsm::snapshot::SnapshotStore::new(std::sync::Arc::new(longboat_io::RealDisk), scratch.path().into());
+    for export in longboat::inspect_backup(&first).unwrap().groups {
+        let replica = longboat::ReplicaId(1);
+        let staged = store.import(&export.export_dir(first.path()), replica, |header| header.epoch = GroupEpoch(60_000));
+        staged.unwrap().publish().unwrap();
+        store.export((export.group, replica), export.index, exports.path()).unwrap();
+    }
+    let ids = hosts.ids();
+    hosts.found_from(&ids, &exports);
     collect(kv(&hosts[1]).scan(..));
     back_up_whole(hosts, dir);
 }
@@ -375,16 +369,6 @@ fn a_recovery_reports_the_overlap_of_a_directory_that_was_readmitted_too_late() 
     let recover = || hosts[2].cluster().recover(RecoverOptions::new([])).wait().ok();
     let report = until("the overlap", || recover().filter(|report| !report.overlaps.is_empty()));
     assert!(!report.is_complete() && report.overlaps[0].start == b"m", "{report:?}");
-}
-
-#[test]
-fn a_restore_of_the_cluster_brings_an_excluded_directory_back() {
-    let (dir, mut hosts) = (temp_dir(), with_a_range_each());
-    back_up_whole(&hosts, dir.path());
-    rebuild_without_host_1(&mut hosts);
-    assert_is_excluded_on_return(&mut hosts);
-    restore_in_place(&mut hosts, dir.path(), &RestoreOptions::default());
-    [1, 2].into_iter().for_each(|id| assert_reads(&hosts, id, "kept"));
 }
 
 #[test]

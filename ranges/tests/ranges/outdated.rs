@@ -4,13 +4,12 @@ use crate::deletion::roll_back;
 use crate::merge_recovery::{catch_up, lose_hosts_2_and_3, recover};
 use crate::merge_remedies::await_catalog_voters;
 use crate::support::*;
-use longboat::{BackupError, HostId, OnlineRestoreReport, RangeState, RestoreOptions, restore_backup};
+use longboat::{ HostId, OnlineRestoreReport, RangeState};
 use longboat::{BackupOptions, BackupPhase, BackupProgress, GroupId, OnlineRestoreError, OnlineRestoreOptions};
-use longboat::{Import, ImportError, ReplicaId};
 use longboat_ranges::{ErrorKind, Kv, KvCommand, Ranges, Watch};
 use std::ops::ControlFlow;
 use tempfile::TempDir;
-use testkit::{Hosts, TIMEOUT, restore_with_deleted, temp_dir, voters, wait_for};
+use testkit::{Hosts, TIMEOUT, restore_with_deleted, temp_dir,  wait_for};
 
 /// One host, and two directories for backups.
 fn one_host() -> (Hosts, Ranges<Kv>, [TempDir; 2]) {
@@ -228,34 +227,6 @@ fn a_watch_reports_a_retired_range_that_returns_in_place_of_a_restored_one() {
     assert_eq!(kv.get("x").wait().unwrap(), Some("middle".into()));
     assert!(next(&mut watch).is_err());
     assert!(matches!(next(&mut kv.watch("w", ..).wait().unwrap()), Ok(None)));
-}
-
-#[test]
-fn the_backup_of_a_host_is_refused_since_its_ranges_could_not_start() {
-    let (hosts, _, [backup, _]) = one_host();
-    let outcome = hosts[1].backup(backup.path(), Default::default(), |_| ControlFlow::Continue(()));
-    assert!(matches!(outcome, Err(BackupError::RangeStoreNeedsCluster)), "{outcome:?}");
-}
-
-#[test]
-fn a_range_that_may_have_grown_is_not_restored_offline() {
-    let (mut hosts, first, [backup, _]) = one_host();
-    divide(&first, "m");
-    back_up_whole(&hosts, backup.path());
-    merge_for_good(&hosts, "m");
-    first.put("x", "new").wait().unwrap();
-    let (grown, mut options) = (range_of(&first, "").group, RestoreOptions::default());
-    options.groups = Some([grown].into());
-    hosts.close(1);
-    let outcome = restore_backup(&hosts.config(1), backup.path(), options, |_| ControlFlow::Continue(()));
-    assert!(matches!(outcome, Err(BackupError::RangeNeedsCluster(group)) if group == grown), "{outcome:?}");
-    let manifest = longboat::verify_backup(backup.path(), |_| ControlFlow::Continue(())).unwrap().manifest;
-    let export = manifest.groups.iter().find(|export| export.group == grown).unwrap().export_dir(backup.path());
-    let import = Import::new(export, ReplicaId(1), voters([1]));
-    let outcome = longboat::import_snapshots(&hosts.config(1), [import]);
-    assert!(matches!(outcome, Err(ImportError::RangeNeedsCluster(_))), "{outcome:?}");
-    hosts.open(1);
-    assert_eq!(kv(&hosts[1]).get("x").wait().unwrap(), Some("new".into()));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use crate::support::*;
 use longboat::view::FindingKind;
-use longboat::{BackupError, BackupOptions, HostId, RangeDescriptor, RestoreOptions, restore_backup};
+use longboat::{BackupOptions, HostId, OnlineRestoreError, OnlineRestoreOptions, RangeDescriptor};
 use longboat::{Factory, GroupId, Index, MachineError, NewGroup, StateMachine};
 use longboat_ranges::{ErrorKind, Kv};
 use std::ops::ControlFlow;
@@ -20,16 +20,12 @@ fn findings(hosts: &Hosts) -> Vec<String> {
 }
 
 /// Backs the cluster up, which must be incomplete, and returns the outcomes of a plain and a partial restore.
-fn restores(hosts: &mut Hosts, fault: &str) -> [Result<(), BackupError>; 2] {
+fn restores(hosts: &mut Hosts, fault: &str) -> [Result<(), OnlineRestoreError>; 2] {
     let (dir, proceed) = (temp_dir(), |_| ControlFlow::Continue(()));
     let manifest = hosts[1].cluster().backup(dir.path(), BackupOptions::default(), proceed).wait().unwrap().manifest;
     assert_eq!((manifest.is_complete(), manifest.ownership_faults), (false, vec![fault.to_owned()]));
-    hosts.wipe(1);
-    [false, true].map(|allow_partial| {
-        let mut options = RestoreOptions::default();
-        options.allow_partial = allow_partial;
-        restore_backup(&hosts.config(1), dir.path(), options, proceed).map(drop)
-    })
+    [false, true]
+        .map(|allows| hosts.try_found_from(&[1], &dir, OnlineRestoreOptions::default().allow_partial(allows)).map(drop))
 }
 
 #[test]
@@ -90,7 +86,6 @@ fn a_key_space_without_any_range_is_a_gap_until_it_is_filled() {
     assert_has(&plain.unwrap_err().to_string(), fault);
     partial.unwrap();
 
-    hosts.open(1);
     assert_eq!(findings(&hosts), [fault]);
     kv(&hosts[1]).fill_gaps([HostId(1)]).wait().unwrap();
     back_up_whole(&hosts, temp_dir().path());
@@ -140,7 +135,7 @@ fn two_owners_are_a_finding_and_are_never_restored() {
     hosts[1].cluster().create_group(NewGroup::new(GroupId(7), "squatter", [HostId(1)]), TIMEOUT).wait().unwrap();
     let fault = format!(r#"groups {first} and 7 both own the keys "c".."d" of "kv""#);
     assert_eq!(findings(&hosts), [&fault[..]]);
-    for restore in restores(&mut hosts, &fault) {
-        assert_has(&restore.unwrap_err().to_string(), &fault);
-    }
+    let [plain, partial] = restores(&mut hosts, &fault);
+    assert_has(&plain.unwrap_err().to_string(), &fault);
+    assert_has(&partial.unwrap_err().to_string(), "may own keys");
 }

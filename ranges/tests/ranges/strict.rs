@@ -229,38 +229,6 @@ fn a_cluster_becomes_strict_host_by_host() {
 }
 
 #[test]
-fn a_strict_host_refuses_an_offline_restore() {
-    let mut hosts = Hosts::start(1, |setup| {
-        strict(setup);
-        setup.factory::<Sum>("sum");
-    });
-    let (group, dir) = (GroupId(1), temp_dir());
-    assert_has(&hosts.create(group, "sum", &[1]).unwrap_err().to_string(), "no cluster");
-    found(&hosts[1]).unwrap();
-    hosts.create(group, "sum", &[1]).unwrap();
-    hosts.put::<Sum>(1, group, 5);
-
-    back_up_whole(&hosts, dir.path());
-    hosts.put::<Sum>(1, group, 2);
-    hosts.close(1);
-    let restore = |hosts: &Hosts| {
-        restore_backup(&hosts.config(1), &dir, RestoreOptions::default(), |_| ControlFlow::Continue(()))
-    };
-    assert_has(&restore(&hosts).unwrap_err().to_string(), "strict");
-    hosts.open_with(1, lenient);
-    assert_eq!(hosts.read::<Sum>(1, group), 7);
-
-    hosts.close(1);
-    restore(&hosts).unwrap();
-    assert_has(&hosts.try_open_with(1, |_| {}).unwrap_err().to_string(), "restored offline");
-    hosts.open_with(1, lenient);
-    assert_eq!(hosts.read::<Sum>(1, group), 5);
-    hosts.close(1);
-    hosts.open(1);
-    assert_eq!(hosts.read::<Sum>(1, group), 5);
-}
-
-#[test]
 fn a_strict_directory_without_ranges_stops_after_it_has_missed_a_rebuild() {
     let mut hosts = Hosts::start(2, strict);
     assert_eq!(found(&hosts[1]).unwrap().voters, [HostId(1)]);

@@ -5,10 +5,9 @@
 
 use super::error::SnapshotError;
 use super::format::{CRC_BYTES, SnapshotHeader, encode_header, u16_at, u32_at};
-use super::reader::{FileEntry, SnapshotReader, descriptor_of, lineage_of};
+use super::reader::{FileEntry, SnapshotReader, lineage_of};
 use super::store::FILE_NAME;
 use crate::cursor::check_tables;
-use crate::descriptor::RangeDescriptor;
 use crate::lineage::Lineage;
 use crc32c::crc32c;
 use longboat_io::disk::{NamedDisk, SharedDisk};
@@ -64,14 +63,6 @@ pub fn verify_export(disk: &SharedDisk, dir: &Path) -> Result<SnapshotHeader, Sn
 /// As [`open_export`].
 pub fn export_lineage(disk: &SharedDisk, dir: &Path) -> Result<Lineage, SnapshotError> {
     open_export(disk, dir)?.lineage()
-}
-
-/// The keys that an export holds, if its state machine reports them. Does not read its state.
-///
-/// # Errors
-/// As [`open_export`].
-pub fn export_descriptor(disk: &SharedDisk, dir: &Path) -> Result<Option<RangeDescriptor>, SnapshotError> {
-    descriptor_of(&open_export(disk, dir)?.sessions()?)
 }
 
 /// Opens an exported snapshot and checks its header and footer against the metadata file.

@@ -4,6 +4,7 @@
 //! Invariant: the output file appears only when it has every key.
 #![forbid(unsafe_code)]
 
+mod backup;
 mod copies;
 mod owners;
 mod range_kv;
@@ -32,15 +33,18 @@ const SHOWN_BYTES: usize = 60;
 #[derive(Parser)]
 struct Options {
     /// The data directory of each host.
-    #[arg(long, value_name = "DIR", num_args = 1.., required = true)]
+    #[arg(long, value_name = "DIR", num_args = 1.., required_unless_present = "backup")]
     data: Vec<PathBuf>,
+    /// A complete backup, in place of the directories. For sharded_kv, add --groups.
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["data", "store", "journal"])]
+    backup: Option<PathBuf>,
     /// For range_kv: the --store of each host, in the same order.
     #[arg(long, value_name = "DIR", num_args = 1..)]
     store: Vec<PathBuf>,
     /// The journal_dir of each host, in the same order, if the hosts have that setting.
     #[arg(long, value_name = "DIR", num_args = 1..)]
     journal: Vec<PathBuf>,
-    /// The --groups of sharded_kv, if the directories do not record it, as after a restore.
+    /// The --groups of sharded_kv, for a backup, or if the directories do not record it.
     #[arg(long, conflicts_with = "store", value_parser = clap::value_parser!(u64).range(1..=16_384))]
     groups: Option<u64>,
     /// The file to create.
@@ -98,9 +102,10 @@ fn run(options: &Options) -> Result<u64> {
     let mut dump = Dump { file: BufWriter::new(file), takes_oversized: options.oversized, keys: 0 };
 
     let copy = |(n, data)| HostCopy::new(data, options.journal.get(n), options.store.get(n));
-    let copies = options.data.iter().enumerate().map(copy).collect::<Result<Vec<_>>>()?;
+    let mut copies = options.data.iter().enumerate().map(copy).collect::<Result<Vec<_>>>()?;
+    copies.extend(options.backup.as_deref().map(backup::restore).transpose()?);
     let timeout = Duration::from_secs(options.timeout.into());
-    if options.store.is_empty() {
+    if options.groups.is_some() || (options.store.is_empty() && options.backup.is_none()) {
         sharded_kv::dump(&copies, options.groups, timeout, &mut dump)?;
     } else {
         range_kv::dump(&copies, timeout, &mut dump)?;

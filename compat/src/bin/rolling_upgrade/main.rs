@@ -19,13 +19,14 @@ const RELEASED_LEVEL: u32 = 4;
 
 type Scenario = fn(&Builds) -> Result;
 
-const SCENARIOS: [(&str, Scenario); 6] = [
+const SCENARIOS: [(&str, Scenario); 7] = [
     ("groups", |builds| groups::run(builds, RELEASED_LEVEL, &[])),
     ("unfinalized-groups", |builds| groups::run(builds, 0, &["--on-disk"])),
     ("ranges", |builds| ranges::run(builds, RELEASED_LEVEL)),
     ("unfinalized-ranges", |builds| ranges::run(builds, 3)),
     ("finalization", finalization::run),
-    ("restore", restore::run),
+    ("exports", restore::from_exports),
+    ("timeline", restore::on_a_timeline),
 ];
 
 fn main() -> ExitCode {

@@ -1,57 +1,65 @@
-//! Restores a backup in place in the middle of an upgrade, with each host's own `longboat`, and once more after it.
+//! Restores what a cluster of the release has left: its exports, and the timeline of its offline restore.
 
-use crate::cluster::{Build, Builds, Cluster};
+use crate::cluster::{Builds, Cluster};
 use crate::{HOSTS, RELEASED_LEVEL};
 use testkit::process::Result;
 
-pub(crate) fn run(Builds { old, new }: &Builds) -> Result {
+/// An unfinalized cluster without a catalog loses two of three hosts. Its exports name no factory.
+pub(crate) fn from_exports(Builds { old, new }: &Builds) -> Result {
+    let mut lost = Cluster::of_test_hosts(0, &["--on-disk"])?;
+    lost.start_all(&[old; HOSTS])?;
+    lost.write_and_read(0, 1)?;
+    let exports = lost.dir.path().join("exports");
+    std::fs::create_dir(&exports)?;
+    (1..=4).try_for_each(|group| lost.send(0, &format!("LONGBOAT EXPORT {group} exports")).map(drop))?;
+    lost.expect_levels(0)?;
+    lost.processes.kill(0..HOSTS);
+    (1..HOSTS).try_for_each(|host| std::fs::remove_dir_all(lost.data(host)))?;
+
+    let mut cluster = Cluster::new(RELEASED_LEVEL, vec!["test_host", "--groups", "4", "--on-disk"])?;
+    cluster.settings += "[cluster]\nstrict = true\n";
+    cluster.value = lost.value;
+    std::fs::rename(exports, cluster.dir.path().join("exports"))?;
+    cluster.start_all(&[new; HOSTS])?;
+    cluster.longboat(new, 0, "cluster init --new --from exports")?;
+    // The replicas are only stored. The application starts them when it opens its hosts.
+    cluster.start_all(&[new; HOSTS])?;
+    (0..HOSTS).try_for_each(|host| cluster.read(host))?;
+    cluster.write_and_read(1, 2)?;
+    cluster.administer(new, "cluster health")?;
+    println!("a new cluster has the groups of the exports");
+    Ok(())
+}
+
+/// The release restores its cluster in place, which starts a timeline. That cluster is upgraded, and then rolled back.
+pub(crate) fn on_a_timeline(builds: &Builds) -> Result {
+    let Builds { old, new } = builds;
     let mut cluster = Cluster::of_test_hosts(RELEASED_LEVEL, &[])?;
     cluster.start_all(&[old; HOSTS])?;
     cluster.write_and_read(0, 1)?;
     cluster.administer(old, "cluster init")?;
-    cluster.start_all(&[new, new])?;
-    cluster.write_and_read(0, 2)?;
-    cluster.administer(new, "cluster backup --to backup")?;
+    cluster.administer(old, "cluster backup --to backup")?;
     let backed_up = cluster.value;
-    let roll_back = |cluster: &mut Cluster, builds: &[&Build], epoch: u64| -> Result {
-        cluster.write_and_read(0, 2)?;
-        cluster.processes.kill(0..HOSTS);
-        builds.iter().enumerate().try_for_each(|(host, build)| restore(cluster, host, build, epoch))?;
-        cluster.start_all(builds)?;
-        cluster.value = backed_up;
-        (0..builds.len()).try_for_each(|host| cluster.read(host))
-    };
+    cluster.processes.kill(0..HOSTS);
+    for host in 0..HOSTS {
+        cluster.longboat(old, host, &format!("restore --from backup --host-id {} --epoch 2", host + 1))?;
+    }
+    cluster.start_all(&[old; HOSTS])?;
+    (0..HOSTS).try_for_each(|host| cluster.read(host))?;
 
-    roll_back(&mut cluster, &[new, new, old], 2)?;
-    cluster.administer(new, "cluster health")?;
-    println!("hosts of both builds are restored together");
-
-    roll_back(&mut cluster, &[new, new], 3)?;
-    restore_third_late(&mut cluster, old, new, 3)?;
-    cluster.expect_levels(RELEASED_LEVEL)?;
-    println!("an old host that missed a restore is refused, and rejoins once it is restored");
-
-    cluster.start(2, new)?;
+    for (host, build) in builds.steps() {
+        cluster.start(host, build)?;
+        cluster.write_and_read(host, (host + 1) % HOSTS)?;
+        cluster.administer(new, "cluster health")?;
+        println!("host {} runs the {} build on the timeline", host + 1, build.name);
+    }
     cluster.administer(new, "upgrade finalize")?;
     cluster.expect_levels(longboat::FEATURE_LEVEL)?;
-    roll_back(&mut cluster, &[new, new], 4)?;
-    restore_third_late(&mut cluster, new, new, 4)?;
+
+    cluster.longboat(new, 0, "cluster restore --from backup --groups 1,2,3,4 --rollback")?;
+    cluster.value = backed_up;
+    (0..HOSTS).try_for_each(|host| cluster.read(host))?;
     cluster.administer(new, "cluster health")?;
-    println!("the backup from the middle of the upgrade is restored after finalization");
+    println!("the groups are rolled back to the backup of the release");
     Ok(())
-}
-
-fn restore(cluster: &mut Cluster, host: usize, build: &Build, epoch: u64) -> Result {
-    cluster.processes.kill([host]);
-    cluster.longboat(build, host, &format!("restore --from backup --host-id {} --epoch {epoch}", host + 1)).map(drop)
-}
-
-/// Starts the third host with `build`, first without the restore that the others have had, and then with it.
-fn restore_third_late(cluster: &mut Cluster, build: &Build, new: &Build, epoch: u64) -> Result {
-    cluster.start(2, build)?;
-    cluster.expect_output(new, "cluster health", "host 3 has missed the restore")?;
-    cluster.read(0)?;
-    restore(cluster, 2, build, epoch)?;
-    cluster.start(2, build)?;
-    cluster.read(2)
 }

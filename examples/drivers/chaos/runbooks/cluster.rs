@@ -32,6 +32,8 @@ pub(super) struct Cluster {
     hosts: BTreeMap<u64, Host>,
     servers: Servers,
     addressing: Addressing,
+    /// Whether the hosts begin the groups themselves.
+    bootstraps: bool,
 }
 
 impl Cluster {
@@ -39,7 +41,18 @@ impl Cluster {
         let addresses = free_addresses(3 * ids.len())?;
         let host = |at: &[SocketAddr]| Host { raft: at[0], resp: at[1], metrics: at[2], tls_mode: None };
         let hosts = ids.into_iter().zip(addresses.chunks(3).map(host)).collect();
-        Ok(Self { dir: dir.to_owned(), hosts, servers: Servers::default(), addressing: Addressing::Peers })
+        Ok(Self {
+            dir: dir.to_owned(),
+            hosts,
+            servers: Servers::default(),
+            addressing: Addressing::Peers,
+            bootstraps: true,
+        })
+    }
+
+    /// Has the hosts wait for `cluster init --new`. Call it before they start.
+    pub(super) fn await_founding(&mut self) {
+        self.bootstraps = false;
     }
 
     pub(super) fn dir(&self) -> &Path {
@@ -70,7 +83,10 @@ impl Cluster {
         let members: Vec<_> = self.hosts.keys().map(u64::to_string).collect();
         let mut command = Command::new(program);
         command.args(["--config", &config, "--listen", &self.hosts[&id].resp.to_string()]);
-        command.args(["--groups", &GROUPS.to_string(), "--members", &members.join(",")]).current_dir(&self.dir);
+        command.args(["--groups", &GROUPS.to_string()]).current_dir(&self.dir);
+        if self.bootstraps {
+            command.args(["--members", &members.join(",")]);
+        }
         Ok(self.servers.start(id, &mut command, Some(&self.log(id)))?)
     }
 
@@ -133,6 +149,9 @@ impl Cluster {
         text += &format!(
             "[group]\nsnapshot_entries = 200\n[leadership]\nbalance = true\n[metrics]\nlisten_address = \"{metrics}\"\n"
         );
+        if !self.bootstraps {
+            text += "[cluster]\nstrict = true\n";
+        }
         if let Some(mode) = tls_mode {
             text += &format!("[tls]\nmode = \"{mode}\"\nca_file = \"tls-{id}/ca.pem\"\n");
             text += &format!("certificate_file = \"tls-{id}/host-{id}.pem\"\nkey_file = \"tls-{id}/host-{id}.key\"\n");
@@ -148,14 +167,6 @@ impl Cluster {
             Reply::Simple(line) => Ok(line),
             other => Err(format!("{command} on host {id}: {other:?}").into()),
         }
-    }
-
-    /// Waits until the host has logged `text`.
-    pub(super) fn await_log(&self, id: u64, text: &str) -> Result {
-        retry(&format!("host {id} to log {text:?}"), || match fs::read_to_string(self.log(id))? {
-            log if log.contains(text) => Ok(()),
-            log => Err(log.into()),
-        })
     }
 
     /// Waits until the TLS status of every host contains `text`.

@@ -1,6 +1,6 @@
 //! A backup volume that stops responding stalls only the backup.
 
-use super::{patient, proceed};
+use super::{attempt, patient, proceed};
 use longboat::*;
 use parking_lot::{Condvar, Mutex};
 use std::ffi::OsString;
@@ -246,7 +246,7 @@ fn groups_continue<M: TestMachine>() {
             proceed(at)
         };
         std::thread::scope(|scope| {
-            let backup = scope.spawn(|| single.host.backup(&single.backup, patient(), progress));
+            let backup = scope.spawn(|| attempt(&single.host, &single.backup, patient(), progress));
             single.volume.wait_until_blocked();
             single.write_and_save_every_group();
             single.volume.freeze(None);
@@ -267,7 +267,7 @@ fn a_stalled_backup_says_so_and_can_be_cancelled_and_its_host_closed() {
             }
             if at.stalled_ms > 0 && volume.0.blocked.load(SeqCst) > 0 { ControlFlow::Break(()) } else { proceed(at) }
         };
-        assert!(matches!(host.backup(&backup, patient(), progress), Err(BackupError::Cancelled)));
+        assert!(matches!(attempt(&host, &backup, patient(), progress), Err(BackupError::Cancelled)));
         drop(groups);
         host.close(TIMEOUT).unwrap();
         volume.freeze(None);
@@ -290,8 +290,8 @@ fn export_of_a_cancelled_backup_spares_the_resumed_one() {
     let cancel = |at: BackupProgress| {
         if at.stalled_ms > 0 && volume.0.blocked.load(SeqCst) > 0 { ControlFlow::Break(()) } else { proceed(at) }
     };
-    assert!(matches!(host.backup(dir, patient(), cancel), Err(BackupError::Cancelled)));
-    wait_for("the resumption", || host.backup(dir, patient(), proceed).is_ok_and(|done| done.manifest.is_complete()));
+    assert!(matches!(attempt(host, dir, patient(), cancel), Err(BackupError::Cancelled)));
+    wait_for("the resumption", || attempt(host, dir, patient(), proceed).is_ok_and(|done| done.manifest.is_complete()));
     let before = volume.0.directory_calls.load(SeqCst);
     volume.freeze(None);
     wait_for("the cancelled export", || volume.0.directory_calls.load(SeqCst) > before);
@@ -317,7 +317,7 @@ fn export_to_a_healthy_volume_beside_a_frozen_one() {
     (0..4).for_each(|_| single.abandon_an_export(&single.backup));
     let mut options = patient();
     options.export_timeout = TIMEOUT;
-    let report = single.host.backup(single.backup.with_file_name("healthy"), options, proceed).unwrap();
+    let report = attempt(&single.host, single.backup.with_file_name("healthy"), options, proceed).unwrap();
     single.volume.freeze(None);
     assert!(report.manifest.is_complete(), "{:?}", report.manifest.skipped);
 }

@@ -1,13 +1,9 @@
 //! Backups and restores of a whole cluster.
 
-use crate::recoveries::run_recovery;
 use longboat::*;
-use longboat_io::sim::StoppingDisk;
-use longboat_io::{RealDisk, SharedDisk};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use testkit::*;
@@ -43,20 +39,10 @@ fn back_up(hosts: &Hosts, id: u64, dir: &Path) -> BackupReport {
     report
 }
 
-fn onto(hosts: &[u64]) -> RestoreOptions {
-    let mut options = RestoreOptions::default();
-    options.placement = RestorePlacement::Onto(hosts.iter().copied().map(HostId).collect());
-    options
-}
-
-/// Restores onto empty disks, and opens the hosts in this order.
+/// A new cluster of these hosts.
 fn restored(dir: &Path, ids: &[u64]) -> Hosts {
     let mut hosts = Hosts::start(0, setup);
-    for &id in ids {
-        hosts.wipe(id);
-        restore_backup(&hosts.config(id), dir, onto(ids), proceed).unwrap();
-        hosts.open(id);
-    }
+    hosts.found_from(ids, dir);
     hosts
 }
 
@@ -86,90 +72,14 @@ fn a_backup_of_five_hosts_restores_on_four_and_on_six_with_its_catalog() {
         for group in 1..=5 {
             assert_eq!((sum(&hosts, group), hosts.holders(GroupId(group)).len()), (group, 3));
         }
-        assert!(ids.iter().all(|id| !hosts[*id].replicas().is_empty()));
         assert_eq!(live_groups(&hosts, 4), [1, 2, 3, 4, 5]);
         assert_eq!(hosts[2].cluster().policy(TIMEOUT).wait().unwrap().repair_after, None);
         assert!(hosts.create(GroupId(6), "sum", &[1, 2, 3]).is_err(), "the deleted ID stays used");
         let stranger = *ids.iter().find(|id| !hosts.holders(GroupId(1)).contains(id)).unwrap();
         let twin = ReplicaStart::bootstrap([(ReplicaId(stranger), HostId(stranger))]);
         let started = hosts[stranger].start_replica(twin, group_config(1, stranger), Sum::default);
-        assert!(matches!(started, Err(StartError::NotRestored(_))));
+        assert!(started.is_err());
     }
-}
-
-#[test]
-fn a_restore_in_place_undoes_moves_splits_and_deletions() {
-    let (mut hosts, dir) = (cluster(4, 2), temp_dir());
-    hosts.create(GroupId(10), "counters", &[1, 2, 3]).unwrap();
-    hosts.put::<Filed<Counters>>(1, GroupId(10), 70);
-    _ = back_up(&hosts, 4, dir.path());
-    hosts.put::<Sum>(1, GroupId(1), 100);
-    let old = hosts.group::<Sum>(1, GroupId(1)).members().into_iter().find(|m| m.host == HostId(1)).unwrap();
-    hosts[1].cluster().move_replica(GroupId(1), old.replica, HostId(4), None, TIMEOUT).wait().unwrap();
-    hosts[1].cluster().delete_group(GroupId(2), TIMEOUT).wait().unwrap();
-    split(&hosts[1], 10, 11, 50);
-    wait_for("the child on all hosts", || hosts.holders(GroupId(11)).len() == 3);
-    hosts.close_all();
-
-    let mut options = RestoreOptions::default();
-    let refused = restore_backup(&hosts.config(1), &dir, options.clone(), proceed);
-    assert!(matches!(&refused, Err(BackupError::NotInBackup(groups)) if groups == &[GroupId(11)]), "{refused:?}");
-    options.remove_unknown_groups = true;
-    // One disk is lost.
-    hosts.wipe(3);
-    for id in [4, 3, 2, 1, 1] {
-        restore_backup(&hosts.config(id), &dir, options.clone(), proceed).unwrap();
-    }
-    (1..=4).rev().for_each(|id| hosts.open(id));
-    assert_eq!((sum(&hosts, 1), sum(&hosts, 2)), (1, 2));
-    assert_eq!((hosts.holders(GroupId(1)), hosts.holders(GroupId(11))), (vec![1, 2, 3], vec![]));
-    assert_eq!(live_groups(&hosts, 1), [1, 2, 10]);
-    assert_eq!(hosts.put::<Filed<Counters>>(1, GroupId(10), 70), 2);
-    split(&hosts[1], 10, 11, 50);
-    assert_eq!(hosts.put::<Filed<Counters>>(1, GroupId(11), 70), 3);
-}
-
-/// A factory whose storage is a file named after the replica. It cannot delete one while the file `broken` exists.
-fn by_replica(s: &mut Setup) {
-    let (probe, built, deleted) = (s.probe.clone(), s.storage.clone(), s.storage.clone());
-    let build = move |_, replica: ReplicaId| Ok(Filed::<List>::new(&probe, Some(built.join(replica.to_string()))));
-    let delete = move |_, replica: ReplicaId| match deleted.join("broken").exists() {
-        true => Err(MachineError::user("the storage is broken")),
-        false => std::fs::remove_file(deleted.join(replica.to_string())).or(Ok(())),
-    };
-    s.factories.push(Factory::new("list", build).on_delete(delete).config(|group| group_config(group.0, 0)));
-}
-
-#[test]
-fn a_restore_in_place_that_changes_a_replica_id_deletes_the_former_storage_first() {
-    let (mut hosts, dir, group) = (Hosts::start(2, by_replica), temp_dir(), GroupId(1));
-    hosts.finalized();
-    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
-    hosts.create(group, "list", &[1]).unwrap();
-    hosts.put::<Filed<List>>(1, group, 7);
-    _ = back_up(&hosts, 1, dir.path());
-    for (old, to) in [(1, 2), (2, 1)] {
-        hosts[1].cluster().move_replica(group, ReplicaId(old), HostId(to), None, TIMEOUT).wait().unwrap();
-    }
-    hosts.put::<Filed<List>>(1, group, 8);
-    hosts.close_all();
-    let (former, broken) = (hosts.storage(1).join("3"), hosts.storage(1).join("broken"));
-    assert!(former.exists());
-
-    for id in [1, 2, 1] {
-        restore_backup(&hosts.config(id), &dir, RestoreOptions::default(), proceed).unwrap();
-    }
-    std::fs::write(&broken, "").unwrap();
-    (1..=2).for_each(|id| hosts.open(id));
-    hosts.restart(1);
-    let failures = hosts[1].resume_managed();
-    assert!(matches!(&failures[..], [(_, StartError::Machine { reason, .. })] if reason.contains("replica 3")));
-    assert!(hosts[1].group::<Filed<List>>(group).is_err());
-
-    std::fs::remove_file(broken).unwrap();
-    assert!(hosts[1].resume_managed().is_empty());
-    assert!(!former.exists());
-    assert_eq!(hosts.read::<Filed<List>>(1, group), [7]);
 }
 
 #[test]
@@ -259,8 +169,6 @@ fn a_group_on_a_host_that_is_down_makes_the_backup_incomplete_until_it_is_resume
     // The catalog may be electing a leader.
     let manifest = until("an attempt", || hosts[1].cluster().backup(&dir, hasty.clone(), proceed).wait().ok()).manifest;
     assert_eq!(manifest.skipped.iter().map(|g| (g.group.0, g.cause)).collect::<Vec<_>>(), [(1, SkipCause::Missing)]);
-    let refused = restore_backup(&host_config(temp_dir().path(), 3), &dir, RestoreOptions::default(), proceed);
-    assert!(matches!(refused, Err(BackupError::Partial(_))), "{refused:?}");
     hosts.open(3);
     assert_eq!(back_up(&hosts, 2, dir.path()).manifest.groups.len(), 1);
 }
@@ -293,31 +201,14 @@ fn a_backup_resumes_at_another_host_unless_an_operation_has_held_the_lock() {
 }
 
 #[test]
-fn too_few_hosts_and_another_cluster_are_refused_without_a_change() {
-    let (hosts, mut other, dir) = (cluster(3, 1), cluster(1, 1), temp_dir());
+fn a_backup_needs_a_catalog_and_is_resumed_only_in_its_cluster() {
+    let (hosts, other, dir) = (cluster(3, 1), cluster(1, 1), temp_dir());
     cancel_after_one_export(&hosts, dir.path());
     let resumed = other[1].cluster().backup(&dir, BackupOptions::default(), proceed).wait();
     assert!(matches!(resumed, Err(BackupError::ClusterMismatch { .. })), "{resumed:?}");
     _ = back_up(&hosts, 2, dir.path());
-
-    let empty = temp_dir();
-    let mut dropping = RestoreOptions::default();
-    dropping.placement = RestorePlacement::Hosts((1..=3).map(|id| (HostId(id), Some(HostId(id.min(2))))).collect());
-    for options in [onto(&[1, 2]), dropping] {
-        let refused = restore_backup(&host_config(empty.path(), 1), &dir, options, proceed);
-        assert!(matches!(refused, Err(BackupError::TooFewHosts { needed: 3, found: 2, .. })), "{refused:?}");
-    }
-    assert_eq!(std::fs::read_dir(&empty).unwrap().count(), 0);
-
-    other.put::<Sum>(1, GroupId(1), 10);
-    other.close(1);
-    let refused = restore_backup(&other.config(1), &dir, RestoreOptions::default(), proceed);
-    assert!(matches!(refused, Err(BackupError::ClusterMismatch { .. })), "{refused:?}");
-    other.open(1);
-    assert_eq!(sum(&other, 1), 11);
-
     let bare = Hosts::start(1, setup);
-    let refused = bare[1].cluster().backup(&empty, BackupOptions::default(), proceed).wait();
+    let refused = bare[1].cluster().backup(temp_dir().path(), BackupOptions::default(), proceed).wait();
     assert!(matches!(refused, Err(BackupError::Cluster(ClusterError::NoCatalog))), "{refused:?}");
 }
 
@@ -370,116 +261,6 @@ fn a_backup_whose_lock_an_operation_has_taken_fails_and_begins_again() {
     assert_eq!(back_up(&hosts, 3, dir.path()).groups_reused, 0);
 }
 
-#[test]
-fn a_restore_in_place_that_crashes_again_and_again_keeps_the_host_closed_and_finishes() {
-    let (mut hosts, dir) = (cluster(1, 2), temp_dir());
-    _ = back_up(&hosts, 1, dir.path());
-    hosts.put::<Sum>(1, GroupId(1), 100);
-    hosts[1].cluster().delete_group(GroupId(2), TIMEOUT).wait().unwrap();
-    hosts.create(GroupId(3), "sum", &[1]).unwrap();
-    hosts.close(1);
-    let (mut options, mut refusals) = (RestoreOptions::default(), 0);
-    options.remove_unknown_groups = true;
-    // Each attempt continues the last, and gets a little further.
-    for changes in (0..).step_by(3) {
-        let disk = StoppingDisk::new(Arc::new(RealDisk));
-        disk.stop_after(changes);
-        let shared = Arc::new(disk.clone()) as SharedDisk;
-        let outcome = driven::restore_on(&shared, &hosts.config(1), dir.path(), &options, &mut proceed);
-        if !disk.is_stopped() {
-            outcome.unwrap();
-            break;
-        }
-        let names = std::fs::read_dir(hosts.dir(1)).unwrap().map(|entry| entry.unwrap().file_name());
-        if names.into_iter().any(|name| name.to_string_lossy().starts_with("restoring-")) {
-            assert!(matches!(hosts.try_open_with(1, |_| {}), Err(OpenError::RestoreInterrupted(_))));
-            refusals += 1;
-        }
-    }
-    assert!(refusals > 3, "{refusals}");
-    hosts.open(1);
-    assert_eq!((sum(&hosts, 1), sum(&hosts, 2), hosts.holders(GroupId(3))), (1, 2, vec![]));
-    assert_eq!(live_groups(&hosts, 1), [1, 2]);
-}
-
-#[test]
-fn a_restore_onto_other_hosts_keeps_each_group_in_all_zones() {
-    let in_zones = |s: &mut Setup| {
-        setup(s);
-        s.options.discovery.zone = Some(["a", "b", "c"][(s.id as usize - 1) % 3].to_owned());
-    };
-    let (hosts, dir) = (Hosts::start(3, in_zones), temp_dir());
-    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
-    (1..=4).for_each(|group| drop(hosts.create(GroupId(group), "sum", &[1, 2, 3]).unwrap()));
-    _ = back_up(&hosts, 1, dir.path());
-    let restore = |id, options| restore_backup(&host_config(temp_dir().path(), id), &dir, options, proceed);
-    let mut options = onto(&[1, 2, 3, 4]);
-    options.zones = [(HostId(4), "a".to_owned())].into();
-    assert_eq!([1, 2, 3, 4].map(|id| restore(id, options.clone()).unwrap().restored.len()), [3, 4, 4, 1]);
-    options.zones.insert(HostId(5), "b".to_owned());
-    assert!(matches!(restore(1, options), Err(BackupError::HostMap(_))));
-}
-
-fn recover(hosts: &mut Hosts, lost: &[u64]) {
-    lost.iter().for_each(|id| hosts.abort(*id));
-    let _ = run_recovery(&hosts[1], RecoverOptions::new(lost.iter().copied().map(HostId))).unwrap();
-}
-
-#[test]
-fn a_group_is_not_restored_with_members_on_lost_hosts() {
-    let (mut hosts, dir) = (cluster(3, 1), temp_dir());
-    _ = back_up(&hosts, 1, dir.path());
-    recover(&mut hosts, &[2, 3]);
-    hosts.close(1);
-    let mut options = RestoreOptions::default();
-    (options.groups, options.epoch) = (Some([GroupId(1)].into()), Some(GroupEpoch(3)));
-    let refused = restore_backup(&hosts.config(1), &dir, options.clone(), proceed);
-    assert!(
-        matches!(&refused, Err(BackupError::LostMembers { hosts, .. }) if *hosts == [2, 3].map(HostId)),
-        "{refused:?}"
-    );
-    options.placement = RestorePlacement::Members(voters([1]));
-    restore_backup(&hosts.config(1), &dir, options, proceed).unwrap();
-    hosts.open(1);
-    assert_eq!(sum(&hosts, 1), 1);
-}
-
-#[test]
-fn a_cluster_is_not_restored_with_members_on_retired_hosts() {
-    let mut hosts = Hosts::start(4, |s: &mut Setup| {
-        setup(s);
-        (s.options.discovery.gossip, s.options.discovery.insecure) = (true, true);
-    });
-    hosts.finalized();
-    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
-    hosts.create(GroupId(1), "sum", &[1, 2, 4]).unwrap();
-    let dir = temp_dir();
-    _ = back_up(&hosts, 1, dir.path());
-    let report =
-        hosts[1].cluster().decommission(HostId(4), &RebalanceOptions::default(), |_| ControlFlow::Continue(())).wait();
-    assert!(report.unwrap().complete);
-    hosts.close(1);
-    let refused = restore_backup(&hosts.config(1), &dir, RestoreOptions::default(), proceed);
-    assert!(matches!(&refused, Err(BackupError::LostMembers { hosts, .. }) if *hosts == [HostId(4)]), "{refused:?}");
-    restore_backup(&hosts.config(1), &dir, onto(&[1, 2, 3]), proceed).unwrap();
-}
-
-#[test]
-fn a_restore_in_place_undoes_the_recovery_of_a_later_group() {
-    let (mut hosts, dir) = (cluster(2, 0), temp_dir());
-    _ = back_up(&hosts, 1, dir.path());
-    hosts.create(GroupId(1), "sum", &[1, 2]).unwrap();
-    hosts.put::<Sum>(1, GroupId(1), 5);
-    recover(&mut hosts, &[2]);
-    hosts.close(1);
-    let mut options = onto(&[1]);
-    (options.remove_unknown_groups, options.epoch) = (true, Some(GroupEpoch(3)));
-    restore_backup(&hosts.config(1), &dir, options, proceed).unwrap();
-    hosts.open(1);
-    hosts.create(GroupId(1), "sum", &[1]).unwrap();
-    assert_eq!(hosts.put::<Sum>(1, GroupId(1), 1), 1);
-}
-
 /// Four hosts that have registered with a catalog, and a managed group on the first three.
 fn registered() -> Hosts {
     let hosts = Hosts::in_memory(4, |setup| setup.factory::<Sum>("sum"));
@@ -499,7 +280,13 @@ fn hiding(hosts: &Hosts) -> Vec<HostId> {
     hosts[1].cluster().policy(TIMEOUT).wait().unwrap();
     let mut options = BackupOptions::default();
     options.barrier_timeout = Duration::from_secs(2);
-    hosts[1].backup(temp_dir().path(), options, |_| ControlFlow::Continue(())).unwrap().manifest.unreachable
+    hosts[1]
+        .cluster()
+        .backup(temp_dir().path(), options, |_| ControlFlow::Continue(()))
+        .wait()
+        .unwrap()
+        .manifest
+        .unreachable
 }
 
 #[test]
@@ -533,15 +320,66 @@ fn hosts_that_start_groups_by_hand_may_have_started_one_while_they_were_cut_off(
     assert_eq!(hiding(&hosts), [HostId(4)]);
 }
 
+fn back_up_only(hosts: &Hosts, dir: &Path, groups: &[u64]) -> Result<BackupManifest, BackupError> {
+    let mut options = BackupOptions::default();
+    options.groups = Some(groups.iter().copied().map(GroupId).collect());
+    Ok(hosts[1].cluster().backup(dir, options, proceed).wait()?.manifest)
+}
+
 #[test]
-fn a_hosts_backup_lacks_a_group_that_only_the_catalog_remembers() {
-    let mut hosts = registered();
-    hosts.create(GroupId(9), "sum", &[4]).unwrap();
-    hosts.wipe(4);
-    hosts.open(4);
-    // A backup does without a catalog that is slow to answer.
-    wait_for("the missing group", || {
-        let report = hosts[1].backup(temp_dir().path(), BackupOptions::default(), |_| ControlFlow::Continue(()));
-        report.unwrap().manifest.skipped.iter().any(|skipped| skipped.group == GroupId(9))
+fn a_backup_of_some_groups_needs_no_other_group_and_is_not_taken_for_a_complete_one() {
+    let (mut hosts, dir) = (cluster(3, 2), temp_dir());
+    start_by_hand(&hosts, 7, 2);
+    hosts.create(GroupId(9), "sum", &[3]).unwrap();
+    hosts.close(3);
+    let manifest = until("the catalog", || back_up_only(&hosts, dir.path(), &[1, 7]).ok());
+    assert_eq!(Vec::from_iter(manifest.groups.iter().map(|export| export.group.0)), [1, 7]);
+    assert_eq!(
+        Vec::from_iter(manifest.skipped.iter().map(|it| (it.group.0, it.is_unselected()))),
+        [(2, true), (9, true)]
+    );
+    assert!(manifest.has_all_selected() && !manifest.is_complete(), "{manifest:?}");
+    assert_eq!(verify_backup(&dir, proceed).unwrap().manifest, manifest);
+
+    hosts.open(3);
+    assert_eq!(hosts.put::<Sum>(1, GroupId(1), 10), 11);
+    hosts.roll_back(GroupId(1), &dir, &[1, 2, 3]);
+    assert_eq!((sum(&hosts, 1), sum(&hosts, 2)), (1, 2));
+
+    let refused = hosts.try_found_from(&[1], &dir, OnlineRestoreOptions::default());
+    assert!(matches!(refused, Err(OnlineRestoreError::IncompleteBackup(_))), "{refused:?}");
+    let _ = hosts.try_found_from(&[1], &dir, OnlineRestoreOptions::default().allow_partial(true)).unwrap();
+    assert_eq!(hosts[1].resume_all(&group_config(0, 0), |_, _| Sum::default()).groups.len(), 1);
+    assert_eq!((sum(&hosts, 1), sum(&hosts, 7)), (1, 7));
+    assert!(hosts.create(GroupId(2), "sum", &[1]).is_err(), "a group that was not selected begins empty");
+}
+
+#[test]
+fn a_list_of_groups_is_checked_and_may_name_all_of_them() {
+    let (hosts, dirs) = (cluster(1, 2), [(); 3].map(|()| temp_dir()));
+    let refused = back_up_only(&hosts, dirs[0].path(), &[]);
+    assert!(matches!(refused, Err(BackupError::Cluster(ClusterError::Invalid(_)))), "{refused:?}");
+    let manifest = back_up_only(&hosts, dirs[1].path(), &[1, 5]).unwrap();
+    assert!(!manifest.has_all_selected(), "{manifest:?}");
+    assert_has(&manifest.skipped.iter().find(|it| it.group.0 == 5).unwrap().reason, "no such group");
+    assert!(back_up_only(&hosts, dirs[2].path(), &[1, 2]).unwrap().is_complete());
+}
+
+#[test]
+fn a_backup_of_a_parent_or_of_its_child_leaves_out_the_other() {
+    let mut hosts = cluster(1, 0);
+    hosts.create(GroupId(10), "counters", &[1]).unwrap();
+    split(&hosts[1], 10, 11, 50);
+    hosts.put::<Filed<Counters>>(1, GroupId(11), 70);
+    let dirs = [10, 11].map(|group| {
+        let dir = temp_dir();
+        let manifest = back_up_only(&hosts, dir.path(), &[group]).unwrap();
+        assert!(manifest.has_all_selected() && !manifest.is_complete() && manifest.groups.len() == 1, "{manifest:?}");
+        dir
     });
+    hosts.put::<Filed<Counters>>(1, GroupId(11), 70);
+    hosts.roll_back(GroupId(10), &dirs[0], &[1]);
+    hosts.roll_back(GroupId(11), &dirs[1], &[1]);
+    hosts.restart(1);
+    assert_eq!([10, 11].map(|group| hosts.put::<Filed<Counters>>(1, GroupId(group), 70)), [0, 2]);
 }

@@ -397,13 +397,6 @@ fn the_lock_excludes_backups_until_it_is_released_or_expires() {
     assert_eq!(hosts[1].cluster().catalog(TIMEOUT).wait().expect("reads").summary.operations, 2);
 }
 
-/// Imports an export on one host, as the only member.
-fn import(hosts: &mut Hosts, id: u64, export: &std::path::Path) {
-    hosts.close(id);
-    import_snapshots(&hosts.config(id), [Import::new(export, ReplicaId(id), voters([id]))]).expect("imports");
-    hosts.open(id);
-}
-
 #[test]
 fn no_replica_is_planned_for_a_host_with_a_stray_until_that_is_removed() {
     let mut hosts = Hosts::start(3, |s: &mut Setup| s.factory_with::<Sum>("sum", |factory| factory.adopts(|_| true)));
@@ -416,7 +409,8 @@ fn no_replica_is_planned_for_a_host_with_a_stray_until_that_is_removed() {
     hosts.create(group, "sum", &[1]).expect("creates");
     hosts.put::<Sum>(1, group, 5);
     let exported = export(&hosts[1].replica(group).expect("runs"), dir.path());
-    import(&mut hosts, 2, &exported);
+    hosts.roll_back_without(1, group, &exported, &[2]);
+    hosts.open(1);
     wait_for("the stop", || hosts[1].stopped_groups() == [group]);
 
     set(&hosts, 3).expect("sets");
@@ -433,10 +427,10 @@ fn no_replica_is_planned_for_a_host_with_a_stray_until_that_is_removed() {
 }
 
 #[test]
-fn an_import_supersedes_old_replicas_and_brings_a_deleted_group_back() {
+fn a_restore_supersedes_old_replicas_and_brings_a_deleted_group_back() {
     let mut hosts = Hosts::start(3, |s: &mut Setup| s.factory_with::<Sum>("sum", |factory| factory.adopts(|_| true)));
     init(&hosts, 1);
-    // Otherwise the controller grows the imported groups.
+    // Otherwise the controller grows the restored groups.
     let policy = PolicyChange::default().replicas(Some(1)).repair_after(None);
     hosts[1].cluster().set_policy(policy, TIMEOUT).wait().expect("sets");
     let dir = temp_dir();
@@ -446,7 +440,9 @@ fn an_import_supersedes_old_replicas_and_brings_a_deleted_group_back() {
         export(&hosts[1].replica(group).expect("runs"), dir.path())
     });
     hosts[1].cluster().delete_group(GroupId(2), TIMEOUT).wait().expect("deletes");
-    exports.iter().for_each(|export| import(&mut hosts, 2, export));
+    hosts.roll_back(GroupId(2), &exports[1], &[2]);
+    hosts.roll_back_without(1, GroupId(1), &exports[0], &[2]);
+    hosts.open(1);
     wait_for("the stop", || hosts[1].stopped_groups() == [GroupId(1)]);
     assert_eq!(strays(&hosts[3]), [(1, 1, StrayReason::Superseded)]);
     assert_eq!((state(&hosts[1], 2), hosts.read::<Sum>(2, GroupId(2))), (Some(GroupState::Live), 5));
@@ -491,27 +487,6 @@ fn the_first_version_of_the_cluster_file_is_read_and_a_corrupt_one_is_refused() 
     hosts.close(1);
     flip_a_bit(&file);
     assert_has(&hosts.try_open_with(1, |_| {}).expect_err("refuses").to_string(), "delete it");
-}
-
-#[test]
-fn a_step_that_was_planned_for_a_new_epoch_leaves_the_superseded_one_alone() {
-    let mut hosts = Hosts::start(3, |s: &mut Setup| s.factory_with::<Sum>("sum", |factory| factory.adopts(|_| true)));
-    let (group, dir) = (GroupId(1), temp_dir());
-    hosts.create(group, "sum", &[1]).expect("creates");
-    hosts.put::<Sum>(1, group, 5);
-    let exported = export(&hosts[1].replica(group).expect("runs"), dir.path());
-    import(&mut hosts, 2, &exported);
-    hosts.connected();
-    assert_eq!(hosts.read::<Sum>(2, group), 5);
-
-    // Both epochs have a leader, and host 1 finds its own.
-    let mut options = RebalanceOptions::default();
-    (options.plan.replicas, options.stall_timeout) = (Some(2), 4 * BRIEF);
-    assert!(hosts[1].cluster().rebalance(&options, |_| ControlFlow::Continue(())).wait().is_err());
-    let basis = longboat_cluster::placement::Basis { epoch: Some(GroupEpoch(2)), change_id: None };
-    let step = hosts[1].cluster().node().placement().add_replica(group, HostId(3), ReplicaKind::Voter, basis, TIMEOUT);
-    assert_eq!(step.wait(), Err(PlacementError::EpochMismatch { expected: GroupEpoch(2), found: GroupEpoch(1) }));
-    assert_eq!((hosts.holders(group), hosts.group::<Sum>(1, group).members().len()), (vec![1, 2], 1));
 }
 
 #[test]

@@ -235,16 +235,10 @@ fn an_undo_that_reached_only_the_catalog_is_finished() {
 
 #[test]
 fn a_restored_catalog_replaces_its_member_on_a_dead_host() {
-    let (dir, proceed) = (temp_dir(), |_| ControlFlow::Continue(()));
     let mut hosts = start(3);
     set(&hosts, repair_after(1));
-    _ = hosts[1].cluster().backup(&dir, BackupOptions::default(), proceed).wait().unwrap();
-    hosts.close_all();
-    for id in 1..=3 {
-        hosts.wipe(id);
-        restore_backup(&hosts.config(id), &dir, RestoreOptions::default(), proceed).unwrap();
-    }
-    (1..=3).for_each(|id| hosts.open(id));
+    let dir = complete_backup(&hosts[1]);
+    hosts.found_from(&[1, 2, 3], &dir);
     await_catalog(&hosts, |voters| voters == [1, 2, 3]);
     hosts.abort(3);
     hosts.open(4);

@@ -391,20 +391,6 @@ fn a_recovery_does_not_continue_the_group_of_former_members() {
 }
 
 #[test]
-fn a_backup_exports_no_removed_or_fenced_replica_that_has_begun_anew() {
-    let mut hosts = with_repaired_members(&[3]);
-    begin_anew_unseen(&mut hosts);
-    hosts.open(1);
-    hosts.connected();
-    wait_for("its replay", || own_replica(&hosts[1]).fenced == [2, 4].map(ReplicaId));
-    for id in [2, 3] {
-        let (dir, options) = (testkit::temp_dir(), BackupOptions::default());
-        let manifest = hosts[id].backup(dir.path(), options, |_| ControlFlow::Continue(())).unwrap().manifest;
-        assert_eq!((manifest.groups.len(), manifest.skipped.len()), (0, 1));
-    }
-}
-
-#[test]
 fn a_cluster_backup_does_not_fall_back_on_replicas_that_have_begun_anew() {
     let mut hosts = add_catalog(with_repaired_members(&[3]));
     begin_anew_unseen(&mut hosts);

@@ -80,13 +80,7 @@ fn a_restore_drill_with_the_seeds_of_production_leaves_no_trace_there() {
         gossiping(setup);
         setup.options.discovery.seeds.clone_from(&addresses);
     });
-    for id in [11, 12, 13] {
-        drill.wipe(id);
-        let mut options = RestoreOptions::default();
-        options.placement = RestorePlacement::Onto([11, 12, 13].map(HostId).into());
-        restore_backup(&drill.config(id), &dir, options, |_| ControlFlow::Continue(())).unwrap();
-        drill.open(id);
-    }
+    drill.found_from(&[11, 12, 13], &dir);
     drill.put::<List>(11, GROUP, 7);
     seeds.await_repeated_queries();
     assert!(drill.iter().all(|host| known(host) == [11, 12, 13]));

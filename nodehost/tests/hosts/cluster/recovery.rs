@@ -630,34 +630,6 @@ fn recovery_file_of_version_1_is_read_and_corruption_is_detected() {
     assert_has(&hosts.try_open_with(1, |_| {}).unwrap_err().to_string(), "recovery is corrupt");
 }
 
-/// The hosts that could hide a group from a backup of host 1.
-fn hiding_hosts(hosts: &Hosts) -> Vec<HostId> {
-    let report = hosts[1].backup(temp_dir().path(), BackupOptions::default(), |_| std::ops::ControlFlow::Continue(()));
-    report.unwrap().manifest.unreachable
-}
-
-#[test]
-fn a_hosts_backup_is_incomplete_without_the_only_voter_of_a_recovered_group() {
-    let mut hosts = start::<Sum>(4);
-    hosts.create(G, "m", &[2, 4]).unwrap();
-    hosts.create(OTHER, "m", &[1, 2, 3]).unwrap();
-    hosts.abort(4);
-    assert_eq!(outcomes(&recover(&hosts, 1, &[4])).len(), 1);
-    assert_eq!(hiding_hosts(&hosts), []);
-    hosts.close(2);
-    assert_eq!(hiding_hosts(&hosts), [HostId(2)]);
-}
-
-#[test]
-fn a_hosts_backup_is_incomplete_without_the_host_of_an_exported_groups_parent() {
-    let mut hosts = start::<Counters>(3);
-    hosts.create(G, "m", &[2]).unwrap();
-    hosts[2].cluster().split_group(G, OTHER, "m", &[50], TIMEOUT).wait().unwrap();
-    [1, 3].into_iter().for_each(|id| add_voter(&hosts, OTHER, id));
-    hosts.close(2);
-    assert_eq!(hiding_hosts(&hosts), [HostId(2)]);
-}
-
 fn add_voter(hosts: &Hosts, group: GroupId, on: u64) {
     hosts[1].cluster().add_replica(group, HostId(on), ReplicaKind::Voter, None, TIMEOUT).wait().unwrap();
 }

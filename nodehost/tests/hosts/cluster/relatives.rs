@@ -3,11 +3,10 @@
 
 use super::histories::{
     CHILD, G, THIRD, assert_child_returns_superseded, assert_owned, back_up, delete, is_missing, move_child, only,
-    outcome, prepare, proceed, reconcile, recover, reopen_on, restore, roll_back, setup, split_at, start, stop,
+    outcome,   reconcile, recover, reopen_on, restore, roll_back,   start, stop,
 };
 use longboat::OnlineRestoreError as Refusal;
 use longboat::RecoveryOutcome::{MayHaveLostWrites, NotRecovered};
-use longboat::view::FindingKind;
 use longboat::*;
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
@@ -213,45 +212,6 @@ fn an_online_restore_does_not_replace_a_group_that_has_returned_since_its_checks
     assert_eq!(hosts.put::<Counters>(4, G, 70), 4);
 }
 
-#[test]
-fn the_lone_restored_member_of_two_is_not_whole() {
-    let (mut hosts, dir) = (start(5, &[4, 5]), temp_dir());
-    drop(hosts[4].backup(&dir, BackupOptions::default(), proceed).unwrap());
-    assert_eq!(hosts.put::<Counters>(4, G, 70), 2);
-    hosts.abort(5);
-    hosts.close(4);
-    let mut options = RestoreOptions::default();
-    options.allow_partial = true;
-    restore_backup(&hosts.config(4), &dir, options, proceed).unwrap();
-    hosts.open(4);
-    hosts.connected();
-    assert_recovered_with_loss(&hosts, 1, &[5]);
-}
-
-/// A busy host may need longer for its check than a recovery waits.
-#[track_caller]
-fn assert_recovered_with_loss(hosts: &Hosts, at: u64, lost: &[u64]) {
-    let first = outcome(&recover(hosts, at, lost), G);
-    if first == Some(NotRecovered) {
-        wait_for("the recovery", || recover(hosts, at, lost).is_complete());
-    } else {
-        assert_eq!(first, Some(MayHaveLostWrites));
-    }
-}
-
-#[test]
-fn a_lone_restored_member_is_recovered_together_with_the_catalog() {
-    let mut hosts = start(3, &[1, 2, 3]);
-    let (dir, mut options) = (back_up(&hosts), RestoreOptions::default());
-    reconcile(&hosts);
-    hosts.close_all();
-    options.groups = Some([G].into());
-    restore_backup(&hosts.config(3), &dir, options, proceed).unwrap();
-    hosts.open(3);
-    assert_recovered_with_loss(&hosts, 3, &[1, 2]);
-    assert_eq!(hosts.put::<Counters>(3, G, 70), 2);
-}
-
 /// Host 1 is lost with the catalog.
 fn rebuild(hosts: &mut Hosts) {
     wait_for("its record", || hosts[2].cluster().record().is_some());
@@ -287,35 +247,10 @@ fn relatives_whose_deletions_only_a_lost_catalog_knew_can_be_deleted_again() {
     split(&hosts, 1, CHILD, THIRD, 80);
     [G, THIRD].into_iter().for_each(|group| remove(&hosts, group));
     let dir = back_up(&hosts);
-    roll_back(&mut hosts, &dir, true);
+    roll_back(&mut hosts, &dir);
     hosts.put::<Counters>(2, CHILD, 70);
     rebuild(&mut hosts);
     [G, THIRD].into_iter().for_each(|group| give_up(&hosts, group));
     assert!(recover(&hosts, 2, &[1]).is_complete());
     assert_eq!(hosts.put::<Counters>(2, CHILD, 70), 3);
-}
-
-#[test]
-fn without_a_catalog_health_reports_a_child_that_has_returned_beside_its_restored_parent() {
-    let mut hosts = prepare(Hosts::in_memory(2, setup), false, &[2]);
-    let (before, wrong, mut options) = (temp_dir(), temp_dir(), RestoreOptions::default());
-    drop(hosts[2].backup(&before, BackupOptions::default(), proceed).unwrap());
-    split_at(&hosts, 2, G, CHILD);
-    hosts.read::<Counters>(2, CHILD);
-    reopen_on(&mut hosts, 2, &wrong);
-    hosts.close(1);
-    options.placement = RestorePlacement::Members(InitialMembers::voters([(ReplicaId(101), HostId(1))]));
-    restore_backup(&hosts.config(1), &before, options, proceed).unwrap();
-    hosts.open(1);
-    assert_eq!(hosts.read::<Counters>(1, G).to, 100);
-    hosts.close(2);
-    hosts.open(2);
-    hosts.connected();
-    let is_reported = || {
-        let findings = hosts[1].cluster().health(TIMEOUT).wait().unwrap().findings;
-        findings.iter().any(|finding| finding.kind == FindingKind::KeyOwnership && finding.groups == [G, CHILD])
-    };
-    wait_for("the finding", is_reported);
-    until("the deletion", || hosts[2].cluster().delete_group(CHILD, TIMEOUT).wait().ok());
-    wait_for("the finding to go", || !is_reported());
 }

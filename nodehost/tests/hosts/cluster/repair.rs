@@ -459,14 +459,9 @@ fn hosts_that_were_replaced_but_not_retired_hide_nothing_from_a_backup() {
     wait_for("a repair", || GROUPS.iter().all(|group| voters(&hosts, *group).is_some_and(|on| !on.contains(&2))));
     hosts.abort(3);
     await_on(&hosts, &GROUPS, &[1, 4, 5]);
-    let dirs = [temp_dir(), temp_dir()];
-    let of_cluster = hosts[1].cluster().backup(&dirs[0], BackupOptions::default(), proceed).wait().unwrap();
-    let of_host = hosts[1].backup(&dirs[1], BackupOptions::default(), proceed).unwrap();
-    for (report, dir) in [of_cluster, of_host].iter().zip(&dirs) {
-        assert!(report.manifest.is_complete(), "{report:?}");
-        assert_eq!(report.unreachable, [2, 3].map(HostId));
-        restore_backup(&host_config(temp_dir().path(), 1), dir, RestoreOptions::default(), proceed).unwrap();
-    }
+    let report = hosts[1].cluster().backup(temp_dir().path(), BackupOptions::default(), proceed).wait().unwrap();
+    assert!(report.manifest.is_complete(), "{report:?}");
+    assert_eq!(report.unreachable, [2, 3].map(HostId));
 }
 
 #[test]
@@ -477,10 +472,10 @@ fn a_group_that_only_the_catalog_lists_stops_a_decommission_and_a_complete_backu
     hosts.abort(4);
     let (dir, mut options) = (temp_dir(), BackupOptions::default());
     options.barrier_timeout = Duration::from_secs(2);
-    let report = hosts[1].backup(&dir, options, |_| ControlFlow::Continue(())).unwrap();
+    let report = hosts[1].cluster().backup(&dir, options, |_| ControlFlow::Continue(())).wait().unwrap();
     let refused = decommission(&hosts, 4, &RebalanceOptions::default());
     assert!(matches!(&refused, Err(RebalanceError::MayLoseGroups { down, .. }) if *down == [HostId(4)]), "{refused:?}");
-    assert_eq!(report.manifest.unreachable, [HostId(4)]);
+    assert_eq!(report.manifest.skipped[0].group, GroupId(9));
 
     let mut options = RebalanceOptions::default();
     options.accept_data_loss = true;

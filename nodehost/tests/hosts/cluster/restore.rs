@@ -1,6 +1,6 @@
-//! Groups come back into a running cluster, and no key gets two owners. This file has the online restore.
+//! Groups come back into a running cluster, and no key gets two owners.
 
-mod offline;
+mod recoveries;
 
 use crate::recoveries::run_recovery;
 use longboat::OnlineRestoreError as Refusal;
@@ -41,14 +41,10 @@ fn start(count: u64, on: &[u64]) -> Hosts {
     start_with::<Counters>(count, true, on)
 }
 
-/// A backup of the cluster or, if that has no catalog, of host 1.
 fn back_up(hosts: &Hosts) -> TempDir {
     until("a complete backup", || {
         let (dir, options) = (temp_dir(), BackupOptions::default());
-        let report = match hosts[1].cluster().record() {
-            Some(_) => hosts[1].cluster().backup(&dir, options, proceed).wait(),
-            None => hosts[1].backup(&dir, options, proceed),
-        };
+        let report = hosts[1].cluster().backup(&dir, options, proceed).wait();
         report.ok()?.manifest.is_complete().then_some(dir)
     })
 }
@@ -68,27 +64,6 @@ fn restore(
         Err(Refusal::RelativeUnavailable { .. }) => None,
         outcome => Some(outcome),
     })
-}
-
-/// Restores one group while these hosts are stopped.
-#[track_caller]
-fn restore_offline(hosts: &mut Hosts, dir: &TempDir, group: GroupId, on: &[u64]) {
-    on.iter().for_each(|id| close_and_restore(hosts, *id, dir, with_members(group, on)));
-    on.iter().for_each(|id| hosts.open(*id));
-    hosts.connected();
-}
-
-fn with_members(group: GroupId, on: &[u64]) -> RestoreOptions {
-    let mut options = RestoreOptions::default();
-    let members = InitialMembers::voters(on.iter().map(|id| (ReplicaId(100 + id), HostId(*id))));
-    (options.groups, options.placement) = (Some([group].into()), RestorePlacement::Members(members));
-    options
-}
-
-#[track_caller]
-fn close_and_restore(hosts: &mut Hosts, id: u64, dir: &TempDir, options: RestoreOptions) {
-    hosts.close(id);
-    restore_backup(&hosts.config(id), dir, options, proceed).unwrap();
 }
 
 fn delete(hosts: &Hosts, at: u64, group: GroupId) {
@@ -130,21 +105,6 @@ fn reconcile(hosts: &Hosts, at: u64) {
         || hosts.iter().filter_map(|host| Some(host.cluster().node().host().hosted_replica(catalog)?.applied));
     let written = applied().max();
     wait_for("the catalog's followers", || applied().min() >= written);
-}
-
-/// Waits until the host has refused its restored replica, which must never have had a leader.
-#[track_caller]
-fn assert_refused(hosts: &Hosts, id: u64, group: GroupId) {
-    assert_stray(hosts, id, group, StrayReason::RestoreRefused);
-}
-
-#[track_caller]
-fn assert_stray(hosts: &Hosts, id: u64, group: GroupId, reason: StrayReason) {
-    let node = hosts[id].cluster().node().clone();
-    let has_leader = || node.host().hosted_replica(group).unwrap().leader.is_some();
-    let is_it = |stray: &StrayReplica| (stray.group, stray.reason) == (group, reason);
-    wait_for("the refusal", || node.stray_replicas().iter().any(is_it) || has_leader());
-    assert!(!has_leader(), "group {group} serves");
 }
 
 #[track_caller]
@@ -392,9 +352,12 @@ fn a_superseded_stray_does_not_vouch_for_a_child() {
     split(&hosts, 1, G, CHILD, 50);
     let early = back_up(&hosts);
     delete(&hosts, 1, CHILD);
-    restore_offline(&mut hosts, &before, G, &[2]);
+    hosts.roll_back_without(1, G, &before, &[2]);
+    hosts.open(1);
+    hosts.connected();
     split(&hosts, 2, G, THIRD, 40);
-    until("the move", || hosts[2].cluster().move_replica(THIRD, ReplicaId(102), HostId(3), None, TIMEOUT).wait().ok());
+    let own = hosts.group::<Counters>(2, THIRD).replica();
+    until("the move", || hosts[2].cluster().move_replica(THIRD, own, HostId(3), None, TIMEOUT).wait().ok());
     reconcile(&hosts, 1);
     hosts.abort(2);
     recover(&hosts, 1, &[2]);
@@ -467,7 +430,7 @@ impl StateMachine for Span {
 
 #[test]
 fn a_range_is_not_restored_beside_an_unrelated_one_that_has_taken_its_keys() {
-    let mut hosts = Hosts::in_memory(2, |s| s.factories.push(Factory::new("m", |_, _| Ok(Span::default()))));
+    let hosts = Hosts::in_memory(2, |s| s.factories.push(Factory::new("m", |_, _| Ok(Span::default()))));
     hosts.connected();
     hosts.finalized();
     hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
@@ -483,9 +446,6 @@ fn a_range_is_not_restored_beside_an_unrelated_one_that_has_taken_its_keys() {
     own(&hosts, THIRD, 19, 0);
     own(&hosts, G, 0, 10);
     assert_owned(restore(&hosts, 1, &dir, only(&[CHILD])), CHILD, THIRD);
-    restore_offline(&mut hosts, &dir, CHILD, &[2]);
-    assert_refused(&hosts, 2, CHILD);
-    hosts[1].cluster().remove_stray_replicas(TIMEOUT).wait().unwrap();
     own(&hosts, THIRD, 20, 0);
     stop(&hosts, 1, G);
     let undecided = hosts[1].cluster().restore(&dir, only(&[CHILD])).wait();

@@ -145,13 +145,15 @@ fn an_export_is_taken_again_once_most_of_its_voters_have_moved() {
 
 #[test]
 fn a_quorum_that_a_member_has_fenced_gives_only_a_stale_export() {
-    let mut hosts = with_adopted_group(3);
+    let mut hosts = with_catalog();
     begin_anew_unseen(&mut hosts);
     hosts.open(1);
     hosts.connected();
     wait_for("the fences", || own_replica(&hosts[1]).fenced.len() == 2);
     let (dir, mut options) = (temp_dir(), BackupOptions::default());
-    let back_up = |options| hosts[2].backup(dir.path(), options, |_| ControlFlow::Continue(())).unwrap().manifest;
+    let back_up = |options| {
+        hosts[2].cluster().backup(dir.path(), options, |_| ControlFlow::Continue(())).wait().unwrap().manifest
+    };
     assert_has(&back_up(options.clone()).skipped[0].reason, "host 1 ignores a majority of the voters");
     options.allow_stale = true;
     let manifest = back_up(options);

@@ -54,7 +54,8 @@ fn data_journal_exports_and_backups_are_private() {
     put(&group, 1);
     snapshot(&group);
     export(&group, &root);
-    let report = host.backup(&backup, BackupOptions::default(), |_| ControlFlow::Continue(())).unwrap();
+    let report =
+        with_a_catalog(&host).backup(&backup, BackupOptions::default(), |_| ControlFlow::Continue(())).wait().unwrap();
     assert!(report.manifest.is_complete());
     host.close(TIMEOUT).unwrap();
     assert_eq!(readable(root.path()), Vec::<PathBuf>::new());

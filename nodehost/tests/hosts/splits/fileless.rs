@@ -2,7 +2,6 @@
 
 use super::shards::{CHILD, PARENT, TYPE, config};
 use longboat::*;
-use std::ops::ControlFlow;
 use testkit::*;
 
 type M = Filed<Counters>;
@@ -40,14 +39,9 @@ fn a_group_without_snapshot_files_is_moved_backed_up_and_split() {
     hosts.restart(4);
     assert_eq!(counts(&hosts, 4, PARENT), [(10, 1), (70, count)]);
 
-    let (backup, proceed) = (temp_dir(), |_| ControlFlow::Continue(()));
-    assert!(hosts[4].backup(backup.path(), BackupOptions::default(), proceed).unwrap().manifest.is_complete());
-    let (mut restored, mut options) = (start(0), RestoreOptions::default());
-    let id = restored.add_closed();
-    options.placement = RestorePlacement::Members(voters([id]));
-    restore_backup(&restored.config(id), backup.path(), options, proceed).unwrap();
-    restored.open(id);
-    assert_eq!(counts(&restored, id, PARENT), [(10, 1), (70, count)]);
+    let mut restored = start(0);
+    restored.found_from(&[1], complete_backup(&hosts[4]));
+    assert_eq!(counts(&restored, 1, PARENT), [(10, 1), (70, count)]);
 
     until("the split", || {
         let split = || hosts[1].cluster().split_group(PARENT, CHILD, TYPE, &[50], TIMEOUT).wait().ok();

@@ -57,7 +57,7 @@ pub(super) fn replicas_know_their_children_after_replays_and_snapshots<M: Kind>(
 }
 
 #[test]
-fn an_import_keeps_the_lineage_and_a_new_group_has_none() {
+fn a_restore_keeps_the_lineage_and_a_new_group_has_none() {
     let mut shards = with_counts::<Counters>();
     let (index, dir) = (shards.split(1, PARENT, CHILD, 50).unwrap().index, temp_dir());
     shards.read(1, PARENT);
@@ -71,18 +71,14 @@ fn an_import_keeps_the_lineage_and_a_new_group_has_none() {
     );
 
     let (alone, copy) = (voters([1]), GroupId(7));
-    let start = ReplicaStart::from_snapshot(&parent, alone.clone());
+    let start = ReplicaStart::from_snapshot(&parent, alone);
     shards.start_replica(1, copy, start);
     assert_eq!(children(&shards, 1, copy), []);
 
-    (1..=3).for_each(|i| shards.close(i));
-    let import = || [Import::new(&parent, ReplicaId(1), alone.clone())];
-    import_snapshots(&shards.config(1), import()).unwrap();
-    shards.open(1);
+    let _ = shards.try_found_from(&[1], &parent, OnlineRestoreOptions::default().factory(TYPE)).unwrap();
     assert_eq!(children(&shards, 1, PARENT), [(CHILD, index)]);
-    let new = temp_dir();
-    import_snapshots(&host_config(&new, 1), import()).unwrap();
-    assert_eq!(stored(new.path()), [(CHILD, index)]);
+    shards.close(1);
+    assert_eq!(stored(shards.dir(1)), [(CHILD, index)]);
 }
 
 #[test]

@@ -2,8 +2,6 @@
 use super::shards::{CHILD, Kind, PARENT, Shards, TYPE};
 use super::with_counts;
 use longboat::*;
-use std::ops::ControlFlow;
-use std::time::Duration;
 use testkit::*;
 
 /// Loses two hosts in `save_split`, and returns the third once it has dropped the child's part.
@@ -18,7 +16,7 @@ pub(super) fn lose_two_hosts<M: Kind>(shards: &mut Shards<M>) -> u64 {
     survivor
 }
 
-pub(super) fn a_stale_backup_has_both_halves<M: Kind>() {
+pub(super) fn stale_exports_have_both_halves<M: Kind>() {
     for restarts in [false, true] {
         let mut shards = with_counts::<M>();
         let survivor = lose_two_hosts(&mut shards);
@@ -28,21 +26,14 @@ pub(super) fn a_stale_backup_has_both_halves<M: Kind>() {
             shards.group(survivor, CHILD);
             shards.group(survivor, PARENT);
         }
-        let (dir, mut options) = (temp_dir(), BackupOptions::default());
-        (options.allow_stale, options.barrier_timeout) = (true, Duration::from_millis(200));
-        options.export_timeout = TIMEOUT / 4;
-        let report = shards.host(survivor).backup(dir.path(), options, |_| ControlFlow::Continue(())).unwrap();
-        let groups = Vec::from_iter(report.manifest.groups.iter().map(|export| export.group));
-        assert_eq!(groups, [PARENT, CHILD], "{:?}", report.manifest.skipped);
-
-        // Each export starts a group of its own, to show what it holds.
-        for (export, id) in report.manifest.groups.iter().zip([11, 12]) {
-            let name = format!("snapshot-{}-{}", export.group, export.index);
-            let mut places = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path().join(&name));
-            let start = ReplicaStart::from_snapshot(places.find(|path| path.exists()).unwrap(), voters([survivor]));
-            shards.start_replica(survivor, GroupId(id), start);
+        let dir = temp_dir();
+        for group in [PARENT, CHILD] {
+            let options = SnapshotOptions::export_to(dir.path()).allow_stale(true);
+            let outcome = shards.group(survivor, group).request_snapshot(options, TIMEOUT).unwrap().wait();
+            assert!(matches!(outcome, Ok(SnapshotOutcome::Exported { .. })), "{outcome:?}");
         }
-        shards.expect(survivor, GroupId(11), 0..50, &[(10, 1)]);
-        shards.expect(survivor, GroupId(12), 50..KEYS, &[(70, 2)]);
+        let _ = shards.try_found_from(&[9], &dir, OnlineRestoreOptions::default().factory(TYPE)).unwrap();
+        shards.expect(9, PARENT, 0..50, &[(10, 1)]);
+        shards.expect(9, CHILD, 50..KEYS, &[(70, 2)]);
     }
 }

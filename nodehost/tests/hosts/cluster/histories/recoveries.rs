@@ -1,46 +1,6 @@
 //! Recoveries beside restores, rollbacks and earlier recoveries.
 
 use super::*;
-use crate::recoveries::run_recovery;
-
-#[test]
-fn a_restore_and_a_recovery_do_not_overlook_a_restored_host_that_has_yet_to_start() {
-    let mut hosts = start(3, &[1]);
-    let before = back_up(&hosts);
-    split(&hosts, G, CHILD, 50);
-    until("the move", || hosts[1].cluster().move_replica(CHILD, ReplicaId(1), HostId(3), None, TIMEOUT).wait().ok());
-    reconcile(&hosts);
-    let after = back_up(&hosts);
-    (1..=3).for_each(|id| hosts.wipe(id));
-    (1..=3).for_each(|id| drop(restore_backup(&hosts.config(id), &after, in_place(), proceed).unwrap()));
-    (1..=2).for_each(|id| hosts.open(id));
-    hosts.connected();
-    delete(&hosts, G);
-    let refused = restore(&hosts, 1, &before, &[G]);
-    assert!(matches!(refused, Err(Refusal::Cluster(ClusterError::HostsUnreachable { .. }))), "{refused:?}");
-    assert_has(&try_recover(&hosts, 1, &[]).unwrap_err().to_string(), "depends on host 3");
-    assert_eq!(outcome(&recover(&hosts, 1, &[3]), CHILD), Some(RecoveryOutcome::Gone));
-}
-
-#[test]
-fn hosts_that_serve_on_another_timeline_cannot_be_declared_lost() {
-    for start in [Hosts::start, Hosts::in_memory] {
-        let mut hosts = prepare(start(3, setup), true, &[1, 2, 3]);
-        let dir = back_up(&hosts);
-        hosts.add_host();
-        wait_for("its record", || hosts[4].cluster().record().is_some());
-        hosts.abort(4);
-        roll_back(&mut hosts, &dir, true);
-        hosts.open(4);
-        wait_for("the refusals", || hosts[4].info().timeline.refused.len() == 3);
-        let options = RecoverOptions::new([1, 2, 3].map(HostId)).dry_run(true);
-        let preview = || hosts[4].cluster().recover(options.clone()).wait();
-        wait_for("the refusal", || matches!(preview(), Err(ClusterError::LostHostAnswers(_))));
-        (1..=3).for_each(|id| hosts.abort(id));
-        let preview = || hosts[4].cluster().recover(options.clone()).wait();
-        wait_for("their silence", || !matches!(preview(), Err(ClusterError::LostHostAnswers(_))));
-    }
-}
 
 #[test]
 fn a_host_that_was_declared_lost_by_mistake_can_continue_the_cluster() {
@@ -66,45 +26,11 @@ fn a_host_that_was_declared_lost_by_mistake_can_continue_the_cluster() {
 }
 
 #[test]
-fn a_recovery_does_not_replace_a_serving_group_by_a_restore_that_was_never_checked() {
-    let mut hosts = start(4, &[3]);
-    let dir = back_up(&hosts);
-    assert_eq!(hosts.put::<Counters>(3, G, 70), 2);
-    hosts.close(4);
-    restore_backup(&hosts.config(4), &dir, with_members(G, &[1, 4]), proceed).unwrap();
-    [1, 2].into_iter().for_each(|id| hosts.abort(id));
-    hosts.open(4);
-    hosts.connected();
-    // Once host 1 is lost, the restore waits for good.
-    assert_eq!(outcome(&recover(&hosts, 3, &[1, 2]), G), None);
-    assert_eq!(hosts.put::<Counters>(3, G, 70), 3);
-}
-
-#[test]
-fn a_survivor_that_was_cut_off_during_a_restore_is_not_whole() {
-    // Either it is a minority, or host 3 has seen what it has missed.
-    for (cut, lost) in [(&[2, 3][..], &[2, 3][..]), (&[2], &[2])] {
-        let (mut hosts, dir) = (prepare(Hosts::in_memory(3, setup), false, &[1, 2]), temp_dir());
-        hosts.create(OTHER, "m", &[2, 3]).unwrap();
-        drop(hosts[2].backup(&dir, BackupOptions::default(), proceed).unwrap());
-        let seen = |hosts: &Hosts| hosts[3].cluster().node().host().stores.standing(HostId(2)).unwrap().incarnation;
-        let before = seen(&hosts);
-        hosts.network().intercept(move |from, to, _| from.min(to) == 1 && cut.contains(&from.max(to)));
-        restore_offline(&mut hosts, 2, &dir, G);
-        hosts.put::<Counters>(2, G, 70);
-        wait_for("the new start to be seen", || seen(&hosts) > before);
-        lost.iter().for_each(|id| hosts.abort(*id));
-        assert_eq!(outcome(&recover(&hosts, 1, lost), G), Some(MayHaveLostWrites));
-    }
-}
-
-#[test]
 fn a_rebuilt_catalog_does_not_vouch_for_a_survivor_that_missed_a_restore() {
     let mut hosts = start(4, &[2, 4]);
     let dir = back_up(&hosts);
     reconcile(&hosts);
-    hosts.close(4);
-    restore_offline(&mut hosts, 2, &dir, G);
+    hosts.roll_back_without(4, G, &dir, &[2]);
     assert_eq!(hosts.put::<Counters>(2, G, 70), 2);
     [1, 2, 3].into_iter().for_each(|id| hosts.abort(id));
     hosts.open(4);
@@ -178,38 +104,19 @@ fn a_new_host_does_not_take_a_host_with_a_reused_id_for_lost() {
 
 #[test]
 fn a_superseded_parent_whose_log_is_past_the_split_is_not_recovered_beside_the_child() {
-    for has_catalog in [false, true] {
-        let (mut hosts, dir) = (prepare(Hosts::in_memory(4, setup), has_catalog, &[1, 2]), temp_dir());
-        drop(hosts[2].backup(&dir, BackupOptions::default(), proceed).unwrap());
-        (0..30).for_each(|_| _ = hosts.put::<Counters>(1, G, 70));
-        hosts.close(1);
-        restore_offline(&mut hosts, 2, &dir, G);
-        hosts.put::<Counters>(2, G, 70);
-        split_at(&hosts, 2, G, CHILD);
-        let replica = until("the child", || hosts[2].cluster().node().host().hosted_replica(CHILD)).replica;
-        until("the move", || hosts[2].cluster().move_replica(CHILD, replica, HostId(4), None, TIMEOUT).wait().ok());
-        [2, 3].into_iter().for_each(|id| hosts.abort(id));
-        hosts.open(1);
-        [2, 3].into_iter().for_each(|id| add_absent_peer(&hosts[1], id));
-        hosts.connected();
-        assert_eq!(outcome(&recover(&hosts, 1, &[2, 3]), G), Some(NotRecovered));
-    }
-}
-
-#[test]
-fn a_member_that_a_waiting_restore_has_overwritten_counts_as_lost() {
-    let mut hosts = start(5, &[3, 4, 5]);
-    let (dir, mut options) = (back_up(&hosts), RestoreOptions::default());
-    options.groups = Some([G].into());
-    hosts.close(4);
-    restore_backup(&hosts.config(4), &dir, options, proceed).unwrap();
-    hosts.open(4);
+    let mut hosts = start(4, &[1, 2]);
+    let dir = back_up(&hosts);
+    (0..30).for_each(|_| _ = hosts.put::<Counters>(1, G, 70));
+    hosts.roll_back_without(1, G, &dir, &[2]);
+    hosts.put::<Counters>(2, G, 70);
+    split_at(&hosts, 2, G, CHILD);
+    let replica = until("the child", || hosts[2].cluster().node().host().hosted_replica(CHILD)).replica;
+    until("the move", || hosts[2].cluster().move_replica(CHILD, replica, HostId(4), None, TIMEOUT).wait().ok());
+    [2, 3].into_iter().for_each(|id| hosts.abort(id));
+    hosts.open(1);
+    [2, 3].into_iter().for_each(|id| add_absent_peer(&hosts[1], id));
     hosts.connected();
-    assert_refused(&hosts, 4, G);
-    let count = hosts.put::<Counters>(3, G, 70);
-    hosts.abort(5);
-    assert_eq!(outcome(&recover(&hosts, 3, &[5]), G), Some(MayHaveLostWrites));
-    assert!(hosts.put::<Counters>(3, G, 70) > count);
+    assert_eq!(outcome(&recover(&hosts, 1, &[2, 3]), G), Some(NotRecovered));
 }
 
 #[test]
@@ -249,37 +156,20 @@ fn a_recovery_refuses_survivors_of_two_clusters() {
 }
 
 #[test]
-fn a_member_whose_host_has_missed_the_restore_counts_as_lost() {
-    let mut hosts = start(5, &[1]);
-    let dir = back_up(&hosts);
-    delete(&hosts, G);
-    (3..=5).for_each(|id| hosts.close(id));
-    for id in [3, 4] {
-        restore_backup(&hosts.config(id), &dir, with_members(G, &[3, 4, 5]), proceed).unwrap();
-        hosts.open(id);
-    }
-    hosts.put::<Counters>(3, G, 70);
-    hosts.abort(4);
-    hosts.open(5);
-    add_absent_peer(&hosts[5], 4);
-    hosts.connected();
-    assert_eq!(outcome(&recover(&hosts, 3, &[4]), G), Some(MayHaveLostWrites));
-    assert_eq!(hosts.put::<Counters>(3, G, 70), 3);
-}
-
-#[test]
 fn a_superseded_child_is_not_recovered_beside_a_parent_from_before_the_split() {
     let mut hosts = start(5, &[2]);
     let before = back_up(&hosts);
     split_at(&hosts, 2, G, CHILD);
     move_child(&hosts, 2, 5);
     let after = back_up(&hosts);
-    hosts.close(5);
-    restore_offline(&mut hosts, 4, &after, CHILD);
+    hosts.roll_back_without(5, CHILD, &after, &[4]);
     hosts.put::<Counters>(4, CHILD, 70);
     hosts.wipe(4);
-    restore_backup(&hosts.config(4), &before, with_members(G, &[4]), proceed).unwrap();
     hosts.open(4);
+    let wrong = temp_dir();
+    hosts.open_with(5, |s| s.config.data_dir = wrong.path().into());
+    hosts.roll_back(G, &before, &[4]);
+    hosts.close(5);
     assert_eq!(hosts.read::<Counters>(4, G).to, 100);
     hosts.open(5);
     hosts.connected();
@@ -305,18 +195,6 @@ fn a_backup_is_incomplete_without_a_gone_child_that_the_recovered_catalog_had_mi
     assert!(manifest.skipped.iter().any(|skipped| skipped.group == CHILD), "{manifest:?}");
     delete(&hosts, CHILD);
     back_up(&hosts);
-}
-
-#[test]
-fn a_lone_restored_member_is_recovered_once_the_other_hosts_are_declared_lost() {
-    let hosts = start_a_lone_restored_member(false, false);
-    let options = RecoverOptions::new([1, 2].map(HostId)).dry_run(true);
-    let preview = || outcome(&run_recovery(&hosts[3], options.clone()).unwrap(), G);
-    assert_eq!(until("the check", preview), MayHaveLostWrites);
-    // A busy host may need longer for its check than a recovery waits.
-    let decided = || Some(outcome(&recover(&hosts, 3, &[1, 2]), G)).filter(|it| *it != Some(NotRecovered));
-    assert_eq!(until("the recovery", decided), Some(MayHaveLostWrites));
-    assert_eq!(hosts.put::<Counters>(3, G, 70), 2);
 }
 
 #[test]
@@ -384,40 +262,6 @@ fn a_life_that_the_rebuilt_catalog_does_not_know_yields_to_a_later_restore() {
 }
 
 #[test]
-fn a_restore_skips_the_epochs_of_every_rollback_to_one_backup() {
-    let (mut hosts, mut options) = (start(1, &[1]), in_place());
-    let dir = back_up(&hosts);
-    for epoch in [10, 20] {
-        hosts.close(1);
-        options.epoch = Some(GroupEpoch(epoch));
-        restore_backup(&hosts.config(1), &dir, options.clone(), proceed).unwrap();
-        hosts.open(1);
-        hosts.put::<Counters>(1, G, 70);
-    }
-    delete(&hosts, G);
-    let epoch = restore(&hosts, 1, &dir, &[G]).unwrap().groups[0].epoch;
-    assert_eq!((hosts[1].cluster().record().unwrap().generation, epoch), (3, GroupEpoch(2001)));
-}
-
-#[test]
-fn a_replica_of_an_earlier_life_does_not_count_towards_the_quorum() {
-    let mut hosts = start(5, &[3, 4, 5]);
-    hosts.read::<Counters>(5, G);
-    let (dir, mut options) = (back_up(&hosts), RestoreOptions::default());
-    options.groups = Some([G].into());
-    // The controller would replace the member on host 5 as soon as the restored group has a leader.
-    hosts[1].cluster().set_policy(PolicyChange::default().repair_after(None), TIMEOUT).wait().unwrap();
-    [3, 4].into_iter().for_each(|id| hosts.close(id));
-    [3, 4].into_iter().for_each(|id| drop(restore_backup(&hosts.config(id), &dir, options.clone(), proceed).unwrap()));
-    [3, 4].into_iter().for_each(|id| hosts.open(id));
-    hosts.put::<Counters>(3, G, 70);
-    let leads = |id: &u64| hosts[*id].replica(G).is_ok_and(|replica| replica.is_leader());
-    let leader = until("a leader", || [3, 4].into_iter().find(leads));
-    hosts.abort(7 - leader);
-    assert_eq!(outcome(&recover(&hosts, leader, &[7 - leader]), G), Some(MayHaveLostWrites));
-}
-
-#[test]
 fn a_recovery_does_not_go_on_without_a_catalog_that_has_a_quorum() {
     let hosts = start(4, &[4]);
     wait_for("its record", || hosts[4].cluster().record().is_some());
@@ -449,31 +293,4 @@ fn a_gone_child_is_ended_before_its_parent_serves_its_keys_again() {
     assert_eq!(hosts.read::<Counters>(1, G).to, KEYS);
     [4, 5].into_iter().for_each(|id| hosts.restart(id));
     wait_for("the child to stop", || [4, 5].into_iter().all(|id| hosts[id].stopped_groups().contains(&CHILD)));
-}
-
-#[test]
-fn a_rollback_across_skipped_epochs_succeeds_with_the_epoch_that_its_refusal_names() {
-    let mut hosts = start(3, &[1, 2, 3]);
-    let dir = back_up(&hosts);
-    let roll_back = |hosts: &mut Hosts, options: RestoreOptions| {
-        (1..=3).for_each(|id| drop(restore_backup(&hosts.config(id), &dir, options.clone(), proceed).unwrap()));
-        (1..=3).for_each(|id| hosts.open(id));
-        assert_eq!(hosts.put::<Counters>(1, G, 70), 2);
-    };
-    hosts.close_all();
-    roll_back(&mut hosts, in_place());
-    delete_whole(&hosts, G);
-    let skipped_to = restore(&hosts, 1, &dir, &[G]).unwrap().groups[0].epoch;
-    assert!(skipped_to.0 > 1000, "{skipped_to}");
-    hosts.put::<Counters>(1, G, 70);
-    hosts.close_all();
-
-    let mut options = in_place();
-    options.epoch = Some(GroupEpoch(100));
-    let refusal = restore_backup(&hosts.config(1), &dir, options.clone(), proceed).unwrap_err();
-    let BackupError::Import { source, .. } = refusal else { panic!("{refusal}") };
-    assert!(matches!(*source, ImportError::EpochTaken { found, .. } if found == skipped_to), "{source}");
-    options.epoch = Some(GroupEpoch(skipped_to.0 + 1));
-    roll_back(&mut hosts, options);
-    wait_for("clean health", || hosts[1].cluster().health(TIMEOUT).wait().unwrap().healthy);
 }

@@ -3,9 +3,11 @@
 use super::*;
 
 fn check_rollback(hosts: &Hosts, dir: &TempDir, groups: &[GroupId]) -> Result<OnlineRestoreReport, Refusal> {
-    until("a decision", || match hosts[1].cluster().restore(dir, only(groups).rollback(true).dry_run(true)).wait() {
-        Err(Refusal::RelativeUnavailable { .. }) => None,
-        outcome => Some(outcome),
+    until("a decision", || {
+        match hosts[1].cluster().restore(claim(hosts, 1, dir), only(groups).rollback(true).dry_run(true)).wait() {
+            Err(Refusal::RelativeUnavailable { .. }) => None,
+            outcome => Some(outcome),
+        }
     })
 }
 
@@ -33,7 +35,7 @@ fn a_restore_reports_an_ancestor_before_it_asks_for_the_deletion_of_a_child() {
     let earlier = back_up(&hosts);
     split(&hosts, G, THIRD, 30);
     let later = back_up(&hosts);
-    roll_back(&mut hosts, &earlier, false);
+    roll_back(&mut hosts, &earlier);
     split(&hosts, CHILD, OTHER, 80);
     assert_owned(check_rollback(&hosts, &later, &[CHILD, THIRD]), G);
     assert_owned(check_rollback(&hosts, &later, &[G, CHILD, THIRD]), OTHER);
@@ -49,7 +51,7 @@ fn a_rollback_does_not_replace_a_group_that_has_only_the_id_of_the_export() {
     split(&hosts, G, CHILD, 50);
     let abandoned = back_up(&hosts);
     for parent in [OTHER, G] {
-        roll_back(&mut hosts, &before, true);
+        roll_back(&mut hosts, &before);
         split(&hosts, parent, CHILD, 20);
         let present = back_up(&hosts);
         let refused = check_rollback(&hosts, &abandoned, &[G, CHILD]);
@@ -65,7 +67,7 @@ fn undoing_a_rollback_needs_the_descendants_whose_keys_the_group_has_taken_back(
     split(&hosts, G, CHILD, 50);
     split(&hosts, CHILD, THIRD, 80);
     let after = back_up(&hosts);
-    roll_back(&mut hosts, &before, false);
+    roll_back(&mut hosts, &before);
     for (named, missing) in [(&[G][..], CHILD), (&[G, CHILD], THIRD)] {
         let refused = check_rollback(&hosts, &after, named);
         assert!(matches!(refused, Err(Refusal::ChildNotNamed { group: G, child }) if child == missing), "{refused:?}");
@@ -82,7 +84,7 @@ fn a_rollback_of_a_deleted_group_needs_the_children_whose_keys_a_later_child_has
     let before = back_up(&hosts);
     split(&hosts, G, CHILD, 50);
     let after = back_up(&hosts);
-    roll_back(&mut hosts, &before, false);
+    roll_back(&mut hosts, &before);
     split(&hosts, G, THIRD, 20);
     delete(&hosts, G);
     let refused = check_rollback(&hosts, &after, &[G]);

@@ -23,7 +23,7 @@ fn a_backup_does_not_export_a_twin_while_the_group_is_down() {
     assert_eq!(until("a backup", || attempt(&hosts, &dir).ok()).groups, []);
     hosts.open(5);
     wait_for("a complete backup", || attempt(&hosts, &dir).is_ok_and(|manifest| manifest.is_complete()));
-    roll_back(&mut hosts, &dir, true);
+    roll_back(&mut hosts, &dir);
     assert_eq!(hosts.put::<Counters>(5, G, 70), 2);
 }
 
@@ -61,11 +61,11 @@ fn abandon_split() -> (Hosts, TempDir) {
     let mut hosts = start_on(4, &[4]);
     hosts.create(OTHER, "m", &[1, 2, 3]).unwrap();
     let whole = back_up(&hosts);
-    roll_back(&mut hosts, &whole, true);
+    roll_back(&mut hosts, &whole);
     split_on(&hosts, 4, G, CHILD, 80);
     split_on(&hosts, 4, G, THIRD, 50);
     let abandoned = back_up(&hosts);
-    roll_back(&mut hosts, &whole, true);
+    roll_back(&mut hosts, &whole);
     hosts.read::<Counters>(4, G);
     await_reports(&hosts);
     (hosts, abandoned)
@@ -76,7 +76,7 @@ fn a_child_from_another_timeline_is_refused_while_its_parent_is_gone() {
     let (mut hosts, abandoned) = abandon_split();
     let _wrong = misdirect(&mut hosts, &[4]);
     wait_for("the refusal", || {
-        let refusal = hosts[1].cluster().restore(&abandoned, only(&[CHILD])).wait().unwrap_err();
+        let refusal = hosts[1].cluster().restore(claim(&hosts, 1, &abandoned), only(&[CHILD])).wait().unwrap_err();
         matches!(refusal, Refusal::RelativeUnavailable { group: CHILD, relative: G })
     });
 }
@@ -101,23 +101,9 @@ fn a_child_from_another_timeline_is_refused_while_a_group_with_the_id_of_its_sib
     delete_whole(&hosts, G);
     let _wrong = misdirect(&mut hosts, &[4]);
     wait_for("the refusal", || {
-        let refusal = hosts[1].cluster().restore(&abandoned, only(&[THIRD])).wait().unwrap_err();
+        let refusal = hosts[1].cluster().restore(claim(&hosts, 1, &abandoned), only(&[THIRD])).wait().unwrap_err();
         matches!(refusal, Refusal::RelativeUnavailable { group: THIRD, relative: CHILD })
     });
-}
-
-#[test]
-fn a_child_from_another_timeline_is_not_admitted_offline_while_its_parent_is_gone() {
-    let (mut hosts, abandoned) = abandon_split();
-    split_on(&hosts, 4, G, CHILD, 90);
-    await_reports(&hosts);
-    let _wrong = misdirect(&mut hosts, &[4]);
-    hosts.close(1);
-    restore_backup(&hosts.config(1), &abandoned, with_members(CHILD, &[1]), proceed).unwrap();
-    hosts.open(1);
-    assert!(hosts.group::<Counters>(1, CHILD).read((), Duration::from_secs(5)).and_then(Pending::wait).is_err());
-    hosts.restart(4);
-    assert_eq!(hosts.read::<Counters>(4, CHILD).from, 90);
 }
 
 #[test]
@@ -145,7 +131,7 @@ fn children_of_two_lives_of_a_deleted_parent_do_not_meet_on_new_disks() {
     split(&hosts, G, THIRD, 30);
     delete_whole(&hosts, G);
     let second = back_up(&hosts);
-    roll_back(&mut hosts, &first, true);
+    roll_back(&mut hosts, &first);
     let refusal = restore(&hosts, 1, &second, &[THIRD]).unwrap_err();
     assert!(matches!(refusal, Refusal::KeysOwned { group: THIRD, owner: CHILD }), "{refusal}");
 
@@ -165,7 +151,7 @@ fn a_sibling_that_a_backup_knows_only_as_an_ancestor_is_not_matched_by_its_id() 
     split(&hosts, G, THIRD, 50);
     delete_whole(&hosts, CHILD);
     let abandoned = back_up(&hosts);
-    roll_back(&mut hosts, &whole, false);
+    roll_back(&mut hosts, &whole);
     split(&hosts, G, CHILD, 30);
     delete_whole(&hosts, G);
     let refusal = restore(&hosts, 1, &abandoned, &[THIRD]).unwrap_err();
@@ -181,84 +167,26 @@ fn a_gone_group_whose_ancestry_a_restored_catalog_has_forgotten_keeps_its_keys()
     split_on(&hosts, 4, CHILD, THIRD, 60);
     delete_whole(&hosts, CHILD);
     let later = back_up(&hosts);
-    roll_back(&mut hosts, &later, true);
+    roll_back(&mut hosts, &later);
     let _wrong = misdirect(&mut hosts, &[4]);
     let refusal = restore(&hosts, 1, &whole, &[G]).unwrap_err();
     assert!(matches!(refusal, Refusal::KeysOwned { group: G, owner: THIRD }), "{refusal}");
     assert!(restore(&hosts, 1, &later, &[G, THIRD]).unwrap().is_complete());
 }
 
-fn back_up_host_4(hosts: &Hosts) -> TempDir {
-    until("the backup", || {
-        let dir = temp_dir();
-        let manifest = hosts[4].backup(&dir, BackupOptions::default(), proceed).ok()?.manifest;
-        (manifest.groups.iter().filter(|export| [G, CHILD].contains(&export.group)).count() == 2).then_some(dir)
-    })
-}
-
 #[test]
-fn a_hosts_backup_of_a_child_is_not_resumed_after_its_parent_has_taken_the_keys_back() {
-    let (hosts, dir) = (start(1, &[1]), temp_dir());
-    let whole = back_up(&hosts);
-    split_on(&hosts, 1, G, CHILD, 60);
-    stop(&hosts, 1, G);
-    let attempt = || hosts[1].backup(&dir, BackupOptions::default(), proceed);
-    assert!(!attempt().unwrap().manifest.is_complete());
-    [CHILD, G].into_iter().for_each(|group| delete_whole(&hosts, group));
-    // The parent returns during the next attempt, and has returned before the last.
-    let mut restored = None;
-    let during = hosts[1].backup(&dir, BackupOptions::default(), |progress| {
-        if progress.groups_done == progress.groups_total {
-            restored.get_or_insert_with(|| restore(&hosts, 1, &whole, &[G]).unwrap());
-        }
-        proceed(progress)
-    });
-    for refusal in [during, attempt()] {
-        assert!(matches!(refusal, Err(BackupError::CannotResume { .. })), "{refusal:?}");
-    }
-}
-
-#[test]
-fn a_child_of_a_forgotten_parent_is_admitted_offline_beside_its_sibling() {
+fn a_child_of_a_forgotten_parent_is_restored_beside_its_sibling() {
     let mut hosts = start_on(4, &[4]);
     hosts.create(OTHER, "m", &[1, 2, 3]).unwrap();
     split_on(&hosts, 4, G, CHILD, 60);
     split_on(&hosts, 4, G, THIRD, 30);
     delete_whole(&hosts, G);
     let earlier = back_up(&hosts);
-    roll_back(&mut hosts, &earlier, true);
+    roll_back(&mut hosts, &earlier);
     let dir = back_up(&hosts);
     delete_whole(&hosts, CHILD);
-    restore_offline(&mut hosts, 1, &dir, CHILD);
+    hosts.roll_back(CHILD, &dir, &[1]);
     assert_eq!(hosts.put::<Counters>(1, CHILD, 70), 2);
-}
-
-#[test]
-fn relatives_from_the_present_timeline_are_admitted_offline_on_different_hosts() {
-    restore_relatives_apart(back_up);
-}
-
-#[test]
-fn relatives_from_a_hosts_backup_of_the_present_timeline_are_admitted_offline_on_different_hosts() {
-    restore_relatives_apart(back_up_host_4);
-}
-
-fn restore_relatives_apart(take_backup: fn(&Hosts) -> TempDir) {
-    let mut hosts = start_on(4, &[4]);
-    hosts.create(OTHER, "m", &[1, 2, 3]).unwrap();
-    split_on(&hosts, 4, G, CHILD, 50);
-    let earlier = back_up(&hosts);
-    roll_back(&mut hosts, &earlier, true);
-    let dir = take_backup(&hosts);
-    hosts.wipe(4);
-    hosts.open(4);
-    for (id, group) in [(1, G), (2, CHILD)] {
-        hosts.close(id);
-        restore_backup(&hosts.config(id), &dir, with_members(group, &[id]), proceed).unwrap();
-        hosts.open(id);
-        hosts.read::<Counters>(id, group);
-    }
-    assert_eq!(hosts.put::<Counters>(2, CHILD, 70), 2);
 }
 
 #[test]
@@ -276,28 +204,6 @@ fn a_parent_from_the_present_timeline_ends_a_gone_child_that_came_from_another()
 }
 
 #[test]
-fn a_gone_group_whose_ancestry_is_forgotten_keeps_its_keys_from_an_offline_restore() {
-    let mut hosts = start_on(4, &[4]);
-    hosts.create(OTHER, "m", &[1, 2, 3]).unwrap();
-    let whole = back_up(&hosts);
-    split_on(&hosts, 4, G, CHILD, 30);
-    split_on(&hosts, 4, CHILD, THIRD, 60);
-    delete_whole(&hosts, CHILD);
-    let later = back_up(&hosts);
-    roll_back(&mut hosts, &later, true);
-    let _wrong = misdirect(&mut hosts, &[4]);
-    hosts.close(1);
-    let mut options = with_members(G, &[1]);
-    options.epoch = Some(GroupEpoch(5));
-    restore_backup(&hosts.config(1), &whole, options, proceed).unwrap();
-    hosts.open(1);
-    wait_for("the refusal", || {
-        let strays = hosts[1].cluster().stray_replicas(TIMEOUT).wait();
-        strays.is_ok_and(|report| report.remaining.iter().any(|stray| stray.reason == StrayReason::RestoreRefused))
-    });
-}
-
-#[test]
 fn a_parent_from_the_present_timeline_ends_a_gone_grandchild_that_came_from_another() {
     let mut hosts = start_on(4, &[4]);
     hosts.create(OTHER, "m", &[1, 2, 3]).unwrap();
@@ -305,7 +211,7 @@ fn a_parent_from_the_present_timeline_ends_a_gone_grandchild_that_came_from_anot
     split_on(&hosts, 4, G, CHILD, 30);
     split_on(&hosts, 4, CHILD, THIRD, 40);
     let abandoned = back_up(&hosts);
-    roll_back(&mut hosts, &whole, false);
+    roll_back(&mut hosts, &whole);
     split_on(&hosts, 4, G, CHILD, 80);
     let present = back_up(&hosts);
     [CHILD, G].into_iter().for_each(|group| delete_whole(&hosts, group));

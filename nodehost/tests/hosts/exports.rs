@@ -1,13 +1,8 @@
 //! Creating and restoring groups from exported snapshots.
 
 use longboat::*;
-use std::path::PathBuf;
 use std::sync::Arc;
 use testkit::*;
-
-fn new_members() -> InitialMembers {
-    voters([1, 4, 5])
-}
 
 fn resume(cluster: &Groups, i: u64) -> Resumed<List> {
     cluster.host(i).resume_all(&cluster.config(i, 1), |_, kind| {
@@ -17,7 +12,7 @@ fn resume(cluster: &Groups, i: u64) -> Resumed<List> {
 }
 
 #[test]
-fn groups_without_a_quorum_resume_from_an_import_and_refuse_old_replicas() {
+fn groups_without_a_quorum_resume_from_their_exports_in_a_new_cluster() {
     let mut cluster = Groups::start(2, 0);
     let mut session = until("a session", || cluster.group(1, 1).register_session(TIMEOUT).unwrap().wait().ok());
     let series = session.begin().unwrap();
@@ -26,18 +21,11 @@ fn groups_without_a_quorum_resume_from_an_import_and_refuse_old_replicas() {
         cluster.put_all(1, g, (0..20).map(|v| 100 * g + v));
     }
     let target = temp_dir();
-    let exports: Vec<PathBuf> = (1..=2).map(|g| export(&cluster.group(1, g), target.path())).collect();
+    (1..=2).for_each(|g| drop(export(&cluster.group(1, g), target.path())));
     cluster.put(1, 1, 999);
-    cluster.close_all();
-    // Hosts 2 and 3 are lost, as far as anybody knows; 4 and 5 come in their place, and 1 stays.
-    let new = [cluster.add_closed(), cluster.add_closed()];
+    let new = [4, 5];
+    cluster.found_from(&[1, 4, 5], &target);
     for i in [1, new[0], new[1]] {
-        let imports: Vec<_> = exports.iter().map(|dir| Import::new(dir, ReplicaId(i), new_members())).collect();
-        let done = import_snapshots(&cluster.hosts.config(i), imports.clone()).expect("imported");
-        assert!(done.iter().all(|d| d.epoch == GroupEpoch(2) && !d.was_done), "{done:?}");
-        // A call that was cut short is made again.
-        assert!(import_snapshots(&cluster.hosts.config(i), imports).expect("the same").iter().all(|d| d.was_done));
-        cluster.hosts.open(i);
         let resumed = resume(&cluster, i);
         assert_eq!((resumed.groups.len(), resumed.failed.len(), resumed.unknown.len()), (2, 0, 0), "{resumed:?}");
     }
@@ -52,17 +40,6 @@ fn groups_without_a_quorum_resume_from_an_import_and_refuse_old_replicas() {
     let again = cluster.group(new[0], 1).propose_in(&session, series, 7, TIMEOUT).unwrap().wait();
     assert_eq!(again, Ok(sent));
     (1..=2).for_each(|g| _ = cluster.put(new[1], g, 5000 + g));
-    // Host 2 was not lost after all. Its replicas are told, and stop; nobody hears them.
-    cluster.open(2);
-    for g in 1..=2 {
-        let stopped = || cluster.host(2).replica(GroupId(g)).err();
-        assert_eq!(until("a superseded replica to stop", stopped), RequestError::GroupNotFound(GroupId(g)));
-        crate::status::await_problem(cluster.host(2), GroupId(g), Problem::Superseded);
-        let after: Vec<u64> = expected(g).into_iter().chain([5000 + g]).collect();
-        assert_eq!(cluster.read(new[0], g), after);
-        let members = cluster.group(1, g).membership();
-        assert!(members.removed.contains(&ReplicaId(2)) && members.removed.contains(&ReplicaId(3)), "{members:?}");
-    }
     // What the new history has is durable.
     cluster.close_all();
     for i in [1, new[0], new[1]] {
@@ -72,17 +49,14 @@ fn groups_without_a_quorum_resume_from_an_import_and_refuse_old_replicas() {
     assert_eq!(cluster.read(1, 2), expected(2).into_iter().chain([5002]).collect::<Vec<_>>());
 }
 
-/// A member that joins knows nothing of imports: in which epoch its group is it learns from those who speak to it.
+/// A member that joins knows nothing of restores: in which epoch its group is it learns from those who speak to it.
 #[test]
-fn an_imported_group_takes_new_members_and_they_keep_its_epoch() {
+fn a_restored_group_takes_new_members_and_they_keep_its_epoch() {
     let mut cluster = Groups::start(1, 0);
     cluster.put_all(1, 1, 0..20);
     let target = temp_dir();
     let dir = export(&cluster.group(1, 1), target.path());
-    cluster.close_all();
-    let members = voters([1]);
-    import_snapshots(&cluster.hosts.config(1), [Import::new(&dir, ReplicaId(1), members)]).expect("imported");
-    cluster.hosts.open(1);
+    cluster.found_from(&[1], &dir);
     assert_eq!(resume(&cluster, 1).groups.len(), 1);
     let (second, third) = (cluster.add_host(), cluster.add_host());
     let alone = cluster.group(1, 1);
@@ -101,53 +75,6 @@ fn an_imported_group_takes_new_members_and_they_keep_its_epoch() {
     replaced.wait().expect("replaced");
     let expected: Vec<u64> = (0..20).chain([100, 101]).collect();
     assert_eq!(cluster.read(third, 1), expected);
-}
-
-#[test]
-fn imports_that_make_no_sense_are_refused_and_change_nothing() {
-    let mut cluster = Groups::start(2, 0);
-    (1..=2).for_each(|g| _ = cluster.put(1, g, g));
-    let target = temp_dir();
-    let dir = export(&cluster.group(1, 1), target.path());
-    let other = export(&cluster.group(1, 2), target.path());
-    let config = cluster.hosts.config(1);
-    let import = |members: InitialMembers| Import::new(&dir, ReplicaId(1), members);
-    let try_it = |imports: Vec<Import>| import_snapshots(&config, imports).expect_err("refused");
-    assert!(matches!(try_it(vec![import(new_members())]), ImportError::Log(_)), "the directory is in use");
-    cluster.close_all();
-    let elsewhere = voters([4]);
-    assert!(matches!(try_it(vec![import(elsewhere)]), ImportError::NotAMember { .. }));
-    let moved = new_members().and_voter(ReplicaId(2), HostId(7));
-    assert!(matches!(try_it(vec![import(moved)]), ImportError::Members { .. }));
-    let witnesses = InitialMembers::default().and_witness(ReplicaId(1), HostId(1));
-    assert!(matches!(try_it(vec![import(witnesses)]), ImportError::Members { .. }));
-    assert!(matches!(try_it(vec![import(new_members()); 2]), ImportError::Twice(GroupId(1))));
-    let early = import(new_members()).in_epoch(GroupEpoch(1));
-    assert!(matches!(try_it(vec![early]), ImportError::EpochTaken { .. }));
-    let nowhere = Import::new(target.path().join("nowhere"), ReplicaId(1), new_members());
-    assert!(matches!(try_it(vec![nowhere]), ImportError::Snapshot { .. }));
-    // One damaged export keeps the others of the call out, too.
-    let file = other.join("snapshot.bin");
-    let whole = std::fs::read(&file).unwrap();
-    let mut bytes = whole.clone();
-    *bytes.last_mut().unwrap() ^= 1;
-    std::fs::write(&file, &bytes).unwrap();
-    let both = vec![import(new_members()), Import::new(&other, ReplicaId(1), new_members())];
-    assert!(matches!(try_it(both), ImportError::Snapshot { .. }));
-    (1..=3).for_each(|i| cluster.open(i));
-    (1..=2).for_each(|g| assert_eq!(cluster.read(1, g), [g], "as if nobody had tried"));
-    // What was removed from a directory stays removed.
-    cluster.host(1).stop_replica(GroupId(1)).unwrap();
-    wait_for("an unloaded replica", || cluster.host(1).stopped_groups().contains(&GroupId(1)));
-    cluster.host(1).remove_data(GroupId(1)).unwrap().wait().expect("removed");
-    cluster.close_all();
-    assert!(matches!(try_it(vec![import(new_members())]), ImportError::Removed { .. }));
-    // And an id that is here in a later epoch is not taken back to an earlier one.
-    std::fs::write(&file, &whole).unwrap();
-    let second = |epoch| vec![Import::new(&other, ReplicaId(1), new_members()).in_epoch(GroupEpoch(epoch))];
-    import_snapshots(&config, second(5)).expect("imported");
-    assert!(matches!(try_it(second(4)), ImportError::EpochTaken { found: GroupEpoch(5), .. }));
-    import_snapshots(&config, second(6)).expect("in a later one again");
 }
 
 #[test]
@@ -172,11 +99,10 @@ fn an_export_with_a_byte_changed_is_refused_wherever_the_byte_is() {
         assert!(inspect_snapshot(&dir).is_err(), "{name} with byte {at} changed is taken for good");
         assert!(store.import(&dir, ReplicaId(1), |_| ()).is_err(), "{name} with byte {at} changed is imported");
         if round < 8 {
-            let alone = voters([1]);
-            let imported = import_snapshots(&cluster.hosts.config(1), [Import::new(&dir, ReplicaId(1), alone)]);
+            let restored = cluster.try_found_from(&[1], &dir, OnlineRestoreOptions::default());
             assert!(
-                matches!(imported, Err(ImportError::Snapshot { .. })),
-                "{name} with byte {at} changed: {imported:?}"
+                matches!(restored, Err(OnlineRestoreError::Backup(_))),
+                "{name} with byte {at} changed: {restored:?}"
             );
         }
         std::fs::write(dir.join(name), &whole).unwrap();
