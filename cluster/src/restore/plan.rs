@@ -307,7 +307,7 @@ impl Planner<'_> {
             let lineage = |export: &BackupGroup| orphans.contains(&export.group).then(|| lineage(export))?;
             SourceBackup::new(self.manifest, restored.keys().copied().collect(), lineage)
         }));
-        let family = Family::new(self.census, Some(self.manifest), &sources, &restored);
+        let family = Family::new(self.census, self.manifest, &sources, &restored);
         let (mut placer, mut displaced) = (Placer::new(self.census, self.options.hosts.as_ref()), family.displaced());
         let one = |(selected, header): (&Selected, &Header)| {
             let Selected { export, described, imported } = selected;
