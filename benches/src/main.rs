@@ -13,6 +13,7 @@ use longboat_bench::scenarios::contrast::Scenario;
 use longboat_bench::scenarios::crashes::{self, KillReport, ReplaceReport};
 use longboat_bench::scenarios::external::{self, ExternalReport};
 use longboat_bench::scenarios::failover::{self, FailoverReport};
+use longboat_bench::scenarios::founding::{self, FoundingReport};
 use longboat_bench::scenarios::gray::{self, GrayReport};
 use longboat_bench::scenarios::handover::{self, RollingRestartReport, TransferReport};
 use longboat_bench::scenarios::idle::IdleReport;
@@ -90,6 +91,8 @@ enum Command {
     Journal(Run<journal::Options>),
     /// Time the creation of many groups on three hosts, until each has completed a write.
     Create(Run<restart::CreateOptions>),
+    /// Time the founding of three hosts, and the start of new groups by hand with and without a catalog.
+    Founding(Run<founding::Options>),
     /// Time the creation of groups through factories, and the moves of their empty replicas.
     Placement(Run<placement::Options>),
     /// Time a clean restart of three hosts with many groups, until each group has completed a write.
@@ -379,6 +382,7 @@ fn run(command: Command) -> Result<(), BoxError> {
             run.print("journal", &report, journal::JournalReport::table)
         }),
         Command::Create(run) => run.report("create", restart::create, CreateReport::table),
+        Command::Founding(run) => run.report("founding", founding::run, FoundingReport::table),
         Command::Placement(run) => run.report("placement", placement::run, PlacementReport::table),
         Command::Restart(run) => run.report("restart", restart::run, RestartReport::table),
         Command::RollingRestart(run) => run.in_dir(|options, dir| {

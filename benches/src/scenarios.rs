@@ -7,6 +7,7 @@ pub mod contrast;
 pub mod crashes;
 pub mod external;
 pub mod failover;
+pub mod founding;
 pub mod gray;
 pub mod handover;
 pub mod idle;

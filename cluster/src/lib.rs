@@ -61,7 +61,7 @@ pub mod view;
 
 pub use error::ClusterError;
 pub use handle::verify::{UnverifiedGroup, VerifyOptions, VerifyOutcome, VerifyProgress, VerifyReport};
-pub use handle::{Cluster, PendingRebalance};
+pub use handle::{Cluster, PendingRebalance, ShardsReport};
 pub use node::Node;
 pub use pending::PendingCluster;
 pub use survey::StrayReason;

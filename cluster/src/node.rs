@@ -29,6 +29,7 @@ pub struct Node {
     methods: Mutex<BTreeMap<u8, Handler>>,
     pub(crate) catalog: OnceLock<crate::catalog::Local>,
     pub(crate) strays: Mutex<crate::upkeep::Strays>,
+    pub(crate) founding: crate::upkeep::ImpliedFounding,
     pub(crate) registration: crate::upkeep::Registration,
     pub(crate) refusals: crate::legacy::Refusals,
     /// The managed replicas that could not be restarted.
@@ -61,6 +62,7 @@ impl Node {
             methods: Mutex::default(),
             catalog: OnceLock::new(),
             strays: Mutex::default(),
+            founding: Default::default(),
             registration: Default::default(),
             refusals: Default::default(),
             unstarted: Mutex::default(),

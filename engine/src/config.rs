@@ -81,8 +81,6 @@ pub struct EngineConfig {
     pub unsaved_log_bytes_max: u64,
     /// Whether a new cluster balances the replicas and the leaders of its factories' groups.
     pub balances_new_cluster: bool,
-    /// Whether the host begins groups only through the catalog of a cluster that was founded on request.
-    pub is_strict: bool,
 }
 
 /// Settings of one replica.
@@ -158,6 +156,8 @@ pub const COMPACTION_OVERHEAD: u64 = 1_000;
 
 /// The first epoch of a group's history; imports raise it.
 pub const FIRST_EPOCH: GroupEpoch = GroupEpoch(1);
+/// The feature level from which the catalog has seats, and so begins every group.
+pub const SEATS_LEVEL: u32 = 5;
 
 /// The last possible epoch: session IDs encode it in 16 bits.
 pub const EPOCH_MAX: GroupEpoch = GroupEpoch(u16::MAX as u64);

@@ -33,7 +33,7 @@ pub enum StartError {
          that has it, join it, or give up its data with `longboat backup abandon`"
     )]
     NotRestored(GroupId),
-    /// The host is strict, and has neither founded nor joined a cluster. Repeat the call once it has.
+    /// The host is empty, and has neither founded nor joined a cluster. Repeat the call once it has.
     #[error(
         "this host belongs to no cluster yet; check that the volumes with the data directories are mounted, and that the \
          other hosts run; only if the cluster is new, run `longboat cluster init --new`"
@@ -43,7 +43,7 @@ pub enum StartError {
     /// keep running.
     #[error(
         "group {0} has begun already, and this data directory lacks its replica; check that the volume is mounted; if \
-         the data is lost, replace the replica by a new one that starts with Join"
+         the data is lost, keep the host running, and replace the replica by a new one that starts with Join"
     )]
     SeatTaken(GroupId),
     /// The group has begun with other initial members, or in another way.
@@ -55,11 +55,14 @@ pub enum StartError {
     /// The group was deleted.
     #[error("group {0} was deleted, and its ID cannot be reused")]
     GroupDeleted(GroupId),
-    /// The cluster must finalize its upgrade before a strict host can begin a group.
+    /// The cluster must finalize its upgrade before a host can begin a group. That also gives it a catalog.
     #[error("the upgrade is not finalized; upgrade all hosts, then run `longboat upgrade finalize`")]
     NotFinalized,
-    /// The catalog, which records each new group of a strict host, has not answered. Repeating the call is safe.
-    #[error("cannot record the new groups: {0}")]
+    /// The catalog, which records each new group, has not answered. Repeating the call is safe.
+    #[error(
+        "cannot record the new groups: {0}; first check that the volumes with the data directories are mounted, and run \
+         `longboat cluster init --new` only if the cluster is new"
+    )]
     Catalog(String),
     /// The directory holds another replica of the group.
     #[error("replica ID mismatch: group {group} is replica {found} in this data directory, not {asked}")]

@@ -244,8 +244,8 @@ pub mod clusters {
     };
     pub use longboat_cluster::upkeep::{InitFromBackupReport, InitOptions, InitReport, StrayReplica, StrayReport};
     pub use longboat_cluster::{
-        Cluster, ClusterError, PendingCluster, StrayReason, UnverifiedGroup, VerifyOptions, VerifyOutcome,
-        VerifyProgress, VerifyReport, view,
+        Cluster, ClusterError, PendingCluster, ShardsReport, StrayReason, UnverifiedGroup, VerifyOptions,
+        VerifyOutcome, VerifyProgress, VerifyReport, view,
     };
 }
 

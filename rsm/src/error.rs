@@ -345,6 +345,9 @@ pub enum RequestError {
         /// Set in a new cluster, which finalizes by itself once this host is connected.
         waiting_for: Option<HostId>,
     },
+    /// The replica was started before the catalog could be asked, and has stopped for this reason. It has stored nothing.
+    #[error("the replica was not begun: {0}")]
+    NotBegun(String),
 }
 
 fn finalization_remedy(waiting_for: Option<HostId>) -> String {

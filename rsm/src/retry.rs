@@ -184,6 +184,7 @@ fn is_transient(error: &RequestError) -> bool {
             | RequestError::Removed
             | RequestError::Superseded
             | RequestError::OriginMismatch
+            | RequestError::NotBegun(_)
     )
 }
 

@@ -522,7 +522,6 @@ impl Swarm {
                 _ => u64::MAX,
             },
             balances_new_cluster: false,
-            is_strict: self.splits.as_ref().is_some_and(|plan| plan.features.is_strict()),
         }
     }
 

@@ -46,6 +46,11 @@ pub struct Setup {
     pub probe: Probe,
     /// Whether it and the running hosts become static peers of each other. Default: true.
     pub is_introduced: bool,
+    /// Whether the host begins groups as release 0.1.4 did while it knows of no catalog. A strict host ignores this.
+    ///
+    /// Until any of the hosts has had a catalog, the default is true, and the host is not strict. So a test of a group needs
+    /// no catalog, and a host that opens in a founded cluster has the settings of production.
+    pub waives_catalog: bool,
     steps: Vec<Box<dyn FnOnce(NodeHostBuilder) -> NodeHostBuilder>>,
 }
 
@@ -95,6 +100,8 @@ pub struct Hosts {
     stores: BTreeMap<u64, Store>,
     configure: Box<dyn Fn(&mut Setup) + Send + Sync>,
     network: Option<Arc<Network>>,
+    /// A host has had a catalog, even if it is closed or wiped by now.
+    is_founded: bool,
 }
 
 impl Hosts {
@@ -117,7 +124,8 @@ impl Hosts {
     }
 
     fn on(network: Option<Arc<Network>>, count: u64, configure: Box<dyn Fn(&mut Setup) + Send + Sync>) -> Self {
-        let mut hosts = Self { running: BTreeMap::new(), stores: BTreeMap::new(), configure, network };
+        let mut hosts =
+            Self { running: BTreeMap::new(), stores: BTreeMap::new(), configure, network, is_founded: false };
         (1..=count).for_each(|id| hosts.open(id));
         hosts
     }
@@ -153,11 +161,16 @@ impl Hosts {
         if !self.stores.contains_key(&id) {
             self.wipe(id);
         }
+        self.note_founding();
         let mut setup = self.setup(id);
         change(&mut setup);
+        let waives_catalog = setup.waives_catalog && !setup.options.cluster.strict;
         let mut builder =
             NodeHost::builder(setup.config).options(setup.options).listeners(setup.listeners).timing(setup.timing);
         builder = setup.factories.into_iter().fold(builder, NodeHostBuilder::factory);
+        if waives_catalog {
+            builder = builder.waive_catalog();
+        }
         if let Some(network) = &self.network {
             builder = builder.transport(Arc::new(Port(id, Arc::clone(network))));
         }
@@ -165,6 +178,10 @@ impl Hosts {
         self.iter().filter(|_| setup.is_introduced).for_each(|other| connect([other, &host]));
         self.running.insert(id, host);
         Ok(())
+    }
+
+    fn note_founding(&mut self) {
+        self.is_founded |= self.running.values().any(|host| host.cluster().record().is_some());
     }
 
     fn setup(&self, id: u64) -> Setup {
@@ -178,10 +195,12 @@ impl Hosts {
             storage: self.storage(id).to_owned(),
             probe: self.probe(id).clone(),
             is_introduced: true,
+            waives_catalog: !self.is_founded,
             steps: Vec::new(),
         };
         // Most tests decide where replicas and leaders are.
         setup.options.cluster.balance = false;
+        setup.options.cluster.strict = self.is_founded;
         (self.configure)(&mut setup);
         setup
     }
@@ -189,6 +208,7 @@ impl Hosts {
     /// Removes a running host from the set, for the caller to stop.
     #[track_caller]
     pub fn take(&mut self, id: u64) -> NodeHost {
+        self.note_founding();
         self.running.remove(&id).unwrap_or_else(|| panic!("host {id} is not running"))
     }
 
@@ -304,6 +324,12 @@ impl Hosts {
     pub fn connected(&self) {
         let knows = |host: &NodeHost, id: &u64| host.hosts().iter().any(|peer| peer.host.0 == *id && peer.connected);
         wait_for("connections", || self.iter().all(|host| self.running.keys().all(|id| knows(host, id))));
+    }
+
+    /// Founds a new cluster on the running hosts, as an operator does.
+    #[track_caller]
+    pub fn found(&self) -> InitReport {
+        self.iter().next().unwrap().cluster().init(InitOptions::default().new_cluster()).wait().unwrap()
     }
 
     /// Finalizes this build's feature level, and waits until every running host has it.

@@ -297,10 +297,16 @@ impl Transport for Adapter {
     }
 
     /// Probes the hosts that are not connected, so that a later call can succeed.
-    fn finalize_level(&self, level: u32, by: Finalizer, members: &[HostId]) -> Result<(), UpgradeError> {
+    fn finalize_level(
+        &self,
+        level: u32,
+        by: Finalizer,
+        members: &[HostId],
+        lost: &BTreeSet<HostId>,
+    ) -> Result<(), UpgradeError> {
         let listed = self.registry.hosts().into_iter().chain(self.senders().into_keys());
         let mut hosts: BTreeSet<_> = listed.filter(|host| self.knows(*host)).chain(members.iter().copied()).collect();
-        hosts.remove(&self.local.host);
+        hosts.retain(|host| *host != self.local.host && !lost.contains(host));
         for &host in hosts.iter().filter(|host| self.peer_level(**host).is_none()) {
             self.send(host, PROBE_LANE, &[]);
         }

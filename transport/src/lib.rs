@@ -117,12 +117,18 @@ pub trait Transport: Send + Sync + 'static {
     /// Frees empty buffers. The polling thread calls this after a long idle period. Optional.
     fn shrink(&self) {}
 
-    /// Finalizes `level` if `members` and all hosts in the registry are connected at that level or above.
-    /// Waits for the disk. A transport that cannot reach another build has nothing to do.
+    /// Finalizes `level` if `members` and all hosts in the registry are connected at that level or above. The `lost` hosts
+    /// do not count. Waits for the disk. A transport that cannot reach another build has nothing to do.
     ///
     /// # Errors
     /// Names the first host that is in the way, or the failed write.
-    fn finalize_level(&self, _level: u32, _by: Finalizer, _members: &[HostId]) -> Result<(), UpgradeError> {
+    fn finalize_level(
+        &self,
+        _level: u32,
+        _by: Finalizer,
+        _members: &[HostId],
+        _lost: &std::collections::BTreeSet<HostId>,
+    ) -> Result<(), UpgradeError> {
         Ok(())
     }
 

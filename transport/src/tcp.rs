@@ -55,6 +55,7 @@ use parking_lot::{Mutex, RwLock};
 use poller::Poller;
 use rustix::io::Errno;
 use sockets::{EventFlags, Listener, Sockets};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
@@ -445,8 +446,14 @@ impl Transport for TcpTransport {
         self.shared.sockets.wake();
     }
 
-    fn finalize_level(&self, level: u32, by: Finalizer, members: &[HostId]) -> Result<(), UpgradeError> {
-        self.finalize_with(level, by, members)
+    fn finalize_level(
+        &self,
+        level: u32,
+        by: Finalizer,
+        members: &[HostId],
+        lost: &BTreeSet<HostId>,
+    ) -> Result<(), UpgradeError> {
+        self.finalize_with(level, by, members, lost)
     }
 
     fn finalized_level(&self) -> u32 {

@@ -167,7 +167,6 @@ fn engine_config(host: HostId) -> EngineConfig {
         snapshot_stall_nanos: 5_000 * MILLI,
         unsaved_log_bytes_max: u64::MAX,
         balances_new_cluster: false,
-        is_strict: false,
     }
 }
 

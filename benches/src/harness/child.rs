@@ -59,7 +59,7 @@ pub(crate) fn serve_with<S: StateMachine + Default>(
         deployment_id: 1,
         ..NodeHostConfig::default()
     };
-    let host = NodeHost::builder(config).options(options).open()?;
+    let host = NodeHost::builder(config).options(options).waive_catalog().open()?;
     let mut groups = Groups::<S>::new();
     event_loop(|command| match command.word(0) {
         "address" => Ok(ready(host.local_address().to_string())),

@@ -322,7 +322,7 @@ fn open_host(config: &ClusterConfig, id: u64, dir: &Path) -> Result<NodeHost, Bo
     let mut options = longboat::HostOptions::default();
     options.metrics.record_requests = !config.no_request_metrics;
     options.admission.backlog_ms_max = config.backlog_ms.unwrap_or(options.admission.backlog_ms_max);
-    builder = builder.options(options);
+    builder = builder.options(options).waive_catalog();
     if !config.lease.is_zero() {
         builder = builder.read_leases(config.lease, |_| true);
     }

@@ -207,13 +207,14 @@ struct Host {
 
 impl Host {
     fn open(dir: &Path, id: u64, groups: u64, options: &Options) -> Result<Self, BoxError> {
-        let host = NodeHost::open(NodeHostConfig {
+        let host = NodeHost::builder(NodeHostConfig {
             data_dir: dir.join(format!("host-{id}")),
             host_id: HostId(id),
             deployment_id: 1,
             listen_address: "127.0.0.1:0".parse()?,
             ..NodeHostConfig::default()
-        })?;
+        });
+        let host = host.waive_catalog().open()?;
         let start = ReplicaStart::bootstrap((1..=HOSTS as u64).map(|n| (ReplicaId(n), HostId(n))));
         let mut config = GroupConfig { replica: ReplicaId(id), preferred_leader: ReplicaId(1), ..Default::default() };
         config.election_timeout_ms = options.election_timeout_ms.unwrap_or(config.election_timeout_ms);

@@ -4,7 +4,9 @@ use crate::harness::cluster::BoxError;
 use crate::harness::process;
 use crate::machines::counter::Counter;
 use crate::report::{rows, time_or};
-use longboat::{Factory, GroupId, HostId, NewGroup, NodeHost, NodeHostConfig, RebalanceOptions};
+use longboat::{
+    Factory, GroupId, HostId, InitOptions, NewGroup, NodeHost, NodeHostConfig, PolicyChange, RebalanceOptions,
+};
 use serde::Serialize;
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -73,7 +75,9 @@ pub fn run(options: &Options, dir: &Path) -> Result<PlacementReport, BoxError> {
     };
     let hosts = (1..=4).map(open).collect::<Result<Vec<_>, _>>()?;
     testkit::connect(&hosts);
-    testkit::until("finalization", || hosts[0].finalize_upgrade().ok());
+    hosts[0].cluster().init(InitOptions::default().new_cluster()).wait()?;
+    // The moves that are measured must be the only moves.
+    hosts[0].cluster().set_policy(PolicyChange::default().balance(false), TIMEOUT).wait()?;
 
     let (began, cpu, written) = (Instant::now(), process::cpu_time(), process::written_bytes());
     create(&hosts[0], options)?;

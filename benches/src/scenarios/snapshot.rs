@@ -231,7 +231,7 @@ fn host_dir(dir: &Path, id: u64) -> PathBuf {
 
 /// A host without limits: what it can do is measured.
 fn open(dir: &Path, id: u64) -> Result<NodeHost, BoxError> {
-    Ok(NodeHost::open(NodeHostConfig {
+    let config = NodeHostConfig {
         data_dir: host_dir(dir, id),
         host_id: HostId(id),
         deployment_id: 1,
@@ -239,7 +239,8 @@ fn open(dir: &Path, id: u64) -> Result<NodeHost, BoxError> {
         snapshot_send_bytes_per_s: 0,
         snapshot_receive_bytes_per_s: 0,
         ..NodeHostConfig::default()
-    })?)
+    };
+    Ok(NodeHost::builder(config).waive_catalog().open()?)
 }
 
 fn introduce(hosts: &[NodeHost]) {

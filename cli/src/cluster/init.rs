@@ -13,7 +13,7 @@ const RESTORE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Init {
-    /// Found a new cluster on this host and all that it knows. They must be empty. Strict hosts wait for this.
+    /// Found a new cluster on this host and all that it knows. They must be empty, and wait for this.
     #[arg(long, conflicts_with = "rebuild")]
     new: bool,
     /// Fill the new cluster from this cluster backup, a directory or s3://bucket/prefix, which the host's process reads.
@@ -23,7 +23,7 @@ pub(super) struct Init {
     /// Replace a catalog that has no quorum by a new one, built from what the hosts have. This resets the policy.
     #[arg(long)]
     rebuild: bool,
-    /// The hosts that are off, and need not answer. Those that are strict or have ranges stop serving if they return.
+    /// The hosts that are off, and need not answer. They stop serving if they return.
     #[arg(long, value_name = "HOSTS", value_delimiter = ',', requires = "rebuild")]
     lost: Vec<u64>,
     /// The time limit: at most 1h, or 7 days with --from. [default: 1m, or 24h with --from]

@@ -20,7 +20,7 @@ impl Cluster {
         self.with_catalog(timeout, |catalog, left| async move { catalog.contents(left).await })
     }
 
-    /// Reads one group's record. A group that was started by hand, or by `Replica::split`, gets one within seconds.
+    /// Reads one group's record.
     pub fn group_record(&self, group: GroupId, timeout: Duration) -> PendingCluster<Option<GroupRecord>> {
         self.with_catalog(timeout, move |catalog, left| async move { catalog.group(group, left).await })
     }

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - Proposed and established records only move to higher generations, and are durable before they take effect.
 //! - A host that has a record stays on its timeline.
-//! - A host with ranges takes the record of a rebuilt catalog only if it has taken part in the rebuild, or may rejoin.
+//! - A host takes the record of a rebuilt catalog only if it has taken part in the rebuild, or may rejoin.
 //! - A host that joins a missed rebuild unasked forgets its deletions of later epochs, which may have been used again.
 //! - No deletion is recorded while the record changes.
 //! - A restore below feature level 3 started no timeline. A host that has missed one forgets its deletions, which the
@@ -291,7 +291,7 @@ impl Node {
             }
             match silent {
                 Some(host) if rpc.now() < grace && !rpc.is_unreachable(host) => self.sleep(RETRY_PAUSE).await?,
-                Some(host) if !has_answer && !self.host().config.is_strict => {
+                Some(host) if !has_answer && !self.host().awaits_cluster() => {
                     return Err(ClusterError::Unreachable(host));
                 }
                 _ => break,

@@ -88,10 +88,9 @@ impl Node {
     /// The catalog that this host knows of.
     ///
     /// # Errors
-    /// [`ClusterError::NoCatalog`] if it knows of none, or [`ClusterError::NotFounded`] on a strict host.
+    /// [`ClusterError::NoCatalog`] if it knows of none, or [`ClusterError::NotFounded`] if the host is empty too.
     pub fn catalog(self: &Arc<Self>) -> Result<Catalog> {
-        let absent = if self.host().config.is_strict { ClusterError::NotFounded } else { ClusterError::NoCatalog };
-        Ok(Catalog::new(self, self.catalog_record().ok_or(absent)?))
+        Ok(Catalog::new(self, self.catalog_record().ok_or_else(|| ClusterError::without_catalog(self.host()))?))
     }
 
     pub(crate) fn local(&self) -> &Local {

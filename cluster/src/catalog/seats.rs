@@ -11,9 +11,6 @@ use longboat_raft::{GroupId, HostId, StoreId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The feature level from which the catalog has seats.
-pub(crate) const SEATS_LEVEL: u32 = 5;
-
 /// A host, and its data directory.
 pub(crate) type Holder = (HostId, StoreId);
 

@@ -92,7 +92,7 @@ pub enum ClusterError {
          `longboat cluster ranges`, or repeat the check that named the version"
     )]
     RangeChanged(GroupId),
-    /// A strict host has neither founded nor joined a cluster.
+    /// The host is empty, and has neither founded nor joined a cluster.
     #[error(
         "this host belongs to no cluster yet; check that the volumes with the data directories are mounted, and that the \
          other hosts run; only if the cluster is new, run `longboat cluster init --new`"
@@ -108,7 +108,7 @@ pub enum ClusterError {
     /// A new cluster was requested, but this host has replicas.
     #[error(
         "host {0} has replicas, so no new cluster was founded; check its `data_dir`, or keep them by running \
-         `longboat cluster init` without --new while no host is strict"
+         `longboat cluster init` without --new"
     )]
     NotEmpty(HostId),
     /// A host responds, but one of the two refuses the other.
@@ -122,6 +122,11 @@ pub enum ClusterError {
 }
 
 impl ClusterError {
+    /// Why `local` knows of no catalog.
+    pub(crate) fn without_catalog(local: &HostShared) -> Self {
+        if local.awaits_cluster() { Self::NotFounded } else { Self::NoCatalog }
+    }
+
     /// The refusal of `host`, if it belongs to another cluster than `local` does.
     pub(crate) fn of_foreign(local: &HostShared, host: HostId) -> Option<Self> {
         match local.link_fault(host).filter(LinkFault::is_foreign)? {

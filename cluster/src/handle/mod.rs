@@ -2,9 +2,11 @@
 
 mod placement;
 mod rebalance;
+mod shards;
 pub(crate) mod verify;
 
 pub use rebalance::PendingRebalance;
+pub use shards::ShardsReport;
 
 use crate::Node;
 use std::sync::Arc;

@@ -20,13 +20,14 @@ impl Cluster {
     /// Resolves to [`Unreachable`](crate::error::PlacementError::Unreachable) if the hosts that do not answer are enough to
     /// hide a group with this ID: see [`NewGroup::unreachable_hosts_max`].
     ///
-    /// If the cluster has a [catalog](Self::init), that decides the ID and finishes an interrupted creation.
+    /// The [catalog](Self::init) decides the ID and finishes an interrupted creation. Without a catalog, a new group is refused
+    /// with [`Invalid`](crate::error::PlacementError::Invalid), unless this host may found a cluster: see `ClusterOptions::strict`.
     ///
-    /// If a factory or a host fails during the creation, repeat the call or delete the group. With a catalog, a group
+    /// If a factory or a host fails during the creation, repeat the call or delete the group. A group
     /// that loses its disks before the creation has finished is reported as missing, and not created again.
     ///
     /// Concurrent calls with the same arguments all succeed. If they name different hosts, at most one succeeds and the
-    /// others return `GroupExists`. Without a catalog, all of them may fail and leave replicas behind.
+    /// others return `GroupExists`.
     pub fn create_group(&self, group: NewGroup, timeout: Duration) -> PendingPlacement<GroupLocation> {
         self.node.placement().create_group(group, timeout)
     }
@@ -143,7 +144,7 @@ impl Cluster {
     }
 
     /// Like `Replica::split`, on any host. Without a local replica of `parent`, it asks a host that has such a replica.
-    /// If the cluster has a catalog, the catalog decides the child's ID.
+    /// The catalog decides the child's ID.
     ///
     /// Resolves to the errors of `Replica::split`, and to [`GroupNotFound`](longboat_rsm::RequestError::GroupNotFound) if all hosts
     /// answer and none runs a replica of `parent`.

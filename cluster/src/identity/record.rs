@@ -81,7 +81,7 @@ impl ClusterRecord {
         GroupEpoch(self.generation.saturating_sub(1).saturating_mul(EPOCHS_PER_GENERATION).min(EARLIER_EPOCHS_MAX))
     }
 
-    /// Fails, and stops the host, if that has ranges and this catalog of `peer` was built without it.
+    /// Fails, and stops the host, if this catalog of `peer` was built without it.
     pub(crate) fn check_includes(self, host: &HostShared, peer: HostId) -> Result<(), ClusterError> {
         if host.hear_of_catalog(peer, self.id()) { Err(ClusterError::Unreachable(host.config.host)) } else { Ok(()) }
     }
@@ -160,8 +160,8 @@ impl Stored {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
             Err(error) => return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display()))),
         };
-        let remedy = "is corrupt or has an unknown version; if the directory has ranges, and the catalog was rebuilt since \
-            it last served, see \"A host has missed a rebuild\" in docs/operate/lost-quorum.md; otherwise delete it, and the \
+        let remedy = "is corrupt or has an unknown version; if the catalog was rebuilt since the directory \
+            last served, see \"A host has missed a rebuild\" in docs/operate/lost-quorum.md; otherwise delete it, and the \
             host copies it from another";
         stored.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, format!("{} {remedy}", path.display())))
     }

@@ -15,7 +15,7 @@ use crate::survey::Survey;
 use longboat_engine::host::start::first_candidate;
 use longboat_raft::{GroupId, History, HostId, Member, Membership, ReplicaId, ReplicaKind, StoreId};
 use longboat_rsm::RequestError;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,6 +35,8 @@ pub struct NewGroup {
     unreachable_hosts_max: Option<usize>,
     first_command: Option<Vec<u8>>,
     voters_wanted: u8,
+    /// The stores that the catalog has recorded, if the creation goes on without the members that lack them.
+    recorded_stores: Option<BTreeMap<HostId, StoreId>>,
 }
 
 /// What the attempts of one creation have learned from the catalog.
@@ -50,8 +52,25 @@ impl NewGroup {
     /// Describes a group with a voter on each of `voters`, built by the factory named `machine`.
     pub fn new(group: GroupId, machine: &str, voters: impl IntoIterator<Item = HostId>) -> Self {
         let members = voters.into_iter().map(|host| (host, ReplicaKind::Voter)).collect();
-        let (unreachable_hosts_max, first_command, voters_wanted) = Default::default();
-        Self { group, machine: machine.to_owned(), members, unreachable_hosts_max, first_command, voters_wanted }
+        let (unreachable_hosts_max, first_command, voters_wanted, recorded_stores) = Default::default();
+        let machine = machine.to_owned();
+        Self { group, machine, members, unreachable_hosts_max, first_command, voters_wanted, recorded_stores }
+    }
+
+    /// Repeats a creation whose ID the catalog has decided.
+    pub(crate) fn decided(
+        group: GroupId,
+        machine: &str,
+        members: Vec<(HostId, ReplicaKind)>,
+        first_command: Option<Vec<u8>>,
+    ) -> Self {
+        Self { members, first_command, ..Self::new(group, machine, []).unreachable_hosts_max(usize::MAX) }
+    }
+
+    /// Starts only the members whose hosts answer with these stores. Unless those include a majority of the voters, the group
+    /// may have served on the others, and the creation fails with [`PlacementError::WouldLoseQuorum`].
+    pub(crate) fn on_survivors_of(self, stores: BTreeMap<HostId, StoreId>) -> Self {
+        Self { recorded_stores: Some(stores), ..self }
     }
 
     /// Adds a witness.
@@ -154,13 +173,23 @@ impl NewGroup {
                 if let Some((host, _)) = found.inspections().find(|(_, answer)| answer.is_reserved) {
                     return Err(PlacementError::Busy(host));
                 }
-                let members = self.first_members(|host| Ok(found.inspection(host)?.store))?;
+                let members = self.first_members(|host| match &self.recorded_stores {
+                    Some(stores) => Ok(stores.get(&host).copied().unwrap_or_default()),
+                    None => Ok(found.inspection(host)?.store),
+                })?;
                 let tolerated = self.unreachable_hosts_max.unwrap_or(self.members.len() - 1);
                 found.failures().nth(tolerated).map_or(Ok(members), Err)?
             }
         };
+        let is_left_out = |member: &Member| {
+            self.recorded_stores.is_some() && !found.inspection(member.host).is_ok_and(|it| it.store == member.store)
+        };
+        let lost_voters = membership.voters.iter().filter(|voter| is_left_out(&membership.hosts[voter]));
+        if 2 * lost_voters.count() >= membership.voters.len() {
+            return Err(PlacementError::WouldLoseQuorum);
+        }
         let mut missing = Vec::new();
-        for (&replica, &Member { host, store }) in &membership.hosts {
+        for (&replica, &Member { host, store }) in membership.hosts.iter().filter(|(_, member)| !is_left_out(member)) {
             let answer = found.inspection(host)?;
             match &answer.refusal {
                 _ if answer.replica.is_some() => {}
@@ -234,13 +263,13 @@ impl NewGroup {
         found.failures().find(is_busy).map_or(Ok(()), Err)?;
         let (membership, missing) = self.plan(&found)?;
         let (group, history) = (self.group, self.history()?.0);
+        let has_replica = found.replicas().next().is_some();
         if !missing.is_empty()
             && let Some(catalog) = op.placement.catalog_after(&found, op.remaining() / 4).await?
         {
-            let has_replica = found.replicas().next().is_some();
             self.decide(op, &catalog, &membership, has_replica, decision).await?;
-        } else if op.placement.host.awaits_cluster() {
-            return Err(PlacementError::Invalid(ClusterError::NotFounded.to_string()));
+        } else if !has_replica && !op.placement.host.is_catalog_waived() {
+            return Err(PlacementError::Invalid(ClusterError::without_catalog(&op.placement.host).to_string()));
         }
         op.has_begun = true;
         // The lowest host goes first, so that it decides between concurrent requests.
@@ -277,7 +306,13 @@ impl Placement {
         self.run(timeout, move |mut op| async move {
             let is_catalog = op.placement.host.factories.is_catalog(group.group);
             let new = group.checked(is_catalog)?;
-            new.members.iter().try_for_each(|(host, _)| op.check_known(*host))?;
+            let hosts = BTreeSet::from_iter(new.members.iter().map(|(host, _)| *host));
+            if let Some(node) = op.placement.node().filter(|node| !node.host().is_catalog_waived()) {
+                node.found_for(&hosts, op.remaining()).await?;
+            }
+            if new.recorded_stores.is_none() {
+                hosts.iter().try_for_each(|host| op.check_known(*host))?;
+            }
             if let Some(command) = &new.first_command {
                 let checked = op.placement.check_version(&new.machine, command);
                 checked.map_err(|error| PlacementError::Invalid(format!("the first command: {error}")))?;
@@ -304,27 +339,6 @@ impl Placement {
             return Err(RequestError::NotFinalized { waiting_for: None });
         }
         self.host.factories.check_version(machine, command)
-    }
-
-    /// Repeats a creation whose ID the catalog has decided.
-    pub(crate) fn finish_creation(
-        self: &Arc<Self>,
-        group: GroupId,
-        machine: String,
-        (members, first_command): (Vec<(HostId, ReplicaKind)>, Option<Vec<u8>>),
-        timeout: Duration,
-    ) -> PendingPlacement<GroupLocation> {
-        self.create_group(
-            NewGroup {
-                group,
-                machine,
-                members,
-                unreachable_hosts_max: Some(usize::MAX),
-                first_command,
-                voters_wanted: 0,
-            },
-            timeout,
-        )
     }
 
     /// Starts a group with one voter on exactly this store, unless that has been done before.

@@ -17,7 +17,7 @@ use longboat_rsm::{Pending, RequestError, SplitDone, SplitError};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Like [`split_group`], but the catalog decides the child's ID if the cluster has one.
+/// Like [`split_group`], but the catalog decides the child's ID.
 ///
 /// # Errors
 /// As [`split_group`].
@@ -45,6 +45,9 @@ async fn run(node: &Arc<Node>, request: &SplitRequest, deadline: Time) -> Result
         ask_for_catalog(node, parent, deadline).await?;
     }
     let Some(catalog) = node.catalog_among(node.hosts(), rpc.until(deadline) / 8).await.map_err(refusal)? else {
+        if !node.host().is_catalog_waived() {
+            return Err(refusal(ClusterError::without_catalog(node.host())));
+        }
         return split_group(rpc, (parent, child), arguments, rpc.until(deadline))?.await;
     };
     let regrows_to = unreported_regrowth(node, &catalog, parent, rpc.until(deadline) / 8).await;
@@ -138,6 +141,7 @@ async fn ask_for_catalog(node: &Arc<Node>, parent: GroupId, deadline: Time) -> R
 fn refusal(error: ClusterError) -> RequestError {
     match error {
         ClusterError::Closed => RequestError::Stopped,
+        ClusterError::NoCatalog => RequestError::NotFinalized { waiting_for: None },
         ClusterError::CatalogUnavailable { reason } => {
             RequestError::SplitRefused(SplitError::CatalogUnavailable(reason))
         }

@@ -106,7 +106,7 @@ impl Survey {
         hosts.iter().filter(|host| !is_listed(host)).copied().collect()
     }
 
-    /// Whether the host has told the catalog, or else another host, that it starts a group by hand.
+    /// Whether a host of release 0.1.4 has told the catalog, or else another host, that it starts a group by hand.
     fn has_withdrawn(&self, host: HostId) -> bool {
         self.listing.hosts.get(&host).is_some_and(|known| known.store == STORE_NOT_KNOWN)
             || self.answers().any(|(_, report)| report.setup.withdrawn.contains(&host))

@@ -111,7 +111,7 @@ impl Scope {
 /// The answers of the hosts and the catalog.
 pub(crate) struct Survey {
     pub(crate) local: HostId,
-    /// The local host is strict, and belongs to no cluster.
+    /// The local host is empty, and belongs to no cluster.
     pub(crate) awaits_cluster: bool,
     /// The catalog's own group.
     catalog: Option<GroupId>,

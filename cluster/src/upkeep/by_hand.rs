@@ -1,12 +1,14 @@
-//! Asks the catalog before a strict host begins a group by hand.
+//! Asks the catalog before a host begins a group by hand.
 //!
 //! Invariant: a replica begins only after the catalog has committed its group's record, and its store's seat.
 
-use crate::catalog::seats::{SEATS_LEVEL, SeatRefusal};
+use crate::catalog::seats::SeatRefusal;
 use crate::catalog::{Command, GroupRecord, GroupState};
 use crate::{ClusterError, Node};
+use longboat_engine::config::SEATS_LEVEL;
 use longboat_engine::{StartError, StartSpec};
 use longboat_raft::{GroupId, History, Membership};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,8 +17,25 @@ const BATCH_GROUPS: usize = 4096;
 /// How long the catalog may take for one entry. Its hosts may have just started.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The groups in which a store asks for its seat, with the records that their hosts will report.
+#[derive(Clone, Debug)]
+pub struct SeatRequest(Arc<Vec<(GroupId, GroupRecord)>>);
+
 impl Node {
-    /// Takes this store's seat in each group that one of the `starts` begins. Their replicas must not be stored.
+    /// The request for this store's seat in each group that one of the `starts` begins. Their replicas must not be stored.
+    ///
+    /// # Errors
+    /// If a group has invalid members.
+    pub fn seat_request<'a>(&self, starts: impl IntoIterator<Item = &'a StartSpec>) -> Result<SeatRequest, StartError> {
+        let mut groups = Vec::new();
+        for spec in starts {
+            let beginning = spec.beginning(self.rpc().id())?;
+            groups.extend(beginning.map(|(history, members)| (spec.config.group, first_record(history, members))));
+        }
+        Ok(SeatRequest(Arc::new(groups)))
+    }
+
+    /// Makes the [request](Self::seat_request) for these `starts`.
     ///
     /// # Errors
     /// If a group has invalid members, the catalog refuses a group, or it does not answer.
@@ -24,28 +43,44 @@ impl Node {
         self: &Arc<Self>,
         starts: impl IntoIterator<Item = &'a StartSpec>,
     ) -> Result<(), StartError> {
-        let mut groups = Vec::new();
-        for spec in starts {
-            let beginning = spec.beginning(self.rpc().id())?;
-            groups.extend(beginning.map(|(history, members)| (spec.config.group, first_record(history, members))));
+        let request = self.seat_request(starts)?;
+        self.await_seats(&request, || false).await
+    }
+
+    /// Makes a request, and repeats it while the cluster or its catalog is lacking and `is_wanted` holds.
+    ///
+    /// # Errors
+    /// If the catalog refuses a group, or the last attempt has got no answer.
+    pub async fn await_seats(
+        self: &Arc<Self>,
+        request: &SeatRequest,
+        is_wanted: impl Fn() -> bool,
+    ) -> Result<(), StartError> {
+        while !request.0.is_empty() {
+            match self.run(Arc::clone(self).ask_for_seats(request.clone())).await.map_err(start_error) {
+                Ok(None) => break,
+                Ok(Some((group, refusal))) => return Err(refusal.of_start(group)),
+                Err(error @ (StartError::NotFounded | StartError::Catalog(_))) if is_wanted() => {
+                    tracing::warn!(%error, "new replicas are waiting for their cluster");
+                    self.sleep(self.timing().tick).await.map_err(start_error)?;
+                }
+                Err(error) => return Err(error),
+            }
         }
-        if groups.is_empty() {
-            return Ok(());
-        }
-        match self.run(Arc::clone(self).ask_for_seats(groups)).await {
-            Ok(refusal) => refusal.map_or(Ok(()), |(group, refusal)| Err(refusal.of_start(group))),
-            Err(ClusterError::NotFounded) => Err(StartError::NotFounded),
-            Err(ClusterError::NotFinalized) => Err(StartError::NotFinalized),
-            Err(error @ ClusterError::Closed) => Err(StartError::Closed(error.to_string())),
-            Err(error) => Err(StartError::Catalog(error.to_string())),
-        }
+        Ok(())
     }
 
     async fn ask_for_seats(
         self: Arc<Self>,
-        groups: Vec<(GroupId, GroupRecord)>,
+        SeatRequest(groups): SeatRequest,
     ) -> Result<Option<(GroupId, SeatRefusal)>, ClusterError> {
-        let catalog = self.find_catalog(BATCH_TIMEOUT).await?;
+        let members = BTreeSet::from_iter(groups.iter().flat_map(|(_, record)| &record.hosts).copied());
+        self.found_for(&members, BATCH_TIMEOUT).await?;
+        let catalog = self.find_catalog(BATCH_TIMEOUT).await.map_err(|error| match error {
+            // This host belongs to an older cluster, and knows of no catalog.
+            ClusterError::NoCatalog | ClusterError::Unreachable(_) => ClusterError::NotFinalized,
+            error => error,
+        })?;
         // The answer tells a new store the cluster's level.
         catalog.group(GroupId::ZERO, BATCH_TIMEOUT).await?;
         if self.host().finalized_level() < SEATS_LEVEL {
@@ -62,7 +97,15 @@ impl Node {
     }
 }
 
-/// The record that the group's hosts will report.
+fn start_error(error: ClusterError) -> StartError {
+    match error {
+        ClusterError::NotFounded => StartError::NotFounded,
+        ClusterError::NotFinalized => StartError::NotFinalized,
+        ClusterError::Closed => StartError::Closed(error.to_string()),
+        error => StartError::Catalog(error.to_string()),
+    }
+}
+
 fn first_record(history: History, members: &Membership) -> GroupRecord {
     let mut record = GroupRecord::new(GroupState::Live, None, history);
     record.hosts = members.hosts.values().map(|member| member.host).collect();

@@ -1,7 +1,7 @@
 //! What a cluster's first catalog needs of the hosts, and what it begins with.
 //!
 //! Invariants:
-//! - No first catalog is proposed beside a strict host, unless a new cluster was requested.
+//! - No first catalog is proposed for hosts without replicas, unless a new cluster was requested or is `implied`.
 //! - A catalog that is founded from a backup lists all its groups before it is established, so none is created anew.
 
 use crate::backup::ClusterManifest;
@@ -20,11 +20,12 @@ const BATCH_RECORDS: usize = 1024;
 
 /// Asks a host whether it could found a cluster.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct AskFounder;
+struct AskFounder;
 
 #[derive(Default, Serialize, Deserialize)]
-pub(crate) struct Founder {
-    pub(crate) is_strict: bool,
+struct Founder {
+    /// It is empty, and founds a cluster with other hosts only on request.
+    is_strict: bool,
     /// Those of a catalog do not count.
     has_replicas: bool,
     /// The version of each of its factories.
@@ -40,8 +41,8 @@ pub(super) fn serve(node: &Node) {
     node.serve(|node, AskFounder, _| async move {
         let host = node.host();
         Founder {
-            is_strict: host.config.is_strict,
-            has_replicas: host.registry.groups().into_iter().any(|group| !host.factories.is_catalog(group)),
+            is_strict: node.founding.is_strict() && host.awaits_cluster(),
+            has_replicas: host.has_replicas(),
             factories: host.factories.versions().into_iter().map(|(name, (version, _))| (name, version)).collect(),
         }
     });
@@ -53,6 +54,8 @@ pub(super) enum Origin {
     /// Whatever the hosts have.
     Existing,
     Empty,
+    /// Like `Empty`, but nobody has requested it. A host is about to begin its first group.
+    Implied,
     Backup(Arc<Seed>),
 }
 
@@ -76,17 +79,18 @@ impl Origin {
 
     /// Fails unless these hosts, which have no established record, may begin a cluster.
     pub(super) async fn check(&self, node: &Node, hosts: impl IntoIterator<Item = HostId>) -> Result<()> {
+        let mut may_begin = self.is_new() || node.host().is_catalog_waived();
         for (host, answer) in node.rpc().call_all(hosts, &AskFounder, REQUEST_TIMEOUT).all().await {
             let founder = answer.map_err(|error| ClusterError::of_call(host, error))?;
             match self {
-                Self::Existing if founder.is_strict => return Err(ClusterError::NotFounded),
-                Self::Existing => {}
+                Self::Existing => may_begin |= founder.has_replicas,
                 _ if founder.has_replicas => return Err(ClusterError::NotEmpty(host)),
-                Self::Empty => {}
+                Self::Implied if founder.is_strict && host != node.rpc().id() => return Err(ClusterError::NotFounded),
+                Self::Empty | Self::Implied => {}
                 Self::Backup(seed) => seed.check(host, &founder)?,
             }
         }
-        Ok(())
+        if may_begin { Ok(()) } else { Err(ClusterError::NotFounded) }
     }
 
     /// Gives a catalog that is not established yet its first contents. This can be repeated.
@@ -109,10 +113,6 @@ impl Origin {
 impl Seed {
     fn check(&self, host: HostId, founder: &Founder) -> Result<()> {
         let refuse = |problem| Err(ClusterError::Invalid(format!("host {host} {problem}; nothing was changed")));
-        // Another host could establish the catalog before that lists the groups.
-        if !founder.is_strict {
-            return refuse("is not strict; set `strict = true` under `[cluster]` on all hosts".to_owned());
-        }
         for name in self.manifest.groups.iter().filter_map(|group| group.factory.as_ref()) {
             let needed = self.manifest.versions.get(name).copied().unwrap_or(FIRST_VERSION);
             match founder.factories.get(name) {

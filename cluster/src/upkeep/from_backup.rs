@@ -37,7 +37,7 @@ pub struct InitFromBackupReport {
 
 impl Cluster {
     /// Founds a new cluster on this host and all that it knows, from the [cluster backup](Self::backup) in `dir` on this host.
-    /// They must be strict and empty, and have the backup's factories. The cluster gets a new ID, so it never talks to the
+    /// They must be empty, and have the backup's factories. The cluster gets a new ID, so it never talks to the
     /// hosts of the old one.
     ///
     /// Nothing changes unless the backup is complete and intact. If the call fails later, repeat it at any host that has the

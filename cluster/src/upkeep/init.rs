@@ -51,12 +51,12 @@ impl InitOptions {
     /// Replaces a catalog that has no quorum by a new one, built from what the hosts have. The policy is reset.
     ///
     /// The `lost` hosts need not answer, and must not. Groups that only they have are taken in if they return. But a data
-    /// directory that has ranges and misses the rebuild stops serving when it returns, and keeps its data.
+    /// directory that has belonged to the cluster and misses the rebuild stops serving when it returns, and keeps its data.
     pub fn rebuild(self, lost: impl IntoIterator<Item = HostId>) -> Self {
         Self { rebuild: true, lost: lost.into_iter().collect(), ..self }
     }
 
-    /// Founds a new, empty cluster on this host and all that it knows. Strict hosts begin a cluster only this way.
+    /// Founds a new, empty cluster on this host and all that it knows.
     ///
     /// **Call it once, when you set up the cluster:** hosts whose volumes are not mounted look new too. It fails with
     /// [`AlreadyFounded`](ClusterError::AlreadyFounded) or [`NotEmpty`](ClusterError::NotEmpty) if a host has data.
@@ -125,7 +125,11 @@ pub(super) async fn run(node: Arc<Node>, options: InitOptions) -> Result<InitRep
     if options.origin.is_new() && options.rebuild {
         return Err(ClusterError::Invalid("a new cluster has no catalog to rebuild".to_owned()));
     } else if node.host().awaits_cluster() && !options.origin.is_new() {
-        node.find_catalog(options.timeout).await?;
+        // Silent hosts are no reason to give them up, as the error of the first step would advise.
+        match node.find_catalog(options.timeout).await {
+            Ok(_) | Err(ClusterError::NoCatalog) => {}
+            Err(error) => return Err(error),
+        }
     }
     await_seeds(&node, &options.origin, rpc.after(GRACE.min(options.timeout / 2))).await?;
     let grace = rpc.after(GRACE.min(rpc.until(deadline) / 2));
@@ -161,12 +165,12 @@ pub(super) async fn run(node: Arc<Node>, options: InitOptions) -> Result<InitRep
 }
 
 /// Waits for a seed, whose cluster may have a catalog. Only a host that is one of its own seeds goes on without, and not for
-/// a new cluster.
+/// a new cluster that was requested.
 async fn await_seeds(node: &Node, origin: &Origin, until: Time) -> Result<()> {
     while let Some(seeds) = node.rpc().awaited_seeds().filter(|_| node.catalog_record().is_none()) {
         if node.rpc().now() >= until {
             let reason = format!("it has reached none of its seeds, {seeds}, so it would found a second cluster");
-            return if seeds.may_be_first && !origin.is_new() {
+            return if seeds.may_be_first && matches!(origin, Origin::Existing | Origin::Implied) {
                 Ok(())
             } else {
                 Err(ClusterError::Failed { host: node.rpc().id(), reason })
@@ -219,7 +223,7 @@ impl Init {
         let origin = &self.options.origin;
         let is_other = |record: ClusterRecord| origin.is_new() && !record.cluster.is_founded_from(origin.backup());
         if let Some((host, record)) = hosts.iter().find_map(|(id, host)| Some((*id, host.stored.established?))) {
-            let is_repeat = *origin == Origin::Empty && !self.has_begun;
+            let is_repeat = matches!(origin, Origin::Empty | Origin::Implied) && !self.has_begun;
             return if is_other(record) || is_repeat { Err(ClusterError::AlreadyFounded(host)) } else { Ok(()) };
         }
         origin.check(&self.node, hosts.keys().copied()).await?;

@@ -5,9 +5,10 @@
 
 use crate::Node;
 use crate::catalog::state::{Command, Intent, Unfinished};
-use crate::catalog::{Catalog, HostState, REQUEST_TIMEOUT, Result};
+use crate::catalog::{Catalog, GroupRecord, HostState, REQUEST_TIMEOUT, Result};
 use crate::error::PlacementError;
-use longboat_raft::{GroupId, HostId, Index, Term, Time};
+use crate::placement::NewGroup;
+use longboat_raft::{GroupId, HostId, Index, StoreId, Term, Time};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -95,35 +96,41 @@ async fn cannot_begin(catalog: &Catalog, group: GroupId, hosts: &[HostId]) -> bo
         )
 }
 
+/// Starts all members of a new group, or else the majority that still has the intent's `stores`.
+async fn finish_creation(
+    catalog: &Catalog,
+    (group, record): (GroupId, &GroupRecord),
+    new: NewGroup,
+    stores: BTreeMap<HostId, StoreId>,
+) -> std::result::Result<Command, PlacementError> {
+    let placement = catalog.node.placement();
+    let mut created = placement.create_group(new.clone(), ATTEMPT_TIMEOUT).await;
+    if created.is_err() {
+        created = placement.create_group(new.on_survivors_of(stores), ATTEMPT_TIMEOUT).await;
+    }
+    match created {
+        // It may have served, so it is missing until it is restored or deleted.
+        Err(PlacementError::WouldLoseQuorum) if cannot_begin(catalog, group, &record.hosts).await => {
+            tracing::warn!(%group, "giving up a creation whose majority has left the cluster");
+        }
+        created => drop(created?),
+    }
+    Ok(Command::Created(group, record.history().0))
+}
+
 async fn finish(catalog: Catalog, Unfinished { group, record, since, intent }: Unfinished) {
     if catalog.node.catalog_record().is_some_and(|own| own.is_rival_of(catalog.record())) {
         return;
     }
     let (placement, history) = (catalog.node.placement(), record.history());
-    let command = match &intent {
-        Intent::CreateWith(_, command) | Intent::CreateOn(.., Some(command)) => Some(command.clone()),
-        _ => None,
+    let create = |members, command, stores| {
+        let new = NewGroup::decided(group, record.factory.as_deref().unwrap_or_default(), members, command);
+        finish_creation(&catalog, (group, &record), new, stores)
     };
     let outcome = match intent {
-        Intent::Create(members) | Intent::CreateWith(members, _) | Intent::CreateOn(members, ..) => {
-            let created = placement.finish_creation(
-                group,
-                record.factory.clone().unwrap_or_default(),
-                (members, command),
-                ATTEMPT_TIMEOUT,
-            );
-            match created.await {
-                // Deleting it, rather than freeing its ID, also removes a member whose invitation is late.
-                Err(_) if cannot_begin(&catalog, group, &record.hosts).await => {
-                    if record.has_begun() {
-                        return catalog.finish(Command::Created(group, history.0)).await;
-                    }
-                    tracing::warn!(%group, "giving up a creation that names a retired host");
-                    placement.delete_group(group, ATTEMPT_TIMEOUT).await.map(|()| Command::Deleted(group, history.0))
-                }
-                created => created.map(|_| Command::Created(group, history.0)),
-            }
-        }
+        Intent::Create(members) => create(members, None, BTreeMap::new()).await,
+        Intent::CreateWith(members, command) => create(members, Some(command), BTreeMap::new()).await,
+        Intent::CreateOn(members, stores, command) => create(members, command, stores).await,
         Intent::Delete | Intent::DeleteMerged => placement
             .finish_deletion(record.identity(group), &intent, ATTEMPT_TIMEOUT)
             .await

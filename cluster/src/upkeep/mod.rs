@@ -1,14 +1,15 @@
 //! Creates the catalog, and keeps it and the hosts in agreement. The catalog itself knows nothing of placement.
 //!
 //! - `init` creates it, `founding` and `from_backup` do so for a new cluster, `voters` places its replicas, and `ids` allocates from it.
-//! - `by_hand` asks it before a strict host begins a group.
+//! - `by_hand` asks it before a host begins a group, and `implied` founds a cluster for that where a host may.
 //! - `reconcile` compares a host's replicas with it, and `registration` tells it whether it has them all.
 //! - `leader` finishes what dead callers have left, and `merged` drops a host's records of merged groups.
 
 mod by_hand;
-pub(crate) mod founding;
+mod founding;
 mod from_backup;
 mod ids;
+mod implied;
 mod init;
 mod leader;
 mod merged;
@@ -16,12 +17,15 @@ mod reconcile;
 mod registration;
 mod voters;
 
+pub use by_hand::SeatRequest;
 pub use from_backup::InitFromBackupReport;
+pub use implied::FoundingScope;
+pub(crate) use implied::ImpliedFounding;
 pub use init::{InitOptions, InitReport};
 pub(crate) use reconcile::Strays;
 pub use reconcile::{StrayReplica, StrayReport};
+pub use registration::REBUILT_FILE;
 pub(crate) use registration::Registration;
-pub use registration::{AnnouncedStart, REBUILT_FILE};
 
 use crate::catalog::{Catalog, REQUEST_TIMEOUT, Result};
 use crate::error::PlacementError;
@@ -55,13 +59,13 @@ fn start_tasks(node: &Arc<Node>) {
     node.spawn(leader::run(Arc::clone(node)));
 }
 
-/// Except for `init`, these calls resolve to [`NoCatalog`](ClusterError::NoCatalog) if the cluster was not
-/// initialized, and to [`CatalogUnavailable`](ClusterError::CatalogUnavailable) if the catalog has no quorum.
+/// Except for `init`, these calls resolve to [`NotFounded`](ClusterError::NotFounded) or
+/// [`NoCatalog`](ClusterError::NoCatalog) if the cluster was not initialized, and to [`CatalogUnavailable`](ClusterError::CatalogUnavailable) if the catalog has no quorum.
 impl Cluster {
     /// Creates the catalog, and records the existing groups in it. Any number of hosts may call this, any number of times.
     ///
-    /// The first call needs an answer from every known host, and otherwise changes nothing. On
-    /// strict hosts it resolves to [`NotFounded`](ClusterError::NotFounded), unless it asks for a
+    /// The first call needs an answer from every known host, and otherwise changes nothing. If no
+    /// host has a replica, it resolves to [`NotFounded`](ClusterError::NotFounded), unless it asks for a
     /// [new cluster](InitOptions::new_cluster).
     pub fn init(&self, options: InitOptions) -> PendingCluster<InitReport> {
         self.node.run(init::run(Arc::clone(&self.node), options))

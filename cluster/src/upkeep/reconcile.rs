@@ -279,14 +279,14 @@ impl Reconciler {
 
     /// Reports what the catalog lacks, and only then registers this host.
     async fn report_all(&mut self, catalog: &Catalog) -> Result<Scan> {
-        let (mark, summary) = (catalog.node.registration.mark(), catalog.summary(REQUEST_TIMEOUT).await?);
+        let summary = catalog.summary(REQUEST_TIMEOUT).await?;
         catalog.withdraw_peers(&summary).await?;
         if std::mem::replace(&mut self.retractions, summary.retractions) != summary.retractions {
             self.compared.clear();
         }
         let scan = self.pass(catalog).await?;
         end_rejoin(catalog).await?;
-        catalog.register(&summary, mark).await.map(|()| scan)
+        catalog.register(&summary).await.map(|()| scan)
     }
 
     async fn pass(&mut self, catalog: &Catalog) -> Result<Scan> {

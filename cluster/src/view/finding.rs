@@ -129,11 +129,9 @@ named_enum! {
         /// A watch or cursor is halfway to its expiry, or their changes take too much of a host's memory. Start its
         /// consumer, or remove it.
         WatchLag = "watch_lag",
-        /// The host that you asked is strict and empty, and has neither founded nor joined a cluster. Check that the
+        /// The host that you asked is empty, and has neither founded nor joined a cluster. Check that the
         /// volumes are mounted, and start the other hosts.
         NoCluster = "no_cluster",
-        /// Only some hosts are strict. Make the others strict.
-        StrictMismatch = "strict_mismatch",
         /// A host came back on an empty or a different data directory, and no operator has confirmed that. Its replicas
         /// are rebuilt there. Check its volume before any host restarts.
         HostRebuilt = "host_rebuilt",

@@ -6,7 +6,7 @@ use crate::survey::{BrokenLink, CatalogAccess, Difference, Survey};
 use longboat_engine::{HealthCause, Problem};
 use longboat_raft::{HostId, StoreId};
 use longboat_transport::LinkFault;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// The most broken links that are reported.
 const LINKS_MAX: usize = 100;
@@ -158,7 +158,7 @@ impl Finding {
         Some(Self::new(kind_of_fault(fault), [host], cause, remedy))
     }
 
-    /// The finding of a strict host that belongs to no cluster.
+    /// The finding of an empty host that belongs to no cluster.
     pub(super) fn of_no_cluster(survey: &Survey) -> Option<Self> {
         let cause = format!("host {} is empty and has met no cluster, so it serves nothing", survey.local);
         let remedy = "check that the volumes with the data directories are mounted, and start the other hosts; only if the \
@@ -173,16 +173,6 @@ impl Finding {
  it or repeat it"
                 .clone_into(&mut self.remedy);
         }
-    }
-
-    /// `is_strict` has the hosts that have answered.
-    pub(super) fn of_strictness(is_strict: &BTreeMap<HostId, bool>) -> Option<Self> {
-        let others = Vec::from_iter(is_strict.iter().filter(|(_, is_strict)| !**is_strict).map(|(host, _)| *host));
-        let cause = format!("other hosts are strict, but not {}, which could begin groups anew", names(&others));
-        let remedy = "set `strict = true` under `[cluster]` there, and restart one host at a time".to_owned();
-        (1..is_strict.len())
-            .contains(&others.len())
-            .then(|| Self::new(FindingKind::StrictMismatch, others, cause, remedy))
     }
 
     fn of_missing_zones(hosts: Vec<HostId>) -> Option<Self> {

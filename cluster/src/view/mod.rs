@@ -23,7 +23,6 @@ pub use health::Health;
 pub use host::{HostCondition, HostView};
 
 use crate::survey::{Consult, Detail, Scope, Survey};
-use crate::upkeep::founding::AskFounder;
 use crate::{Cluster, ClusterError, Node, PendingCluster};
 use longboat_raft::{GroupId, HostId};
 use serde::Serialize;
@@ -97,8 +96,6 @@ impl Cluster {
         let controller = node.catalog_record().map(|_| self.controller_status(timeout.min(TIMEOUT_MAX)));
         let warnings = node.rpc().call_all(node.hosts(), &host_warnings::ListWarnings, timeout.min(TIMEOUT_MAX));
         let warnings = node.run(async move { Ok(warnings.all().await) });
-        let founders = node.rpc().call_all(node.hosts(), &AskFounder, timeout.min(TIMEOUT_MAX));
-        let founders = node.run(async move { Ok(founders.all().await) });
         let asker = Arc::clone(&node);
         let foreign = node.run(async move { asker.foreign_hosts(timeout.min(TIMEOUT_MAX)).await });
         self.node.run(async move {
@@ -111,7 +108,7 @@ impl Cluster {
             };
             let health = Health::of(&survey, controller, foreign.await?).await.with_ownership(faults);
             let mut health = health.with_overlaps(overlaps).with_timeline(node.host().timeline_status(), &survey);
-            if node.host().config.is_strict && survey.listing.awaits_import() {
+            if survey.listing.awaits_import() {
                 health.findings.iter_mut().for_each(Finding::suggest_resuming);
             }
             for finding in host_warnings::findings(&survey, warnings.await?) {
@@ -120,8 +117,6 @@ impl Cluster {
                 health.healthy &= !is_error;
                 health.findings.insert(if is_error { 0 } else { health.findings.len() }, finding);
             }
-            let is_strict = founders.await?.into_iter().filter_map(|(host, reply)| Some((host, reply.ok()?.is_strict)));
-            health.findings.extend(Finding::of_strictness(&is_strict.collect()));
             Ok(health)
         })
     }

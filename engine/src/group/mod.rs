@@ -19,6 +19,7 @@ mod membership_read;
 mod published;
 pub mod queue;
 mod read_barrier;
+mod seat;
 mod sessions;
 pub mod snapshot;
 pub(crate) mod status;
@@ -96,6 +97,7 @@ pub struct GroupShared {
     /// Set once the replica is asked to stop or is removed.
     stopping: AtomicBool,
     is_placed_by_load: AtomicBool,
+    is_unseated: AtomicBool,
     /// The session limit that registrations from this replica carry.
     sessions_max: u32,
     cold: Mutex<Option<Box<ColdShared>>>,
@@ -218,6 +220,7 @@ impl GroupShared {
             machine_users: MachineUsers::default(),
             stopping: AtomicBool::new(false),
             is_placed_by_load: AtomicBool::new(false),
+            is_unseated: AtomicBool::new(false),
             sessions_max: parts.sessions_max,
             cold: Mutex::new(cold),
             compression: parts.compression,

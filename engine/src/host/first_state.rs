@@ -3,8 +3,7 @@
 use crate::config::FIRST_EPOCH;
 use crate::error::StartError;
 use crate::host::start::{Start, StartSpec, Starter};
-use crate::replica::Replica;
-use longboat_logdb::{Bootstrap, GroupState, ReadError, Record, SnapshotRecord, Update};
+use longboat_logdb::{Bootstrap, GroupState, ReadError, SnapshotRecord};
 use longboat_raft::{
     EntryKind, Fingerprint, GroupId, HardState, History, HostId, Index, LogPos, Membership, Origin, ReplicaId, Run,
     RunBuilder, Term, stable_hash,
@@ -39,12 +38,6 @@ impl Starter {
             Err(error) => Err(error),
         }
     }
-}
-
-/// The second write of a new replica, if it starts from a snapshot.
-pub(super) fn snapshot_update(replica: &Replica, hard_state: HardState) -> Option<Update> {
-    let record = Record::Snapshot(replica.snapshots().newest()?.clone());
-    Some(Update { group: replica.config.group, hard_state, record: Some(Box::new(record)), ..Update::default() })
 }
 
 impl StartSpec {

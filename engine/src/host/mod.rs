@@ -156,6 +156,7 @@ impl<L: LogDb> Host<L> {
             budgets: Budgets::new(&config),
             registry: ReplicaRegistry::default(),
             leases: std::sync::OnceLock::new(),
+            waives_catalog: Default::default(),
             factories: Default::default(),
             hooks: Default::default(),
             machine_closes: Default::default(),

@@ -108,6 +108,11 @@ pub(crate) struct StartPoint {
 }
 
 impl StartPoint {
+    /// That of a new replica whose snapshot, if it starts from any, is recovered once it has its seat.
+    pub(crate) fn of_unseated(opened: &Opened) -> Self {
+        Self { former: !opened.has.is_zero(), ..Self::default() }
+    }
+
     /// An in-memory state machine starts from the newest snapshot. An on-disk one continues from its storage if that
     /// covers the snapshot, or else from the snapshot if that holds the full state. Otherwise it needs a leader's
     /// snapshot: its storage is lost and the log is compacted.

@@ -5,7 +5,7 @@ use crate::error::{HOW_TO_GROW, StartError};
 use crate::events::ReplicaEvent;
 use crate::group::admin::Reply;
 use crate::group::{GroupParts, GroupShared};
-use crate::host::first_state::{first_run, initial_state, snapshot_update};
+use crate::host::first_state::{first_run, initial_state};
 use crate::host::load_log::read_log;
 use crate::host::open_machine::{NewStorage, Opened, StartPoint};
 use crate::host::restart_check::check_members;
@@ -193,6 +193,19 @@ impl Starter {
     /// # Errors
     /// The error of the first replica that cannot start.
     pub fn start(&self, specs: Vec<StartSpec>) -> Result<Vec<Arc<GroupShared>>, StartError> {
+        self.start_unseated(specs, &BTreeSet::new())
+    }
+
+    /// Like [`Self::start`], but the replicas of the `unseated` groups wait for [`GroupShared::seat`]. The store must have
+    /// nothing of those groups, and their snapshots need not exist until then.
+    ///
+    /// # Errors
+    /// The error of the first replica that cannot start.
+    pub fn start_unseated(
+        &self,
+        specs: Vec<StartSpec>,
+        unseated: &BTreeSet<GroupId>,
+    ) -> Result<Vec<Arc<GroupShared>>, StartError> {
         if self.host.lifecycle.is_closing() {
             return Err(StartError::Closed("the host is closing".to_owned()));
         }
@@ -226,12 +239,17 @@ impl Starter {
                 state.bootstrap.fingerprint = Fingerprint::UNKNOWN;
                 new.push((built.len(), (state.hard_state, None)));
             }
-            let (replica, first) = self.build(spec, opened, state, room)?;
+            let is_unseated = unseated.contains(&group);
+            if is_unseated && state.is_some() {
+                return Err(StartError::AlreadyStarted(group));
+            }
+            let (replica, first) = self.build(spec, opened, state, room, is_unseated)?;
             room = room.saturating_sub(replica.core.cached_bytes());
             if let Some(error) = replica.shared.refusal().filter(|_| alone) {
                 return Err(StartError::Machine { group, reason: error.to_string() });
             }
             match first {
+                Some(_) if is_unseated => {}
                 Some(first) => new.push((built.len(), first)),
                 None => continued.push(group),
             }
@@ -245,7 +263,7 @@ impl Starter {
                 part.iter_mut().map(|(at, (state, run))| built[*at].first_write(*state, run.take())).collect();
             self.writer.push(SealedBatch { first_writes, ..SealedBatch::default() });
             let updates =
-                Vec::from_iter(part.iter().filter_map(|(at, (state, _))| snapshot_update(&built[*at], *state)));
+                Vec::from_iter(part.iter().filter_map(|(at, (state, _))| built[*at].first_snapshot_update(*state)));
             if !updates.is_empty() {
                 self.writer.push(SealedBatch { updates, ..SealedBatch::default() });
             }
@@ -301,6 +319,7 @@ impl Starter {
         mut opened: Opened,
         state: Option<GroupState>,
         room: usize,
+        is_unseated: bool,
     ) -> Result<(Box<Replica>, Option<FirstState>), StartError> {
         let StartSpec { start, config, machine_type, .. } = spec;
         let (group, id) = (config.group, config.replica);
@@ -363,8 +382,10 @@ impl Starter {
         let members_known = given.map_or(Ok(true), |given| check_members(&*self.reader, &state, &given))?;
         let membership = self.host.interner.membership(Arc::new(membership));
         let epoch = state.bootstrap.epoch;
-        let start_point =
-            StartPoint::find(&mut opened, self.snapshots.store(), (group, id, epoch), state.snapshot.as_ref());
+        let start_point = match is_unseated {
+            true => StartPoint::of_unseated(&opened),
+            false => StartPoint::find(&mut opened, self.snapshots.store(), (group, id, epoch), state.snapshot.as_ref()),
+        };
         let first_run = first_run.filter(|_| new && !is_recovered);
         let restored = Restored {
             hard_state: state.hard_state,
@@ -413,6 +434,7 @@ impl Starter {
             first_sequence,
         };
         let shared = GroupShared::new(&self.host, parts);
+        shared.set_unseated(is_unseated);
         self.stop_if_superseded(&shared, &state);
         if !members_known {
             tracing::warn!(%group, replica = %id, remedy = HOW_TO_GROW, "bootstrap list matches no known membership; using the stored members");
@@ -436,7 +458,10 @@ impl Starter {
         if let Some(reason) = opened.failed {
             replica.shared.machine_failed(reason);
         }
-        replica.restore_snapshots(&self.snapshots, state.snapshot, &older, start_point.recover, start_point.is_current);
+        if !is_unseated {
+            let StartPoint { recover, is_current, .. } = start_point;
+            replica.restore_snapshots(&self.snapshots, state.snapshot, &older, recover, is_current);
+        }
         // Makes the initial state visible before the worker's first round.
         replica.publish();
         Ok((Box::new(replica), new.then_some((state.hard_state, first_run.map(Box::new)))))

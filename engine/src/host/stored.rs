@@ -77,11 +77,13 @@ impl Starter {
         stored
     }
 
-    /// Whether the group has a replica that runs, can be started again, or is quarantined.
+    /// Whether the group has a replica that runs with its seat, can be started again, or is quarantined.
     pub fn has_replica(&self, group: GroupId) -> bool {
         let is_something = |s: &GroupState| !s.removed && (s.quarantined.is_some() || !is_blank(s));
         let (running, stored) = self.host.registry.find(group);
-        running.is_some() || stored.as_ref().is_some_and(is_something) || self.host.registry.is_quarantined(group)
+        running.is_some_and(|shared| !shared.is_unseated())
+            || stored.as_ref().is_some_and(is_something)
+            || self.host.registry.is_quarantined(group)
     }
 
     /// Whether the replica was removed from its group or its data was removed, so that its ID cannot be reused.

@@ -24,7 +24,7 @@ pub struct FirstWrite {
 }
 
 impl FirstWrite {
-    pub(super) fn into_update(self) -> Update {
+    pub(crate) fn into_update(self) -> Update {
         let Self { group, replica, history, members, gone, hard_state, run } = self;
         let (epoch, fingerprint, membership) = (history.epoch(), history.fingerprint(), Arc::unwrap_or_clone(members));
         let record = Record::Bootstrap(Bootstrap { replica, epoch, fingerprint, membership, gone });

@@ -15,6 +15,7 @@ use crate::state::snapshots::send_permits::SendTicket;
 use crate::status::{GroupSummary, ReplicaStatus};
 use crate::util::ShortQueue;
 use bytes::Bytes;
+use longboat_logdb::SnapshotRecord;
 use longboat_raft::prefetch::{prefetch, prefetch_range};
 use longboat_raft::{GroupId, History, HostId, Index, Message, ReplicaId, Run, SnapshotMeta, Term};
 use longboat_rsm::measure::Measured;
@@ -33,6 +34,10 @@ const READS_BYTES: usize = 48;
 pub enum Command {
     /// Load the next replica from the worker's arrival channel.
     Start,
+    /// Begin an unseated replica, from this snapshot if any.
+    Seat(Arc<GroupShared>, Option<Box<SnapshotRecord>>),
+    /// Stop an unseated replica for this reason.
+    RefuseSeat(Arc<GroupShared>, String),
     /// Stop the replica.
     Stop(Arc<GroupShared>),
     /// Stop the replica of a deleted group.

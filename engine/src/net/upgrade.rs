@@ -23,8 +23,9 @@ pub(crate) fn finalize_new_cluster(host: &HostShared, transport: &dyn Transport,
     if members.is_empty() {
         return Some(now.plus_nanos(CHECK_NANOS));
     }
+    let lost = host.banned_hosts();
     // A host may run an older build than the one that created its store.
-    let mut outcomes = levels.rev().map(|level| transport.finalize_level(level, Finalizer::Poller, &members));
+    let mut outcomes = levels.rev().map(|level| transport.finalize_level(level, Finalizer::Poller, &members, &lost));
     match outcomes.find(|outcome| !matches!(outcome, Err(UpgradeError::OlderBuild(_))))? {
         Ok(()) => None,
         Err(UpgradeError::Unreachable(_)) => Some(now.plus_nanos(CHECK_NANOS)),

@@ -9,7 +9,7 @@ use crate::mailbox::Command;
 use crate::replica::Replica;
 use crate::replica::context::StepContext;
 use crate::snapshot::SnapshotIo;
-use longboat_logdb::{Bootstrap, GroupState, Update};
+use longboat_logdb::{Bootstrap, GroupState, Record, Update};
 use longboat_raft::{Fetch, HardState, Index, Role, Run, Time, sometimes};
 use longboat_rsm::RequestError;
 use std::ops::Range;
@@ -125,6 +125,12 @@ impl Replica {
         let (group, replica, history) = (self.config.group, self.config.replica, self.history);
         let (members, gone) = (Arc::clone(&self.shared.initial_membership), self.cold.gone.clone());
         FirstWrite { group, replica, history, members, gone, hard_state, run }
+    }
+
+    /// The second write of a new replica, if it starts from a snapshot.
+    pub(crate) fn first_snapshot_update(&self, hard_state: HardState) -> Option<Update> {
+        let record = Record::Snapshot(self.snapshots.newest()?.clone());
+        Some(Update { group: self.config.group, hard_state, record: Some(Box::new(record)), ..Update::default() })
     }
 
     /// The replica's first record.

@@ -165,7 +165,8 @@ impl SnapshotIo {
     fn chunk(self: &Arc<Self>, from: HostId, mut chunk: Chunk) {
         let key = ChunkKey::of(&chunk);
         let fits = |own: History| own.epoch() == chunk.history.epoch() && !own.conflicts_with(chunk.history);
-        let Some(shared) = self.host.group(chunk.group).filter(|s| s.replica == chunk.to && fits(s.history())) else {
+        let receiver = self.host.group(chunk.group).filter(|shared| !shared.is_unseated());
+        let Some(shared) = receiver.filter(|s| s.replica == chunk.to && fits(s.history())) else {
             self.host.counters.dropped_unknown.fetch_add(1, Ordering::Relaxed);
             self.answer(from, &key, 0, ChunkOutcome::Refused);
             return;

@@ -1,6 +1,7 @@
 //! The state shared by all threads of a host.
 
 pub mod flow;
+mod founding;
 pub mod hooks;
 pub mod lifecycle;
 pub mod metrics;
@@ -49,7 +50,7 @@ use longboat_transport::Transport;
 use longboat_transport::wire::Starts;
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Weak};
 
 /// The state shared by all threads of a host.
@@ -73,6 +74,8 @@ pub struct HostShared {
     pub factories: Factories,
     /// Which groups this host proposes read leases for, if any. Set before a replica starts.
     pub leases: std::sync::OnceLock<crate::config::LeasePolicy>,
+    /// See [`Self::waive_catalog`].
+    pub(crate) waives_catalog: AtomicBool,
     /// The cluster layer, if there is one.
     pub hooks: Hooks,
     /// The state machines of stopping replicas.

@@ -66,7 +66,9 @@ impl HostShared {
     /// The error for a request to a group that does not run here, which names a failed state machine.
     pub fn not_running(&self, group: GroupId) -> RequestError {
         let error = self.registry.failure(group).map(|failure| failure.error);
-        error.filter(|e| matches!(e, RequestError::MachineFailed { .. })).unwrap_or(RequestError::GroupNotFound(group))
+        error
+            .filter(|e| matches!(e, RequestError::MachineFailed { .. } | RequestError::NotBegun(_)))
+            .unwrap_or(RequestError::GroupNotFound(group))
     }
 
     /// Summarizes every replica but the catalog's, by group. A worker has `timeout` for each page, or is not asked if that is

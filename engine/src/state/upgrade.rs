@@ -32,7 +32,8 @@ impl HostShared {
         if self.oldest_store_level() < level {
             return Err(RequestError::NotFinalized { waiting_for: None });
         }
-        transport.finalize_level(level, Finalizer::Caller, &self.peers.sharing()).map_err(|error| match error {
+        let (members, lost) = (self.peers.sharing(), self.banned_hosts());
+        transport.finalize_level(level, Finalizer::Caller, &members, &lost).map_err(|error| match error {
             UpgradeError::Unreachable(host) => RequestError::NotFinalized { waiting_for: Some(host) },
             UpgradeError::OlderBuild(_) => RequestError::NotFinalized { waiting_for: None },
             error => {

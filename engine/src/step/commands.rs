@@ -16,6 +16,8 @@ impl StepWorker {
     pub(super) fn run_command(&mut self, now: Time, command: Command) {
         match command {
             Command::Start => self.start(now, self.arrivals.try_recv().expect("a replica is sent before its command")),
+            Command::Seat(shared, snapshot) => self.with_slot(&shared, |w, slot| w.seat(slot, snapshot.map(|it| *it))),
+            Command::RefuseSeat(shared, reason) => self.with_slot(&shared, |w, slot| w.refuse_seat(now, slot, reason)),
             Command::Stop(shared) => self.with_slot(&shared, |w, slot| {
                 w.stop(now, slot, &RequestError::Stopped, &RequestError::OutcomeUnknown);
             }),

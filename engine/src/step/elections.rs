@@ -67,7 +67,7 @@ impl Elections {
     #[inline(never)]
     fn enqueue(&mut self, peers: &PeerTable, replica: &mut Replica) {
         let (registry, group) = (&replica.shared.host.registry, replica.config.group);
-        if registry.unchecked.contains(group) || registry.kept.contains(group) {
+        if registry.unchecked.contains(group) || registry.kept.contains(group) || replica.shared.is_unseated() {
             return;
         }
         let has_quorum = may_reach_quorum(peers, replica);

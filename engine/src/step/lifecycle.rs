@@ -36,8 +36,9 @@ impl StepWorker {
         let replica = self.table.replica(slot);
         let state = Box::new(replica.stored_state());
         // Write the commit index, so that the stopped group does not block the checkpoint of a segment.
-        let update = replica.empty_update();
-        self.cx.pipeline.push(update);
+        if !replica.shared.is_unseated() {
+            self.cx.pipeline.push(replica.empty_update());
+        }
         self.unload(slot, queued, under_way);
         self.cx.pipeline.after_durable(AfterDurable::Stopped(state));
     }

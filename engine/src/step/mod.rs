@@ -17,6 +17,7 @@ mod liveness;
 mod liveness_index;
 mod messages;
 mod persisted;
+mod seat;
 mod settle;
 mod status;
 pub(crate) mod table;

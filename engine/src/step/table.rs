@@ -24,6 +24,8 @@ pub(super) struct ReplicaTable {
     slots: Vec<Slot>,
     free: Vec<u32>,
     by_group: AHashMap<GroupId, u32>,
+    /// The replicas that wait for their seat. They are not in `by_group`, so no message reaches them.
+    unseated: AHashMap<GroupId, u32>,
     active: Vec<u32>,
     /// Some replica was active since [`ReplicaTable::take_stale`].
     has_stale: bool,
@@ -55,7 +57,8 @@ impl ReplicaTable {
             self.slots.push(Slot::default());
             (self.slots.len() - 1) as u32
         });
-        self.by_group.insert(replica.config.group, slot);
+        let index = if replica.shared.is_unseated() { &mut self.unseated } else { &mut self.by_group };
+        index.insert(replica.config.group, slot);
         let entry = &mut self.slots[slot as usize];
         entry.next_generation();
         entry.checked = Checked::default();
@@ -69,7 +72,14 @@ impl ReplicaTable {
         entry.next_generation();
         self.free.push(slot);
         self.by_group.remove(&replica.config.group);
+        self.unseated.remove(&replica.config.group);
         Some(replica)
+    }
+
+    /// Lets messages find a replica that has waited for its seat.
+    pub(super) fn seat(&mut self, slot: u32) {
+        let group = self.replica(slot).config.group;
+        self.by_group.extend(self.unseated.remove_entry(&group));
     }
 
     /// All slot numbers, occupied or not.
@@ -83,7 +93,8 @@ impl ReplicaTable {
 
     /// The slot of this incarnation of the replica, and not of a later one.
     pub(super) fn slot_of(&self, shared: &Arc<GroupShared>) -> Option<u32> {
-        self.find(shared.group).filter(|&slot| self.get(slot).is_some_and(|r| Arc::ptr_eq(&r.shared, shared)))
+        let slot = self.find(shared.group).or_else(|| self.unseated.get(&shared.group).copied());
+        slot.filter(|&slot| self.get(slot).is_some_and(|r| Arc::ptr_eq(&r.shared, shared)))
     }
 
     pub(super) fn slot_ref(&self, slot: u32) -> SlotRef {
@@ -147,6 +158,7 @@ impl ReplicaTable {
         self.slots.shrink_to_fit();
         self.free.shrink_to_fit();
         self.by_group.shrink_to_fit();
+        self.unseated.shrink_to_fit();
     }
 
     /// Prefetches the first [`PREFETCH_AHEAD`] of these replicas, and the memory that they point to.

@@ -214,7 +214,6 @@ impl SingleHost {
             snapshot_stall_nanos: 5000 * MILLI,
             unsaved_log_bytes_max: u64::MAX,
             balances_new_cluster: false,
-            is_strict: false,
         }
     }
 

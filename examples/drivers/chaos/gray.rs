@@ -159,7 +159,7 @@ pub(crate) fn run(dir: &Path, lasts: Duration, clients: u64, seed: u64, tls: boo
     let (addresses, epoch) = (hosts.addresses(), Instant::now());
     let members = &addresses[..FIRST_MEMBERS];
     let mut history = registers::ask_everything(members, 1, epoch, DEADLINE)?;
-    hosts.create_catalog()?;
+    hosts.stop_repairs()?;
     let probes = watch::probes(members[0])?;
     (1..=WITNESS_GROUPS).try_for_each(|group| swap_voter_for_witness(&hosts, group))?;
 

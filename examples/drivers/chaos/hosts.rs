@@ -143,13 +143,10 @@ impl Hosts {
         text + &format!("compaction_overhead = {compaction_overhead}\n[leadership]\nbalance = {balance_leaders}\n")
     }
 
-    /// Creates the catalog, and keeps its controller from changing any members. The run chooses the members of each
-    /// group, and the IDs of all new replicas.
-    pub(crate) fn create_catalog(&self) -> Result<(), Box<dyn Error>> {
-        for command in ["cluster init", "cluster set --repair-after off"] {
-            retry("the catalog", || longboat(&self.dir, &format!("{command} --data-dir host-1")))?;
-        }
-        Ok(())
+    /// Keeps the controller from changing any members. The run chooses the members of each group, and the IDs of all new
+    /// replicas.
+    pub(crate) fn stop_repairs(&self) -> Result<(), Box<dyn Error>> {
+        retry("the policy", || longboat(&self.dir, "cluster set --repair-after off --data-dir host-1")).map(drop)
     }
 
     pub(crate) fn start_host(&mut self, n: usize) -> io::Result<()> {

@@ -30,7 +30,7 @@ pub(crate) fn run(dir: &Path, lasts: Duration, seed: u64, tls: bool) -> Result<u
     let (addresses, epoch, mut rng) = (hosts.addresses(), Instant::now(), Rng::new(seed));
     let mut keys = vec![Vec::new(); KEYS];
     note(&mut keys, registers::ask_everything(&addresses[..FIRST_MEMBERS], 1, epoch, DEADLINE)?);
-    hosts.create_catalog()?;
+    hosts.stop_repairs()?;
 
     let (began, mut rounds, mut overlapped) = (Instant::now(), 0, 0);
     while began.elapsed() < lasts {

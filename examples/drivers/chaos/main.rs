@@ -141,7 +141,7 @@ fn run(options: &Options, seed: u64, dir: &std::path::Path) -> Result<(), Box<dy
     let members = &addresses[..FIRST_MEMBERS];
     let epoch = Instant::now();
     let before = registers::ask_everything(members, 1, epoch, DEADLINE)?;
-    hosts.create_catalog()?;
+    hosts.stop_repairs()?;
     let load = Load::start(options.clients, &addresses, seed, epoch)?;
     let began = Instant::now();
     let lasts = Duration::from_secs_f64(60.0 * options.minutes);

@@ -177,6 +177,7 @@ impl<'a> Hosts<'a> {
             let (id, address) = (host + 1, listen[host]);
             let mut config = format!("[host]\nhost_id = {id}\ndata_dir = 'host-{id}'\nlisten_address = '{address}'\n");
             config += "journal_segment_bytes = '16MiB'\npayload_bytes_max = '1MiB'\n[admin]\nenabled = true\n";
+            config += "[cluster]\nstrict = false\n";
             let (endpoint, proxy) =
                 (listen[HOSTS + host], Proxy::start(Ipv4Addr::LOCALHOST.into(), listen[HOSTS + host])?);
             config += &format!("[endpoint]\nlisten_address = '{endpoint}'\ninsecure = true\n");

@@ -25,10 +25,9 @@ pub(crate) fn run(old: &Path, dir: &Path, clients: u64, seed: u64) -> Result {
     let before = registers::ask_everything(&addresses, 1, epoch, DEADLINE)?;
     let load = Load::start(clients, &addresses, seed, epoch)?;
     type Step = fn(&mut Cluster) -> Result;
-    let steps: [(&str, Step); 7] = [
+    let steps: [(&str, Step); 6] = [
         ("upgraded host by host", restart_each),
         ("finalized the upgrade", finalize),
-        ("created the catalog", create_catalog),
         ("migrated to TLS", migrate_to_tls),
         ("rotated the CA", rotate_ca),
         ("moved a host to a new address", move_host),
@@ -84,10 +83,6 @@ fn drain_and_restart_each(cluster: &mut Cluster) -> Result {
 
 fn finalize(cluster: &mut Cluster) -> Result {
     retry("finalization", || longboat(cluster.dir(), "upgrade finalize --data-dir data-1")).map(drop)
-}
-
-fn create_catalog(cluster: &mut Cluster) -> Result {
-    retry("the catalog", || longboat(cluster.dir(), "cluster init --data-dir data-1")).map(drop)
 }
 
 /// Copies a host's certificate and key from the directory `from` to its own.

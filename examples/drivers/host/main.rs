@@ -1,6 +1,7 @@
 //! `test_host`: the key-value server that the demo, the chaos run and the rolling upgrade start and kill.
 //!
-//! It is no model for a service. It has no authentication, and it trusts its flags to be the same on every host.
+//! It is no model for a service. It has no authentication, it trusts its flags to be the same on every host, and
+//! it founds a cluster whenever all hosts are empty.
 //!
 //! `make compat` also compiles this directory against the last release. So it must not use `longboat_examples`, or any
 //! name or dependency that the release lacks.
@@ -76,6 +77,7 @@ impl SystemEventListener for Stop {
 fn open(options: &Options, listeners: Listeners) -> Result<Store> {
     let mut file = ConfigFile::load(&options.config)?;
     file.options.admin.enabled = true;
+    file.options.cluster.strict = false;
     let dir = file.host.data_dir.join("shards");
     let factory = if options.on_disk {
         let build_dir = dir.clone();
@@ -113,6 +115,8 @@ fn bootstrap(store: &Store, members: &[u64]) -> Result {
                 | StartError::AlreadyStarted(_)
                 | StartError::NotRestored(_),
             ) => {}
+            // The catalog has refused the replica. The host stays up, so that the group can be repaired.
+            Err(error) if store.host.cluster().record().is_some() => tracing::warn!(%error, "a replica was not begun"),
             started => started?,
         }
     }

@@ -70,6 +70,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     };
     let (server, consumer) = (open(1)?, open(2)?);
     connect(&server, &consumer);
+    server.cluster().init(longboat::InitOptions::default().new_cluster()).wait()?;
     let config = GroupConfig { group: GROUP, replica: ReplicaId(1), ..Default::default() };
     let members = ReplicaStart::bootstrap([(ReplicaId(1), HostId(1))]);
     let group = server.start_replica(members, config, Account::default)?;

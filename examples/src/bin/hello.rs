@@ -3,8 +3,8 @@
 #![forbid(unsafe_code)]
 
 use longboat::{
-    Group, GroupConfig, GroupId, HostId, Index, MachineError, NodeHost, NodeHostConfig, ReplicaId, ReplicaStart,
-    StateMachine,
+    Group, GroupConfig, GroupId, HostId, Index, InitOptions, MachineError, NodeHost, NodeHostConfig, ReplicaId,
+    ReplicaStart, StateMachine,
 };
 use std::error::Error;
 use std::io::{Read, Write};
@@ -56,6 +56,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     for (host, peer) in hosts.iter().flat_map(|host| hosts.iter().map(move |peer| (host, peer))) {
         host.set_peer_address(peer.info().host, peer.local_address());
     }
+    // Once per cluster. Until then, the hosts wait instead of beginning a group that they may have lost.
+    hosts[0].cluster().init(InitOptions::default().new_cluster()).wait()?;
     let start = |(host, id): (&NodeHost, u64)| -> Result<Group<Counter>, Box<dyn Error>> {
         let members = ReplicaStart::bootstrap([1, 2, 3].map(|id| (ReplicaId(id), HostId(id))));
         let config = GroupConfig { group: GROUP, replica: ReplicaId(id), ..GroupConfig::default() };

@@ -53,9 +53,12 @@ fn main() -> Result<(), Box<dyn Error>> {
         NodeHost::builder(NodeHostConfig { data_dir, host_id, ..NodeHostConfig::default() }).open()
     };
     let hosts = [open(1)?, open(2)?, open(3)?];
+    for host in &hosts {
+        hosts.iter().for_each(|peer| host.set_peer_address(peer.info().host, peer.local_address()));
+    }
+    hosts[0].cluster().init(longboat::InitOptions::default().new_cluster()).wait()?;
     let mut groups = Vec::new();
     for (host, id) in hosts.iter().zip(1..) {
-        hosts.iter().for_each(|peer| host.set_peer_address(peer.info().host, peer.local_address()));
         let members = ReplicaStart::bootstrap([1, 2, 3].map(|id| (ReplicaId(id), HostId(id))));
         let config = GroupConfig { group: GroupId(1), replica: ReplicaId(id), ..GroupConfig::default() };
         groups.push(host.start_replica(members, config, || Counter(0))?);

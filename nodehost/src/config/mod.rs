@@ -312,7 +312,6 @@ impl NodeHostConfig {
             snapshot_stall_nanos: self.snapshot_stall_ms * 1_000_000,
             unsaved_log_bytes_max: longboat_engine::config::UNSAVED_LOG_BYTES_MAX,
             balances_new_cluster: options.cluster.balance,
-            is_strict: options.cluster.strict,
         }
     }
 }

@@ -163,13 +163,14 @@ impl EndpointOptions {
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct ClusterOptions {
-    /// Whether an empty host waits for its cluster, instead of beginning groups anew. Recommended on all hosts.
-    /// Default: `false`.
+    /// Whether an empty host waits for its cluster, instead of founding a cluster when it begins a group. Default: `true`.
     ///
-    /// Only [`InitOptions::new_cluster`](crate::InitOptions::new_cluster) and
-    /// [`Cluster::init_from_backup`](crate::Cluster::init_from_backup) then found a cluster, and only its catalog
-    /// begins groups. So the host asks the catalog before it bootstraps or splits a group, and refuses imports and offline
-    /// restores. An existing cluster needs a catalog first.
+    /// [`InitOptions::new_cluster`](crate::InitOptions::new_cluster) or
+    /// [`Cluster::init_from_backup`](crate::Cluster::init_from_backup) then founds the cluster, once. The exception is a host
+    /// on loopback without peers, seeds, a registry or a custom transport, which founds alone for a group of one member.
+    ///
+    /// With `false` on all of them, a group's initial members and their peers found a cluster once all are up and empty.
+    /// **Use that only for tests and throwaway clusters:** hosts whose volumes are not mounted look empty too.
     pub strict: bool,
     /// Whether a new cluster balances the groups of its factories. Default: `true`.
     ///
@@ -181,7 +182,7 @@ pub struct ClusterOptions {
 
 impl Default for ClusterOptions {
     fn default() -> Self {
-        Self { strict: false, balance: true }
+        Self { strict: true, balance: true }
     }
 }
 

@@ -36,9 +36,9 @@ pub enum ReplicaStart {
     /// On a restart, pass the initial or the current members. A longer list does not grow the group: see
     /// [`StartError::MembersMismatch`](crate::StartError::MembersMismatch).
     ///
-    /// **Never bootstrap on a host that has lost its data directory.** The replica would start empty under an ID that
-    /// has already voted, and a majority of such hosts would serve an empty group. Instead, [`Join`](Self::Join) under
-    /// a new replica ID and call [`replace_replica`](crate::Replica::replace_replica).
+    /// A host that has lost its data directory is refused with [`StartError::SeatTaken`](crate::StartError::SeatTaken),
+    /// since its replica may have voted. [`Join`](Self::Join) there under a new replica ID, and call
+    /// [`replace_replica`](crate::Replica::replace_replica).
     Bootstrap(InitialMembers),
     /// Joins an existing group, which must add the replica through a membership change.
     ///
@@ -101,7 +101,7 @@ impl InitialMembers {
 }
 
 impl ReplicaStart {
-    /// Creates a group of voters from `(replica, host)` pairs. See the warning on [`ReplicaStart::Bootstrap`].
+    /// Creates a group of voters from `(replica, host)` pairs. See [`ReplicaStart::Bootstrap`].
     pub fn bootstrap(members: impl IntoIterator<Item = (ReplicaId, HostId)>) -> Self {
         Self::Bootstrap(InitialMembers::voters(members))
     }

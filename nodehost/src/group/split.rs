@@ -13,8 +13,8 @@ impl Replica {
     /// `machine_type`, from what [`StateMachine::save_split`](crate::StateMachine::save_split) writes there. `argument`
     /// tells the state machine which part moves, and has at most 64 KiB. Resolves once the child has committed an entry.
     ///
-    /// A [strict](crate::ClusterOptions::strict) host first has the catalog reserve the child's ID, as
-    /// [`Cluster::split_group`](crate::Cluster::split_group) does.
+    /// The catalog first reserves the child's ID, as for [`Cluster::split_group`](crate::Cluster::split_group). In an upgraded
+    /// cluster that has no catalog yet, the call resolves to [`RequestError::NotFinalized`].
     ///
     /// # Errors
     /// Returns or resolves to [`RequestError::SplitRefused`] if nothing was changed.
@@ -28,12 +28,12 @@ impl Replica {
         argument: &[u8],
         timeout: Duration,
     ) -> Result<Pending<SplitDone>, RequestError> {
-        if self.shared.host.config.is_strict {
-            self.shared.check_open()?;
-            let cluster = self.shared.host.hooks.get().ok_or(RequestError::Stopped)?;
-            return cluster.split_recorded((self.shared.group, child), (machine_type, argument), timeout);
+        if self.shared.host.is_catalog_waived() {
+            return longboat_cluster::split::split(&self.shared, child, machine_type, argument, timeout);
         }
-        longboat_cluster::split::split(&self.shared, child, machine_type, argument, timeout)
+        self.shared.check_open()?;
+        let cluster = self.shared.host.hooks.get().ok_or(RequestError::Stopped)?;
+        cluster.split_recorded((self.shared.group, child), (machine_type, argument), timeout)
     }
 
     /// The groups that have split off this one, oldest first, as far as this replica has applied the log. Deleted ones

@@ -42,6 +42,7 @@ pub struct NodeHostBuilder {
     extensions: Vec<Arc<dyn Extension>>,
     leases: Option<LeasePolicy>,
     timing: Timing,
+    waives_catalog: bool,
     pub(super) network: NetworkParts,
 }
 
@@ -57,6 +58,7 @@ impl NodeHost {
             extensions: Vec::new(),
             leases: None,
             timing: Timing::DEFAULT,
+            waives_catalog: false,
             network: NetworkParts::default(),
         }
     }
@@ -83,6 +85,13 @@ impl NodeHostBuilder {
     #[doc(hidden)]
     pub fn timing(self, timing: Timing) -> Self {
         Self { timing, ..self }
+    }
+
+    /// Has the host begin groups as release 0.1.4 did until it knows of a catalog, for Longboat's own tests. Not part of the
+    /// public API.
+    #[doc(hidden)]
+    pub fn waive_catalog(self) -> Self {
+        Self { waives_catalog: true, ..self }
     }
 
     /// Registers a state machine factory. [`open`](Self::open) then restarts the replicas that it manages.
@@ -246,6 +255,9 @@ impl NodeHostBuilder {
             &self.factories,
             self.timing,
         )?;
+        if self.waives_catalog {
+            host.inner.shared.waive_catalog();
+        }
         if let Some(policy) = self.leases {
             host.inner.shared.leases.get_or_init(|| policy);
         }

@@ -63,7 +63,7 @@ impl NodeHost {
     /// This does not block, and is cheap enough for a readiness probe. It is `false` while replicas are being started,
     /// until the first replica is started on a host that has stored replicas, while a replica has failed, is
     /// quarantined or could not be restarted by its factory, and once the host has failed or is closing. It is also
-    /// `false` on a strict host without a cluster. A replica that has caught up counts as caught up even if it later
+    /// `false` on an empty host without a cluster. A replica that has caught up counts as caught up even if it later
     /// lags or loses its leader.
     ///
     /// After a restart it also waits for the [managed](crate::Factory) replicas that the host gained while it was down,

@@ -2,6 +2,7 @@
 
 mod admin;
 mod backup;
+mod begin;
 mod builder;
 mod catch_up;
 mod client;
@@ -23,7 +24,6 @@ mod status;
 mod stopping;
 mod storage;
 mod stream;
-pub(crate) mod strict;
 mod tls;
 mod upgrade;
 mod warnings;
@@ -49,19 +49,18 @@ use longboat_engine::events::SnapshotTransfer;
 use longboat_engine::log::inbox::WriterInbox;
 use longboat_engine::{
     CloseError, GroupShared, Host, HostParts, HostShared, Incarnations, PeerFile, PeerStores, PlacementFile,
-    QuarantinedReplica, ReplicaConfig, Start, StartError, StartSpec, Starter, ThreadLayout, Threads, TimelineStatus,
+    QuarantinedReplica, ReplicaConfig, StartError, StartSpec, Starter, ThreadLayout, Threads, TimelineStatus,
 };
-use longboat_io::{Clock, MonotonicClock, RayonSpawner, RealDisk, SharedDisk};
-use longboat_logdb::{LogStats, SharedLog, SharedLogConfig, SnapshotRecord};
-use longboat_raft::{Fingerprint, GroupEpoch, GroupId, HostId, Membership, ReplicaId, StoreId};
-use longboat_rsm::snapshot::{Keep, SnapshotHeader, SnapshotStore, export_digest};
+use longboat_io::{Clock, MonotonicClock, RayonSpawner};
+use longboat_logdb::{LogStats, SharedLog, SharedLogConfig};
+use longboat_raft::{GroupId, HostId, ReplicaId, StoreId};
+use longboat_rsm::snapshot::SnapshotStore;
 use longboat_rsm::{Machine, Pending, RequestError, WitnessMachine};
 use longboat_transport::custom::Identity;
 use longboat_transport::{Registry, TransportStats};
 use parking_lot::Mutex;
 use std::any::TypeId;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
@@ -125,9 +124,6 @@ pub enum OpenError {
     /// An [extension](NodeHostBuilder::extension) could not start.
     #[error(transparent)]
     Extension(Box<dyn std::error::Error + Send + Sync>),
-    /// The data directory cannot become [strict](crate::ClusterOptions::strict) yet. The text has the remedy.
-    #[error("the data directory cannot become strict: {0}")]
-    Strict(String),
 }
 
 /// A replica for [`NodeHost::start_replicas`]: its start mode, configuration and empty state machine.
@@ -279,6 +275,7 @@ impl NodeHost {
         let factories = factory::checked(factories)?;
         network.validate(&options)?;
         let discovery = discovery::Discovery::new(&config, &options.discovery, &network)?;
+        let founding_scope = begin::founding_scope(&config, &options, &network);
         let (tls, credentials) = tls::Tls::open(&config, &options)?;
         longboat_io::allow_open_files();
         let clock: Arc<dyn Clock> = Arc::new(MonotonicClock::new());
@@ -292,7 +289,6 @@ impl NodeHost {
         if let Some(marker) = marker.map_err(longboat_logdb::OpenError::from)? {
             return Err(OpenError::RestoreInterrupted(marker));
         }
-        strict::record(&disk, &config, &log, options.cluster.strict)?;
         let store = log.store;
         let file = PeerFile::new(disk.clone(), &config.data_dir);
         let incarnations = Incarnations::begin(file.clone(), store, since_epoch.as_nanos() as u64, log.place)?;
@@ -336,6 +332,7 @@ impl NodeHost {
             (Arc::clone(&host.shared), Arc::clone(&host.starter), Arc::clone(&host.writer_inbox));
         starter.set_unrestored(unrestored);
         let node = Node::new(&host, timing, discovery.lister(config.host_id, &transport));
+        founding_scope.into_iter().for_each(|scope| node.allow_founding(scope));
         longboat_cluster::backup::serve(&node, disk.clone(), config.data_dir.join(longboat_cluster::backup::SPOOL_DIR));
         shared.factories.install([vec![longboat_cluster::catalog::factory()], factories].concat(), placement_file);
         shared
@@ -401,10 +398,15 @@ impl NodeHost {
 
     /// Starts a replica with the empty state machine that `machine` returns. Blocks while the replica's log is read.
     ///
-    /// A [strict](crate::ClusterOptions::strict) host that lacks the replica begins it only if the catalog agrees, for which
-    /// it waits up to 30 seconds. So the call is safe at every start: it fails with [`StartError::NotFounded`] on a host
-    /// without a cluster, and with [`StartError::SeatTaken`] on a host that has lost its data directory. Any other host
-    /// in a cluster with a catalog waits up to 5 seconds to tell the catalog or a peer of a new group.
+    /// A host that lacks the replica begins it only if the cluster's catalog agrees, for which it waits up to 30 seconds.
+    /// So the call is safe at every start: it fails with [`StartError::NotFounded`] on a host without a cluster, and with
+    /// [`StartError::SeatTaken`] on a host that has lost its data directory. Keep such a host running, so that it can be
+    /// repaired. A stored replica restarts without the catalog, and so does [`ReplicaStart::Join`].
+    ///
+    /// The call does not wait for the catalog inside a state machine, or on an empty host that is not
+    /// [strict](crate::ClusterOptions::strict). The new replica then stores nothing until the catalog has agreed, and its
+    /// requests wait as they do for a leader. If the catalog refuses, the replica stops, the host logs an error, and
+    /// requests fail with [`RequestError::NotBegun`].
     ///
     /// If the group's replica is stopping, this and the other calls that start replicas first wait up to 30 seconds for
     /// it. A call from a state machine's `apply` cannot wait, and returns [`StartError::AlreadyStarted`] instead.
@@ -430,6 +432,10 @@ impl NodeHost {
     /// others start. If that replica is the only replica in the call, or its group is new, the call fails with
     /// [`StartError::Machine`].
     ///
+    /// So if the catalog refuses one new group, no replica starts. After [`StartError::SeatTaken`], keep the host running,
+    /// and repeat the call with only the groups for which [`has_replica`](Self::has_replica) holds. Start each of the others
+    /// with [`start_replica`](Self::start_replica), which begins a group that is new and refuses a group that needs a repair.
+    ///
     /// # Errors
     /// Returns the error of the first replica that cannot be started.
     pub fn start_replicas<S: Machine>(
@@ -445,17 +451,17 @@ impl NodeHost {
         &self,
         replicas: impl IntoIterator<Item = ReplicaSpec<S>>,
     ) -> Result<Vec<Group<S>>, StartError> {
-        let mut specs = Vec::new();
+        let (mut specs, mut exports) = (Vec::new(), begin::Exports::new());
         for (start, config, machine) in replicas {
             let config = config.checked()?;
             specs.push(StartSpec {
-                start: self.engine_start(start, &config)?,
+                start: self.engine_start(start, &config, &mut exports)?,
                 config,
                 machine: machine.into_dyn(),
                 machine_type: TypeId::of::<S>(),
             });
         }
-        Ok(self.start(specs)?.into_iter().map(Group::new).collect())
+        Ok(self.start(specs, exports)?.into_iter().map(Group::new).collect())
     }
 
     /// Starts a witness: a voter that has no state machine, stores no commands, never leads and sends no snapshots.
@@ -467,13 +473,14 @@ impl NodeHost {
     pub fn start_witness(&self, start: ReplicaStart, config: GroupConfig) -> Result<Replica, StartError> {
         let config = ReplicaConfig { witness: true, ..config.checked()? };
         self.await_stops([config.group]);
+        let mut exports = begin::Exports::new();
         let spec = StartSpec {
-            start: self.engine_start(start, &config)?,
+            start: self.engine_start(start, &config, &mut exports)?,
             config,
             machine: Box::new(WitnessMachine),
             machine_type: TypeId::of::<WitnessMachine>(),
         };
-        let mut started = self.start(vec![spec])?;
+        let mut started = self.start(vec![spec], exports)?;
         Ok(Replica { shared: started.pop().expect("one was started") })
     }
 
@@ -485,30 +492,6 @@ impl NodeHost {
         let start =
             |(start, config, machine): ReplicaSpec<S>| (config.group, self.start_replica(start, config, || machine));
         replicas.into_iter().map(start).collect()
-    }
-
-    fn engine_start(&self, start: ReplicaStart, config: &ReplicaConfig) -> Result<Start, StartError> {
-        let (group, replica) = (config.group, config.replica);
-        if self.is_catalog(group) {
-            return Err(StartError::Config(format!("group {group} is the cluster's catalog; use another ID")));
-        }
-        Ok(match start {
-            // Interned, because thousands of groups often have the same members.
-            ReplicaStart::Bootstrap(first) => {
-                Start::Bootstrap(self.inner.shared.interner.membership(Arc::new(*first.membership)))
-            }
-            ReplicaStart::Join => Start::Join,
-            ReplicaStart::Restart => Start::Restart,
-            ReplicaStart::FromSnapshot { .. } if self.has_replica(group) => Start::Restart,
-            ReplicaStart::FromSnapshot { dir, members } => {
-                let starter = self.starter().ok_or_else(closed)?;
-                let host = self.inner.shared.config.host;
-                if starter.is_gone(group, replica) {
-                    return Err(StartError::Removed { group, replica });
-                }
-                begin_from(&self.inner.snapshots, &dir, *members.membership, (group, replica, host))?
-            }
-        })
     }
 
     pub(crate) fn starter(&self) -> Option<Arc<Starter>> {
@@ -526,26 +509,6 @@ impl NodeHost {
     /// The application's running replicas.
     pub(crate) fn shared_groups(&self) -> Vec<Arc<GroupShared>> {
         self.inner.shared.registry.running().into_iter().filter(|shared| !self.is_catalog(shared.group)).collect()
-    }
-
-    fn start(&self, specs: Vec<StartSpec>) -> Result<Vec<Arc<GroupShared>>, StartError> {
-        let may_be_new = |spec: &StartSpec| {
-            !matches!(spec.start, Start::Join | Start::Restart) && !self.has_replica(spec.config.group)
-        };
-        let (node, mut new) = (&self.inner.node, specs.iter().filter(|spec| may_be_new(spec)).peekable());
-        let _announced = match new.peek() {
-            None => None,
-            Some(_) if !self.inner.shared.config.is_strict => Some(node.announce_start()),
-            Some(_) if longboat_engine::is_worker_thread() => {
-                return Err(StartError::Catalog(
-                    "a state machine cannot wait for the catalog; use another thread".into(),
-                ));
-            }
-            Some(_) => longboat_cluster::blocking::block_on(node.take_seats(new)).map(|()| None)?,
-        };
-        let starter = self.inner.starter().ok_or_else(closed)?;
-        let _starting = self.starting();
-        starter.start(specs)
     }
 
     /// Returns an untyped handle to the local replica of `group`, which may be a witness.
@@ -752,36 +715,6 @@ impl NodeHost {
 
 fn closed() -> StartError {
     StartError::Closed("NodeHost::close was called".to_owned())
-}
-
-/// Copies an export into the snapshot store as the initial state of a new group's replica.
-fn begin_from(
-    snapshots: &SnapshotStore,
-    dir: &Path,
-    members: Membership,
-    (group, replica, host): (GroupId, ReplicaId, HostId),
-) -> Result<Start, StartError> {
-    if members.host_of(replica) != Some(host) {
-        return Err(StartError::NotAMember { group, replica, host });
-    }
-    members.check_distinct_hosts().map_err(StartError::Config)?;
-    if !members.is_consistent() || members.hosts.values().any(|m| m.host.is_zero()) {
-        return Err(StartError::Config("members must include a voter and use nonzero replica and host IDs".to_owned()));
-    }
-    let change = |header: &mut SnapshotHeader| {
-        header.group = group;
-        header.epoch = GroupEpoch(1);
-        header.meta.membership = members;
-    };
-    let failed = |source| StartError::Snapshot { group, dir: dir.to_owned(), source };
-    let staged = snapshots.import_keeping(Keep::Sessions, dir, replica, change).map_err(failed)?;
-    let digest = export_digest(&(Arc::new(RealDisk) as SharedDisk), dir).map_err(failed)?;
-    let saved = staged.publish().map_err(failed)?;
-    let fingerprint = Fingerprint::of(&saved.meta.membership, Some(digest));
-    Ok(Start::Snapshot(
-        Box::new(SnapshotRecord { meta: saved.meta, bytes: saved.bytes, resets_log: true }),
-        fingerprint,
-    ))
 }
 
 impl std::fmt::Debug for NodeHost {

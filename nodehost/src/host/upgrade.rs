@@ -1,7 +1,7 @@
 //! Feature levels, and the end of a rolling upgrade. See `docs/operate/upgrades.md`.
 
 use super::NodeHost;
-use crate::{RequestError, UpgradeError};
+use crate::{ClusterError, InitOptions, RequestError, UpgradeError};
 use longboat_transport::Finalizer;
 
 /// The feature level of this build. Formats of a level are stored only once the cluster has finalized it.
@@ -19,12 +19,26 @@ impl NodeHost {
     /// Repeating the call is harmless. A cluster whose data directories were all created by this build finalizes by
     /// itself.
     ///
+    /// A cluster that has replicas but no catalog also gets its catalog, as from [`Cluster::init`](crate::Cluster::init).
+    /// That blocks for up to a minute. The hosts that a recovery has declared lost are not waited for.
+    ///
     /// # Errors
     /// Fails if a peer, or the host of a member of a running group, is not connected or runs an older build. Also fails
-    /// if the store cannot be written.
+    /// if the store cannot be written, or the catalog cannot be created.
     pub fn finalize_upgrade(&self) -> Result<(), UpgradeError> {
-        let _directory_lock = self.starter().ok_or(UpgradeError::Closed)?;
-        self.inner.transport.finalize_level(FEATURE_LEVEL, Finalizer::Caller, &self.inner.shared.peers.sharing())
+        let (directory_lock, shared) = (self.starter().ok_or(UpgradeError::Closed)?, &self.inner.shared);
+        let (members, lost) = (shared.peers.sharing(), shared.banned_hosts());
+        self.inner.transport.finalize_level(FEATURE_LEVEL, Finalizer::Caller, &members, &lost)?;
+        drop(directory_lock);
+        if self.cluster().record().is_some() || shared.is_catalog_waived() {
+            return Ok(());
+        }
+        match self.cluster().init(InitOptions::default()).wait() {
+            // Hosts without replicas wait for `init --new`.
+            Ok(_) | Err(ClusterError::NotFounded) => Ok(()),
+            Err(ClusterError::Closed) => Err(UpgradeError::Closed),
+            Err(error) => Err(UpgradeError::Catalog(error.to_string())),
+        }
     }
 
     /// Returns the feature level below which this host refuses other builds. It never falls.

@@ -2,7 +2,9 @@
 
 use super::Storage;
 use super::network::Network;
-use crate::{Group, GroupConfig, NodeHost, NodeHostBuilder, NodeHostConfig, OpenError, ReplicaStart, after};
+use crate::{
+    Group, GroupConfig, InitOptions, NodeHost, NodeHostBuilder, NodeHostConfig, OpenError, ReplicaStart, after,
+};
 use bytes::BytesMut;
 use longboat_engine::{CloseError, StartError};
 use longboat_io::sim::{SimDisk, SimDiskConfig};
@@ -21,10 +23,14 @@ const GROUPS: RangeInclusive<u64> = 1..=10_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long a replica that claims to lead has to prove it, before the others are asked again.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+/// The least time that the hosts get to found the cluster, however short the timeout of its calls is.
+const FOUNDING_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Adjust<T> = Box<dyn Fn(&mut T) + Send + Sync>;
 
 /// Real [`NodeHost`]s in this process, connected in memory, with temporary directories that are deleted on drop.
+///
+/// The cluster is [founded](InitOptions::new_cluster) when it starts, so it has a catalog.
 ///
 /// Hosts and groups are numbered from 1. Every group has a voter on every host, whose replica ID equals the host ID.
 /// Calls block until they succeed or the [timeout](ClusterBuilder::timeout) passes.
@@ -98,6 +104,9 @@ pub enum ClusterError {
     /// A host could not be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
+    /// The hosts could not found the cluster.
+    #[error("cannot found the cluster: {0}")]
+    Founding(#[source] crate::ClusterError),
     /// A replica could not be started.
     #[error(transparent)]
     Start(#[from] StartError),
@@ -171,7 +180,10 @@ impl<S: Machine> ClusterBuilder<S> {
             nodes.insert(host, Node { host: None, storages, dir: TempDir::new()? });
         }
         let mut cluster = Cluster { nodes, network: Network::new(self.hosts), settings: self, replicas };
-        cluster.host_ids().into_iter().try_for_each(|host| cluster.restart(host))?;
+        cluster.host_ids().into_iter().try_for_each(|host| cluster.open(host))?;
+        let options = InitOptions::default().new_cluster().timeout(cluster.settings.timeout.max(FOUNDING_TIMEOUT));
+        cluster.host(HostId(1))?.cluster().init(options).wait().map_err(ClusterError::Founding)?;
+        cluster.host_ids().into_iter().try_for_each(|host| cluster.start_replicas(host))?;
         Ok(cluster)
     }
 }
@@ -324,6 +336,11 @@ impl<S: Machine> Cluster<S> {
     /// # Errors
     /// Fails if the host is unknown or running, or cannot start.
     pub fn restart(&mut self, host: HostId) -> Result<(), ClusterError> {
+        self.open(host)?;
+        self.start_replicas(host).inspect_err(|_| drop(self.take(host)))
+    }
+
+    fn open(&mut self, host: HostId) -> Result<(), ClusterError> {
         let node = self.node(host)?;
         if node.host.is_some() {
             return Err(ClusterError::Running(host));
@@ -340,25 +357,24 @@ impl<S: Machine> Cluster<S> {
         (self.settings.host_config)(&mut config);
         let builder = self.network.plug(host, NodeHost::builder(config));
         let opened = match &self.replicas {
-            Replicas::Managed(configure) => {
-                let opened = configure(&node.storages[0], builder).open()?;
-                // The network ignores addresses, but operations on the cluster ask only the hosts that have one.
-                let peers = self.nodes.keys().filter(|peer| **peer != host);
-                peers.for_each(|peer| opened.set_peer_address(*peer, opened.local_address()));
-                opened
-            }
-            Replicas::Started(machine) => {
-                let opened = builder.open()?;
-                let is_gone = |group| opened.starter().is_some_and(|starter| starter.is_gone(group, ReplicaId(host.0)));
-                let members = ReplicaStart::bootstrap(self.nodes.keys().map(|&host| (ReplicaId(host.0), host)));
-                let storages = node.storages.iter().filter(|storage| !is_gone(storage.group()));
-                opened.start_replicas(
-                    storages.map(|storage| (members.clone(), self.group_config(storage), machine(storage))),
-                )?;
-                opened
-            }
+            Replicas::Managed(configure) => configure(&node.storages[0], builder).open()?,
+            Replicas::Started(_) => builder.open()?,
         };
+        // The network ignores addresses, but operations on the cluster ask only the hosts that have one.
+        let peers = self.nodes.keys().filter(|peer| **peer != host);
+        peers.for_each(|peer| opened.set_peer_address(*peer, opened.local_address()));
         self.nodes.entry(host).and_modify(|node| node.host = Some(opened));
+        Ok(())
+    }
+
+    fn start_replicas(&self, host: HostId) -> Result<(), ClusterError> {
+        let Replicas::Started(machine) = &self.replicas else { return Ok(()) };
+        let opened = self.host(host)?;
+        let is_gone = |group| opened.starter().is_some_and(|starter| starter.is_gone(group, ReplicaId(host.0)));
+        let members = ReplicaStart::bootstrap(self.nodes.keys().map(|&host| (ReplicaId(host.0), host)));
+        let storages = self.node(host)?.storages.iter().filter(|storage| !is_gone(storage.group()));
+        opened
+            .start_replicas(storages.map(|storage| (members.clone(), self.group_config(storage), machine(storage))))?;
         Ok(())
     }
 

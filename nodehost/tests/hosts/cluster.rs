@@ -18,6 +18,7 @@ mod repair;
 mod replacement;
 mod restore;
 mod second_faults;
+mod shards;
 mod timelines;
 mod twin_backups;
 mod verify;

@@ -14,13 +14,9 @@ use longboat_cluster::catalog::GroupRecord;
 use siphasher::sip::SipHasher13;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 /// The IDs of first groups: above those that the catalog allocates, and exact as JSON numbers.
 const FIRST_GROUPS: Range<u64> = 1_000_000_000_000_000..2_000_000_000_000_000;
-/// How long the first hosts may take to find each other, and the time between two looks.
-const DISCOVERY_WAIT: Duration = Duration::from_secs(5);
-const DISCOVERY_PAUSE: Duration = Duration::from_millis(50);
 
 impl<M: RangeMachine> Ranges<M> {
     /// Creates the key space as one range, with a replica on each of `hosts`. Its later ranges have as many replicas.
@@ -29,9 +25,8 @@ impl<M: RangeMachine> Ranges<M> {
     /// The first time, `hosts` and all other known hosts must answer.
     /// It fails if all ranges of the key space were deleted or lost, or it has another machine.
     ///
-    /// On [strict](longboat::ClusterOptions::strict) hosts this call is safe at every start, and times out until the
-    /// cluster is founded. On other hosts it founds the cluster itself, so call it only when you set up the cluster: if
-    /// all of `hosts` start on empty directories and know no other host yet, it founds a second, empty cluster.
+    /// The call is safe at every start, and times out until the cluster is founded. It founds the cluster itself only on a
+    /// lone host on loopback, and on hosts that are not [strict](longboat::ClusterOptions::strict).
     pub fn create(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
         let (hosts, this) = (Vec::from_iter(hosts), self.clone());
         if let Some(call) = self.delegated(|| Task::Create(hosts.clone())) {
@@ -56,9 +51,11 @@ impl<M: RangeMachine> Ranges<M> {
             let status = self.query::<Descriptor>(route.group, Query::Status, deadline.attempt_timeout()).await;
             return status.err().filter(|error| error.kind == ErrorKind::Invalid).map_or(Ok(()), Err);
         }
-        if !router.node().host().config.is_strict {
-            self.await_discovery(hosts, deadline).await?;
-        }
+        let members = hosts.iter().copied().collect();
+        router.node().found_for(&members, deadline.remaining()).await.map_err(|error| match error {
+            ClusterError::Placement(PlacementError::UnknownHost(_)) => Error::new(ErrorKind::Timeout, error),
+            error => Error::of_cluster(error),
+        })?;
         cluster.init(InitOptions::default().timeout(deadline.remaining())).await.map_err(Error::of_cluster)?;
         // A range that is stopped or still loading gives no hint.
         let (machine, first) = (Some(router.factory.clone()), first_group(&router.space));
@@ -92,26 +89,9 @@ impl<M: RangeMachine> Ranges<M> {
                 Err(Error::new(ErrorKind::Failed, format_args!("host {host} lacks the key space {space:?}; {remedy}")))
             }
             // Hosts may join after the cluster is founded.
-            Err(error @ PlacementError::UnknownHost(_)) if router.node().host().config.is_strict => {
-                Err(Error::new(ErrorKind::Timeout, error))
-            }
+            Err(error @ PlacementError::UnknownHost(_)) => Err(Error::new(ErrorKind::Timeout, error)),
             Err(error) => Err(Error::of_placement(error)),
         }
-    }
-
-    /// A catalog is created by the hosts that are known, so one that has yet to meet the others would found its own.
-    async fn await_discovery(&self, hosts: &[HostId], deadline: &Deadline<'_>) -> Result<()> {
-        let node = self.router.node();
-        let until = node.rpc().after(DISCOVERY_WAIT.min(deadline.remaining() / 2));
-        while let Some(&unknown) =
-            hosts.iter().find(|host| node.catalog_record().is_none() && !node.rpc().hosts().contains(host))
-        {
-            if node.rpc().now() >= until {
-                return Err(Error::of_placement(PlacementError::UnknownHost(unknown)));
-            }
-            node.sleep(DISCOVERY_PAUSE).await.map_err(Error::of_cluster)?;
-        }
-        Ok(())
     }
 
     /// Only for a key space that has never had a replica, so that no host can need an older build for it.

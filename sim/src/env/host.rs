@@ -297,6 +297,9 @@ impl SimHost {
             transport: Arc::clone(&transport),
         };
         let host = Host::new(parts, &notifiers);
+        if !around.swarm.splits.as_ref().is_some_and(|plan| plan.features.is_strict()) {
+            host.shared.waive_catalog();
+        }
         if around.oracle.timelines.is_foreign(self.id) {
             // The first cluster that is established counts in handshakes.
             host.shared.stores.timeline.establish(u128::MAX);

@@ -56,7 +56,7 @@ fn deliver(adapter: &Adapter, incarnation: u64, level: u32, finalized: u32) -> b
 #[test]
 fn a_level_needs_every_peer_at_that_level_and_then_refuses_older_builds() {
     let (adapter, _) = start();
-    let finalize = || adapter.finalize_level(5, Finalizer::Caller, &[HostId(2)]);
+    let finalize = || adapter.finalize_level(5, Finalizer::Caller, &[HostId(2)], &[].into());
     assert!(!deliver(&adapter, 1, 3, 3), "the peer runs release 0.1.3");
     assert!(matches!(finalize(), Err(UpgradeError::Unreachable(HostId(2)))));
     assert!(deliver(&adapter, 2, 4, 0), "the peer runs release 0.1.4, and has finalized nothing");
@@ -73,7 +73,7 @@ fn a_level_needs_every_peer_at_that_level_and_then_refuses_older_builds() {
 fn a_host_probes_a_peer_of_unknown_level_and_answers_a_probe() {
     let (adapter, sent) = start();
     let take_lanes = || sent.0.lock().drain(..).map(|envelope| envelope.lane).collect::<Vec<_>>();
-    adapter.finalize_level(5, Finalizer::Caller, &[HostId(2)]).expect_err("the peer is not connected");
+    adapter.finalize_level(5, Finalizer::Caller, &[HostId(2)], &[].into()).expect_err("the peer is not connected");
     assert_eq!(take_lanes(), [PROBE_LANE]);
     for (lane, replies) in [(Lane::Control, 1), (Lane::Control, 0), (PROBE_LANE, 1)] {
         let envelope = Envelope { from: identity(2, 1), to: HostId(1), lane, finalized: 4, level: 5, cluster: None };

@@ -38,6 +38,9 @@ pub enum UpgradeError {
     /// The host is closed.
     #[error("cannot finalize the upgrade: the host is closed")]
     Closed,
+    /// The level is finalized, but the cluster still lacks its catalog.
+    #[error("the upgrade is finalized, but the catalog was not created: {0}; then finalize again")]
+    Catalog(String),
 }
 
 /// A peer whose build is below the finalized level.
@@ -162,10 +165,16 @@ impl TcpTransport {
     }
 
     /// See [`Transport::finalize_level`].
-    pub(super) fn finalize_with(&self, level: u32, by: Finalizer, members: &[HostId]) -> Result<(), UpgradeError> {
+    pub(super) fn finalize_with(
+        &self,
+        level: u32,
+        by: Finalizer,
+        members: &[HostId],
+        lost: &BTreeSet<HostId>,
+    ) -> Result<(), UpgradeError> {
         let shared = &self.shared;
         let mut hosts: BTreeSet<_> = shared.registry.hosts().into_iter().chain(members.iter().copied()).collect();
-        hosts.remove(&shared.config.host_id);
+        hosts.retain(|host| *host != shared.config.host_id && !lost.contains(host));
         shared.upgrade.finalize_with(level, by, &hosts, |host| self.peer_level(host))?;
         // Any frame carries the news. This one reaches the hosts that share no group with this host.
         for host in hosts {

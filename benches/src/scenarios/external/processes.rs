@@ -42,6 +42,9 @@ impl Child {
         let wait = || std::io::stdin().lines().map_while(Result::ok).count();
         if let Some((id, seed)) = self.host.zip(self.seed) {
             let host = builder(id, dir, seed).extension(RangeStore::new().space::<Kv>(SPACE)).open()?;
+            if id == HOSTS {
+                host.cluster().init(longboat::InitOptions::default().new_cluster()).wait()?;
+            }
             println!("{}", host.endpoint_address().ok_or("it has no endpoint")?);
             wait();
             host.abort()?;

@@ -90,6 +90,7 @@ impl Hosts {
             return Err(format!("{} has the data of an earlier run", dir.display()).into());
         }
         let client = builder(CLIENT, dir, free_addresses(1)?[0], None).open()?;
+        client.cluster().init(longboat::InitOptions::default().new_cluster()).wait()?;
         let (running, peak_memory_kb) = Default::default();
         let hosts = Self { running, client, dir: dir.to_owned(), memory_mib, peak_memory_kb };
         (1..=3).try_for_each(|id| hosts.spawn(id, free_addresses(1)?[0]))?;

@@ -10,7 +10,11 @@ const FINALIZE: &str = "upgrade finalize";
 
 pub(crate) fn run(Builds { old, new }: &Builds) -> Result {
     let mut cluster = Cluster::of_test_hosts(RELEASED_LEVEL, &[])?;
-    cluster.start_all(&[new, new, old])?;
+    cluster.start_all(&[old, old, old])?;
+    cluster.write_and_read(0, 1)?;
+    // The third host will not answer the host that finalizes, which could therefore create no catalog.
+    cluster.administer(old, "cluster init")?;
+    cluster.start_all(&[new, new])?;
     cluster.write_and_read(1, 2)?;
     cluster.expect_output(new, FINALIZE, "host 3 runs an older build")?;
     cluster.processes.kill([2]);

@@ -2,7 +2,7 @@
 //!
 //! Each step kills a host, keeps it down until it needs snapshots, restarts it with the other build and makes it the
 //! leader of every initial group. So votes, appends, forwarded requests and snapshots cross builds in both directions.
-//! The restarted host then splits a group.
+//! The restarted host then splits a group, for which the new build needs a catalog.
 
 use crate::cluster::{Builds, Cluster};
 use crate::load::Load;
@@ -24,6 +24,7 @@ pub(crate) fn run(builds: &Builds, level: u32, flags: &[&'static str]) -> Result
             cluster.send(0, "LONGBOAT CURSOR CREATE 1 feed")?;
             cluster.administer(old, "cluster init")?;
         }
+        let mut groups = GROUPS;
         for (step, (host, build)) in builds.steps().into_iter().enumerate() {
             let id = host + 1;
             cluster.processes.kill([host]);
@@ -33,17 +34,20 @@ pub(crate) fn run(builds: &Builds, level: u32, flags: &[&'static str]) -> Result
             for group in 1..=GROUPS {
                 cluster.send(host, &format!("LONGBOAT TRANSFER {group} {id}"))?;
             }
-            cluster.send(host, &format!("LONGBOAT SPLIT {}", 3_500 - 500 * step))?;
+            if level == RELEASED_LEVEL || build.name == old.name {
+                cluster.send(host, &format!("LONGBOAT SPLIT {}", 3_500 - 500 * step))?;
+                groups += 1;
+            }
             // The first new host brings an unfinalized cluster to the release's level, and no further.
             cluster.expect_levels(RELEASED_LEVEL)?;
             verify(&cluster, load, &format!("host {id} runs the {} build", build.name))?;
         }
 
-        cluster.administer(new, "cluster init")?;
-        cluster.expect_output(new, "cluster init --json", &format!("\"groups\":{}", GROUPS + builds.steps().len()))?;
         cluster.expect_levels(RELEASED_LEVEL)?;
         cluster.administer(new, "upgrade finalize")?;
         cluster.expect_levels(FEATURE_LEVEL)?;
+        cluster.expect_output(new, "cluster init --json", "\"created\":false")?;
+        cluster.expect_output(new, "cluster init --json", &format!("\"groups\":{groups}"))?;
         cluster.send(1, "LONGBOAT SPLIT 10000")?;
         cluster.administer(new, "cluster health")?;
         cluster.administer(new, "cluster backup --to backup")?;

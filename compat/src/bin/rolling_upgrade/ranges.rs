@@ -50,8 +50,7 @@ pub(crate) fn run(builds: &Builds, level: u32) -> Result {
         cluster.expect_levels(FEATURE_LEVEL)?;
         cluster.administer(new, "cluster verify")?;
         cluster.administer(new, "cluster health")?;
-        load.verify("the upgrade is finalized")?;
-        if level < RELEASED_LEVEL { make_strict(&mut cluster, new, load) } else { Ok(()) }
+        load.verify("the upgrade is finalized")
     })
 }
 
@@ -60,18 +59,4 @@ fn front_end(cluster: &Cluster, build: &Build, address: SocketAddr) -> Result<Pr
     let mut command = Command::new(build.dir.join("range_redis"));
     command.args(["--endpoints", &endpoints, "--listen", &address.to_string(), "--timeout-ms", "10000"]);
     Ok(Process::server(command.env("RUST_LOG", "error"), None)?)
-}
-
-fn make_strict(cluster: &mut Cluster, new: &Build, load: &Load) -> Result {
-    cluster.settings += "[cluster]\nstrict = true\n";
-    for host in 0..HOSTS {
-        cluster.start(host, new)?;
-        load.verify(&format!("host {} is strict", host + 1))?;
-        cluster.administer(new, "cluster verify")?;
-        let health = cluster.administer(new, "cluster health")?;
-        if health.contains("are strict") != (host + 1 < HOSTS) {
-            return Err(format!("with {} strict hosts, health says: {health}", host + 1).into());
-        }
-    }
-    Ok(())
 }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use longboat_raft::HostId;
 use longboat_transport::wire::timeline::seal;
 use longboat_transport::{Finalizer, FrameSink, Lane, LinkFault, Sent, Transport, TransportStats, UpgradeError};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -85,8 +86,14 @@ impl Transport for Gate {
         self.link.shrink();
     }
 
-    fn finalize_level(&self, level: u32, by: Finalizer, members: &[HostId]) -> Result<(), UpgradeError> {
-        self.link.finalize_level(level, by, members)
+    fn finalize_level(
+        &self,
+        level: u32,
+        by: Finalizer,
+        members: &[HostId],
+        lost: &BTreeSet<HostId>,
+    ) -> Result<(), UpgradeError> {
+        self.link.finalize_level(level, by, members, lost)
     }
 
     fn finalized_level(&self) -> u32 {

@@ -16,6 +16,10 @@ impl Replica {
             cx.defer(self.at, Deferred::Request(request));
             return false;
         }
+        if self.shared.is_unseated() {
+            request.refuse(&self.shared, RequestError::SnapshotRefused(SnapshotRefusal::NothingApplied));
+            return false;
+        }
         if self.core.guard() != Guard::None {
             request.refuse(&self.shared, RequestError::StateLost);
             return false;

@@ -223,12 +223,16 @@ impl PeerTable {
     }
 
     pub(crate) fn replica_started(&self, own: HostId, membership: &Membership, election_timeout_nanos: u64) {
-        self.starts.fetch_add(1, Ordering::Relaxed);
+        self.count_start();
         let mut timeouts = self.timeouts.lock();
         *timeouts.entry(election_timeout_nanos).or_default() += 1;
         self.note_shortest(&timeouts);
         drop(timeouts);
         hosts_of(own, membership).iter().for_each(|host| self.share(*host, 1));
+    }
+
+    pub(crate) fn count_start(&self) {
+        self.starts.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) fn replica_stopped(&self, own: HostId, membership: &Membership, election_timeout_nanos: u64) {

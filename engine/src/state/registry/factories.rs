@@ -4,7 +4,7 @@
 //!
 //! Invariant: a state machine's storage is deleted only while its group has no replica here.
 
-use crate::config::{CATALOG_FACTORY, CATALOG_GROUPS, RANGE_FACTORY_PREFIX, ReplicaConfig};
+use crate::config::{CATALOG_FACTORY, CATALOG_GROUPS, ReplicaConfig};
 use crate::error::StartError;
 use crate::state::HostShared;
 use crate::state::registry::placement_file::{DeletedGroup, Managed, PlacementFile};
@@ -199,14 +199,6 @@ impl Factories {
     /// Whether the groups of the factory `machine` [merge](MachineFactory::merges).
     pub fn merges(&self, machine: &str) -> bool {
         self.find(machine).is_some_and(|factory| factory.merges())
-    }
-
-    /// Whether the host stores a replica of a range, even if it runs without that key space.
-    pub(crate) fn has_ranges(&self) -> bool {
-        let is_of_ranges =
-            |machine: &str| self.find(machine).map_or(machine.starts_with(RANGE_FACTORY_PREFIX), |it| it.merges());
-        let Some(file) = self.catalog() else { return false };
-        file.groups().into_iter().filter_map(|group| file.replica(group)).any(|own| is_of_ranges(&own.machine))
     }
 
     /// Records that the group is a catalog of the cluster, or is to become one.

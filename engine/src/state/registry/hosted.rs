@@ -95,11 +95,11 @@ impl HostShared {
         self.factories.deleted(group).map(|deleted| GroupIdentity::new(group, deleted.history()))
     }
 
-    /// The group's running, stopped or quarantined replica.
+    /// The group's running, stopped or quarantined replica. A replica that waits for its seat does not count.
     pub fn hosted_replica(&self, group: GroupId) -> Option<HostedReplica> {
         let mut found = None;
         self.registry.inspect(group, |stored, running| {
-            found = match (running, stored) {
+            found = match (running.filter(|shared| !shared.is_unseated()), stored) {
                 (Some(shared), _) => {
                     let state = if shared.is_closed() { HostedState::Stopped } else { HostedState::Running };
                     let leader = shared.leader().map(|(_, leader)| leader);

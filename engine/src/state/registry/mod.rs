@@ -102,6 +102,16 @@ impl ReplicaRegistry {
         stopped.keys().chain(running.keys()).chain(quarantined.keys()).copied().collect()
     }
 
+    /// Whether a group that `is_counted` has a replica here that is stored, and is not waiting to join.
+    pub(crate) fn has_begun(&self, is_counted: impl Fn(GroupId) -> bool) -> bool {
+        let is_stored = |s: &GroupState| s.quarantined.is_some() || !stored_membership(s).hosts.is_empty();
+        let is_running = |shared: &GroupShared| !shared.is_unseated() && !shared.membership().hosts.is_empty();
+        let (stopped, running, quarantined) = (self.stopped.lock(), self.running.read(), self.quarantined.lock());
+        stopped.values().any(|state| is_counted(state.group) && is_stored(state))
+            || running.values().any(|shared| is_counted(shared.group) && is_running(shared))
+            || quarantined.keys().any(|group| is_counted(*group))
+    }
+
     /// The number of running replicas.
     pub fn running_count(&self) -> usize {
         self.running.read().len()
@@ -298,7 +308,9 @@ impl ReplicaRegistry {
             self.record_failure(Failure::of(&failed));
         }
         let shared = self.running.write().remove(&state.group);
-        self.store(&mut stopped, state);
+        if !shared.as_ref().is_some_and(|shared| shared.is_unseated()) {
+            self.store(&mut stopped, state);
+        }
         shared
     }
 

@@ -50,7 +50,6 @@ pub(crate) fn of(host: &NodeHost, info: &HostInfo, groups: &[GroupSummary]) -> V
         "disconnected": host.disconnection(),
         "warnings": host.warning_texts(),
         "has_catalog": host.cluster().record().is_some(),
-        "strict": host.cluster().node().host().config.is_strict,
         "fenced": host.cluster().fenced().map(|fenced| json!({ "count": fenced.count, "groups": fenced.groups, "message": fenced.to_string() })),
         "quarantined": info.quarantined.len(),
         "ranges": ranges(host),

@@ -141,7 +141,6 @@ pub fn restore_into(
     config.validate().map_err(|error| restore.failed(error))?;
     let manifest = restore.dir.read_finished_manifest()?;
     let file = PeerFile::new(Arc::clone(&restore.disk), &config.data_dir);
-    import::refuse_strict(&file).map_err(|error| restore.failed(error))?;
     let record = read_intact_record(&file)?;
     record.iter().try_for_each(|record| check_cluster(&manifest, record.cluster))?;
     // An unreadable table is reported when the host opens.

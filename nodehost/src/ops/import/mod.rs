@@ -164,7 +164,6 @@ pub(crate) fn import_into_host(
 ) -> Result<Vec<Imported>, ImportError> {
     let store = SnapshotStore::new(Arc::clone(disk), config.data_dir.join("snapshots"));
     let file = PeerFile::new(Arc::clone(disk), &config.data_dir);
-    refuse_strict(&file)?;
     let placement = PlacementFile::open(file.clone()).map_err(longboat_logdb::OpenError::Io)?;
     let peers = PeerStores::open(file).map_err(longboat_logdb::OpenError::Io)?;
     for import in &imports {
@@ -177,12 +176,6 @@ pub(crate) fn import_into_host(
     }
     UsedEpochs { host: config.host_id, placement: &placement, peers: &peers }.assign(disk, &mut imports)?;
     import_into(opened, &store, disk, config.host_id, imports)
-}
-
-/// Fails if the directory is that of a strict host, whose groups begin only through its catalog.
-pub(crate) fn refuse_strict(file: &PeerFile) -> Result<(), ImportError> {
-    let is_strict = crate::host::strict::is_recorded(file).map_err(longboat_logdb::OpenError::Io)?;
-    if is_strict { Err(ImportError::Strict) } else { Ok(()) }
 }
 
 /// Whether the export in `dir` is of a range of the range store. No lineage shows whether that has merged with another since.

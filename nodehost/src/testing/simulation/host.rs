@@ -130,6 +130,7 @@ impl SimHost {
         hosts: &'static [HostId],
     ) -> Result<(), Box<dyn Error>> {
         let (shared, name) = (&self.host.shared, factory.name().to_owned());
+        shared.waive_catalog();
         let node = Node::new(&self.host, Timing::DEFAULT, || hosts.iter().map(|host| (*host).into()).collect());
         self.node = Some(Arc::clone(&node));
         shared.factories.install(vec![factory], PlacementFile::open(self.file.clone())?);

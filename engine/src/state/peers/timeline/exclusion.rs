@@ -1,5 +1,5 @@
-//! Excludes a store that has ranges, and has missed a rebuild of the catalog. The new catalog may know nothing of those
-//! ranges, so the cluster may have given their keys to others. A strict host is excluded whatever groups it has.
+//! Excludes a store that has missed a rebuild of the catalog. The new catalog may know nothing of its groups, so the
+//! cluster may have given their keys or their IDs to others.
 //!
 //! Invariants:
 //! - Such a store neither takes the new catalog's record nor reports to it. From the moment that it hears of that catalog,
@@ -156,8 +156,7 @@ impl HostShared {
     pub fn hear_of_catalog(&self, peer: HostId, theirs: CatalogId) -> bool {
         let exclusion = &self.stores.timeline.exclusion;
         let mut own = exclusion.catalogs.lock();
-        if own.have_missed(theirs) && !own.may_rejoin(theirs) && (self.config.is_strict || self.factories.has_ranges())
-        {
+        if own.have_missed(theirs) && !own.may_rejoin(theirs) {
             own.standing = Standing::Excluded(theirs);
             drop(own);
             self.halt(&format!("host {peer} reports that {REASON}"));

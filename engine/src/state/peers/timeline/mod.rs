@@ -114,6 +114,10 @@ impl Timeline {
         self.established.get_or_init(|| cluster);
     }
 
+    pub(crate) fn is_established(&self) -> bool {
+        self.established.get().is_some()
+    }
+
     /// What the host states in its handshakes. A cluster that is only proposed does not count.
     pub(crate) fn affiliation(&self) -> Option<Affiliation> {
         let timeline = self.status.lock().id;
@@ -242,11 +246,6 @@ impl std::fmt::Debug for Timeline {
 }
 
 impl HostShared {
-    /// Whether the host is strict, and has neither founded nor joined a cluster.
-    pub fn awaits_cluster(&self) -> bool {
-        self.config.is_strict && self.stores.timeline.established.get().is_none()
-    }
-
     /// The host's timeline, and the peers that are on another.
     pub fn timeline_status(&self) -> TimelineStatus {
         self.stores.timeline.status()

@@ -1,0 +1,33 @@
+//! Begins or stops a replica that has waited for its seat. See `group/seat.rs`.
+
+use crate::step::StepWorker;
+use longboat_logdb::SnapshotRecord;
+use longboat_raft::Time;
+use longboat_rsm::RequestError;
+
+impl StepWorker {
+    /// Does what the start of a new replica has left out.
+    pub(super) fn seat(&mut self, slot: u32, snapshot: Option<SnapshotRecord>) {
+        self.table.seat(slot);
+        // Its peers may have been told that it does not run.
+        self.host.peers.count_start();
+        let replica = self.table.replica(slot);
+        let recover = snapshot.as_ref().map(|record| record.meta.clone());
+        replica.restore_snapshots(&self.cx.io, snapshot, &[], recover, false);
+        let hard_state = replica.empty_update().hard_state;
+        self.cx.pipeline.push(replica.first_write(hard_state, None).into_update());
+        if let Some(update) = replica.first_snapshot_update(hard_state) {
+            self.cx.pipeline.push(update);
+        }
+        replica.load(&mut self.cx, replica.at());
+        replica.shared.set_unseated(false);
+    }
+
+    pub(super) fn refuse_seat(&mut self, now: Time, slot: u32, reason: String) {
+        let shared = &self.table.replica(slot).shared;
+        tracing::error!(group = %shared.group, replica = %shared.replica, reason, "cannot begin the replica");
+        shared.begin_stopping();
+        let error = RequestError::NotBegun(reason);
+        self.stop(now, slot, &error, &error);
+    }
+}
