@@ -45,7 +45,7 @@ fn a_deleted_group_retains_under_100_bytes() {
     for at_once in [GROUPS, GROUPS / 5] {
         let dir = tempfile::tempdir().expect("a directory");
         let config = NodeHostConfig { data_dir: dir.path().into(), host_id: HostId(1), ..NodeHostConfig::default() };
-        let host = NodeHost::open(config.clone()).expect("opens");
+        let host = NodeHost::builder(config.clone()).waive_catalog().open().expect("opens");
         let baseline = live_bytes();
         for first in (1..=GROUPS).step_by(at_once as usize) {
             create_and_delete(&host, first..first + at_once, 1);
@@ -54,7 +54,7 @@ fn a_deleted_group_retains_under_100_bytes() {
         host.close(TIMEOUT).expect("closes");
         drop(host);
 
-        let host = NodeHost::open(config).expect("opens");
+        let host = NodeHost::builder(config).waive_catalog().open().expect("opens");
         assert_small("after a restart", baseline, GROUPS);
         create_and_delete(&host, 7..8, 2);
         for replica in [1, 2] {

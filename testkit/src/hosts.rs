@@ -72,6 +72,13 @@ impl Setup {
         self.factories.push(change(factory));
     }
 
+    /// Gives the host the cluster settings and the waits of production.
+    pub fn production(&mut self) {
+        self.options.cluster = ClusterOptions::default();
+        self.timing = Timing::DEFAULT;
+        self.waives_catalog = false;
+    }
+
     /// Gives the host an insecure endpoint on a free port.
     pub fn endpoint(&mut self) {
         self.options.admin.enabled = true;

@@ -1,6 +1,7 @@
 //! Tests of the benchmark binary and, since this crate is the top layer, of the repository's conventions.
 
 mod clients;
+mod founding;
 mod gray;
 mod house;
 mod links;

@@ -22,7 +22,7 @@ pub(crate) fn open_with(dir: &Path, id: u64, change: impl FnOnce(&mut AdminOptio
     let mut options = HostOptions::default();
     options.admin.enabled = true;
     change(&mut options.admin);
-    NodeHost::builder(config(dir, id)).options(options).open()
+    NodeHost::builder(config(dir, id)).options(options).waive_catalog().open()
 }
 
 pub(crate) fn open(dir: &Path, id: u64) -> NodeHost {

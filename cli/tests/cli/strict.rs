@@ -1,13 +1,13 @@
 //! `longboat cluster init --new`, and what the other commands say before it.
 
-use crate::cluster::{administered, json, on, refusal, text};
+use crate::cluster::{administered, on, refusal, text};
 use longboat::GroupId;
 use testkit::*;
 
 fn strict_hosts() -> Hosts {
     Hosts::with_default_timing(3, |setup| {
         administered(setup);
-        setup.options.cluster.strict = true;
+        setup.production();
         setup.factory::<Sum>("sum");
     })
 }
@@ -23,7 +23,6 @@ fn a_cluster_is_founded_once_and_restored_as_another() {
     assert_has(&refusal(dir, "cluster init --from backup"), "--new");
     assert_has(&text(dir, "cluster init --new"), "founded a new cluster");
     assert_has(&refusal(hosts.dir(2), "cluster init --new"), "belongs to a cluster already");
-    assert_eq!(json(dir, "status")["strict"], true);
     hosts.create(GroupId(1), "sum", &[1, 2, 3]).unwrap();
     hosts.put::<Sum>(1, GroupId(1), 5);
     text(dir, &format!("cluster backup --to {backup}"));

@@ -96,7 +96,7 @@ impl Deployment {
         let mut settings = Settings { config, options, resolver: Some(self.names.clone()) };
         change(&mut settings);
         self.vacated.remove(&settings.config.listen_address);
-        let builder = NodeHost::builder(settings.config).options(settings.options);
+        let builder = NodeHost::builder(settings.config).options(settings.options).waive_catalog();
         let host = settings.resolver.into_iter().fold(builder, NodeHostBuilder::resolver).open()?;
         self.running.insert(slot, host);
         Ok(())

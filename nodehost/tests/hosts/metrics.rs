@@ -20,7 +20,7 @@ pub(crate) fn listening() -> HostOptions {
 }
 
 fn open(dir: &TempDir, id: u64, options: HostOptions) -> NodeHost {
-    NodeHost::builder(host_config(dir, id)).options(options).open().unwrap()
+    NodeHost::builder(host_config(dir, id)).options(options).waive_catalog().open().unwrap()
 }
 
 /// Starts a group with one member, and waits until it leads.

@@ -23,7 +23,11 @@ impl Node {
         let events = Events::default();
         Self {
             id,
-            host: NodeHost::builder(host_config(&dir, id)).listeners(events.listeners()).open().unwrap(),
+            host: NodeHost::builder(host_config(&dir, id))
+                .listeners(events.listeners())
+                .waive_catalog()
+                .open()
+                .unwrap(),
             events,
             dir,
         }

@@ -159,7 +159,11 @@ fn start(host: &NodeHost, start: ReplicaStart, replica: u64) -> Group<List> {
 fn hosts_follow_a_registry_of_the_application() {
     let (catalog, dirs) = (Arc::new(Catalog::default()), [(); 3].map(|()| temp_dir()));
     let open = |id: u64| {
-        let host = NodeHost::builder(host_config(&dirs[id as usize - 1], id)).registry(catalog.clone()).open().unwrap();
+        let host = NodeHost::builder(host_config(&dirs[id as usize - 1], id))
+            .registry(catalog.clone())
+            .waive_catalog()
+            .open()
+            .unwrap();
         catalog.update(HostId(id), Some(host.local_address()));
         (start(&host, bootstrap(1..=3), id), host)
     };
@@ -182,7 +186,11 @@ fn hosts_follow_a_registry_of_the_application() {
 fn a_transport_of_the_application_carries_entries_and_snapshots_and_keeps_fencing() {
     let (sockets, dirs) = (temp_dir(), [(); 4].map(|()| temp_dir()));
     let open = |id: u64, dir: usize| {
-        NodeHost::builder(host_config(&dirs[dir], id)).transport(UnixTransport::new(sockets.path(), id)).open().unwrap()
+        NodeHost::builder(host_config(&dirs[dir], id))
+            .transport(UnixTransport::new(sockets.path(), id))
+            .waive_catalog()
+            .open()
+            .unwrap()
     };
     let hosts = [1, 2, 3].map(|id| open(id, id as usize - 1));
     let groups = [1, 2, 3].map(|id| start(&hosts[id as usize - 1], bootstrap(1..=3), id));

@@ -31,7 +31,12 @@ impl Node {
     fn open(id: HostId, dir: TempDir, change: fn(&mut NodeHostConfig)) -> Self {
         let (events, mut config) = (Events::default(), host_config(&dir, id.0));
         change(&mut config);
-        Self { id, host: NodeHost::builder(config).listeners(events.listeners()).open().unwrap(), events, dir }
+        Self {
+            id,
+            host: NodeHost::builder(config).listeners(events.listeners()).waive_catalog().open().unwrap(),
+            events,
+            dir,
+        }
     }
 
     fn replica(&self) -> ReplicaId {

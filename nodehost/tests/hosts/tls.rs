@@ -65,7 +65,7 @@ impl Single {
 
     fn with(options: HostOptions) -> Self {
         let (id, data) = (unique_id(), temp_dir());
-        let host = NodeHost::builder(host_config(&data, id.0)).options(options).open().unwrap();
+        let host = NodeHost::builder(host_config(&data, id.0)).options(options).waive_catalog().open().unwrap();
         Self { id, host, files: temp_dir(), _data: data }
     }
 

@@ -195,73 +195,33 @@ fn no_cluster_is_founded_beside_a_host_with_replicas() {
     hosts[3].start_replica(bootstrap([3]), group_config(1, 3), Sum::default).unwrap();
     hosts.put::<Sum>(3, GroupId(1), 5);
     assert_eq!(found(&hosts[1]), Err(ClusterError::NotEmpty(HostId(3))));
-    assert_eq!(hosts[3].cluster().init(InitOptions::default()).wait(), Err(ClusterError::NotFounded));
     assert!(hosts.iter().all(|host| host.cluster().record().is_none()));
-
-    hosts.close(3);
-    assert_has(&hosts.try_open_with(3, |_| {}).unwrap_err().to_string(), "belongs to no cluster");
-    hosts.open_with(3, lenient);
-    assert!(hosts[3].has_replica(GroupId(1)));
 }
 
 #[test]
-fn a_cluster_becomes_strict_host_by_host() {
-    let mut hosts = Hosts::start(0, strict);
-    for _ in 1..=3 {
-        let id = hosts.add_closed();
-        older_store(&hosts.config(id));
-        hosts.open_with(id, lenient);
-    }
-    create_everywhere(&hosts);
-    let rows = fill(&kv(&hosts[1]), 0..10, 10);
-
-    for id in 1..=3 {
-        hosts.close(id);
-        hosts.open(id);
-        create_everywhere(&hosts);
-        assert_eq!(collect(kv(&hosts[id]).scan(..)), rows);
-        if id < 3 {
-            let others = Vec::from_iter((id + 1..=3).map(HostId));
-            wait_for("the warning", || finding(&hosts[id], FindingKind::StrictMismatch).hosts == others);
-        }
-    }
-    await_no_findings(&hosts[1]);
-}
-
-#[test]
-fn a_strict_host_refuses_an_offline_restore() {
+fn hosts_that_are_not_strict_found_a_cluster_for_a_key_space() {
     let mut hosts = Hosts::start(1, |setup| {
         strict(setup);
-        setup.factory::<Sum>("sum");
+        setup.waives_catalog = false;
+        lenient(setup);
     });
-    let (group, dir) = (GroupId(1), temp_dir());
-    assert_has(&hosts.create(group, "sum", &[1]).unwrap_err().to_string(), "no cluster");
-    found(&hosts[1]).unwrap();
-    hosts.create(group, "sum", &[1]).unwrap();
-    hosts.put::<Sum>(1, group, 5);
-
-    back_up_whole(&hosts, dir.path());
-    hosts.put::<Sum>(1, group, 2);
-    hosts.close(1);
-    let restore = |hosts: &Hosts| {
-        restore_backup(&hosts.config(1), &dir, RestoreOptions::default(), |_| ControlFlow::Continue(()))
-    };
-    assert_has(&restore(&hosts).unwrap_err().to_string(), "strict");
-    hosts.open_with(1, lenient);
-    assert_eq!(hosts.read::<Sum>(1, group), 7);
-
-    hosts.close(1);
-    restore(&hosts).unwrap();
-    assert_has(&hosts.try_open_with(1, |_| {}).unwrap_err().to_string(), "restored offline");
-    hosts.open_with(1, lenient);
-    assert_eq!(hosts.read::<Sum>(1, group), 5);
-    hosts.close(1);
-    hosts.open(1);
-    assert_eq!(hosts.read::<Sum>(1, group), 5);
+    let create = kv(&hosts[1]).create([1, 2, 3].map(HostId));
+    (2..=3).for_each(|id| hosts.open(id));
+    create.wait().unwrap();
+    create_everywhere(&hosts);
+    await_no_findings(&hosts[3]);
 }
 
 #[test]
-fn a_strict_directory_without_ranges_stops_after_it_has_missed_a_rebuild() {
+fn a_lone_host_founds_a_cluster_for_a_key_space() {
+    let hosts = Hosts::start(1, strict);
+    kv(&hosts[1]).create([HostId(1)]).wait().unwrap();
+    let rows = fill(&kv(&hosts[1]), 0..10, 10);
+    assert_eq!(collect(kv(&hosts[1]).scan(..)), rows);
+}
+
+#[test]
+fn a_directory_without_ranges_stops_after_it_has_missed_a_rebuild() {
     let mut hosts = Hosts::start(2, strict);
     assert_eq!(found(&hosts[1]).unwrap().voters, [HostId(1)]);
     hosts.close(1);

@@ -1,29 +1,24 @@
-//! A strict host begins a group by hand only if the catalog agrees.
+//! A host begins a group by hand only if the catalog agrees.
 
 use longboat::*;
 use testkit::*;
 
 const GROUP: GroupId = GroupId(1);
 
-fn strict(setup: &mut Setup) {
-    setup.options.cluster.strict = true;
+fn defaults(setup: &mut Setup) {
+    setup.production();
     setup.factory::<Counters>("counters");
 }
 
-fn found(hosts: &Hosts) {
-    hosts.connected();
-    hosts[1].cluster().init(InitOptions::default().new_cluster()).wait().unwrap();
-}
-
 /// What a program does at every start.
-fn start(hosts: &Hosts, id: u64, members: impl IntoIterator<Item = u64>) -> Result<Group<Sum>, StartError> {
+pub(super) fn start(hosts: &Hosts, id: u64, members: impl IntoIterator<Item = u64>) -> Result<Group<Sum>, StartError> {
     hosts[id].start_replica(bootstrap(members), group_config(GROUP.0, id), Sum::default)
 }
 
 /// A new cluster whose first three hosts have begun the group at once. It holds 5.
 fn with_group(count: u64) -> Hosts {
-    let hosts = Hosts::start(count, strict);
-    found(&hosts);
+    let hosts = Hosts::start(count, defaults);
+    hosts.found();
     std::thread::scope(|scope| {
         for id in 1..=3 {
             let hosts = &hosts;
@@ -41,9 +36,9 @@ fn record(hosts: &Hosts, group: GroupId) -> Option<GroupRecord> {
 
 #[test]
 fn the_catalog_records_a_group_before_it_begins_and_a_late_member_takes_its_seat() {
-    let hosts = Hosts::start(3, strict);
+    let hosts = Hosts::start(3, defaults);
     assert!(matches!(start(&hosts, 1, 1..=3), Err(StartError::NotFounded)));
-    found(&hosts);
+    hosts.found();
     assert!(matches!(start(&hosts, 1, 2..=3), Err(StartError::NotAMember { .. })));
     assert_eq!(record(&hosts, GROUP), None);
 
@@ -100,6 +95,35 @@ fn a_wiped_host_is_refused_its_old_group_and_stays_up_for_the_repair() {
 }
 
 #[test]
+fn a_wiped_host_that_starts_its_groups_in_one_call_begins_only_the_new_groups_afterwards() {
+    let mut hosts = with_group(3);
+    hosts.wipe(3);
+    hosts.open(3);
+    let spec = |group, members: &[u64]| (bootstrap(members.iter().copied()), group_config(group, 3), Sum::default());
+    let refused = hosts[3].start_replicas([spec(2, &[3]), spec(GROUP.0, &[1, 2, 3])]);
+    assert!(matches!(refused, Err(StartError::SeatTaken(GROUP))) && hosts[3].replicas().is_empty());
+    assert_eq!(put(&hosts[3].start_replicas([spec(2, &[3])]).unwrap()[0], 1), 1);
+    assert_eq!(hosts.put::<Sum>(1, GROUP, 1), 6);
+}
+
+#[test]
+fn an_empty_majority_that_meets_its_cluster_begins_nothing() {
+    let mut hosts = with_group(3);
+    [2, 3].into_iter().for_each(|id| hosts.wipe(id));
+    [2, 3].into_iter().for_each(|id| hosts.open(id));
+    let hosts = &hosts;
+    std::thread::scope(|scope| {
+        for id in [2, 3] {
+            scope.spawn(move || {
+                let refusal = start(hosts, id, 1..=3).unwrap_err().to_string();
+                ["volumes", "cluster init --new"].into_iter().for_each(|advice| assert_has(&refusal, advice));
+                assert!(hosts[id].replicas().is_empty());
+            });
+        }
+    });
+}
+
+#[test]
 fn new_hosts_cannot_extend_the_initial_members() {
     let hosts = with_group(5);
     for id in [4, 5] {
@@ -110,8 +134,8 @@ fn new_hosts_cannot_extend_the_initial_members() {
 
 #[test]
 fn a_deleted_group_and_a_factory_group_cannot_be_begun() {
-    let (hosts, created) = (Hosts::start(2, strict), GroupId(2));
-    found(&hosts);
+    let (hosts, created) = (Hosts::start(2, defaults), GroupId(2));
+    hosts.found();
     [GROUP, created].into_iter().for_each(|group| _ = hosts.create(group, "counters", &[1]).unwrap());
     hosts[1].cluster().delete_group(GROUP, TIMEOUT).wait().unwrap();
     assert!(matches!(start(&hosts, 2, [2]), Err(StartError::GroupDeleted(GROUP))));
@@ -121,8 +145,8 @@ fn a_deleted_group_and_a_factory_group_cannot_be_begun() {
 
 #[test]
 fn a_start_that_has_failed_after_the_answer_of_the_catalog_can_be_repeated() {
-    let mut hosts = Hosts::start(1, strict);
-    found(&hosts);
+    let mut hosts = Hosts::start(1, defaults);
+    hosts.found();
     let refused = hosts[1].start_witness(bootstrap([1]), group_config(GROUP.0, 1));
     assert!(matches!(refused, Err(StartError::KindMismatch { .. })) && record(&hosts, GROUP).is_some());
     hosts.abort(1);
@@ -145,12 +169,13 @@ fn a_group_begins_from_an_export() {
     hosts.open(3);
     hosts.connected();
     assert!(matches!(start(&hosts, 3), Err(StartError::SeatTaken(_))));
+    assert_eq!(super::founding::snapshot_files(hosts.dir(3)), 0, "the export is not copied");
 }
 
 #[test]
 fn a_replica_splits_through_the_catalog() {
-    let (hosts, child, taken) = (Hosts::start(2, strict), GroupId(2), GroupId(3));
-    found(&hosts);
+    let (hosts, child, taken) = (Hosts::start(2, defaults), GroupId(2), GroupId(3));
+    hosts.found();
     hosts.create(taken, "counters", &[2]).unwrap();
     let parent = start_alone(&hosts[1], GROUP.0, hosts.machine::<Counters>(1, GROUP));
     put(&parent, 70);
@@ -163,19 +188,19 @@ fn a_replica_splits_through_the_catalog() {
 
 #[test]
 fn more_groups_than_one_entry_of_the_catalog_holds_begin_in_one_call() {
-    let hosts = Hosts::start(1, strict);
-    found(&hosts);
+    let hosts = Hosts::start(1, defaults);
+    hosts.found();
     hosts[1].start_replicas((1..=5000).map(|group| (bootstrap([1]), group_config(group, 1), Sum::default()))).unwrap();
     assert_eq!(hosts[1].cluster().catalog(TIMEOUT).wait().unwrap().summary.groups, 5000);
 }
 
 #[test]
 fn an_upgraded_cluster_must_be_finalized_first() {
-    let mut hosts = Hosts::start(0, strict);
+    let mut hosts = Hosts::start(0, defaults);
     let id = hosts.add_closed();
     older_store(&hosts.config(id));
     hosts.open(id);
-    found(&hosts);
+    hosts.found();
     assert!(matches!(start(&hosts, 1, [1]), Err(StartError::NotFinalized)));
     hosts[1].finalize_upgrade().unwrap();
     start(&hosts, 1, [1]).unwrap();

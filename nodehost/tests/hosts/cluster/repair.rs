@@ -753,7 +753,7 @@ fn a_replacement_that_awaits_approval_is_shown_on_every_host() {
         options.discovery.seeds.extend(hosts.first().map(|seed| seed.local_address().into()));
         let known = |host: &NodeHost| host.hosts().iter().filter(|known| known.connected).count();
         wait_for("the connections", || hosts.iter().all(|host| known(host) == hosts.len()));
-        hosts.push(NodeHost::builder(host_config(dir.path(), id)).options(options).open().unwrap());
+        hosts.push(NodeHost::builder(host_config(dir.path(), id)).options(options).waive_catalog().open().unwrap());
     }
     hosts[2].abort().unwrap();
     assert_has(&finding(&hosts[1], "replacement_pending").remedy, "`longboat cluster replace 3`");

@@ -89,7 +89,7 @@ fn a_new_machine_at_a_new_address_takes_over_a_host_id() {
                 false => config.peers.extend(hosts.iter().map(|host| (host.info().host, host.local_address()))),
             }
             let factory = Factory::new("list", |_, _| Ok(List::default()));
-            NodeHost::builder(config).options(options).factory(factory).open().unwrap()
+            NodeHost::builder(config).options(options).factory(factory).waive_catalog().open().unwrap()
         };
         for id in 1..=3 {
             let host = open(id as usize - 1, id, &hosts);

@@ -173,7 +173,7 @@ fn gossiping(dir: &std::path::Path, id: u64, seed: Option<std::net::SocketAddr>)
     options.metrics.listen_address = Some(([127, 0, 0, 1], 0).into());
     (options.discovery.gossip, options.discovery.insecure) = (true, true);
     options.discovery.seeds = seed.into_iter().map(Into::into).collect();
-    NodeHost::builder(host_config(dir, id)).options(options).open().unwrap()
+    NodeHost::builder(host_config(dir, id)).options(options).waive_catalog().open().unwrap()
 }
 
 pub(super) fn readiness(host: &NodeHost) -> String {
@@ -194,7 +194,7 @@ fn a_host_that_is_one_of_its_seeds_is_unhealthy_until_it_has_met_another() {
         (options.discovery.gossip, options.discovery.insecure) = (true, true);
         options.discovery.seeds = seeds.iter().copied().map(Into::into).collect();
         let config = NodeHostConfig { listen_address: own, ..host_config(dirs[0].path(), 1) };
-        NodeHost::builder(config).options(options).open().unwrap()
+        NodeHost::builder(config).options(options).waive_catalog().open().unwrap()
     };
     let examine = |host: &NodeHost| host.cluster().health(TIMEOUT).wait().unwrap();
     let alone = open(&[own]);

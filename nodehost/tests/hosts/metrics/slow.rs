@@ -47,7 +47,7 @@ fn slow_applies_and_lookups_are_logged_at_a_limited_rate_and_counted() {
 #[test]
 fn a_client_logs_the_time_that_it_has_waited_for_another_host() {
     let (ids, dirs, probe) = ([unique_id(), unique_id()], [temp_dir(), temp_dir()], Probe::default());
-    let hosts = [0, 1].map(|at| NodeHost::open(host_config(&dirs[at], ids[at].0)).unwrap());
+    let hosts = [0, 1].map(|at| NodeHost::builder(host_config(&dirs[at], ids[at].0)).waive_catalog().open().unwrap());
     connect(&hosts);
     hosts[1].serve_clients::<Sum>("sum").unwrap();
     put(&start_alone(&hosts[1], 1, Sum::probed(&probe)), 1);
@@ -76,7 +76,7 @@ fn a_slow_disk_counts_as_replicating() {
 #[test]
 fn the_wait_for_a_leader_counts_as_queued() {
     let (ids, dirs) = ([unique_id(), unique_id()], [temp_dir(), temp_dir()]);
-    let hosts = [0, 1].map(|at| NodeHost::open(host_config(&dirs[at], ids[at].0)).unwrap());
+    let hosts = [0, 1].map(|at| NodeHost::builder(host_config(&dirs[at], ids[at].0)).waive_catalog().open().unwrap());
     connect(&hosts);
     let start = |at: usize, group| {
         let members = ReplicaStart::bootstrap([(ReplicaId(1), ids[0]), (ReplicaId(2), ids[1])]);

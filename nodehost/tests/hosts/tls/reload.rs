@@ -54,7 +54,7 @@ fn files_behind_a_swapped_link_are_loaded() {
     for link in [&options.ca_file, &options.certificate_file, &options.key_file] {
         symlink(std::path::Path::new("..data").join(link.file_name().unwrap()), link).unwrap();
     }
-    let host = NodeHost::builder(host_config(&data, id.0)).tls(options).open().unwrap();
+    let host = NodeHost::builder(host_config(&data, id.0)).tls(options).waive_catalog().open().unwrap();
     await_expiry(&host, publish(20));
     await_expiry(&host, publish(30));
     assert!(!is_logged(&["cannot reload", &format!("lb{id}-")]));
