@@ -156,6 +156,8 @@ pub const COMPACTION_OVERHEAD: u64 = 1_000;
 
 /// The first epoch of a group's history; imports raise it.
 pub const FIRST_EPOCH: GroupEpoch = GroupEpoch(1);
+/// The size that a proposal to the catalog may have on any host: a quarter of the smallest journal segment.
+pub(crate) const CATALOG_PAYLOAD_BYTES: usize = 256 << 10;
 /// The feature level from which the catalog has seats, and so begins every group.
 pub const SEATS_LEVEL: u32 = 5;
 

@@ -79,6 +79,12 @@ impl Setup {
         self.waives_catalog = false;
     }
 
+    /// Has the host begin groups as release 0.1.4 did while it knows of no catalog, even if other hosts have had a catalog.
+    pub fn older_release(&mut self) {
+        self.options.cluster.strict = false;
+        self.waives_catalog = true;
+    }
+
     /// Gives the host an insecure endpoint on a free port.
     pub fn endpoint(&mut self) {
         self.options.admin.enabled = true;
@@ -161,6 +167,20 @@ impl Hosts {
     #[track_caller]
     pub fn open_with(&mut self, id: u64, change: impl FnOnce(&mut Setup)) {
         self.try_open_with(id, change).unwrap();
+    }
+
+    /// Opens an empty host, and calls `begin` before the host hears of its cluster. The groups that `begin` starts there
+    /// have no seat, like those of release 0.1.4. This ends any partition.
+    #[track_caller]
+    pub fn open_without_seats(&mut self, id: u64, begin: impl FnOnce(&Self)) {
+        self.network.iter().for_each(|network| network.partition(&[id]));
+        self.open_with(id, |setup| {
+            setup.older_release();
+            setup.is_introduced = false;
+        });
+        begin(self);
+        self.network.iter().for_each(|network| network.partition(&[]));
+        connect(self.iter());
     }
 
     /// Tries to open a host.

@@ -12,8 +12,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The groups per entry of the catalog.
-const BATCH_GROUPS: usize = 4096;
+/// The groups per entry of the catalog, which every host limits to no less than 256 KiB.
+const BATCH_GROUPS: usize = 2048;
 /// How long the catalog may take for one entry. Its hosts may have just started.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(30);
 

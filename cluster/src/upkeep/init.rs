@@ -50,8 +50,8 @@ impl InitOptions {
 
     /// Replaces a catalog that has no quorum by a new one, built from what the hosts have. The policy is reset.
     ///
-    /// The `lost` hosts need not answer, and must not. Groups that only they have are taken in if they return. But a data
-    /// directory that has belonged to the cluster and misses the rebuild stops serving when it returns, and keeps its data.
+    /// The `lost` hosts need not answer, and must not. A data directory that misses the rebuild stops serving when it
+    /// returns, and keeps its data. Its groups are taken in if an operator lets it rejoin.
     pub fn rebuild(self, lost: impl IntoIterator<Item = HostId>) -> Self {
         Self { rebuild: true, lost: lost.into_iter().collect(), ..self }
     }

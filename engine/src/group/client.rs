@@ -3,7 +3,7 @@
 //! Invariants: a call is accepted entirely or not at all. A request that races with the replica's close is resolved by
 //! whichever comes second: the worker draining the queue, or the client finding it closed.
 
-use crate::config::CHUNK_BYTES_MAX;
+use crate::config::{CATALOG_PAYLOAD_BYTES, CHUNK_BYTES_MAX};
 use crate::group::admin::{AdminRequest, Reply};
 use crate::group::queue::{Chunk, Deadlines, Extras, Inbox, ReadChunk};
 use crate::group::snapshot::{SnapshotOptions, SnapshotOutcome, SnapshotRequest};
@@ -285,13 +285,21 @@ impl GroupShared {
         Ok(Some(batch))
     }
 
+    /// The application's limit does not bind the catalog, without which no group could begin.
+    #[inline]
+    pub(super) fn payload_limit(&self) -> usize {
+        let limit = self.host.config.payload_bytes_max;
+        let is_raised = limit < CATALOG_PAYLOAD_BYTES && self.host.factories.is_catalog(self.group);
+        if is_raised { CATALOG_PAYLOAD_BYTES } else { limit }
+    }
+
     pub(crate) fn pack_one<C: Codec>(
         &self,
         batch: &mut PackedBatch,
         raw: &mut BytesMut,
         command: &C,
     ) -> Result<(), RequestError> {
-        let limit = self.host.config.payload_bytes_max;
+        let limit = self.payload_limit();
         raw.clear();
         command.encode(raw);
         if raw.len() > limit {
@@ -320,7 +328,7 @@ impl GroupShared {
         }
         let chunk = inbox.chunks.last_mut().expect("an open chunk exists");
         let slot = chunk.builder.count() as u32;
-        let limit = self.host.config.payload_bytes_max;
+        let limit = self.payload_limit();
         let pushed = match (body, call) {
             (CommandBody::Plain(c), None) => {
                 chunk.builder.push_with(EntryKind::Command, sequence, limit, |b| c.encode(b))

@@ -26,7 +26,7 @@ impl GroupShared {
         self.check_takes_commands()?;
         self.check_versions(payloads)?;
         self.admit(payloads.len())?;
-        let limit = self.host.config.payload_bytes_max;
+        let limit = self.payload_limit();
         if let Some(bytes) = payloads.iter().map(Bytes::len).find(|bytes| *bytes > limit) {
             return Err(RequestError::PayloadTooLarge { bytes, limit });
         }

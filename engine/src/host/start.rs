@@ -408,7 +408,7 @@ impl Starter {
         let shared_config = self.host.interner.config(core.shared_config());
         core.share(&membership, &shared_config);
         core.start_early(election_spread(group));
-        if new && (snapshot.is_some() || first_run.is_some()) {
+        if new && !is_unseated && (snapshot.is_some() || first_run.is_some()) {
             core.await_restored_state();
         }
         let snapshot_entries = config.snapshot_entries;

@@ -18,6 +18,7 @@ impl StepWorker {
         self.cx.pipeline.push(replica.first_write(hard_state, None).into_update());
         if let Some(update) = replica.first_snapshot_update(hard_state) {
             self.cx.pipeline.push(update);
+            replica.core.await_restored_state();
         }
         replica.load(&mut self.cx, replica.at());
         replica.shared.set_unseated(false);

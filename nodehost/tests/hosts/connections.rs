@@ -18,7 +18,7 @@ fn an_empty_host_at_another_address_does_not_fence_the_real_one() {
     wait_for("host 3 to be known", || is_known(&cluster));
     cluster.close(3);
     let dir = temp_dir();
-    let impostor = NodeHost::open(host_config(&dir, 3)).unwrap();
+    let impostor = NodeHost::builder(host_config(&dir, 3)).waive_catalog().open().unwrap();
     cluster.iter().for_each(|host| impostor.set_peer_address(host.info().host, host.local_address()));
     impostor.start_replica(bootstrap(1..=3), cluster.config(3, 1), List::default).unwrap();
     wait_for("the impostor's frames", || impostor.info().transport.frames_sent > 20);

@@ -222,7 +222,7 @@ fn corrupt_misrouted_and_superseded_frames_are_dropped() {
     let first_frame = |id, deployment_id| {
         let (dir, transport) = (temp_dir(), Arc::new(Manual::default()));
         let config = NodeHostConfig { deployment_id, ..host_config(&dir, id) };
-        let host = NodeHost::builder(config).transport(transport.clone()).open().unwrap();
+        let host = NodeHost::builder(config).transport(transport.clone()).waive_catalog().open().unwrap();
         let members = ReplicaStart::bootstrap([(ReplicaId(1), HostId(1)), (ReplicaId(id), HostId(id))]);
         start(&host, members, id);
         (until("frame", || transport.sent.lock().first().cloned()), host.info().store)

@@ -19,7 +19,7 @@ fn small_config(dir: &Path, host: u64) -> NodeHostConfig {
 }
 
 fn builder(dir: &Path, host: u64) -> NodeHostBuilder {
-    NodeHost::builder(small_config(dir, host))
+    NodeHost::builder(small_config(dir, host)).waive_catalog()
 }
 
 fn backend(fs: impl FileSystem, data_dir: &Path) -> Arc<ImageBackend> {

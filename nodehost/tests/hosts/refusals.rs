@@ -53,7 +53,7 @@ fn an_address_that_cannot_be_bound_is_named() {
 #[test]
 fn groups_are_refused_with_their_id() {
     let dir = temp_dir();
-    let host = NodeHost::open(host_config(&dir, 1)).unwrap();
+    let host = NodeHost::builder(host_config(&dir, 1)).waive_catalog().open().unwrap();
     let start = |c| host.start_replica(bootstrap(1..=3), c, List::default).map(|_| ());
     start(group(7, 1)).unwrap();
     let said = |r: Result<(), StartError>| r.expect_err("refused").to_string();
@@ -90,7 +90,8 @@ fn fill<M: Machine<Command = u64>>(group: &Group<M>) -> (Vec<Pending<M::Output>>
 #[test]
 fn full_queue_returns_busy_at_once() {
     let dir = temp_dir();
-    let host = NodeHost::open(NodeHostConfig { queue_entries_max: 10, ..host_config(&dir, 1) }).unwrap();
+    let config = NodeHostConfig { queue_entries_max: 10, ..host_config(&dir, 1) };
+    let host = NodeHost::builder(config).waive_catalog().open().unwrap();
     // Two of three members are nowhere: no leader will ever take what is queued.
     let group = host.start_replica(bootstrap(1..=3), group(1, 1), List::default).unwrap();
     let (_taken, error) = fill(&group);

@@ -519,21 +519,6 @@ fn a_host_that_dies_before_it_reports_a_group_makes_a_backup_incomplete() {
 }
 
 #[test]
-fn hosts_that_start_groups_by_hand_may_have_started_one_while_they_were_cut_off() {
-    let mut hosts = registered();
-    // With a group of one voter, any host can hold a whole group.
-    start_by_hand(&hosts, 7, 1);
-    for id in [1, 2, 4] {
-        hosts[id].start_replica(bootstrap([1, 2, 4]), group_config(8, id), Sum::default).unwrap();
-    }
-    hosts[1].cluster().stray_replicas(TIMEOUT).wait().unwrap();
-    hosts.partition(&[4]);
-    start_by_hand(&hosts, 9, 4);
-    hosts.abort(4);
-    assert_eq!(hiding(&hosts), [HostId(4)]);
-}
-
-#[test]
 fn a_hosts_backup_lacks_a_group_that_only_the_catalog_remembers() {
     let mut hosts = registered();
     hosts.create(GroupId(9), "sum", &[4]).unwrap();

@@ -39,6 +39,14 @@ fn by_hand(host: &NodeHost, group: u64, replica: u64, on: &[u64]) -> Group<Sum> 
     host.start_replica(start, group_config(group, replica), Sum::default).expect("starts")
 }
 
+/// Lets a host rejoin once it has stopped for having missed a rebuild.
+fn rejoin(hosts: &mut Hosts, id: u64) {
+    wait_for("the exclusion", || hosts.dir(id).join("excluded").exists());
+    hosts.abort(id);
+    std::fs::write(hosts.dir(id).join("rejoin"), "").expect("writes");
+    hosts.open(id);
+}
+
 fn strays(host: &NodeHost) -> Vec<(u64, u64, StrayReason)> {
     let report = host.cluster().stray_replicas(TIMEOUT).wait().expect("lists");
     report.remaining.iter().map(|stray| (stray.host.0, stray.group.0, stray.reason)).collect()
@@ -264,8 +272,10 @@ fn a_rebuild_takes_in_the_group_of_a_host_that_returns() {
     assert_eq!((report.record.cluster, report.record.generation, report.groups), (old.cluster, 2, 1));
     assert!(hosts[1].cluster().allocate_group_ids(1, TIMEOUT).wait().expect("allocates")[0] > GroupId(2));
     wait_for("its deletion on the host that has seen it replaced", || !hosts[1].has_replica(old.group));
-    hosts.open(2);
-    hosts.open(3);
+    for id in [2, 3] {
+        hosts.open(id);
+        rejoin(&mut hosts, id);
+    }
     wait_for("the returned group", || state(&hosts[1], 2) == Some(GroupState::Live));
     wait_for("the old catalog's deletion", || (1..=3).all(|id| !hosts[id].has_replica(old.group)));
     assert_eq!(hosts[3].cluster().record(), Some(report.record));
@@ -295,8 +305,7 @@ fn a_replica_of_an_unknown_catalog_is_kept_while_the_hosts_that_know_it_are_down
     assert!(hosts[4].has_replica(new.group));
 
     hosts.open(5);
-    wait_for("the old catalog's deletion", || (1..=3).all(|id| !hosts[id].has_replica(old.group)));
-    wait_for("a quorum of hosts 4 and 5", || state(&hosts[5], 2) == Some(GroupState::Live));
+    wait_for("the exclusion of the old catalog's hosts", || (1..=3).all(|id| hosts[id].info().failed.is_some()));
 }
 
 #[test]
@@ -322,16 +331,16 @@ fn strays_keep_their_data_until_they_are_removed_and_a_clash_is_only_reported() 
     drop([2, 3].map(|id| by_hand(&hosts[id], 2, id, &[1, 2, 3])));
     put(&first, 1);
     assert_eq!(strays(&hosts[1]), []);
-    by_hand(&hosts[2], 1, 1, &[2]);
+    hosts.open_without_seats(4, |hosts| drop(by_hand(&hosts[4], 1, 1, &[4])));
     hosts.abort(3);
     hosts[1].cluster().remove_replica(GroupId(2), ReplicaId(3), None, TIMEOUT).wait().expect("removes");
     hosts.open(3);
-    let expected = [(2, 1, StrayReason::Clash), (3, 2, StrayReason::Removed)];
+    let expected = [(3, 2, StrayReason::Removed), (4, 1, StrayReason::Clash)];
     wait_for("the strays", || strays(&hosts[1]) == expected);
     assert!(hosts[3].has_replica(GroupId(2)));
     let report = hosts[2].cluster().remove_stray_replicas(TIMEOUT).wait().expect("removes");
     assert_eq!((report.removed.len(), report.remaining.len()), (1, 1));
-    assert!(!hosts[3].has_replica(GroupId(2)) && hosts[2].replica(GroupId(1)).is_ok());
+    assert!(!hosts[3].has_replica(GroupId(2)) && hosts[4].replica(GroupId(1)).is_ok());
 }
 
 #[test]
@@ -519,7 +528,7 @@ fn hosts_of_two_clusters_are_refused_an_init_and_keep_their_records() {
     let mut hosts = start(0);
     let records = [1, 2].map(|id| {
         hosts.open_with(id, |s| s.is_introduced = false);
-        Some(init(&hosts, id).record)
+        Some(hosts[id].cluster().init(InitOptions::default().new_cluster()).wait().expect("founds").record)
     });
     connect(hosts.iter());
     wait_for("the refusal", || {

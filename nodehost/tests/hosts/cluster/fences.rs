@@ -278,8 +278,9 @@ pub(super) fn begin_anew_unseen(hosts: &mut Hosts) {
     hosts.close(1);
     [2, 3].into_iter().for_each(|id| hosts.wipe(id));
     for id in [2, 3] {
-        hosts.open(id);
-        hosts[id].start_replica(testkit::bootstrap(1..=3), group_config(1, id), Sum::default).unwrap();
+        hosts.open_without_seats(id, |hosts| {
+            hosts[id].start_replica(testkit::bootstrap(1..=3), group_config(1, id), Sum::default).unwrap();
+        });
     }
     (0..50).for_each(|_| _ = hosts.put::<Sum>(2, GroupId(1), 1));
 }

@@ -46,7 +46,7 @@ fn a_check_of_files_that_hangs_is_reported() {
     let (dir, disk) = (temp_dir(), SlowDisk::default());
     let factory = Factory::new("list", |_, _| Ok(List::default()));
     let builder = NodeHost::builder(host_config(&dir, 1)).file_system(std::sync::Arc::new(disk.clone()));
-    let host = builder.factory(factory).open().unwrap();
+    let host = builder.factory(factory).waive_catalog().open().unwrap();
     let create = |group| host.cluster().create_group(NewGroup::new(group, "list", [HostId(1)]), TIMEOUT);
     create(GROUP).wait().unwrap();
     disk.hang();

@@ -18,7 +18,7 @@ fn upgraded() -> Hosts {
     for _ in 1..=3 {
         let id = hosts.add_closed();
         older_store(&hosts.config(id));
-        hosts.open_with(id, |setup| (setup.waives_catalog, setup.options.cluster.strict) = (true, false));
+        hosts.open_with(id, Setup::older_release);
         start(&hosts, id, 1..=3).unwrap();
     }
     hosts.put::<Sum>(1, GROUP, 5);

@@ -192,10 +192,9 @@ fn a_fenced_voter_that_is_also_corrupt_is_replaced_elsewhere() {
 fn a_replica_that_was_bootstrapped_after_a_wipe_hears_its_leader_and_is_rebuilt() {
     let mut hosts = start_adopted();
     hosts.wipe(3);
-    hosts.open(3);
+    hosts.open_without_seats(3, |hosts| bootstrap_on(hosts, 3));
     await_fence(&hosts);
     hosts.put::<List>(1, GROUP, 42);
-    bootstrap_on(&hosts, 3);
     wait_for("a heartbeat", || {
         hosts.put::<List>(1, GROUP, 43);
         sleep(POLL);
@@ -287,11 +286,10 @@ fn a_replica_is_not_deleted_for_a_majority_that_has_begun_anew() {
     let mut hosts = start_adopted();
     hosts.close(4);
     [2, 3].into_iter().for_each(|id| hosts.wipe(id));
-    [2, 3].into_iter().for_each(|id| hosts.open(id));
+    [2, 3].into_iter().for_each(|id| hosts.open_without_seats(id, |hosts| bootstrap_on(hosts, id)));
     wait_for("the fences", || {
         [2, 3].iter().all(|id| hosts[1].peer_store(HostId(*id)) == Some(hosts[*id].info().store))
     });
-    [2, 3].into_iter().for_each(|id| bootstrap_on(&hosts, id));
     hosts.close(1);
     hosts.put::<List>(2, GROUP, 99);
     let remove = || hosts[2].replica(GROUP).unwrap().remove(ReplicaId(1), TIMEOUT).unwrap().wait();
@@ -335,22 +333,6 @@ fn start_with_outsider() -> Hosts {
         hosts[1].cluster().catalog(TIMEOUT).wait().is_ok_and(|all| all.summary.hosts.contains_key(&HostId(4)))
     });
     hosts
-}
-
-#[test]
-fn a_group_that_is_started_by_hand_without_the_catalogs_quorum_is_not_overlooked() {
-    let mut hosts = start_with_outsider();
-    [2, 3].into_iter().for_each(|id| hosts.abort(id));
-    // This would take far longer than any test may, if each start waited for the catalog.
-    for group in 100..300 {
-        hosts[4].start_replica(bootstrap([4]), group_config(group, 4), List::default).unwrap();
-    }
-    hosts.abort(4);
-    [2, 3].into_iter().for_each(|id| hosts.open(id));
-    until("the catalog", || hosts[1].cluster().catalog(TIMEOUT).wait().ok());
-    assert_eq!(backup(&hosts[1]).unreachable, [HostId(4)]);
-    assert!(!hosts[1].cluster().verify(VerifyOptions::default()).wait().unwrap().verified);
-    wait_for("the refusal", || matches!(decommission(&hosts[1], 4), Err(RebalanceError::MayLoseGroups { .. })));
 }
 
 #[test]

@@ -105,12 +105,12 @@ fn the_catalog_reveals_a_group_whose_only_host_is_down_and_its_own_outage_is_rep
 
 #[test]
 fn a_clash_that_the_catalog_finds_leaves_the_recorded_group_healthy() {
-    let hosts = with_catalog(3);
-    let alone = ReplicaStart::bootstrap([(ReplicaId(9), HostId(1))]);
-    hosts[1].start_replica(alone, group_config(7, 9), Sum::default).unwrap();
+    let mut hosts = with_catalog(3);
+    let alone = ReplicaStart::bootstrap([(ReplicaId(9), HostId(4))]);
+    hosts.open_without_seats(4, |hosts| drop(hosts[4].start_replica(alone, group_config(7, 9), Sum::default).unwrap()));
     wait_for("the stray", || !hosts[2].cluster().stray_replicas(TIMEOUT).wait().unwrap().remaining.is_empty());
     let found = health(&hosts[2], &[FindingKind::Clash]);
-    assert_eq!((&found.findings[0].hosts[..], found.groups[&Condition::Healthy]), (&[HostId(1)][..], 2));
+    assert_eq!((&found.findings[0].hosts[..], found.groups[&Condition::Healthy]), (&[HostId(4)][..], 2));
 }
 
 #[test]

@@ -20,6 +20,14 @@ fn begin(hosts: &Hosts, is_bootstrapped: bool) {
     }
 }
 
+/// Opens a host of release 0.1.4 on its directory in `wrong`.
+fn open_wrongly(hosts: &mut Hosts, id: u64, wrong: &Path) {
+    hosts.open_with(id, |setup| {
+        setup.older_release();
+        setup.config.data_dir = wrong.join(id.to_string());
+    });
+}
+
 fn begin_on(hosts: &Hosts, id: u64) {
     let machine = hosts.machine::<List>(id, GROUP);
     hosts[id].start_replica(bootstrap(4..=6), group_config(GROUP.0, id), || machine).unwrap();
@@ -161,7 +169,7 @@ fn a_host_that_meets_another_cluster_keeps_its_data_and_health_fails() {
     hosts.put::<List>(4, GROUP, 42);
     (4..=6).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
     hosts.close_all();
-    (4..=6).for_each(|id| hosts.open_with(id, |s| s.config.data_dir = wrong.path().join(id.to_string())));
+    (4..=6).for_each(|id| open_wrongly(&mut hosts, id, wrong.path()));
     begin_cluster(&hosts);
     hosts.close(4);
     hosts.open(4);
@@ -185,7 +193,7 @@ fn delete_on_wrong_directories(hosts: &mut Hosts, wrong: &Path, is_initialized: 
     hosts.put::<List>(1, GROUP, 42);
     (1..=3).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
     hosts.close_all();
-    (1..=3).for_each(|id| hosts.open_with(id, |s| s.config.data_dir = wrong.join(id.to_string())));
+    (1..=3).for_each(|id| open_wrongly(hosts, id, wrong));
     hosts.connected();
     hosts.finalized();
     if is_initialized {

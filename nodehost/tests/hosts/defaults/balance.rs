@@ -9,7 +9,7 @@ fn setup(setup: &mut Setup) {
 }
 
 fn policy(hosts: &Hosts) -> Policy {
-    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    hosts.found();
     hosts[1].cluster().policy(TIMEOUT).wait().unwrap()
 }
 
@@ -34,8 +34,7 @@ fn a_new_host_gets_replicas_and_a_restarted_host_gets_leaders() {
 #[test]
 fn the_leaders_of_groups_without_a_factory_stay() {
     let hosts = Hosts::start(2, setup);
-    hosts.connected();
-    hosts.finalized();
+    hosts.found();
     for group in 1..=4 {
         for id in 1..=2 {
             hosts[id].start_replica(bootstrap([1, 2]), group_config(group, id), Sum::default).unwrap();

@@ -52,6 +52,7 @@ fn start() -> Groups {
     let certificates = crate::tls::pki::Authority::new().directory();
     let hosts = Hosts::start(3, move |host| {
         host.options = listening();
+        host.older_release();
         host.options.tls = Some(TlsOptions::in_dir(&certificates, HostId(host.id)));
     });
     let cluster = Groups { template: GroupConfig::default(), ..Groups::new(hosts, Hosts::machine) }.with_groups(1);

@@ -156,7 +156,7 @@ fn another_hosts_valid_certificate_does_not_fence_a_host() {
 
     // An empty store answers at host 3's registered address, which without TLS would fence it.
     let (dir, identity, host) = (temp_dir(), ca.issue_to(HostId(2)), cluster.host(1));
-    let impostor = NodeHost::open(host_config(&dir, 3)).unwrap();
+    let impostor = NodeHost::builder(host_config(&dir, 3)).waive_catalog().open().unwrap();
     impostor.start_replica(bootstrap(1..=3), cluster.config(3, 1), List::default).unwrap();
     let refused = host.info().transport.closed_bad;
     host.set_peer_address(HostId(3), decrypting(&impostor, &identity));
