@@ -46,6 +46,11 @@ pub struct Setup {
     pub probe: Probe,
     /// Whether it and the running hosts become static peers of each other. Default: true.
     pub is_introduced: bool,
+    /// Whether the host begins groups as release 0.1.4 did while it knows of no catalog. A strict host ignores this.
+    ///
+    /// Until any of the hosts has had a catalog, the default is true, and the host is not strict. So a test of a group needs
+    /// no catalog, and a host that opens in a founded cluster has the settings of production.
+    pub waives_catalog: bool,
     steps: Vec<Box<dyn FnOnce(NodeHostBuilder) -> NodeHostBuilder>>,
 }
 
@@ -65,6 +70,19 @@ impl Setup {
                 _ => Ok(()),
             });
         self.factories.push(change(factory));
+    }
+
+    /// Gives the host the cluster settings and the waits of production.
+    pub fn production(&mut self) {
+        self.options.cluster = ClusterOptions::default();
+        self.timing = Timing::DEFAULT;
+        self.waives_catalog = false;
+    }
+
+    /// Has the host begin groups as release 0.1.4 did while it knows of no catalog, even if other hosts have had a catalog.
+    pub fn older_release(&mut self) {
+        self.options.cluster.strict = false;
+        self.waives_catalog = true;
     }
 
     /// Gives the host an insecure endpoint on a free port.
@@ -95,6 +113,8 @@ pub struct Hosts {
     stores: BTreeMap<u64, Store>,
     configure: Box<dyn Fn(&mut Setup) + Send + Sync>,
     network: Option<Arc<Network>>,
+    /// A host has had a catalog, even if it is closed or wiped by now.
+    is_founded: bool,
 }
 
 impl Hosts {
@@ -117,7 +137,8 @@ impl Hosts {
     }
 
     fn on(network: Option<Arc<Network>>, count: u64, configure: Box<dyn Fn(&mut Setup) + Send + Sync>) -> Self {
-        let mut hosts = Self { running: BTreeMap::new(), stores: BTreeMap::new(), configure, network };
+        let mut hosts =
+            Self { running: BTreeMap::new(), stores: BTreeMap::new(), configure, network, is_founded: false };
         (1..=count).for_each(|id| hosts.open(id));
         hosts
     }
@@ -148,16 +169,35 @@ impl Hosts {
         self.try_open_with(id, change).unwrap();
     }
 
+    /// Opens an empty host, and calls `begin` before the host hears of its cluster. The groups that `begin` starts there
+    /// have no seat, like those of release 0.1.4. This ends any partition.
+    #[track_caller]
+    pub fn open_without_seats(&mut self, id: u64, begin: impl FnOnce(&Self)) {
+        self.network.iter().for_each(|network| network.partition(&[id]));
+        self.open_with(id, |setup| {
+            setup.older_release();
+            setup.is_introduced = false;
+        });
+        begin(self);
+        self.network.iter().for_each(|network| network.partition(&[]));
+        connect(self.iter());
+    }
+
     /// Tries to open a host.
     pub fn try_open_with(&mut self, id: u64, change: impl FnOnce(&mut Setup)) -> Result<(), OpenError> {
         if !self.stores.contains_key(&id) {
             self.wipe(id);
         }
+        self.note_founding();
         let mut setup = self.setup(id);
         change(&mut setup);
+        let waives_catalog = setup.waives_catalog && !setup.options.cluster.strict;
         let mut builder =
             NodeHost::builder(setup.config).options(setup.options).listeners(setup.listeners).timing(setup.timing);
         builder = setup.factories.into_iter().fold(builder, NodeHostBuilder::factory);
+        if waives_catalog {
+            builder = builder.waive_catalog();
+        }
         if let Some(network) = &self.network {
             builder = builder.transport(Arc::new(Port(id, Arc::clone(network))));
         }
@@ -165,6 +205,10 @@ impl Hosts {
         self.iter().filter(|_| setup.is_introduced).for_each(|other| connect([other, &host]));
         self.running.insert(id, host);
         Ok(())
+    }
+
+    fn note_founding(&mut self) {
+        self.is_founded |= self.running.values().any(|host| host.cluster().record().is_some());
     }
 
     fn setup(&self, id: u64) -> Setup {
@@ -178,10 +222,12 @@ impl Hosts {
             storage: self.storage(id).to_owned(),
             probe: self.probe(id).clone(),
             is_introduced: true,
+            waives_catalog: !self.is_founded,
             steps: Vec::new(),
         };
         // Most tests decide where replicas and leaders are.
         setup.options.cluster.balance = false;
+        setup.options.cluster.strict = self.is_founded;
         (self.configure)(&mut setup);
         setup
     }
@@ -189,6 +235,7 @@ impl Hosts {
     /// Removes a running host from the set, for the caller to stop.
     #[track_caller]
     pub fn take(&mut self, id: u64) -> NodeHost {
+        self.note_founding();
         self.running.remove(&id).unwrap_or_else(|| panic!("host {id} is not running"))
     }
 
@@ -304,6 +351,12 @@ impl Hosts {
     pub fn connected(&self) {
         let knows = |host: &NodeHost, id: &u64| host.hosts().iter().any(|peer| peer.host.0 == *id && peer.connected);
         wait_for("connections", || self.iter().all(|host| self.running.keys().all(|id| knows(host, id))));
+    }
+
+    /// Founds a new cluster on the running hosts, as an operator does.
+    #[track_caller]
+    pub fn found(&self) -> InitReport {
+        self.iter().next().unwrap().cluster().init(InitOptions::default().new_cluster()).wait().unwrap()
     }
 
     /// Finalizes this build's feature level, and waits until every running host has it.

@@ -136,6 +136,7 @@ impl MachineFactory for CatalogFactory {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::catalog::GroupRecord;
     use crate::catalog::rollback::Rollback;
     use longboat_raft::{GroupEpoch, HostId, StoreId};
 

@@ -137,7 +137,7 @@ mod tests {
         let ranges = [(GroupId(1), range("", None, 7)), (GroupId(2), range("m", None, 3))].into();
         let (owners, replaced) = (Owners { ranges, uncertain: BTreeSet::new() }, GroupId(1));
         let exports = [(GroupId(1), range("", Some("m"), 2)), (GroupId(2), range("m", None, 3))];
-        let check = |exports| owners.check_kept(&[ReplacedGroup { group: replaced, version: None }], exports);
+        let check = |exports| owners.check_kept(&[replaced], exports);
         assert!(
             matches!(check(&exports[..1]), Err(OnlineRestoreError::RangeHasGrown { gap, .. }) if gap.start == b"m")
         );

@@ -66,6 +66,9 @@ impl Elections {
 
     #[inline(never)]
     fn enqueue(&mut self, peers: &PeerTable, replica: &mut Replica) {
+        if replica.shared.is_unseated() {
+            return;
+        }
         let has_quorum = may_reach_quorum(peers, replica);
         if !has_quorum {
             // These failures will say nothing once its quorum is back.

@@ -35,6 +35,18 @@ fn export_import_restores_the_state_at_the_export() {
 }
 
 #[test]
+fn hash_shards_rolls_back_one_shard_and_no_other() {
+    let expected = [
+        "created 8 shards",
+        "exported shard 3, in which key 42 is 1",
+        "host 4 has 6 replicas",
+        "keys 42 and 43 are now 2 and 2",
+        "rolled shard 3 back: they are 1 and 2",
+    ];
+    assert_eq!(lines(env!("CARGO_BIN_EXE_hash_shards")), expected);
+}
+
+#[test]
 fn change_stream_delivers_each_applied_command_once() {
     let expected = [
         "the consumer sees a deposit of 10",

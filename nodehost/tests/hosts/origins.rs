@@ -23,7 +23,11 @@ impl Node {
         let events = Events::default();
         Self {
             id,
-            host: NodeHost::builder(host_config(&dir, id)).listeners(events.listeners()).open().unwrap(),
+            host: NodeHost::builder(host_config(&dir, id))
+                .listeners(events.listeners())
+                .waive_catalog()
+                .open()
+                .unwrap(),
             events,
             dir,
         }
@@ -80,7 +84,6 @@ fn export(values: &[u64]) -> (PathBuf, TempDir) {
     values.iter().for_each(|value| write(&group, *value));
     (testkit::export(&group, &to), to)
 }
-
 
 fn from_snapshot(id: u64, values: &[u64], members: InitialMembers) -> (Node, Group<List>) {
     let (node, export) = (Node::new(id), export(values));

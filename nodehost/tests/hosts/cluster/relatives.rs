@@ -3,7 +3,7 @@
 
 use super::histories::{
     CHILD, G, THIRD, assert_child_returns_superseded, assert_owned, back_up, delete, is_missing, move_child, only,
-    outcome,   reconcile, recover, reopen_on, restore, roll_back,   start, stop,
+    outcome, reconcile, recover, reopen_on, restore, roll_back, start, stop,
 };
 use longboat::OnlineRestoreError as Refusal;
 use longboat::RecoveryOutcome::{MayHaveLostWrites, NotRecovered};

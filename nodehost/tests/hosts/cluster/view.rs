@@ -105,12 +105,12 @@ fn the_catalog_reveals_a_group_whose_only_host_is_down_and_its_own_outage_is_rep
 
 #[test]
 fn a_clash_that_the_catalog_finds_leaves_the_recorded_group_healthy() {
-    let hosts = with_catalog(3);
-    let alone = ReplicaStart::bootstrap([(ReplicaId(9), HostId(1))]);
-    hosts[1].start_replica(alone, group_config(7, 9), Sum::default).unwrap();
+    let mut hosts = with_catalog(3);
+    let alone = ReplicaStart::bootstrap([(ReplicaId(9), HostId(4))]);
+    hosts.open_without_seats(4, |hosts| drop(hosts[4].start_replica(alone, group_config(7, 9), Sum::default).unwrap()));
     wait_for("the stray", || !hosts[2].cluster().stray_replicas(TIMEOUT).wait().unwrap().remaining.is_empty());
     let found = health(&hosts[2], &[FindingKind::Clash]);
-    assert_eq!((&found.findings[0].hosts[..], found.groups[&Condition::Healthy]), (&[HostId(1)][..], 2));
+    assert_eq!((&found.findings[0].hosts[..], found.groups[&Condition::Healthy]), (&[HostId(4)][..], 2));
 }
 
 #[test]
@@ -173,7 +173,7 @@ fn gossiping(dir: &std::path::Path, id: u64, seed: Option<std::net::SocketAddr>)
     options.metrics.listen_address = Some(([127, 0, 0, 1], 0).into());
     (options.discovery.gossip, options.discovery.insecure) = (true, true);
     options.discovery.seeds = seed.into_iter().map(Into::into).collect();
-    NodeHost::builder(host_config(dir, id)).options(options).open().unwrap()
+    NodeHost::builder(host_config(dir, id)).options(options).waive_catalog().open().unwrap()
 }
 
 pub(super) fn readiness(host: &NodeHost) -> String {
@@ -194,7 +194,7 @@ fn a_host_that_is_one_of_its_seeds_is_unhealthy_until_it_has_met_another() {
         (options.discovery.gossip, options.discovery.insecure) = (true, true);
         options.discovery.seeds = seeds.iter().copied().map(Into::into).collect();
         let config = NodeHostConfig { listen_address: own, ..host_config(dirs[0].path(), 1) };
-        NodeHost::builder(config).options(options).open().unwrap()
+        NodeHost::builder(config).options(options).waive_catalog().open().unwrap()
     };
     let examine = |host: &NodeHost| host.cluster().health(TIMEOUT).wait().unwrap();
     let alone = open(&[own]);
