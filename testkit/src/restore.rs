@@ -42,7 +42,7 @@ impl Hosts {
             self.open_with(id, |setup| setup.options.cluster.strict = true);
         }
         self.connected();
-        let founding = self[ids[0]].cluster().init_from_backup_with(source, options.timeout(TIMEOUT), |_| {});
+        let founding = self[ids[0]].cluster().init_from_backup_with(&source, options.timeout(TIMEOUT), |_| {});
         founding.wait().map(|report| report.restore)
     }
 

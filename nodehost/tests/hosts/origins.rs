@@ -81,7 +81,6 @@ fn export(values: &[u64]) -> (PathBuf, TempDir) {
     (testkit::export(&group, &to), to)
 }
 
-
 fn from_snapshot(id: u64, values: &[u64], members: InitialMembers) -> (Node, Group<List>) {
     let (node, export) = (Node::new(id), export(values));
     let group = node.start(ReplicaStart::from_snapshot(&export.0, members));

@@ -3,7 +3,7 @@
 use crate::merge_recovery::{lose_hosts_2_and_3, merge_and_forget};
 use crate::merge_remedies::await_catalog_voters;
 use crate::support::*;
-use longboat::{ GroupId, GroupState, HostId, InitOptions, NodeHost};
+use longboat::{GroupId, GroupState, HostId, InitOptions, NodeHost};
 use longboat::{PolicyChange, RecoverOptions, ReplicaKind};
 use longboat_ranges::{Kv, RangeStore};
 use std::collections::BTreeSet;

@@ -60,10 +60,12 @@ fn restore(host: &NodeHost, dir: &Path) {
 /// Backs up all ranges in an epoch above those that a restore skips, so that one after a rebuild uses an epoch again.
 fn back_up_in_a_high_epoch(hosts: &mut Hosts, dir: &Path) {
     let (first, scratch, exports) = (testkit::complete_backup(&hosts[1]), temp_dir(), temp_dir());
-    let store = longboat_rsm::snapshot::SnapshotStore::new(std::sync::Arc::new(longboat_io::RealDisk), scratch.path().into());
+    let store =
+        longboat_rsm::snapshot::SnapshotStore::new(std::sync::Arc::new(longboat_io::RealDisk), scratch.path().into());
     for export in longboat::inspect_backup(&first).unwrap().groups {
         let replica = longboat::ReplicaId(1);
-        let staged = store.import(&export.export_dir(first.path()), replica, |header| header.epoch = GroupEpoch(60_000));
+        let staged =
+            store.import(&export.export_dir(first.path()), replica, |header| header.epoch = GroupEpoch(60_000));
         staged.unwrap().publish().unwrap();
         store.export((export.group, replica), export.index, exports.path()).unwrap();
     }

@@ -1,10 +1,10 @@
 //! Backup, restore and recovery of a cluster of ranges.
 
 use crate::support::*;
-use longboat::{HostId, RecoverOptions, };
+use longboat::{HostId, RecoverOptions};
 use longboat_ranges::{Kv, KvCommand};
 use std::time::Duration;
-use testkit::{ TIMEOUT, temp_dir, until, wait_for};
+use testkit::{TIMEOUT, temp_dir, until, wait_for};
 
 #[test]
 fn a_backup_restores_on_new_hosts_where_ranges_split_on() {

@@ -4,12 +4,12 @@ use crate::deletion::roll_back;
 use crate::merge_recovery::{catch_up, lose_hosts_2_and_3, recover};
 use crate::merge_remedies::await_catalog_voters;
 use crate::support::*;
-use longboat::{ HostId, OnlineRestoreReport, RangeState};
 use longboat::{BackupOptions, BackupPhase, BackupProgress, GroupId, OnlineRestoreError, OnlineRestoreOptions};
+use longboat::{HostId, OnlineRestoreReport, RangeState};
 use longboat_ranges::{ErrorKind, Kv, KvCommand, Ranges, Watch};
 use std::ops::ControlFlow;
 use tempfile::TempDir;
-use testkit::{Hosts, TIMEOUT, restore_with_deleted, temp_dir,  wait_for};
+use testkit::{Hosts, TIMEOUT, restore_with_deleted, temp_dir, wait_for};
 
 /// One host, and two directories for backups.
 fn one_host() -> (Hosts, Ranges<Kv>, [TempDir; 2]) {

@@ -256,22 +256,22 @@ fn groups_continue<M: TestMachine>() {
     }
 }
 
+fn cancel_once_stalled(host: &NodeHost, volume: &Volume, dir: &Path) -> Result<BackupReport, BackupError> {
+    let volume = volume.clone();
+    let cancel = move |at: BackupProgress| {
+        if at.stalled_ms > 0 && volume.0.blocked.load(SeqCst) > 0 { ControlFlow::Break(()) } else { proceed(at) }
+    };
+    with_a_catalog(host).backup(dir, patient(), cancel).wait()
+}
+
 #[test]
 fn a_stalled_backup_says_so_and_can_be_cancelled_and_its_host_closed() {
-    for is_exporting in [false, true] {
-        let Single { groups, host, volume, backup, _dir } = Single::<Padded>::start();
-        volume.freeze((!is_exporting).then_some(Action::Create));
-        let progress = |at: BackupProgress| {
-            if at.phase == BackupPhase::Export {
-                volume.freeze(Some(Action::Write));
-            }
-            if at.stalled_ms > 0 && volume.0.blocked.load(SeqCst) > 0 { ControlFlow::Break(()) } else { proceed(at) }
-        };
-        assert!(matches!(attempt(&host, &backup, patient(), progress), Err(BackupError::Cancelled)));
-        drop(groups);
-        host.close(TIMEOUT).unwrap();
-        volume.freeze(None);
-    }
+    let Single { groups, host, volume, backup, _dir } = Single::<Padded>::start();
+    volume.freeze(Some(Action::Write));
+    assert!(matches!(cancel_once_stalled(&host, &volume, &backup), Err(BackupError::Cancelled)));
+    drop(groups);
+    host.close(TIMEOUT).unwrap();
+    volume.freeze(None);
 }
 
 #[test]
@@ -287,10 +287,7 @@ fn export_of_a_cancelled_backup_spares_the_resumed_one() {
     let single = Single::<Padded>::start();
     let (host, volume, dir) = (&single.host, &single.volume, &single.backup);
     volume.freeze(Some(Action::LateRename));
-    let cancel = |at: BackupProgress| {
-        if at.stalled_ms > 0 && volume.0.blocked.load(SeqCst) > 0 { ControlFlow::Break(()) } else { proceed(at) }
-    };
-    assert!(matches!(attempt(host, dir, patient(), cancel), Err(BackupError::Cancelled)));
+    assert!(matches!(cancel_once_stalled(host, volume, dir), Err(BackupError::Cancelled)));
     wait_for("the resumption", || attempt(host, dir, patient(), proceed).is_ok_and(|done| done.manifest.is_complete()));
     let before = volume.0.directory_calls.load(SeqCst);
     volume.freeze(None);

@@ -75,12 +75,13 @@ fn a_restore_drill_with_the_seeds_of_production_leaves_no_trace_there() {
     let (production, dir) = (cluster(42), temp_dir());
     back_up(&production, dir.path());
     let seeds = Seeds::of(&production);
-    let addresses = seeds.addresses.clone();
-    let mut drill = Hosts::start(0, move |setup| {
-        gossiping(setup);
-        setup.options.discovery.seeds.clone_from(&addresses);
-    });
+    // Empty hosts with those seeds would join production.
+    let mut drill = Hosts::start(0, gossiping);
     drill.found_from(&[11, 12, 13], &dir);
+    for id in [11, 12, 13] {
+        drill.close(id);
+        drill.open_with(id, |setup| setup.options.discovery.seeds.clone_from(&seeds.addresses));
+    }
     drill.put::<List>(11, GROUP, 7);
     seeds.await_repeated_queries();
     assert!(drill.iter().all(|host| known(host) == [11, 12, 13]));

@@ -78,6 +78,15 @@ pub(super) fn restore(
     })
 }
 
+/// Restores a group on host 1, and not on a former host, which may run on a wrong directory.
+pub(super) fn restore_on_host_1(hosts: &Hosts, dir: &TempDir, group: GroupId) -> OnlineRestoreReport {
+    let options = only(&[group]).hosts([HostId(1)]);
+    until("a decision", || match hosts[1].cluster().restore(claim(hosts, 1, dir), options.clone()).wait() {
+        Err(Refusal::RelativeUnavailable { .. }) => None,
+        outcome => Some(outcome.unwrap()),
+    })
+}
+
 pub(super) fn delete(hosts: &Hosts, group: GroupId) {
     until("the deletion", || hosts[1].cluster().delete_group(group, TIMEOUT).wait().ok());
 }
@@ -97,16 +106,6 @@ fn delete_whole(hosts: &Hosts, group: GroupId) {
 
 fn await_reports(hosts: &Hosts) {
     until("the reports", || hosts[1].cluster().stray_replicas(TIMEOUT).wait().ok());
-}
-
-/// Waits until the replica has stopped, and checks that it answers no read until then.
-fn never_serves(hosts: &Hosts, id: u64, group: GroupId) {
-    wait_for("the replica to stop", || {
-        let Ok(replica) = hosts[id].group::<Counters>(group) else { return true };
-        let answer = replica.read((), Duration::from_millis(200)).and_then(Pending::wait);
-        assert!(answer.is_err(), "host {id} serves {answer:?}");
-        false
-    });
 }
 
 fn split_on(hosts: &Hosts, at: u64, parent: GroupId, child: GroupId, key: u8) {
@@ -365,7 +364,7 @@ fn a_gone_child_does_not_return_beside_a_restored_parent_that_has_its_keys() {
     hosts.read::<Counters>(4, CHILD);
     reconcile(&hosts);
     reopen_on(&mut hosts, 4, &wrong);
-    let _ = restore(&hosts, 1, &before, &[G]).unwrap();
+    let _ = restore_on_host_1(&hosts, &before, G);
     assert_eq!(hosts.read::<Counters>(1, G).to, 100);
     assert_child_returns_superseded(&mut hosts, 4);
     assert_eq!(outcome(&recover(&hosts, 1, &[]), CHILD), Some(NotRecovered));

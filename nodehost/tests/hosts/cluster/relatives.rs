@@ -3,7 +3,7 @@
 
 use super::histories::{
     CHILD, G, THIRD, assert_child_returns_superseded, assert_owned, back_up, delete, is_missing, move_child, only,
-    outcome,   reconcile, recover, reopen_on, restore, roll_back,   start, stop,
+    outcome, reconcile, recover, reopen_on, restore, restore_on_host_1, roll_back, start, stop,
 };
 use longboat::OnlineRestoreError as Refusal;
 use longboat::RecoveryOutcome::{MayHaveLostWrites, NotRecovered};
@@ -74,7 +74,7 @@ fn a_displaced_grandchild_is_not_recovered_beside_its_restored_grandparent() {
     split(&hosts, 4, G, CHILD, 50);
     split(&hosts, 4, CHILD, THIRD, 80);
     reopen_on(&mut hosts, 4, &wrong);
-    let _ = restore(&hosts, 1, &before, &[G]).unwrap();
+    let _ = restore_on_host_1(&hosts, &before, G);
     reopen(&mut hosts, 4);
     [CHILD, THIRD].into_iter().for_each(|group| assert_not_recovered(&hosts, group, "group 1 continues from before"));
     remove(&hosts, G);
@@ -87,7 +87,7 @@ fn a_displaced_child_is_not_recovered_beside_a_child_of_its_parents_later_life()
     let ((mut hosts, before), wrong) = (start_backed_up(4, &[4]), temp_dir());
     split(&hosts, 4, G, CHILD, 50);
     reopen_on(&mut hosts, 4, &wrong);
-    let _ = restore(&hosts, 1, &before, &[G]).unwrap();
+    let _ = restore_on_host_1(&hosts, &before, G);
     split(&hosts, 1, G, THIRD, 60);
     reopen(&mut hosts, 4);
     remove(&hosts, G);
@@ -136,7 +136,7 @@ fn split_unreported(hosts: &mut Hosts, on: &[u64]) -> Vec<TempDir> {
 fn a_child_that_the_catalog_only_reserves_does_not_return_beside_its_restored_parent() {
     let (mut hosts, before) = start_backed_up(4, &[4]);
     let _wrong = split_unreported(&mut hosts, &[4]);
-    let _ = restore(&hosts, 1, &before, &[G]).unwrap();
+    let _ = restore_on_host_1(&hosts, &before, G);
     assert_child_returns_superseded(&mut hosts, 4);
     assert_not_recovered(&hosts, CHILD, "group 1 continues from before");
     remove(&hosts, CHILD);

@@ -4,7 +4,7 @@ mod recoveries;
 
 use crate::recoveries::run_recovery;
 use longboat::OnlineRestoreError as Refusal;
-use longboat::RecoveryOutcome::{Gone, MayHaveLostWrites, Whole};
+use longboat::RecoveryOutcome::{Gone, MayHaveLostWrites};
 use longboat::RestoreOutcome::{Restored, Resumed};
 use longboat::*;
 use parking_lot::Mutex;

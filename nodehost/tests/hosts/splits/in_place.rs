@@ -4,8 +4,6 @@ use super::shared_store::{Fault, Keys, Store, own};
 use crate::recoveries::run_recovery;
 use longboat::RecoveryOutcome::{MayHaveLostWrites, Whole};
 use longboat::*;
-use std::ops::ControlFlow;
-use std::path::Path;
 use std::time::Duration;
 use testkit::*;
 
@@ -312,19 +310,6 @@ fn removing_a_parents_data_after_a_restart_deletes_the_storage_of_its_unstarted_
         hosts[3].remove_data(group).unwrap().wait().unwrap();
     }
     assert_eq!(stores[3].groups(), []);
-}
-
-fn proceed(_: BackupProgress) -> ControlFlow<()> {
-    ControlFlow::Continue(())
-}
-
-/// Backs up a new cluster that repairs nothing by itself.
-fn back_up(hosts: &Hosts, dir: &Path) {
-    let cluster = hosts[1].cluster();
-    cluster.init(InitOptions::default()).wait().unwrap();
-    cluster.set_policy(PolicyChange::default().repair_after(None), TIMEOUT).wait().unwrap();
-    let report = cluster.backup(dir, BackupOptions::default(), proceed).wait().unwrap();
-    assert!(report.manifest.is_complete(), "{report:?}");
 }
 
 #[test]

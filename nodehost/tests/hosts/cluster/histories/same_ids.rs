@@ -87,7 +87,7 @@ fn a_parent_from_another_timeline_ends_a_gone_child_with_the_id_of_its_own() {
     split_on(&hosts, 4, G, CHILD, 30);
     await_reports(&hosts);
     let _wrong = misdirect(&mut hosts, &[4]);
-    assert!(restore(&hosts, 1, &abandoned, &[G]).unwrap().other_timeline);
+    assert!(restore_on_host_1(&hosts, &abandoned, G).other_timeline);
     hosts.restart(4);
     wait_for("the child to stop", || hosts[4].stopped_groups().contains(&CHILD));
     assert_eq!(outcome(&recover_without(&hosts, &[]), CHILD), Some(NotRecovered));
@@ -198,7 +198,7 @@ fn a_parent_from_the_present_timeline_ends_a_gone_child_that_came_from_another()
     let _ = restore(&hosts, 4, &abandoned, &[G, CHILD]).unwrap();
     await_reports(&hosts);
     let _wrong = misdirect(&mut hosts, &[4]);
-    let _ = restore(&hosts, 1, &present, &[G]).unwrap();
+    let _ = restore_on_host_1(&hosts, &present, G);
     hosts.restart(4);
     wait_for("the child to stop", || hosts[4].stopped_groups().contains(&CHILD));
 }
@@ -218,7 +218,7 @@ fn a_parent_from_the_present_timeline_ends_a_gone_grandchild_that_came_from_anot
     let _ = restore(&hosts, 4, &abandoned, &[THIRD]).unwrap();
     await_reports(&hosts);
     let _wrong = misdirect(&mut hosts, &[4]);
-    let _ = restore(&hosts, 1, &present, &[G]).unwrap();
+    let _ = restore_on_host_1(&hosts, &present, G);
     hosts.restart(4);
     wait_for("the grandchild to stop", || hosts[4].stopped_groups().contains(&THIRD));
 }

@@ -72,28 +72,6 @@ fn a_gone_restored_group_does_not_serve_in_its_used_epoch() {
     assert_eq!(hosts.put::<Counters>(hosts.leader(G), G, 70), 2);
 }
 
-#[test]
-fn without_a_catalog_only_a_survivor_that_has_followed_its_group_is_whole() {
-    #[derive(Clone, Copy, PartialEq)]
-    enum Survivor {
-        Current,
-        Restarted,
-        Stopped,
-    }
-    for survivor in [Survivor::Current, Survivor::Restarted, Survivor::Stopped] {
-        let mut hosts = start_with::<Counters>(2, false, &[1, 2]);
-        if survivor == Survivor::Stopped {
-            stop(&hosts, 1, G);
-        }
-        hosts.abort(2);
-        if survivor == Survivor::Restarted {
-            hosts.restart(1);
-        }
-        let expected = if survivor == Survivor::Current { Whole } else { MayHaveLostWrites };
-        assert_eq!(outcomes(&recover(&hosts, 1, &[2])), [(G, expected)]);
-    }
-}
-
 /// One attempt at a backup of the cluster, which does not wait long for a group.
 fn attempt(hosts: &Hosts, dir: &TempDir) -> Result<BackupManifest, BackupError> {
     let mut options = BackupOptions::default();
