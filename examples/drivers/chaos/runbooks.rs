@@ -151,6 +151,6 @@ fn restore(dir: &Path) -> Result<Cluster> {
     let mut cluster = Cluster::new(dir, RESTORED_HOSTS)?;
     cluster.await_founding();
     RESTORED_HOSTS.into_iter().try_for_each(|host| cluster.start(host))?;
-    longboat(dir, "cluster init --new --from backup --data-dir data-4")?;
+    retry("the new cluster", || longboat(dir, "cluster init --new --from backup --data-dir data-4"))?;
     Ok(cluster)
 }

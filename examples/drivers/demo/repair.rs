@@ -6,7 +6,7 @@ use crate::{Options, plan};
 use longboat::AdminClient;
 use longboat_examples::client::{Client, Reply};
 use longboat_examples::drivers::progress::Progress;
-use longboat_examples::drivers::run_directory;
+use longboat_examples::drivers::{retry, run_directory};
 use longboat_examples::drivers::writes::{self, Load};
 use serde_json::json;
 use std::error::Error;
@@ -95,6 +95,6 @@ fn found_from(data_dir: &Path, exports: &Path) -> Result<(), Box<dyn Error>> {
     let args =
         json!({ "dir": std::path::absolute(exports)?, "factory": "shard", "timeout_ms": RESTORE_WITHIN.as_millis() });
     let request = json!({ "command": "cluster", "name": "init_from", "args": args });
-    AdminClient::new(data_dir).request(&request, 2 * RESTORE_WITHIN, drop)?;
-    Ok(())
+    // The host may not listen yet.
+    retry("the new cluster", || Ok(AdminClient::new(data_dir).request(&request, 2 * RESTORE_WITHIN, drop).map(drop)?))
 }

@@ -174,7 +174,7 @@ fn groups_that_cannot_be_backed_up_are_reported_and_added_by_a_later_attempt() {
         (manifest.groups.len() == groups && causes(&manifest).contains(&(3, SkipCause::NoQuorum))).then_some(manifest)
     };
     let first = until("group 1", || with(1));
-    let others = [(3, SkipCause::NoQuorum), (4, SkipCause::Witness), (5, SkipCause::Failed)];
+    let others = [(3, SkipCause::NoQuorum), (4, SkipCause::Missing), (5, SkipCause::Stopped)];
     assert_eq!(causes(&first), [&[(2, SkipCause::Stopped)], &others[..]].concat());
     assert!(!first.is_complete() && inspect_backup(&backup).unwrap() == first);
 

@@ -2,9 +2,12 @@
 
 use crate::recovery_gaps::with_empty_second_host;
 use crate::support::*;
-use longboat::{GroupEpoch, GroupId, HostId, InitOptions, NodeHost, RecoverOptions, ReplicaKind};
+use longboat::{GroupEpoch, GroupId, HostId, InitOptions, NodeHost, RecoverOptions, ReplicaId, ReplicaKind};
+use longboat_io::{RealDisk, SharedDisk};
 use longboat_ranges::Kv;
+use longboat_rsm::snapshot::{Keep, SnapshotStore, open_export};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 use testkit::{Hosts, TIMEOUT, assert_has, restore_with_deleted, temp_dir, until, wait_for};
 
@@ -60,17 +63,17 @@ fn restore(host: &NodeHost, dir: &Path) {
 /// Backs up all ranges in an epoch above those that a restore skips, so that one after a rebuild uses an epoch again.
 fn back_up_in_a_high_epoch(hosts: &mut Hosts, dir: &Path) {
     let (first, scratch, exports) = (testkit::complete_backup(&hosts[1]), temp_dir(), temp_dir());
-    let store =
-        longboat_rsm::snapshot::SnapshotStore::new(std::sync::Arc::new(longboat_io::RealDisk), scratch.path().into());
+    let (disk, replica): (SharedDisk, _) = (Arc::new(RealDisk), ReplicaId(1));
+    let store = SnapshotStore::new(Arc::clone(&disk), scratch.path().into());
     for export in longboat::inspect_backup(&first).unwrap().groups {
-        let replica = longboat::ReplicaId(1);
-        let staged =
-            store.import(&export.export_dir(first.path()), replica, |header| header.epoch = GroupEpoch(60_000));
+        let reader = open_export(&disk, &export.export_dir(first.path())).unwrap();
+        let staged = store.import_opened(Keep::All, reader, replica, |header| header.epoch = GroupEpoch(60_000));
         staged.unwrap().publish().unwrap();
         store.export((export.group, replica), export.index, exports.path()).unwrap();
     }
-    let ids = hosts.ids();
-    hosts.found_from(&ids, &exports);
+    // An import has no descriptor, from which a restore would take the factory.
+    let options = longboat::OnlineRestoreOptions::default().factory("ranges.kv");
+    let _ = hosts.try_found_from(&hosts.ids(), &exports, options).unwrap();
     collect(kv(&hosts[1]).scan(..));
     back_up_whole(hosts, dir);
 }

@@ -53,6 +53,17 @@ fn a_rollback_undoes_later_writes_and_splits() {
 }
 
 #[test]
+fn the_exports_of_all_ranges_found_a_cluster() {
+    let (mut hosts, dir) = (start(1, |_| store()), temp_dir());
+    let first = create::<Kv>(&hosts, "kv", 1);
+    let rows = fill(&first, 0..30, 100);
+    first.split_at(key(10)).wait().unwrap();
+    back_up_whole(&hosts, dir.path());
+    hosts.found_from(&[1], dir.path().join("groups"));
+    assert_eq!(collect(kv(&hosts[1]).scan(..)), rows);
+}
+
+#[test]
 fn one_survivor_recovers_every_range() {
     let mut hosts = start(3, |_| store());
     let survivor = create::<Kv>(&hosts, "kv", 3);

@@ -21,7 +21,7 @@ pub(crate) fn from_exports(Builds { old, new }: &Builds) -> Result {
     cluster.value = lost.value;
     std::fs::rename(exports, cluster.dir.path().join("exports"))?;
     cluster.start_all(&[new; HOSTS])?;
-    cluster.longboat(new, 0, "cluster init --new --from exports")?;
+    cluster.administer(new, "cluster init --new --from exports")?;
     // The replicas are only stored. The application starts them when it opens its hosts.
     cluster.start_all(&[new; HOSTS])?;
     (0..HOSTS).try_for_each(|host| cluster.read(host))?;

@@ -33,7 +33,7 @@ fn start(count: u64, on: &[u64]) -> Hosts {
 }
 
 /// Records on closed hosts that they serve on a timeline, after a restore in place of the `named` hosts.
-fn restore(hosts: &Hosts, ids: &[u64], named: &[u64], timeline: u64) {
+pub(super) fn restore(hosts: &Hosts, ids: &[u64], named: &[u64], timeline: u64) {
     let earlier = Vec::from_iter((0..timeline).map(|id| format!("{id:016x}")));
     let joined = Vec::from_iter(ids.iter().map(|id| (*id, timeline)));
     for id in ids {

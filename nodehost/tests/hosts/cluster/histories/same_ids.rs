@@ -189,9 +189,19 @@ fn a_child_of_a_forgotten_parent_is_restored_beside_its_sibling() {
     assert_eq!(hosts.put::<Counters>(1, CHILD, 70), 2);
 }
 
+/// Only a cluster that an earlier release has restored offline takes in the groups of another timeline.
+fn begin_timeline(hosts: &mut Hosts) {
+    let ids = hosts.ids();
+    hosts.close_all();
+    crate::cluster::timelines::restore(hosts, &ids, &ids, 1);
+    ids.iter().for_each(|id| hosts.open(*id));
+    hosts.connected();
+}
+
 #[test]
 fn a_parent_from_the_present_timeline_ends_a_gone_child_that_came_from_another() {
     let (mut hosts, abandoned) = abandon_split();
+    begin_timeline(&mut hosts);
     split_on(&hosts, 4, G, CHILD, 90);
     let present = back_up(&hosts);
     [CHILD, G].into_iter().for_each(|group| delete_whole(&hosts, group));
@@ -212,6 +222,7 @@ fn a_parent_from_the_present_timeline_ends_a_gone_grandchild_that_came_from_anot
     split_on(&hosts, 4, CHILD, THIRD, 40);
     let abandoned = back_up(&hosts);
     roll_back(&mut hosts, &whole);
+    begin_timeline(&mut hosts);
     split_on(&hosts, 4, G, CHILD, 80);
     let present = back_up(&hosts);
     [CHILD, G].into_iter().for_each(|group| delete_whole(&hosts, group));
