@@ -62,6 +62,7 @@ impl Node {
     /// Host 1 with single-member groups, each of which holds its own ID.
     fn with_groups(groups: u64) -> Self {
         let node = Self::resume(temp_dir(), 1);
+        with_a_catalog(&node.host);
         let spec = |group| (bootstrap([1]), group_config(group, 1), List::default());
         let groups = node.host.start_replicas((1..=groups).map(spec)).unwrap();
         let writes: Vec<_> = groups.iter().map(|group| group.propose(group.id().0, TIMEOUT).unwrap()).collect();
@@ -173,7 +174,7 @@ fn groups_that_cannot_be_backed_up_are_reported_and_added_by_a_later_attempt() {
         (manifest.groups.len() == groups && causes(&manifest).contains(&(3, SkipCause::NoQuorum))).then_some(manifest)
     };
     let first = until("group 1", || with(1));
-    let others = [(3, SkipCause::NoQuorum), (4, SkipCause::Witness), (5, SkipCause::Failed)];
+    let others = [(3, SkipCause::NoQuorum), (4, SkipCause::Missing), (5, SkipCause::Stopped)];
     assert_eq!(causes(&first), [&[(2, SkipCause::Stopped)], &others[..]].concat());
     assert!(!first.is_complete() && inspect_backup(&backup).unwrap() == first);
 

@@ -87,7 +87,7 @@ fn a_parent_from_another_timeline_ends_a_gone_child_with_the_id_of_its_own() {
     split_on(&hosts, 4, G, CHILD, 30);
     await_reports(&hosts);
     let _wrong = misdirect(&mut hosts, &[4]);
-    assert!(restore(&hosts, 1, &abandoned, &[G]).unwrap().other_timeline);
+    assert!(restore_on_host_1(&hosts, &abandoned, G).other_timeline);
     hosts.restart(4);
     wait_for("the child to stop", || hosts[4].stopped_groups().contains(&CHILD));
     assert_eq!(outcome(&recover_without(&hosts, &[]), CHILD), Some(NotRecovered));
@@ -189,16 +189,26 @@ fn a_child_of_a_forgotten_parent_is_restored_beside_its_sibling() {
     assert_eq!(hosts.put::<Counters>(1, CHILD, 70), 2);
 }
 
+/// Only a cluster that an earlier release has restored offline takes in the groups of another timeline.
+fn begin_timeline(hosts: &mut Hosts) {
+    let ids = hosts.ids();
+    hosts.close_all();
+    crate::cluster::timelines::restore(hosts, &ids, &ids, 1);
+    ids.iter().for_each(|id| hosts.open(*id));
+    hosts.connected();
+}
+
 #[test]
 fn a_parent_from_the_present_timeline_ends_a_gone_child_that_came_from_another() {
     let (mut hosts, abandoned) = abandon_split();
+    begin_timeline(&mut hosts);
     split_on(&hosts, 4, G, CHILD, 90);
     let present = back_up(&hosts);
     [CHILD, G].into_iter().for_each(|group| delete_whole(&hosts, group));
     let _ = restore(&hosts, 4, &abandoned, &[G, CHILD]).unwrap();
     await_reports(&hosts);
     let _wrong = misdirect(&mut hosts, &[4]);
-    let _ = restore(&hosts, 1, &present, &[G]).unwrap();
+    let _ = restore_on_host_1(&hosts, &present, G);
     hosts.restart(4);
     wait_for("the child to stop", || hosts[4].stopped_groups().contains(&CHILD));
 }
@@ -212,13 +222,14 @@ fn a_parent_from_the_present_timeline_ends_a_gone_grandchild_that_came_from_anot
     split_on(&hosts, 4, CHILD, THIRD, 40);
     let abandoned = back_up(&hosts);
     roll_back(&mut hosts, &whole);
+    begin_timeline(&mut hosts);
     split_on(&hosts, 4, G, CHILD, 80);
     let present = back_up(&hosts);
     [CHILD, G].into_iter().for_each(|group| delete_whole(&hosts, group));
     let _ = restore(&hosts, 4, &abandoned, &[THIRD]).unwrap();
     await_reports(&hosts);
     let _wrong = misdirect(&mut hosts, &[4]);
-    let _ = restore(&hosts, 1, &present, &[G]).unwrap();
+    let _ = restore_on_host_1(&hosts, &present, G);
     hosts.restart(4);
     wait_for("the grandchild to stop", || hosts[4].stopped_groups().contains(&THIRD));
 }
