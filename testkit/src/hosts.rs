@@ -173,10 +173,17 @@ impl Hosts {
     /// have no seat, like those of release 0.1.4. This ends any partition.
     #[track_caller]
     pub fn open_without_seats(&mut self, id: u64, begin: impl FnOnce(&Self)) {
+        self.open_without_seats_with(id, |_| {}, begin);
+    }
+
+    /// Like [`open_without_seats`](Self::open_without_seats), with changes for this time.
+    #[track_caller]
+    pub fn open_without_seats_with(&mut self, id: u64, change: impl FnOnce(&mut Setup), begin: impl FnOnce(&Self)) {
         self.network.iter().for_each(|network| network.partition(&[id]));
         self.open_with(id, |setup| {
             setup.older_release();
             setup.is_introduced = false;
+            change(setup);
         });
         begin(self);
         self.network.iter().for_each(|network| network.partition(&[]));

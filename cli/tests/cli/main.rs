@@ -34,7 +34,8 @@ use tempfile::TempDir;
 use testkit::*;
 
 fn host(dir: &Path, id: u64) -> NodeHost {
-    NodeHost::open(NodeHostConfig { data_dir: dir.to_path_buf(), host_id: HostId(id), ..Default::default() }).unwrap()
+    let config = NodeHostConfig { data_dir: dir.to_path_buf(), host_id: HostId(id), ..Default::default() };
+    NodeHost::builder(config).waive_catalog().open().unwrap()
 }
 
 fn start(host: &NodeHost, start: ReplicaStart, replica: u64) -> Group<Sum> {

@@ -450,12 +450,12 @@ fn an_interrupted_decommission_is_undone_or_finished() {
 
 #[test]
 fn one_of_two_groups_with_one_id_is_given_up() {
-    for (hosts, accepted) in [(start_unattended(3, |_| {}), "no_catalog"), (start(3), "")] {
-        for id in [2, 3] {
-            start_by_hand(&hosts, &[id]);
-            // A catalog keeps the one that it has recorded first.
-            drop(hosts[1].cluster().stray_replicas(TIMEOUT).wait());
-        }
+    for (mut hosts, accepted) in [(start_unattended(3, |_| {}), "no_catalog"), (start(3), "")] {
+        start_by_hand(&hosts, &[2]);
+        hosts.open_without_seats(4, |hosts| start_by_hand(hosts, &[4]));
+        hosts.connected();
+        // A catalog keeps the group that it has recorded first.
+        drop(hosts[1].cluster().stray_replicas(TIMEOUT).wait());
         let found = finding(hosts.dir(1), "clash", "a different group with the same ID");
         follow_all(hosts.dir(found["hosts"][0].as_u64().unwrap()), &found);
         await_clean_except(hosts.dir(1), accepted);

@@ -181,7 +181,8 @@ fn a_separate_journal_directory_is_read() {
     let journal = temp_dir();
     let dir = stopped(|config| NodeHostConfig { journal_dir: Some(journal.path().to_owned()), ..config });
     assert_has(&refusal(dir.path(), "store verify"), "--journal-dir");
-    assert_eq!(json(dir.path(), &format!("store verify --journal-dir {}", journal.path().display()))["groups"], 2);
+    let verified = json(dir.path(), &format!("store verify --journal-dir {}", journal.path().display()));
+    assert_eq!(verified["groups"], 3, "two groups and the catalog");
 }
 
 #[test]

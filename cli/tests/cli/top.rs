@@ -131,7 +131,12 @@ fn top_cuts_nothing_silently() {
     let dir = temp_dir();
     let mut options = HostOptions::default();
     options.admin.enabled = true;
-    let host = NodeHost::builder(config(dir.path(), 1)).options(options).resolver(Arc::new(NoNames)).open().unwrap();
+    let host = NodeHost::builder(config(dir.path(), 1))
+        .options(options)
+        .resolver(Arc::new(NoNames))
+        .waive_catalog()
+        .open()
+        .unwrap();
     let address = |id: u64| format!("longboat-{id}.longboat.default.svc.test:2670{id}");
     (2..=5).for_each(|id| host.set_peer(HostId(id), address(id).parse().unwrap()));
     let terminal = Terminal::run(&["top", "--data-dir", dir.path().to_str().unwrap()], 24, 80);

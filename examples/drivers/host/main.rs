@@ -1,7 +1,7 @@
 //! `test_host`: the key-value server that the demo, the chaos run and the rolling upgrade start and kill.
 //!
 //! It is no model for a service. It has no authentication, it trusts its flags to be the same on every host, and
-//! it founds a cluster whenever all hosts are empty.
+//! with `--members` it founds a cluster whenever all hosts are empty.
 //!
 //! `make compat` also compiles this directory against the last release. So it must not use `longboat_examples`, or any
 //! name or dependency that the release lacks.
@@ -77,7 +77,7 @@ impl SystemEventListener for Stop {
 fn open(options: &Options, listeners: Listeners) -> Result<Store> {
     let mut file = ConfigFile::load(&options.config)?;
     file.options.admin.enabled = true;
-    file.options.cluster.strict = false;
+    file.options.cluster.strict &= options.members.is_empty();
     let dir = file.host.data_dir.join("shards");
     let factory = if options.on_disk {
         let build_dir = dir.clone();

@@ -36,7 +36,7 @@ impl<M: RangeMachine> Ranges<M> {
             let deadline = &mut this.deadline();
             while let Err(error) = this.try_create(&hosts, deadline).await {
                 // Invalid hosts may leave a catalog, but never a key space.
-                let has_effects = error.kind != ErrorKind::Invalid && !this.router.node().host().awaits_cluster();
+                let has_effects = error.kind != ErrorKind::Invalid && this.router.node().catalog_record().is_some();
                 deadline.retry(error.after_effects(has_effects)).await?;
             }
             Ok(())

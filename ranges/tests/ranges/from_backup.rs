@@ -163,9 +163,6 @@ fn a_corrupt_or_partial_backup_and_unfit_hosts_found_nothing() {
     assert!(matches!(restore(&new[1], partial.path()), Err(OnlineRestoreError::IncompleteBackup(_))));
 
     new.close(3);
-    new.open_with(3, |setup| setup.options.cluster.strict = false);
-    assert_has(&restore(&new[1], dir.path()).unwrap_err().to_string(), "host 3 is not strict");
-    new.close(3);
     assert_has(&restore(&new[1], dir.path()).unwrap_err().to_string(), "3");
     assert_untouched(&new);
 

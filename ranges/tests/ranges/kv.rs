@@ -139,8 +139,9 @@ fn a_missing_key_space_times_out_without_a_catalog_and_a_closed_host_fails() {
     let error = kv.with_timeout(Duration::from_millis(50)).put("a", "b").wait().unwrap_err();
     assert_eq!((error.kind, error.may_have_applied), (ErrorKind::Timeout, false));
     assert!(!error.to_string().contains("create"), "{error}");
-    let unknown_host = kv.create([HostId(9)]).wait().unwrap_err();
-    assert_eq!((unknown_host.kind, unknown_host.may_have_applied), (ErrorKind::Invalid, false));
+    let unknown_host = kv.with_timeout(Duration::from_millis(500)).create([HostId(9)]).wait().unwrap_err();
+    assert_eq!((unknown_host.kind, unknown_host.may_have_applied), (ErrorKind::Timeout, false));
+    assert_has(&unknown_host.detail, "host 9 is unknown");
 
     let waiting = kv.get("a");
     hosts.close(1);

@@ -114,6 +114,10 @@ fn assert_reads(hosts: &Hosts, id: u64, value: &str) {
     assert_eq!(kv(&hosts[id]).get("x").wait().unwrap(), Some(value.into()));
 }
 
+fn await_exclusion(host: &NodeHost) {
+    assert_has(&until("the exclusion", || host.info().failed), "rebuilt without this data directory");
+}
+
 fn begin_rejoin(hosts: &mut Hosts) {
     hosts.close(1);
     std::fs::write(hosts.dir(1).join("rejoin"), "").unwrap();
@@ -201,7 +205,7 @@ fn a_host_of_the_old_catalog_cannot_pass_a_deletion_on_to_one_of_the_new() {
     kv(&hosts[2]).put("x", "new").wait().unwrap();
 
     hosts.close(1);
-    // The pauses favour the order in which host 1 repeats it just after host 4 has joined the new catalog.
+    // The pauses favour the order in which host 1 repeats it just after host 4 has met the new catalog.
     let pause = || std::thread::sleep(Duration::from_millis(300));
     hosts.open_with(1, |s| s.is_introduced = false);
     pause();
@@ -209,8 +213,7 @@ fn a_host_of_the_old_catalog_cannot_pass_a_deletion_on_to_one_of_the_new() {
     testkit::connect([&hosts[1], &hosts[4]]);
     pause();
     testkit::connect([&hosts[2], &hosts[4]]);
-    wait_for("the record", || hosts[1].cluster().record() == hosts[2].cluster().record());
-    until("their reports", || hosts[4].cluster().init(InitOptions::default()).wait().ok());
+    await_exclusion(&hosts[4]);
     assert!(!is_deleted(&hosts[2], last));
     assert_reads(&hosts, 2, "new");
 }
@@ -255,10 +258,9 @@ fn a_deletion_from_before_the_rebuild_spares_a_range_that_was_restored_since() {
     kv(&hosts[2]).put("x", "new").wait().unwrap();
 
     hosts.restart(1);
-    wait_for("the record", || hosts[1].cluster().record() == hosts[2].cluster().record());
-    until("its report", || hosts[1].cluster().init(InitOptions::default()).wait().ok());
+    await_exclusion(&hosts[1]);
     assert!(!is_deleted(&hosts[2], last));
-    assert_reads(&hosts, 1, "new");
+    assert_reads(&hosts, 2, "new");
 }
 
 #[test]
@@ -284,10 +286,8 @@ fn a_recovery_from_before_the_rebuild_does_not_stop_a_range_that_was_restored_si
     kv(&hosts[2]).put("x", "new").wait().unwrap();
 
     hosts.open(3);
-    wait_for("the record", || hosts[3].cluster().record() == hosts[2].cluster().record());
-    move_to(&hosts, last, 3);
-    hosts.restart(3);
-    assert_reads(&hosts, 3, "new");
+    await_exclusion(&hosts[3]);
+    assert_reads(&hosts, 2, "new");
 }
 
 #[test]
@@ -388,13 +388,13 @@ fn a_restore_of_the_cluster_brings_an_excluded_directory_back() {
 }
 
 #[test]
-fn a_directory_without_ranges_rejoins() {
+fn a_directory_without_ranges_rejoins_only_on_request() {
     let mut hosts = with_a_range_each();
     let last = range_of(&kv(&hosts[1]), "x").group;
     move_replica(&hosts[2], last, 1, 2);
     await_no_ranges_on_host_1(&hosts);
     rebuild_without_host_1(&mut hosts);
-    hosts.open(1);
-    wait_for("the record", || hosts[1].cluster().record() == hosts[2].cluster().record());
+    assert_is_excluded_on_return(&mut hosts);
+    readmit(&mut hosts);
     assert_reads(&hosts, 1, "kept");
 }

@@ -18,8 +18,10 @@ fn with_catalog() -> Hosts {
 fn begin_anew_in(hosts: &mut Hosts, wrong: &Path, writes: usize) {
     [2, 3].into_iter().for_each(|id| hosts.close(id));
     for id in [2, 3] {
-        hosts.open_with(id, |s| s.config.data_dir = wrong.join(id.to_string()));
-        hosts[id].start_replica(testkit::bootstrap(1..=3), group_config(1, id), Sum::default).unwrap();
+        let begin = |hosts: &Hosts| {
+            hosts[id].start_replica(testkit::bootstrap(1..=3), group_config(1, id), Sum::default).unwrap();
+        };
+        hosts.open_without_seats_with(id, |s| s.config.data_dir = wrong.join(id.to_string()), begin);
     }
     (0..writes).for_each(|_| _ = hosts.put::<Sum>(2, GROUP, 1000));
 }
