@@ -17,7 +17,7 @@ fn serving(dir: &TempDir) -> NodeHost {
     let mut options = HostOptions::default();
     options.admin.enabled = true;
     let config = NodeHostConfig { data_dir: dir.path().join("data"), host_id: HostId(1), ..Default::default() };
-    let host = NodeHost::builder(config).options(options).open().unwrap();
+    let host = NodeHost::builder(config).options(options).waive_catalog().open().unwrap();
     let group = start(&host, ReplicaStart::bootstrap([(ReplicaId(1), HostId(1))]), 1);
     assert_eq!(group.propose(42, TIMEOUT).unwrap().wait(), Ok(42));
     host

@@ -41,8 +41,8 @@ fn host_with_a_corrupt_group_serves_the_others() {
 #[test]
 fn members_and_leaders_change_by_command_at_any_host() {
     let mut cluster = Cluster::stopped(4, MEMBERS);
-    // The balancer would undo the transfers.
-    (1..=4).for_each(|id| cluster.configure(id, "[leadership]\nbalance = false\n"));
+    // Balancing would undo the transfers, and move replicas.
+    (1..=4).for_each(|id| cluster.configure(id, "[leadership]\nbalance = false\n[cluster]\nbalance = false\n"));
     cluster.start_all();
     let keys = cluster.fill(4, "");
     for (id, to) in [(1, 2), (2, 3), (3, 1)] {
@@ -98,7 +98,9 @@ fn a_host_that_misses_splits_gets_the_children_and_all_groups_are_verified() {
 
 #[test]
 fn keys_are_served_while_the_catalog_has_no_quorum() {
-    let mut cluster = Cluster::new(3, "--members 1");
+    let mut cluster = Cluster::stopped(3, "--members 1");
+    (1..=3).for_each(|id| cluster.configure(id, "[cluster]\nbalance = false\n"));
+    cluster.start_all();
     cluster.fill(1, "old");
     assert_has(&cluster.run("cluster init --data-dir 1 --json"), r#""voters":[1,2,3]"#);
     cluster.run("cluster set --repair-after off --balance off --data-dir 1");
