@@ -43,6 +43,7 @@ pub mod ownership;
 mod pending;
 pub mod placement;
 pub mod planner;
+mod plants;
 pub mod rebalance;
 pub mod recovery;
 pub mod restart;
@@ -62,4 +63,6 @@ pub use handle::verify::{UnverifiedGroup, VerifyOptions, VerifyOutcome, VerifyPr
 pub use handle::{Cluster, PendingRebalance, ShardsReport};
 pub use node::Node;
 pub use pending::PendingCluster;
+#[doc(hidden)]
+pub use plants::PLANTS;
 pub use survey::StrayReason;

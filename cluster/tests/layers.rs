@@ -7,7 +7,7 @@ use std::path::Path;
 
 /// The top-level modules, lowest first.
 const LAYERS: &[&[&str]] = &[
-    &["timing", "blocking", "retry", "nonce", "envelope", "error", "pending"],
+    &["timing", "blocking", "retry", "nonce", "envelope", "error", "pending", "plants"],
     &["rpc", "locate", "versions", "planner"],
     &["identity"],
     &["client", "stream", "external"],

@@ -3,6 +3,7 @@
 pub(crate) mod availability;
 pub(crate) mod backups;
 pub(crate) mod bounds;
+pub(crate) mod by_hand;
 pub(crate) mod changes;
 pub(crate) mod membership;
 pub mod oracle;

@@ -7,7 +7,7 @@ pub const PLANTS: &[(&str, &str)] = &[
 ];
 
 /// The planted bugs that random simulation runs detect within a few seeds. Scenarios and models detect the others.
-pub const IN_WORLDS: &[&str] = &[
+const IN_WORLDS: &[&str] = &[
     "ack-before-durable",
     "duplicate-append-acked-in-flight",
     "request-vote-before-durable",
@@ -27,6 +27,19 @@ pub const IN_WORLDS: &[&str] = &[
     "relief-only-counted",
 ];
 
+/// The planted bugs that only the mixed workload detects, within a few of its seeds.
+const IN_MIXED_WORLDS: &[&str] = &["seat-not-checked"];
+
+/// The seed from which random runs search for a planted bug.
+pub fn first_seed(name: &str) -> u64 {
+    if IN_MIXED_WORLDS.contains(&name) { crate::workload::mixed::FIRST_SEED } else { 0 }
+}
+
+/// Whether random runs detect a planted bug within a few seeds.
+pub fn is_found_by_seeds(name: &str) -> bool {
+    IN_WORLDS.contains(&name) || IN_MIXED_WORLDS.contains(&name)
+}
+
 /// The planted bugs of all crates, sorted by name. A bug planted in two crates is listed once.
 pub fn all() -> Vec<(&'static str, &'static str)> {
     let crates = [
@@ -36,6 +49,7 @@ pub fn all() -> Vec<(&'static str, &'static str)> {
         longboat_logdb::PLANTS,
         longboat_transport::PLANTS,
         longboat_engine::PLANTS,
+        longboat_cluster::PLANTS,
         PLANTS,
     ];
     let mut all = crates.concat();

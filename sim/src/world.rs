@@ -408,6 +408,7 @@ impl World {
     }
 
     fn after_round(&mut self, at: usize) {
+        self.splits.iter().for_each(|splits| splits.context.follow_rollback(&self.hosts, at));
         if self.clients.collect() | self.splits.as_ref().is_some_and(Splits::take_has_acted) {
             self.rescan();
         }

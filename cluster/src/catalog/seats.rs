@@ -7,7 +7,7 @@
 
 use super::GroupRecord;
 use longboat_engine::StartError;
-use longboat_raft::{GroupId, HostId, StoreId};
+use longboat_raft::{GroupId, HostId, StoreId, plant};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -55,7 +55,7 @@ impl Seats {
             Some(SeatRefusal::Deleted)
         } else if known.epoch == new.epoch && known.origin != new.origin {
             Some(SeatRefusal::OtherOrigin)
-        } else if self.0.get(&group).is_some_and(is_open) {
+        } else if self.0.get(&group).is_some_and(is_open) || plant::is("seat-not-checked") {
             None
         } else {
             Some(SeatRefusal::Taken)

@@ -21,6 +21,7 @@ use crate::machines::in_memory;
 use crate::machines::on_disk::{self, DiskStorage};
 use crate::machines::watched::Watched;
 use crate::swarm::Swarm;
+use crate::workload::mixed::Feature;
 use longboat_cluster::Node;
 use longboat_cluster::rebalance::PlannerService;
 use longboat_cluster::rpc::HostEntry;
@@ -297,7 +298,7 @@ impl SimHost {
             transport: Arc::clone(&transport),
         };
         let host = Host::new(parts, &notifiers);
-        if !around.swarm.splits.as_ref().is_some_and(|plan| plan.features.is_strict()) {
+        if !around.swarm.splits.as_ref().is_some_and(|plan| plan.is_mixed && plan.features.has(Feature::Catalog)) {
             host.shared.waive_catalog();
         }
         if around.oracle.timelines.is_foreign(self.id) {

@@ -56,7 +56,7 @@ fn named(only: &[String]) -> impl Iterator<Item = &'static str> + '_ {
         .filter(move |name| only.is_empty() || only.iter().any(|only| only == name))
 }
 
-/// Enables each named bug in turn, or every bug if none is named, and searches with random seeds only, from seed 0.
+/// Enables each named bug in turn, or every bug if none is named, and searches with random seeds only.
 /// `on_row` gets each result as it completes.
 pub fn worlds(only: &[String], budget: Duration, mut on_row: impl FnMut(&Row)) -> Vec<Row> {
     named(only)
@@ -83,13 +83,13 @@ pub fn all(only: &[String], budget: Duration, mut on_row: impl FnMut(&Row)) -> V
             plant::set(Some(name));
             by_models(&mut row);
             by_scenarios(&mut row);
-            if crate::plants::IN_WORLDS.contains(&name) {
+            if crate::plants::is_found_by_seeds(name) {
                 by_seeds(&mut row, started, budget);
             }
             plant::set(None);
             row.seconds = started.elapsed().as_secs_f64();
             row.by = row.by.or_else(|| by_tests(name));
-            if row.by.is_none() && !crate::plants::IN_WORLDS.contains(&name) {
+            if row.by.is_none() && !crate::plants::is_found_by_seeds(name) {
                 let started = Instant::now();
                 plant::set(Some(name));
                 by_seeds(&mut row, started, budget);
@@ -143,8 +143,9 @@ fn cargo_test(package: &str, target: &[&str]) -> String {
 
 fn by_seeds(row: &mut Row, started: Instant, budget: Duration) {
     while row.by.is_none() && started.elapsed() < budget {
-        let report = run(row.seeds, Trace::default());
-        row.by = report.violation.map(|_| format!("simulator seed {}", row.seeds));
+        let seed = crate::plants::first_seed(row.name) + row.seeds;
+        let report = run(seed, Trace::default());
+        row.by = report.violation.map(|_| format!("simulator seed {seed}"));
         row.seeds += 1;
         row.nanos += report.counts.nanos;
     }

@@ -99,6 +99,16 @@ pub struct Totals {
     pub foreign_hosts: u64,
     /// New clusters that were founded from a backup.
     pub foundings: u64,
+    /// Seats that hosts have got in groups that they start by hand.
+    pub seats: u64,
+    /// Losses of directories whose hosts then ran their start-up code beside the other hosts.
+    pub wipes: u64,
+    /// Groups that were restored from plain exports.
+    pub restored_exports: u64,
+    /// Groups that were rolled back.
+    pub rollbacks: u64,
+    /// Rollbacks that finished although their caller had crashed.
+    pub orphaned_rollbacks: u64,
     /// Seeds with a violation.
     pub violations: u64,
     /// The seeds that failed.
@@ -132,6 +142,11 @@ impl Totals {
             self.empty_starts += o.empty_starts;
             self.foreign_hosts += o.foreign_hosts;
             self.foundings += o.foundings;
+            self.seats += o.seats;
+            self.wipes += o.wipes;
+            self.restored_exports += o.restored_exports;
+            self.rollbacks += o.rollbacks;
+            self.orphaned_rollbacks += o.orphaned_rollbacks;
             o.attempts + o.writes + o.reads + o.index_reads + o.stale_reads + o.snapshots + o.changes + o.transfers
         };
         self.faults += counts.faults;
@@ -170,6 +185,11 @@ impl Totals {
             empty_starts,
             foreign_hosts,
             foundings,
+            seats,
+            wipes,
+            restored_exports,
+            rollbacks,
+            orphaned_rollbacks,
             violations,
             failing,
             commits,
@@ -197,6 +217,11 @@ impl Totals {
         self.empty_starts += empty_starts;
         self.foreign_hosts += foreign_hosts;
         self.foundings += foundings;
+        self.seats += seats;
+        self.wipes += wipes;
+        self.restored_exports += restored_exports;
+        self.rollbacks += rollbacks;
+        self.orphaned_rollbacks += orphaned_rollbacks;
         self.violations += violations;
         self.failing.extend(failing);
         self.commits.extend(commits.iter().cloned());
@@ -234,6 +259,11 @@ impl Totals {
             "empty_starts": self.empty_starts,
             "foreign_hosts": self.foreign_hosts,
             "foundings": self.foundings,
+            "seats": self.seats,
+            "wipes": self.wipes,
+            "restored_exports": self.restored_exports,
+            "rollbacks": self.rollbacks,
+            "orphaned_rollbacks": self.orphaned_rollbacks,
             "operations_per_simulated_minute": operations,
             "faults_per_simulated_minute": faults,
             "points": longboat_raft::sometimes::ALL.len(),

@@ -135,6 +135,16 @@ pub struct Outcomes {
     pub foreign_hosts: u64,
     /// New clusters that were founded from a backup.
     pub foundings: u64,
+    /// Seats that hosts have got in groups that they start by hand.
+    pub seats: u64,
+    /// Losses of directories whose hosts then ran their start-up code beside the other hosts.
+    pub wipes: u64,
+    /// Groups that were restored from plain exports.
+    pub restored_exports: u64,
+    /// Groups that were rolled back.
+    pub rollbacks: u64,
+    /// Rollbacks that finished although their caller had crashed.
+    pub orphaned_rollbacks: u64,
     /// Logs compacted on request.
     pub compactions: u64,
     /// Reads of pinned entries.

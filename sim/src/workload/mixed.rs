@@ -38,7 +38,7 @@ pub enum Feature {
     Splits,
     /// Replicas move.
     Moves,
-    /// The catalog and the controller.
+    /// The cluster is founded, and has a catalog and a controller. Otherwise it is an unfinalized cluster of 0.1.4.
     Catalog,
     /// Backups throughout the run, if there is a catalog. The exports of each backup are checked.
     Backups,
@@ -54,15 +54,22 @@ pub enum Feature {
     OnlineRestores,
     /// Each restore and recovery happens twice.
     Repeats,
-    /// The hosts of a cluster with a catalog are strict. A majority start without their volumes once.
-    Strict,
+    /// Hosts start on empty directories, if there is a catalog: a majority without their volumes, one host for good, and
+    /// the lost hosts before a recovery.
+    Wipes,
     /// A host runs as one of another cluster for a while, if there is a catalog and the run has connections.
     ForeignHosts,
+    /// An application starts groups by hand, if there is a catalog.
+    ByHand,
+    /// Groups are restored and rolled back from plain exports.
+    Exports,
+    /// Groups are rolled back, if there is a catalog.
+    Rollbacks,
 }
 
 impl Feature {
     /// Every feature, with its name and the number of seeds in 1,000 that draw it.
-    const ALL: [(Self, &str, u32); 19] = [
+    const ALL: [(Self, &str, u32); 22] = [
         (Self::Reads, "reads", 600),
         (Self::InlineReads, "inline-reads", 600),
         (Self::BoundedReads, "bounded-reads", 500),
@@ -72,16 +79,19 @@ impl Feature {
         (Self::SharedStores, "shared-stores", 500),
         (Self::Splits, "splits", 750),
         (Self::Moves, "moves", 500),
-        (Self::Catalog, "catalog", 500),
+        (Self::Catalog, "catalog", 750),
         (Self::Backups, "backups", 300),
-        (Self::Restore, "restore", 350),
+        (Self::Restore, "restore", 250),
         (Self::Recovery, "recovery", 250),
         (Self::GrayFaults, "gray-faults", 400),
         (Self::Outages, "outages", 700),
         (Self::OnlineRestores, "online-restores", 400),
         (Self::Repeats, "repeats", 350),
-        (Self::Strict, "strict", 500),
+        (Self::Wipes, "wipes", 500),
         (Self::ForeignHosts, "foreign-hosts", 500),
+        (Self::ByHand, "by-hand", 600),
+        (Self::Exports, "exports", 500),
+        (Self::Rollbacks, "rollbacks", 400),
     ];
     /// The later features are drawn from a copy of the generator, so that old seeds keep their configurations.
     const FIRST_COUNT: usize = 17;
@@ -97,19 +107,9 @@ impl Features {
         self.0 >> feature as u32 & 1 == 1
     }
 
-    /// Whether groups are restored into the running cluster.
-    pub(crate) fn restores_online(self) -> bool {
-        self.has(Feature::OnlineRestores) && self.has(Feature::Catalog)
-    }
-
-    /// Whether the hosts are strict.
-    pub(crate) fn is_strict(self) -> bool {
-        self.has(Feature::Strict) && self.has(Feature::Catalog)
-    }
-
-    /// Whether a new cluster is founded from a backup.
-    pub(crate) fn founds_from_backup(self) -> bool {
-        self.has(Feature::Restore) && self.is_strict()
+    /// Whether the set has this feature, and the catalog that the feature needs.
+    pub(crate) fn with_catalog(self, feature: Feature) -> bool {
+        self.has(feature) && self.has(Feature::Catalog)
     }
 
     /// The names of its features.
@@ -194,7 +194,9 @@ impl Swarm {
             // The bound is measured on the host's clock.
             self.faults.retain(|kind| *kind != FaultKind::ClockBack);
         }
-        if features.has(Feature::Recovery) || features.restores_online() || features.founds_from_backup() {
+        if features.has(Feature::Recovery)
+            || [Feature::OnlineRestores, Feature::Restore].into_iter().any(|it| features.with_catalog(it))
+        {
             self.make_disks_prompt();
         }
         self.faults.push(FaultKind::PowerLoss);

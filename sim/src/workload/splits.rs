@@ -5,7 +5,9 @@
 //! Invariant: this draws only from its own generator, and only for seeds from [`FIRST_SEED`] on, so that regression
 //! seeds keep their behaviour.
 
+mod application;
 mod backup;
+mod by_hand;
 mod catalog;
 mod client;
 mod context;
@@ -13,14 +15,16 @@ mod convergence;
 mod deletion;
 mod eager;
 mod episodes;
+mod exports;
 mod extension;
 mod health;
+mod mistakes;
 mod online;
 mod operator;
 mod reads;
 mod remote;
 mod restore;
-mod strict;
+mod rollback;
 
 pub use backup::Backup;
 use catalog::Mishap;
@@ -221,8 +225,9 @@ impl Splits {
                     && longboat_raft::stable_hash([around.swarm.election_timeout_nanos, around.swarm.fault_nanos])
                         .is_multiple_of(2);
                 host.zone_of = has_zones.then_some(health::zone_of);
-                host.serves_backups =
-                    [Feature::Backups, Feature::Restore, Feature::OnlineRestores].into_iter().any(has);
+                host.serves_backups = [Feature::Backups, Feature::Restore, Feature::OnlineRestores, Feature::Rollbacks]
+                    .into_iter()
+                    .any(has);
             }
             factory
         };
@@ -392,8 +397,12 @@ impl World {
             context.oracle.violate(format!("no convergence after all faults healed: {what}; {}", groups.join("; ")));
         };
         let has_episodes = || context.facts.has_episodes.get();
-        if has_episodes() && !self.run_until(self.now().plus_nanos(TASK_NANOS_MAX), |_| !has_episodes()) {
-            return stuck(self, context.facts.awaited.take());
+        while has_episodes() {
+            let finished = context.facts.finished_episodes.get();
+            let has_gone_on = |_: &Self| !has_episodes() || context.facts.finished_episodes.get() > finished;
+            if !self.run_until(self.now().plus_nanos(TASK_NANOS_MAX), has_gone_on) {
+                return stuck(self, context.facts.awaited.take());
+            }
         }
         context.stop();
         let waiting_for = Rc::new(Cell::new(String::new()));

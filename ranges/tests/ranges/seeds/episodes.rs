@@ -24,6 +24,7 @@ impl Workload {
         match episode {
             Episode::Lag => _ = self.lag().await,
             Episode::OnlineRestore => self.delete_and_restore().await,
+            Episode::Rollback => self.roll_back().await,
             Episode::Rebuild => self.count("rejoined hosts", self.sim.rebuild_and_rejoin().await),
             Episode::Restore => self.restore_cluster().await,
             Episode::Recovery => return self.lose_and_recover().await,
@@ -104,6 +105,18 @@ impl Workload {
                 _ => self.sim.pause(4 * RETRY_NANOS).await,
             }
         }
+    }
+
+    /// Rolls a range back, which also replaces the ranges that it has split off since the backup.
+    async fn roll_back(&self) {
+        let saved = self.outdated_backup().await;
+        let mut groups = self.sim.live_groups();
+        groups.retain(|group| saved.spans.contains_key(group));
+        let Some(group) = self.sim.pick(&groups) else { return };
+        let losses = Losses::begin(self, Some(&saved));
+        let is_done = losses.roll_back(&saved, group).await;
+        losses.end();
+        self.end_disturbance(if is_done { "rollbacks" } else { "refused rollbacks" }).await;
     }
 
     async fn lose_and_recover(&self) -> BTreeSet<HostId> {

@@ -1,6 +1,6 @@
-//! Decides what deletions, recoveries and online restores may take from each key. All other keys keep their histories.
+//! Decides what deletions, recoveries, restores and rollbacks may take from each key. All other keys keep their histories.
 //!
-//! - A key may lose writes only if its range was deleted, had no survivor, or was not reported as `Whole`.
+//! - A key may lose writes only if its range was deleted or rolled back, had no survivor, or was not reported as `Whole`.
 //! - It keeps those that began after that deletion, or after the loss of the hosts.
 //! - If its range in the backup is then restored, it continues from the backup. A retired range may bring back later writes.
 
@@ -86,6 +86,18 @@ impl<'a> Losses<'a> {
             workload.count("deletions by version", 1);
         }
         Some(())
+    }
+
+    /// Rolls a range back. Returns false if that is refused, in which case no key may lose anything.
+    pub(super) async fn roll_back(&self, saved: &Saved, group: GroupId) -> bool {
+        self.expect_restore(group);
+        let Some(appeared) = self.workload.sim.roll_back_range(&saved.backup, group).await else { return false };
+        self.expect_restore(group);
+        // The ranges that had those keys are replaced.
+        self.owned.take();
+        let keys = (0..KEYS).filter(|key| saved.owner(*key) == group);
+        self.by_key.borrow_mut().extend(keys.map(|key| (key, Loss { at: appeared.0, epoch: None })));
+        true
     }
 
     /// Call this once the hosts are down.

@@ -26,10 +26,16 @@ const CANCEL_REPORTS_MAX: u64 = 16;
 
 /// A finished backup, copied off its host.
 pub struct Backup {
-    pub(super) dir: PathBuf,
     /// What it holds.
     pub manifest: BackupManifest,
-    files: Vec<(PathBuf, Vec<u8>)>,
+    pub(super) files: Files,
+}
+
+/// A copy of a directory.
+#[derive(Clone)]
+pub(super) struct Files {
+    pub(super) dir: PathBuf,
+    contents: Vec<(PathBuf, Vec<u8>)>,
 }
 
 impl Context {
@@ -86,9 +92,7 @@ impl Context {
         let outcome = self.on(&host.shared, source.back_up(dir, &options, &mut progress)).await?;
         self.say(format!("host {id}: the backup in {} gave {outcome:?}", dir.display()));
         let manifest = outcome.ok()?.manifest;
-        let paths = disk.files().into_iter().filter(|path| path.starts_with(dir));
-        let files = paths.map(|path| Some((path.clone(), disk.contents(&path).ok()?))).collect::<Option<_>>()?;
-        Some(Backup { dir: dir.to_owned(), manifest, files })
+        Some(Backup { manifest, files: Files::read(&disk, dir).ok()? })
     }
 
     pub(super) fn check_exports(&self, backup: &Backup, oracle: &BackupOracle) -> Result<Lengths, Box<dyn Error>> {
@@ -100,8 +104,8 @@ impl Context {
         let disk = SimDisk::new(0, self.swarm.disk());
         disk.lift_limits();
         disk.set_delays(0, 0);
-        backup.write_to(&disk)?;
-        let (dir, mut states) = (BackupDir::new(&disk.process(), &backup.dir), BTreeMap::new());
+        backup.files.write_to(&disk)?;
+        let (dir, mut states) = (BackupDir::new(&disk.process(), &backup.files.dir), BTreeMap::new());
         for export in &dir.read_finished_manifest()?.groups {
             let mut reader = dir.open(export)?;
             reader.sessions()?;
@@ -111,12 +115,23 @@ impl Context {
     }
 }
 
-impl Backup {
+impl Files {
+    pub(super) fn read(disk: &SimDisk, dir: &Path) -> std::io::Result<Self> {
+        let paths = disk.files().into_iter().filter(|path| path.starts_with(dir));
+        let contents = paths.map(|path| Ok((path.clone(), disk.contents(&path)?))).collect::<std::io::Result<_>>()?;
+        Ok(Self { dir: dir.to_owned(), contents })
+    }
+
+    /// The copy of a subdirectory.
+    pub(super) fn within(&self, dir: PathBuf) -> Self {
+        Self { contents: self.contents.iter().filter(|(path, _)| path.starts_with(&dir)).cloned().collect(), dir }
+    }
+
     pub(super) fn write_to(&self, disk: &SimDisk) -> std::io::Result<()> {
         let disk = disk.process();
         disk.remove_dir_all(&self.dir)?;
-        for (path, bytes) in &self.files {
-            disk.create_dir_all(path.parent().expect("it is below the backup directory"))?;
+        for (path, bytes) in &self.contents {
+            disk.create_dir_all(path.parent().expect("it is below the directory"))?;
             disk.create(path)?.write_all_at(bytes, 0)?;
         }
         Ok(())

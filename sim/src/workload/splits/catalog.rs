@@ -9,8 +9,10 @@
 mod outages;
 mod recovery;
 
+use super::application::{HandGroup, Stage};
 use super::context::RunningHost;
 use super::restore::SavedBackup;
+use super::rollback::Expected;
 use super::{Context, MILLI, SECOND};
 use crate::machines::in_memory::Ledger;
 use crate::machines::shard::MACHINE;
@@ -115,6 +117,14 @@ pub(crate) struct Facts {
     pub(super) busy_pool: Cell<Option<(HostId, u32)>>,
     /// A mixed run has episodes left.
     pub(super) has_episodes: Cell<bool>,
+    /// Each episode has its own time limit.
+    pub(super) finished_episodes: Cell<u64>,
+    /// The hosts that a recovery declares lost, until they are wiped. The application does not run there.
+    pub(super) lost: RefCell<BTreeSet<HostId>>,
+    /// All groups that the application has ever started by hand.
+    pub(super) by_hand: RefCell<Vec<Rc<HandGroup>>>,
+    /// The rollback that the driver must follow.
+    pub(super) rollback: RefCell<Option<Expected>>,
     /// What the mishap or the episode waits for.
     pub(super) awaited: RefCell<String>,
     /// The complete backups that episodes have taken, oldest first.
@@ -123,7 +133,7 @@ pub(crate) struct Facts {
     pub(super) allocated: RefCell<BTreeSet<GroupId>>,
     /// The voters that [`SUBJECT`] must end with, if it must exist. It then has a write.
     subject_voters: Cell<Option<usize>>,
-    record: Cell<Option<ClusterRecord>>,
+    pub(super) record: Cell<Option<ClusterRecord>>,
     /// A mishap that precedes the operators is over.
     may_begin: Cell<bool>,
     creates_root: Cell<bool>,
@@ -362,6 +372,10 @@ impl Context {
 
     /// Returns once the group is deleted, or is known not to exist.
     pub async fn delete_for_good(&self, group: GroupId) {
+        self.hand_groups()
+            .iter()
+            .filter(|listed| listed.id == group)
+            .for_each(|listed| listed.stage.set(Stage::Removes));
         let delete = |host: &RunningHost| {
             let deletion = host.node.placement().delete_group(group, LONG_TIMEOUT);
             async {

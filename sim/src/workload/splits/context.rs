@@ -10,8 +10,8 @@ use crate::swarm::Swarm;
 use crate::workload::client::Outcomes;
 use crate::workload::mixed::{Feature, Features};
 use longboat_cluster::Node;
-use longboat_engine::GroupShared;
 use longboat_engine::state::HostShared;
+use longboat_engine::{GroupShared, Starter};
 use longboat_io::Clock;
 use longboat_io::sim::SimDisk;
 use longboat_raft::{GroupId, HostId, Rng, Time};
@@ -77,6 +77,18 @@ pub struct RunningHost {
     pub node: Arc<Node>,
     /// Has no owner once the process has ended.
     pub(super) life: Weak<()>,
+    pub(super) starter: Arc<Starter>,
+}
+
+impl RunningHost {
+    /// Like [`Context::on`], also for an outsider. Returns `None` once the process has ended.
+    pub(super) async fn while_running<T>(&self, request: impl Future<Output = T>) -> Option<T> {
+        let mut request = pin!(request);
+        poll_fn(
+            |cx| if self.life.strong_count() == 0 { Poll::Ready(None) } else { request.as_mut().poll(cx).map(Some) },
+        )
+        .await
+    }
 }
 
 /// Returns at the first poll at which `holds` does.
@@ -161,6 +173,7 @@ impl Context {
             shared: Arc::clone(&incarnation.host.shared),
             node: Arc::clone(&incarnation.node),
             life: Arc::downgrade(&incarnation.life),
+            starter: Arc::clone(&incarnation.host.starter),
         });
         let (outsiders, living) =
             handles.partition(|host| self.oracle.timelines().is_outsider(host.shared.config.host));
@@ -225,6 +238,11 @@ impl Context {
         total.empty_starts += own.empty_starts;
         total.foreign_hosts += own.foreign_hosts;
         total.foundings += own.foundings;
+        total.seats += own.seats;
+        total.wipes += own.wipes;
+        total.restored_exports += own.restored_exports;
+        total.rollbacks += own.rollbacks;
+        total.orphaned_rollbacks += own.orphaned_rollbacks;
     }
 
     /// Adds a line to the timeline.

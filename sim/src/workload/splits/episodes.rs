@@ -35,6 +35,8 @@ pub enum Episode {
     Recovery,
     /// Groups are deleted, and restored into the running cluster.
     OnlineRestore,
+    /// A group is rolled back.
+    Rollback,
     /// Hosts miss a rebuild of the catalog, and return. Only extensions draw it.
     Rebuild,
 }
@@ -50,11 +52,16 @@ enum Flaw {
 
 impl Context {
     pub(super) async fn run_episodes(self) {
+        // Its hosts ask for their seats even before the cluster is founded.
+        if self.starts_by_hand() {
+            self.add_hand_group();
+        }
         let run = async |episode| {
             match episode {
                 Episode::Lag => _ = self.lag().await,
                 Episode::Restore => _ = self.found_from_backup().await,
                 Episode::OnlineRestore => _ = self.delete_and_restore().await,
+                Episode::Rollback => _ = self.roll_back_any().await,
                 Episode::Rebuild => _ = self.rebuild_and_rejoin().await,
                 Episode::Recovery => return self.lose_and_recover().await,
             }
@@ -66,20 +73,22 @@ impl Context {
     /// Draws the episodes. `run` performs one, and returns the hosts whose directories it has emptied.
     pub async fn for_each_episode(&self, run: impl AsyncFn(Episode) -> BTreeSet<HostId>) {
         self.await_set_up().await;
+        self.await_hand_groups().await;
         let mut episodes = vec![Episode::Lag; if self.is_extension { 1 } else { 2 }];
         for _ in 0..=usize::from(self.has(Feature::Repeats)) {
-            episodes.extend(self.features.founds_from_backup().then_some(Episode::Restore));
+            episodes.extend(self.features.with_catalog(Feature::Restore).then_some(Episode::Restore));
             episodes.extend(self.has(Feature::Recovery).then_some(Episode::Recovery));
-            episodes.extend(self.features.restores_online().then_some(Episode::OnlineRestore));
+            episodes.extend(self.features.with_catalog(Feature::OnlineRestores).then_some(Episode::OnlineRestore));
+            episodes.extend(self.features.with_catalog(Feature::Rollbacks).then_some(Episode::Rollback));
         }
         episodes.extend((self.is_extension && self.has(Feature::Recovery)).then_some(Episode::Rebuild));
         let mut mistakes = self.draw_mistakes();
         while !episodes.is_empty() || !mistakes.is_empty() {
+            self.facts.finished_episodes.set(self.facts.finished_episodes.get() + 1);
             self.pause(PAUSE_NANOS).await;
             let at = self.rng().below((episodes.len() + mistakes.len()) as u64);
             if let Some(at) = (at as usize).checked_sub(episodes.len()) {
-                self.make_mistake(mistakes.remove(at)).await;
-                self.regain_voters(&BTreeSet::new()).await;
+                self.mend(&self.make_mistake(mistakes.remove(at)).await).await;
                 continue;
             }
             match episodes.remove(at as usize) {
@@ -89,7 +98,7 @@ impl Context {
                     run(Episode::Lag).await;
                     self.facts.is_calm.set(false);
                 }
-                episode => self.regain_voters(&run(episode).await).await,
+                episode => self.mend(&run(episode).await).await,
             }
         }
         self.pause(PAUSE_NANOS).await;
@@ -245,6 +254,13 @@ impl Context {
         }
     }
 
+    /// Returns once the cluster has got over an episode that has emptied the directories of these hosts.
+    async fn mend(&self, wiped: &BTreeSet<HostId>) {
+        self.regain_voters(wiped).await;
+        self.mend_hand_groups(wiped).await;
+        self.await_hand_groups().await;
+    }
+
     /// Returns once every group has its voters, and no other member than one that is being added.
     async fn regain_voters(&self, lost: &BTreeSet<HostId>) {
         loop {
@@ -289,7 +305,7 @@ impl Context {
         Some(())
     }
 
-    fn newest_members(&self, group: GroupId) -> Option<Arc<Membership>> {
+    pub(super) fn newest_members(&self, group: GroupId) -> Option<Arc<Membership>> {
         let views = self.replicas(group).into_iter().map(|replica| (replica.epoch(), replica.membership()));
         views
             .max_by_key(|(epoch, members)| (*epoch, members.change_id, members.hosts.len()))

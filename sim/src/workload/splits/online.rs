@@ -3,11 +3,13 @@
 //! Checked: a group is refused while it or a later child of it owns its keys. Otherwise a repeated restore succeeds, and the
 //! reference history of those keys continues from the backup.
 
+use super::backup::Files;
 use super::catalog::{LONG_TIMEOUT, RETRY_NANOS};
-use super::context::both;
+use super::context::{RunningHost, both};
 use super::restore::{SavedBackup, UNDONE_NANOS};
 use super::{Backup, Context};
 use crate::check::splits::Deletion;
+use crate::workload::mixed::Feature;
 use longboat::{OnlineRestoreError, OnlineRestoreOptions, OnlineRestoreReport, RestoreOutcome};
 use longboat_raft::GroupId;
 use std::rc::Rc;
@@ -43,7 +45,9 @@ impl Context {
         };
         both(restore(), restore()).await;
         self.oracle.end_restore();
-        self.outcomes.borrow_mut().online_restores += 1;
+        let mut outcomes = self.outcomes.borrow_mut();
+        outcomes.online_restores += 1;
+        outcomes.restored_exports += u64::from(self.has(Feature::Exports));
         Some(())
     }
 
@@ -68,7 +72,7 @@ impl Context {
     }
 
     /// Whether all hosts run, and none has a state of the group.
-    fn is_nowhere(&self, group: GroupId) -> bool {
+    pub(super) fn is_nowhere(&self, group: GroupId) -> bool {
         let lacks =
             |id| self.host(id).is_some_and(|host| host.shared.hosted_replica(group).is_none_or(|r| r.is_blank()));
         self.all_hosts().all(lacks)
@@ -90,10 +94,28 @@ impl Context {
         backup: &Backup,
         options: OnlineRestoreOptions,
     ) -> Option<Result<OnlineRestoreReport, OnlineRestoreError>> {
-        let host = self.any_host()?;
+        self.restore_files(&backup.files, options).await
+    }
+
+    /// The same, from a backup or from exports.
+    pub(super) async fn restore_files(
+        &self,
+        files: &Files,
+        options: OnlineRestoreOptions,
+    ) -> Option<Result<OnlineRestoreReport, OnlineRestoreError>> {
+        self.restore_at(&self.any_host()?, files, options).await
+    }
+
+    /// The same, at this host.
+    pub(super) async fn restore_at(
+        &self,
+        host: &RunningHost,
+        files: &Files,
+        options: OnlineRestoreOptions,
+    ) -> Option<Result<OnlineRestoreReport, OnlineRestoreError>> {
         let (id, options) = (host.shared.config.host, options.timeout(LONG_TIMEOUT));
-        backup.write_to(&self.disk(id).0).ok()?;
-        let outcome = self.on(&host.shared, host.cluster().restore(&backup.dir, options.clone())).await?;
+        files.write_to(&self.disk(id).0).ok()?;
+        let outcome = self.on(&host.shared, host.cluster().restore(&files.dir, options.clone())).await?;
         self.awaits(format!("host {id}: the restore with {options:?} gave {outcome:?}"));
         Some(outcome)
     }
@@ -104,7 +126,8 @@ impl Context {
         SavedBackup { backup, .. }: &SavedBackup,
         group: GroupId,
     ) -> Option<Result<RestoreOutcome, OnlineRestoreError>> {
-        let outcome = self.restore_at_any_host(backup, OnlineRestoreOptions::default().groups([group])).await?;
+        let (files, options) = self.draw_source(backup, group);
+        let outcome = self.restore_files(&files, options.groups([group])).await?;
         match outcome.as_ref().map(|report| &report.groups[..]) {
             Ok([restored]) if restored.group == group => Some(Ok(restored.outcome)),
             Ok(others) => {

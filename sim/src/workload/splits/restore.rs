@@ -31,6 +31,7 @@ impl Context {
         let saved = self.take_complete_backup().await?;
         let roll_back = || {
             self.oracle.begin_founding(&saved.history);
+            self.expect_founding(&saved.backup);
             // They are those of the old cluster.
             self.facts.backups.take();
         };
@@ -59,11 +60,11 @@ impl Context {
             self.pause(RETRY_NANOS).await;
             let Some(host) = self.any_host() else { continue };
             let id = host.shared.config.host;
-            if backup.write_to(&self.disk(id).0).is_err() {
+            if backup.files.write_to(&self.disk(id).0).is_err() {
                 continue;
             }
             let outcome =
-                self.on(&host.shared, host.cluster().init_from_backup(&backup.dir, LONG_TIMEOUT, |_| {})).await;
+                self.on(&host.shared, host.cluster().init_from_backup(&backup.files.dir, LONG_TIMEOUT, |_| {})).await;
             self.awaits(format!("host {id}: the founding from a backup gave {outcome:?}"));
             if matches!(outcome, Some(Ok(_) | Err(OnlineRestoreError::AlreadyRestored))) {
                 return;

@@ -1,12 +1,10 @@
 //! The mishaps after which all hosts return with their data.
 
 use super::{Context, LEDGER, LONG_TIMEOUT, MILLI, RETRY_NANOS, SECOND, SUBJECT, VICTIM};
-use crate::machines::in_memory::{Add, Ledger};
 use crate::workload::splits::context::both;
 use longboat::{InitOptions, NewGroup, OnlineRestoreOptions, PlacementError};
 use longboat_engine::config::FIRST_EPOCH;
-use longboat_raft::{HostId, ProposeOptions};
-use longboat_rsm::{Pending, PendingBatch};
+use longboat_raft::HostId;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -22,6 +20,13 @@ impl Context {
         // A host that is closing is not listed, and still has its disk until the driver's next turn.
         self.pause(MILLI).await;
         self.wait_until(|| self.facts.held.borrow().iter().all(|host| self.host(*host).is_none())).await;
+    }
+
+    /// Cuts the power of a host, and lets it restart after a moment.
+    pub(crate) async fn crash(&self, host: HostId) {
+        self.hold([host]).await;
+        self.pause(RETRY_NANOS).await;
+        self.facts.held.borrow_mut().remove(&host);
     }
 
     /// Waits for the operators' requests under way. An initialization needs all hosts that it has met.
@@ -154,17 +159,11 @@ impl Context {
     }
 
     pub(crate) async fn write_subject(&self) -> Option<u64> {
-        let (replica, command) = (self.any_replica(SUBJECT)?, Add { serial: self.fresh_number(), padding: 0 });
-        let deadline = replica.deadline_after(self.timeout());
-        let (completion, slots) =
-            replica.enqueue::<Ledger>(std::iter::once(command), ProposeOptions::default(), deadline).ok()?.pop()?;
-        self.outcome(&replica, Ok(Pending::new(completion, slots.start))).await.ok()
+        self.write_ledger(&*self.any_replica(SUBJECT)?).await
     }
 
     /// Returns the number of its writes.
     pub(crate) async fn read_subject(&self) -> Option<u64> {
-        let replica = self.any_replica(SUBJECT)?;
-        let part = replica.enqueue_reads::<Ledger>(std::iter::once(()), replica.deadline_after(self.timeout())).ok()?;
-        Some(self.on(&replica.host, PendingBatch::new(vec![part])).await?.pop()?.ok()?.count)
+        self.read_ledger(&*self.any_replica(SUBJECT)?).await
     }
 }

@@ -20,8 +20,18 @@ impl Context {
     /// Returns the lost hosts. Operators pause meanwhile, and clients do not.
     pub(crate) async fn lose_and_recover(&self) -> BTreeSet<HostId> {
         self.await_catalog_voters().await;
-        let backup = if self.features.restores_online() { self.back_up_before_a_split().await } else { None };
+        let backup = if self.features.with_catalog(Feature::OnlineRestores) {
+            self.back_up_before_a_split().await
+        } else {
+            None
+        };
+        self.export_hand_groups().await;
         let lost = self.lose_hosts().await;
+        if self.features.with_catalog(Feature::Wipes) {
+            self.run_wiped(&lost).await;
+        }
+        self.facts.lost.replace(lost.clone());
+        self.expect_recovery();
         self.oracle.begin_recovery(lost.clone());
         let catalog = self.facts.record.get().map(|record| record.group);
         let is_saved = |group| backup.as_ref().is_some_and(|backup| backup.history.has(group));
@@ -34,12 +44,16 @@ impl Context {
         }
         self.facts.created.borrow_mut().retain(|group, _| is_complete && !impaired.contains(group));
         self.facts.deleted.borrow_mut().retain(|_, _| is_complete);
+        if !is_complete {
+            self.forget_with_catalog(&impaired);
+        }
         self.resume_after_recovery().await;
         if self.has(Feature::Catalog) && self.has(Feature::Restore) {
             // Its groups have yet to regain their voters.
             self.take_complete_backup().await;
         }
         self.restart_empty(&lost).await;
+        self.facts.lost.take();
         lost
     }
 
@@ -104,7 +118,7 @@ impl Context {
 
     /// A cluster with ordinary groups loses none of their hosts. One that can restore a group often loses all of its.
     fn draw_lost_hosts(&self) -> BTreeSet<HostId> {
-        if self.features.restores_online() && self.rng().chance(500) {
+        if self.features.with_catalog(Feature::OnlineRestores) && self.rng().chance(500) {
             let voters = self.voter_hosts(self.any_group());
             if (2..=MAJORITY.len()).contains(&voters.len()) {
                 return voters.into_iter().collect();

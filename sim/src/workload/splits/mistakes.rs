@@ -1,43 +1,78 @@
-//! The mistakes that strict hosts and the handshake refuse.
+//! Hosts that start on empty directories or in another cluster, and that the catalog and the handshake keep harmless.
 //!
-//! Checked: hosts without their volumes begin nothing, and a host of another cluster exchanges no frame.
+//! Checked: hosts without their data begin nothing, although they run their usual start-up code, and a host of another cluster exchanges no frame.
 
+use super::application::first_members;
 use super::catalog::{LEDGER, Ledgers, RETRY_NANOS, SUBJECT};
 use super::context::{RunningHost, all, both, next_poll};
 use super::{Context, SECOND};
 use crate::workload::mixed::Feature;
 use longboat::{InitOptions, NewGroup};
 use longboat_engine::{MachineFactory, Start, StartSpec};
-use longboat_raft::{HostId, Member, Membership, ReplicaId, StoreId};
+use longboat_raft::{HostId, ReplicaId};
 use std::collections::BTreeSet;
-use std::future::poll_fn;
-use std::pin::pin;
 use std::sync::Arc;
-use std::task::Poll;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Mistake {
     UnmountedVolumes,
+    WipedHost,
     ForeignHost,
 }
 
 impl Context {
     pub(super) fn draw_mistakes(&self) -> Vec<Mistake> {
-        let (is_strict, has_catalog) = (self.features.is_strict(), self.has(Feature::Catalog));
+        let has = |feature| self.features.with_catalog(feature);
         let drawn = [
-            (Mistake::UnmountedVolumes, is_strict),
-            (Mistake::ForeignHost, self.has(Feature::ForeignHosts) && has_catalog && self.swarm.streams.is_some()),
+            (Mistake::UnmountedVolumes, has(Feature::Wipes)),
+            (Mistake::WipedHost, has(Feature::Wipes) && !self.is_extension),
+            (Mistake::ForeignHost, has(Feature::ForeignHosts) && self.swarm.streams.is_some()),
         ];
         drawn.into_iter().filter(|(_, is_drawn)| *is_drawn).map(|(mistake, _)| mistake).collect()
     }
 
-    pub(super) async fn make_mistake(&self, mistake: Mistake) {
+    /// Returns the hosts whose directories it has emptied.
+    pub(super) async fn make_mistake(&self, mistake: Mistake) -> BTreeSet<HostId> {
         self.await_catalog_voters().await;
         self.awaits(format!("the mistake {mistake:?} does not end"));
         match mistake {
             Mistake::UnmountedVolumes => self.start_without_volumes().await,
+            Mistake::WipedHost => return self.wipe_one_host().await,
             Mistake::ForeignHost => self.run_foreign_host().await,
         }
+        BTreeSet::new()
+    }
+
+    /// The catalog keeps its quorum, and so it is the catalog that must refuse the host's seats.
+    async fn wipe_one_host(&self) -> BTreeSet<HostId> {
+        let mut hosts = Vec::from_iter(self.all_hosts());
+        if self.starts_by_hand() {
+            hosts = Vec::from_iter(self.begin_by_hand().await.hosts.clone());
+        }
+        self.export_hand_groups().await;
+        self.awaits("the voters of the catalog do not all run".to_owned());
+        self.wait_until(|| self.catalog_can_spare_a_host()).await;
+        let wiped = BTreeSet::from_iter(self.pick(&hosts));
+        self.wipe(wiped.clone()).await;
+        next_poll().await;
+        self.outcomes.borrow_mut().wipes += 1;
+        wiped
+    }
+
+    fn catalog_can_spare_a_host(&self) -> bool {
+        let Some(catalog) = self.facts.record.get().map(|record| record.group) else { return false };
+        let running = BTreeSet::from_iter(self.replicas(catalog).iter().map(|replica| replica.replica));
+        self.newest_members(catalog).is_some_and(|members| {
+            !members.is_joint() && members.voters.len() >= 3 && members.voters.is_subset(&running)
+        })
+    }
+
+    /// Lets hosts that are down run on empty directories beside the others, and then stops them again.
+    pub(super) async fn run_wiped(&self, hosts: &BTreeSet<HostId>) {
+        self.restart_empty(hosts).await;
+        self.pause(SECOND).await;
+        self.outcomes.borrow_mut().wipes += 1;
+        self.hold(hosts.clone()).await;
     }
 
     /// The other hosts stay down, so that nothing tells the empty ones of their cluster.
@@ -73,7 +108,7 @@ impl Context {
         let inits = [options.clone(), options.rebuild(lost)].map(|options| host.cluster().init(options));
         let group = NewGroup::new(SUBJECT, LEDGER, members.iter().copied()).unreachable_hosts_max(usize::MAX);
         let begins = both(host.node.placement().create_group(group, timeout), self.try_to_bootstrap(&host, members));
-        while_running(&host, both(all(inits), begins)).await;
+        host.while_running(both(all(inits), begins)).await;
         if host.cluster().record().is_some() || !host.shared.registry.groups().is_empty() {
             self.oracle.violate(format!("host {id} has begun a cluster or a group without its volume"));
         }
@@ -82,9 +117,8 @@ impl Context {
 
     async fn try_to_bootstrap(&self, host: &RunningHost, members: &BTreeSet<HostId>) {
         let id = host.shared.config.host;
-        let voters = members.iter().map(|host| (ReplicaId(host.0), Member { host: *host, store: StoreId::ZERO }));
         let built = Ledgers(Arc::clone(&self.swarm)).build(SUBJECT, ReplicaId(id.0), false).expect("it cannot fail");
-        let spec = StartSpec::of(Start::Bootstrap(Arc::new(Membership::from_voters(voters))), built);
+        let spec = StartSpec::of(Start::Bootstrap(first_members(members)), built);
         if host.node.take_seats([&spec]).await.is_ok() {
             self.oracle.violate(format!("host {id} may bootstrap a group without its volume"));
         }
@@ -105,10 +139,4 @@ impl Context {
         self.oracle.timelines().set_foreign(None);
         self.facts.held.take();
     }
-}
-
-/// Like [`Context::on`], for a host that is an outsider.
-async fn while_running(host: &RunningHost, request: impl Future<Output = ()>) {
-    let mut request = pin!(request);
-    poll_fn(|cx| if host.life.strong_count() == 0 { Poll::Ready(()) } else { request.as_mut().poll(cx) }).await;
 }
