@@ -121,6 +121,8 @@ pub(crate) struct Facts {
     pub(super) finished_episodes: Cell<u64>,
     /// The hosts that a recovery declares lost, until they are wiped. The application does not run there.
     pub(super) lost: RefCell<BTreeSet<HostId>>,
+    /// Those hosts run on empty directories before that recovery.
+    pub(super) runs_wiped: Cell<bool>,
     /// All groups that the application has ever started by hand.
     pub(super) by_hand: RefCell<Vec<Rc<HandGroup>>>,
     /// The rollback that the driver must follow.

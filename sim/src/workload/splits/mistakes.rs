@@ -9,7 +9,7 @@ use super::{Context, SECOND};
 use crate::workload::mixed::Feature;
 use longboat::{InitOptions, NewGroup};
 use longboat_engine::{MachineFactory, Start, StartSpec};
-use longboat_raft::{HostId, ReplicaId};
+use longboat_raft::{GroupId, HostId, ReplicaId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -69,10 +69,18 @@ impl Context {
 
     /// Lets hosts that are down run on empty directories beside the others, and then stops them again.
     pub(super) async fn run_wiped(&self, hosts: &BTreeSet<HostId>) {
+        self.facts.runs_wiped.set(true);
         self.restart_empty(hosts).await;
         self.pause(SECOND).await;
         self.outcomes.borrow_mut().wipes += 1;
         self.hold(hosts.clone()).await;
+        self.facts.runs_wiped.set(false);
+    }
+
+    /// Whether the hosts that [run wiped](Self::run_wiped) have had all replicas of the group.
+    pub(super) fn is_wiped_out(&self, group: GroupId) -> bool {
+        let lacks = |host: &RunningHost| host.shared.hosted_replica(group).is_none_or(|replica| replica.is_blank());
+        self.facts.runs_wiped.get() && self.hosts().iter().all(lacks)
     }
 
     /// The other hosts stay down, so that nothing tells the empty ones of their cluster.

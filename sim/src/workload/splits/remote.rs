@@ -168,6 +168,7 @@ impl<S: Shards> Caller<S> {
             {
                 self.routes[usize::from(key)] = oracle.owner(key);
             }
+            UnknownGroup if self.context.is_wiped_out(error.group) => {}
             Timeout | Interrupted | NotServed | SessionExpired | Closed => {}
             _ => oracle.violate(format!("a client's request failed: {error}")),
         }
