@@ -57,7 +57,17 @@ fn every_key_has_one_owner_with_every_acknowledged_write() {
     let count = variable("LONGBOAT_SEEDS").unwrap_or(if first.is_some() { 1 } else { SEEDS });
     let totals = run_all((first.unwrap_or(0)..).take(count as usize));
     if first.is_none() && count >= SEEDS {
-        for event in ["writes", "splits", "merges", "backups", "restores", "online restores", "recoveries", "faults"] {
+        for event in [
+            "writes",
+            "splits",
+            "merges",
+            "backups",
+            "restores",
+            "online restores",
+            "rollbacks",
+            "recoveries",
+            "faults",
+        ] {
             assert!(totals.get(event) > Some(&0), "no {event} took place: {totals:?}");
         }
     }

@@ -75,24 +75,25 @@ impl Context {
             self.pause(LOOK_NANOS).await;
             let host = self.host(id).or_else(|| self.outsider(id));
             let Some(host) = host.filter(|_| !self.facts.lost.borrow().contains(&id)) else { continue };
-            let outcome = match (group.stage.get(), host.shared.group(group.id)) {
-                (Stage::Runs, None) => host.while_running(self.start_up(&host, &group)).await,
-                (Stage::Runs, Some(replica)) if !replica.is_closed() => None,
-                (Stage::Runs | Stage::Removes, Some(replica)) => {
-                    host.starter.stop_incarnation(replica);
-                    None
-                }
-                (Stage::Removes, None) => {
-                    drop(host.starter.remove_data(group.id));
-                    None
-                }
-                (Stage::Dropped, _) => None,
-            };
-            if let Some(Err(error)) = outcome {
+            if let Some(Err(error)) = host.while_running(self.look_after(&host, &group)).await {
                 self.say(format!("host {id}: the start of group {} gave {error:?}", group.id));
                 self.pause(RETRY_NANOS).await;
             }
         }
+    }
+
+    async fn look_after(&self, host: &RunningHost, group: &HandGroup) -> Result<(), StartError> {
+        let removes = group.stage.get() == Stage::Removes;
+        match host.shared.group(group.id) {
+            _ if !self.is_listed(group) => {}
+            Some(replica) if removes || replica.is_closed() => host.starter.stop_incarnation(replica),
+            Some(_) => {}
+            None if removes && host.shared.hosted_replica(group.id).is_some() => {
+                drop(host.starter.remove_data(group.id))
+            }
+            None => return self.start_up(host, group).await,
+        }
+        Ok(())
     }
 
     /// Starts the stored replica, or else begins the replica of an initial member.
