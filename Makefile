@@ -18,7 +18,7 @@ help: ## list the targets
 demo: ## kill hosts of a 3-host, 64-group cluster under load; check that no acknowledged write is lost
 	@scripts/demo.sh
 
-demo-repair: ## lose two of three hosts and restore their groups from exported snapshots
+demo-repair: ## lose two of three hosts and found a new cluster from exported snapshots
 	@scripts/demo.sh --repair --groups 16
 
 demo-scale: setup ## under load, grow 3 hosts to 5, split and merge, replace a dead host, back up, restore, and recover from a lost quorum

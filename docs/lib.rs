@@ -28,6 +28,8 @@ mod pages {
     struct Snapshots;
     #[doc = include_str!("guide/sharding.md")]
     struct Sharding;
+    #[doc = include_str!("guide/hash-shards.md")]
+    struct HashShards;
     #[doc = include_str!("operate/backup.md")]
     struct BackUpAndRestore;
     #[doc = include_str!("reference/backup.md")]
