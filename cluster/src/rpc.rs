@@ -37,7 +37,7 @@ pub trait Call {
 /// A request that is sent as its ID and then postcard. [`Node::serve`](crate::Node::serve) sets its handler.
 pub trait Method: Serialize + DeserializeOwned + Send + 'static {
     /// Its number on the wire. A request or reply that changes needs a new one. Never reuse a number: earlier
-    /// releases had 40, 80, 81, 103 and 120.
+    /// releases had 40, 64, 80, 81, 103, 120 and 143.
     const ID: u8;
     /// Whether external clients may send it. Its handler must not rely on [`Context::from`] then.
     const IS_FOR_CLIENTS: bool = false;

@@ -267,8 +267,6 @@ pub mod clusters {
 ///   the child has also run `recover` and elected a leader. Both delays grow with the size of the child. A split in
 ///   place takes the same time at any size.
 /// - The child's first snapshot cannot have attached files.
-/// - Without a catalog, a host that is down cannot check the child's ID. If that host has an unrelated group with the
-///   same ID, its replica of the parent stops until the other group's data is removed.
 /// - Until the child has committed, the parent's snapshots wait and its membership changes fail with
 ///   `ChangeError::InFlight`.
 /// - Without `pre_vote`, the child's first election may take an election timeout.

@@ -23,7 +23,7 @@ pub enum GroupState {
     Live,
     /// Its deletion has begun, and some host may still have a replica.
     Deleting,
-    /// It was deleted. Only an import, which starts a later epoch, brings it back.
+    /// It was deleted. Only a restore, which starts a later epoch, brings it back.
     Deleted,
 }
 

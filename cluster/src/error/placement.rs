@@ -127,7 +127,7 @@ pub enum PlacementError {
     /// The cluster's catalog, which decides creations and deletions, has no quorum. Nothing was changed.
     #[error("the cluster's catalog is unavailable: {0}; see `longboat cluster health`")]
     CatalogUnavailable(String),
-    /// An import, a restore or a recovery has started another epoch of the group than the request is for.
+    /// A restore or a recovery has started another epoch of the group than the request is for.
     #[error("the group's leader is in epoch {found}, not {expected}; read the membership again")]
     EpochMismatch {
         /// The epoch that the request was derived from, or began in.

@@ -143,7 +143,7 @@ impl OnlineRestoreOptions {
         Self { factory: Some(name.into()), ..self }
     }
 
-    /// Accepts a backup that lacks groups. They stay missing, until you restore them from another backup or delete them.
+    /// Accepts a backup that lacks groups. They stay missing, until you restore them from exports or delete them.
     pub fn allow_partial(self, allows_partial: bool) -> Self {
         Self { allows_partial, ..self }
     }

@@ -3,7 +3,6 @@
 use super::RETRY_PAUSE;
 use crate::rpc::{Context, Method};
 use crate::{ClusterError, Node};
-use longboat_engine::{EpochOrder, ReplicaEvent};
 use longboat_raft::{GroupEpoch, GroupId, History, HostId, ReplicaId, Time};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -33,17 +32,7 @@ impl Method for Revive {
     type Reply = Result<()>;
 }
 
-/// Stops the replicas that are in an earlier epoch than the given one, for good. They keep their data.
-#[derive(Default, Serialize, Deserialize)]
-pub(crate) struct End(pub(crate) Vec<(GroupId, GroupEpoch)>);
-
-impl Method for End {
-    const ID: u8 = 143;
-    type Reply = Result<()>;
-}
-
 pub(crate) fn serve(node: &Node) {
-    node.serve(end);
     node.serve(clear);
     node.serve(revive);
     node.serve(super::retire::serve);
@@ -68,15 +57,6 @@ where
             Ok(reply) => return reply,
         }
     }
-}
-
-async fn end(node: Arc<Node>, End(lives): End, call: Context) -> Result<()> {
-    let earlier = |&(group, by): &(_, _)| Some((node.host().group(group).filter(|own| own.epoch() < by)?, by));
-    let running = Vec::from_iter(lives.iter().filter_map(earlier).filter(|(own, _)| !own.is_stopping()));
-    let orders = lives.into_iter().map(|(group, epoch)| EpochOrder::ending(group, epoch)).collect();
-    crate::epochs::orders::accept(&node, orders, call.deadline).await?;
-    running.into_iter().for_each(|(replica, by)| replica.emit(|| ReplicaEvent::Superseded { by }));
-    Ok(())
 }
 
 async fn clear(node: Arc<Node>, Clear(replicas): Clear, _: Context) -> Result<()> {

@@ -11,7 +11,7 @@ use std::fmt;
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum StrayReason {
-    /// An import, a restore or a recovery has started a later epoch of its group.
+    /// A restore or a recovery has started a later epoch of its group.
     Superseded,
     /// Its group was deleted, and no factory manages it.
     Deleted,

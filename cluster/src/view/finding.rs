@@ -60,8 +60,7 @@ named_enum! {
         HostDraining = "host_draining",
         /// A recovery has declared a host lost, and it is not retired yet. Follow the printed remedy.
         HostLost = "host_lost",
-        /// A host has missed a restore, has received a different restore, or waits for a majority of the restored
-        /// hosts.
+        /// A host has missed the offline restore of an earlier release, or has not finished it.
         Timeline = "timeline",
         /// The cluster has no catalog, and so no controller. Nothing is repaired, and a group whose hosts are all down
         /// is not seen. Run `longboat cluster init`.

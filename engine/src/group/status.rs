@@ -66,9 +66,10 @@ fn diagnose(error: RequestError) -> Option<Diagnosis> {
         RequestError::OriginMismatch => {
             (Problem::OriginMismatch, "it was created from other members or another export than its peers".to_owned())
         }
-        RequestError::Superseded => {
-            (Problem::Superseded, "an import moved the group to a later epoch without this replica".to_owned())
-        }
+        RequestError::Superseded => (
+            Problem::Superseded,
+            "a restore or a recovery moved the group to a later epoch without this replica".to_owned(),
+        ),
         _ => return None,
     };
     Some(Diagnosis::new(problem, cause))

@@ -94,7 +94,6 @@ pub(super) fn initial_state(
         Start::Snapshot(record, fingerprint) | Start::InPlace(record, fingerprint) => {
             return Ok(state_of(*record, History::new(FIRST_EPOCH, fingerprint), group, replica));
         }
-        Start::Import(record, history) => return Ok(state_of(*record, history, group, replica)),
         Start::Restart => return Err(StartError::NotFound(group)),
     };
     let fingerprint = if membership.hosts.is_empty() {

@@ -17,8 +17,6 @@ pub(crate) enum NewStorage {
     Empty,
     /// A snapshot replaces whatever is in it.
     Replaced,
-    /// An import replaces it, even if neither has a command.
-    Stale,
     /// It has the state that a split in place has left there.
     Seeded,
 }
@@ -79,7 +77,7 @@ impl Opened {
         // Storage that cannot be opened may contain anything.
         let is_unknown = self.failed.is_some();
         let may_have_state = is_unknown || !self.has.is_zero();
-        let marked = match storage == NewStorage::Stale || (storage == NewStorage::Replaced && may_have_state) {
+        let marked = match storage == NewStorage::Replaced && may_have_state {
             true => store.distrust_storage(group, replica, FIRST_EPOCH),
             false => store.trust_storage(group, replica),
         };

@@ -25,8 +25,8 @@ use bytes::Bytes;
 use crossbeam_channel::Sender;
 use longboat_logdb::{GroupState, LogReader, SnapshotRecord};
 use longboat_raft::{
-    Core, CoreConfig, Fingerprint, GroupId, Guard, HardState, History, Index, LogPos, Membership, ReplicaId,
-    ReplicaKind, Restored, Run, SnapshotMeta,
+    Core, CoreConfig, Fingerprint, GroupId, Guard, HardState, Index, LogPos, Membership, ReplicaId, ReplicaKind,
+    Restored, Run, SnapshotMeta,
 };
 use longboat_rsm::{DynMachine, Pending, RequestError, WitnessMachine};
 use parking_lot::Mutex;
@@ -56,8 +56,6 @@ pub enum Start {
     InPlace(Box<SnapshotRecord>, Fingerprint),
     /// Like [`Start::Bootstrap`], with an encoded command as the first entry. It must be the same on every host too.
     Create(Arc<Membership>, Bytes),
-    /// Begins a later epoch from an imported, locally durable snapshot.
-    Import(Box<SnapshotRecord>, History),
 }
 
 /// One replica to start.
@@ -316,10 +314,9 @@ impl Starter {
         if let Some(corrupt) = state.as_ref().and_then(QuarantinedReplica::of) {
             return Err(corrupt.refusal());
         }
-        let has_snapshot = matches!(start, Start::Snapshot(..) | Start::InPlace(..) | Start::Import(..));
+        let has_snapshot = matches!(start, Start::Snapshot(..) | Start::InPlace(..));
         let storage = match start {
             Start::InPlace(..) => NewStorage::Seeded,
-            Start::Import(..) => NewStorage::Stale,
             Start::Join | Start::Snapshot(..) => NewStorage::Replaced,
             _ => NewStorage::Empty,
         };

@@ -17,7 +17,7 @@ named_enum! {
         MachineFailed = "machine_failed",
         /// The replica stopped because it was created from other members or another export than its peers.
         OriginMismatch = "origin_mismatch",
-        /// The replica stopped because an import, a restore or a recovery moved the group to a later epoch without it.
+        /// The replica stopped because a restore or a recovery moved the group to a later epoch without it.
         Superseded = "superseded",
         /// The replica's step worker did not answer `group_summaries` for 5 s, so only its last published state is
         /// reported, without lag and quiescence. `status` waits for the worker.
@@ -62,7 +62,7 @@ impl Problem {
             Self::Quarantined => "replica is quarantined",
             Self::MachineFailed => "replica is stopped because its state machine failed",
             Self::OriginMismatch => "replica is stopped because it has another origin than its peers",
-            Self::Superseded => "replica is superseded by an import",
+            Self::Superseded => "replica is superseded by a later epoch",
             Self::WorkerStalled => "step worker does not respond",
             Self::NoQuorum => "group has no quorum",
             Self::NotJoined => "replica has not joined its group",

@@ -132,8 +132,7 @@ impl Factory {
     /// It is called after the state machine has closed and the replica's tombstone is durable, and before the group
     /// can start here again. It may be called again after a crash or an error, so it must succeed if there is no storage.
     ///
-    /// It also runs for `remove_data`, and when a restore or an import replaces the replica by a replica with another
-    /// ID.
+    /// It also runs for `remove_data`, and when a restore replaces the replica.
     pub fn on_delete(
         self,
         delete: impl Fn(GroupId, ReplicaId) -> Result<(), MachineError> + Send + Sync + 'static,

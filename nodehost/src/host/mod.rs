@@ -170,7 +170,7 @@ pub struct HostInfo {
     pub dropped_unknown: u64,
     /// The number of messages dropped because the sender is fenced: its host lost the store that held the replica.
     pub dropped_fenced: u64,
-    /// The number of messages dropped for a group epoch mismatch, which means that one of the hosts missed an import,
+    /// The number of messages dropped for a group epoch mismatch, which means that one of the hosts missed a restore,
     /// or for an [origin mismatch](crate::ReplicaEvent::OriginMismatch).
     pub dropped_epoch: u64,
     /// The number of malformed frames received.
