@@ -385,7 +385,12 @@ impl Coordinator {
         let groups =
             Vec::from_iter(plans.iter().map(|plan| plan.report(|host| running.contains(&(plan.life.group, host)))));
         for group in groups.iter().filter(|group| group.stored.is_empty()) {
-            self.node.placement().locate_group(group.group, REQUEST_TIMEOUT).await?;
+            let locate = || self.node.placement().locate_group(group.group, REQUEST_TIMEOUT);
+            match locate().await {
+                // The controller may be moving it, and the hosts answer at different moments.
+                Err(PlacementError::UnknownGroup(_)) => locate().await?,
+                located => located?,
+            };
         }
         Ok(groups)
     }
