@@ -112,6 +112,10 @@ impl Context {
         }
         let spec = spec(Start::Bootstrap(first_members(&group.hosts)), replica);
         if !host.starter.has_replica(group.id) {
+            // Only the report of a recovery tells whether the catalog still knows the seats.
+            if !self.facts.lost.borrow().is_empty() {
+                return Ok(());
+            }
             let outcome = host.node.take_seats([&spec]).await;
             if matches!(outcome, Ok(()) | Err(StartError::SeatTaken(_) | StartError::GroupDeleted(_))) {
                 group.answered.borrow_mut().insert(store);

@@ -106,7 +106,7 @@ impl Context {
     pub(super) fn forget_with_catalog(&self, named: &BTreeSet<GroupId>) {
         for group in self.hand_groups() {
             group.oracle.borrow_mut().forget_seats();
-            if group.hosts.is_subset(&self.facts.lost.borrow()) && !named.contains(&group.id) {
+            if self.stored_epochs(group.id).is_empty() && !named.contains(&group.id) {
                 group.stage.set(Stage::Dropped);
             }
         }

@@ -83,7 +83,8 @@ impl Context {
         self.stored_epochs(group).into_iter().chain(recorded).max().unwrap_or_default()
     }
 
-    fn stored_epochs(&self, group: GroupId) -> Vec<GroupEpoch> {
+    /// The epoch of each replica that a running host stores.
+    pub(super) fn stored_epochs(&self, group: GroupId) -> Vec<GroupEpoch> {
         self.hosts().iter().filter_map(|host| Some(host.shared.hosted_replica(group)?.epoch)).collect()
     }
 
