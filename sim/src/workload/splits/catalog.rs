@@ -66,7 +66,7 @@ pub(crate) enum Mishap {
     TwoDecommissions,
     /// The three are down several times, so that the catalog loses its quorum in the middle of operations.
     Outages,
-    /// The catalog is rebuilt while the three are down, one of them with the only copy of a group.
+    /// The catalog is rebuilt while the three are down, one of them with the only copy of a group. They then rejoin.
     Rebuild,
     /// It is down during a deletion, and the deleted group is restored.
     Reimport,

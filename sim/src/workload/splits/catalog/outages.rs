@@ -71,6 +71,7 @@ impl Context {
         self.await_initializations().await;
         self.hold(MAJORITY).await;
         self.rebuild(MAJORITY.into()).await;
+        self.facts.rejoining.replace(MAJORITY.into());
         self.pause(SECOND).await;
         self.facts.held.take();
     }
