@@ -58,7 +58,7 @@ impl Hosts {
         self.connected();
         self.finalized();
         let options = OnlineRestoreOptions::default().groups([group]).rollback(true).timeout(TIMEOUT);
-        let options = options.hosts(onto.iter().copied().map(HostId));
+        let options = options.overwrite_storage(true).hosts(onto.iter().copied().map(HostId));
         let cluster = with_a_catalog(&self[onto[0]]);
         let _ = until("the rollback", || match cluster.restore(&source, options.clone()).wait() {
             Err(OnlineRestoreError::RelativeUnavailable { .. }) => None,

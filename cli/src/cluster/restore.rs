@@ -22,6 +22,9 @@ pub(super) struct Restore {
     /// Replace these groups although they exist. Their later writes are lost, except in a copy on their hosts.
     #[arg(long, requires = "groups")]
     rollback: bool,
+    /// Roll back an on-disk state machine that runs on no host, although its state cannot be kept. Copy its storage first.
+    #[arg(long, requires = "rollback")]
+    overwrite_storage: bool,
     #[command(flatten)]
     source: Source,
     /// How long the restore may take.
@@ -60,6 +63,7 @@ impl Restore {
         let mut args = self.source.args(host, &self.from, self.timeout)?;
         args["groups"] = self.groups.into();
         args["dry_run"] = self.dry_run.into();
+        args["overwrite_storage"] = self.overwrite_storage.into();
         args["rollback"] = self.rollback.into();
         let (groups, mut fields) = host.request_rows("restore", args)?;
         fields["groups"] = groups.into();
@@ -140,8 +144,9 @@ pub(super) fn print(out: &mut Out, report: &OnlineRestoreReport) -> Outcome<()> 
         };
         let files = Vec::from_iter(kept.export.iter().chain(&kept.log).map(|path| path.display().to_string()));
         out.line(format_args!(
-            "group {group} was replaced; host {} keeps its old state in {}",
+            "group {group} was replaced; host {} keeps {} in {}",
             kept.host,
+            if kept.export.is_some() { "its old state" } else { "only its log" },
             files.join(" and ")
         ))?;
     }
@@ -149,7 +154,8 @@ pub(super) fn print(out: &mut Out, report: &OnlineRestoreReport) -> Outcome<()> 
     if !stored.is_empty() {
         out.line(format_args!(
             "no factory manages these groups, so they serve once the application starts their replicas, as with \
-             `resume_all` or a restart of its hosts: {}",
+             `resume_all` or a restart of its hosts; if a factory is to manage them instead, run `longboat cluster restore` \
+             with --factory, --rollback and --groups {}",
             stored.join(",")
         ))?;
     }

@@ -95,7 +95,7 @@ pub enum ClusterError {
     /// The host is empty, and has neither founded nor joined a cluster.
     #[error(
         "this host belongs to no cluster yet; check that the volumes with the data directories are mounted, and that the \
-         other hosts run; only if the cluster is new, run `longboat cluster init --new`"
+         other hosts run; only if the cluster is new, run `longboat cluster init --new`, with `--from` to restore a backup"
     )]
     NotFounded,
     /// A new cluster was requested, but this host belongs to one.

@@ -214,8 +214,12 @@ impl Coordinator {
             let text = format!("one rollback replaces at most {ROLLBACK_GROUPS_MAX} groups; name fewer");
             return Err(ClusterError::Invalid(text).into());
         }
-        // Last, since its remedy deletes the range.
-        work.replaced.unknown.map_or(Ok(work), |group| Err(OnlineRestoreError::KeysUnknown(group)))
+        // Last, since their remedies give up data.
+        match (work.replaced.unknown, work.replaced.at_risk.filter(|_| !self.options.overwrites_storage)) {
+            (Some(group), _) => Err(OnlineRestoreError::KeysUnknown(group)),
+            (_, Some(group)) => Err(OnlineRestoreError::StorageNotKept(group)),
+            _ => Ok(work),
+        }
     }
 
     async fn verify(&self, is_needed: impl Fn(&BackupGroup) -> bool) -> Result<()> {

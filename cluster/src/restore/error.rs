@@ -71,6 +71,12 @@ pub enum OnlineRestoreError {
          deletes it with whatever keys it has"
     )]
     KeysUnknown(GroupId),
+    /// A rollback could not keep the old state of an on-disk state machine, because no replica runs with that state.
+    #[error(
+        "no replica of group {0} runs with its state, so a rollback could not keep what its storage holds; start a \
+         replica, or copy that storage yourself and add --overwrite-storage"
+    )]
+    StorageNotKept(GroupId),
     /// A range that a rollback replaces has keys that no export of the named ranges has.
     #[error(
         "range {group} has other keys than those to roll back, as after a merge or an earlier rollback, so after \

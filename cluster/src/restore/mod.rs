@@ -83,6 +83,7 @@ pub struct OnlineRestoreOptions {
     pub(crate) dry_run: bool,
     pub(crate) is_rollback: bool,
     pub(crate) allows_partial: bool,
+    overwrites_storage: bool,
     pub(crate) timeout: Duration,
     founding: Option<Founding>,
 }
@@ -104,6 +105,7 @@ impl Default for OnlineRestoreOptions {
             dry_run: false,
             is_rollback: false,
             allows_partial: false,
+            overwrites_storage: false,
             timeout: Duration::from_secs(3600),
             founding: None,
         }
@@ -129,6 +131,12 @@ impl OnlineRestoreOptions {
     /// after that the catalog's leader finishes the rollback. It needs a finalized upgrade, and replaces at most 10,000 groups.
     pub fn rollback(self, is_rollback: bool) -> Self {
         Self { is_rollback, ..self }
+    }
+
+    /// Lets a rollback replace an on-disk state machine that has failed or is stopped on all its hosts. Only its log and
+    /// any snapshot are kept then, so **copy its storage first**.
+    pub fn overwrite_storage(self, overwrites_storage: bool) -> Self {
+        Self { overwrites_storage, ..self }
     }
 
     /// Places the replicas only on these hosts. By default any host may get one. A group stays on its former hosts as far

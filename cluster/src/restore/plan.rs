@@ -359,7 +359,10 @@ impl Planner<'_> {
     }
 
     /// The factory that is to manage the group. That of a range is named after its key space.
-    fn factory(&self, Selected { export, described, .. }: &Selected, header: &Header) -> Option<String> {
+    fn factory(&self, Selected { export, described, imported }: &Selected, header: &Header) -> Option<String> {
+        if let Some(replica) = imported {
+            return replica.machine.clone();
+        }
         let known = described.as_ref().and_then(|described| described.factory.as_deref());
         let known = known.or_else(|| self.census.factory(export.group)).or(self.options.factory.as_deref());
         let is_offered = |name: &String| self.census.offers.values().any(|offer| offer.setup.machines.contains(name));

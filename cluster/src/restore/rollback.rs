@@ -62,7 +62,11 @@ pub(super) async fn switch(
             }
         }
         if !absent.is_disjoint(&members) && !is_overtaken {
-            return Err(ClusterError::HostsUnreachable { hosts: Vec::from_iter(&absent & &members) });
+            let hosts = Vec::from_iter(&absent & &members);
+            return Err(ClusterError::Timeout(format!(
+                "hosts {hosts:?} do not answer, and may run old replicas; start them, or name them in \
+                 `longboat cluster recover --lost`"
+            )));
         }
     }
     let end = Command::EndRollback { token: rollback.token, stopped: !is_overtaken };

@@ -12,6 +12,7 @@ use crate::ownership::OwnershipFault;
 use crate::survey::Links;
 use longboat_engine::EPOCH_MAX;
 use longboat_raft::{GroupEpoch, GroupId, HostId, Membership, ReplicaId};
+use longboat_rsm::MachineKind;
 use std::collections::{BTreeMap, BTreeSet};
 
 type Result<T> = std::result::Result<T, OnlineRestoreError>;
@@ -34,6 +35,8 @@ pub(super) struct Replaced {
     pub(super) groups: Vec<GroupId>,
     /// One of them that is a range, and cannot tell its keys.
     pub(super) unknown: Option<GroupId>,
+    /// One of them whose state is only in the storage of replicas that cannot export it.
+    pub(super) at_risk: Option<GroupId>,
     /// Their replicas that factories manage.
     pub(super) leftovers: Vec<(HostId, GroupId, ReplicaId, GroupEpoch)>,
     members: BTreeMap<GroupId, Membership>,
@@ -57,9 +60,14 @@ impl Replaced {
             let holder = census.holders(*group).into_iter().max_by_key(|holder| holder.replica.membership.change_id)?;
             Some((*group, holder.replica.membership.clone()))
         };
+        let is_at_risk = |export: &&BackupGroup| {
+            let is_on_disk = || dir.open(export).is_ok_and(|reader| reader.header().kind == MachineKind::OnDisk);
+            named.contains(&export.group) && census.is_silent(export.group) && is_on_disk()
+        };
         let managed = replicas().filter(|own| is_removable(own.replica));
         Ok(Self {
             unknown: groups.iter().copied().find(|group| census.version(*group).is_none() && census.merges(*group)),
+            at_risk: planner.manifest.groups.iter().find(is_at_risk).map(|export| export.group),
             leftovers: managed.map(|it| (it.host, it.replica.group, it.replica.replica, it.replica.epoch)).collect(),
             members: groups.iter().filter_map(newest).collect(),
             ends: groups.iter().map(|it| (*it, GroupEpoch(census.last_epoch(*it).0 + 1).min(EPOCH_MAX))).collect(),

@@ -3,7 +3,7 @@
 #![forbid(unsafe_code)]
 
 use longboat::{
-    GroupConfig, GroupId, HostId, HostOptions, Index, MachineError, NodeHost, NodeHostConfig, ReplicaId, ReplicaStart,
+    GroupConfig, GroupId, HostId, Index, MachineError, NodeHost, NodeHostConfig, ReplicaId, ReplicaStart,
     SnapshotOptions, SnapshotOutcome, StateMachine,
 };
 use std::error::Error;
@@ -70,9 +70,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     std::fs::remove_dir_all(host_config(1).data_dir)?;
 
     // With more hosts, open them all first. The call sends the export to each host that gets a replica.
-    let mut options = HostOptions::default();
-    options.cluster.strict = true;
-    let host = NodeHost::builder(host_config(2)).options(options).open()?;
+    let host = NodeHost::open(host_config(2))?;
     let report = host.cluster().init_from_backup(export, TIMEOUT, |_| {}).wait()?;
     println!("restored in epoch {}", report.restore.groups[0].epoch);
 

@@ -62,7 +62,7 @@ impl Node {
     /// Host 1 with single-member groups, each of which holds its own ID.
     fn with_groups(groups: u64) -> Self {
         let node = Self::resume(temp_dir(), 1);
-        with_a_catalog(&node.host);
+        node.host.cluster().init(InitOptions::default().new_cluster()).wait().unwrap();
         let spec = |group| (bootstrap([1]), group_config(group, 1), List::default());
         let groups = node.host.start_replicas((1..=groups).map(spec)).unwrap();
         let writes: Vec<_> = groups.iter().map(|group| group.propose(group.id().0, TIMEOUT).unwrap()).collect();

@@ -85,6 +85,11 @@ impl Drop for Volume {
 /// Elections write to the journal even while proposals are refused.
 fn survives_a_full_volume(volume: &Volume, host: &NodeHost) {
     let mut fillers = Vec::new();
+    // A new group needs space in the catalog, so these groups only restart on the full volume.
+    for group in 2..20 {
+        start_alone(host, group, List::default());
+        host.close_replica(GroupId(group)).unwrap().wait().unwrap();
+    }
     for group in 2..20 {
         // Again each time, because the host frees what it can.
         fillers.push(volume.fill(0));

@@ -132,6 +132,18 @@ fn a_group_whose_machines_have_failed_keeps_its_snapshot_and_log() {
 }
 
 #[test]
+fn storage_that_no_replica_can_export_is_overwritten_only_on_request() {
+    let (hosts, dir) = diverged::<Filed<Sum>>(1, &[1]);
+    hosts[1].close_replica(G).unwrap().wait().unwrap();
+    for dry_run in [true, false] {
+        let refused = hosts[1].cluster().restore(&dir, rollback().dry_run(dry_run)).wait();
+        assert!(matches!(refused, Err(Refusal::StorageNotKept(G))), "{refused:?}");
+    }
+    let _ = hosts[1].cluster().restore(&dir, rollback().overwrite_storage(true)).wait().unwrap();
+    assert_eq!(hosts.read::<Filed<Sum>>(1, G), 5);
+}
+
+#[test]
 fn a_host_that_stops_before_the_rollback_is_recorded_leaves_the_group_whole() {
     let (mut hosts, dir) = diverged::<Sum>(4, &[1, 2, 3]);
     let unrelated = hosts.take(4);

@@ -25,6 +25,8 @@ pub(super) struct Restore {
     rollback: bool,
     #[serde(default)]
     allow_partial: bool,
+    #[serde(default)]
+    overwrite_storage: bool,
     timeout_ms: ExportTimeout,
 }
 
@@ -33,6 +35,7 @@ impl Restore {
         check_absolute(&self.dir)?;
         let options = OnlineRestoreOptions::default().dry_run(self.dry_run).rollback(self.rollback);
         let options = options.allow_partial(self.allow_partial).timeout(self.timeout_ms.millis());
+        let options = options.overwrite_storage(self.overwrite_storage);
         let options = self.groups.into_iter().fold(options, OnlineRestoreOptions::groups);
         let options = self.hosts.into_iter().fold(options, OnlineRestoreOptions::hosts);
         Ok((self.dir, self.factory.into_iter().fold(options, OnlineRestoreOptions::factory)))
@@ -98,6 +101,7 @@ impl From<OnlineRestoreError> for Failure {
             E::LineageMismatch(group) => ("lineage_mismatch", json!({ "group": group })),
             E::ChildNotNamed { group, child } => ("child_not_named", json!({ "group": group, "child": child })),
             E::KeysUnknown(group) => ("keys_unknown", json!({ "group": group })),
+            E::StorageNotKept(group) => ("storage_not_kept", json!({ "group": group })),
             E::RangeHasGrown { group, gap } => ("range_has_grown", json!({ "group": group, "gap": gap })),
             E::RangeHasShrunk { group, gap } => ("range_has_shrunk", json!({ "group": group, "gap": gap })),
             E::KeysOwned { group, owner } => ("keys_owned", json!({ "group": group, "owner": owner })),

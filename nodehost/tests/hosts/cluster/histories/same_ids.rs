@@ -8,17 +8,26 @@ fn start_on(count: u64, on: &[u64]) -> Hosts {
     hosts
 }
 
-fn start_twin(hosts: &Hosts, id: u64) {
+fn start_twin(hosts: &mut Hosts, id: u64) {
     let alone = ReplicaStart::bootstrap([(ReplicaId(9), HostId(id))]);
-    hosts[id].start_replica(alone, group_config(G.0, 9), Counters::default).unwrap();
+    begin_without_seat(hosts, id, alone, 9);
     hosts.read::<Counters>(id, G);
     await_reports(hosts);
+}
+
+/// Empties a host, and has it begin a replica of `G` as release 0.1.4 did.
+fn begin_without_seat(hosts: &mut Hosts, id: u64, start: ReplicaStart, replica: u64) {
+    hosts.wipe(id);
+    hosts.open_without_seats(id, |hosts| {
+        hosts[id].start_replica(start, group_config(G.0, replica), Counters::default).unwrap();
+    });
+    hosts.connected();
 }
 
 #[test]
 fn a_backup_does_not_export_a_twin_while_the_group_is_down() {
     let (mut hosts, dir) = (start_on(5, &[5]), temp_dir());
-    start_twin(&hosts, 4);
+    start_twin(&mut hosts, 4);
     hosts.abort(5);
     assert_eq!(until("a backup", || attempt(&hosts, &dir).ok()).groups, []);
     hosts.open(5);
@@ -30,7 +39,7 @@ fn a_backup_does_not_export_a_twin_while_the_group_is_down() {
 #[test]
 fn the_quorum_of_a_twin_does_not_make_a_group_healthy() {
     let mut hosts = start_on(6, &[1, 4, 5]);
-    start_twin(&hosts, 6);
+    start_twin(&mut hosts, 6);
     assert_eq!(outcome(&recover_without(&hosts, &[]), G), None);
     [4, 5].into_iter().for_each(|id| hosts.abort(id));
     assert_eq!(outcome(&recover_without(&hosts, &[4, 5]), G), Some(NotRecovered));
@@ -111,7 +120,7 @@ fn a_twin_without_a_quorum_is_not_recovered_in_place_of_a_gone_group() {
     let mut hosts = start_on(6, &[5]);
     for id in [4, 6] {
         let members = ReplicaStart::bootstrap([4, 6].map(|id| (ReplicaId(id), HostId(id))));
-        hosts[id].start_replica(members, group_config(G.0, id), Counters::default).unwrap();
+        begin_without_seat(&mut hosts, id, members, id);
     }
     hosts.put::<Counters>(4, G, 11);
     hosts.restart(4);
