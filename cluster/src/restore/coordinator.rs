@@ -242,7 +242,7 @@ impl Coordinator {
         if self.options.is_rollback {
             self.stage(&Vec::from_iter(&work.plans), 0, total).await?;
             kept = self.roll_back(&turn, work).await?;
-            groups = self.install(&turn, &work.plans).await?;
+            groups = self.install(&turn, &work.plans).await.map_err(|error| self.after_rollback(error))?;
             // The old replicas on other hosts are only strays now.
             let _ = self.clear(work.replaced.leftovers.iter().copied()).await;
         }
@@ -360,6 +360,15 @@ impl Coordinator {
             *self.effect.lock() = Effect::Begun;
         }
         outcome.map(|()| kept)
+    }
+
+    /// Waiting does not help a replica that has failed, so that error names the way back instead.
+    fn after_rollback(&self, error: OnlineRestoreError) -> OnlineRestoreError {
+        let OnlineRestoreError::Cluster(ClusterError::Failed { host, reason }) = error else { return error };
+        *self.effect.lock() = Effect::None;
+        let kept =
+            "the rollback has replaced its groups, whose old state is in the directory `rolled-back` of their hosts";
+        ClusterError::Failed { host, reason: format!("{reason}; {kept}") }.into()
     }
 
     async fn check_recorded(&self, turn: &Turn, plans: &[&Planned]) -> Result<()> {

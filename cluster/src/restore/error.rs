@@ -7,7 +7,8 @@ use crate::ownership::OwnershipFault;
 use longboat_raft::{GroupId, HostId};
 
 /// The error of [`Cluster::restore`](crate::Cluster::restore). Only [`Interrupted`](Self::Interrupted),
-/// [`RollbackUnfinished`](Self::RollbackUnfinished) and [`Closed`](Self::Closed) can follow a change.
+/// [`RollbackUnfinished`](Self::RollbackUnfinished) and [`Closed`](Self::Closed) can follow a change, and so can
+/// an error that says that a rollback has replaced its groups.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OnlineRestoreError {

@@ -6,7 +6,7 @@
 
 use crate::backup::ClusterManifest;
 use crate::catalog::state::{Command, SEQUENTIAL_IDS_MAX};
-use crate::catalog::{Catalog, GroupRecord, PolicyChange, REQUEST_TIMEOUT, Result};
+use crate::catalog::{BRIEF_TIMEOUT, Catalog, GroupRecord, PolicyChange, REQUEST_TIMEOUT, Result};
 use crate::rpc::Method;
 use crate::{ClusterError, Node};
 use longboat_raft::{GroupId, HostId};
@@ -45,6 +45,12 @@ pub(super) fn serve(node: &Node) {
             factories: host.factories.versions().into_iter().map(|(name, (version, _))| (name, version)).collect(),
         }
     });
+}
+
+/// Whether a known host that answers has replicas, as in an older cluster that this empty host has joined.
+pub(super) async fn any_has_replicas(node: &Node) -> bool {
+    let answers = node.rpc().call_all(node.hosts(), &AskFounder, BRIEF_TIMEOUT).all().await;
+    answers.into_values().flatten().any(|founder| founder.has_replicas)
 }
 
 /// What an initialization may begin.

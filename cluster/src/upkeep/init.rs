@@ -128,6 +128,7 @@ pub(super) async fn run(node: Arc<Node>, options: InitOptions) -> Result<InitRep
         // Silent hosts are no reason to give them up, as the error of the first step would advise.
         match node.find_catalog(options.timeout).await {
             Ok(_) | Err(ClusterError::NoCatalog) => {}
+            Err(ClusterError::NotFounded) if super::founding::any_has_replicas(&node).await => {}
             Err(error) => return Err(error),
         }
     }

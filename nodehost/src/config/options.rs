@@ -167,7 +167,8 @@ pub struct ClusterOptions {
     ///
     /// [`InitOptions::new_cluster`](crate::InitOptions::new_cluster) or
     /// [`Cluster::init_from_backup`](crate::Cluster::init_from_backup) then founds the cluster, once. The exception is a host
-    /// on loopback without peers, seeds, a registry or a custom transport, which founds alone for a group of one member.
+    /// on loopback without peers, gossip, an advertised address, a registry or a custom transport, which founds alone
+    /// for a group of one member.
     ///
     /// With `false` on all of them, a group's initial members and their peers found a cluster once all are up and empty.
     /// **Use that only for tests and throwaway clusters:** hosts whose volumes are not mounted look empty too.

@@ -39,8 +39,12 @@ pub(super) fn founding_scope(
         return Some(FoundingScope::WithPeers);
     }
     let has_peers = config.peers.keys().chain(options.discovery.peers.keys()).any(|peer| *peer != config.host_id);
-    let may_meet_peers =
-        !options.discovery.seeds.is_empty() || network.registry.is_some() || network.transport.is_some();
+    // The first host of a cluster with gossip may have no seeds, since the others dial it.
+    let may_meet_peers = options.discovery.gossip
+        || options.discovery.advertised_address.is_some()
+        || !options.discovery.seeds.is_empty()
+        || network.registry.is_some()
+        || network.transport.is_some();
     let is_loopback = config.listen_address.ip().to_canonical().is_loopback();
     (is_loopback && !has_peers && !may_meet_peers).then_some(FoundingScope::Alone)
 }

@@ -7,6 +7,7 @@ use longboat::{PlacementError, RangeState, RangeVersion, RecoverOptions, Replace
 use longboat_cluster::ownership::FoundRange;
 use longboat_ranges::testing::MergeStep::{Commit, FinishCommit, Freeze, Reserve, Retire};
 use longboat_ranges::{Kv, Ranges};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -31,7 +32,7 @@ fn check(hosts: &Hosts, backup: &Path, groups: &[GroupId]) -> Result<Vec<Replace
 }
 
 /// Returns the groups that the rollback has replaced.
-pub(crate) fn roll_back(hosts: &Hosts, backup: &Path, groups: &[GroupId]) -> Vec<GroupId> {
+pub(crate) fn roll_back(hosts: &Hosts, backup: &Path, groups: &[GroupId]) -> BTreeSet<GroupId> {
     at_rest(&hosts[1], RangeState::Retired);
     let options = OnlineRestoreOptions::default().groups(groups.iter().copied()).rollback(true);
     let report = hosts[1].cluster().restore(backup, options).wait().unwrap();
@@ -71,7 +72,7 @@ fn a_range_that_merges_after_its_version_was_read_is_not_deleted() {
 
     divide(&kv, "m");
     let last = version(&hosts, target);
-    assert_eq!(roll_back(&hosts, backup.path(), &[target]), [target]);
+    assert_eq!(roll_back(&hosts, backup.path(), &[target]), [target].into());
     assert_eq!(delete(&hosts, target, last), Err(ClusterError::RangeChanged(target)));
     assert_eq!(get_all(&kv), ["old", "old", "new"]);
 }
@@ -86,7 +87,7 @@ fn a_rollback_replaces_the_ranges_that_have_split_off_or_retired_also_the_second
         if has_merged {
             kv.merge_at("f").wait().unwrap();
         }
-        assert_eq!(roll_back(&hosts, backup.path(), &[first]), [first, child]);
+        assert_eq!(roll_back(&hosts, backup.path(), &[first]), [first, child].into());
         assert_eq!(get_all(&kv), ["old", "old", "new"]);
     }
 }
@@ -102,7 +103,7 @@ fn a_rollback_is_refused_if_any_range_reaches_beyond_it_or_cannot_tell() {
         let refusal = check(&hosts, backup.path(), &[named]).unwrap_err();
         assert!(matches!(refusal, OnlineRestoreError::RangeHasGrown { group, .. } if group == child), "{refusal}");
     }
-    assert_eq!(roll_back(&hosts, backup.path(), &[first, second]), [first, second, child]);
+    assert_eq!(roll_back(&hosts, backup.path(), &[first, second]), [first, second, child].into());
     assert_eq!(get_all(&kv), ["old"; 3]);
 
     stop(&hosts, first);

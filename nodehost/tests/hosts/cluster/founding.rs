@@ -86,7 +86,12 @@ fn a_host_that_may_have_peers_does_not_found_alone() {
         setup.options.discovery.insecure = true;
         setup.options.discovery.seeds.push(process::free_addresses(1).unwrap()[0].into());
     });
-    for hosts in [with_peer, with_seed, Hosts::in_memory(1, Setup::production)] {
+    let with_gossip = Hosts::start(1, |setup| {
+        setup.production();
+        setup.options.discovery.gossip = true;
+        setup.options.discovery.insecure = true;
+    });
+    for hosts in [with_peer, with_seed, with_gossip, Hosts::in_memory(1, Setup::production)] {
         assert!(matches!(start(&hosts, 1, [1]), Err(StartError::NotFounded)));
         assert!(hosts[1].cluster().record().is_none());
     }

@@ -356,7 +356,9 @@ fn the_deletion_of_a_restored_group_reaches_a_member_that_was_off_after_a_repair
     hosts.wipe(2);
     hosts.open(2);
     hosts.connected();
-    until("the repair", || hosts[1].cluster().repair_replica(G, HostId(2), TIMEOUT).wait().ok());
+    // The catalog needs its replica too, or it would lose its quorum with host 3.
+    let repair = || hosts[1].cluster().repair(HostId(2), &RebalanceOptions::default(), |_| ControlFlow::Continue(()));
+    wait_for("the repair", || repair().wait().is_ok_and(|report| report.complete));
     (1..=3).for_each(|id| assert_eq!(count_of(&hosts, id, G), 1));
     hosts.close(3);
     wait_for("the deletion's start", || {

@@ -78,6 +78,15 @@ fn init_gives_it_a_catalog_from_any_host() {
 }
 
 #[test]
+fn finalization_at_an_empty_host_gives_it_a_catalog() {
+    let mut hosts = upgraded();
+    let empty = hosts.add_host();
+    hosts.connected();
+    wait_for("the finalization", || hosts[empty].finalize_upgrade().is_ok());
+    assert!(hosts[empty].cluster().record().is_some());
+}
+
+#[test]
 fn empty_hosts_get_no_catalog_from_init_or_finalization() {
     let hosts = Hosts::start(3, defaults);
     hosts[1].start_replica(ReplicaStart::Join, group_config(GROUP.0, 4), Sum::default).unwrap();

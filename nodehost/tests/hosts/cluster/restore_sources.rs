@@ -109,7 +109,8 @@ fn one_export_is_restored_under_a_named_factory_and_a_repeat_keeps_later_writes(
 fn a_forgotten_factory_is_added_by_a_rollback() {
     let (dir, hosts) = (exports::<Sum>(), empty::<Sum>(1));
     let _ = found_from(&hosts, dir.path(), options()).unwrap();
-    let restore = |options: OnlineRestoreOptions| hosts[1].cluster().restore(&dir, options.factory("m")).wait().unwrap();
+    let restore =
+        |options: OnlineRestoreOptions| hosts[1].cluster().restore(&dir, options.factory("m")).wait().unwrap();
     assert_eq!(restore(options()).groups[0].stored, [HostId(1)]);
     assert_eq!(restore(options().groups([G]).rollback(true)).groups[0].stored, []);
     assert_eq!(hosts.read::<Sum>(1, G), 5);

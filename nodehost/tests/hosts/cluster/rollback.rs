@@ -144,6 +144,13 @@ fn storage_that_no_replica_can_export_is_overwritten_only_on_request() {
 }
 
 #[test]
+fn an_export_that_cannot_be_loaded_names_the_old_state() {
+    let (hosts, dir) = diverged::<Sum>(1, &[1]);
+    hosts.probe(1).fail(Call::Recover);
+    assert_has(&roll_back(&hosts, 1, &dir).unwrap_err().to_string(), "old state is in the directory `rolled-back`");
+}
+
+#[test]
 fn a_host_that_stops_before_the_rollback_is_recorded_leaves_the_group_whole() {
     let (mut hosts, dir) = diverged::<Sum>(4, &[1, 2, 3]);
     let unrelated = hosts.take(4);

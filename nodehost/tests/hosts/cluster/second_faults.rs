@@ -349,7 +349,10 @@ fn backups_and_repairs_are_incomplete_while_the_catalog_cannot_say_what_wiped_ho
         let report = report.wait().unwrap();
         assert!(!report.complete && report.unsurveyed.contains(&HostId(3)), "{report:?}");
     }
-    assert!(!backup(&hosts[1]).is_complete());
+    let mut brief = BackupOptions::default();
+    brief.barrier_timeout = Duration::from_secs(2);
+    let refused = cluster.backup(temp_dir().path(), brief, |_| ControlFlow::Continue(())).wait();
+    assert!(matches!(refused, Err(BackupError::Cluster(ClusterError::CatalogUnavailable { .. }))), "{refused:?}");
 }
 
 #[test]

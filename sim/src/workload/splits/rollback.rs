@@ -100,7 +100,8 @@ impl Context {
         files: &Files,
         options: OnlineRestoreOptions,
     ) -> bool {
-        let (options, mut crashes) = (options.groups([group]).rollback(true).overwrite_storage(true), self.rng().chance(CRASH_PERMILLE));
+        let (options, mut crashes) =
+            (options.groups([group]).rollback(true).overwrite_storage(true), self.rng().chance(CRASH_PERMILLE));
         loop {
             self.pause(RETRY_NANOS).await;
             let Some(host) = self.any_host() else { continue };

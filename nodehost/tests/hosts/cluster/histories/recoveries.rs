@@ -256,7 +256,9 @@ fn a_life_that_the_rebuilt_catalog_does_not_know_yields_to_a_later_restore() {
             move_child(&hosts, 1, 2);
         }
         let count = hosts.put::<Counters>(2, CHILD, 70);
-        assert_child_returns_superseded(&mut hosts, 1);
+        hosts.close(1);
+        hosts.open(1);
+        wait_for("the directory that has missed the rebuild to stop", || hosts[1].info().failed.is_some());
         assert!(hosts.put::<Counters>(2, CHILD, 70) > count);
     }
 }
