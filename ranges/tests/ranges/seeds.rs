@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use workload::{Counts, Workload};
 
 /// The seeds of an ordinary test run.
-const SEEDS: u64 = 8;
+const SEEDS: u64 = 11;
 
 fn run(seed: u64) -> (Report, Counts) {
     let trace = Trace { on: variable("LONGBOAT_TRACE").is_some(), group: None };
