@@ -62,14 +62,14 @@ pub(super) struct Unsettled {
 }
 
 impl Placement {
-    /// Deletes a replica that is known to be removed, in the background.
-    pub(crate) fn delete_removed(self: &Arc<Self>, group: GroupId, replica: ReplicaId) {
+    /// Deletes a replica that is known to be removed in `epoch`, in the background.
+    pub(crate) fn delete_removed(self: &Arc<Self>, group: GroupId, replica: ReplicaId, epoch: GroupEpoch) {
         if self.host.factories.machine_of(group, replica).is_none() {
             return;
         }
         let this = Arc::clone(self);
         self.host.calls.spawn(async move {
-            match this.discard(group, replica, NEVER).await {
+            match this.discard(group, replica, epoch, NEVER).await {
                 Ok(_) | Err(PlacementError::Closed) => {}
                 Err(error) => tracing::warn!(%group, %replica, %error, "cannot delete the data of a removed replica"),
             }
@@ -85,10 +85,12 @@ impl Placement {
         deadline: Time,
     ) -> Result<bool> {
         let until = self.host.clock.now().plus_nanos(nanos(NOTICE_WAIT));
+        let mut epoch = history.epoch();
         while let Some(hosted) = self.host.hosted_replica(group).filter(|hosted| hosted.replica == replica) {
             if !hosted.may_share(history) {
                 return Ok(true);
             }
+            epoch = epoch.max(hosted.epoch);
             if hosted.state != HostedState::Running || hosted.is_blank() || self.host.clock.now() >= until {
                 break;
             }
@@ -101,16 +103,23 @@ impl Placement {
         if self.host.hosted_replica(group).is_some_and(is_apart) && self.find_if_removed(group).await?.is_none() {
             return Ok(true);
         }
-        self.discard(group, replica, deadline).await
+        self.discard(group, replica, epoch, deadline).await
     }
 
-    /// Returns whether data remains, because no factory manages the replica or it may be the only copy.
-    pub(crate) async fn discard(self: &Arc<Self>, group: GroupId, replica: ReplicaId, deadline: Time) -> Result<bool> {
+    /// Deletes the replica unless it is of a later epoch, since a restore or a recovery may reuse its ID meanwhile. Returns
+    /// whether data remains, because no factory manages the replica or it may be the only copy.
+    pub(crate) async fn discard(
+        self: &Arc<Self>,
+        group: GroupId,
+        replica: ReplicaId,
+        epoch: GroupEpoch,
+        deadline: Time,
+    ) -> Result<bool> {
         while self.host.group(group).is_some_and(|own| !own.is_closed() && own.published.awaits_last_results()) {
             self.sleep(LOCAL_POLL).await?;
         }
         let _claim = self.claim_to_delete(group, deadline).await?;
-        let hosted = self.host.hosted_replica(group).filter(|hosted| hosted.replica == replica);
+        let hosted = self.host.hosted_replica(group).filter(|own| own.replica == replica && own.epoch <= epoch);
         let is_kept =
             |own: &HostedReplica| own.machine.is_none() || may_be_only_copy(replica, &own.membership, &own.fenced);
         if hosted.as_ref().is_some_and(is_kept) {
@@ -474,7 +483,7 @@ impl Placement {
             }
         };
         if is_abandoned {
-            self.delete_removed(group, own.replica);
+            self.delete_removed(group, own.replica, own.epoch);
         }
     }
 }

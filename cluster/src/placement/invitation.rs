@@ -309,9 +309,8 @@ impl Placement {
         group: GroupId,
         managed: &Managed,
     ) -> std::result::Result<(), StartError> {
-        if managed.deleting.is_some() && managed.deleting == self.host.hosted_replica(group).map(|hosted| hosted.epoch)
-        {
-            self.delete_removed(group, managed.replica);
+        if let Some(own) = self.host.hosted_replica(group).filter(|own| managed.deleting == Some(own.epoch)) {
+            self.delete_removed(group, managed.replica, own.epoch);
             return Ok(());
         }
         let built = self.host.factories.build(group, managed)?;

@@ -42,7 +42,7 @@ use longboat_engine::state::hooks::ClusterHooks;
 use longboat_engine::state::registry::hosted::ReplicaPage;
 use longboat_engine::util::NEVER;
 use longboat_io::{Job, JobState, Spawner};
-use longboat_raft::{GroupId, HostId, ReplicaId, Time};
+use longboat_raft::{GroupEpoch, GroupId, HostId, ReplicaId, Time};
 use longboat_rsm::{Pending, RequestError, SplitDone};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -264,8 +264,8 @@ impl ClusterHooks for Placement {
         self.host.calls.spawn(async move { is_removed.store(answer.await, Ordering::Release) });
     }
 
-    fn replica_removed(self: Arc<Self>, group: GroupId, replica: ReplicaId) {
-        self.delete_removed(group, replica);
+    fn replica_removed(self: Arc<Self>, group: GroupId, replica: ReplicaId, epoch: GroupEpoch) {
+        self.delete_removed(group, replica, epoch);
     }
 
     fn replaced_itself(

@@ -323,8 +323,8 @@ fn is_busy(started: std::result::Result<(), StartError>) -> bool {
 
 async fn discard(node: Arc<Node>, Discard { replicas }: Discard, call: Context) -> Result<()> {
     for (group, replica, epoch) in replicas {
-        if node.host().hosted_replica(group).is_some_and(|own| own.replica == replica && own.epoch < epoch)
-            && let Err(error) = node.placement().discard(group, replica, call.deadline).await
+        if let Some(own) = node.host().hosted_replica(group).filter(|own| own.replica == replica && own.epoch < epoch)
+            && let Err(error) = node.placement().discard(group, replica, own.epoch, call.deadline).await
         {
             tracing::warn!(%group, %replica, %error, "cannot delete a replica that a recovery has superseded");
         }

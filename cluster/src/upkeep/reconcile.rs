@@ -347,7 +347,9 @@ impl Reconciler {
         }
         for search in running {
             match search.await? {
-                Some(own) if own.machine.is_some() => node.placement().delete_removed(own.group, own.replica),
+                Some(own) if own.machine.is_some() => {
+                    node.placement().delete_removed(own.group, own.replica, own.epoch)
+                }
                 Some(own) => set_aside(node, &own, StrayReason::Removed).await?,
                 None => {}
             }

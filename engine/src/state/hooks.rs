@@ -1,7 +1,7 @@
 //! Tells the cluster layer, if there is one, what the host's workers have seen.
 
 use crate::group::admin::{Changed, Replacement, Reply};
-use longboat_raft::{GroupId, HostId, ReplicaId};
+use longboat_raft::{GroupEpoch, GroupId, HostId, ReplicaId};
 use longboat_rsm::{Pending, RequestError, SplitDone};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
@@ -19,7 +19,7 @@ pub trait ClusterHooks: Send + Sync {
     fn confirm_child_removed(&self, child: GroupId, voters: &[HostId], is_removed: Arc<AtomicBool>);
 
     /// A replica has stopped because it received its removal notice, or in order to be deleted.
-    fn replica_removed(self: Arc<Self>, group: GroupId, replica: ReplicaId);
+    fn replica_removed(self: Arc<Self>, group: GroupId, replica: ReplicaId, epoch: GroupEpoch);
 
     /// A replica was removed while it waited for its own replacement. `known` is the result, if it can infer one.
     fn replaced_itself(

@@ -158,7 +158,7 @@ impl StepWorker {
         self.stop(now, slot, &RequestError::Removed, &RequestError::Removed);
         shared.emit(|| ReplicaEvent::Removed { change });
         if let Some(placement) = self.host.hooks.get() {
-            placement.replica_removed(shared.group, shared.replica);
+            placement.replica_removed(shared.group, shared.replica, shared.epoch());
         }
     }
 }

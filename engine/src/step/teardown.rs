@@ -72,7 +72,7 @@ impl Teardown {
         let is_deleted =
             host.factories.record_of(group, replica).is_some_and(|managed| managed.deleting == Some(epoch));
         if let Some(hooks) = host.hooks.get().filter(|_| is_deleted && !self.removals.contains_key(&group)) {
-            hooks.replica_removed(group, replica);
+            hooks.replica_removed(group, replica, epoch);
         }
         self.run_removals(cx, group);
     }
