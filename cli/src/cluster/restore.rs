@@ -22,7 +22,7 @@ pub(super) struct Restore {
     /// Replace these groups although they exist. Their later writes are lost, except in a copy on their hosts.
     #[arg(long, requires = "groups")]
     rollback: bool,
-    /// Roll back an on-disk state machine that runs on no host, although its state cannot be kept. Copy its storage first.
+    /// Roll back although the old state cannot be kept, as when no replica runs. Copy the groups' storage first.
     #[arg(long, requires = "rollback")]
     overwrite_storage: bool,
     #[command(flatten)]

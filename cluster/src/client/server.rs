@@ -143,8 +143,9 @@ impl Server {
             }
         };
         let Some(replica) = self.host.group(request.group) else {
+            let is_imported = self.host.registry.imports.contains(request.group);
             let stopped = self.host.hosted_replica(request.group);
-            let exists = stopped.is_some() || self.host.registry.is_quarantined(request.group);
+            let exists = is_imported || stopped.is_some() || self.host.registry.is_quarantined(request.group);
             // It may be about to start.
             if let Some(stopped) = stopped {
                 note_epoch(stopped.epoch);

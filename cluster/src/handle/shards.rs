@@ -56,6 +56,7 @@ impl Cluster {
             voters,
             deadline: self.node.rpc().after(timeout),
             report: ShardsReport::default(),
+            failure: None,
         };
         self.node.run(creation.run())
     }
@@ -68,6 +69,8 @@ struct Creation {
     voters: usize,
     deadline: Time,
     report: ShardsReport,
+    /// Why a host has last failed to start a new shard.
+    failure: Option<String>,
 }
 
 impl Creation {
@@ -112,7 +115,7 @@ impl Creation {
         let catalog = self.node.find_catalog(self.remaining()).await?;
         let mut records = catalog.contents(self.remaining()).await?.groups;
         catalog.add_merged(&mut records, self.groups.clone(), self.remaining().min(REQUEST_TIMEOUT)).await?;
-        let (mut missing, mut unfinished) = (Vec::new(), None);
+        let (mut missing, mut unfinished, mut unmanaged) = (Vec::new(), None, None);
         for &group in &self.groups {
             match records.get(&group) {
                 None => missing.push(group),
@@ -121,6 +124,7 @@ impl Creation {
                     if let Some(other) = record.factory.as_ref().filter(|name| **name != self.factory) {
                         return Err(ClusterError::Invalid(format!("group {group} belongs to the factory {other:?}")));
                     }
+                    unmanaged = unmanaged.or(record.factory.is_none().then_some(group));
                     unfinished = unfinished.or((record.state == GroupState::Creating).then_some((group, record)));
                 }
             }
@@ -131,10 +135,19 @@ impl Creation {
                 self.create(batch).await?;
             }
         }
+        // A restore or an adoption may yet give it the factory.
+        if let Some(group) = unmanaged {
+            return Err(ClusterError::Timeout(format!(
+                "group {group} exists, but no factory manages it; have the factory {:?} adopt it, or if it was restored \
+                 without a factory, repeat that restore with --factory, --groups and --rollback",
+                self.factory
+            )));
+        }
         // Its caller or the catalog's leader finishes it.
         let Some((group, record)) = unfinished else { return Ok(()) };
         let hosts = Vec::from_iter(record.hosts.iter().map(|host| host.0));
-        Err(self.timeout(format!("group {group} is still being created on the hosts {hosts:?}")))
+        let cause = self.failure.as_deref().unwrap_or("the log of the catalog's leader names any failure");
+        Err(self.timeout(format!("group {group} is still being created on the hosts {hosts:?} ({cause})")))
     }
 
     /// Names the hosts that are in the way, and the remedy.
@@ -176,7 +189,13 @@ impl Creation {
                 Ok(_) => drop(self.report.created.insert(group)),
                 Err(PlacementError::Invalid(problem)) => outcome = Err(ClusterError::Invalid(problem)),
                 Err(PlacementError::Closed) => return Err(ClusterError::Closed),
-                Err(error) => outcome = outcome.and(Err(self.timeout(format!("cannot create group {group}: {error}")))),
+                Err(error) => {
+                    let problem = format!("cannot create group {group}: {error}");
+                    if matches!(error, PlacementError::Failed { .. }) {
+                        self.failure = Some(problem.clone());
+                    }
+                    outcome = outcome.and(Err(self.timeout(problem)));
+                }
             }
         }
         outcome

@@ -34,7 +34,7 @@ impl Placement {
         Ok(match decode::<Ask>(request)? {
             Ask::List { after } => ok(self.on_pool(move |this, _| Ok(this.host.replica_page(after))).await?),
             Ask::Inspect { group, machine } => ok(self.inspect(group, machine)),
-            Ask::Lead { group } => ok(self.role(group, deadline).await),
+            Ask::Lead { group } => ok(self.role(group, deadline).await?),
             Ask::Change { group, history, change } => {
                 self.propose(group, History(history), &change, deadline).await.map(ok)?
             }
@@ -82,7 +82,7 @@ impl Placement {
                 self.sleep(LOCAL_POLL).await?;
             }
         }
-        Ok(self.role(group, deadline).await)
+        self.role(group, deadline).await
     }
 
     pub(super) fn inspect(&self, group: GroupId, machine: Option<String>) -> Inspection {
@@ -98,14 +98,16 @@ impl Placement {
         }
     }
 
-    async fn role(&self, group: GroupId, deadline: Time) -> Role {
+    async fn role(&self, group: GroupId, deadline: Time) -> Result<Role> {
         if let Some(view) = self.view(group, deadline).await {
-            return Role::Leader(Box::new(view));
+            return Ok(Role::Leader(Box::new(view)));
         }
+        let is_imported = self.host.registry.imports.contains(group);
         match (self.host.hosted_replica(group), self.host.factories.deleted(group)) {
-            (Some(hosted), _) => Role::Member(hosted.epoch),
-            (None, Some(deleted)) => Role::Deleted(deleted.history),
-            (None, None) => Role::Absent,
+            (Some(hosted), _) => Ok(Role::Member(hosted.epoch)),
+            (None, _) if is_imported => Err(PlacementError::Busy(self.id())),
+            (None, Some(deleted)) => Ok(Role::Deleted(deleted.history)),
+            (None, None) => Ok(Role::Absent),
         }
     }
 

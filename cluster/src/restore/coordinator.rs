@@ -35,12 +35,15 @@ const BATCH_RECORDS: usize = 1024;
 const ROLLBACK_GROUPS_MAX: usize = 10_000;
 
 pub(crate) type Reporter = Box<dyn Fn(OnlineRestoreProgress) + Send + Sync>;
+/// Says whether the caller of a rollback still wants it.
+pub(crate) type IsWanted = Box<dyn Fn() -> bool + Send + Sync>;
 
 struct Coordinator {
     node: Arc<Node>,
     backup: BackupReader,
     options: OnlineRestoreOptions,
     progress: Reporter,
+    is_wanted: IsWanted,
     deadline: Time,
     effect: parking_lot::Mutex<Effect>,
 }
@@ -69,8 +72,9 @@ pub(crate) async fn restore(
     options: OnlineRestoreOptions,
     deadline: Time,
     progress: Reporter,
+    is_wanted: IsWanted,
 ) -> Result<OnlineRestoreReport> {
-    let coordinator = Coordinator { node, backup, options, progress, deadline, effect: Effect::None.into() };
+    let coordinator = Coordinator { node, backup, options, progress, is_wanted, deadline, effect: Effect::None.into() };
     let outcome = within(&coordinator.node, coordinator.node.rpc().until(deadline), coordinator.run()).await;
     outcome.map_err(|error| match *coordinator.effect.lock() {
         _ if matches!(error, OnlineRestoreError::Closed) => error,
@@ -160,9 +164,12 @@ impl Coordinator {
             && catalog.rollback(REQUEST_TIMEOUT).await?.is_some()
         {
             // The reason why it cannot finish says more than its caller does.
-            let waiting = rollback::take_over(catalog).await;
+            let overwrites_storage = self.options.overwrites_storage && !self.options.dry_run;
+            let waiting = rollback::take_over(catalog, overwrites_storage).await;
             waiting.map_err(|error| OnlineRestoreError::RollbackUnfinished(Box::new(error.into())))?;
-            return Err(OnlineRestoreError::InProgress(lock.host));
+            if !overwrites_storage {
+                return Err(OnlineRestoreError::InProgress(lock.host));
+            }
         }
         if self.options.dry_run {
             return turn::yield_to_others(&self.node, catalog, None).await.map(|()| None);
@@ -215,7 +222,8 @@ impl Coordinator {
             return Err(ClusterError::Invalid(text).into());
         }
         // Last, since their remedies give up data.
-        match (work.replaced.unknown, work.replaced.at_risk.filter(|_| !self.options.overwrites_storage)) {
+        match (work.replaced.unknown, work.replaced.at_risk) {
+            _ if self.options.overwrites_storage => Ok(work),
             (Some(group), _) => Err(OnlineRestoreError::KeysUnknown(group)),
             (_, Some(group)) => Err(OnlineRestoreError::StorageNotKept(group)),
             _ => Ok(work),
@@ -340,6 +348,9 @@ impl Coordinator {
                 *plan = staged.displacing(std::mem::take(&mut plan.displaced));
             }
             turn.lock.check(REQUEST_TIMEOUT).await?;
+            if !(self.is_wanted)() {
+                return Err(ClusterError::Invalid("the caller of the rollback has left".to_owned()).into());
+            }
             if let Some((rollback, children)) = work.rollback(turn.lock.token()) {
                 let earlier = std::mem::replace(&mut *self.effect.lock(), Effect::Rollback);
                 let begin = Command::BeginRollback(rollback.clone(), children);
@@ -354,7 +365,7 @@ impl Coordinator {
             }
             self.node.sleep(RETRY_PAUSE).await?;
         };
-        let kept = rollback::switch(&turn.catalog, &rollback, self.deadline).await?;
+        let kept = rollback::switch(&turn.catalog, &rollback, self.options.overwrites_storage, self.deadline).await?;
         let outcome = self.check_recorded(turn, &Vec::from_iter(&work.plans)).await;
         if matches!(outcome, Err(OnlineRestoreError::Cluster(ClusterError::Invalid(_)))) {
             *self.effect.lock() = Effect::Begun;
@@ -398,12 +409,7 @@ impl Coordinator {
         let groups =
             Vec::from_iter(plans.iter().map(|plan| plan.report(|host| running.contains(&(plan.life.group, host)))));
         for group in groups.iter().filter(|group| group.stored.is_empty()) {
-            let locate = || self.node.placement().locate_group(group.group, REQUEST_TIMEOUT);
-            match locate().await {
-                // The controller may be moving it, and the hosts answer at different moments.
-                Err(PlacementError::UnknownGroup(_)) => locate().await?,
-                located => located?,
-            };
+            self.node.placement().locate_group(group.group, REQUEST_TIMEOUT).await?;
         }
         Ok(groups)
     }

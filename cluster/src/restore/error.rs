@@ -68,8 +68,8 @@ pub enum OnlineRestoreError {
     /// A range that a rollback replaces has no replica that can tell its keys.
     #[error(
         "range {0} still exists and may have taken over other keys since the backup, but cannot tell while it does not \
-         run; start it, and repeat this; if it cannot start, `longboat cluster delete-group {0} --if-version any` \
-         deletes it with whatever keys it has"
+         run; start it, and repeat this; if it cannot start, copy `ranges.directory` of a stopped host and add \
+         --overwrite-storage, which gives up whatever keys it has"
     )]
     KeysUnknown(GroupId),
     /// A rollback could not keep the old state of an on-disk state machine, because no replica runs with that state.
@@ -151,7 +151,7 @@ pub enum OnlineRestoreError {
     InProgress(HostId),
     /// A rollback has begun to stop its groups, and has not finished on every host. The cluster goes on with it.
     #[error(
-        "a rollback has begun, and the cluster finishes it by itself, so do not repeat it; it is held up because {0}"
+        "a rollback has begun, and the cluster finishes it by itself, so do not repeat it unless this says so: {0}"
     )]
     RollbackUnfinished(#[source] Box<OnlineRestoreError>),
     /// The restore began, and did not finish. Some groups may serve already.

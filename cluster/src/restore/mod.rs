@@ -133,8 +133,8 @@ impl OnlineRestoreOptions {
         Self { is_rollback, ..self }
     }
 
-    /// Lets a rollback replace an on-disk state machine that has failed or is stopped on all its hosts. Only its log and
-    /// any snapshot are kept then, so **copy its storage first**.
+    /// Lets a rollback go on where it cannot keep the old state, so **copy the groups' storage first**. It then replaces an
+    /// on-disk state machine or a range that runs on no host, and it finishes an earlier rollback that waits for a copy.
     pub fn overwrite_storage(self, overwrites_storage: bool) -> Self {
         Self { overwrites_storage, ..self }
     }
@@ -193,12 +193,25 @@ impl Cluster {
         options: OnlineRestoreOptions,
         progress: impl Fn(OnlineRestoreProgress) + Send + Sync + 'static,
     ) -> PendingRestore<OnlineRestoreReport> {
+        self.restore_while(dir, options, progress, || true)
+    }
+
+    /// Like [`restore_with_progress`](Self::restore_with_progress), but a rollback stops no replica unless `is_wanted`
+    /// holds once its exports are staged.
+    #[doc(hidden)]
+    pub fn restore_while(
+        &self,
+        dir: impl AsRef<Path>,
+        options: OnlineRestoreOptions,
+        progress: impl Fn(OnlineRestoreProgress) + Send + Sync + 'static,
+        is_wanted: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> PendingRestore<OnlineRestoreReport> {
         let (node, dir) = (Arc::clone(&self.node), dir.as_ref().to_owned());
         let deadline = node.rpc().after(options.timeout);
         PendingRestore::spawn(&self.node.host().calls, async move {
             let backup =
                 coordinator::within(&node, options.timeout, BackupReader::open(Arc::clone(&node), dir)).await?;
-            coordinator::restore(node, backup, options, deadline, Box::new(progress)).await
+            coordinator::restore(node, backup, options, deadline, Box::new(progress), Box::new(is_wanted)).await
         })
     }
 }

@@ -1,15 +1,14 @@
 //! A host's part in a rollback: it stops its old replicas for good, and keeps a copy of their state.
 //!
-//! Invariant: the copy is durable before the host replies. It has every write that this host has acknowledged, in its
+//! Invariant: the copy is durable before the host replies, unless an operator does without it. It has every write that this host has acknowledged, in its
 //! export or else in its log.
 
 use super::report::KeptState;
-use super::turn::GroupTurns;
+use super::turn::GroupTurn;
 use super::{GROUPS_AT_ONCE, REQUEST_TIMEOUT, RETRY_PAUSE, at_a_time};
 use crate::epochs::orders::{accept, on_pool, stop_earlier};
 use crate::rpc::{Context, Method};
 use crate::{ClusterError, Node};
-use longboat_engine::host::recovery::StoppedState;
 use longboat_engine::{EpochOrder, GroupShared, ReplicaEvent, SnapshotOptions, Starter};
 use longboat_io::SharedDisk;
 use longboat_raft::{EntryKind, GroupEpoch, GroupId, HostId, Index};
@@ -35,7 +34,11 @@ pub(super) const EXPORT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Stops the replicas that are in an earlier epoch than the given one. This can be repeated.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Retire(pub(super) BTreeMap<GroupId, GroupEpoch>);
+pub(super) struct Retire {
+    pub(super) groups: BTreeMap<GroupId, GroupEpoch>,
+    /// Whether to go on if a copy fails.
+    pub(super) overwrites_storage: bool,
+}
 
 /// What a host has found of one group.
 #[derive(Default, Serialize, Deserialize)]
@@ -54,14 +57,31 @@ impl Method for Retire {
     type Reply = Result<Vec<(GroupId, Retired)>>;
 }
 
-pub(super) async fn serve(node: Arc<Node>, Retire(groups): Retire, _: Context) -> Result<Vec<(GroupId, Retired)>> {
-    let node = &node;
-    let each = groups.into_iter().map(|(group, epoch)| async move { Ok((group, retire(node, group, epoch).await?)) });
+pub(super) async fn serve(node: Arc<Node>, request: Retire, _: Context) -> Result<Vec<(GroupId, Retired)>> {
+    let (node, Retire { groups, overwrites_storage }) = (&node, request);
+    let each = groups
+        .into_iter()
+        .map(|(group, epoch)| async move { Ok((group, retire(node, group, epoch, overwrites_storage).await?)) });
     at_a_time(GROUPS_AT_ONCE, Vec::from_iter(each)).await.into_iter().collect()
 }
 
-async fn retire(node: &Arc<Node>, group: GroupId, epoch: GroupEpoch) -> Result<Retired> {
-    let (host, _turn) = (node.host(), GroupTurns::take(node, group).await?);
+async fn retire(node: &Arc<Node>, group: GroupId, epoch: GroupEpoch, overwrites_storage: bool) -> Result<Retired> {
+    let check_kept = |outcome| match outcome {
+        Err(ClusterError::Failed { host, reason }) if !overwrites_storage => {
+            let remedy =
+                "fix that, or copy the group's storage yourself and repeat the rollback with --overwrite-storage";
+            Err(ClusterError::Failed {
+                host,
+                reason: format!("cannot keep the old state of group {group}: {reason}; {remedy}"),
+            })
+        }
+        Err(error @ ClusterError::Failed { .. }) => {
+            tracing::warn!(%group, %error, "a rollback goes on without a copy of the old state");
+            Ok(())
+        }
+        outcome => outcome,
+    };
+    let (host, _turn) = (node.host(), GroupTurn::take(node, group).await?);
     let is_rival = |order: &EpochOrder| order.has_replica() && order.epoch >= epoch;
     let mut retired = Retired {
         is_overtaken: host.stores.recoveries.order(group).is_some_and(|it| is_rival(&it)),
@@ -72,7 +92,7 @@ async fn retire(node: &Arc<Node>, group: GroupId, epoch: GroupEpoch) -> Result<R
     if is_old {
         let running = host.group(group).filter(|own| !own.is_stopping());
         if let Some(own) = &running {
-            export(node, own, &dir).await?;
+            check_kept(export(node, own, &dir).await)?;
         }
         let deadline = node.rpc().after(REQUEST_TIMEOUT);
         retired.is_overtaken =
@@ -80,16 +100,14 @@ async fn retire(node: &Arc<Node>, group: GroupId, epoch: GroupEpoch) -> Result<R
         // An order spares a replica that is joining.
         stop_earlier(node, vec![(group, epoch)], deadline).await?;
         retired.was_running = running.inspect(|own| own.emit(|| ReplicaEvent::Superseded { by: epoch })).is_some();
+        let members = move |starter: &Starter| Ok(starter.stopped_state(group).map(|stopped| stopped.member_hosts()));
+        retired.members = on_pool(node, members).await?.unwrap_or_default();
+        let dir = dir.clone();
+        check_kept(on_pool(node, move |starter| keep_rest(starter, group, &dir)).await)?;
     }
     let id = node.rpc().id();
-    on_pool(node, move |starter| {
-        if let Some(stopped) = starter.stopped_state(group).filter(|_| is_old) {
-            retired.members = stopped.member_hosts();
-            keep_rest(starter, &stopped, group, &dir)?;
-        }
-        Ok(Retired { kept: describe(starter.export_disk(), id, group, &dir)?, ..retired })
-    })
-    .await
+    let kept = on_pool(node, move |starter| describe(starter.export_disk(), id, group, &dir)).await;
+    check_kept(kept.map(|kept| retired.kept = kept)).map(|()| retired)
 }
 
 /// Exports a running replica, which takes no more requests. A failure counts only if the state is nowhere else.
@@ -120,7 +138,7 @@ async fn export(node: &Node, own: &Arc<GroupShared>, dir: &Path) -> Result<()> {
     if own.machine.kind() != MachineKind::OnDisk || has_no_state || own.is_closed() {
         return Ok(());
     }
-    let reason = format!("cannot keep the old state of group {} in {}: {error}", own.group, dir.display());
+    let reason = format!("its export to {} has failed: {error}", dir.display());
     Err(ClusterError::Failed { host: node.rpc().id(), reason })
 }
 
@@ -130,8 +148,8 @@ fn create_durably(disk: &SharedDisk, dir: &Path) -> io::Result<()> {
 }
 
 /// Keeps the newest snapshot if there is no export, and then the commands that the export lacks.
-fn keep_rest(starter: &Starter, stopped: &StoppedState<'_>, group: GroupId, dir: &Path) -> io::Result<()> {
-    let disk = starter.export_disk();
+fn keep_rest(starter: &Starter, group: GroupId, dir: &Path) -> io::Result<()> {
+    let (disk, Some(stopped)) = (starter.export_disk(), starter.stopped_state(group)) else { return Ok(()) };
     create_durably(disk, dir)?;
     let index = match exported_index(disk, group, dir)? {
         Some(index) => index,

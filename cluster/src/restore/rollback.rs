@@ -19,10 +19,10 @@ use std::collections::{BTreeMap, BTreeSet};
 type Result<T> = std::result::Result<T, ClusterError>;
 
 /// Does what the caller of the recorded rollback may have left undone.
-pub(crate) async fn take_over(catalog: &Catalog) -> Result<()> {
+pub(crate) async fn take_over(catalog: &Catalog, overwrites_storage: bool) -> Result<()> {
     let Some(rollback) = catalog.rollback(REQUEST_TIMEOUT).await? else { return Ok(()) };
     let (node, deadline) = (&catalog.node, catalog.node.rpc().after(EXPORT_TIMEOUT));
-    switch(catalog, &rollback, deadline).await?;
+    switch(catalog, &rollback, overwrites_storage, deadline).await?;
     // A host that misses this installs its exports once the lock is free.
     FanOut::new(node.hosts(), |host| ask(node, host, Install::default(), deadline)).all().await;
     catalog.finish(Command::Unlock(rollback.token, Index(u64::MAX))).await;
@@ -34,9 +34,10 @@ pub(crate) async fn take_over(catalog: &Catalog) -> Result<()> {
 pub(super) async fn switch(
     catalog: &Catalog,
     rollback: &Rollback,
+    overwrites_storage: bool,
     deadline: Time,
 ) -> Result<BTreeMap<GroupId, KeptState>> {
-    let (node, request) = (&catalog.node, Retire(rollback.ended.clone()));
+    let (node, request) = (&catalog.node, Retire { groups: rollback.ended.clone(), overwrites_storage });
     let (mut members, mut kept) = (rollback.hosts.clone(), BTreeMap::<GroupId, KeptState>::new());
     let (mut is_overtaken, mut was_running) = (false, true);
     // A group can gain a member until its last replica stops, so the last round must find none that runs.

@@ -5,7 +5,7 @@
 //! - An export becomes a replica only if the catalog records its life, and at most once. It is removed when that replica
 //!   is durable, or when no restore can record its life any more.
 
-use super::turn::{GroupTurns, is_restoring};
+use super::turn::{GroupTurn, is_restoring};
 use super::{GROUPS_AT_ONCE, REQUEST_TIMEOUT, RETRY_PAUSE, at_a_time};
 use crate::backup::FILES;
 use crate::catalog::Catalog;
@@ -194,7 +194,7 @@ async fn install_and_start(
     for (group, history) in awaited {
         // An earlier call may have failed to start it.
         if node.host().hosted_replica(group).is_some_and(|own| own.history() == History(history)) {
-            let _turn = GroupTurns::take(&node, group).await?;
+            let _turn = GroupTurn::take(&node, group).await?;
             start(&node, group).await?;
         }
         let Some(own) = node.host().group(group).filter(|own| own.history() == History(history)) else { continue };
@@ -224,7 +224,7 @@ async fn install(catalog: &Catalog, dir: PathBuf) -> Result<()> {
         in_area(node, move |area, _| area.import(&dir))
     };
     let Some(Import { group, .. }) = read().await? else { return Ok(()) };
-    let _turn = GroupTurns::take(node, group).await?;
+    let _turn = GroupTurn::take(node, group).await?;
     // Another task may have installed it meanwhile.
     let Some(import) = read().await? else { return Ok(()) };
     let (history, replica) = (History(import.history), import.replica);

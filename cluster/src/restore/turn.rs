@@ -7,9 +7,6 @@ use super::{OnlineRestoreError, REQUEST_TIMEOUT, RETRY_PAUSE};
 use crate::catalog::{Catalog, CatalogLock, LockInfo, LockKind, Summary};
 use crate::{ClusterError, Node};
 use longboat_raft::GroupId;
-use parking_lot::Mutex;
-use std::collections::BTreeSet;
-use std::sync::Arc;
 
 /// The start of a restore's name in the queue.
 const HOLDER_PREFIX: &str = "longboat restore ";
@@ -46,25 +43,20 @@ pub(super) fn is_restoring(summary: &Summary) -> bool {
     summary.locks.iter().any(|lock| lock.holder.starts_with(HOLDER_PREFIX))
 }
 
-/// The groups whose replicas on this host a task is retiring or installing.
-#[derive(Default)]
-pub(super) struct GroupTurns(Mutex<BTreeSet<GroupId>>);
+/// One task's hold on a group, whose replica on this host it retires or installs.
+pub(super) struct GroupTurn<'a>(&'a Node, GroupId);
 
-/// One task's hold on a group.
-pub(super) struct GroupTurn(Arc<GroupTurns>, GroupId);
-
-impl GroupTurns {
-    pub(super) async fn take(node: &Node, group: GroupId) -> Result<GroupTurn, ClusterError> {
-        let turns = node.extension_state::<Self>();
-        while !turns.0.lock().insert(group) {
+impl<'a> GroupTurn<'a> {
+    pub(super) async fn take(node: &'a Node, group: GroupId) -> Result<Self, ClusterError> {
+        while !node.host().registry.imports.begin(group) {
             node.sleep(RETRY_PAUSE / 5).await?;
         }
-        Ok(GroupTurn(turns, group))
+        Ok(Self(node, group))
     }
 }
 
-impl Drop for GroupTurn {
+impl Drop for GroupTurn<'_> {
     fn drop(&mut self) {
-        self.0.0.lock().remove(&self.1);
+        self.0.host().registry.imports.end(self.1);
     }
 }

@@ -55,7 +55,7 @@ async fn reply(call: calls::Request, response: Response, caller_waits: bool) {
 
 /// The response of a host that runs no replica with state.
 fn absence(host: &HostShared, group: GroupId) -> Response {
-    if host.hosted_replica(group).is_some() {
+    if host.registry.imports.contains(group) || host.hosted_replica(group).is_some() {
         return Response::Inactive;
     }
     let merged = || host.factories.catalog()?.is_only_merged(group).then(Remains::default);

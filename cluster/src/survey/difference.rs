@@ -226,8 +226,8 @@ impl Difference {
                 "give host {host} the group's factory and have it accept new replicas, or {}",
                 Self::Lopsided(None).remedy()
             ),
-            Self::Creating => "wait; if this stays, start the group's hosts and check their factories, or run `longboat \
-                               cluster delete-group GROUP`".to_owned(),
+            Self::Creating => "wait; if this stays, start the group's hosts, and fix the failure that the log of the catalog's \
+                               leader names; `longboat cluster delete-group GROUP` gives the group and its ID up".to_owned(),
             Self::Deleting => "wait; if this stays, run `longboat cluster delete-group GROUP`, which names the hosts that it \
                                waits for, and start or decommission them".to_owned(),
             Self::Joining(host) => format!(

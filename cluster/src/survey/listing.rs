@@ -1,7 +1,8 @@
 //! What the catalog adds to a survey.
 
 use super::{CatalogAccess, Sighting};
-use crate::catalog::{Catalog, GroupRecord, GroupState, HostRecord, Policy};
+use crate::catalog::rollback::Rollback;
+use crate::catalog::{Catalog, GroupRecord, GroupState, HostRecord, LockKind, Policy};
 use crate::{ClusterError, Node};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index};
 use std::collections::BTreeMap;
@@ -13,6 +14,7 @@ pub(crate) struct Listing {
     pub(crate) access: CatalogAccess,
     pub(super) policy: Option<Policy>,
     pub(crate) hosts: BTreeMap<HostId, HostRecord>,
+    pub(crate) rollback: Option<Rollback>,
     /// Sorted by group.
     pub(super) groups: Vec<(GroupId, Expected)>,
 }
@@ -72,7 +74,7 @@ impl Expected {
 
 impl Listing {
     pub(super) fn empty(access: CatalogAccess) -> Self {
-        Self { access, policy: None, hosts: BTreeMap::new(), groups: Vec::new() }
+        Self { access, policy: None, hosts: BTreeMap::new(), rollback: None, groups: Vec::new() }
     }
 
     /// Reads the catalog, if there is one and it answers within `timeout`.
@@ -91,6 +93,10 @@ impl Listing {
     async fn list(node: &Node, catalog: &Catalog, timeout: Duration) -> Result<Self, ClusterError> {
         let deadline = node.rpc().after(timeout);
         let (summary, mut groups, mut after) = (catalog.summary(timeout).await?, Vec::new(), None);
+        let rollback = match summary.locks.iter().any(|lock| lock.kind == LockKind::Rollback) {
+            true => catalog.rollback(node.rpc().until(deadline)).await?,
+            false => None,
+        };
         loop {
             let page = catalog.groups(after, node.rpc().until(deadline)).await?;
             let existing = page.groups.into_iter().filter(|(_, record)| record.state != GroupState::Deleted);
@@ -98,7 +104,7 @@ impl Listing {
             after = page.next;
             if after.is_none() {
                 let (policy, hosts) = (Some(summary.policy), summary.hosts);
-                return Ok(Self { access: CatalogAccess::Available, policy, hosts, groups });
+                return Ok(Self { access: CatalogAccess::Available, policy, hosts, rollback, groups });
             }
         }
     }

@@ -122,7 +122,7 @@ impl Source {
             raised.map_err(|error| OnlineRestoreError::Interrupted(Box::new(error.into())))?;
         }
         let options = self.options.founding(founding);
-        match coordinator::restore(self.node, self.backup, options, self.deadline, progress).await {
+        match coordinator::restore(self.node, self.backup, options, self.deadline, progress, Box::new(|| true)).await {
             Ok(restore) => Ok(InitFromBackupReport { init, restore }),
             // The backup has no group, or a concurrent call has restored them.
             Err(OnlineRestoreError::AlreadyRestored) if founding == Founding::Verified => {

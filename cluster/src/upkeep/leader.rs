@@ -96,7 +96,7 @@ impl Duties {
 
 async fn finish_rollback(catalog: Catalog, _permit: Arc<()>) {
     if catalog.node.sleep(catalog.node.timing().takeover_delay).await.is_ok()
-        && let Err(error) = crate::restore::rollback::take_over(&catalog).await
+        && let Err(error) = crate::restore::rollback::take_over(&catalog, false).await
     {
         tracing::warn!(%error, "cannot finish a rollback yet, so its groups do not serve");
     }
@@ -156,6 +156,9 @@ async fn finish(catalog: Catalog, Unfinished { group, record, since, intent }: U
     };
     match outcome {
         Ok(outcome) => catalog.finish(outcome).await,
+        Err(error @ (PlacementError::Failed { .. } | PlacementError::NoFactory { .. })) => {
+            tracing::warn!(%group, state = ?record.state, %error, "cannot finish an operation");
+        }
         Err(error) => tracing::debug!(%group, state = ?record.state, %error, "cannot finish an operation yet"),
     }
 }

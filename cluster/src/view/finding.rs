@@ -18,6 +18,9 @@ named_enum! {
 named_enum! {
     /// A kind of finding.
     FindingKind {
+        /// A rollback has stopped groups, and has not started them again. It waits for their hosts, or for a copy of their
+        /// old state. Follow the printed remedy if the finding stays.
+        RollingBack = "rolling_back",
         /// Groups are [missing](super::Condition::Missing): the catalog lists them, but no host that answered has them.
         /// Check `data_dir` on their hosts before you restore or delete them.
         Missing = "missing",

@@ -125,6 +125,25 @@ impl Finding {
         };
         Self::new(kind, causes.iter().filter_map(|cause| cause.host()), cause, remedy)
     }
+
+    fn of_rollback(survey: &Survey) -> Option<Self> {
+        let rollback = survey.listing.rollback.as_ref()?;
+        let silent = &rollback.hosts & &survey.silent();
+        let named = Vec::from_iter(silent.iter().map(HostId::to_string)).join(",");
+        let (cause, remedy) = match silent.is_empty() {
+            true => (
+                "a rollback waits until their hosts have kept a copy of their old state".to_owned(),
+                "wait; if this stays, repeat the rollback with --dry-run, which names the cause".to_owned(),
+            ),
+            false => (
+                format!("a rollback waits for the hosts {named}, which may run old replicas"),
+                format!("start those hosts; if they are lost for good, run `longboat cluster recover --lost {named}`"),
+            ),
+        };
+        let groups = rollback.ended.keys().copied().take(NAMED_GROUPS_MAX).collect();
+        let finding = Self::new(FindingKind::RollingBack, silent, cause, remedy);
+        Some(Self { group_count: rollback.ended.len() as u64, groups, ..finding })
+    }
 }
 
 /// The result of [`Cluster::health`](crate::Cluster::health).
@@ -170,6 +189,10 @@ impl Tally<'_> {
 
     fn add_group(&mut self, judged: Judged<'_>) {
         let group = judged.group;
+        // No other remedy helps until the rollback has finished.
+        if self.survey.listing.rollback.as_ref().is_some_and(|rollback| rollback.ended.contains_key(&group)) {
+            return;
+        }
         self.fragile.extend(judged.is_fragile().then_some(group));
         for outsider in judged.outsiders().filter(|_| judged.condition != Condition::Changing) {
             let difference = judged.outsider_difference(outsider);
@@ -237,6 +260,7 @@ impl Health {
         let view = |host| HostView::new(survey, host, members.get(&host).copied().unwrap_or(0));
         let hosts: Vec<_> = survey.hosts().into_iter().map(view).collect();
         let mut findings: Vec<_> = tally.findings.into_values().collect();
+        findings.extend(Finding::of_rollback(survey));
         findings.extend(host_findings::list(survey, &hosts));
         findings.extend(repair_findings::list(survey, controller.as_ref()));
         findings.sort_by_key(|finding| (finding.severity, finding.kind, std::cmp::Reverse(finding.group_count)));

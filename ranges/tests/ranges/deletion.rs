@@ -110,9 +110,12 @@ fn a_rollback_is_refused_if_any_range_reaches_beyond_it_or_cannot_tell() {
     wait_for("the stop", || hosts[1].stopped_groups().contains(&first));
     let stopped = check(&hosts, backup.path(), &[first]).unwrap_err();
     assert!(matches!(stopped, OnlineRestoreError::KeysUnknown(group) if group == first), "{stopped}");
-    // Its remedy deletes the range, so a backup that cannot replace it is refused first.
+    // Its remedy gives up the range, so a backup that cannot replace it is refused first.
     let unusable = check(&hosts, backup.path(), &[first, child]).unwrap_err();
     assert!(matches!(unusable, OnlineRestoreError::Backup(_)), "{unusable}");
+    let options = OnlineRestoreOptions::default().groups([first]).rollback(true).overwrite_storage(true);
+    assert!(hosts[1].cluster().restore(&backup, options).wait().unwrap().is_complete());
+    assert_eq!(get_all(&kv), ["old"; 3]);
 }
 
 #[test]

@@ -13,6 +13,7 @@ pub mod ancestors;
 pub(crate) mod deferrals;
 pub mod factories;
 pub mod hosted;
+mod imports;
 pub(crate) mod machine_closes;
 pub mod merged;
 pub mod placement_file;
@@ -53,6 +54,8 @@ pub struct ReplicaRegistry {
     failed: Mutex<BTreeMap<GroupId, Failure>>,
     /// The groups from which the replicas descend.
     pub ancestors: ancestors::Ancestors,
+    /// The groups whose replicas a restore is replacing.
+    pub imports: imports::Imports,
 }
 
 /// The members that a replica began with on this host, and those that it knows now.

@@ -3,6 +3,7 @@
 use super::restore_sources::{G, OTHER, back_up, founded, options, start_by_hand};
 use crate::recoveries::run_recovery;
 use longboat::OnlineRestoreError as Refusal;
+use longboat::view::{Finding, FindingKind, Severity};
 use longboat::*;
 use std::path::Path;
 use std::sync::Arc;
@@ -143,6 +144,69 @@ fn storage_that_no_replica_can_export_is_overwritten_only_on_request() {
     assert_eq!(hosts.read::<Filed<Sum>>(1, G), 5);
 }
 
+/// The findings of health that name `G`.
+fn findings(hosts: &Hosts) -> Vec<Finding> {
+    let all = hosts[1].cluster().health(TIMEOUT).wait().unwrap().findings;
+    all.into_iter().filter(|finding| finding.groups.contains(&G)).collect()
+}
+
+#[test]
+fn a_rollback_that_cannot_keep_a_copy_fails_health_until_it_can_or_an_operator_does_without() {
+    for is_fixed in [true, false] {
+        let (hosts, dir) = diverged::<Filed<Sum>>(1, &[1]);
+        hosts.probe(1).fail(Call::Save);
+        assert!(matches!(roll_back(&hosts, 1, &dir), Err(Refusal::RollbackUnfinished(_))));
+        let [finding] = &findings(&hosts)[..] else { panic!("{:?}", findings(&hosts)) };
+        assert_eq!((finding.kind, finding.severity), (FindingKind::RollingBack, Severity::Error));
+        let dry_run = rollback().overwrite_storage(true).dry_run(true);
+        assert_has(&hosts[1].cluster().restore(&dir, dry_run).wait().unwrap_err().to_string(), "--overwrite-storage");
+        if is_fixed {
+            hosts.probe(1).clear();
+        } else {
+            assert!(hosts[1].cluster().restore(&dir, rollback().overwrite_storage(true)).wait().unwrap().is_complete());
+        }
+        wait_for("clean health", || findings(&hosts).is_empty());
+        assert_eq!(hosts.read::<Filed<Sum>>(1, G), 5);
+    }
+}
+
+#[test]
+fn a_rollback_whose_caller_has_left_stops_no_replica() {
+    let (hosts, dir) = diverged::<Sum>(1, &[1]);
+    assert!(hosts[1].cluster().restore_while(&dir, rollback(), |_| {}, || false).wait().is_err());
+    assert_eq!(hosts.put::<Sum>(1, G, 1), 13);
+}
+
+#[test]
+fn a_group_never_seems_unknown_during_its_rollbacks() {
+    let ((hosts, dir), is_done) = (diverged::<Sum>(1, &[1]), AtomicBool::new(false));
+    let client = hosts[1].client::<Sum>("m").unwrap();
+    std::thread::scope(|scope| {
+        let _done = SetOnDrop(&is_done);
+        scope.spawn(|| {
+            while !is_done.load(SeqCst) {
+                assert!([5, 12].contains(&client.read(G, &(), TIMEOUT).wait().unwrap()));
+                hosts[1].cluster().locate_group(G, TIMEOUT).wait().unwrap();
+            }
+        });
+        (0..10).for_each(|_| assert!(roll_back(&hosts, 1, &dir).unwrap().is_complete()));
+    });
+}
+
+#[test]
+fn a_late_deletion_of_the_old_replica_spares_the_new_replica_with_its_id() {
+    let (hosts, dir) = diverged::<Sum>(1, &[1]);
+    let [old, new] = [(); 2].map(|()| {
+        hosts[1].cluster().delete_group(G, TIMEOUT).wait().unwrap();
+        let _ = hosts[1].cluster().restore(&dir, options().groups([G])).wait().unwrap();
+        hosts.group::<Sum>(1, G).replica()
+    });
+    assert_eq!(old, new);
+    hosts[1].cluster().node().host().hooks.get().unwrap().replica_removed(G, old, GroupEpoch(2));
+    back_up(&hosts);
+    assert_eq!(hosts.put::<Sum>(1, G, 1), 6);
+}
+
 #[test]
 fn an_export_that_cannot_be_loaded_names_the_old_state() {
     let (hosts, dir) = diverged::<Sum>(1, &[1]);
@@ -205,6 +269,7 @@ fn a_rollback_waits_for_a_member_until_it_returns_or_is_declared_lost() {
         assert!(matches!(held_up, Refusal::RollbackUnfinished(_)), "{held_up}");
         assert_has(&roll_back(&hosts, 3, &dir).unwrap_err().to_string(), "hosts [2] do not");
         assert!([1, 3].into_iter().all(|id| hosts[id].replica(G).is_err()));
+        wait_for("the remedy", || matches!(&findings(&hosts)[..], [only] if only.remedy.contains("recover --lost 2")));
         assert_eq!(hosts.put::<Sum>(1, OTHER, 1), 1);
         hosts.probe(2).release();
         hosts.abort(2);

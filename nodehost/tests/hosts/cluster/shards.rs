@@ -30,7 +30,7 @@ fn all_hosts_create_the_shards_at_once_when_the_cluster_is_founded() {
     assert!(created.iter().copied().eq((1..=SHARDS).map(GroupId)));
     for group in created {
         let holders = hosts.holders(group);
-        assert_eq!((holders.len(), hosts.put::<Sum>(holders[0], group, 1)), (3, 1));
+        assert_eq!((holders.len(), hosts.read::<Sum>(holders[0], group)), (3, 0));
     }
 }
 
@@ -70,6 +70,20 @@ fn each_refusal_names_its_cause() {
     hosts.create(GroupId(2), "list", &[1]).unwrap();
     assert_has(&refusal("sum", 1..3, 2, TIMEOUT), "group 2 belongs to the factory \"list\"");
     assert!(hosts.holders(GroupId(1)).is_empty());
+}
+
+#[test]
+fn a_shard_that_cannot_begin_or_has_no_factory_fails_the_call_with_its_cause() {
+    let hosts = Hosts::start(1, |setup| {
+        setup.production();
+        setup.factories.push(Factory::new("sum", |_, _| Err::<Sum, _>(MachineError::user("old storage"))));
+    });
+    hosts.found();
+    super::restore_sources::start_by_hand::<Sum>(&hosts, GroupId(1), &[1]);
+    let call = |group| hosts[1].cluster().create_shards("sum", [GroupId(group)], 1, Duration::from_secs(1)).wait();
+    wait_for("the missing factory", || call(1).unwrap_err().to_string().contains("no factory manages it"));
+    let mut groups = 2..;
+    wait_for("the failure", || call(groups.next().unwrap()).unwrap_err().to_string().contains("old storage"));
 }
 
 /// Five hosts, whose catalog has the intent to create shard 1 on the first three. No replica has begun, and `dead` are down.

@@ -1,4 +1,5 @@
-//! The requests `restore` and `init_from`. A restore goes on if its client disconnects.
+//! The requests `restore` and `init_from`. A restore goes on if its client disconnects. A rollback does so only once it
+//! has begun to stop its groups.
 
 use super::super::request::ExportTimeout;
 use super::{Failure, Progress, Reply};
@@ -47,7 +48,10 @@ pub(super) fn restore(host: &NodeHost, args: Restore, reply: &mut Reply) -> Resu
     let (dir, options) = args.parts()?;
     let latest = Arc::new(Mutex::new(None));
     let shown = Arc::clone(&latest);
-    let restore = host.cluster().restore_with_progress(dir, options, move |at| *latest.lock() = Some(at));
+    let client = Arc::new(());
+    let waiting = Arc::downgrade(&client);
+    let progress = move |at| *latest.lock() = Some(at);
+    let restore = host.cluster().restore_while(dir, options, progress, move || waiting.strong_count() > 0);
     let mut report = reply.wait_with(restore, || shown.lock().map(describe))?;
     reply.rows(&std::mem::take(&mut report.groups))?;
     Ok(report)

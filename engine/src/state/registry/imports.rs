@@ -1,0 +1,26 @@
+//! The groups whose replicas on this host a restore is retiring or installing.
+
+use longboat_raft::GroupId;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+
+/// Such a group may have no replica for a moment, although it exists.
+#[derive(Default)]
+pub struct Imports(Mutex<BTreeSet<GroupId>>);
+
+impl Imports {
+    /// Adds the group. Returns false if another task has added it.
+    pub fn begin(&self, group: GroupId) -> bool {
+        self.0.lock().insert(group)
+    }
+
+    /// Removes the group.
+    pub fn end(&self, group: GroupId) {
+        self.0.lock().remove(&group);
+    }
+
+    /// Whether a task has added the group. Ask this before looking for its replica.
+    pub fn contains(&self, group: GroupId) -> bool {
+        self.0.lock().contains(&group)
+    }
+}
