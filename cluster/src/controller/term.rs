@@ -249,7 +249,7 @@ impl Controller {
         let progress_timeout = self.node.timing().progress_timeout;
         // Such a member can start and vote without a quorum, and its replacement could not. Its host may never start it, though.
         let patience = delay_of(policy).max(progress_timeout);
-        for (id, replica) in &found.inherited {
+        for (id, replica) in &found.late {
             let members = layout.groups.get_mut(id).into_iter().flat_map(|group| &mut group.members);
             members
                 .filter(|member| member.replica == *replica && self.history.failed_for(*id, member.host) < patience)

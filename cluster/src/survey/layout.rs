@@ -20,8 +20,8 @@ pub(crate) struct Arrangement {
     pub(crate) catalog: Option<(GroupId, GroupLayout)>,
     /// The differences of the groups that have any.
     pub(crate) differences: BTreeMap<GroupId, Vec<Difference>>,
-    /// The members that count as lost, but that their hosts will start once they have learned of a split.
-    pub(crate) inherited: BTreeSet<(GroupId, ReplicaId)>,
+    /// The members that count as lost, but that their hosts may still start: by hand, or once they have learned of a split.
+    pub(crate) late: BTreeSet<(GroupId, ReplicaId)>,
     /// Removed replicas that still have data.
     pub(crate) leftovers: Vec<(GroupId, ReplicaId)>,
     /// The groups that the catalog lists and whose members no replica knows, with their recorded hosts.
@@ -99,8 +99,11 @@ impl Survey {
                 return;
             }
             let group = self.group_layout(&judged, newest, strays);
-            let inherited = judged.members.iter().filter(|member| self.is_inherited(&judged, newest, member));
-            all.inherited.extend(inherited.map(|member| (id, member.replica)));
+            let is_late = |member: &&MemberView| {
+                self.awaits_start_by_hand(id, &newest.shape.members, member)
+                    || self.is_inherited(&judged, newest, member)
+            };
+            all.late.extend(judged.members.iter().filter(is_late).map(|member| (id, member.replica)));
             for member in &group.members {
                 let unknown = || HostLayout { leaving: self.departures.has_left(member.host), ..HostLayout::default() };
                 all.layout.hosts.entry(member.host).or_insert_with(unknown);
@@ -217,6 +220,20 @@ impl Survey {
         Joiner { replica, host, applied: applied.unwrap_or_default(), received_bytes, hindrance, source }
     }
 
+    /// Whether an absent member is of a group that was begun by hand, and its host is not known to have had it.
+    fn awaits_start_by_hand(&self, group: GroupId, membership: &Membership, member: &MemberView) -> bool {
+        member.condition == MemberCondition::Absent
+            && membership.hosts[&member.replica].store.is_zero()
+            && !membership.promotions.contains_key(&member.replica)
+            && !self.was_deleted(group, membership, member)
+    }
+
+    /// Whether the host of an absent member has deleted it. Its replacement in place hides its tombstone.
+    fn was_deleted(&self, group: GroupId, membership: &Membership, member: &MemberView) -> bool {
+        membership.hosts.iter().any(|(id, other)| *id > member.replica && other.host == member.host)
+            || self.tombstones.contains(&(group, member.replica))
+    }
+
     /// Whether an absent member, whose store a split could not name, is on a host that runs the same replica of an ancestor.
     fn is_inherited(&self, judged: &Judged<'_>, newest: Sighting<'_>, member: &MemberView) -> bool {
         let MemberView { replica, host, condition, .. } = *member;
@@ -255,11 +272,10 @@ impl Survey {
             {
                 true
             }
-            // Without a recorded store, it cannot be invited either. Its replacement in place hides its tombstone.
+            // Without a recorded store, it cannot be invited either.
             MemberCondition::Absent => {
                 recorded_store(membership, member.replica).is_none()
-                    || membership.hosts.iter().any(|(id, other)| *id > member.replica && other.host == member.host)
-                    || self.tombstones.contains(&(judged.group, member.replica))
+                    || self.was_deleted(judged.group, membership, member)
             }
             _ => false,
         }
