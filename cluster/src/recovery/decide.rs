@@ -60,11 +60,11 @@ impl<'a> Survivors<'a> {
         is_complete || self.latest().any(|log| log.has_leader || can_win(log))
     }
 
-    /// Whether every voter has survived, but none has a leader or the state to become one.
+    /// Whether every voter has survived, but none can rebuild the state. They may still elect a leader.
     pub(super) fn have_all_lost_state(self) -> bool {
         let members = self.latest().max_by_key(|log| log.last).and_then(|log| log.memberships.last());
         members.is_some_and(|members| members.all_voters().all(|id| self.latest().any(|log| log.replica == id)))
-            && self.latest().all(|log| !log.is_intact && !log.has_leader)
+            && self.latest().all(|log| !log.is_intact)
     }
 
     /// Whether a quorum of survivors has a leader, whatever the fences of the others say.
@@ -173,6 +173,14 @@ mod tests {
         let logs = [log(2, &[1, 2, 3], 7, 9), log(3, &[1, 2, 3], 7, 9), witness];
         assert!(survivors(&logs[..2]).choose().expect("an intact log").is_whole);
         assert!(!survivors(&logs).choose().expect("an intact log").is_whole);
+    }
+
+    #[test]
+    fn voters_that_follow_a_leader_without_state_have_all_lost_their_state() {
+        let stateless = |id| ReplicaLog { is_intact: false, has_leader: true, ..log(id, &[1, 2], 2, 9) };
+        assert!(survivors(&[stateless(1), stateless(2)]).have_all_lost_state());
+        assert!(!survivors(&[stateless(1), log(2, &[1, 2], 2, 9)]).have_all_lost_state());
+        assert!(!survivors(&[stateless(1)]).have_all_lost_state());
     }
 
     #[test]

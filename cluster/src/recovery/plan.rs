@@ -342,6 +342,7 @@ impl Listing {
         members.max_by_key(|replica| (replica.epoch, replica.membership.change_id))
     }
 
+    /// A leader that has lost its state is not listed as such.
     fn has_leader(&self, group: GroupId, epoch: GroupEpoch) -> bool {
         self.replicas(group).any(|(_, replica)| replica.epoch == epoch && replica.leader == Some(replica.replica))
     }
@@ -537,7 +538,9 @@ impl Planner<'_> {
             // Also if it is deferred: it could still begin that epoch, and acknowledge writes.
             Some(order) if chosen.is_some_and(|log| log.is_intact) => return Step::Finish(order.clone()),
             None if is_latest && stopped <= latest && survivors.has_quorum() => {
-                if survivors.have_all_lost_state() {
+                // A leader may have the state in memory, although the files are gone.
+                let is_led = latest.is_some_and(|epoch| self.listing.has_leader(group, epoch));
+                if !is_led && survivors.have_all_lost_state() {
                     return Step::Refuse(
                         "all its voters have lost their state; put their files back, or delete and restore it"
                             .to_owned(),

@@ -149,7 +149,13 @@ impl Trace {
 
     fn of_survivor(node: &Node, starter: &Starter, group: GroupId, is_deferred: bool) -> Self {
         let host = node.host();
-        let replica = host.hosted_replica(group);
+        let mut replica = host.hosted_replica(group);
+        // A replica without its state leads only to supply its log, and serves nothing.
+        if host.group(group).is_some_and(|own| own.machine.is_lost() || own.published.needs_snapshot())
+            && let Some(own) = &mut replica
+        {
+            own.leader.take_if(|leader| *leader == own.replica);
+        }
         let links = replica.as_ref().map(|_| Links::new(&starter.known_lineage(group), None));
         // A recovery needs none, and its pages cannot end early.
         let links = links.map(|links| Links { prior_splits: BTreeSet::new(), ..links });
