@@ -1,7 +1,7 @@
 //! The seats of the groups that were begun by hand. Pure and deterministic.
 //!
-//! Each initial member has one *seat*, which the first store of its host that asks takes. A group that was recorded in any
-//! other way has no free seat.
+//! Each initial member has one *seat*, which the first store of its host that asks takes. A store asks before it begins the
+//! member, or else once it has joined the group. A group that was recorded in any other way has no free seat.
 //!
 //! Invariant: no two stores hold one seat, so no initial member forgets its votes and entries with its data directory.
 
@@ -60,6 +60,10 @@ impl Seats {
         } else {
             Some(SeatRefusal::Taken)
         }
+    }
+
+    pub(super) fn is_free(&self, host: HostId, group: GroupId) -> bool {
+        self.0.get(&group).is_some_and(|taken| taken.iter().all(|holder| holder.0 != host))
     }
 
     pub(super) fn take(&mut self, holder: Holder, group: GroupId) {

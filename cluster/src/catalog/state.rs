@@ -145,6 +145,8 @@ pub(crate) enum Query {
     Merged(Vec<GroupId>),
     /// An `Option<Rollback>`.
     Rollback,
+    /// A `Vec<(GroupId, GroupRecord)>`: those of these groups in which no store of the host has taken a seat, but could.
+    FreeSeats(HostId, Vec<GroupId>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -302,6 +304,10 @@ impl State {
                 output(Vec::from_iter(reports.iter().map(|report| compare(report).err().unwrap_or(Comparison::New))))
             }
             Query::Rollback => output(&self.rollback),
+            Query::FreeSeats(host, groups) => {
+                let free = groups.into_iter().filter(|group| self.seats.is_free(host, *group));
+                output(Vec::from_iter(free.filter_map(|group| self.groups.get_key_value(&group))))
+            }
             Query::Merged(groups) => {
                 output(self.merged.among(groups.into_iter().filter(|group| !self.groups.contains_key(group))))
             }

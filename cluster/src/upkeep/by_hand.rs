@@ -1,9 +1,11 @@
 //! Asks the catalog before a host begins a group by hand.
 //!
-//! Invariant: a replica begins only after the catalog has committed its group's record, and its store's seat.
+//! Invariant: a replica begins only after the catalog has committed its group's record, and its store's seat. A replica that
+//! joins needs no catalog, so its store takes the seat afterwards.
 
 use crate::catalog::seats::SeatRefusal;
-use crate::catalog::{Command, GroupRecord, GroupState};
+use crate::catalog::state::Query;
+use crate::catalog::{Catalog, Command, GroupRecord, GroupState, REQUEST_TIMEOUT};
 use crate::{ClusterError, Node};
 use longboat_engine::config::SEATS_LEVEL;
 use longboat_engine::{StartError, StartSpec};
@@ -94,6 +96,29 @@ impl Node {
             }
         }
         Ok(None)
+    }
+}
+
+impl Catalog {
+    /// Takes this host's free seats in groups of which it has a replica, so that no later store begins that member again.
+    pub(super) async fn take_free_seats(&self, groups: &[GroupId]) -> Result<(), ClusterError> {
+        let (host, id) = (self.node.host(), self.node.rpc().id());
+        if host.finalized_level() < SEATS_LEVEL {
+            return Ok(());
+        }
+        for batch in groups.chunks(BATCH_GROUPS) {
+            let query = Query::FreeSeats(id, batch.to_vec());
+            loop {
+                let free: Vec<(GroupId, GroupRecord)> = self.read(&query, 2 * REQUEST_TIMEOUT).await?;
+                if free.is_empty() {
+                    break;
+                }
+                // A refusal means that one of the seats is no longer free, and leaves the others free.
+                let command = Command::TakeSeats((id, host.incarnations.store()), free);
+                self.propose::<Option<(GroupId, SeatRefusal)>>(&command, 2 * REQUEST_TIMEOUT).await?;
+            }
+        }
+        Ok(())
     }
 }
 

@@ -226,6 +226,8 @@ struct Reconciler {
 struct Scan {
     unchanged: BTreeMap<GroupId, Version>,
     changed: Vec<(HostedReplica, GroupRecord)>,
+    /// The groups whose replicas know no members yet.
+    blank: Vec<GroupId>,
     leaderless: Vec<GroupId>,
     catalogs: Vec<HostedReplica>,
 }
@@ -245,7 +247,9 @@ impl Scan {
             }
             if compared.get(&hosted.group) == Some(&version(&hosted)) {
                 scan.unchanged.insert(hosted.group, version(&hosted));
-            } else if !hosted.is_blank() {
+            } else if hosted.is_blank() {
+                scan.blank.push(hosted.group);
+            } else {
                 let record = describe(host, &hosted);
                 scan.changed.push((hosted, record));
             }
@@ -301,6 +305,8 @@ impl Reconciler {
         let mut scan = node.placement().on_pool(move |placement, _| Ok(Scan::of(placement.host(), &compared))).await?;
         self.compared = std::mem::take(&mut scan.unchanged);
         self.replicas = self.compared.len() + scan.changed.len();
+        let unconfirmed = scan.changed.iter().map(|(hosted, _)| &hosted.group).chain(&scan.blank);
+        catalog.take_free_seats(&Vec::from_iter(unconfirmed.copied())).await?;
         for batch in scan.changed.chunks(BATCH_GROUPS) {
             let reports = batch.iter().map(|(hosted, record)| (hosted.group, record.clone())).collect();
             let comparisons = report(catalog, reports).await?;
