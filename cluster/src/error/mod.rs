@@ -102,7 +102,9 @@ pub enum ClusterError {
     #[error(
         "host {0} belongs to a cluster already, so nothing was changed; see `longboat cluster hosts`; if new hosts have \
          joined an old cluster through their seeds or peers, they may hold its replicas, so do not stop or empty them \
-         before you have read \"New hosts have joined the old cluster\" in docs/operate/backup.md"
+         before you have read \"New hosts have joined the old cluster\" in docs/operate/backup.md; a lone host \
+         founds an empty cluster when it begins a group, so to restore a backup there, stop it, move its data directory \
+         aside, start it without beginning a group, and repeat the command"
     )]
     AlreadyFounded(HostId),
     /// A new cluster was requested, but this host has replicas.
