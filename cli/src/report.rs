@@ -94,10 +94,10 @@ fn timeline(out: &mut Out, timeline: &Value) -> Outcome<()> {
     timeline.refused.iter().try_for_each(|problem| out.field("refused", problem.to_string()))
 }
 
-/// Describes the finalized level.
+/// Describes the finalized level. A host without a cluster gets its level when it founds or joins one.
 fn upgrade(status: &Value) -> String {
     let (level, newest) = (&status["finalized_level"], &status["feature_level"]);
-    match level.as_u64() < newest.as_u64() {
+    match level.as_u64() < newest.as_u64() && status["excluded"] != "no cluster" {
         true => format!("finalized at level {level}; level {newest} waits for `longboat upgrade finalize`"),
         false => format!("finalized at level {level}"),
     }
@@ -262,5 +262,11 @@ mod tests {
         let at = |level: u32| upgrade(&json!({ "finalized_level": level, "feature_level": 5 }));
         assert_eq!(at(5), "finalized at level 5");
         assert_eq!(at(4), "finalized at level 4; level 5 waits for `longboat upgrade finalize`");
+    }
+
+    #[test]
+    fn a_host_without_a_cluster_waits_for_no_finalization() {
+        let status = json!({ "finalized_level": 4, "feature_level": 5, "excluded": "no cluster" });
+        assert_eq!(upgrade(&status), "finalized at level 4");
     }
 }

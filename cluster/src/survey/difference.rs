@@ -180,7 +180,7 @@ impl Difference {
                  HOSTS` on host {host}",
                 remedy_of_wrong_directories(host)
             ),
-            Self::Stopped(host) => format!("restart the application on host {host}; if the replica stays stopped, see the troubleshooting guide"),
+            Self::Stopped(host) => format!("restart the application on host {host}; if the replica stays stopped, see \"Managed replicas that stay stopped\" in docs/reference/findings.md"),
             Self::Failed(host, Fault::Start) => format!("fix what the log of host {host} names, and restart it"),
             Self::Failed(host, Fault::Machine) => Self::Reported(host, Problem::MachineFailed).remedy(),
             Self::Failed(host, Fault::Corrupt | Fault::Violation) => Self::Reported(host, Problem::Quarantined).remedy(),
