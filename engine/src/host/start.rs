@@ -263,6 +263,18 @@ impl Starter {
         Ok(started)
     }
 
+    /// Checks the bootstrap of a replica that is not stored.
+    ///
+    /// # Errors
+    /// If a restored backup has used the group's ID.
+    pub fn check_not_restored(&self, group: GroupId, replica: ReplicaId) -> Result<(), StartError> {
+        if self.host.registry.ancestors.is_restored(group) {
+            tracing::warn!(%group, "not bootstrapping a group whose ID a restored backup has used; restore or join it, or use a new group ID");
+            return Err(StartError::Removed { group, replica });
+        }
+        Ok(())
+    }
+
     /// Fails if a replica of the group may be using its storage. The jobs of a quarantined one may still be running.
     fn check_not_loaded(&self, group: GroupId) -> Result<(), StartError> {
         match self.host.group(group) {
@@ -332,11 +344,10 @@ impl Starter {
             Some(state) if is_recovered => (state, true),
             // A crash during a start from a snapshot may have left only the first record.
             Some(state) if !(state.removed || has_snapshot && is_blank(&state)) => (state, false),
-            _ if given.is_some() && self.host.registry.ancestors.is_restored(group) => {
-                tracing::warn!(%group, "not bootstrapping a group whose ID a restored backup has used; restore or join it, or use a new group ID");
-                return Err(StartError::Removed { group, replica: id });
-            }
             former => {
+                if given.is_some() {
+                    self.check_not_restored(group, id)?;
+                }
                 let mut first = initial_state(start, group, id, self.host.config.host)?;
                 // A blank replica may have voted.
                 if let Some(blank) = former.as_ref().filter(|s| !s.removed && s.bootstrap.replica == id)

@@ -91,6 +91,9 @@ impl NodeHost {
         if shared.is_catalog_waived() {
             new.iter().try_for_each(|spec| spec.beginning(shared.config.host).map(drop))?;
         } else if !new.is_empty() {
+            for spec in new.iter().filter(|spec| matches!(spec.start, Start::Bootstrap(_))) {
+                self.starter().ok_or_else(closed)?.check_not_restored(spec.config.group, spec.config.replica)?;
+            }
             let is_unknown = |spec: &&StartSpec| shared.registry.stored(spec.config.group).is_none();
             if (is_worker_thread() || node.founds_with_peers()) && new.iter().all(is_unknown) {
                 return self.start_unseated(specs, exports);

@@ -84,6 +84,11 @@ fn exports_found_a_cluster_whose_application_starts_the_groups<M: TestMachine<Qu
     assert_eq!((hosts.put::<M>(4, G, 1), hosts.read::<M>(3, OTHER)), (6, 7));
     assert!(matches!(found_from(&hosts, dir.path(), options()), Err(Refusal::AlreadyRestored)));
     let empty = hosts[1].start_replica(bootstrap([1, 2, 3]), group_config(G.0, 1), || hosts.machine::<M>(1, G));
+    assert!(matches!(empty, Err(StartError::Removed { group: G, .. })), "{empty:?}");
+    // A host that has missed the restore has only the catalog to refuse it.
+    let new = hosts.add_host();
+    hosts.connected();
+    let empty = hosts[new].start_replica(bootstrap([new]), group_config(G.0, new), || hosts.machine::<M>(new, G));
     assert!(matches!(empty, Err(StartError::SeatTaken(G))), "{empty:?}");
     assert!(hosts[1].cluster().allocate_group_ids(1, TIMEOUT).wait().unwrap()[0] > OTHER);
     wait_for("clean health", || hosts[1].cluster().health(TIMEOUT).wait().unwrap().findings.is_empty());
