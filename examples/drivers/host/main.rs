@@ -53,11 +53,16 @@ struct Options {
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u64).range(1..=SLOTS))]
     groups: u64,
     /// The hosts that bootstrap those groups. A host that lost its data directory must not list itself.
+    ///
+    /// This turns `cluster.strict` off, whatever the file says, so empty hosts found a cluster without `cluster init --new`.
     #[arg(long, value_name = "HOST,...", value_delimiter = ',')]
     members: Vec<u64>,
     /// Use an on-disk state machine. It must be the same on every host, and at every start.
     #[arg(long)]
     on_disk: bool,
+    /// Register no factory. The host then runs only the replicas that it starts by hand, and restarts none.
+    #[arg(long)]
+    no_factory: bool,
     /// Exit when the parent process does (Linux only).
     #[arg(long)]
     die_with_parent: bool,
@@ -89,7 +94,8 @@ fn open(options: &Options, listeners: Listeners) -> Result<Store> {
     };
     let template = file.group.clone();
     let factory = factory.config(move |_| template.clone()).adopts(|_| true);
-    let host = NodeHost::builder(file.host).options(file.options).listeners(listeners).factory(factory).open()?;
+    let builder = NodeHost::builder(file.host).options(file.options).listeners(listeners);
+    let host = if options.no_factory { builder } else { builder.factory(factory) }.open()?;
     let machines = if options.on_disk {
         let client: Client<OnDisk<DiskShard>> = host.client(MACHINE)?;
         Machines::OnDisk(client, dir)

@@ -4,9 +4,9 @@ use crate::cluster::{Builds, Cluster};
 use crate::{HOSTS, RELEASED_LEVEL};
 use testkit::process::Result;
 
-/// An unfinalized cluster without a catalog loses two of three hosts. Its exports name no factory.
+/// An unfinalized cluster without a catalog or factories loses two of three hosts.
 pub(crate) fn from_exports(Builds { old, new }: &Builds) -> Result {
-    let mut lost = Cluster::of_test_hosts(0, &["--on-disk"])?;
+    let mut lost = Cluster::of_test_hosts(0, &["--on-disk", "--no-factory"])?;
     lost.start_all(&[old; HOSTS])?;
     lost.write_and_read(0, 1)?;
     let exports = lost.dir.path().join("exports");
