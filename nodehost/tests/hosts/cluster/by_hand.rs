@@ -30,6 +30,15 @@ fn with_group(count: u64) -> Hosts {
     hosts
 }
 
+/// Repairs the group after host 3 was wiped, and returns the new replica there.
+pub(super) fn replace_third_member(hosts: &Hosts) -> Group<Sum> {
+    let joined = hosts[3].start_replica(ReplicaStart::Join, group_config(GROUP.0, 4), Sum::default).unwrap();
+    wait_for("the new store", || (1..=2).all(|id| hosts[id].peer_store(HostId(3)) == Some(hosts[3].info().store)));
+    let member = hosts[1].replica(GROUP).unwrap();
+    until("the repair", || member.replace_replica(ReplicaId(3), ReplicaId(4), HostId(3), TIMEOUT).ok()?.wait().ok());
+    joined
+}
+
 fn record(hosts: &Hosts, group: GroupId) -> Option<GroupRecord> {
     hosts[1].cluster().group_record(group, TIMEOUT).wait().unwrap()
 }
@@ -49,6 +58,44 @@ fn the_catalog_records_a_group_before_it_begins_and_a_late_member_takes_its_seat
     hosts.put::<Sum>(1, GROUP, 5);
     assert_eq!(read(&start(&hosts, 3, 1..=3).unwrap()), 5);
     wait_for("clean health", || hosts[1].cluster().health(TIMEOUT).wait().unwrap().findings.is_empty());
+}
+
+#[test]
+fn the_controller_gives_a_late_member_the_repair_delay() {
+    let hosts = Hosts::start(4, |setup| {
+        setup.production();
+        setup.factory_with::<Sum>("sum", |factory| factory.adopts(|_| true));
+    });
+    hosts.found();
+    (1..=2).for_each(|id| drop(start(&hosts, id, 1..=3).unwrap()));
+    hosts.put::<Sum>(1, GROUP, 5);
+    let is_delay = |wait: &ControllerWait| matches!(wait, ControllerWait::FailedReplicas { remaining_s: Some(_), .. });
+    wait_for("the delay", || {
+        hosts[1].cluster().controller_status(TIMEOUT).wait().is_ok_and(|status| status.waiting.iter().any(is_delay))
+    });
+    assert_eq!(read(&start(&hosts, 3, 1..=3).unwrap()), 5);
+    assert!(hosts[1].replica(GROUP).unwrap().membership().replicas().eq([1, 2, 3].map(ReplicaId)));
+}
+
+#[test]
+fn an_initial_member_that_joins_takes_its_seat_with_its_first_report() {
+    // Without a leader, the joining replica stays blank.
+    for others in [1..=2, 1..=1] {
+        let mut hosts = Hosts::start(3, defaults);
+        hosts.found();
+        others.clone().for_each(|id| drop(start(&hosts, id, 1..=3).unwrap()));
+        let joined = hosts[3].start_replica(ReplicaStart::Join, group_config(GROUP.0, 3), Sum::default).unwrap();
+        if others.contains(&2) {
+            hosts.put::<Sum>(1, GROUP, 5);
+            assert_eq!(read(&joined), 5);
+        }
+        // This makes the host report.
+        hosts[3].cluster().stray_replicas(TIMEOUT).wait().unwrap();
+        hosts.wipe(3);
+        hosts.open(3);
+        hosts.connected();
+        assert!(matches!(start(&hosts, 3, 1..=3), Err(StartError::SeatTaken(GROUP))));
+    }
 }
 
 #[test]
@@ -86,12 +133,7 @@ fn a_wiped_host_is_refused_its_old_group_and_stays_up_for_the_repair() {
     hosts.connected();
     assert!(matches!(start(&hosts, 3, 1..=3), Err(StartError::SeatTaken(GROUP))));
     assert_eq!(put(&start_alone(&hosts[3], 2, Sum::default()), 1), 1, "another group may begin");
-
-    let joined = hosts[3].start_replica(ReplicaStart::Join, group_config(GROUP.0, 4), Sum::default).unwrap();
-    wait_for("the new store", || (1..=2).all(|id| hosts[id].peer_store(HostId(3)) == Some(hosts[3].info().store)));
-    let member = hosts[1].replica(GROUP).unwrap();
-    until("the repair", || member.replace_replica(ReplicaId(3), ReplicaId(4), HostId(3), TIMEOUT).ok()?.wait().ok());
-    assert_eq!(read(&joined), 5);
+    assert_eq!(read(&replace_third_member(&hosts)), 5);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! The two cases in which a host founds a cluster without a request, and the cases in which it must not.
 
-use super::by_hand::start;
+use super::by_hand::{replace_third_member, start};
 use longboat::*;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -74,6 +74,25 @@ fn a_lone_host_founds_for_an_export_a_managed_group_and_shards() {
 
     let hosts = lone();
     assert_eq!(hosts[1].cluster().create_shards("sum", [GROUP], 1, TIMEOUT).wait().unwrap().created, [GROUP].into());
+}
+
+#[test]
+fn a_lone_host_that_has_founded_is_told_how_to_restore_a_backup() {
+    let mut hosts = Hosts::start(1, Setup::production);
+    put(&start(&hosts, 1, [1]).unwrap(), 5);
+    let backup = complete_backup(&hosts[1]);
+    let restore = |hosts: &Hosts| hosts[1].cluster().init_from_backup(&backup, TIMEOUT, |_| {}).wait();
+    hosts.wipe(1);
+    hosts.open(1);
+    assert_eq!(read(&start(&hosts, 1, [1]).unwrap()), 0);
+    let refusal = restore(&hosts).unwrap_err().to_string();
+    assert_has(&refusal, "move its data directory aside, start it without beginning a group, and repeat");
+
+    hosts.wipe(1);
+    hosts.open(1);
+    assert!(restore(&hosts).unwrap().restore.is_complete());
+    hosts.restart(1);
+    assert_eq!(read(&start(&hosts, 1, [1]).unwrap()), 5);
 }
 
 #[test]
@@ -189,12 +208,7 @@ fn a_later_refusal_fails_the_requests_and_leaves_the_host_up_for_the_repair() {
     wait_for("the stop", || !hosts[3].has_replica(GROUP));
     assert_eq!((refused.propose(1, TIMEOUT).err(), hosts[3].replica(GROUP).err()), (Some(error.clone()), Some(error)));
     assert_eq!(hosts[3].wait_ready(BRIEF), Err(vec![GROUP]));
-
-    let joined = hosts[3].start_replica(ReplicaStart::Join, group_config(GROUP.0, 4), Sum::default).unwrap();
-    wait_for("the new store", || (1..=2).all(|id| hosts[id].peer_store(HostId(3)) == Some(hosts[3].info().store)));
-    let member = hosts[1].replica(GROUP).unwrap();
-    until("the repair", || member.replace_replica(ReplicaId(3), ReplicaId(4), HostId(3), TIMEOUT).ok()?.wait().ok());
-    assert_eq!(read(&joined), 5);
+    assert_eq!(read(&replace_third_member(&hosts)), 5);
 }
 
 #[test]

@@ -112,3 +112,37 @@ fn finalization_skips_the_hosts_that_a_recovery_has_declared_lost() {
         assert_eq!(put(&start_other(&hosts[new[1]]).unwrap(), 1), 1);
     }
 }
+
+/// What a host of release 0.1.4 sends before it starts a group by hand, if the catalog does not answer.
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Withdraw;
+
+impl longboat_cluster::rpc::Method for Withdraw {
+    const ID: u8 = 4;
+    type Reply = ();
+}
+
+#[test]
+fn a_withdrawal_that_an_older_host_leaves_with_a_peer_reaches_the_catalog() {
+    let mut hosts = Hosts::start(3, defaults);
+    hosts.found();
+    let older = hosts.add_host();
+    hosts.connected();
+    let await_store = |hosts: &Hosts, store| {
+        let recorded =
+            || Some(hosts[1].cluster().catalog(TIMEOUT).wait().ok()?.summary.hosts.get(&HostId(older))?.store);
+        wait_for("the recorded store", || recorded() == Some(store));
+    };
+    let store = hosts[older].info().store;
+    await_store(&hosts, store);
+
+    (2..=3).for_each(|id| hosts.close(id));
+    let node = hosts[older].cluster().node().clone();
+    longboat_cluster::blocking::block_on(node.rpc().call(HostId(1), &Withdraw, TIMEOUT)).unwrap();
+    drop(node);
+    hosts.close(older);
+    (2..=3).for_each(|id| hosts.open(id));
+    await_store(&hosts, longboat_engine::STORE_NOT_KNOWN);
+    hosts.open(older);
+    await_store(&hosts, store);
+}
