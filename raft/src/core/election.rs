@@ -486,8 +486,8 @@ impl Core {
     /// Handles a higher term in a message. Returns whether to process the message.
     pub(super) fn on_higher_term(&mut self, from: ReplicaId, term: Term, body: &Body) -> bool {
         match body {
-            Body::RequestVote { pre, transfer, .. } => {
-                if self.ignores_candidate(from, *transfer) {
+            Body::RequestVote { pre, transfer, last } => {
+                if self.ignores_candidate(from, *transfer, *last) {
                     sometimes!("candidate-ignored");
                     return false;
                 }
@@ -512,10 +512,11 @@ impl Core {
     }
 
     /// Whether to ignore a candidate, including its higher term.
-    fn ignores_candidate(&self, from: ReplicaId, transfer: bool) -> bool {
+    fn ignores_candidate(&self, from: ReplicaId, transfer: bool, last: LogPos) -> bool {
         // A leader with no pending change has every committed configuration in effect. A non-voter cannot win there and
-        // could only disrupt it.
-        if self.role == Role::Leader && self.pending_change <= self.apply.handed && !self.membership.is_voter(from) {
+        // could only disrupt it. But an entry of a later term shows that another leader may have changed the voters.
+        let is_current_leader = self.role == Role::Leader && last.term <= self.term;
+        if is_current_leader && self.pending_change <= self.apply.handed && !self.membership.is_voter(from) {
             return true;
         }
         // While the leader is live, ignore candidates that it did not ask to campaign, and always ignore removed

@@ -219,6 +219,15 @@ fn a_pre_vote_of_an_earlier_campaign_does_not_count() {
 }
 
 #[test]
+fn a_deposed_leader_hears_a_voter_that_was_added_in_a_later_term() {
+    let mut c = Cluster::elected_with(|config| config.check_quorum = false);
+    c.step(1, request_vote(4, 1, 3, pos(1, 9)));
+    assert_eq!((c.core(1).role(), c.core(1).term()), (Role::Leader, Term(1)));
+    c.step(1, request_vote(4, 1, 3, pos(2, 9)));
+    assert_eq!((c.core(1).role(), c.core(1).term()), (Role::Follower, Term(3)));
+}
+
+#[test]
 fn a_leader_without_a_majority_steps_down_with_check_quorum() {
     let mut c = Cluster::elected_with(|config| config.check_quorum = true);
     c.isolate(1);
