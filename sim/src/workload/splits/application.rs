@@ -96,6 +96,17 @@ impl Context {
         Ok(())
     }
 
+    /// Starts the stored replicas once more, since their hosts may have restarted just before the application stopped.
+    pub(super) async fn restart_hand_groups(&self) {
+        for (host, group) in
+            self.hosts().iter().flat_map(|host| self.hand_groups().into_iter().map(move |it| (host, it)))
+        {
+            if host.shared.group(group.id).is_none() && host.shared.hosted_replica(group.id).is_some() {
+                drop(self.start_up(host, &group).await);
+            }
+        }
+    }
+
     /// Starts the stored replica, or else begins the replica of an initial member.
     async fn start_up(&self, host: &RunningHost, group: &HandGroup) -> Result<(), StartError> {
         let (id, store) = (host.shared.config.host, host.shared.incarnations.store());

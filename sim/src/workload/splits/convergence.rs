@@ -18,6 +18,7 @@ impl Context {
     pub(super) async fn converge(self, waiting_for: Rc<Cell<String>>) {
         self.pause(RETRY_NANOS).await;
         self.hosts().iter().for_each(|host| drop(host.node.placement().resume()));
+        self.restart_hand_groups().await;
         let (watcher, is_watching) = (self.clone(), Rc::new(()));
         let watch = Rc::downgrade(&is_watching);
         self.spawn(async move {

@@ -93,8 +93,9 @@ impl Context {
             self.awaits(format!("host {host} returns, and is to learn that it is lost"));
             self.facts.held.borrow_mut().remove(&host);
             self.wait_until(|| self.facts.refused.borrow().contains(&host) || self.is_like_new(host, lost)).await;
-            // Its groups have no quorum, and are to be given up like those of the other lost hosts.
-            if self.host(host).is_some_and(|host| !host.shared.registry.groups().is_empty()) {
+            // Its groups have no quorum, and are to be given up like those of the other lost hosts. An empty host would
+            // get voters, and lose them when it is wiped again.
+            if self.host(host).is_some_and(|host| self.is_mixed || !host.shared.registry.groups().is_empty()) {
                 self.hold(lost.clone()).await;
             }
         }
