@@ -125,7 +125,7 @@ pub(crate) fn run(cert: Cert) -> Result<(), Box<dyn Error>> {
         KeyPair::generate()?
     } else {
         let path = dir.join(CA_KEY_FILE);
-        let pem = fs::read_to_string(&path).map_err(|error| failed("read", &path, error))?;
+        let pem = longboat::read_short_text(&path).map_err(|error| failed("read", &path, error))?;
         KeyPair::from_pem(&pem).map_err(|error| failed("use", &path, error))?
     };
     let staging = tempfile::tempdir_in(dir).map_err(|error| failed("write to", dir, error))?;

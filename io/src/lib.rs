@@ -12,6 +12,7 @@ pub mod file_system;
 pub mod heap;
 pub mod job;
 mod job_pool;
+mod limited;
 mod line;
 mod local_path;
 mod plants;
@@ -30,6 +31,7 @@ pub use disk::{
 };
 pub use job::{Job, JobState, Progress, Replaced, Spawner};
 pub use job_pool::{RayonSpawner, SPARES_MAX, STEP_BYTES};
+pub use limited::{read_limited, read_short_text};
 pub use local_path::check_local_path;
 pub use plants::PLANTS;
 pub use throttle::Throttle;

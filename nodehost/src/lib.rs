@@ -131,6 +131,8 @@ pub mod driven {
 /// Planted bugs, for testing the checkers. Not part of the public API.
 #[cfg(feature = "plant")]
 #[doc(hidden)]
+pub use longboat_io::read_short_text;
+#[doc(hidden)]
 pub use longboat_raft::plant;
 
 /// Returns the deadline `timeout` from now, capped so that `Duration::MAX` does not overflow.

@@ -113,3 +113,20 @@ fn reload_loads_a_renewed_certificate_and_refuses_a_bad_one() {
     fs::write(&tls.key_file, key).unwrap();
     wait_for("no error", || host.tls_reload_error().is_none());
 }
+
+#[test]
+fn a_large_file_in_the_place_of_the_key_is_refused() {
+    let dir = temp_dir();
+    fs::File::create(dir.path().join("ca.key")).unwrap().set_len(2 << 30).unwrap();
+    assert_has(&cert(dir.path(), "issue --hosts 1 --deployment-id 0").unwrap_err(), "larger than 1048576 bytes");
+}
+
+#[test]
+fn the_shipped_configuration_passes_without_a_warning() {
+    let dir = temp_dir();
+    cert(&dir.path().join("tls"), "init --hosts 1 --deployment-id 7").unwrap();
+    let path = dir.path().join("host.toml");
+    fs::write(&path, include_str!("../../../deploy/host.toml")).unwrap();
+    let output = run(&["config", "check", path.to_str().unwrap()]);
+    assert_eq!((output.status.code(), String::from_utf8_lossy(&output.stderr).as_ref()), (Some(0), ""));
+}

@@ -166,7 +166,7 @@ impl RocksKv {
     pub(super) fn needed_files(&self) -> BTreeSet<PathBuf> {
         let (dir, tables) = (self.db.path(), self.db.live_files().unwrap_or_default());
         let current = dir.join("CURRENT");
-        let manifest = std::fs::read_to_string(&current).ok().map(|name| dir.join(name.trim_end()));
+        let manifest = longboat_io::read_short_text(&current).ok().map(|name| dir.join(name.trim_end()));
         let tables = tables.iter().map(|file| dir.join(file.name.trim_start_matches('/')));
         tables.chain(manifest).chain([current]).collect()
     }

@@ -16,7 +16,7 @@ use longboat_raft::{GroupId, HostId, ReplicaId};
 use longboat_transport::discovery::Address;
 use serde::Deserialize;
 use std::collections::BTreeMap;
-use std::io::{self, Read};
+use std::io;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -159,7 +159,7 @@ impl ConfigFile {
 
     fn read(path: &Path) -> Result<(Self, Vec<ConfigFileError>), ConfigFileError> {
         let unreadable = |source| ConfigFileError::Read { path: path.to_owned(), source };
-        Self::parse(&read_limited(path, FILE_BYTES_MAX).map_err(unreadable)?, path)
+        Self::parse(&longboat_io::read_limited(path, FILE_BYTES_MAX).map_err(unreadable)?, path)
     }
 
     /// Returns the settings and their likely mistakes.
@@ -357,14 +357,4 @@ pub(super) fn parse_size(text: &str) -> Option<u64> {
     let size = text.parse::<bytesize::ByteSize>().ok().filter(|_| text.ends_with('B'));
     // The parser saturates.
     size.map(|size| size.0).filter(|bytes| *bytes < u64::MAX)
-}
-
-/// Reads a whole file, unless it is larger than `bytes_max`.
-pub(crate) fn read_limited(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    std::fs::File::open(path)?.take(bytes_max + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > bytes_max {
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("it is larger than {bytes_max} bytes")));
-    }
-    Ok(bytes)
 }

@@ -4,7 +4,6 @@ mod warnings;
 mod watcher;
 
 use super::NodeHost;
-use crate::config::file::read_limited;
 use crate::{NodeHostConfig, TlsMode, TlsOptions, TlsStatus};
 use longboat_raft::HostId;
 use longboat_transport::TcpTransport;
@@ -81,7 +80,8 @@ struct Files([Vec<u8>; 3]);
 impl Files {
     fn read(options: &TlsOptions) -> Result<Self, TlsError> {
         let read = |path: &PathBuf| {
-            read_limited(path, FILE_BYTES_MAX).map_err(|source| TlsError::Read { path: path.clone(), source })
+            longboat_io::read_limited(path, FILE_BYTES_MAX)
+                .map_err(|source| TlsError::Read { path: path.clone(), source })
         };
         let [ca, certificate, key] = options.paths();
         Ok(Self([read(ca)?, read(certificate)?, read(key)?]))

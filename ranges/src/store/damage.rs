@@ -51,7 +51,7 @@ impl Files {
     /// Those without which the store in `dir` would not open again, with their least lengths. The log is not among them.
     fn needed(&self, dir: &Path) -> Vec<(PathBuf, u64)> {
         let (current, tables) = (dir.join("CURRENT"), self.0.lock().as_ref().and_then(|db| db.live_files().ok()));
-        let manifest = fs::read_to_string(&current).ok().map(|name| (dir.join(name.trim_end()), 1));
+        let manifest = longboat_io::read_short_text(&current).ok().map(|name| (dir.join(name.trim_end()), 1));
         let tables = tables.into_iter().flatten();
         let tables = tables.map(|file| (dir.join(file.name.trim_start_matches('/')), file.size as u64));
         [(current, 1)].into_iter().chain(manifest).chain(tables).collect()

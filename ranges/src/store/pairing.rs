@@ -47,7 +47,7 @@ pub(crate) struct Pairing {
 impl Marker {
     pub(crate) fn read(data_dir: &Path) -> io::Result<Self> {
         let path = data_dir.join(MARKER_NAME);
-        let count = match fs::read_to_string(&path) {
+        let count = match longboat_io::read_short_text(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
             text => text.and_then(|text| text.trim().parse().map_err(io::Error::other)),
         };

@@ -32,6 +32,8 @@ type Snapshot<'a> = SnapshotWithThreadMode<'a, Db>;
 const WRITE_DELAY: Duration = Duration::from_millis(250);
 /// The file in which a store that closes leaves its [`Garbage`].
 const GARBAGE_NAME: &str = "GARBAGE";
+/// That file is only a hint, so a larger file is ignored.
+const GARBAGE_BYTES_MAX: u64 = 64 << 20;
 /// Fewer bytes are not worth a file of their own.
 const INGEST_BYTES_MIN: usize = 1 << 20;
 
@@ -77,7 +79,7 @@ impl Rocks {
         let incoming = dir.join("incoming");
         longboat_io::private::create_dir_all(&incoming)?;
         fs::read_dir(&incoming)?.try_for_each(|leftover| fs::remove_file(leftover?.path()))?;
-        if let Ok(saved) = fs::read(dir.join(GARBAGE_NAME)) {
+        if let Ok(saved) = longboat_io::read_limited(&dir.join(GARBAGE_NAME), GARBAGE_BYTES_MAX) {
             garbage.load(&saved);
             fs::remove_file(dir.join(GARBAGE_NAME))?;
         }
