@@ -27,12 +27,15 @@ impl Replica {
         // A request must not wait for this replica's turn to learn that its leader has failed.
         self.sync_suspicions(now, &cx.io.host.peers);
         let (request, only_reads) = self.drain_queue(cx, now, take_proposals).unwrap_or_default();
+        // A requested snapshot stands in for an automatic snapshot, but an export does not.
+        let is_covered = request.as_ref().is_some_and(|request| request.export_to().is_none());
         if let Some(request) = request {
             if let Some(timeout) = request.timeout() {
                 self.waiting.watch(timeout);
             }
             cx.defer(self.at, Deferred::Request(request));
-        } else if reasons & reason::SNAPSHOT_DUE != 0 {
+        }
+        if reasons & reason::SNAPSHOT_DUE != 0 && !is_covered {
             cx.defer(self.at, Deferred::Request(SnapshotRequest::periodic(&self.shared)));
         }
         if reasons & reason::REWRITE != 0 {

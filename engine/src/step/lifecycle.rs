@@ -82,8 +82,12 @@ impl StepWorker {
         replica.shared.close(queued.clone());
         replica.fail_all(queued, under_way);
         let shared = &replica.shared;
+        let (term, was_leader) = (shared.published.term(), replica.core.leader() == Some(shared.replica));
         // Handles outlive the replica, and must not keep reporting its last leader.
-        shared.published.set_leader(shared.published.term(), None);
+        shared.published.set_leader(term, None);
+        if was_leader {
+            shared.emit(|| ReplicaEvent::LeaderChanged { leader: None, term });
+        }
         self.host.machine_closes.expect(shared);
         self.cx.close_machine(shared);
         tracing::debug!(group = %shared.group, replica = %shared.replica, "replica stopped");

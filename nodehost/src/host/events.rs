@@ -37,7 +37,8 @@ pub struct MembershipChange {
 /// [`HostEvent::LogFailed`], [`HostEvent::RolledBack`] and [`HostEvent::ShuttingDown`] are never dropped. A panic in a
 /// listener is caught and logged.
 pub trait RaftEventListener: Send + Sync + 'static {
-    /// Called when a local replica learns of a new leader or loses its leader.
+    /// Called when a local replica learns of a new leader or loses its leader. A leader that stops or fails reports
+    /// that it has no leader.
     fn leader_changed(&self, change: &LeaderChange) {
         let _ = change;
     }

@@ -204,3 +204,20 @@ fn listeners_receive_leader_membership_and_replica_events() {
     assert!(members.iter().any(|m| m.membership.kind(ReplicaId(2)) == Some(ReplicaKind::NonVoting)), "{members:?}");
     assert_eq!(host.info().events_dropped, 0);
 }
+
+#[test]
+fn a_leader_that_is_stopped_deleted_or_fails_reports_the_loss_of_its_lead() {
+    let (mut hosts, heard) = (Hosts::start(0, |setup| setup.factory::<Sum>("sum")), Arc::new(Heard::default()));
+    hosts.open_with(1, |host| host.listeners.raft = Some(heard.clone()));
+    let groups @ [stopped, deleted, failed] = [1, 2, 3].map(GroupId);
+    groups.into_iter().for_each(|group| drop(hosts.create(group, "sum", &[1]).unwrap()));
+    hosts[1].stop_replica(stopped).unwrap();
+    hosts[1].cluster().delete_group(deleted, TIMEOUT).wait().unwrap();
+    hosts.probe(1).fail(Call::Apply);
+    assert!(hosts.group::<Sum>(1, failed).propose(1, TIMEOUT).unwrap().wait().is_err());
+    for group in groups {
+        let leaders =
+            || Vec::from_iter(heard.leaders.lock().unwrap().iter().filter(|it| it.group == group).map(|it| it.leader));
+        wait_for("the report", || leaders().ends_with(&[Some(ReplicaId(1)), None]));
+    }
+}

@@ -128,3 +128,17 @@ fn the_log_is_read_held_and_truncated_through_the_group() {
     let gone = group.query_entries(Index(50)..Index(60), EntryLimits::default(), TIMEOUT).unwrap().wait();
     assert!(matches!(gone, Err(RequestError::LogRange { first, .. }) if first == through.next()), "{gone:?}");
 }
+
+#[test]
+fn entries_that_arrive_during_a_slow_save_get_a_snapshot_of_their_own() {
+    let config = |group: GroupId| GroupConfig { snapshot_entries: 10, ..group_config(group.0, 0) };
+    let hosts = Hosts::start(1, move |setup| setup.factory_with::<Viewed<Sum>>("sum", |new| new.config(config)));
+    hosts.create(GroupId(1), "sum", &[1]).unwrap();
+    let write = |count| (0..count).for_each(|_| _ = hosts.put::<Viewed<Sum>>(1, GroupId(1), 1));
+    hosts.probe(1).hold(Call::Save);
+    write(10);
+    hosts.probe(1).wait_until_held();
+    write(100);
+    hosts.probe(1).release();
+    wait_for("a second snapshot", || hosts.group::<Viewed<Sum>>(1, GroupId(1)).info().snapshot_index.0 > 100);
+}

@@ -3,6 +3,7 @@
 //! Invariant: files that a durable record refers to are deleted only after another durable record has replaced it.
 
 use crate::events::ReplicaEvent;
+use crate::group::reason;
 use crate::group::snapshot::{NotSaved, SaveOutcome, SnapshotOutcome, SnapshotRequest};
 use crate::log::pipeline::AfterDurable;
 use crate::replica::Replica;
@@ -27,6 +28,10 @@ impl Replica {
             request.is_default || (request.is_urgent && !asks_for_snapshots(self.shared.snapshot_entries()));
         if is_unasked && matches!(result, Ok(_) | Err(NotSaved::Failed(RequestError::Snapshot(_)))) {
             self.snapshots.default_save_ended(result.is_ok());
+        }
+        self.snapshots.is_overdue |= matches!(result, Err(NotSaved::Overlaps)) && !request.is_from_client();
+        if was_last && std::mem::take(&mut self.snapshots.is_overdue) {
+            self.shared.ready(reason::SNAPSHOT_DUE);
         }
         match (result, request.export_to()) {
             (Ok(saved), None) => self.record_snapshot(cx, saved, request),

@@ -48,6 +48,7 @@ impl Replica {
         } else if self.cold.next_save.is_none() {
             self.cold.next_save = Some(Box::new(request));
         } else {
+            self.snapshots.is_overdue |= !request.is_from_client();
             request.refuse(&self.shared, RequestError::Busy);
             return false;
         }

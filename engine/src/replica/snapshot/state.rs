@@ -22,6 +22,8 @@ pub struct SnapshotState {
     exporting: bool,
     /// The last request only replaces a file, so it compacts nothing and cannot stand in for a client's.
     only_replaces: bool,
+    /// An automatic save has met a running save, and is repeated after the last of those saves.
+    pub(super) is_overdue: bool,
     /// A default snapshot has failed, and no snapshot was saved or installed since.
     has_failed_by_default: bool,
     /// Bytes appended to the log when the newest snapshot was saved.
