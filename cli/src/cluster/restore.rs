@@ -155,7 +155,7 @@ pub(super) fn print(out: &mut Out, report: &OnlineRestoreReport) -> Outcome<()> 
         out.line(format_args!(
             "no factory manages these groups, so they serve once the application starts their replicas, as with \
              `resume_all` or a restart of its hosts; if a factory is to manage them instead, run `longboat cluster restore` \
-             with --factory, --rollback and --groups {}",
+             with --factory, --rollback, --overwrite-storage and --groups {}",
             stored.join(",")
         ))?;
     }

@@ -149,7 +149,8 @@ mod tests {
         machine.apply(Index(1), entry.clone()).expect("applies");
         let (ended, records) =
             ([(GroupId(7), GroupEpoch(2))].into(), vec![(GroupId(8), GroupRecord::deleted(GroupEpoch(1), 3))]);
-        machine.0.rollback = Some(Rollback { token: 5, ended, hosts: [HostId(2)].into(), records });
+        machine.0.rollback =
+            Some(Rollback { token: 5, ended, hosts: [HostId(2)].into(), records, on_disk: [GroupId(7)].into() });
         let written = [entry.clone(), machine.encode()].concat();
         assert_eq!(written, FIXTURE);
         recovered.recover(&mut &FIXTURE[entry.len()..]).expect("recovers");

@@ -3,7 +3,7 @@
 //! Invariant: while a rollback is recorded, it holds the lock, so no merge or backup runs.
 
 use super::{GroupRecord, GroupState};
-use longboat_raft::{GroupEpoch, GroupId, HostId};
+use longboat_raft::{GroupEpoch, GroupId, History, HostId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,9 +21,17 @@ pub(crate) struct Rollback {
     pub(crate) hosts: BTreeSet<HostId>,
     /// The records that take effect once those replicas have stopped.
     pub(crate) records: Vec<(GroupId, GroupRecord)>,
+    /// The groups whose old state only a running replica can copy, because their storage holds it.
+    pub(crate) on_disk: BTreeSet<GroupId>,
 }
 
 impl Rollback {
+    /// The groups that begin again from their exports, with their new histories.
+    pub(crate) fn restored(&self) -> impl Iterator<Item = (GroupId, History)> {
+        let new = self.records.iter().filter(|(_, record)| record.state == GroupState::Live && !record.is_displaced());
+        new.map(|(group, record)| (*group, record.history()))
+    }
+
     /// The recorded children of the groups to stop, or `None` while a child is being split off.
     pub(crate) fn children(&self, groups: &BTreeMap<GroupId, GroupRecord>) -> Option<Vec<GroupId>> {
         let is_child = |record: &GroupRecord| record.parent.is_some_and(|parent| self.ended.contains_key(&parent));

@@ -20,6 +20,8 @@ const BATCH_GROUPS: usize = 128;
 /// The longest that one creation may take before its hosts are chosen again.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(10);
 const ROUND_PAUSE: Duration = Duration::from_millis(200);
+/// How often a call logs what it waits for.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The result of [`Cluster::create_shards`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -78,7 +80,7 @@ impl Creation {
         self.check()?;
         self.groups.sort_unstable();
         self.groups.dedup();
-        let mut earlier = None;
+        let (mut earlier, mut warn_at) = (None, self.node.rpc().after(WARNING_INTERVAL));
         loop {
             match self.round().await {
                 Ok(()) => return Ok(self.report),
@@ -88,7 +90,13 @@ impl Creation {
                 // The deadline has cut this round short, so the error of an earlier round says more.
                 Err(error) if self.remaining().is_zero() => return Err(earlier.unwrap_or(error)),
                 Err(error) if self.remaining() <= 2 * ROUND_PAUSE => return Err(error),
-                Err(error) => earlier = Some(error),
+                Err(error) => {
+                    if matches!(error, ClusterError::Timeout(_)) && self.node.rpc().now() >= warn_at {
+                        tracing::warn!(%error, "the shards are not ready yet");
+                        warn_at = self.node.rpc().after(WARNING_INTERVAL);
+                    }
+                    earlier = Some(error);
+                }
             }
             self.node.sleep(ROUND_PAUSE).await?;
         }
@@ -139,7 +147,7 @@ impl Creation {
         if let Some(group) = unmanaged {
             return Err(ClusterError::Timeout(format!(
                 "group {group} exists, but no factory manages it; have the factory {:?} adopt it, or if it was restored \
-                 without a factory, repeat that restore with --factory, --groups and --rollback",
+                 without a factory, repeat that restore with --factory, --groups, --rollback and --overwrite-storage",
                 self.factory
             )));
         }

@@ -1,6 +1,6 @@
 //! The calling host's side of a restore.
 
-use super::plan::{Planned, Planner};
+use super::plan::{Planned, Planner, life};
 use super::reader::BackupReader;
 use super::service::{Clear, Revive, ask};
 use super::staging::Install;
@@ -49,7 +49,7 @@ struct Coordinator {
 }
 
 /// What a failure leaves behind.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Effect {
     None,
     /// Something may have changed, and a repeat goes on.
@@ -74,8 +74,10 @@ pub(crate) async fn restore(
     progress: Reporter,
     is_wanted: IsWanted,
 ) -> Result<OnlineRestoreReport> {
-    let coordinator = Coordinator { node, backup, options, progress, is_wanted, deadline, effect: Effect::None.into() };
-    let outcome = within(&coordinator.node, coordinator.node.rpc().until(deadline), coordinator.run()).await;
+    let effect = Effect::None.into();
+    let mut coordinator =
+        Coordinator { node: Arc::clone(&node), backup, options, progress, is_wanted, deadline, effect };
+    let outcome = within(&node, node.rpc().until(deadline), coordinator.run()).await;
     outcome.map_err(|error| match *coordinator.effect.lock() {
         _ if matches!(error, OnlineRestoreError::Closed) => error,
         Effect::None => error,
@@ -94,13 +96,46 @@ pub(crate) async fn within<T>(node: &Node, timeout: Duration, work: impl Future<
 }
 
 impl Coordinator {
-    async fn run(&self) -> Result<OnlineRestoreReport> {
-        let (node, options, manifest) = (&self.node, &self.options, self.backup.manifest());
+    async fn run(&mut self) -> Result<OnlineRestoreReport> {
+        let (options, manifest) = (&self.options, self.backup.manifest());
         if options.groups.as_ref().map_or(options.is_rollback, BTreeSet::is_empty) {
             return Err(ClusterError::Invalid("the list of groups to restore is empty".to_owned()).into());
         }
         self.report(OnlineRestorePhase::Check, 0, manifest.groups.len());
-        let catalog = node.find_catalog(REQUEST_TIMEOUT).await?;
+        let catalog = self.node.find_catalog(REQUEST_TIMEOUT).await?;
+        let Some(replaced) = self.finish_rollback(&catalog).await? else { return self.restore(catalog).await };
+        // Its groups now count as restored earlier.
+        self.options.is_rollback = false;
+        Ok(OnlineRestoreReport { replaced, ..self.restore(catalog).await? })
+    }
+
+    /// Finishes the rollback that the catalog records, if this call repeats it. Any other call must wait for it.
+    async fn finish_rollback(&self, catalog: &Catalog) -> Result<Option<Vec<ReplacedGroup>>> {
+        let locks = catalog.summary(REQUEST_TIMEOUT).await?.locks;
+        let Some(lock) = locks.iter().find(|lock| lock.kind == LockKind::Rollback) else { return Ok(None) };
+        let Some(rollback) = catalog.rollback(REQUEST_TIMEOUT).await? else { return Ok(None) };
+        let (options, manifest) = (&self.options, self.backup.manifest());
+        let new = BTreeMap::from_iter(rollback.restored());
+        let is_from_here = |export: &BackupGroup| {
+            new.get(&export.group).is_some_and(|it| *it == life(manifest, export, it.epoch(), lock.host).history)
+        };
+        let is_repeat = options.groups.iter().flatten().eq(new.keys())
+            && manifest.groups.iter().filter(|export| is_from_here(export)).count() == new.len();
+        if !is_repeat || !options.is_rollback || options.dry_run {
+            return Err(OnlineRestoreError::RollbackInProgress(new.into_keys().next().unwrap_or_default()));
+        }
+        self.note(Effect::Rollback);
+        let mut kept = rollback::finish(catalog, &rollback, options.overwrites_storage).await?;
+        Ok(Some(rollback.ended.keys().map(|&group| ReplacedGroup { group, kept: kept.remove(&group) }).collect()))
+    }
+
+    fn note(&self, effect: Effect) {
+        let mut known = self.effect.lock();
+        *known = effect.max(*known);
+    }
+
+    async fn restore(&self, catalog: Catalog) -> Result<OnlineRestoreReport> {
+        let (node, options, manifest) = (&self.node, &self.options, self.backup.manifest());
         let is_origin = catalog.record().cluster.is_founded_from(Some(manifest.id));
         if !is_origin {
             check_cluster(manifest, catalog.record().cluster)?;
@@ -131,6 +166,11 @@ impl Coordinator {
             None => Wanted::Lost { merged: merged_groups(&catalog, manifest).await? },
         };
         let mut work = self.check(wanted, census).await?;
+        if options.is_rollback {
+            for (host, needs) in work.needs() {
+                ask(node, host, needs, self.deadline).await?;
+            }
+        }
         let (groups, mut kept) = match lock.map(|lock| Turn { catalog, lock, stores }) {
             Some(turn) => self.carry_out(turn, &mut work).await?,
             None => (work.plans.iter().map(|plan| plan.report(|_| false)).collect(), BTreeMap::new()),
@@ -156,20 +196,8 @@ impl Coordinator {
 
     /// A dry run takes none.
     async fn take_lock(&self, catalog: &Catalog) -> Result<Option<CatalogLock>> {
-        let locks = catalog.summary(REQUEST_TIMEOUT).await?.locks;
         if self.options.is_rollback && self.node.host().finalized_level() < ROLLBACK_LEVEL {
             return Err(ClusterError::NotFinalized.into());
-        }
-        if let Some(lock) = locks.iter().find(|lock| lock.kind == LockKind::Rollback)
-            && catalog.rollback(REQUEST_TIMEOUT).await?.is_some()
-        {
-            // The reason why it cannot finish says more than its caller does.
-            let overwrites_storage = self.options.overwrites_storage && !self.options.dry_run;
-            let waiting = rollback::take_over(catalog, overwrites_storage).await;
-            waiting.map_err(|error| OnlineRestoreError::RollbackUnfinished(Box::new(error.into())))?;
-            if !overwrites_storage {
-                return Err(OnlineRestoreError::InProgress(lock.host));
-            }
         }
         if self.options.dry_run {
             return turn::yield_to_others(&self.node, catalog, None).await.map(|()| None);
@@ -275,7 +303,7 @@ impl Coordinator {
         if groups.is_empty() {
             return Ok(());
         }
-        *self.effect.lock() = Effect::Begun;
+        self.note(Effect::Begun);
         for batch in groups.chunks(BATCH_RECORDS) {
             let records = batch.iter().map(|group| (*group, reserved.clone())).collect();
             catalog.propose::<()>(&Command::Mirror(records), REQUEST_TIMEOUT).await?;
@@ -322,7 +350,7 @@ impl Coordinator {
             self.check_unchanged(turn, plans).await?;
             turn.lock.check(REQUEST_TIMEOUT).await?;
         }
-        *self.effect.lock() = Effect::Begun;
+        self.note(Effect::Begun);
         let leftovers = plans.iter().flat_map(|plan| {
             plan.leftovers.iter().map(|&(host, replica, epoch)| (host, plan.life.group, replica, epoch))
         });

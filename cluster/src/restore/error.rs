@@ -149,6 +149,12 @@ pub enum OnlineRestoreError {
     /// Another restore is running.
     #[error("another restore is running at host {0}; wait for it to finish")]
     InProgress(HostId),
+    /// An earlier rollback, of this group and perhaps of others, has not finished.
+    #[error(
+        "an earlier rollback of group {0} has not finished, so this call has changed nothing; see `longboat cluster \
+         health`, and wait until that no longer reports `rolling_back`"
+    )]
+    RollbackInProgress(GroupId),
     /// A rollback has begun to stop its groups, and has not finished on every host. The cluster goes on with it.
     #[error(
         "a rollback has begun, and the cluster finishes it by itself, so do not repeat it unless this says so: {0}"

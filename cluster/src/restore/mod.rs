@@ -28,6 +28,7 @@ pub(crate) mod rollback;
 mod send;
 pub(crate) mod service;
 pub mod source;
+mod space;
 mod spans;
 pub(crate) mod staging;
 pub(crate) mod turn;
@@ -134,7 +135,7 @@ impl OnlineRestoreOptions {
     }
 
     /// Lets a rollback go on where it cannot keep the old state, so **copy the groups' storage first**. It then replaces an
-    /// on-disk state machine or a range that runs on no host, and it finishes an earlier rollback that waits for a copy.
+    /// on-disk state machine or a range that runs on no host, and it lets the repeat of a rollback finish without a copy that fails.
     pub fn overwrite_storage(self, overwrites_storage: bool) -> Self {
         Self { overwrites_storage, ..self }
     }

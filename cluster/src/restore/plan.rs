@@ -262,10 +262,10 @@ impl Planner<'_> {
             let starter = hosts.find(|host| self.census.offers.contains_key(host));
             return starter.map_or(Ok(None), |&host| Err(host));
         };
-        let life = newest.replica.identity();
+        let own = newest.replica.identity();
         let mut importers = self.catalog().summary.hosts.keys().chain(self.census.offers.keys());
-        let is_import = importers.any(|host| self.life(export, life.epoch(), *host).history == life.history);
-        match is_import && self.has_quorum(newest.replica) && record.is_none_or(|record| record.epoch <= life.epoch()) {
+        let is_import = importers.any(|host| life(self.manifest, export, own.epoch(), *host).history == own.history);
+        match is_import && self.has_quorum(newest.replica) && record.is_none_or(|record| record.epoch <= own.epoch()) {
             true => Ok(Some(newest.replica.clone())),
             false => Err(newest.host),
         }
@@ -385,15 +385,8 @@ impl Planner<'_> {
 
     fn next_life(&self, export: &BackupGroup) -> Result<GroupIdentity> {
         let last = self.last_epoch(export).max(self.catalog().summary.record.last_earlier_epoch());
-        let next = (last < EPOCH_MAX).then(|| self.life(export, GroupEpoch(last.0 + 1), self.own));
+        let next = (last < EPOCH_MAX).then(|| life(self.manifest, export, GroupEpoch(last.0 + 1), self.own));
         next.ok_or(OnlineRestoreError::NoEpochLeft(export.group))
-    }
-
-    /// The incarnation that `importer` begins from this export.
-    fn life(&self, export: &BackupGroup, epoch: GroupEpoch, importer: HostId) -> GroupIdentity {
-        let origin =
-            stable_hash([self.manifest.id, export.group.0, export.index.0, export.checksum.into(), importer.0]);
-        GroupIdentity::new(export.group, History::new(epoch, Fingerprint::of(&Membership::default(), Some(origin))))
     }
 
     /// What its hosts will report. The controller adds the voters that it lacks.
@@ -415,6 +408,17 @@ impl Planner<'_> {
     fn catalog(&self) -> &Contents {
         self.census.catalog.as_ref().expect("an online restore has read the catalog")
     }
+}
+
+/// The incarnation that `importer` begins from this export.
+pub(super) fn life(
+    backup: &BackupManifest,
+    export: &BackupGroup,
+    epoch: GroupEpoch,
+    importer: HostId,
+) -> GroupIdentity {
+    let origin = stable_hash([backup.id, export.group.0, export.index.0, export.checksum.into(), importer.0]);
+    GroupIdentity::new(export.group, History::new(epoch, Fingerprint::of(&Membership::default(), Some(origin))))
 }
 
 /// Only an operator deletes a replica that is corrupt, or whose storage no factory can delete.

@@ -9,7 +9,7 @@ use super::{GROUPS_AT_ONCE, REQUEST_TIMEOUT, RETRY_PAUSE, at_a_time};
 use crate::epochs::orders::{accept, on_pool, stop_earlier};
 use crate::rpc::{Context, Method};
 use crate::{ClusterError, Node};
-use longboat_engine::{EpochOrder, GroupShared, ReplicaEvent, SnapshotOptions, Starter};
+use longboat_engine::{EpochOrder, GroupShared, HostedReplica, ReplicaEvent, SnapshotOptions, Starter};
 use longboat_io::SharedDisk;
 use longboat_raft::{EntryKind, GroupEpoch, GroupId, HostId, Index};
 use longboat_rsm::snapshot::export_path;
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,6 +36,8 @@ pub(super) const EXPORT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Retire {
     pub(super) groups: BTreeMap<GroupId, GroupEpoch>,
+    /// The groups of which no host is known to have an export. A stopped replica of theirs must stay able to start.
+    pub(super) unexported: BTreeSet<GroupId>,
     /// Whether to go on if a copy fails.
     pub(super) overwrites_storage: bool,
 }
@@ -45,6 +47,8 @@ pub(super) struct Retire {
 pub(super) struct Retired {
     /// Its replica ran until this request.
     pub(super) was_running: bool,
+    /// Its replica was left alone, since it does not run and so cannot export its state.
+    pub(super) is_spared: bool,
     /// A recovery has chosen the rollback's epoch, or a later epoch.
     pub(super) is_overtaken: bool,
     /// The hosts of the members that the replica knew.
@@ -58,16 +62,17 @@ impl Method for Retire {
 }
 
 pub(super) async fn serve(node: Arc<Node>, request: Retire, _: Context) -> Result<Vec<(GroupId, Retired)>> {
-    let (node, Retire { groups, overwrites_storage }) = (&node, request);
-    let each = groups
-        .into_iter()
-        .map(|(group, epoch)| async move { Ok((group, retire(node, group, epoch, overwrites_storage).await?)) });
+    let (node, request) = (&node, &request);
+    let each = request
+        .groups
+        .iter()
+        .map(|(&group, &epoch)| async move { Ok((group, retire(node, group, epoch, request).await?)) });
     at_a_time(GROUPS_AT_ONCE, Vec::from_iter(each)).await.into_iter().collect()
 }
 
-async fn retire(node: &Arc<Node>, group: GroupId, epoch: GroupEpoch, overwrites_storage: bool) -> Result<Retired> {
+async fn retire(node: &Arc<Node>, group: GroupId, epoch: GroupEpoch, request: &Retire) -> Result<Retired> {
     let check_kept = |outcome| match outcome {
-        Err(ClusterError::Failed { host, reason }) if !overwrites_storage => {
+        Err(ClusterError::Failed { host, reason }) if !request.overwrites_storage => {
             let remedy =
                 "fix that, or copy the group's storage yourself and repeat the rollback with --overwrite-storage";
             Err(ClusterError::Failed {
@@ -94,6 +99,12 @@ async fn retire(node: &Arc<Node>, group: GroupId, epoch: GroupEpoch, overwrites_
         if let Some(own) = &running {
             check_kept(export(node, own, &dir).await)?;
         }
+        if request.unexported.contains(&group) && running.as_ref().is_none_or(|own| own.is_closed()) {
+            retired.is_spared = could_export_later(node, group, epoch, dir.clone()).await?;
+            if retired.is_spared {
+                return Ok(retired);
+            }
+        }
         let deadline = node.rpc().after(REQUEST_TIMEOUT);
         retired.is_overtaken =
             accept(node, vec![EpochOrder::ending(group, epoch)], deadline).await?.iter().any(is_rival);
@@ -108,6 +119,20 @@ async fn retire(node: &Arc<Node>, group: GroupId, epoch: GroupEpoch, overwrites_
     let id = node.rpc().id();
     let kept = on_pool(node, move |starter| describe(starter.export_disk(), id, group, &dir)).await;
     check_kept(kept.map(|kept| retired.kept = kept)).map(|()| retired)
+}
+
+/// Whether a replica that does not run has no export in `dir`, and may start again with its state.
+async fn could_export_later(node: &Node, group: GroupId, epoch: GroupEpoch, dir: PathBuf) -> Result<bool> {
+    let is_ended = node.host().stores.recoveries.order(group).is_some_and(|order| order.epoch >= epoch);
+    let has_state = |own: HostedReplica| !own.is_blank() && !own.membership.is_witness(own.replica);
+    if is_ended || !node.host().hosted_replica(group).is_some_and(has_state) {
+        return Ok(false);
+    }
+    on_pool(node, move |starter| {
+        let disk = starter.export_disk();
+        Ok(!disk.exists(&dir)? || exported_index(disk, group, &dir)?.is_none())
+    })
+    .await
 }
 
 /// Exports a running replica, which takes no more requests. A failure counts only if the state is nowhere else.

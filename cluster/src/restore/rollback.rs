@@ -19,14 +19,23 @@ use std::collections::{BTreeMap, BTreeSet};
 type Result<T> = std::result::Result<T, ClusterError>;
 
 /// Does what the caller of the recorded rollback may have left undone.
-pub(crate) async fn take_over(catalog: &Catalog, overwrites_storage: bool) -> Result<()> {
+pub(crate) async fn take_over(catalog: &Catalog) -> Result<()> {
     let Some(rollback) = catalog.rollback(REQUEST_TIMEOUT).await? else { return Ok(()) };
+    finish(catalog, &rollback, false).await.map(drop)
+}
+
+/// Makes the [`switch`], has the hosts install their exports, and releases the lock.
+pub(super) async fn finish(
+    catalog: &Catalog,
+    rollback: &Rollback,
+    overwrites_storage: bool,
+) -> Result<BTreeMap<GroupId, KeptState>> {
     let (node, deadline) = (&catalog.node, catalog.node.rpc().after(EXPORT_TIMEOUT));
-    switch(catalog, &rollback, overwrites_storage, deadline).await?;
+    let kept = switch(catalog, rollback, overwrites_storage, deadline).await?;
     // A host that misses this installs its exports once the lock is free.
     FanOut::new(node.hosts(), |host| ask(node, host, Install::default(), deadline)).all().await;
     catalog.finish(Command::Unlock(rollback.token, Index(u64::MAX))).await;
-    Ok(())
+    Ok(kept)
 }
 
 /// Stops the old replicas, and records the new lives unless a recovery has overtaken the rollback. Returns the latest
@@ -37,13 +46,15 @@ pub(super) async fn switch(
     overwrites_storage: bool,
     deadline: Time,
 ) -> Result<BTreeMap<GroupId, KeptState>> {
-    let (node, request) = (&catalog.node, Retire { groups: rollback.ended.clone(), overwrites_storage });
+    let unexported = if overwrites_storage { BTreeSet::new() } else { rollback.on_disk.clone() };
+    let (node, mut request) =
+        (&catalog.node, Retire { groups: rollback.ended.clone(), unexported, overwrites_storage });
     let (mut members, mut kept) = (rollback.hosts.clone(), BTreeMap::<GroupId, KeptState>::new());
     let (mut is_overtaken, mut was_running) = (false, true);
     // A group can gain a member until its last replica stops, so the last round must find none that runs.
     while std::mem::take(&mut was_running) && !is_overtaken {
         let hosts = staying(catalog, &members | &node.hosts()).await?;
-        let mut absent = BTreeSet::new();
+        let (mut absent, mut spared) = (BTreeSet::new(), BTreeMap::new());
         for (host, answer) in FanOut::new(hosts, |host| ask(node, host, request.clone(), deadline)).all().await {
             let groups = match answer {
                 Err(ClusterError::Unreachable(_)) => {
@@ -54,7 +65,8 @@ pub(super) async fn switch(
             };
             for (group, retired) in groups {
                 is_overtaken |= retired.is_overtaken;
-                was_running |= retired.was_running || !retired.members.is_subset(&members);
+                spared.extend(retired.is_spared.then_some((group, host)));
+                was_running |= retired.was_running || retired.is_spared || !retired.members.is_subset(&members);
                 members.extend(retired.members);
                 let rank = |copy: &KeptState| (copy.index, copy.log.is_some());
                 let is_later = |copy: &KeptState| kept.get(&group).is_none_or(|known| rank(known) < rank(copy));
@@ -68,6 +80,15 @@ pub(super) async fn switch(
                 "hosts {hosts:?} do not answer, and may run old replicas; start them, or name them in \
                  `longboat cluster recover --lost`"
             )));
+        }
+        request.unexported.retain(|group| kept.get(group).is_none_or(|copy| copy.export.is_none()));
+        let unkept = spared.into_iter().find(|(group, _)| request.unexported.contains(group));
+        if let Some((group, host)) = unkept.filter(|_| !is_overtaken) {
+            let reason = format!(
+                "no replica of group {group} runs, so its old state cannot be kept; start a replica, or copy the group's \
+                 storage yourself and repeat the rollback with --overwrite-storage"
+            );
+            return Err(ClusterError::Failed { host, reason });
         }
     }
     let end = Command::EndRollback { token: rollback.token, stopped: !is_overtaken };

@@ -36,6 +36,7 @@ pub(crate) fn serve(node: &Node) {
     node.serve(clear);
     node.serve(revive);
     node.serve(super::retire::serve);
+    node.serve(super::space::serve);
     super::staging::serve(node);
 }
 

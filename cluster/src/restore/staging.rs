@@ -17,7 +17,7 @@ use bytes::Bytes;
 use longboat_engine::host::recovery::Import;
 use longboat_engine::{HostEvent, PeerFile, ReplicaEvent, Starter};
 use longboat_io::SharedDisk;
-use longboat_raft::{GroupId, History};
+use longboat_raft::{GroupEpoch, GroupId, History};
 use longboat_rsm::snapshot::open_export;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -232,13 +232,9 @@ async fn install(catalog: &Catalog, dir: PathBuf) -> Result<()> {
     if !record.is_some_and(|record| record.history() == history && record.hosts.contains(&node.rpc().id())) {
         return Ok(());
     }
+    let claim = claim_without_earlier_replica(node, group, history.epoch()).await?;
     // A replica that has joined the new epoch instead may have voted in it, so it stays.
-    stop_earlier(node, vec![(group, history.epoch())], node.rpc().after(REQUEST_TIMEOUT)).await?;
-    if let Some(old) = node.host().hosted_replica(group).filter(|own| own.epoch < history.epoch()) {
-        node.placement().remove_obsolete(group, old.replica, old.epoch).await?;
-    }
-    let claim = node.placement().claim(group, node.rpc().after(REQUEST_TIMEOUT)).await?;
-    if node.host().hosted_replica(group).is_none_or(|own| own.epoch < history.epoch()) {
+    if node.host().hosted_replica(group).is_none() {
         let (source, index) = (dir.clone(), import.meta.pos.index);
         let stored = on_pool(node, move |starter| starter.store_import(&import, &source).map_err(io::Error::other));
         stored.await?.await.map_err(|error| failed(node, error.to_string()))?;
@@ -251,6 +247,24 @@ async fn install(catalog: &Catalog, dir: PathBuf) -> Result<()> {
         node.host().events.emit(HostEvent::Replica { group, replica, what });
     }
     start(node, group).await
+}
+
+/// Deletes any replica of an epoch before `epoch`. The new leader may invite a blank replica until the group is claimed.
+async fn claim_without_earlier_replica(node: &Arc<Node>, group: GroupId, epoch: GroupEpoch) -> Result<impl Sized> {
+    let earlier = || node.host().hosted_replica(group).filter(|own| own.epoch < epoch);
+    let deadline = node.rpc().after(REQUEST_TIMEOUT);
+    loop {
+        stop_earlier(node, vec![(group, epoch)], node.rpc().after(REQUEST_TIMEOUT)).await?;
+        if let Some(old) = earlier() {
+            node.placement().remove_obsolete(group, old.replica, old.epoch).await?;
+        }
+        let claim = node.placement().claim(group, node.rpc().after(REQUEST_TIMEOUT)).await?;
+        if earlier().is_none() {
+            return Ok(claim);
+        } else if node.rpc().now() >= deadline {
+            return Err(failed(node, format!("cannot delete the earlier replica of group {group}")));
+        }
+    }
 }
 
 async fn start(node: &Node, group: GroupId) -> Result<()> {

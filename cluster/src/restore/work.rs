@@ -2,6 +2,7 @@
 
 use super::gaps::Owners;
 use super::plan::{Header, Planned, Planner, Selected, is_removable};
+use super::space::CheckSpace;
 use super::spans::Spans;
 use super::{OnlineRestoreError, OnlineRestoreOptions};
 use crate::backup::{BackupDir, BackupGroup, BackupManifest};
@@ -43,6 +44,8 @@ pub(super) struct Replaced {
     /// The epoch after the last that each has used.
     ends: BTreeMap<GroupId, GroupEpoch>,
     hosts: BTreeSet<HostId>,
+    /// See [`Rollback::on_disk`].
+    on_disk: BTreeSet<GroupId>,
     /// The catalog's records before the rollback.
     records: BTreeMap<GroupId, GroupRecord>,
 }
@@ -60,14 +63,21 @@ impl Replaced {
             let holder = census.holders(*group).into_iter().max_by_key(|holder| holder.replica.membership.change_id)?;
             Some((*group, holder.replica.membership.clone()))
         };
-        let is_at_risk = |export: &&BackupGroup| {
-            let is_on_disk = || dir.open(export).is_ok_and(|reader| reader.header().kind == MachineKind::OnDisk);
-            named.contains(&export.group) && census.is_silent(export.group) && is_on_disk()
+        let is_on_disk = |group: &GroupId| {
+            let exports = &planner.manifest.groups;
+            let export =
+                exports.binary_search_by_key(group, |export| export.group).ok().filter(|_| named.contains(group));
+            // Only ranges are replaced without being named.
+            export
+                .is_none_or(|at| dir.open(&exports[at]).is_ok_and(|reader| reader.header().kind == MachineKind::OnDisk))
         };
+        let (at_risk, on_disk): (BTreeSet<_>, _) =
+            groups.iter().copied().filter(is_on_disk).partition(|group| census.is_silent(*group));
         let managed = replicas().filter(|own| is_removable(own.replica));
         Ok(Self {
             unknown: groups.iter().copied().find(|group| census.version(*group).is_none() && census.merges(*group)),
-            at_risk: planner.manifest.groups.iter().find(is_at_risk).map(|export| export.group),
+            at_risk: at_risk.into_iter().find(|group| named.contains(group)),
+            on_disk,
             leftovers: managed.map(|it| (it.host, it.replica.group, it.replica.replica, it.replica.epoch)).collect(),
             members: groups.iter().filter_map(newest).collect(),
             ends: groups.iter().map(|it| (*it, GroupEpoch(census.last_epoch(*it).0 + 1).min(EPOCH_MAX))).collect(),
@@ -122,9 +132,24 @@ impl Work {
         Ok(Self { plans, replaced, unavailable, deleted, gaps, returning })
     }
 
+    /// What each host with an old or a new replica must store for this rollback.
+    pub(super) fn needs(&self) -> BTreeMap<HostId, CheckSpace> {
+        let exported = BTreeMap::from_iter(self.plans.iter().map(|plan| (plan.life.group, plan.export.bytes)));
+        let kept = Vec::from_iter(self.replaced.groups.iter().map(|it| (*it, exported.get(it).copied().unwrap_or(0))));
+        let mut needs = BTreeMap::from_iter(
+            self.replaced.hosts.iter().map(|host| (*host, CheckSpace { kept: kept.clone(), staged_bytes: 0 })),
+        );
+        for plan in &self.plans {
+            for (host, _) in plan.imports().into_iter().filter(|(_, import)| !import.is_witness()) {
+                needs.entry(host).or_default().staged_bytes += plan.export.bytes;
+            }
+        }
+        needs
+    }
+
     /// The catalog's record of this rollback, with the children that its groups had. `None` while one of them splits.
     pub(super) fn rollback(&self, token: u64) -> Option<(Rollback, Vec<GroupId>)> {
-        let Replaced { ends, hosts, records: known, .. } = &self.replaced;
+        let Replaced { ends, hosts, on_disk, records: known, .. } = &self.replaced;
         let (mut records, mut ended) = (Vec::from_iter(self.plans.iter().flat_map(Planned::records)), ends.clone());
         let restored = BTreeMap::from_iter(self.plans.iter().map(|plan| (plan.life.group, plan.life.epoch())));
         for (group, end) in &mut ended {
@@ -135,7 +160,7 @@ impl Work {
                 }
             }
         }
-        let rollback = Rollback { token, ended, hosts: hosts.clone(), records };
+        let rollback = Rollback { token, ended, hosts: hosts.clone(), records, on_disk: on_disk.clone() };
         let children = rollback.children(known)?;
         Some((rollback, children))
     }

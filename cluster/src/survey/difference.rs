@@ -180,7 +180,10 @@ impl Difference {
                  HOSTS` on host {host}",
                 remedy_of_wrong_directories(host)
             ),
-            Self::Stopped(host) => format!("restart the application on host {host}; if the replica stays stopped, see \"Managed replicas that stay stopped\" in docs/reference/findings.md"),
+            Self::Stopped(host) => format!(
+                "restart the application on host {host}, which must start any replica without a factory; if a managed \
+                 replica stays stopped, see \"Managed replicas that stay stopped\" in docs/reference/findings.md"
+            ),
             Self::Failed(host, Fault::Start) => format!("fix what the log of host {host} names, and restart it"),
             Self::Failed(host, Fault::Machine) => Self::Reported(host, Problem::MachineFailed).remedy(),
             Self::Failed(host, Fault::Corrupt | Fault::Violation) => Self::Reported(host, Problem::Quarantined).remedy(),

@@ -96,7 +96,7 @@ impl Duties {
 
 async fn finish_rollback(catalog: Catalog, _permit: Arc<()>) {
     if catalog.node.sleep(catalog.node.timing().takeover_delay).await.is_ok()
-        && let Err(error) = crate::restore::rollback::take_over(&catalog, false).await
+        && let Err(error) = crate::restore::rollback::take_over(&catalog).await
     {
         tracing::warn!(%error, "cannot finish a rollback yet, so its groups do not serve");
     }

@@ -133,7 +133,7 @@ impl Finding {
         let (cause, remedy) = match silent.is_empty() {
             true => (
                 "a rollback waits until their hosts have kept a copy of their old state".to_owned(),
-                "wait; if this stays, repeat the rollback with --dry-run, which names the cause".to_owned(),
+                "wait; if a copy fails, the log of the catalog's leader names the cause and its remedy".to_owned(),
             ),
             false => (
                 format!("a rollback waits for the hosts {named}, which may run old replicas"),

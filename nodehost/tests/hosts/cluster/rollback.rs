@@ -153,21 +153,74 @@ fn findings(hosts: &Hosts) -> Vec<Finding> {
 #[test]
 fn a_rollback_that_cannot_keep_a_copy_fails_health_until_it_can_or_an_operator_does_without() {
     for is_fixed in [true, false] {
-        let (hosts, dir) = diverged::<Filed<Sum>>(1, &[1]);
-        hosts.probe(1).fail(Call::Save);
-        assert!(matches!(roll_back(&hosts, 1, &dir), Err(Refusal::RollbackUnfinished(_))));
+        let (hosts, dir) = diverged::<Filed<Sum>>(2, &[1, 2]);
+        hosts.create(OTHER, "m", &[1]).unwrap();
+        assert_eq!((hosts.put::<Filed<Sum>>(1, OTHER, 1), hosts.read::<Filed<Sum>>(1, G)), (1, 12));
+        let later = back_up(&hosts);
+        hosts.probe(2).fail(Call::Save);
+        let held_up = roll_back(&hosts, 1, &dir).unwrap_err();
+        assert!(matches!(held_up, Refusal::RollbackUnfinished(_)), "{held_up}");
+        assert_has(&held_up.to_string(), "--overwrite-storage");
         let [finding] = &findings(&hosts)[..] else { panic!("{:?}", findings(&hosts)) };
         assert_eq!((finding.kind, finding.severity), (FindingKind::RollingBack, Severity::Error));
-        let dry_run = rollback().overwrite_storage(true).dry_run(true);
-        assert_has(&hosts[1].cluster().restore(&dir, dry_run).wait().unwrap_err().to_string(), "--overwrite-storage");
+        let forced = rollback().overwrite_storage(true);
+        for (source, other) in
+            [(&dir, forced.clone().dry_run(true)), (&later, forced.clone()), (&later, forced.clone().groups([OTHER]))]
+        {
+            let refused = hosts[1].cluster().restore(source, other).wait();
+            assert!(matches!(refused, Err(Refusal::RollbackInProgress(G))), "{refused:?}");
+        }
         if is_fixed {
-            hosts.probe(1).clear();
+            hosts.probe(2).clear();
         } else {
-            assert!(hosts[1].cluster().restore(&dir, rollback().overwrite_storage(true)).wait().unwrap().is_complete());
+            let report = hosts[2].cluster().restore(&dir, forced).wait().unwrap();
+            assert_eq!(report.groups[0].epoch, GroupEpoch(2));
+            assert_has(kept(&report).export.as_ref().unwrap().to_str().unwrap(), "before-epoch-2");
         }
         wait_for("clean health", || findings(&hosts).is_empty());
         assert_eq!(hosts.read::<Filed<Sum>>(1, G), 5);
+        let repeat = hosts[1].cluster().restore(&dir, options().groups([G])).wait().unwrap();
+        assert_eq!(repeat.groups[0].outcome, RestoreOutcome::Resumed);
     }
+}
+
+#[test]
+fn a_rollback_waits_for_an_on_disk_replica_that_a_crash_has_stopped_before_its_export() {
+    let (mut hosts, dir) = (founded::<Filed<Sum>>(1), temp_dir());
+    start_by_hand::<Filed<Sum>>(&hosts, G, &[1]);
+    hosts.put::<Filed<Sum>>(1, G, 5);
+    export(&hosts[1].replica(G).unwrap(), &dir);
+    hosts.put::<Filed<Sum>>(1, G, 7);
+    hosts.probe(1).fail(Call::Save);
+    assert!(matches!(roll_back(&hosts, 1, &dir), Err(Refusal::RollbackUnfinished(_))));
+    hosts.abort(1);
+    hosts.probe(1).clear();
+    hosts.open(1);
+    assert_has(&roll_back(&hosts, 1, &dir).unwrap_err().to_string(), "start a replica");
+    start_by_hand::<Filed<Sum>>(&hosts, G, &[1]);
+    let own = || hosts[1].cluster().node().host().hosted_replica(G);
+    wait_for("the new epoch", || own().is_some_and(|own| own.epoch == GroupEpoch(2)));
+    let old = hosts.dir(1).join("rolled-back/1-before-epoch-2").read_dir().unwrap().map(|entry| entry.unwrap().path());
+    let old = old.into_iter().find(|path| path.is_dir()).unwrap();
+    let undo = || hosts[1].cluster().restore(&old, rollback().overwrite_storage(true)).wait().ok();
+    let _ = until("the undoing", undo);
+    start_by_hand::<Filed<Sum>>(&hosts, G, &[1]);
+    assert_eq!(hosts.read::<Filed<Sum>>(1, G), 12);
+}
+
+#[test]
+fn a_rollback_that_would_use_the_disk_reserve_is_refused() {
+    let ((mut hosts, dir), disk) = (diverged::<Sum>(1, &[1]), SlowDisk::default());
+    hosts.close(1);
+    let small = Arc::new(disk.clone());
+    hosts.open_with(1, |setup| setup.builder(|builder| builder.file_system(small)));
+    disk.set_free_bytes(hosts.config(1).disk_reserve_bytes + 10);
+    wait_for("the refusal", || {
+        let planned = hosts[1].cluster().restore(&dir, rollback().dry_run(true)).wait();
+        planned.is_err_and(|error| error.to_string().contains("free some space"))
+    });
+    assert!(roll_back(&hosts, 1, &dir).is_err());
+    assert_eq!(hosts.read::<Sum>(1, G), 12);
 }
 
 #[test]

@@ -121,6 +121,7 @@ impl From<OnlineRestoreError> for Failure {
             E::IncompleteBackup(_) => ("partial", Value::Null),
             E::MissingSinceImport(group) => ("missing_since_import", json!({ "group": group })),
             E::AlreadyRestored => ("already_restored", Value::Null),
+            E::RollbackInProgress(group) => ("rollback_in_progress", json!({ "group": group })),
             E::RollbackUnfinished(_) => ("rollback_unfinished", Value::Null),
             E::Interrupted(_) => ("interrupted", Value::Null),
             _ => ("failed", Value::Null),
