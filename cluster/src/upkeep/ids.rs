@@ -15,6 +15,8 @@ use longboat_raft::GroupId;
 use std::ops::Range;
 use std::time::Duration;
 
+/// The IDs below this are left to the application, which may number its own groups later.
+const FIRST_ID: GroupId = GroupId(1_000_000_000);
 /// The most IDs that one call allocates.
 const ALLOCATION_MAX: usize = 65_536;
 /// The distance from the counter to a new mark. About 4,000 marks fit below the last sequential ID.
@@ -36,6 +38,10 @@ impl Catalog {
         let (rpc, deadline) = (self.node.rpc(), self.node.rpc().after(timeout));
         loop {
             let ids: Vec<GroupId> = self.change(&Command::Allocate(count as u32), rpc.until(deadline)).await?;
+            if ids[0] < FIRST_ID {
+                self.propose::<()>(&Command::SkipIds(FIRST_ID), rpc.until(deadline)).await?;
+                continue;
+            }
             // Afterwards, since the catalog may be recovered during the call.
             let epoch = self.locate(rpc.until(deadline)).await?.epoch;
             if (self.record().generation, epoch) == (1, FIRST_EPOCH) {

@@ -71,7 +71,8 @@ impl Cluster {
         self.node.run(init::run(Arc::clone(&self.node), options))
     }
 
-    /// Returns 1 to 65,536 group IDs that no recorded group has had, and that no other call returns.
+    /// Returns 1 to 65,536 group IDs that no recorded group has had, and that no other call returns. They are at least
+    /// a billion, so lower IDs are free for your own numbering.
     ///
     /// Do not rely on IDs rising. After a restore, a recovery or a rebuild, the catalog may have forgotten IDs that it
     /// had allocated, so it continues at a random ID between 2^32 and 2^48. A catalog that `init` creates after the

@@ -68,12 +68,12 @@ fn init_takes_in_existing_groups_is_repeatable_and_stays_out_of_listings() {
     let live = GroupState::Live;
     assert_eq!(groups, [(5, live, Some("sum"), 3), (7, live, None, 1), (9, GroupState::Deleted, None, 0)]);
     let allocate = |hosts: &Hosts, id| hosts[id].cluster().allocate_group_ids(2, TIMEOUT).wait().expect("allocates");
-    assert_eq!(allocate(&hosts, 1), [GroupId(10), GroupId(11)]);
+    assert_eq!(allocate(&hosts, 1), [1_000_000_000, 1_000_000_001].map(GroupId));
 
     (1..=3).for_each(|id| hosts.restart(id));
     let again = init(&hosts, 3);
     assert_eq!((again.created, again.record), (false, first.record));
-    assert!(allocate(&hosts, 2)[0] > GroupId(11));
+    assert!(allocate(&hosts, 2)[0] > GroupId(1_000_000_001));
 
     let (host, catalog) = (&hosts[1], first.record.group);
     assert_eq!((host.replicas().len(), host.info().groups), (1, 1));
