@@ -1,5 +1,7 @@
 //! The error of a client's request, and the failures of single attempts from which it is derived.
 
+use super::message::{Condition, InSession};
+use bytes::Bytes;
 use longboat_engine::calls::CallError;
 use longboat_raft::{GroupId, HostId};
 use longboat_rsm::RequestError;
@@ -13,11 +15,27 @@ pub struct ClientError {
     /// The group.
     pub group: GroupId,
     /// Whether the command may have been applied, or may still be. If `false`, it is safe to submit it again.
+    /// Otherwise see [`Client::resume`](super::Client::resume).
     pub may_have_applied: bool,
     /// The kind of failure.
     pub kind: ClientErrorKind,
     /// A description of the last attempt's failure, for people.
     pub detail: String,
+    pub(super) resumable: Option<Box<Resumable>>,
+}
+
+/// A command with an unknown outcome, and its number in a session that gets no further commands.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct Resumable {
+    pub(super) command: Bytes,
+    pub(super) condition: Option<Condition>,
+    pub(super) session: InSession,
+}
+
+impl fmt::Debug for Resumable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Resumable").finish_non_exhaustive()
+    }
 }
 
 /// The kind of a [`ClientError`].
@@ -27,7 +45,8 @@ pub enum ClientErrorKind {
     /// The group was deleted, or every known host has answered that it has no replica of it.
     ///
     /// Unless a deletion is on record, the request times out instead while a host is down, a replica is stopped, or the
-    /// client's host has reached no seed and is no seed itself. A catalog, if there is one, must confirm a deletion.
+    /// client's host has reached no seed and is no seed itself. A catalog, if there is one, must confirm a deletion. It also times out
+    /// if the cluster was founded from a backup, and its catalog lists the group.
     UnknownGroup,
     /// The group runs another type of state machine than the client's.
     WrongMachine,

@@ -29,7 +29,7 @@ use longboat_engine::group::GroupShared;
 use longboat_raft::{GroupEpoch, GroupId, ProposeOptions};
 use longboat_rsm::{Codec, Machine, Pending};
 use message::{Action, Condition, Items, NAME_BYTES_MAX, Request};
-use operation::Times;
+use operation::{Operation, Times};
 use parking_lot::Mutex;
 use pending::{Caller, Outcome, Submitted};
 use router::Router;
@@ -119,6 +119,20 @@ impl<S: RemoteMachine> Client<S> {
     /// if it succeeds. Otherwise it is retried only while no attempt can have been applied.
     pub fn propose(&self, group: GroupId, command: &S::Command, timeout: Duration) -> PendingRequest<S::Output> {
         self.propose_with(group, command, ProposeOptions::default(), timeout)
+    }
+
+    /// Continues a command in a session that has timed out with an unknown outcome. The command is applied once in all,
+    /// however often you resume it, whereas another [`propose`](Self::propose) could apply it twice.
+    ///
+    /// Returns `None` for any other `error`. The request fails with [`ClientErrorKind::SessionExpired`] if the group has
+    /// evicted the session or was restored meanwhile. Resume with any client of this type in the same cluster.
+    pub fn resume(&self, error: &ClientError, timeout: Duration) -> Option<PendingRequest<S::Output>> {
+        let (group, error::Resumable { command, condition, session }) = (error.group, *error.resumable.clone()?);
+        let items = Items::from_buf([command]);
+        let request = Request { items, condition, ..Request::new(Action::Propose, group, GroupEpoch::default()) };
+        let ((pending, caller), times) = (Caller::new(), self.times(timeout, timeout));
+        Operation::new(self.router.path(group), request, true, None, times, caller).resuming(session).spawn(None);
+        Some(PendingRequest::new((pending, Submitted { group, items: 1, writes: true })))
     }
 
     /// Proposes a command with preconditions, for databases that evaluate commands on the leader.

@@ -3,8 +3,8 @@
 //! Invariants: a command that may have been applied is sent again only with the same session and sequence number, and
 //! only to the same group. A retry never overtakes an earlier command of its batch.
 
-use super::error::{ClientError, ClientErrorKind};
-use super::message::{Action, Cause, Condition, Failure, Outcomes, Request};
+use super::error::{ClientError, ClientErrorKind, Resumable};
+use super::message::{Action, Cause, Condition, Failure, InSession, Outcomes, Request};
 use super::pending::{Caller, Outcome, Results};
 use super::route::HeldLease;
 use super::router::Path;
@@ -46,6 +46,8 @@ pub(super) struct Operation {
     request: Request,
     in_session: bool,
     lease: Option<HeldLease>,
+    /// The number that an earlier call has leased for the command.
+    resumed: Option<InSession>,
     times: Times,
     trace: Trace,
     attempt_timeout: AttemptTimeout,
@@ -89,6 +91,7 @@ impl Operation {
             request,
             in_session,
             lease,
+            resumed: None,
             times,
             trace: Trace::default(),
             attempt_timeout: AttemptTimeout::FIRST,
@@ -96,6 +99,15 @@ impl Operation {
             results: Results::new(),
             caller,
         }
+    }
+
+    /// Continues an earlier call, whose outcome is unknown.
+    pub(super) fn resuming(self, session: InSession) -> Self {
+        Self { resumed: Some(session), may_have_applied: true, ..self }
+    }
+
+    fn session(&self) -> Option<InSession> {
+        self.lease.as_ref().map(HeldLease::session).or(self.resumed)
     }
 
     /// Runs as a task. `failed` is the outcome of a first attempt at the local replica.
@@ -202,13 +214,13 @@ impl Operation {
                 confirmed_by = Some(target);
                 continue;
             }
-            if self.in_session && self.lease.is_none() {
+            if self.in_session && self.session().is_none() {
                 self.lease = self.path.lease(target, timeout).await?;
                 if self.lease.is_none() {
                     continue;
                 }
             }
-            let (epoch, session) = (self.path.route.lock().epoch(), self.lease.as_ref().map(HeldLease::session));
+            let (epoch, session) = (self.path.route.lock().epoch(), self.session());
             let mut request = Request { epoch, session, ..self.request.clone() };
             let timeout = self.times.plan_attempt(now, &mut request, self.attempt_timeout);
             let reply = self.path.send(target, request, timeout, self.times.left(now)).await;
@@ -242,14 +254,30 @@ impl Operation {
         usize::from(self.may_have_applied)
     }
 
+    /// Takes the session out of use if the outcome is unknown, since its later commands would let the group forget that outcome.
+    fn suspend(&mut self) -> Option<Box<Resumable>> {
+        // The range store, which limits its retries, does not resume commands.
+        let session = self.session().filter(|_| self.may_have_applied && self.path.patience().is_none())?;
+        self.lease.take().into_iter().for_each(HeldLease::expire);
+        Some(Box::new(Resumable { command: self.request.items[0].clone(), condition: self.request.condition, session }))
+    }
+
     /// Makes the outcomes of the first items final.
     fn settle(&mut self, outcomes: impl ExactSizeIterator<Item = Result<Bytes, Failure>>, is_overdue: bool) {
+        let mut resumable = if is_overdue { self.suspend() } else { None };
+        let unreached = if is_overdue { self.path.rpc().unreached() } else { String::new() };
         self.request.items.drain(..outcomes.len());
         let (group, earlier, writes) = (self.request.group, self.may_have_applied, self.request.action != Action::Read);
         self.results.extend(outcomes.map(|outcome| {
             outcome.map_err(|Failure { cause, may_have_applied, detail }| {
                 let may_have_applied = writes && (may_have_applied || earlier);
-                ClientError { group, may_have_applied, kind: cause.kind(is_overdue), detail }
+                ClientError {
+                    group,
+                    may_have_applied,
+                    kind: cause.kind(is_overdue),
+                    detail: detail + &unreached,
+                    resumable: resumable.take(),
+                }
             })
         }));
     }

@@ -61,7 +61,13 @@ pub(super) struct Submitted {
 
 impl Submitted {
     fn decode<T: Codec>(self, outcome: Result<Outcome, RequestError>) -> Vec<Result<T, ClientError>> {
-        let error = |kind, detail| ClientError { group: self.group, may_have_applied: self.writes, kind, detail };
+        let error = |kind, detail| ClientError {
+            group: self.group,
+            may_have_applied: self.writes,
+            kind,
+            detail,
+            resumable: None,
+        };
         let error = match outcome {
             Ok(Outcome::Local(result)) => return vec![Ok(result.take())],
             Ok(Outcome::Encoded(results)) => {

@@ -68,7 +68,7 @@ impl HeldLease {
         self.lease.session
     }
 
-    /// Ends the lease and drops its session, which the group no longer knows.
+    /// Ends the lease, and takes its session out of the pool.
     pub(super) fn expire(self) {
         self.route.lock().sessions.retain(|session| session.key != self.lease.key);
     }

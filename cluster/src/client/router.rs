@@ -6,8 +6,8 @@ use super::route::{HeldLease, Route, SharedRoute};
 use super::route_cache::RouteCache;
 use super::server::{decode, leader_host};
 use super::versions::{CommandVersions, Needs};
-use crate::locate::{IsDeleted, Located, OUTSIDE_CLUSTER, locate};
-use crate::rpc::{Losses, Requester};
+use crate::locate::{AwaitsRestore, IsDeleted, Located, OUTSIDE_CLUSTER, locate};
+use crate::rpc::{Losses, Method, Requester};
 use longboat_engine::HealthCause;
 use longboat_engine::calls::{PendingCall, Service};
 use longboat_engine::group::GroupShared;
@@ -317,8 +317,12 @@ impl Path {
             return Ok((host, History(history)));
         }
         let rpc = self.rpc();
-        if !failures.is_empty() && self.is_deleted(timeout).await {
+        let epoch = self.route.lock().epoch();
+        if !failures.is_empty() && self.ask_any(&IsDeleted(self.group, epoch), timeout).await {
             return Err(Failure::new(Cause::UnknownGroup, "it was deleted"));
+        }
+        if is_absent && self.ask_any(&AwaitsRestore(self.group), timeout).await {
+            return Err(Failure::new(Cause::Unavailable, "no host has restored it yet; see `longboat cluster health`"));
         }
         if let Some(reason) = rpc.isolation() {
             return Err(Failure::new(Cause::Unavailable, reason));
@@ -332,15 +336,15 @@ impl Path {
         })
     }
 
-    /// Asks the local host, or else any that can be reached, whether the group's deletion is on record.
-    async fn is_deleted(&self, timeout: Duration) -> bool {
-        let (rpc, question) = (self.rpc(), IsDeleted(self.group, self.route.lock().epoch()));
+    /// Asks the local host, or else any that can be reached, what is on record about the group.
+    async fn ask_any(&self, question: &impl Method<Reply = bool>, timeout: Duration) -> bool {
+        let rpc = self.rpc();
         if rpc.local().is_some_and(|host| host.factories.is_catalog(self.group)) {
             return false;
         }
         let Some(host) = rpc.local_id().or_else(|| rpc.hosts().into_iter().find(|it| !rpc.is_unreachable(*it))) else {
             return false;
         };
-        rpc.ask(host, &question, timeout).await == Ok(true)
+        rpc.ask(host, question, timeout).await == Ok(true)
     }
 }

@@ -9,7 +9,7 @@ use super::epochs::LaterEpochs;
 use super::message::{Action, Cause, Condition, Failure, NAME_BYTES_MAX, Outcomes, Reply, Request};
 use bytes::{Bytes, BytesMut};
 use longboat_engine::calls::{self, Access, CallError, Service};
-use longboat_engine::config::CATALOG_FACTORY;
+use longboat_engine::config::{CATALOG_FACTORY, RANGE_FACTORY_PREFIX};
 use longboat_engine::group::GroupShared;
 use longboat_engine::group::client::Parts;
 use longboat_engine::group::machine::MachineHandle;
@@ -180,14 +180,24 @@ impl Server {
 
     fn machine_type(&self, name: &str, replica: &GroupShared) -> Result<MachineType, Failure> {
         let types = self.types.read();
-        let mismatch = |actual| Failure::new(Cause::WrongMachine, format!("the group runs {actual}, not {name:?}"));
+        let mismatch =
+            |actual| Failure::new(Cause::WrongMachine, format!("the group runs {actual}, not {}", describe(name)));
         let mut matching = types.iter().filter(|(_, machine)| (machine.runs)(&replica.machine));
         match matching.clone().find(|(served, _)| served == name).or_else(|| matching.next()) {
             Some((served, machine)) if served == name => Ok(*machine),
-            Some((served, _)) => Err(mismatch(format!("{served:?}"))),
+            Some((served, _)) => Err(mismatch(describe(served))),
             None if types.iter().any(|(served, _)| served == name) => Err(mismatch("another type".to_owned())),
             None => Err(Failure::new(Cause::NotServed, "call serve_clients there for the group's state machine type")),
         }
+    }
+}
+
+/// A served name, for people. That of a key space holds the name of its machine, which is empty for `Kv`.
+fn describe(name: &str) -> String {
+    match name.strip_prefix(RANGE_FACTORY_PREFIX).map(|names| names.split_once(':')) {
+        Some(Some((_, machine))) => format!("the range machine {machine:?}"),
+        Some(None) => "a range machine without a name, such as Kv".to_owned(),
+        None => format!("{name:?}"),
     }
 }
 

@@ -11,7 +11,7 @@ use longboat_raft::{GroupId, HostId, StoreId};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-/// A host keeps crashing while it has restarted this often within the repair delay, or within the window if that is longer.
+/// A host keeps crashing while it has crashed this often within the repair delay, or within the window if that is longer.
 const CRASHES: usize = 3;
 const CRASH_WINDOW_MIN: Duration = Duration::from_secs(30);
 
@@ -46,7 +46,7 @@ struct Host {
     /// When it was last missed or restarted, or else first seen.
     stable_since: Duration,
     incarnation: Option<Incarnation>,
-    /// Its last restarts.
+    /// Its last restarts after a crash.
     restarts: VecDeque<Duration>,
     /// The first of the restarts that have followed each other within the window.
     crashing_since: Duration,
@@ -78,19 +78,28 @@ impl History {
         host.down_since = (!is_up).then(|| host.down_since.unwrap_or(now));
     }
 
-    /// Returns whether the host has restarted.
-    pub(super) fn note_incarnation(&mut self, id: HostId, current: Incarnation, delay: Duration) -> bool {
+    /// Returns whether the host has restarted. That counts as a crash, unless it has `closed` in order since it was last seen.
+    pub(super) fn note_incarnation(
+        &mut self,
+        id: HostId,
+        current: Incarnation,
+        closed: Option<Incarnation>,
+        delay: Duration,
+    ) -> bool {
         let now = self.now;
         let Some(host) = self.hosts.get_mut(&id) else { return false };
-        if host.incarnation.replace(current).is_none_or(|earlier| earlier == current) {
+        let Some(earlier) = host.incarnation.replace(current).filter(|earlier| *earlier != current) else {
             return false;
+        };
+        host.stable_since = now;
+        if closed.is_some_and(|closed| closed.0 == earlier.0 && closed.1 >= earlier.1) {
+            return true;
         }
         if host.restarts.back().is_none_or(|last| now > *last + delay.max(CRASH_WINDOW_MIN)) {
             host.crashing_since = now;
         }
         host.restarts.push_back(now);
         host.restarts.drain(..host.restarts.len().saturating_sub(CRASHES));
-        host.stable_since = now;
         true
     }
 

@@ -214,7 +214,7 @@ impl Controller {
             }
             if let Some(known) = self.node.host().stores.standing(id) {
                 incarnations.insert(id, (known.store, known.incarnation));
-                if self.history.note_incarnation(id, incarnations[&id], delay) {
+                if self.history.note_incarnation(id, incarnations[&id], self.node.host().calls.last_closed(id), delay) {
                     self.steps.targets.retain(|other| other != id);
                 }
             }

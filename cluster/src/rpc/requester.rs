@@ -31,6 +31,8 @@ pub trait Roster: Send + Sync {
     fn losses(&self) -> Losses;
     /// Why no host is connected, if none is.
     fn isolation(&self) -> Option<String>;
+    /// The listed hosts that are not connected, each with its endpoint.
+    fn unreached(&self) -> Vec<String>;
     /// Whether the client takes no more requests.
     fn is_closing(&self) -> bool;
 }
@@ -96,6 +98,12 @@ impl Requester {
     /// Why an external client is connected to no host, if so.
     pub fn isolation(&self) -> Option<String> {
         self.roster()?.isolation()
+    }
+
+    /// What a timeout adds to its text if an external client reaches only some hosts. Health cannot see that.
+    pub fn unreached(&self) -> String {
+        let hosts = self.roster().map(|roster| roster.unreached()).unwrap_or_default();
+        if hosts.is_empty() { String::new() } else { format!("; this client cannot reach {}", hosts.join(", ")) }
     }
 
     /// The seeds of this host, while it has reached none.

@@ -256,7 +256,7 @@ impl Cursor {
     pub(super) fn poll_page(&self, after: StreamPosition, wait: Duration, timeout: Duration) -> CursorCall<Page> {
         let this = self.clone();
         let read = Read { after: Some(after), changes_max: PAGE_CHANGES_MAX as u32, wait };
-        self.spawn(async move { this.page(read, timeout).await })
+        self.route.listen(async move { this.page(read, timeout).await })
     }
 
     /// The copy of this cursor that `child` has inherited.

@@ -103,6 +103,16 @@ impl Route {
         CursorCall::spawn(self.rpc.calls(), task)
     }
 
+    /// Like [`Self::spawn`], for a task that a close need not wait for.
+    pub(super) fn listen<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = Result<T, StreamError>> + Send + 'static,
+    ) -> CursorCall<T> {
+        let (pending, mut reply) = longboat_engine::Reply::new(longboat_engine::util::NEVER);
+        self.rpc.calls().spawn_listener(async move { reply.resolve(Ok(task.await)) });
+        CursorCall(pending)
+    }
+
     pub(crate) async fn list(&self, timeout: Duration) -> Result<Vec<CursorInfo>, StreamError> {
         let accept = |response| if let Response::Cursors(cursors) = response { Some(cursors) } else { None };
         self.send(&mut self.attempts(timeout), |_| Request::List, accept).await

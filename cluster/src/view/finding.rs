@@ -71,7 +71,7 @@ named_enum! {
         /// The TLS files of hosts do not load, so those hosts could not start again. Correct the files, and run
         /// `longboat cert reload`.
         TlsFiles = "tls_files",
-        /// The certificates or CAs of hosts expire within 14 days, and are in the last quarter of their lifetime. Renew
+        /// The certificates or CAs of hosts or of connected front ends expire within 14 days, and are in the last quarter of their lifetime. Renew
         /// them.
         CertificateExpiry = "certificate_expiry",
         /// Keys of a [key space](crate::Cluster::ranges) have no owner, or two. Or a group serves beside an ancestor
@@ -87,7 +87,7 @@ named_enum! {
         VoterCount = "voter_count",
         /// The controller's last move to a host has failed. Fix the error that the cause quotes, and restart the host.
         TargetFails = "target_fails",
-        /// A host has restarted three times within the repair delay. Fix what its log names.
+        /// A host has restarted three times within the repair delay, without closing in order. Fix what its log names.
         HostCrashing = "host_crashing",
         /// Within the last minute, a new machine has claimed the ID of a host that was down. While the old machine
         /// runs, only the logs show the refusal. Run `longboat cluster replace HOST`, with `--address` for a static
@@ -135,6 +135,9 @@ named_enum! {
         /// A host came back on an empty or a different data directory, and no operator has confirmed that. Its replicas
         /// are rebuilt there. Check its volume before any host restarts.
         HostRebuilt = "host_rebuilt",
+        /// One partition has more than four times `split_bytes`. Its range cannot split, so its moves and exports grow slow.
+        /// Spread those rows over more partitions.
+        PartitionLarge = "partition_large",
     }
 }
 

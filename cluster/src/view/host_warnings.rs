@@ -45,6 +45,10 @@ pub enum HostWarning {
     CursorExpired(GroupId, String),
     /// It has taken the place of another store, as this file records.
     Rebuilt(String),
+    /// This range has one partition of this size, far above the size at which ranges split.
+    PartitionLarge(GroupId, u64),
+    /// At this time, the certificate of this external client expires.
+    ClientExpiring(String, String),
 }
 
 /// A check of the files that an extension keeps. It runs on a thread of its own, and may block.
@@ -98,7 +102,10 @@ impl HostWarning {
     pub fn kind(&self) -> FindingKind {
         match self {
             Self::TlsFiles(_) => FindingKind::TlsFiles,
-            Self::CertificateExpired(_) | Self::CertificateExpiring(_) => FindingKind::CertificateExpiry,
+            Self::CertificateExpired(_) | Self::CertificateExpiring(_) | Self::ClientExpiring(..) => {
+                FindingKind::CertificateExpiry
+            }
+            Self::PartitionLarge(..) => FindingKind::PartitionLarge,
             Self::FilesMissing(_) => FindingKind::FilesMissing,
             Self::Unchecked => FindingKind::HostSlow,
             Self::RangesCorrupt(..) | Self::SnapshotCorrupt(..) => FindingKind::StoreCorrupt,
@@ -108,10 +115,15 @@ impl HostWarning {
         }
     }
 
+    /// The feature level that a host needs to decode it.
+    pub fn level(&self) -> u32 {
+        if matches!(self, Self::PartitionLarge(..) | Self::ClientExpiring(..)) { 5 } else { 0 }
+    }
+
     /// Whether a restart may lose the host or its data.
     pub fn forbids_restart(&self) -> bool {
-        use FindingKind::{CertificateExpiry, HostRebuilt, WatchExpired, WatchLag};
-        !matches!(self.kind(), CertificateExpiry | WatchExpired | WatchLag | HostRebuilt)
+        use FindingKind::{CertificateExpiry, HostRebuilt, PartitionLarge, WatchExpired, WatchLag};
+        !matches!(self.kind(), CertificateExpiry | WatchExpired | WatchLag | HostRebuilt | PartitionLarge)
     }
 
     /// What to do on the host.
@@ -120,6 +132,10 @@ impl HostWarning {
             Self::TlsFiles(_) => "repair the files, and run `longboat cert reload` on the host before it restarts",
             Self::CertificateExpired(_) | Self::CertificateExpiring(_) => {
                 "install a new certificate, and run `longboat cert reload` on the host; if the date stays, rotate the CA"
+            }
+            Self::ClientExpiring(..) => "issue a new certificate for that client, and replace its files",
+            Self::PartitionLarge(..) => {
+                "have the application spread those rows over more partitions, or delete some; `longboat cluster ranges` shows their keys"
             }
             Self::FilesMissing(_) => {
                 "if the files were renamed within their volume, rename them back, since a copy does not help; otherwise \
@@ -167,6 +183,10 @@ impl fmt::Display for HostWarning {
                 f,
                 "it came back on an empty or another data directory, so its replicas are rebuilt there, as {file} records"
             ),
+            Self::ClientExpiring(at, client) => write!(f, "the TLS certificate of its client {client} expires at {at}"),
+            Self::PartitionLarge(group, bytes) => {
+                write!(f, "range {group} cannot split, because its {bytes} bytes are all in one partition")
+            }
             Self::Unchecked => f.write_str("the check of its data and TLS files has not finished in time"),
             Self::SnapshotCorrupt(group, error) => write!(f, "its replica of group {group} could not restart: {error}"),
             Self::RangesCorrupt(dir, error) => write!(f, "the store of its ranges in {dir} is corrupt: {error}"),

@@ -79,9 +79,9 @@ impl Executor {
     }
 
     /// Polls `future` on this thread, and queues it whenever it is woken.
-    pub(super) fn spawn(self: &Arc<Self>, future: impl Future<Output = ()> + Send + 'static) {
+    pub(super) fn spawn(self: &Arc<Self>, future: impl Future<Output = ()> + Send + 'static, is_awaited: bool) {
         let future = Mutex::new(Some(Box::pin(future) as BoxedFuture));
-        let task = Arc::new(Task { future, is_queued: AtomicBool::new(false), executor: Arc::clone(self) });
+        let task = Arc::new(Task { future, is_awaited, is_queued: AtomicBool::new(false), executor: Arc::clone(self) });
         task.run();
         let added = self.state.lock().as_mut().map(|state| state.add(&task));
         if added.is_none() {
@@ -112,7 +112,8 @@ impl Executor {
         // In this order, because a job may spawn a task.
         let is_idle = self.is_idle();
         let tasks = self.state.lock().as_ref().map(|state| state.tasks.clone()).unwrap_or_default();
-        let is_done = |task: Arc<Task>| task.future.try_lock().is_some_and(|future| future.is_none());
+        let is_done =
+            |task: Arc<Task>| !task.is_awaited || task.future.try_lock().is_some_and(|future| future.is_none());
         is_idle && tasks.iter().filter_map(Weak::upgrade).all(is_done)
     }
 
@@ -193,6 +194,8 @@ impl Drop for Runner {
 
 pub(super) struct Task {
     future: Mutex<Option<BoxedFuture>>,
+    /// Whether it counts for [`Executor::has_finished`].
+    is_awaited: bool,
     is_queued: AtomicBool,
     executor: Arc<Executor>,
 }

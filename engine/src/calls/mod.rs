@@ -41,7 +41,7 @@ use parking_lot::Mutex;
 use peer::{Caller, Peer, Wait};
 use pings::PING_SERVICE;
 use probes::PROBE_SERVICE;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -179,11 +179,27 @@ impl Calls {
         self.start(to, service, payload, self.wait(timeout, limit.max(timeout), to != self.host), group)
     }
 
-    /// Asks the peers whose clients use this host to stop. Each reply follows that peer's last request, so no request is
+    /// Tells `peers`, and all whose clients use this host, that it closes. Each reply follows that peer's last request, so no request is
     /// in transit when the connections close, and no outcome is unknown.
-    pub fn announce_closing(&self, timeout: Duration) -> Vec<PendingCall> {
-        let users = self.stripes.iter().flat_map(Stripe::users).filter(|host| *host != self.host);
-        users.map(|to| self.call(to, Service::Closing, Bytes::new(), timeout)).collect()
+    pub fn announce_closing(&self, peers: impl IntoIterator<Item = HostId>, timeout: Duration) -> Vec<PendingCall> {
+        let told = BTreeSet::from_iter(self.stripes.iter().flat_map(Stripe::users).chain(peers));
+        let others = told.into_iter().filter(|host| *host != self.host);
+        others.map(|to| self.announce_closing_to(to, timeout)).collect()
+    }
+
+    /// The same for one peer.
+    pub fn announce_closing_to(&self, peer: HostId, timeout: Duration) -> PendingCall {
+        self.call(peer, Service::Closing, Bytes::new(), timeout)
+    }
+
+    /// Whether the transport has yet to get the reply to a request of the peer.
+    pub fn owes_replies(&self, peer: HostId) -> bool {
+        self.stripe(peer).with_known(peer, |peer| peer.is_owed_replies()) == Some(true)
+    }
+
+    /// The store and the incarnation of the peer that has last announced its close.
+    pub fn last_closed(&self, peer: HostId) -> Option<(StoreId, u64)> {
+        self.stripe(peer).with_known(peer, |peer| peer.last_closed())?
     }
 
     /// Whether the peer has stopped answering pings. Calls to it then fail with [`CallError::Unreachable`].
@@ -228,12 +244,17 @@ impl Calls {
     /// Polls `task` on this thread, and from then on the poller whenever it is woken. It must not block. After the host
     /// has closed, it is dropped instead.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.poller.spawn(task);
+        self.poller.spawn(task, true);
+    }
+
+    /// Like [`Calls::spawn`], for a task that only waits for news. A close does not wait for it.
+    pub fn spawn_listener(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.poller.spawn(task, false);
     }
 
     /// Like [`Calls::spawn`], on the step worker of `group`. The group needs no replica here.
     pub fn spawn_for(&self, group: GroupId, task: impl Future<Output = ()> + Send + 'static) {
-        self.workers[self.worker_of(group)].spawn(task);
+        self.workers[self.worker_of(group)].spawn(task, true);
     }
 
     /// Resolves after `duration` on the host's clock, or fails with [`RequestError::Stopped`] when the host closes.
@@ -261,7 +282,7 @@ impl Calls {
         self.workers.iter().all(|worker| worker.has_finished())
     }
 
-    /// Whether no task at all is left. A host always has some.
+    /// Whether no task is left, except listeners. A host always has some.
     pub fn have_tasks_finished(&self) -> bool {
         self.poller.has_finished() && self.have_clients_finished()
     }

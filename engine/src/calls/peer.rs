@@ -8,7 +8,7 @@ use super::{CallError, PendingCall, Service};
 use crate::util::NEVER;
 use ahash::AHashMap;
 use bytes::Bytes;
-use longboat_raft::{GroupId, Time};
+use longboat_raft::{GroupId, StoreId, Time};
 use longboat_rsm::{Completion, Pending};
 use longboat_transport::wire::{CallId, CallKind, CallRecord};
 use std::collections::{BTreeMap, BTreeSet};
@@ -81,6 +81,8 @@ pub(super) struct Peer {
     has_clients: bool,
     /// It has announced that it closes, and gets no client calls until then.
     closing_until: Time,
+    /// The store and the incarnation that have last announced that.
+    last_closed: Option<(StoreId, u64)>,
     /// The unsent requests and replies, in order.
     unsent: Vec<CallRecord>,
     unsent_reply_bytes: usize,
@@ -188,9 +190,17 @@ impl Peer {
         now < self.closing_until
     }
 
+    pub(super) fn is_owed_replies(&self) -> bool {
+        !self.served.is_empty() || self.reply_bytes() > 0
+    }
+
+    pub(super) fn last_closed(&self) -> Option<(StoreId, u64)> {
+        self.last_closed
+    }
+
     /// Records the notice `id` that the peer closes, and queues its reply.
     pub(super) fn closes(&mut self, id: CallId, until: Time) {
-        self.closing_until = until;
+        (self.closing_until, self.last_closed) = (until, Some((id.store, id.incarnation)));
         self.unsent.push(CallRecord { id, kind: CallKind::Reply { status: 0 }, payload: Bytes::new() });
     }
 

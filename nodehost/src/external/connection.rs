@@ -130,12 +130,20 @@ impl Connection {
         self.0.roster.connections()
     }
 
+    /// Whether it reaches enough hosts to serve: more than half, or one of two. For a readiness probe. Does not block.
+    pub fn is_ready(&self) -> bool {
+        let hosts = self.hosts();
+        let reached = hosts.iter().filter(|host| host.problem.is_none()).count();
+        reached > hosts.len() / 2 || (reached, hosts.len()) == (1, 2)
+    }
+
     /// Returns the cluster's ID, or `None` if it has no catalog.
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.0.roster.cluster()
     }
 
-    /// Waits until no request is in flight, so stop sending first. Then it closes the sessions, and refuses further requests.
+    /// Waits until no request is in flight, so stop sending first. It does not wait for the next change of a stream or a watch.
+    /// Then it closes the sessions, and refuses further requests.
     ///
     /// It blocks for at most `timeout`, and then fails the remaining requests. Only the first call has an effect.
     pub fn close(&self, timeout: Duration) {

@@ -10,7 +10,7 @@ use longboat_raft::HostId;
 use longboat_transport::Transport;
 use longboat_transport::tcp::links::Links;
 use parking_lot::{Mutex, RwLock};
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -35,8 +35,12 @@ pub(super) struct Roster {
     identity: Mutex<Option<Identity>>,
     /// The newest is last.
     listings: RwLock<VecDeque<Listing>>,
+    /// The last endpoint of every host that was ever listed. A host that is cut off or retired lists no others.
+    learned: Mutex<BTreeMap<HostId, Address>>,
     /// The addresses that the client wants to reach.
     dials: Mutex<HashMap<Address, Dial>>,
+    /// The host that has last answered at each address.
+    answered: Mutex<HashMap<Address, HostId>>,
     is_closing: AtomicBool,
 }
 
@@ -62,8 +66,8 @@ impl Roster {
     pub(super) fn new(links: Arc<Links>, options: ConnectOptions) -> Result<Self, ConnectError> {
         let seeds = options.endpoints()?;
         options.tls.as_ref().map(|tls| tls.check_role(CertificateRole::Client)).transpose()?;
-        let (identity, listings, dials, is_closing) = Default::default();
-        Ok(Self { links, seeds, options, identity, listings, dials, is_closing })
+        let (identity, listings, learned, dials, answered, is_closing) = Default::default();
+        Ok(Self { links, seeds, options, identity, listings, learned, dials, answered, is_closing })
     }
 
     /// Asks for a listing if one is due, and dials what is not connected. Each dial unparks this thread at its end.
@@ -87,6 +91,8 @@ impl Roster {
         if self.bind(listing.identity).is_err() {
             return self.links.remove(host);
         }
+        let endpoints = listing.hosts.iter().filter_map(|(host, address)| Some((*host, address.clone()?)));
+        self.learned.lock().extend(endpoints);
         let mut listings = self.listings.write();
         listings.push_back(listing);
         if listings.len() > LISTINGS_KEPT {
@@ -102,20 +108,23 @@ impl Roster {
 
     /// The listed hosts, each with the newest endpoint that is known.
     fn endpoints(&self) -> BTreeMap<HostId, Option<Address>> {
-        let mut endpoints = BTreeMap::<_, Option<Address>>::new();
-        for (host, address) in self.listings.read().iter().flat_map(|listing| &listing.hosts) {
-            let known = endpoints.entry(*host).or_default();
-            *known = address.clone().or(known.take());
-        }
-        endpoints
+        let (hosts, learned) = (rpc::Roster::hosts(self), self.learned.lock());
+        hosts.into_iter().map(|host| (host, learned.get(&host).cloned())).collect()
+    }
+
+    /// The endpoints of the listed hosts that are not connected, and all other given or learned addresses that lead to no
+    /// connected host.
+    fn wanted(&self) -> HashSet<Address> {
+        let is_missing = |host: &HostId| self.links.peer_level(*host).is_none();
+        let listed = self.endpoints().into_iter().filter_map(|(host, address)| address.filter(|_| is_missing(&host)));
+        let (learned, answered) = (self.learned.lock(), self.answered.lock());
+        let unlisted = learned.iter().filter(|(host, _)| is_missing(host)).map(|(_, address)| address);
+        let others = unlisted.chain(&self.seeds).filter(|address| answered.get(address).is_none_or(is_missing));
+        listed.chain(others.cloned()).collect()
     }
 
     fn dial_missing(self: &Arc<Self>) {
-        let missing = self.endpoints().into_iter().filter(|(host, _)| self.links.peer_level(*host).is_none());
-        let mut wanted = Vec::from_iter(missing.filter_map(|(_, address)| address));
-        if self.links.peer_count() == 0 {
-            wanted.extend_from_slice(&self.seeds);
-        }
+        let wanted = self.wanted();
         let (mut dials, now) = (self.dials.lock(), Instant::now());
         dials.retain(|address, dial| dial.is_running || wanted.contains(address));
         for address in wanted {
@@ -142,6 +151,7 @@ impl Roster {
         let (connection, welcome) = dial_client(&address.to_string(), tls.as_ref(), STEP_TIMEOUT)?;
         self.bind(welcome.identity).map_err(refused)?;
         self.links.add(welcome.host, connection)?;
+        self.answered.lock().insert(address.clone(), welcome.host);
         let is_other =
             |(host, endpoint): &(HostId, Option<Address>)| *host != welcome.host && endpoint.as_ref() == Some(address);
         match self.endpoints().into_iter().find(is_other) {
@@ -157,9 +167,10 @@ impl Roster {
         !self.listings.read().is_empty()
     }
 
-    /// Whether some address is being dialled for the first time.
+    /// Whether the endpoint of a listed host is being dialled for the first time.
     pub(super) fn has_first_dials(&self) -> bool {
-        self.dials.lock().values().any(|dial| dial.next_at.is_none())
+        let (endpoints, dials) = (self.endpoints(), self.dials.lock());
+        endpoints.values().flatten().filter_map(|address| dials.get(address)).any(|dial| dial.next_at.is_none())
     }
 
     /// Whether every address has refused twice. Once could be a host that has stopped during the handshake.
@@ -231,6 +242,15 @@ impl rpc::Roster for Roster {
 
     fn isolation(&self) -> Option<String> {
         (self.links.peer_count() == 0).then(|| format!("the client is connected to no host: {}", self.problems()))
+    }
+
+    fn unreached(&self) -> Vec<String> {
+        let missing = self.endpoints().into_iter().filter(|(host, _)| self.links.peer_level(*host).is_none());
+        let describe = |(host, endpoint): (HostId, Option<Address>)| match endpoint {
+            Some(address) => format!("host {host} at {address}"),
+            None => format!("host {host}, whose endpoint is unknown"),
+        };
+        missing.map(describe).collect()
     }
 
     fn is_closing(&self) -> bool {

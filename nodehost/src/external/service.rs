@@ -2,6 +2,7 @@
 
 use super::{Identity, Welcome};
 use crate::{EndpointOptions, FEATURE_LEVEL, TimelineState};
+use longboat_cluster::view::host_warnings::HostWarning;
 use longboat_cluster::{ClusterError, Node};
 use longboat_engine::calls::{Calls, ExternalCalls, PendingCall};
 use longboat_raft::HostId;
@@ -12,10 +13,12 @@ use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 use std::collections::BTreeMap;
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Waker};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 /// Beyond this, a connection's replies wait outside its buffer, and its further requests wait for their turn.
 const QUEUE_BYTES_MAX: usize = 256 << 10;
@@ -23,8 +26,19 @@ const QUEUE_BYTES_MAX: usize = 256 << 10;
 const MEMORY_INTERVAL: Duration = Duration::from_millis(50);
 /// How often silent connections are closed, and some certificates are checked again.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
-/// Each certificate is checked in one of this many reviews, and all after a change of the TLS settings.
+/// Each certificate is checked in its first review, then in one of this many, and after a change of the TLS settings.
 const REVIEWS_PER_CERTIFICATE: u64 = 30;
+
+/// How long the calls of a client may go on once its certificate is refused.
+const DISMISSAL_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// A connection that is closed once its client has stopped calling, and has its replies.
+struct Dismissal {
+    reason: String,
+    /// The client's answer follows its last request.
+    notice: Option<PendingCall>,
+    deadline: Instant,
+}
 
 /// Why a host takes no client.
 #[derive(Debug, thiserror::Error)]
@@ -80,6 +94,8 @@ struct Callers {
     last: u64,
     /// Who has each connection, for the log.
     names: BTreeMap<HostId, String>,
+    /// When the certificates expire that are due for renewal.
+    expiring: BTreeMap<HostId, SystemTime>,
 }
 
 impl Service {
@@ -125,9 +141,17 @@ impl Service {
         self.shared.links.peer_count()
     }
 
+    /// Warns of the client whose certificate expires first, if that is soon.
+    pub(crate) fn first_to_expire(&self) -> Option<HostWarning> {
+        let callers = self.shared.callers.lock();
+        let connected = callers.expiring.iter().filter(|(peer, _)| self.shared.links.peer_level(**peer).is_some());
+        let (at, name) = connected.filter_map(|(peer, at)| Some((at, callers.names.get(peer)?))).min()?;
+        Some(HostWarning::ClientExpiring(humantime::format_rfc3339_seconds(*at).to_string(), name.clone()))
+    }
+
     /// See [`Calls::announce_closing`].
     pub(crate) fn announce_closing(&self, timeout: Duration) -> Vec<PendingCall> {
-        self.calls.announce_closing(timeout)
+        self.calls.announce_closing([], timeout)
     }
 }
 
@@ -148,7 +172,8 @@ impl Shared {
 
     fn run(&self, mut calls: ExternalCalls, credentials: impl Fn() -> Option<Arc<Credentials>>) {
         let (mut counted_at, mut reviewed_at, mut reviews) = (Instant::now(), Instant::now(), 0);
-        let mut reviewed_with = credentials();
+        let (mut reviewed_with, mut last_reviewed) = (credentials(), 0);
+        let mut dismissals = BTreeMap::new();
         while !self.is_stopped.load(Ordering::SeqCst) {
             calls.run(if self.links.peer_count() > 0 { REVIEW_INTERVAL } else { Duration::MAX });
             let now = Instant::now();
@@ -159,11 +184,24 @@ impl Shared {
             if now >= reviewed_at + REVIEW_INTERVAL {
                 (reviewed_at, reviews) = (now, reviews + 1);
                 self.links.check_connections();
-                self.callers.lock().names.retain(|peer, _| self.links.peer_level(*peer).is_some());
+                let mut callers = self.callers.lock();
+                callers.names.retain(|peer, _| self.links.peer_level(*peer).is_some());
+                callers.expiring.retain(|peer, _| self.links.peer_level(*peer).is_some());
+                let first_new = std::mem::replace(&mut last_reviewed, callers.last) + 1;
+                drop(callers);
                 let earlier = std::mem::replace(&mut reviewed_with, credentials());
                 let has_changed = earlier.as_ref().map(Arc::as_ptr) != reviewed_with.as_ref().map(Arc::as_ptr);
-                let is_due = |peer: &HostId| has_changed || (peer.0 + reviews).is_multiple_of(REVIEWS_PER_CERTIFICATE);
-                self.review_certificates(is_due, reviewed_with.as_deref());
+                let is_due = |peer: &HostId| {
+                    has_changed || peer.0 >= first_new || (peer.0 + reviews).is_multiple_of(REVIEWS_PER_CERTIFICATE)
+                };
+                dismissals.retain(|peer, dismissal| !self.end_dismissal(calls.calls(), *peer, dismissal));
+                for (peer, reason) in self.review_certificates(is_due, reviewed_with.as_deref()) {
+                    dismissals.entry(peer).or_insert_with(|| Dismissal {
+                        reason,
+                        notice: Some(calls.calls().announce_closing_to(peer, DISMISSAL_TIMEOUT)),
+                        deadline: now + DISMISSAL_TIMEOUT,
+                    });
+                }
             }
         }
     }
@@ -178,17 +216,36 @@ impl Shared {
         }
     }
 
-    /// Closes the connections that are due, and whose certificate has expired or is no longer trusted.
-    fn review_certificates(&self, is_due: impl Fn(&HostId) -> bool, tls: Option<&Credentials>) {
+    /// Closes the connection if its calls have finished or their time is over, and returns whether it has.
+    fn end_dismissal(&self, calls: &Calls, peer: HostId, dismissal: &mut Dismissal) -> bool {
+        dismissal.notice.take_if(|notice| Pin::new(notice).poll(&mut Context::from_waker(Waker::noop())).is_ready());
+        let is_sending = self.links.has_unsent(peer) || calls.owes_replies(peer);
+        let is_over = (dismissal.notice.is_none() && !is_sending) || Instant::now() >= dismissal.deadline;
+        if is_over {
+            self.close(peer, &dismissal.reason);
+        }
+        is_over
+    }
+
+    /// Returns those of the due connections whose certificate has expired or is no longer trusted, each with that reason.
+    fn review_certificates(
+        &self,
+        is_due: impl Fn(&HostId) -> bool,
+        tls: Option<&Credentials>,
+    ) -> Vec<(HostId, String)> {
+        let mut refused = Vec::new();
         for peer in self.links.peers().into_iter().filter(is_due).filter(|_| !self.options.insecure) {
             let checked = self.links.with_session(peer, |session| match session.zip(tls) {
-                Some((session, tls)) => tls.authorize(session, CertificateRole::Client).map(drop),
+                Some((session, tls)) => tls.authorize(session, CertificateRole::Client).map(|_| tls.expiring(session)),
                 None => Err(io::Error::other("the host has no TLS settings")),
             });
-            if let Some(Err(error)) = checked {
-                self.close(peer, &error.to_string());
+            match checked {
+                Some(Err(error)) => refused.push((peer, error.to_string())),
+                Some(Ok(Some(at))) => drop(self.callers.lock().expiring.insert(peer, at)),
+                Some(Ok(None)) | None => drop(self.callers.lock().expiring.remove(&peer)),
             }
         }
+        refused
     }
 
     fn close(&self, peer: HostId, reason: &str) {

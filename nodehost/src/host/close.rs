@@ -25,7 +25,7 @@ const GRACE: Duration = Duration::from_secs(1);
 impl Inner {
     pub(super) fn close(&self, deadline: Duration) -> Result<(), CloseError> {
         let deadline = after(deadline);
-        let Some(threads) = self.begin_closing() else { return Ok(()) };
+        let Some(threads) = self.begin_closing() else { return self.await_closed(deadline) };
         self.drain_for_close(deadline);
         let have_answered = self.dismiss_clients(deadline);
         wait_until(deadline, || self.drained());
@@ -37,16 +37,27 @@ impl Inner {
     }
 
     pub(super) fn abort(&self) -> Result<(), CloseError> {
-        let Some(threads) = self.begin_closing() else { return Ok(()) };
+        let Some(threads) = self.begin_closing() else { return self.await_closed(after(ABORT_DEADLINE)) };
         self.transport.close();
         self.stop(threads, after(ABORT_DEADLINE))
     }
 
-    /// Waits until the clients in other processes have stopped sending requests here. Returns whether that took less than
-    /// the timeout.
+    /// Waits for the call that is closing the host, unless that call waits for this thread.
+    fn await_closed(&self, deadline: Instant) -> Result<(), CloseError> {
+        let (thread, prefix) = (std::thread::current(), format!("lb{}-", self.shared.config.host));
+        let is_own = thread.name().is_some_and(|name| name.starts_with(&prefix));
+        let is_over = || is_own || self.closer.lock().is_none_or(|closer| closer == thread.id());
+        wait_until(deadline, is_over);
+        if is_over() { Ok(()) } else { Err(CloseError::InUse) }
+    }
+
+    /// Tells the other hosts that this is no crash, and waits until the clients in other processes have stopped sending
+    /// requests here. Returns whether that took less than the timeout.
     fn dismiss_clients(&self, deadline: Instant) -> bool {
         let until = deadline.min(after(NOTICE_TIMEOUT));
-        let mut notices = self.shared.calls.announce_closing(NOTICE_TIMEOUT);
+        let rpc = self.node.rpc();
+        let peers = rpc.hosts().into_iter().filter(|host| !rpc.is_unreachable(*host));
+        let mut notices = self.shared.calls.announce_closing(peers, NOTICE_TIMEOUT);
         notices.extend(self.external_clients.lock().iter().flat_map(|it| it.announce_closing(NOTICE_TIMEOUT)));
         // A failed or stalled poller would never resolve them.
         wait_until(until, || {
@@ -58,7 +69,10 @@ impl Inner {
 
     /// Refuses new requests. Only the first call returns the threads.
     fn begin_closing(&self) -> Option<Threads> {
+        let mut closer = self.closer.lock();
         let threads = self.threads.lock().take()?;
+        *closer = Some(std::thread::current().id());
+        drop(closer);
         self.shared.events.emit(longboat_engine::HostEvent::ShuttingDown);
         drop(self.admin.lock().take());
         self.tls.stop_watching();
@@ -94,6 +108,7 @@ impl Inner {
         if let Some(listener) = self.listener.lock().take() {
             join_listener(listener, deadline);
         }
+        *self.closer.lock() = None;
         closed
     }
 

@@ -215,6 +215,8 @@ struct Inner {
     pools: [RayonSpawner; 3],
     snapshots: SnapshotStore,
     threads: Mutex<Option<Threads>>,
+    /// The thread that is closing the host.
+    closer: Mutex<Option<std::thread::ThreadId>>,
     listener: Mutex<Option<JoinHandle<()>>>,
     metrics_listener: Mutex<Option<crate::ops::metrics::Listener>>,
     hottest: Mutex<crate::ops::metrics::Hottest>,
@@ -362,6 +364,7 @@ impl NodeHost {
         let (threads, starter) = (Mutex::new(Some(threads)), Mutex::new(Some(starter)));
         Ok(Self::owning(Inner {
             admin: Mutex::new(None),
+            closer: Mutex::new(None),
             external_clients: Mutex::new(None),
             hottest: Mutex::default(),
             shared,
@@ -669,7 +672,8 @@ impl NodeHost {
     /// New requests are rejected. Leaders move to replicas that can take over at once, for at most
     /// [`close_drain_ms`](crate::LeadershipOptions::close_drain_ms). In-flight requests have until `deadline` to complete and then fail. A
     /// client's request that still needs a search, a session or a retry fails at once. The host
-    /// then seals its log and joins its threads. Only the first call does this; other calls return `Ok` immediately.
+    /// then seals its log and joins its threads. Only the first call does this. Other calls wait for it until their own
+    /// `deadline`, except in a state machine, a factory or a listener.
     ///
     /// After a clean shutdown, the data directory and listen address can be reused immediately, and the state machines
     /// and [factories](crate::Factory) have been dropped, whichever handles remain.

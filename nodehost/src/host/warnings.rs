@@ -140,15 +140,21 @@ impl NodeHost {
                 // The rest of the time is for the reply, so that a check which hangs does not hide the other.
                 let end = node.rpc().after(node.rpc().until(call.deadline) * 3 / 4);
                 let left = || node.rpc().until(end);
-                joined([within(&node, files, left()).await, within(&node, tls, left()).await])
+                let mut warnings = joined([within(&node, files, left()).await, within(&node, tls, left()).await]);
+                let level = node.host().peer_level(call.from).unwrap_or(crate::FEATURE_LEVEL);
+                warnings.retain(|warning| warning.level() <= level);
+                warnings
             }
         });
     }
 
     fn start_checks(&self) -> [Check; 2] {
         let (checks, tls) = (&self.inner.checks, Arc::clone(&self.inner.tls));
+        let client = self.inner.external_clients.lock().as_ref().and_then(|clients| clients.first_to_expire());
         let tls = match self.tls_status() {
-            Some(status) => self.start_check(&checks.tls, move |_| tls.check(&status)),
+            Some(status) => {
+                self.start_check(&checks.tls, move |_| tls.check(&status).into_iter().chain(client).collect())
+            }
             None => {
                 let (warnings, mut reply) = Reply::new(NEVER);
                 reply.resolve(Ok(Vec::new()));

@@ -91,3 +91,23 @@ fn a_close_does_not_wait_for_proposals_that_have_timed_out() {
     wait_for("the close", || closing.is_finished());
     closing.join().unwrap().unwrap();
 }
+
+#[test]
+fn a_second_close_waits_for_the_first_until_its_own_deadline() {
+    let (dir, probe) = (temp_dir(), Probe::default());
+    let host = NodeHost::open(host_config(&dir, 1)).unwrap();
+    let group = start_alone(&host, 1, Sum::probed(&probe));
+    put(&group, 1);
+    probe.hold(Call::Apply);
+    let _held = group.propose(1, TIMEOUT).unwrap();
+    probe.wait_until_held();
+    std::thread::scope(|scope| {
+        let first = scope.spawn(|| host.close(TIMEOUT));
+        wait_for("the first close", || host.cluster().node().host().lifecycle.is_closing());
+        assert!(matches!(host.close(Duration::ZERO), Err(CloseError::InUse)));
+        probe.release();
+        host.close(TIMEOUT).unwrap();
+        NodeHost::open(host_config(&dir, 1)).expect("the directory is free");
+        first.join().unwrap().unwrap();
+    });
+}

@@ -15,6 +15,8 @@ use std::time::Duration;
 
 /// The time after which a message with many queries is answered in part.
 const LOOKUPS_TIME: Duration = Duration::from_millis(100);
+/// Scanning this many rows counts as one request.
+const ROWS_PER_REQUEST: usize = 32;
 
 pub(super) fn answer<M: RangeMachine>(space: &Space, group: GroupId, meter: &Meter, query: Query) -> io::Result<Reply> {
     let Some((view, range)) = TrackedView::of_range(&space.storage, &space.storage_reads, group)? else {
@@ -120,12 +122,13 @@ fn page(
 ) -> io::Result<Vec<u8>> {
     let (own, order) = (&range.descriptor.span, if is_reverse { Order::Descending } else { Order::Ascending });
     let mut rest = if is_reverse { Some(span.before(own.start())) } else { span.beyond(own) };
-    let (mut page, mut is_empty) = (PageWriter::new(rows_max), true);
+    let (mut page, mut rows) = (PageWriter::new(rows_max), 0);
     let _ = range.prefix.visit(store, &span.intersection(own), order, &mut |key, value| {
-        // A scan counts at its first row, because its span may reach far beyond what it reads.
-        if std::mem::take(&mut is_empty) {
+        // A scan counts at its rows, because its span may reach far beyond what it reads.
+        if rows % ROWS_PER_REQUEST == 0 {
             meter.count_read(key);
         }
+        rows += 1;
         let flow = page.push(key, value);
         if flow.is_break() {
             rest = Some(if is_reverse { span.before(key) } else { span.after(key) });
@@ -134,7 +137,7 @@ fn page(
     })?;
     let rest = rest.filter(|rest| !rest.is_empty());
     // A scan that only passes through must not keep an empty range from merging.
-    if is_empty && rest.is_none() {
+    if rows == 0 && rest.is_none() {
         meter.count_read(span.start().max(own.start()));
     }
     Ok(page.finish(rest))

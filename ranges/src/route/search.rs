@@ -54,7 +54,8 @@ impl Router {
                     ClusterError::NotFounded.to_string()
                 }
                 None => format!(
-                    "no host has reported the range of the key space {space:?} at {key} in time; the hosts may be overloaded or down, so see `longboat cluster health`"
+                    "no host has reported the range of the key space {space:?} at {key} in time; the hosts may be overloaded or down, so see `longboat cluster health`{}",
+                    self.rpc.unreached()
                 ),
             };
             deadline.extend_attempts();

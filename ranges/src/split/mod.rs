@@ -12,6 +12,7 @@ use crate::error::{Error, Result};
 use crate::machine::Space;
 use longboat::{Cluster, GroupId};
 use longboat_cluster::Node;
+use longboat_cluster::view::host_warnings::HostWarning;
 use measure::{Earlier, Measured, Measurement, Partition, Postponement};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +32,8 @@ const PACED_BYTES_PER_SECOND: u64 = 16 << 20;
 const POSTPONEMENT: Duration = Duration::from_secs(1);
 /// The most splits of one key space that a host has in progress.
 const SPLITS_MAX: usize = 8;
+/// Health warns of a partition that has this many times the size at which a range splits.
+const PARTITION_WARNING_FACTOR: u64 = 4;
 
 /// Splits `parent` at `key`, with a new ID from the catalog.
 pub(crate) async fn split(
@@ -71,6 +74,7 @@ struct State {
 
 struct Oversized {
     generation: u64,
+    bytes: u64,
     /// Where to split it. A range with one partition has no such key.
     middle: Option<Vec<u8>>,
 }
@@ -88,7 +92,19 @@ impl Splitter {
     pub(crate) fn start(node: &Arc<Node>, space: Arc<Space>, partition: Partition) -> Arc<Self> {
         let splitter = Arc::new(Self { node: Arc::clone(node), space, partition, state: Mutex::default() });
         node.spawn(Arc::clone(&splitter).measure_written());
+        let checked = Arc::downgrade(&splitter);
+        node.add_file_check(Arc::new(move || checked.upgrade()?.largest_partition()));
         splitter
+    }
+
+    /// Warns of the largest range that has far outgrown its limit, and cannot split.
+    fn largest_partition(&self) -> Option<HostWarning> {
+        let bytes_max = self.space.limits.split_bytes.saturating_mul(PARTITION_WARNING_FACTOR);
+        let state = self.state.lock();
+        let large = state.oversized.iter().filter(|(_, range)| range.middle.is_none() && range.bytes > bytes_max);
+        let running = large.filter(|(group, _)| self.node.host().group(**group).is_some());
+        let (group, range) = running.max_by_key(|(_, range)| range.bytes)?;
+        Some(HostWarning::PartitionLarge(*group, range.bytes))
     }
 
     /// The start of the partition of `key`, unless the machine fails to name a valid one.
@@ -172,10 +188,12 @@ impl Splitter {
         if bytes <= self.space.limits.split_bytes {
             state.oversized.remove(&group);
         } else if let Measured::Scanned { generation, middle, .. } = measured {
-            state.oversized.insert(group, Oversized { generation, middle });
+            state.oversized.insert(group, Oversized { generation, bytes, middle });
             let was_polling = std::mem::replace(&mut state.is_polling, true);
             drop(state);
             if was_polling { self.start_splits() } else { self.node.spawn(Arc::clone(self).poll_oversized()) }
+        } else if let Some(range) = state.oversized.get_mut(&group) {
+            range.bytes = bytes;
         }
     }
 

@@ -114,3 +114,28 @@ fn a_mistyped_key_space_is_unknown() {
     let brief = mistyped.with_timeout(Duration::from_secs(2));
     wait_for("the catalog's answer", || brief.get("a").wait().unwrap_err().kind == ErrorKind::UnknownKeySpace);
 }
+
+#[test]
+fn a_close_does_not_wait_for_an_idle_watch() {
+    let hosts = start_with_endpoints();
+    create::<Kv>(&hosts, "kv", 3);
+    let connection = hosts.external(1);
+    let mut watch = connect::<Kv>(&connection, "kv").watch("index", ..).wait().unwrap();
+    let consumer =
+        std::thread::spawn(move || watch.find_map(|item| item.err().filter(|it| it.kind != ErrorKind::Timeout)));
+    let closing = std::thread::spawn(move || connection.close(100 * TIMEOUT));
+    wait_for("the close", || closing.is_finished());
+    assert_eq!(consumer.join().unwrap().unwrap().kind, ErrorKind::Closed);
+}
+
+#[test]
+fn a_handle_of_another_machine_is_told_both_machines() {
+    let hosts = start_with_endpoints();
+    create::<Lists>(&hosts, "lists", 3);
+    let connection = hosts.external(1);
+    let error = connect::<Kv>(&connection, "lists").get("a").wait().unwrap_err();
+    assert_has(
+        &error.detail,
+        &format!("the range machine {:?}, not a range machine without a name, such as Kv", Lists::NAME),
+    );
+}

@@ -96,3 +96,26 @@ fn the_ranges_of_a_dead_host_are_repaired_on_another() {
     verify(&hosts, &first);
     assert_eq!(collect(kv(&hosts[4]).scan(..)), rows);
 }
+
+#[test]
+fn health_warns_of_a_partition_that_has_far_outgrown_its_range() {
+    let hosts = start(1, |_| store().split_bytes(4096));
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    let finding = || {
+        let findings = hosts[1].cluster().health(TIMEOUT).wait().unwrap().findings;
+        findings.into_iter().find(|finding| finding.kind.name() == "partition_large")
+    };
+    kv.put("a", noise(1, 35 * 4096)).wait().unwrap();
+    let group = range_of(&kv, "a").group;
+    wait_for("the finding", || finding().is_some_and(|it| it.cause.contains(&format!("range {group} cannot split"))));
+    kv.delete("a").wait().unwrap();
+    wait_for("its end", || finding().is_none());
+}
+
+#[test]
+fn splits_leave_the_small_ids_to_the_application() {
+    let hosts = start(1, |_| store());
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    ["b", "c", "d", "e"].into_iter().for_each(|key| kv.split_at(key).wait().unwrap());
+    assert!(kv.list(..).wait().unwrap().iter().all(|range| range.group.0 >= 1_000_000_000));
+}

@@ -93,3 +93,14 @@ fn empty_ranges_merge_although_scans_pass_through_them() {
         starts(&kv).len() == 2
     });
 }
+
+#[test]
+fn long_scans_split_a_range_although_all_begin_at_its_first_key() {
+    let hosts = start(1, |_| eager_store().merge_bytes(0));
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    let rows = fill(&kv, 0..KEYS / 2, 10);
+    wait_for("a split", || {
+        (0..20).for_each(|_| assert_eq!(kv.scan(..).count(), rows.len()));
+        starts(&kv).len() > 2
+    });
+}

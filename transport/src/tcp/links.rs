@@ -123,6 +123,11 @@ impl Links {
         state.links.iter().map(|(peer, link)| (*peer, link.buffered_bytes())).filter(|(_, bytes)| *bytes > 0).collect()
     }
 
+    /// Whether the connection to `peer` holds bytes that its socket has not taken.
+    pub fn has_unsent(&self, peer: HostId) -> bool {
+        self.state.lock().links.get(&peer).is_some_and(Link::has_unsent)
+    }
+
     /// Inspects the TLS session of `peer`. Returns `None` if it is not connected.
     pub fn with_session<T>(&self, peer: HostId, inspect: impl FnOnce(Option<&EndpointSession>) -> T) -> Option<T> {
         self.state.lock().links.get(&peer).map(|link| inspect(link.session()))

@@ -10,6 +10,7 @@ use super::cluster::Failure;
 use super::endpoint::{Greeted, Handshakes, greet, welcome_admin, welcome_client};
 use super::hello::Hello;
 use super::request::{REQUEST_BYTES_MAX, Request};
+use super::wire::pages;
 use super::wire::{Lines, Response, Timed};
 use super::{SOCKET_NAME, commands};
 use crate::{AdminOptions, NodeHost};
@@ -35,9 +36,6 @@ const BACKLOG: i32 = 64;
 const ENDPOINT_BACKLOG: i32 = 4_096;
 /// The pause after a failed accept, which usually means that the process has no free descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-
-/// Rows per progress line: a few hundred kilobytes.
-const PAGE_ROWS: usize = 1000;
 
 /// A bound endpoint.
 pub(crate) struct Endpoint {
@@ -237,7 +235,7 @@ impl Reply {
 
     /// Sends a long list as progress lines, each an array. Fails like [`Self::progress`].
     pub(crate) fn rows(&mut self, rows: &[impl Serialize]) -> io::Result<()> {
-        rows.chunks(PAGE_ROWS).try_for_each(|page| self.progress(&page))
+        pages(rows).try_for_each(|page| self.progress(&page))
     }
 
     /// Sleeps.

@@ -10,6 +10,22 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+/// A page of rows ends at this size.
+const PAGE_BYTES: usize = 256 << 10;
+
+/// Divides a list into pages that each fit in a line.
+pub(super) fn pages<T: Serialize>(mut rows: &[T]) -> impl Iterator<Item = &[T]> {
+    std::iter::from_fn(move || {
+        let mut bytes = 0;
+        let fills_page = |row: &T| {
+            bytes += serde_json::to_vec(row).map_or(0, |json| json.len());
+            bytes >= PAGE_BYTES
+        };
+        let count = rows.iter().position(fills_page).map_or(rows.len(), |last| last + 1);
+        rows.split_off(..count).filter(|page| !page.is_empty())
+    })
+}
+
 /// A line that the host sends. The last one is a result or an error.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -144,5 +160,18 @@ impl Write for Timed {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_are_bounded_by_bytes_and_have_every_row() {
+        let rows = vec!["x".repeat(PAGE_BYTES / 4); 9];
+        assert_eq!(Vec::from_iter(pages(&rows).map(<[_]>::len)), [4, 4, 1]);
+        assert_eq!(pages(&[0; 5_000]).count(), 1);
+        assert_eq!(pages::<u8>(&[]).count(), 0);
     }
 }

@@ -211,3 +211,52 @@ fn a_host_that_advertises_the_endpoint_of_another_is_named() {
     let problem = || connection.hosts().get(1)?.problem.clone();
     wait_for("the reason", || problem().is_some_and(|it| it.contains("endpoint.advertised_address on host 2")));
 }
+
+#[test]
+fn it_keeps_trying_the_endpoints_that_no_connected_host_lists() {
+    let mut hosts = Hosts::start(2, configure);
+    hosts.connected();
+    // No other test uses this loopback address, so the port stays free while the host is closed.
+    let listen_on = |address| move |setup: &mut Setup| setup.options.endpoint.listen_address = Some(address);
+    hosts.close(2);
+    hosts.open_with(2, listen_on(([127, 0, 7, 9], 0).into()));
+    let (address, connection) = (hosts[2].endpoint_address().unwrap(), hosts.external(1));
+    hosts.close(2);
+    hosts[1].remove_peer(HostId(2));
+    wait_for("a listing without host 2", || connection.hosts().len() == 1);
+    hosts.open_with(2, listen_on(address));
+    wait_for("the connection", || hosts[2].external_clients() == 1);
+}
+
+#[test]
+fn commands_that_are_resumed_after_an_outage_apply_once() {
+    let hosts = start(|_| {});
+    let connection = hosts.external(1);
+    let client = bag(&connection);
+    client.propose(GROUP, &1, TIMEOUT).wait().unwrap();
+    (1..=3).for_each(|id| hosts.probe(id).hold(Call::Apply));
+    let pending = Vec::from_iter((2..34).map(|value| (value, client.propose(GROUP, &value, BRIEF))));
+    let errors = Vec::from_iter(pending.into_iter().map(|(value, pending)| (value, pending.wait().unwrap_err())));
+    (1..=3).for_each(|id| hosts.probe(id).release());
+    // These would let a shared session forget the outputs.
+    (0..100).for_each(|_| _ = client.propose(GROUP, &1, TIMEOUT).wait().unwrap());
+    for (value, error) in errors {
+        assert_eq!(client.resume(&error, TIMEOUT).is_some(), error.may_have_applied);
+        let again = client.resume(&error, TIMEOUT).unwrap_or_else(|| client.propose(GROUP, &value, TIMEOUT));
+        again.wait().unwrap();
+        assert_eq!(count(&client, value), 1);
+    }
+}
+
+#[test]
+fn it_is_not_ready_without_most_endpoints_and_its_timeouts_name_them() {
+    let mut hosts = start(|_| {});
+    let connection = hosts.external(1);
+    hosts.abort(3);
+    wait_for("the loss of host 3", || connection.hosts()[2].problem.is_some());
+    assert!(connection.is_ready());
+    let endpoint = hosts[2].endpoint_address().unwrap();
+    hosts.abort(2);
+    wait_for("the loss of host 2", || !connection.is_ready());
+    assert_has(&bag(&connection).read(GROUP, &ALL, BRIEF).wait().unwrap_err().detail, &format!("host 2 at {endpoint}"));
+}

@@ -639,7 +639,8 @@ fn the_replicas_of_a_host_that_keeps_crashing_are_moved_away() {
     repair_after(&hosts, Some(5));
     let is_empty = |hosts: &Hosts| GROUPS.iter().all(|group| voters(hosts, *group).is_some_and(|on| on == [1, 2, 4]));
     let found = until("the moves and the finding", || {
-        hosts.restart(3);
+        hosts.abort(3);
+        hosts.open(3);
         std::thread::sleep(Duration::from_secs(1));
         health(&hosts[1]).findings.into_iter().find(|found| found.kind.name() == "host_crashing" && is_empty(&hosts))
     });
@@ -666,11 +667,21 @@ fn a_host_that_keeps_crashing_is_reported_before_the_delay_and_while_repair_is_o
     [Some(3600), None].into_iter().for_each(is_reported_as_crashing);
 }
 
+#[test]
+fn a_host_that_closes_in_order_is_not_reported_as_crashing() {
+    let mut hosts = start(4, plain);
+    for _ in 0..4 {
+        hosts.restart(3);
+        await_clean(&hosts);
+    }
+}
+
 fn is_reported_as_crashing(delay_s: Option<u64>) {
     let mut hosts = start(4, plain);
     repair_after(&hosts, delay_s);
     wait_for("the finding", || {
-        hosts.restart(3);
+        hosts.abort(3);
+        hosts.open(3);
         std::thread::sleep(Duration::from_secs(1));
         health(&hosts[1]).findings.iter().any(|found| found.kind.name() == "host_crashing")
     });

@@ -161,6 +161,12 @@ fn a_partial_backup_founds_a_cluster_on_request_and_its_missing_group_does_not_b
     assert!(hosts.create(OTHER, "m", &[1]).is_err());
     let findings = || hosts[1].cluster().health(TIMEOUT).wait().unwrap().findings;
     assert_has(&format!("{:?}", findings()), "Missing");
+    let client = hosts[1].client::<Sum>("m").unwrap();
+    let failure = |group, timeout| client.read(group, &(), timeout).wait().unwrap_err();
+    wait_for("the cause", || {
+        failure(OTHER, std::time::Duration::from_secs(1)).detail.contains("no host has restored it")
+    });
+    assert_eq!(failure(GroupId(9), TIMEOUT).kind, ClientErrorKind::UnknownGroup);
     hosts[1].cluster().delete_group(OTHER, TIMEOUT).wait().unwrap();
     wait_for("clean health", || findings().is_empty());
 }

@@ -214,7 +214,8 @@ fn a_dead_voter_is_replaced_while_the_host_of_another_keeps_crashing() {
     hosts.abort(4);
     let mut restarts = 0;
     wait_for("the repair", || {
-        hosts.restart(5);
+        hosts.abort(5);
+        hosts.open(5);
         restarts += 1;
         if restarts == 4 {
             repair(&hosts);

@@ -3,7 +3,10 @@
 use super::pki::{Authority, Identity, expiring, named, of};
 use longboat::*;
 use longboat_transport::tcp::tls::{Pem, RoleCredentials};
+use std::io::Read;
 use std::net::TcpStream;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
 use testkit::*;
@@ -85,7 +88,51 @@ fn a_connection_does_not_outlive_its_ca_and_returns_with_a_renewed_certificate()
     let connection = open(&hosts, &dir, &old.issue(&holder(CertificateRole::Client)), &[&old]).unwrap();
     new.issue_to(HostId(1)).install(files.path(), HostId(1), &[&new]);
     hosts[1].reload_tls().unwrap();
-    wait_for("the end of the connection", || connection.hosts()[0].problem.is_some());
-    new.issue(&holder(CertificateRole::Client)).install(dir.path(), HostId(9), &[&new]);
-    assert_eq!(connection.client::<Sum>("sum").unwrap().read(GROUP, &(), TIMEOUT).wait(), Ok(0));
+    let client = connection.client::<Sum>("sum").unwrap().without_sessions();
+    let (is_renewed, applied) = (AtomicBool::new(false), AtomicUsize::new(0));
+    std::thread::scope(|scope| {
+        let _end = SetOnDrop(&is_renewed);
+        // Without a session, a command that the close has cut off would fail.
+        scope.spawn(|| {
+            while !is_renewed.load(Ordering::SeqCst) {
+                let pending = [(); 8].map(|()| client.propose(GROUP, &1, TIMEOUT));
+                applied.fetch_add(pending.map(|pending| pending.wait().unwrap()).len(), Ordering::SeqCst);
+            }
+        });
+        wait_for("the end of the connection", || connection.hosts()[0].problem.is_some());
+        new.issue(&holder(CertificateRole::Client)).install(dir.path(), HostId(9), &[&new]);
+    });
+    assert_eq!(client.read(GROUP, &(), TIMEOUT).wait(), Ok(applied.into_inner() as u64));
+}
+
+#[test]
+fn a_connection_that_is_closed_without_an_answer_is_no_refusal() {
+    let (ca, dir) = (Authority::new(), temp_dir());
+    let (hosts, _files) = start(&ca);
+    let dropped = Arc::new(AtomicUsize::new(0));
+    let balancer = tunnel(hosts[1].endpoint_address().unwrap(), move |mut near, mut far| {
+        if dropped.fetch_add(1, Ordering::SeqCst) < 3 {
+            return near.read(&mut [0; 4096]).map(drop);
+        }
+        let (mut from, mut to) = (far.try_clone()?, near.try_clone()?);
+        std::thread::spawn(move || std::io::copy(&mut from, &mut to));
+        std::io::copy(&mut near, &mut far).map(drop)
+    });
+    let tls = ca.issue(&holder(CertificateRole::Client)).install(dir.path(), HostId(9), &[&ca]);
+    Connection::open(ConnectOptions::new([balancer]).tls(tls).timeout(TIMEOUT)).unwrap();
+}
+
+#[test]
+fn health_names_a_client_whose_certificate_expires_soon() {
+    let (ca, dir) = (Authority::new(), temp_dir());
+    let (hosts, _files) = start(&ca);
+    let soon = expiring(holder(CertificateRole::Client), SystemTime::now() + Duration::from_secs(3600));
+    let connection = open(&hosts, &dir, &ca.issue(&soon), &[&ca]).unwrap();
+    let finding = || {
+        let findings = hosts[1].cluster().health(TIMEOUT).wait().unwrap().findings;
+        findings.into_iter().find(|finding| finding.kind.name() == "certificate_expiry")
+    };
+    assert_has(&until("the finding", finding).cause, "web");
+    drop(connection);
+    wait_for("its end", || finding().is_none());
 }

@@ -94,6 +94,10 @@ impl Link {
         self.output.len()
     }
 
+    pub(super) fn has_unsent(&self) -> bool {
+        !self.output.is_empty()
+    }
+
     pub(super) fn buffered_bytes(&self) -> usize {
         self.input.0.len() + self.output.len()
     }

@@ -146,6 +146,12 @@ impl Credentials {
             None => Err(Refusal::Name { expected: role.certificate_name("NAME", self.deployment_id), found }.into()),
         }
     }
+
+    /// When the peer's certificate expires, if it is valid and due for renewal.
+    pub fn expiring(&self, session: &EndpointSession) -> Option<SystemTime> {
+        let validity = self.loaded.trust.validity(session.chain(), Direction::Inbound).ok()?;
+        (SystemTime::now() > validity.renewal_due).then_some(validity.expires)
+    }
 }
 
 /// TLS on a connection to an endpoint, after its handshake. The caller keeps the socket.
@@ -156,7 +162,10 @@ impl EndpointSession {
     fn establish(mut connection: Connection, socket: &mut (impl Read + Write)) -> io::Result<Self> {
         while connection.is_handshaking() {
             connection.complete_io(socket).map_err(|error| match error.kind() {
-                io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => Refusal::Closed.into(),
+                io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
+                    // A load balancer does this for a host that is down, so it is no refusal.
+                    io::Error::new(io::ErrorKind::ConnectionAborted, Refusal::Closed)
+                }
                 _ => explain(error),
             })?;
         }
