@@ -129,9 +129,9 @@ pub mod driven {
     pub use longboat_raft::Rng;
 }
 /// Planted bugs, for testing the checkers. Not part of the public API.
-#[cfg(feature = "plant")]
 #[doc(hidden)]
 pub use longboat_io::read_short_text;
+#[cfg(feature = "plant")]
 #[doc(hidden)]
 pub use longboat_raft::plant;
 
