@@ -307,7 +307,7 @@ fn non_voter_of_a_later_term_does_not_depose_the_leader() {
     c.pass(2 * HEARTBEAT);
     for (pre, transfer) in [(false, false), (true, false), (false, true)] {
         for from in [4, 77] {
-            c.give(message(from, 1, 9, Body::RequestVote { pre, transfer, last: pos(8, 80) }));
+            c.give(message(from, 1, 9, Body::RequestVote { pre, transfer, last: pos(1, 80) }));
             assert_eq!(
                 (c.core(1).role(), c.core(1).term()),
                 (Role::Leader, Term(1)),

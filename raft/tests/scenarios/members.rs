@@ -229,7 +229,7 @@ fn removed_replica_does_not_campaign_and_is_ignored() {
 #[test]
 fn non_member_does_not_depose_a_leader() {
     let mut c = Cluster::elected();
-    c.give(message(9, 1, 50, Body::RequestVote { pre: false, transfer: true, last: pos(40, 99) }));
+    c.give(message(9, 1, 50, Body::RequestVote { pre: false, transfer: true, last: pos(1, 99) }));
     assert_eq!((c.core(1).role(), c.core(1).term()), (Role::Leader, Term(1)));
 }
 
