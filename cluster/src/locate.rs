@@ -92,7 +92,7 @@ impl Method for IsDeleted {
     type Reply = bool;
 }
 
-/// Asks a host whether the catalog of a cluster that was founded from a backup lists a group. Its restore may be under way.
+/// Asks a host whether the catalog lists a group that a restore may be about to bring.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct AwaitsRestore(pub(crate) GroupId);
 
@@ -114,14 +114,6 @@ impl Method for KnownHosts {
 
 pub(crate) fn serve(node: &Node) {
     node.serve(|node, KnownHosts, _| async move { node.rpc().hosts() });
-    node.serve(|node, AwaitsRestore(group), call| async move {
-        let Ok(catalog) = node.catalog() else { return false };
-        if catalog.record().cluster.is_founded_from(None) || node.host().factories.is_catalog(group) {
-            return false;
-        }
-        let record = catalog.group(group, node.rpc().until(call.deadline) / 2).await;
-        record.is_ok_and(|record| record.is_some_and(|record| !record.is_deleted()))
-    });
     node.serve(|node, IsDeleted(group, epoch), call| async move {
         node.placement().is_deleted(group, epoch, node.rpc().until(call.deadline)).await
     });

@@ -128,9 +128,10 @@ pub mod driven {
     pub use longboat_cluster::timing::Timing;
     pub use longboat_raft::Rng;
 }
-/// Planted bugs, for testing the checkers. Not part of the public API.
+/// For the `longboat` command. Not part of the public API.
 #[doc(hidden)]
 pub use longboat_io::read_short_text;
+/// Planted bugs, for testing the checkers. Not part of the public API.
 #[cfg(feature = "plant")]
 #[doc(hidden)]
 pub use longboat_raft::plant;

@@ -10,6 +10,7 @@ use crate::locate::{AwaitsRestore, IsDeleted, Located, OUTSIDE_CLUSTER, locate};
 use crate::rpc::{Losses, Method, Requester};
 use longboat_engine::HealthCause;
 use longboat_engine::calls::{PendingCall, Service};
+use longboat_engine::config::RANGE_FACTORY_PREFIX;
 use longboat_engine::group::GroupShared;
 use longboat_raft::{GroupId, History, HostId, SessionId, Time};
 use longboat_rsm::Pending;
@@ -321,7 +322,13 @@ impl Path {
         if !failures.is_empty() && self.ask_any(&IsDeleted(self.group, epoch), timeout).await {
             return Err(Failure::new(Cause::UnknownGroup, "it was deleted"));
         }
-        if is_absent && self.ask_any(&AwaitsRestore(self.group), timeout).await {
+        if is_absent && rpc.local().is_some_and(|host| host.awaits_cluster() && !host.factories.is_catalog(self.group))
+        {
+            return Err(Failure::new(Cause::Unavailable, crate::ClusterError::NotFounded));
+        }
+        // The range store searches again by itself, and must learn that a range is gone.
+        let is_range = self.router.name.starts_with(RANGE_FACTORY_PREFIX);
+        if is_absent && !is_range && self.ask_any(&AwaitsRestore(self.group), timeout).await {
             return Err(Failure::new(Cause::Unavailable, "no host has restored it yet; see `longboat cluster health`"));
         }
         if let Some(reason) = rpc.isolation() {

@@ -7,8 +7,8 @@ use super::staging::Install;
 use super::work::{Wanted, Work, unfinished};
 use super::{
     Founding, GROUPS_AT_ONCE, KeptState, OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase,
-    OnlineRestoreProgress, OnlineRestoreReport, REQUEST_TIMEOUT, RETRY_PAUSE, ReplacedGroup, RestoredGroup, at_a_time,
-    rollback, send, turn,
+    OnlineRestoreProgress, OnlineRestoreReport, REQUEST_TIMEOUT, RETRY_PAUSE, ReplacedGroup, RestoreOutcome,
+    RestoredGroup, at_a_time, rollback, send, turn,
 };
 use crate::backup::{BackupGroup, BackupManifest, check_cluster};
 use crate::catalog::rollback::ROLLBACK_LEVEL;
@@ -106,7 +106,9 @@ impl Coordinator {
         let Some(replaced) = self.finish_rollback(&catalog).await? else { return self.restore(catalog).await };
         // Its groups now count as restored earlier.
         self.options.is_rollback = false;
-        Ok(OnlineRestoreReport { replaced, ..self.restore(catalog).await? })
+        let mut report = OnlineRestoreReport { replaced, ..self.restore(catalog).await? };
+        report.groups.iter_mut().for_each(|group| group.outcome = RestoreOutcome::Restored);
+        Ok(report)
     }
 
     /// Finishes the rollback that the catalog records, if this call repeats it. Any other call must wait for it.

@@ -36,8 +36,9 @@ pub(super) const EXPORT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Retire {
     pub(super) groups: BTreeMap<GroupId, GroupEpoch>,
-    /// The groups of which no host is known to have an export. A stopped replica of theirs must stay able to start.
-    pub(super) unexported: BTreeSet<GroupId>,
+    /// The on-disk groups, each with the index of its latest known export. A stopped replica that is beyond that index must
+    /// stay able to start.
+    pub(super) exported: BTreeMap<GroupId, Option<Index>>,
     /// Whether to go on if a copy fails.
     pub(super) overwrites_storage: bool,
 }
@@ -47,8 +48,8 @@ pub(super) struct Retire {
 pub(super) struct Retired {
     /// Its replica ran until this request.
     pub(super) was_running: bool,
-    /// Its replica was left alone, since it does not run and so cannot export its state.
-    pub(super) is_spared: bool,
+    /// Its replica was left alone, since it does not run and no export has its state up to this index.
+    pub(super) spared_at: Option<Index>,
     /// A recovery has chosen the rollback's epoch, or a later epoch.
     pub(super) is_overtaken: bool,
     /// The hosts of the members that the replica knew.
@@ -97,11 +98,15 @@ async fn retire(node: &Arc<Node>, group: GroupId, epoch: GroupEpoch, request: &R
     if is_old {
         let running = host.group(group).filter(|own| !own.is_stopping());
         if let Some(own) = &running {
-            check_kept(export(node, own, &dir).await)?;
+            let guard = async { Err(guard_reserve(node, own).await) };
+            check_kept(futures_lite::future::or(export(node, own, &dir), guard).await)?;
         }
-        if request.unexported.contains(&group) && running.as_ref().is_none_or(|own| own.is_closed()) {
-            retired.is_spared = could_export_later(node, group, epoch, dir.clone()).await?;
-            if retired.is_spared {
+        if let Some(&exported) =
+            request.exported.get(&group).filter(|_| running.as_ref().is_none_or(|own| own.is_closed()))
+        {
+            retired.spared_at =
+                unexported_index(node, group, epoch, dir.clone()).await?.filter(|own| Some(*own) > exported);
+            if retired.spared_at.is_some() {
                 return Ok(retired);
             }
         }
@@ -121,18 +126,35 @@ async fn retire(node: &Arc<Node>, group: GroupId, epoch: GroupEpoch, request: &R
     check_kept(kept.map(|kept| retired.kept = kept)).map(|()| retired)
 }
 
-/// Whether a replica that does not run has no export in `dir`, and may start again with its state.
-async fn could_export_later(node: &Node, group: GroupId, epoch: GroupEpoch, dir: PathBuf) -> Result<bool> {
-    let is_ended = node.host().stores.recoveries.order(group).is_some_and(|order| order.epoch >= epoch);
-    let has_state = |own: HostedReplica| !own.is_blank() && !own.membership.is_witness(own.replica);
-    if is_ended || !node.host().hosted_replica(group).is_some_and(has_state) {
-        return Ok(false);
-    }
+/// The committed index of a replica that does not run, if it may start again and `dir` lacks an export up to that index.
+async fn unexported_index(node: &Node, group: GroupId, epoch: GroupEpoch, dir: PathBuf) -> Result<Option<Index>> {
+    let host = node.host();
+    let is_ended = host.stores.recoveries.order(group).is_some_and(|order| order.epoch >= epoch);
+    let has_state = |own: &HostedReplica| !own.is_blank() && !own.membership.is_witness(own.replica);
+    let Some(own) = host.hosted_replica(group).filter(|own| has_state(own) && !is_ended) else { return Ok(None) };
+    let stored = host.registry.stored(group).map(|state| {
+        state.hard_state.commit.max(state.snapshot.map(|snapshot| snapshot.meta.pos.index).unwrap_or_default())
+    });
+    let committed = stored.unwrap_or(own.applied);
     on_pool(node, move |starter| {
         let disk = starter.export_disk();
-        Ok(!disk.exists(&dir)? || exported_index(disk, group, &dir)?.is_none())
+        let exported = if disk.exists(&dir)? { exported_index(disk, group, &dir)? } else { None };
+        Ok(Some(committed).filter(|_| Some(committed) > exported))
     })
     .await
+}
+
+/// Aborts the replica's export once the disk is below its reserve, where the catalog and the other groups cannot write.
+async fn guard_reserve(node: &Node, own: &GroupShared) -> ClusterError {
+    let host = node.host();
+    while node.sleep(2 * RETRY_PAUSE).await.is_ok() {
+        if host.budgets.disk_free_bytes().is_some_and(|free| free < host.config.disk_reserve_bytes) {
+            own.abort_snapshots();
+            let reason = "its export does not fit above disk_reserve_bytes".to_owned();
+            return ClusterError::Failed { host: node.rpc().id(), reason };
+        }
+    }
+    ClusterError::Closed
 }
 
 /// Exports a running replica, which takes no more requests. A failure counts only if the state is nowhere else.

@@ -46,15 +46,14 @@ pub(super) async fn switch(
     overwrites_storage: bool,
     deadline: Time,
 ) -> Result<BTreeMap<GroupId, KeptState>> {
-    let unexported = if overwrites_storage { BTreeSet::new() } else { rollback.on_disk.clone() };
-    let (node, mut request) =
-        (&catalog.node, Retire { groups: rollback.ended.clone(), unexported, overwrites_storage });
+    let exported = rollback.on_disk.iter().filter(|_| !overwrites_storage).map(|group| (*group, None)).collect();
+    let (node, mut request) = (&catalog.node, Retire { groups: rollback.ended.clone(), exported, overwrites_storage });
     let (mut members, mut kept) = (rollback.hosts.clone(), BTreeMap::<GroupId, KeptState>::new());
     let (mut is_overtaken, mut was_running) = (false, true);
     // A group can gain a member until its last replica stops, so the last round must find none that runs.
     while std::mem::take(&mut was_running) && !is_overtaken {
         let hosts = staying(catalog, &members | &node.hosts()).await?;
-        let (mut absent, mut spared) = (BTreeSet::new(), BTreeMap::new());
+        let (mut absent, mut spared) = (BTreeSet::new(), BTreeSet::new());
         for (host, answer) in FanOut::new(hosts, |host| ask(node, host, request.clone(), deadline)).all().await {
             let groups = match answer {
                 Err(ClusterError::Unreachable(_)) => {
@@ -65,8 +64,9 @@ pub(super) async fn switch(
             };
             for (group, retired) in groups {
                 is_overtaken |= retired.is_overtaken;
-                spared.extend(retired.is_spared.then_some((group, host)));
-                was_running |= retired.was_running || retired.is_spared || !retired.members.is_subset(&members);
+                spared.extend(retired.spared_at.map(|index| (group, index, host)));
+                was_running |=
+                    retired.was_running || retired.spared_at.is_some() || !retired.members.is_subset(&members);
                 members.extend(retired.members);
                 let rank = |copy: &KeptState| (copy.index, copy.log.is_some());
                 let is_later = |copy: &KeptState| kept.get(&group).is_none_or(|known| rank(known) < rank(copy));
@@ -81,12 +81,14 @@ pub(super) async fn switch(
                  `longboat cluster recover --lost`"
             )));
         }
-        request.unexported.retain(|group| kept.get(group).is_none_or(|copy| copy.export.is_none()));
-        let unkept = spared.into_iter().find(|(group, _)| request.unexported.contains(group));
-        if let Some((group, host)) = unkept.filter(|_| !is_overtaken) {
+        for (group, exported) in &mut request.exported {
+            *exported = kept.get(group).filter(|copy| copy.export.is_some()).map(|copy| copy.index);
+        }
+        let unkept = spared.into_iter().rfind(|(group, index, _)| request.exported.get(group) < Some(&Some(*index)));
+        if let Some((group, _, host)) = unkept.filter(|_| !is_overtaken) {
             let reason = format!(
-                "no replica of group {group} runs, so its old state cannot be kept; start a replica, or copy the group's \
-                 storage yourself and repeat the rollback with --overwrite-storage"
+                "its replica of group {group} does not run, and has writes that no export has; start that replica, or copy \
+                 its storage yourself and repeat the rollback with --overwrite-storage"
             );
             return Err(ClusterError::Failed { host, reason });
         }

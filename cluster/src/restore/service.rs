@@ -1,6 +1,8 @@
 //! Every host's side of a restore. Each request is idempotent.
 
 use super::RETRY_PAUSE;
+use super::turn::is_restoring;
+use crate::locate::AwaitsRestore;
 use crate::rpc::{Context, Method};
 use crate::{ClusterError, Node};
 use longboat_raft::{GroupEpoch, GroupId, History, HostId, ReplicaId, Time};
@@ -35,6 +37,7 @@ impl Method for Revive {
 pub(crate) fn serve(node: &Node) {
     node.serve(clear);
     node.serve(revive);
+    node.serve(awaits_restore);
     node.serve(super::retire::serve);
     node.serve(super::space::serve);
     super::staging::serve(node);
@@ -57,6 +60,20 @@ where
             Ok(Err(ClusterError::Closed)) if host != rpc.id() => return Err(ClusterError::Unreachable(host)),
             Ok(reply) => return reply,
         }
+    }
+}
+
+async fn awaits_restore(node: Arc<Node>, AwaitsRestore(group): AwaitsRestore, call: Context) -> bool {
+    let (factories, timeout) = (&node.host().factories, node.rpc().until(call.deadline) / 4);
+    let Ok(catalog) = node.catalog() else { return false };
+    if factories.is_catalog(group) || factories.deleted(group).is_some() {
+        return false;
+    }
+    match catalog.group(group, timeout).await {
+        Ok(Some(record)) if record.is_unimported() => true,
+        // Its life is recorded just before its hosts install it.
+        Ok(Some(record)) if !record.is_deleted() => catalog.summary(timeout).await.is_ok_and(|it| is_restoring(&it)),
+        _ => false,
     }
 }
 

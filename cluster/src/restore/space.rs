@@ -2,6 +2,7 @@
 
 use crate::rpc::{Context, Method};
 use crate::{ClusterError, Node};
+use longboat_engine::config::RANGE_FACTORY_PREFIX;
 use longboat_raft::GroupId;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -24,7 +25,11 @@ pub(super) async fn serve(node: Arc<Node>, request: CheckSpace, _: Context) -> R
     let host = node.host();
     let copy_bytes = |&(group, exported): &(GroupId, u64)| {
         let own = host.group(group).filter(|own| !own.witness)?;
-        Some(node.sizes.of(group).unwrap_or(exported).max(own.published.snapshot_bytes()))
+        // Other groups report their sizes in any unit.
+        let factory = host.factories.machine_of(group, own.replica);
+        let reported =
+            node.sizes.of(group).filter(|_| factory.is_some_and(|name| name.starts_with(RANGE_FACTORY_PREFIX)));
+        Some(reported.unwrap_or(exported).max(own.published.snapshot_bytes()))
     };
     // A staged export is copied into a snapshot.
     let needed =

@@ -155,14 +155,15 @@ fn a_partial_backup_founds_a_cluster_on_request_and_its_missing_group_does_not_b
 
     let hosts = empty::<Sum>(1);
     assert!(matches!(found_from(&hosts, dir.path(), options()), Err(Refusal::IncompleteBackup(_))));
+    let client = hosts[1].client::<Sum>("m").unwrap();
+    let failure = |group, timeout| client.read(group, &(), timeout).wait().unwrap_err();
+    assert_eq!(failure(G, std::time::Duration::from_millis(300)).kind, ClientErrorKind::Timeout);
     assert_eq!(found_from(&hosts, dir.path(), options().allow_partial(true)).unwrap().groups.len(), 1);
     assert_eq!(hosts.read::<Sum>(1, G), 5);
     assert!(hosts[1].start_replica(bootstrap([1]), group_config(OTHER.0, 1), Sum::default).is_err());
     assert!(hosts.create(OTHER, "m", &[1]).is_err());
     let findings = || hosts[1].cluster().health(TIMEOUT).wait().unwrap().findings;
     assert_has(&format!("{:?}", findings()), "Missing");
-    let client = hosts[1].client::<Sum>("m").unwrap();
-    let failure = |group, timeout| client.read(group, &(), timeout).wait().unwrap_err();
     wait_for("the cause", || {
         failure(OTHER, std::time::Duration::from_secs(1)).detail.contains("no host has restored it")
     });

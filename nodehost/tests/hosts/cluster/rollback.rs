@@ -196,7 +196,7 @@ fn a_rollback_waits_for_an_on_disk_replica_that_a_crash_has_stopped_before_its_e
     hosts.abort(1);
     hosts.probe(1).clear();
     hosts.open(1);
-    assert_has(&roll_back(&hosts, 1, &dir).unwrap_err().to_string(), "start a replica");
+    assert_has(&roll_back(&hosts, 1, &dir).unwrap_err().to_string(), "start that replica");
     start_by_hand::<Filed<Sum>>(&hosts, G, &[1]);
     let own = || hosts[1].cluster().node().host().hosted_replica(G);
     wait_for("the new epoch", || own().is_some_and(|own| own.epoch == GroupEpoch(2)));
@@ -206,6 +206,52 @@ fn a_rollback_waits_for_an_on_disk_replica_that_a_crash_has_stopped_before_its_e
     let _ = until("the undoing", undo);
     start_by_hand::<Filed<Sum>>(&hosts, G, &[1]);
     assert_eq!(hosts.read::<Filed<Sum>>(1, G), 12);
+}
+
+#[test]
+fn the_export_of_a_replica_that_lags_does_not_stand_for_the_stopped_replicas() {
+    let (mut hosts, dir) = (founded::<Filed<Sum>>(3), temp_dir());
+    start_by_hand::<Filed<Sum>>(&hosts, G, &[1, 2, 3]);
+    hosts.put::<Filed<Sum>>(1, G, 5);
+    export(&hosts[1].replica(G).unwrap(), &dir);
+    assert_eq!(hosts.read::<Filed<Sum>>(3, G), 5);
+    hosts.close(3);
+    (0..7).for_each(|_| _ = hosts.put::<Filed<Sum>>(1, G, 1));
+    for id in [1, 2] {
+        assert_eq!(hosts.read::<Filed<Sum>>(id, G), 12);
+        snapshot(&hosts[id].replica(G).unwrap());
+    }
+    [1, 2].into_iter().for_each(|id| hosts[id].close_replica(G).unwrap().wait().unwrap());
+    hosts.open(3);
+    hosts.connected();
+    let start = |id| {
+        hosts[id].start_replica(bootstrap([1, 2, 3]), group_config(G.0, id), || hosts.machine::<Filed<Sum>>(id, G))
+    };
+    start(3).unwrap();
+    let held_up = until("the rollback", || {
+        roll_back(&hosts, 1, &dir).err().filter(|it| matches!(it, Refusal::RollbackUnfinished(_)))
+    });
+    assert_has(&held_up.to_string(), "has writes that no export has");
+    for id in [1, 2] {
+        assert_eq!(hosts[id].cluster().node().host().hosted_replica(G).unwrap().epoch, GroupEpoch(1));
+    }
+}
+
+#[test]
+fn a_copy_that_reaches_the_disk_reserve_is_abandoned() {
+    let ((mut hosts, dir), disk) = (diverged::<Filed<Sum>>(1, &[1]), SlowDisk::default());
+    hosts.close(1);
+    let small = Arc::new(disk.clone());
+    hosts.open_with(1, |setup| setup.builder(|builder| builder.file_system(small)));
+    assert_eq!(hosts.read::<Filed<Sum>>(1, G), 12);
+    hosts.probe(1).hold(Call::Save);
+    let pending = hosts[1].cluster().restore(&dir, rollback());
+    hosts.probe(1).wait_until_held();
+    disk.set_free_bytes(hosts.config(1).disk_reserve_bytes - 1);
+    assert_has(&pending.wait().unwrap_err().to_string(), "does not fit above disk_reserve_bytes");
+    disk.set_free_bytes(1 << 40);
+    hosts.probe(1).release();
+    wait_for("the rollback", || hosts.read::<Filed<Sum>>(1, G) == 5);
 }
 
 #[test]
