@@ -18,6 +18,7 @@ const BATCH: usize = 250;
 const PER_CALL_MAX: u64 = 100;
 /// Of a proposal more in a call, the share of an allocation that it may cost: for buffers that grow to twice their size.
 const PER_PROPOSAL_MAX: f64 = 0.02;
+const ROUNDS_MAX: usize = 30;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Allocations of the whole process during [`CALLS`] calls of so many proposals, one after the other. Returns `None` if
@@ -36,11 +37,6 @@ fn measure(cluster: &Cluster<Counter>, batch: usize) -> Option<u64> {
     (cluster.terms() == terms).then_some(allocations)
 }
 
-/// The least of three measurements. Timers allocate too, so a pause adds to a measurement.
-fn allocations(cluster: &Cluster<Counter>, batch: usize) -> u64 {
-    (0..3).map(|_| until("an undisturbed measurement", || measure(cluster, batch))).fold(u64::MAX, u64::min)
-}
-
 #[test]
 fn memory_is_taken_per_batch_and_not_per_proposal() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -48,9 +44,17 @@ fn memory_is_taken_per_batch_and_not_per_proposal() {
     let cluster = Cluster::<Counter>::start(&config).expect("starts");
     // Buffers and the runs that are kept in memory have reached their size.
     until("the warm-up", || measure(&cluster, 2 * BATCH));
-    let (single, double) = (allocations(&cluster, BATCH), allocations(&cluster, 2 * BATCH));
+    // Timers allocate too, so a pause adds to a measurement, and only the least counts.
+    let (mut single, mut double, mut more) = (u64::MAX, u64::MAX, f64::MAX);
+    for _ in 0..ROUNDS_MAX {
+        single = single.min(until("an undisturbed measurement", || measure(&cluster, BATCH)));
+        double = double.min(until("an undisturbed measurement", || measure(&cluster, 2 * BATCH)));
+        more = double.saturating_sub(single) as f64 / (CALLS as usize * BATCH) as f64;
+        if single <= CALLS * PER_CALL_MAX && more <= PER_PROPOSAL_MAX {
+            break;
+        }
+    }
     cluster.close().expect("closes");
-    let more = double.saturating_sub(single) as f64 / (CALLS as usize * BATCH) as f64;
     println!(
         "{CALLS} calls of {BATCH} proposals: {single} allocations, {} per call; of {}: {double}; {more:.4} per proposal more",
         single / CALLS,

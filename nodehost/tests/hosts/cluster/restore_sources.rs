@@ -155,21 +155,30 @@ fn a_partial_backup_founds_a_cluster_on_request_and_its_missing_group_does_not_b
 
     let hosts = empty::<Sum>(1);
     assert!(matches!(found_from(&hosts, dir.path(), options()), Err(Refusal::IncompleteBackup(_))));
-    let client = hosts[1].client::<Sum>("m").unwrap();
-    let failure = |group, timeout| client.read(group, &(), timeout).wait().unwrap_err();
-    assert_eq!(failure(G, std::time::Duration::from_millis(300)).kind, ClientErrorKind::Timeout);
     assert_eq!(found_from(&hosts, dir.path(), options().allow_partial(true)).unwrap().groups.len(), 1);
     assert_eq!(hosts.read::<Sum>(1, G), 5);
     assert!(hosts[1].start_replica(bootstrap([1]), group_config(OTHER.0, 1), Sum::default).is_err());
     assert!(hosts.create(OTHER, "m", &[1]).is_err());
     let findings = || hosts[1].cluster().health(TIMEOUT).wait().unwrap().findings;
     assert_has(&format!("{:?}", findings()), "Missing");
-    wait_for("the cause", || {
-        failure(OTHER, std::time::Duration::from_secs(1)).detail.contains("no host has restored it")
-    });
-    assert_eq!(failure(GroupId(9), TIMEOUT).kind, ClientErrorKind::UnknownGroup);
     hosts[1].cluster().delete_group(OTHER, TIMEOUT).wait().unwrap();
     wait_for("clean health", || findings().is_empty());
+}
+
+#[test]
+fn a_group_is_not_unknown_before_the_founding_or_while_it_awaits_its_restore() {
+    // The last group is beyond the first batch.
+    let (old, last) = (founded::<Sum>(1), GroupId(65));
+    old[1].cluster().create_shards("m", (1..=last.0).map(GroupId), 1, TIMEOUT).wait().unwrap();
+    let (dir, hosts) = (back_up(&old), empty::<Sum>(1));
+    let client = hosts[1].client::<Sum>("m").unwrap();
+    let failure = |group, timeout| client.read(group, &(), timeout).wait().unwrap_err();
+    let says = |text| failure(last, std::time::Duration::from_millis(500)).detail.contains(text);
+    wait_for("the remedy", || says("init --new"));
+    hosts.probe(1).fail(Call::Recover);
+    assert!(matches!(found_from(&hosts, dir.path(), options()), Err(Refusal::Interrupted(_))));
+    wait_for("the cause", || says("no host has restored it"));
+    assert_eq!(failure(GroupId(99), TIMEOUT).kind, ClientErrorKind::UnknownGroup);
 }
 
 #[test]

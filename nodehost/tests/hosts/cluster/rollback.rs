@@ -216,22 +216,21 @@ fn the_export_of_a_replica_that_lags_does_not_stand_for_the_stopped_replicas() {
     export(&hosts[1].replica(G).unwrap(), &dir);
     assert_eq!(hosts.read::<Filed<Sum>>(3, G), 5);
     hosts.close(3);
-    (0..7).for_each(|_| _ = hosts.put::<Filed<Sum>>(1, G, 1));
+    (0..20).for_each(|_| _ = hosts.put::<Filed<Sum>>(1, G, 1));
     for id in [1, 2] {
-        assert_eq!(hosts.read::<Filed<Sum>>(id, G), 12);
+        assert_eq!(hosts.read::<Filed<Sum>>(id, G), 25);
         snapshot(&hosts[id].replica(G).unwrap());
+        // Host 3 gets no snapshot either.
+        hosts.probe(id).fail(Call::Save);
     }
-    [1, 2].into_iter().for_each(|id| hosts[id].close_replica(G).unwrap().wait().unwrap());
     hosts.open(3);
     hosts.connected();
-    let start = |id| {
-        hosts[id].start_replica(bootstrap([1, 2, 3]), group_config(G.0, id), || hosts.machine::<Filed<Sum>>(id, G))
-    };
-    start(3).unwrap();
-    let held_up = until("the rollback", || {
-        roll_back(&hosts, 1, &dir).err().filter(|it| matches!(it, Refusal::RollbackUnfinished(_)))
+    hosts[3].start_replica(bootstrap([1, 2, 3]), group_config(G.0, 3), || hosts.machine::<Filed<Sum>>(3, G)).unwrap();
+    wait_for("the rollback", || matches!(roll_back(&hosts, 1, &dir), Err(Refusal::RollbackUnfinished(_))));
+    [1, 2].into_iter().for_each(|id| hosts[id].close_replica(G).unwrap().wait().unwrap());
+    wait_for("the cause", || {
+        roll_back(&hosts, 1, &dir).unwrap_err().to_string().contains("has writes that no export has")
     });
-    assert_has(&held_up.to_string(), "has writes that no export has");
     for id in [1, 2] {
         assert_eq!(hosts[id].cluster().node().host().hosted_replica(G).unwrap().epoch, GroupEpoch(1));
     }

@@ -7,7 +7,7 @@
 use super::application::{HandGroup, Stage};
 use super::backup::Backup;
 use super::catalog::RETRY_NANOS;
-use super::context::{all, both};
+use super::context::{RunningHost, all, both};
 use super::restore::UNDONE_NANOS;
 use super::{Context, MILLI};
 use crate::workload::mixed::Feature;
@@ -39,6 +39,12 @@ impl Context {
 
     /// Adds a group, and often crashes one of its hosts while that takes its seat.
     pub(super) async fn begin_by_hand(&self) -> Rc<HandGroup> {
+        // A host that still knows a member's former store would fence that member.
+        let is_known = |host: &RunningHost, peer: &RunningHost| {
+            let known = host.shared.stores.standing(peer.shared.config.host);
+            known.is_none_or(|known| known.store == peer.shared.incarnations.store())
+        };
+        self.wait_until(|| self.hosts().iter().all(|host| self.hosts().iter().all(|peer| is_known(host, peer)))).await;
         let group = self.add_hand_group();
         if let Some(host) = self.pick(&Vec::from_iter(group.hosts.clone())).filter(|_| self.rng().chance(600)) {
             self.pause(50 * MILLI).await;

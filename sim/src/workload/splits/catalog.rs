@@ -296,10 +296,15 @@ impl Context {
         self.facts.has_root.get() && (!self.has(Feature::Catalog) || self.facts.has_suffered.get())
     }
 
+    /// The catalog may have lost these deletions, so other groups may take those IDs and repeat their terms.
+    fn forget_deletions(&self) {
+        self.facts.deleted.take().into_keys().for_each(|group| self.oracle.unchecked_group(group));
+    }
+
     /// Forgets what a restore has undone, and learns of the restored catalog.
     pub(super) async fn await_restored_catalog(&self) {
         self.facts.created.take();
-        self.facts.deleted.take();
+        self.forget_deletions();
         let record = || self.hosts().iter().find_map(|host| host.cluster().record());
         self.wait_until(|| record().is_some()).await;
         self.facts.record.set(record());

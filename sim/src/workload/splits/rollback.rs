@@ -110,7 +110,9 @@ impl Context {
             let is_recorded = contents
                 .groups
                 .get(&group)
-                .is_some_and(|record| record.state == GroupState::Live && record.epoch > ended);
+                .is_some_and(|record| record.state == GroupState::Live && record.epoch > ended)
+                // The rollback may have ended between the reads of the records and of the locks.
+                || self.stored_epochs(group).iter().any(|epoch| *epoch > ended);
             match outcome {
                 Some(Ok(_)) if !is_recorded => {
                     self.oracle.violate(format!("the rollback of group {group} has succeeded, but is not recorded"));
@@ -223,4 +225,5 @@ impl Context {
 fn may_have_begun(error: &OnlineRestoreError) -> bool {
     use OnlineRestoreError::{Closed, Interrupted, RollbackUnfinished};
     matches!(error, Closed | Interrupted(_) | RollbackUnfinished(_))
+        || error.to_string().contains("has replaced its groups")
 }

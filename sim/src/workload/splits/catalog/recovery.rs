@@ -43,8 +43,8 @@ impl Context {
             self.pause(RETRY_NANOS).await;
         }
         self.facts.created.borrow_mut().retain(|group, _| is_complete && !impaired.contains(group));
-        self.facts.deleted.borrow_mut().retain(|_, _| is_complete);
         if !is_complete {
+            self.forget_deletions();
             self.forget_with_catalog(&impaired);
         }
         self.resume_after_recovery().await;
