@@ -219,8 +219,9 @@ fn the_export_of_a_replica_that_lags_does_not_stand_for_the_stopped_replicas() {
     (0..20).for_each(|_| _ = hosts.put::<Filed<Sum>>(1, G, 1));
     for id in [1, 2] {
         assert_eq!(hosts.read::<Filed<Sum>>(id, G), 25);
-        snapshot(&hosts[id].replica(G).unwrap());
-        // Host 3 gets no snapshot either.
+        let compaction = SnapshotOptions::default().with_compaction_overhead(0);
+        hosts[id].replica(G).unwrap().request_snapshot(compaction, TIMEOUT).unwrap().wait().unwrap();
+        // Host 3 gets neither the log nor a snapshot.
         hosts.probe(id).fail(Call::Save);
     }
     hosts.open(3);
