@@ -92,14 +92,15 @@ impl Method for IsDeleted {
     type Reply = bool;
 }
 
-/// Asks a host whether the catalog lists a group that a restore may be about to bring.
+/// Asks a host whether the catalog lists a group that a restore may be about to bring. The reply is `None` if the
+/// catalog does not answer.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct AwaitsRestore(pub(crate) GroupId);
 
 impl Method for AwaitsRestore {
     const ID: u8 = 96;
     const IS_FOR_CLIENTS: bool = true;
-    type Reply = bool;
+    type Reply = Option<bool>;
 }
 
 /// Asks a host for the hosts that may have replicas.

@@ -1,5 +1,7 @@
-//! External clients of the range store: many at once, many in turn, and their rate beside a host without replicas.
+//! External clients of the range store: many at once, many in turn, and beside a host without replicas their rate and
+//! their recovery from an outage.
 
+mod outage;
 mod processes;
 
 use crate::BoxError;
@@ -7,6 +9,7 @@ use crate::report::rows;
 use crate::scenarios::throughput::seconds;
 use clap::{Args, value_parser};
 use longboat_ranges::{Kv, Ranges};
+use outage::Outage;
 use processes::{Child, Client, Hosts};
 use serde::Serialize;
 use std::path::Path;
@@ -14,9 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use testkit::SetOnDrop;
 
-const RANGES: u8 = 16;
-/// The rows of each range.
-const ROWS: u16 = 1_000;
+const ROWS: u32 = 16_000;
 const VALUE_BYTES: usize = 128;
 /// The clients that come and go together. Half of them are in a process that is killed.
 const WAVE: u32 = 50;
@@ -28,6 +29,9 @@ const LEVELLING_CLIENTS_MIN: u32 = 5_000;
 /// The options of `external-clients`.
 #[derive(Args, Clone, Debug)]
 pub struct Options {
+    /// The ranges of the key space.
+    #[arg(long, default_value_t = 16, value_parser = value_parser!(u32).range(1..=ROWS.into()))]
+    pub ranges: u32,
     /// The clients that are connected at once.
     #[arg(long, default_value_t = 1_000, value_parser = value_parser!(u32).range(..=4_000))]
     pub connected: u32,
@@ -43,6 +47,8 @@ pub struct Options {
     /// Duration of each, in seconds.
     #[arg(long, value_name = "S", default_value_t = 3.0, value_parser = seconds)]
     pub duration: f64,
+    #[command(flatten)]
+    outage: outage::Options,
     #[command(flatten)]
     child: Child,
 }
@@ -75,6 +81,10 @@ pub struct ExternalReport {
     pub puts: Rates,
     /// Linearizable reads.
     pub gets: Rates,
+    /// The outage, through an external client.
+    pub external_outage: Outage,
+    /// The outage, through a host without replicas.
+    pub host_outage: Outage,
     /// Why the run has failed.
     pub problems: Vec<String>,
 }
@@ -87,6 +97,8 @@ impl ExternalReport {
         rows(&[
             ("puts", rates(self.puts)),
             ("gets", rates(self.gets)),
+            ("outage", self.external_outage.to_string()),
+            ("outage, through a host", self.host_outage.to_string()),
             ("connected at once", format!("{}, beside {:.0} puts/s", self.connected, self.puts_beside_them_per_s)),
             ("come and gone", format!("{}, beside {} puts of a long-lived client", self.churned, self.long_lived_puts)),
             ("a host's MiB, by third", format!("{:?}", self.memory_mib)),
@@ -103,9 +115,9 @@ pub fn run(options: &Options, dir: &Path) -> Result<Option<ExternalReport>, BoxE
     if options.child.run(dir)? {
         return Ok(None);
     }
-    let hosts = Hosts::start(dir)?;
+    let mut hosts = Hosts::start(dir)?;
     let own = Client::open(hosts.endpoint())?;
-    (1..RANGES).try_for_each(|range| own.kv.split_at([range]).wait())?;
+    (1..options.ranges).try_for_each(|range| own.kv.split_at((range * ROWS / options.ranges).to_be_bytes()).wait())?;
     // This fills the memtables and caches, which would otherwise pass for a leak.
     rate(&own.kv, Request::Put, options)?;
 
@@ -125,6 +137,8 @@ pub fn run(options: &Options, dir: &Path) -> Result<Option<ExternalReport>, BoxE
     let (member, member_kv) = hosts.join_without_replicas()?;
     let [puts, gets] = [Request::Put, Request::Get].map(|request| compare(&own.kv, &member_kv, request, options));
     let (puts, gets, churned) = (puts?, gets?, waves * WAVE);
+    let external_outage = outage::run(&mut hosts, &own.kv, puts.external_per_s, &options.outage)?;
+    let host_outage = outage::run(&mut hosts, &member_kv, puts.host_per_s, &options.outage)?;
     member.close(processes::TIMEOUT)?;
     hosts.stop()?;
     Ok(Some(ExternalReport {
@@ -135,6 +149,8 @@ pub fn run(options: &Options, dir: &Path) -> Result<Option<ExternalReport>, BoxE
         long_lived_puts,
         puts,
         gets,
+        external_outage,
+        host_outage,
         problems,
     }))
 }
@@ -173,7 +189,7 @@ enum Request {
 }
 
 fn random_key() -> Vec<u8> {
-    [&[fastrand::u8(..RANGES)][..], &fastrand::u16(..ROWS).to_be_bytes()].concat()
+    fastrand::u32(..ROWS).to_be_bytes().to_vec()
 }
 
 fn compare(external: &Ranges<Kv>, member: &Ranges<Kv>, request: Request, options: &Options) -> Result<Rates, BoxError> {

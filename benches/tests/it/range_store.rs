@@ -43,7 +43,12 @@ fn a_short_soak_runs_each_planned_operation_and_draws_its_plot() {
 
 #[test]
 fn external_clients_come_and_go_and_their_rate_is_compared() {
-    let report = report("external-clients --connected 5 --churn 50 --requests 4 --pairs 1 --duration 0.05");
+    let outage = "--outage 0.25 --after-outage 0.75 --outage-rate 100";
+    let report =
+        report(&format!("external-clients --connected 5 --churn 50 --requests 4 --pairs 1 --duration 0.05 {outage}"));
+    for outage in [&report["external_outage"], &report["host_outage"]] {
+        assert_eq!(["succeeded", "failed"].map(|it| outage[it].as_u64().unwrap()).iter().sum::<u64>(), 200);
+    }
     assert_eq!(report["churned"], 50);
     assert!(report["gets"]["ratio"].as_f64() > Some(0.0), "{report}");
 }

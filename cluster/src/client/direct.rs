@@ -7,7 +7,7 @@
 use super::message::{Action, Condition, Failure, Items, Request};
 use super::operation::{Operation, Times};
 use super::pending::{Caller, Outcome};
-use super::route::HeldLease;
+use super::route::{HeldLease, Kind};
 use super::router::Router;
 use crate::retry::AttemptTimeout;
 use bytes::Bytes;
@@ -71,7 +71,7 @@ fn prepare(
         if needs_route { Some(router.route(request.group)) } else { router.known_route(request.group) }
     {
         let mut route = shared.lock();
-        if !route.accepts(own, history.epoch(), now) {
+        if !route.accepts(own, history.epoch(), now) || route.obstacle(Kind::of(request)).is_some() {
             return None;
         }
         route.succeeded(own, Some(leader), history, now);

@@ -11,6 +11,7 @@ mod hint;
 pub mod message;
 mod operation;
 mod pending;
+mod retries;
 mod route;
 mod route_cache;
 mod router;
@@ -19,6 +20,8 @@ mod versions;
 
 pub use error::{ClientError, ClientErrorKind};
 pub use pending::{PendingRequest, PendingRequests};
+#[doc(hidden)]
+pub use retries::{Place, Rank, Retries};
 pub use server::CommandFilter;
 
 use crate::identity::ClusterRecord;
@@ -90,6 +93,12 @@ impl<S: Machine<Output: Codec, Query: Codec, Answer: Codec>> RemoteMachine for S
 /// A further long query, and any query of a `StateMachine`, makes its group wait. Health reports it after
 /// `apply_stall_ms`, so raise that setting above the longest of them.
 ///
+/// # Outages and overload
+///
+/// Calls that a group cannot serve now wait in a queue, with reads apart from writes. Only a few of them retry. Once
+/// the group answers, the queue drains in order, as fast as the group serves it. A queued call that has too little time
+/// left is not sent, and times out. The queue has no limit: it holds the calls that you make within their timeout.
+///
 /// # Sessions
 ///
 /// All clients of a type on one host share a pool of sessions per group. The pool grows on demand, and replaces evicted
@@ -102,8 +111,8 @@ impl<S: Machine<Output: Codec, Query: Codec, Answer: Codec>> RemoteMachine for S
 /// | --- | --- | --- |
 /// | Type name | 64 bytes | `ConfigError` |
 /// | Request, or remote reply | 65,536 items and about 16 MiB | `TooLarge` |
-/// | Commands in sessions, per host and group | 1,024 in flight | They back off and wait |
-/// | Calls per peer | 16,384 and 64 MiB in flight | They back off and wait |
+/// | Commands in sessions, per host and group | 1,024 in flight | They queue |
+/// | Calls per peer | 16,384 and 64 MiB in flight | They queue |
 /// | Replies that a full link has not taken, per peer | Twice `log_memory_bytes_max`, or 256 MiB if that is more | The reply is logged and counts as lost, so a command without a session may have been applied |
 /// | Cached routes, per type | 262,144 | Idle routes and their sessions are dropped |
 pub struct Client<S> {

@@ -6,12 +6,14 @@
 use super::error::{ClientError, ClientErrorKind, Resumable};
 use super::message::{Action, Cause, Condition, Failure, InSession, Outcomes, Request};
 use super::pending::{Caller, Outcome, Results};
-use super::route::HeldLease;
+use super::retries::{Rank, Retries};
+use super::route::{HeldLease, Kind};
 use super::router::Path;
 use crate::retry::AttemptTimeout;
 use bytes::Bytes;
 use longboat_engine::calls::nanos;
 use longboat_raft::{HostId, Time};
+use longboat_rsm::RequestError;
 use longboat_rsm::retry::{BACKOFF_MS_MAX, BACKOFF_MS_MIN};
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,6 +51,8 @@ pub(super) struct Operation {
     /// The number that an earlier call has leased for the command.
     resumed: Option<InSession>,
     times: Times,
+    /// When the call times out if the group has not served it, and no attempt can have been applied.
+    unapplied_deadline: Time,
     trace: Trace,
     attempt_timeout: AttemptTimeout,
     /// Whether an earlier attempt in the session may have been applied.
@@ -86,7 +90,9 @@ impl Operation {
         times: Times,
         caller: Caller,
     ) -> Self {
+        let patience = path.patience().filter(|_| in_session);
         Self {
+            unapplied_deadline: patience.map_or(times.deadline, |limit| path.now().plus_nanos(nanos(limit))),
             path,
             request,
             in_session,
@@ -124,10 +130,12 @@ impl Operation {
 
     /// Makes attempts until all items are final. `failed` is the outcome of one that has been made.
     async fn run(mut self, mut failed: Option<Failure>) {
-        let mut backoff_ms = BACKOFF_MS_MIN;
-        let patience = self.path.patience().filter(|_| self.in_session);
-        let unapplied_deadline = patience.map_or(self.times.deadline, |limit| self.path.now().plus_nanos(nanos(limit)));
+        let (kind, mut backoff_ms) = (Kind::of(&self.request), BACKOFF_MS_MIN);
+        if failed.is_none() && self.request.check_size().is_ok() {
+            failed = self.path.route.lock().obstacle(kind).cloned();
+        }
         while !self.request.items.is_empty() {
+            let attempted_at = self.path.now();
             let attempt = match failed.take() {
                 Some(failure) => Err(failure),
                 None => self.attempt().await,
@@ -139,23 +147,61 @@ impl Operation {
             let settled = self.settled(&outcomes);
             if settled == outcomes.len() {
                 self.settle(outcomes.into_iter(), false);
+                self.lease = None;
+                let retries = self.path.route.lock().retries(kind);
+                if let Some(retries) = retries {
+                    let now = self.path.now();
+                    retries.answered(now, Duration::from_nanos(now.nanos_since(attempted_at)));
+                }
                 break;
             }
             self.settle(outcomes.drain(..settled), false);
-            let backoff = Duration::from_millis(backoff_ms).min(self.times.left_for_attempts(self.path.now()));
-            self.trace.backoff_nanos += nanos(backoff);
+            let failure = outcomes.iter().find_map(|it| it.as_ref().err()).expect("only a failure is retried");
+            let retries = self.path.route.lock().note_retry(kind, failure);
+            let (paused_at, is_unanswered) = (self.path.now(), is_unanswered(&outcomes));
+            let paused = Box::pin(self.pause(&retries, Duration::from_millis(backoff_ms), is_unanswered)).await;
+            self.trace.backoff_nanos += self.path.now().nanos_since(paused_at);
             backoff_ms = (2 * backoff_ms).min(BACKOFF_MS_MAX);
-            if self.path.rpc().calls().sleep(backoff).await.is_err() {
+            if paused.is_err() {
                 self.settle(outcomes.iter().map(|_| Err(Failure::closed())), false);
-            } else if self.path.now() >= self.times.attempts_end
-                || (!self.may_have_applied && self.path.now() >= unapplied_deadline && is_unanswered(&outcomes))
-            {
+            } else if self.path.now() >= self.gives_up_at(is_unanswered) {
+                if retries.has_queue() && retries.is_moving(self.path.now()) {
+                    let detail = "it waited behind earlier calls; the group has a backlog, or gets more calls than it can serve";
+                    outcomes.iter_mut().filter_map(|it| it.as_mut().err()).for_each(|it| it.detail = detail.to_owned());
+                }
                 self.settle(outcomes.into_iter(), true);
             }
         }
         self.log_if_slow();
         drop(self.lease);
         self.caller.deliver(Outcome::Encoded(Box::new(self.results)));
+    }
+
+    /// When the call ends unless an attempt has begun.
+    fn gives_up_at(&self, is_unanswered: bool) -> Time {
+        if is_unanswered && !self.may_have_applied {
+            return self.unapplied_deadline.min(self.times.attempts_end);
+        }
+        self.times.attempts_end
+    }
+
+    /// Waits for `backoff`, or in the queue if many calls retry.
+    async fn pause(&mut self, retries: &Arc<Retries>, backoff: Duration, is_unanswered: bool) -> Result<(), RequestError> {
+        let calls = Arc::clone(self.path.rpc().calls());
+        if let Some(_place) = retries.place() {
+            return calls.sleep(backoff.min(self.times.left_for_attempts(self.path.now()))).await;
+        }
+        let rank = if self.lease.is_some() { Rank::Blocking } else { Rank::Ordinary };
+        while !retries.queue(&calls, rank, self.times.began, self.gives_up_at(is_unanswered)).await? {
+            let now = self.path.now();
+            if now >= self.times.deadline || !retries.is_moving(now) {
+                break;
+            }
+            // The group serves other calls, so the caller has no reason to look for another group.
+            self.unapplied_deadline = now.plus_nanos(now.nanos_since(self.times.began).max(1));
+            self.times.attempts_end = self.times.attempts_end.max(self.unapplied_deadline.min(self.times.deadline));
+        }
+        Ok(())
     }
 
     /// A replica logs only its own part of one attempt.

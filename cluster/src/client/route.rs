@@ -3,7 +3,8 @@
 //! Hosts are only hints here: a wrong one costs an attempt. Invariant: a session's sequence number is leased to one
 //! command, and never leased again.
 
-use super::message::{Failure, InSession};
+use super::message::{Action, Cause, Condition, Failure, InSession, Request};
+use super::retries::Retries;
 use crate::rpc::Losses;
 use longboat_raft::{GroupEpoch, History, HostId, SessionCall, SessionId, Time};
 use longboat_rsm::retry::{ClientSession, Series};
@@ -30,8 +31,39 @@ pub(super) struct Route {
     sessions: SmallVec<[Session; 1]>,
     /// The number of sessions ever added. Their IDs may repeat in another history.
     added: u64,
+    troubles: Vec<Trouble>,
     pub(super) search: Flight,
     pub(super) registration: Flight,
+}
+
+/// Calls that a group tends to serve or refuse alike. With a full disk, for example, it serves only reads and deletions.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Read,
+    BoundedRead,
+    Write,
+    ConditionalWrite,
+    Deletion,
+}
+
+impl Kind {
+    pub(super) fn of(request: &Request) -> Self {
+        match request.condition {
+            Some(Condition::Staleness(_)) => Self::BoundedRead,
+            Some(Condition::Options(_)) => Self::ConditionalWrite,
+            Some(Condition::Deletion) => Self::Deletion,
+            _ if request.action == Action::Read => Self::Read,
+            _ => Self::Write,
+        }
+    }
+}
+
+/// The calls of a kind that has had to retry.
+struct Trouble {
+    kind: Kind,
+    retries: Arc<Retries>,
+    /// What a new call is told. It is transient, and says that nothing was applied.
+    last_failure: Failure,
 }
 
 struct Session {
@@ -130,6 +162,27 @@ impl Route {
         self.target.take_if(|target| *target == host);
         self.avoided.retain(|(avoided, until)| *avoided != host && now < *until);
         self.avoided.push((host, now.plus_nanos(AVOID_NANOS)));
+    }
+
+    /// Records why a call must be retried, and returns what paces it.
+    pub(super) fn note_retry(&mut self, kind: Kind, failure: &Failure) -> Arc<Retries> {
+        let retries = self.retries(kind).unwrap_or_default();
+        let cause = if failure.cause.is_transient() { failure.cause } else { Cause::Busy };
+        let last_failure = Failure::new(cause, &failure.detail);
+        self.troubles.retain(|trouble| trouble.kind != kind);
+        self.troubles.reserve_exact(1);
+        self.troubles.push(Trouble { kind, retries: Arc::clone(&retries), last_failure });
+        retries
+    }
+
+    pub(super) fn retries(&self, kind: Kind) -> Option<Arc<Retries>> {
+        self.troubles.iter().find(|trouble| trouble.kind == kind).map(|trouble| Arc::clone(&trouble.retries))
+    }
+
+    /// Why calls of this kind are queued, if they are. A new call must then queue behind them.
+    pub(super) fn obstacle(&self, kind: Kind) -> Option<&Failure> {
+        let trouble = self.troubles.iter().find(|trouble| trouble.kind == kind && trouble.retries.has_queue())?;
+        Some(&trouble.last_failure)
     }
 
     /// Forgets a group that no longer exists.

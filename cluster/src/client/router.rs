@@ -9,7 +9,7 @@ use super::versions::{CommandVersions, Needs};
 use crate::locate::{AwaitsRestore, IsDeleted, Located, OUTSIDE_CLUSTER, locate};
 use crate::rpc::{Losses, Method, Requester};
 use longboat_engine::HealthCause;
-use longboat_engine::calls::{PendingCall, Service};
+use longboat_engine::calls::{CallError, PendingCall, Service};
 use longboat_engine::config::RANGE_FACTORY_PREFIX;
 use longboat_engine::group::GroupShared;
 use longboat_raft::{GroupId, History, HostId, SessionId, Time};
@@ -319,7 +319,7 @@ impl Path {
         }
         let rpc = self.rpc();
         let epoch = self.route.lock().epoch();
-        if !failures.is_empty() && self.ask_any(&IsDeleted(self.group, epoch), timeout).await {
+        if !failures.is_empty() && self.ask_any(&IsDeleted(self.group, epoch), timeout).await == Some(true) {
             return Err(Failure::new(Cause::UnknownGroup, "it was deleted"));
         }
         if is_absent && rpc.local().is_some_and(|host| host.awaits_cluster() && !host.factories.is_catalog(self.group))
@@ -328,8 +328,13 @@ impl Path {
         }
         // The range store searches again by itself, and must learn that a range is gone.
         let is_range = self.router.name.starts_with(RANGE_FACTORY_PREFIX);
-        if is_absent && !is_range && self.ask_any(&AwaitsRestore(self.group), timeout).await {
-            return Err(Failure::new(Cause::Unavailable, "no host has restored it yet; see `longboat cluster health`"));
+        if is_absent && !is_range {
+            let unavailable = |detail| Err(Failure::new(Cause::Unavailable, detail));
+            match self.ask_any(&AwaitsRestore(self.group), timeout).await.flatten() {
+                Some(false) => {}
+                Some(true) => return unavailable("no host has restored it yet; see `longboat cluster health`"),
+                None => return unavailable("no host has a replica, and the catalog does not say whether it awaits a restore"),
+            }
         }
         if let Some(reason) = rpc.isolation() {
             return Err(Failure::new(Cause::Unavailable, reason));
@@ -343,15 +348,18 @@ impl Path {
         })
     }
 
-    /// Asks the local host, or else any that can be reached, what is on record about the group.
-    async fn ask_any(&self, question: &impl Method<Reply = bool>, timeout: Duration) -> bool {
+    /// Asks the local host, or else any that can be reached, what is on record about the group. Returns `None` without an
+    /// answer.
+    async fn ask_any<M: Method<Reply: From<bool>>>(&self, question: &M, timeout: Duration) -> Option<M::Reply> {
         let rpc = self.rpc();
         if rpc.local().is_some_and(|host| host.factories.is_catalog(self.group)) {
-            return false;
+            return Some(false.into());
         }
-        let Some(host) = rpc.local_id().or_else(|| rpc.hosts().into_iter().find(|it| !rpc.is_unreachable(*it))) else {
-            return false;
-        };
-        rpc.ask(host, question, timeout).await == Ok(true)
+        let host = rpc.local_id().or_else(|| rpc.hosts().into_iter().find(|it| !rpc.is_unreachable(*it)))?;
+        match rpc.ask(host, question, timeout).await {
+            // A host that lacks the method keeps no such record.
+            Err(CallError::NoService) => Some(false.into()),
+            answer => answer.ok(),
+        }
     }
 }

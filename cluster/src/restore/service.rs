@@ -63,18 +63,18 @@ where
     }
 }
 
-async fn awaits_restore(node: Arc<Node>, AwaitsRestore(group): AwaitsRestore, call: Context) -> bool {
+async fn awaits_restore(node: Arc<Node>, AwaitsRestore(group): AwaitsRestore, call: Context) -> Option<bool> {
     let (factories, timeout) = (&node.host().factories, node.rpc().until(call.deadline) / 4);
-    let Ok(catalog) = node.catalog() else { return false };
+    let Ok(catalog) = node.catalog() else { return Some(false) };
     if factories.is_catalog(group) || factories.deleted(group).is_some() {
-        return false;
+        return Some(false);
     }
-    match catalog.group(group, timeout).await {
-        Ok(Some(record)) if record.is_unimported() => true,
+    Some(match catalog.group(group, timeout).await.ok()? {
+        Some(record) if record.is_unimported() => true,
         // Its life is recorded just before its hosts install it.
-        Ok(Some(record)) if !record.is_deleted() => catalog.summary(timeout).await.is_ok_and(|it| is_restoring(&it)),
+        Some(record) if !record.is_deleted() => is_restoring(&catalog.summary(timeout).await.ok()?),
         _ => false,
-    }
+    })
 }
 
 async fn clear(node: Arc<Node>, Clear(replicas): Clear, _: Context) -> Result<()> {

@@ -3,7 +3,7 @@
 
 use crate::tls::{LOG, unique_id};
 use longboat::*;
-use rustix::fs::{FallocateFlags, IFlags, fallocate, ioctl_getflags};
+use rustix::fs::{FallocateFlags, IFlags, fallocate, ioctl_getflags, statvfs};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -64,6 +64,15 @@ impl Volume {
         filler
     }
 
+    /// Waits until the space of deleted files is free. Only a later transaction of the file system releases it.
+    fn release_space(&self) {
+        wait_for("the free space", || {
+            assert!(shell(self.0.path(), "sync -f volume"));
+            let stats = statvfs(self.0.path().join("volume")).unwrap();
+            stats.f_bavail * stats.f_frsize >= 32 << 20
+        });
+    }
+
     /// Whether each segment is exempt from copy-on-write.
     fn segments_are_nocow(&self) -> bool {
         let paths = fs::read_dir(self.data_dir().join("journal")).unwrap().map(|entry| entry.unwrap().path());
@@ -96,6 +105,7 @@ fn survives_a_full_volume(volume: &Volume, host: &NodeHost) {
         start_alone(host, group, List::default()).read((), TIMEOUT).unwrap().wait().unwrap();
     }
     drop(fillers);
+    volume.release_space();
     write(&start_alone(host, 20, List::default()), 1);
     assert_eq!(host.info().failed, None);
     host.close(TIMEOUT).unwrap();
@@ -120,7 +130,7 @@ fn an_old_journal_is_converted_once_there_is_space_and_until_then_the_host_warns
     volume.open(id).close(TIMEOUT).unwrap();
     assert!(volume.has_warned() && !volume.segments_are_nocow());
     drop(filler);
-    assert!(shell(volume.0.path(), "sync -f volume"));
+    volume.release_space();
 
     fs::write(volume.data_dir().join("journal/.segment.tmp"), "left by a crash").unwrap();
     let host = volume.open(id);

@@ -5,6 +5,7 @@
 use crate::machine::message::Target;
 use crate::span::{Key, Span};
 use longboat::GroupId;
+use longboat_raft::Time;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -20,9 +21,9 @@ pub(crate) struct Route {
     pub(super) generation: u64,
 }
 
-/// Routes by their first key.
+/// Routes by their first key, each with the time at which it was learned.
 #[derive(Default)]
-pub(super) struct Cache(BTreeMap<Key, Route>);
+pub(super) struct Cache(BTreeMap<Key, (Route, Time)>);
 
 impl Cache {
     pub(super) fn is_empty(&self) -> bool {
@@ -30,12 +31,27 @@ impl Cache {
     }
 
     pub(super) fn find(&self, target: &Target) -> Option<&Route> {
+        self.preceding(target).map(|(route, _)| route).filter(|route| target.is_in(&route.span))
+    }
+
+    /// The last route that begins at or before `target`.
+    fn preceding(&self, target: &Target) -> Option<&(Route, Time)> {
         let end = match target {
             Target::Key(key) => Bound::Included(&key[..]),
             Target::Before(key) => key.as_deref().map_or(Bound::Unbounded, Bound::Excluded),
         };
-        let (_, route) = self.0.range::<[u8], _>((Bound::Unbounded, end)).next_back()?;
-        target.is_in(&route.span).then_some(route)
+        Some(self.0.range::<[u8], _>((Bound::Unbounded, end)).next_back()?.1)
+    }
+
+    /// The span of the route of `target`, or else the gap between its neighbours.
+    pub(super) fn area(&self, target: &Target) -> Span {
+        let start = match self.preceding(target) {
+            Some((route, _)) if target.is_in(&route.span) => return route.span.clone(),
+            Some((route, _)) => route.span.end().unwrap_or_default(),
+            None => &[],
+        };
+        let next = self.0.range::<[u8], _>((Bound::Included(start), Bound::Unbounded)).next();
+        Span::new(start.to_vec(), next.map(|(key, _)| key.to_vec()))
     }
 
     /// The first key of the first route that begins after `key`.
@@ -44,34 +60,35 @@ impl Cache {
     }
 
     /// Takes what some replica has reported, unless the cache has later news.
-    pub(super) fn suggest(&mut self, route: Route) {
+    pub(super) fn suggest(&mut self, route: Route, now: Time) {
         if self.overlapping(&route.span).all(|known| known.generation < route.generation) {
-            self.replace(route);
+            self.replace(route, now);
         }
     }
 
     /// Takes a route whatever its generation, which a restore may have lowered.
-    pub(super) fn replace(&mut self, route: Route) {
+    pub(super) fn replace(&mut self, route: Route, now: Time) {
         for start in Vec::from_iter(self.overlapping(&route.span).map(|known| known.span.start().to_vec())) {
             self.0.remove(&start[..]);
         }
         if self.0.len() >= ROUTES_MAX {
             self.0.clear();
         }
-        self.0.insert(Key::from_slice(route.span.start()), route);
+        self.0.insert(Key::from_slice(route.span.start()), (route, now));
     }
 
-    /// Forgets that `group` has `target`.
-    pub(super) fn evict(&mut self, target: &Target, group: GroupId) {
-        if let Some(start) =
-            self.find(target).filter(|route| route.group == group).map(|route| route.span.start().to_vec())
-        {
+    /// Forgets that `group` has `target`, unless that was learned after `doubted_at`.
+    pub(super) fn evict(&mut self, target: &Target, group: GroupId, doubted_at: Time) {
+        let is_doubted = |(route, learned_at): &&(Route, Time)| {
+            route.group == group && target.is_in(&route.span) && *learned_at <= doubted_at
+        };
+        if let Some(start) = self.preceding(target).filter(is_doubted).map(|(route, _)| route.span.start().to_vec()) {
             self.0.remove(&start[..]);
         }
     }
 
     fn overlapping(&self, span: &Span) -> impl Iterator<Item = &Route> {
         let before_end = self.0.range::<[u8], _>((Bound::Unbounded, span.bounds().1)).rev();
-        before_end.map(|(_, route)| route).take_while(|route| route.span.end().is_none_or(|end| span.start() < end))
+        before_end.map(|(_, (route, _))| route).take_while(|route| route.span.end().is_none_or(|end| span.start() < end))
     }
 }

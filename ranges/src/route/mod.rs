@@ -9,6 +9,7 @@
 
 mod cache;
 mod lookup;
+mod queues;
 mod search;
 
 pub(crate) use cache::Route;
@@ -28,7 +29,9 @@ use longboat_cluster::Node;
 use longboat_cluster::client::Clients;
 use longboat_cluster::external::ExternalClient;
 use longboat_cluster::rpc::Requester;
+use longboat_raft::Time;
 use parking_lot::{Mutex, RwLock};
+use queues::{Obstacle, Queues, Turn};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -75,8 +78,7 @@ pub(crate) struct Router {
 #[derive(Default)]
 struct Shared {
     cache: RwLock<Cache>,
-    /// Each search that is asking the hosts holds a clone.
-    searching: Arc<()>,
+    queues: Queues,
     /// On the host's clock.
     lacks_space_until_nanos: AtomicU64,
 }
@@ -86,8 +88,8 @@ type SharedByFactory = Mutex<BTreeMap<String, Arc<Shared>>>;
 /// The time that a call has left, and the pauses between its attempts.
 pub(crate) struct Deadline<'a> {
     rpc: &'a Requester,
-    /// On the host's clock.
-    at_nanos: u64,
+    began: Time,
+    at: Time,
     backoff: Duration,
     attempt_timeout: Duration,
     /// See [`BRIEF_ATTEMPT`].
@@ -104,12 +106,13 @@ impl Route {
 
 impl<'a> Deadline<'a> {
     pub(crate) fn after(rpc: &'a Requester, timeout: Duration) -> Self {
-        let (at_nanos, brief) = (rpc.after(timeout).0, BRIEF_ATTEMPT.min(timeout / 2));
-        Self { rpc, at_nanos, backoff: BACKOFF_MIN, attempt_timeout: ATTEMPT_TIMEOUT, brief, reason: None }
+        let (began, brief) = (rpc.now(), BRIEF_ATTEMPT.min(timeout / 2));
+        let at = began.plus_nanos(longboat_engine::calls::nanos(timeout));
+        Self { rpc, began, at, backoff: BACKOFF_MIN, attempt_timeout: ATTEMPT_TIMEOUT, brief, reason: None }
     }
 
     pub(crate) fn remaining(&self) -> Duration {
-        Duration::from_nanos(self.at_nanos.saturating_sub(self.rpc.now().0))
+        Duration::from_nanos(self.at.nanos_since(self.rpc.now()))
     }
 
     /// Pauses before another attempt. Returns `error` instead unless it is a timeout, and the deadline has not passed. The
@@ -176,7 +179,7 @@ impl Router {
         mut attempt: impl FnMut(GroupId, &Deadline<'_>) -> F,
     ) -> Result<(GroupId, Vec<u8>)> {
         check_length(target)?;
-        let mut refuted = Vec::new();
+        let (mut refuted, mut paused) = (Vec::new(), None);
         loop {
             let cached = self.cached_group(target).filter(|group| access != Access::Write || !self.has_retired(*group));
             let group = match cached.filter(|group| !refuted.contains(group)) {
@@ -184,7 +187,12 @@ impl Router {
                 // The rare steps are boxed, because every request copies this future several times.
                 None => Box::pin(self.search(target, &mut refuted, deadline)).await?.group,
             };
-            match attempt(group, deadline).await.map(|Postcard(reply)| reply) {
+            let attempted_at = self.rpc.now();
+            let reply = attempt(group, deadline).await.map(|Postcard(reply)| reply);
+            if let Some(turn) = paused.take_if(|_| !matches!(reply, Ok(Reply::Paused))) {
+                Turn::pass_on(turn, self.rpc.now());
+            }
+            match reply {
                 Ok(Reply::Changed(Blob(result)) | Reply::Unchanged(Blob(result))) => return Ok((group, result)),
                 Ok(Reply::Refused(kind, detail)) => return Err(Error::new(kind, detail)),
                 Ok(Reply::NotOwner(descriptor)) => {
@@ -192,12 +200,12 @@ impl Router {
                     refuted.push(group);
                 }
                 Ok(Reply::Paused) => {
-                    Box::pin(self.wait_for_paused(target, group, deadline)).await?;
+                    Box::pin(self.wait_for_paused(target, group, &mut paused, deadline)).await?;
                     refuted.clear();
                 }
                 Err(error) if matches!(error.kind, ClientErrorKind::Timeout | ClientErrorKind::UnknownGroup) => {
                     // A group that does not answer may have given the key away long ago.
-                    self.shared.cache.write().evict(target, group);
+                    self.shared.cache.write().evict(target, group, attempted_at);
                     if error.may_have_applied {
                         return Err(Error::of_client(error));
                     }
@@ -223,14 +231,21 @@ impl Router {
 
     /// Pauses, and then learns whether another group has taken over from a frozen or checking one. A silent host delays that
     /// only briefly, since the group itself will tell in the end.
-    async fn wait_for_paused(&self, target: &Target, group: GroupId, deadline: &mut Deadline<'_>) -> Result<()> {
+    async fn wait_for_paused(&self, target: &Target, group: GroupId, turn: &mut Option<Turn>, deadline: &mut Deadline<'_>) -> Result<()> {
         let detail = format!("group {group} is merging, or checking its keys; see `longboat cluster health`");
-        deadline.retry(Error::new(ErrorKind::Timeout, detail)).await?;
+        let error = Error::new(ErrorKind::Timeout, detail);
+        if !turn.get_or_insert_with(|| self.shared.queues.join(Obstacle::Paused(group))).wait(deadline).await? {
+            return Err(error);
+        }
+        deadline.retry(error).await?;
+        if self.cached_group(target).is_some_and(|cached| cached != group) {
+            return Ok(());
+        }
         let accepts = |route: &Route| target.is_in(&route.span) && route.group != group;
         let timeout = deadline.backoff.max(NEW_OWNER_TIMEOUT_MIN).min(deadline.remaining());
         match self.ask_hosts(target, accepts, timeout).await {
-            Some(route) => self.shared.cache.write().replace(route),
-            None => self.shared.cache.write().evict(target, group),
+            Some(route) => self.shared.cache.write().replace(route, self.rpc.now()),
+            None => self.shared.cache.write().evict(target, group, self.rpc.now()),
         }
         Ok(())
     }
@@ -257,9 +272,9 @@ impl Router {
     /// Takes a group's own word for its keys. Fails if it has the target, and so only a part of the request's span.
     fn correct(&self, target: &Target, group: GroupId, descriptor: Option<Box<Descriptor>>) -> Result<()> {
         let mut cache = self.shared.cache.write();
-        cache.evict(target, group);
+        cache.evict(target, group, self.rpc.now());
         let Some(descriptor) = descriptor else { return Ok(()) };
-        cache.replace(Route::new(group, &descriptor));
+        cache.replace(Route::new(group, &descriptor), self.rpc.now());
         if !target.is_in(&descriptor.span) {
             return Ok(());
         }

@@ -1,21 +1,17 @@
 //! Finds the range of a key that is not in the cache.
 
 use super::lookup::{FindRanges, Hint};
-use super::{BACKOFF_MIN, Deadline, Route, Router};
+use super::queues::{Obstacle, Turn};
+use super::{Deadline, Route, Router};
 use crate::error::{Error, ErrorKind, Result};
 use crate::handle::{Task, delegate, first_group};
 use crate::machine::is_of_space;
 use crate::machine::message::Target;
-use crate::span::Shown;
+use crate::span::{Shown, Span};
 use longboat::{Cluster, ClusterError, GroupId};
 use longboat_cluster::Node;
 use std::sync::Arc;
 use std::time::Duration;
-
-/// While this many searches of a host run, further ones first wait for the routes that those bring.
-const SEARCHES_MAX: usize = 4;
-/// The longest that they wait, since the running searches may be for a lost range.
-const SEARCH_WAIT_MAX: Duration = Duration::from_millis(64);
 
 impl Router {
     /// Asks the hosts until one reports a range with `target`, other than the groups that have just denied having it.
@@ -25,19 +21,49 @@ impl Router {
         refuted: &mut Vec<GroupId>,
         deadline: &mut Deadline<'_>,
     ) -> Result<Route> {
-        if let Some(route) = self.await_other_searches(target, refuted, deadline).await {
-            return Ok(route);
+        let mut queued = None;
+        let found = self.search_in_turn(target, refuted, &mut queued, deadline).await;
+        let is_overdue = found.as_ref().is_err_and(|error| error.kind == ErrorKind::Timeout);
+        if let Some((_, turn)) = queued.filter(|_| !is_overdue) {
+            turn.pass_on(self.rpc.now());
         }
-        let space = &self.space;
-        let mut has_asked_catalog = false;
+        found
+    }
+
+    /// Only a few requests search in each gap of the cache. The others wait for the routes that those searches bring.
+    async fn search_in_turn(
+        &self,
+        target: &Target,
+        refuted: &mut Vec<GroupId>,
+        queued: &mut Option<(Span, Turn)>,
+        deadline: &mut Deadline<'_>,
+    ) -> Result<Route> {
+        let (space, mut has_asked_catalog, mut has_turn) = (&self.space, false, false);
         loop {
             let accepts = |route: &Route| target.is_in(&route.span) && !refuted.contains(&route.group);
-            let searching = Arc::clone(&self.shared.searching);
+            let area = {
+                let cache = self.shared.cache.read();
+                if let Some(route) = cache.find(target).filter(|route| accepts(route)) {
+                    return Ok(route.clone());
+                }
+                cache.area(target)
+            };
+            if let Some((_, turn)) = queued.take_if(|(joined, _)| !area.covers(joined)) {
+                turn.pass_on(self.rpc.now());
+                has_turn = false;
+            }
+            if !has_turn {
+                let join = || (area.clone(), self.shared.queues.join(Obstacle::Unknown(area)));
+                has_turn = queued.get_or_insert_with(join).1.wait(deadline).await?;
+                if !has_turn {
+                    return Err(self.not_found(target));
+                }
+                continue;
+            }
             if let Some(route) = self.ask_hosts(target, accepts, deadline.attempt_timeout()).await {
-                self.shared.cache.write().replace(route.clone());
+                self.shared.cache.write().replace(route.clone(), self.rpc.now());
                 return Ok(route);
             }
-            drop(searching);
             // Not earlier, because a program may use a key space while another host creates it.
             if !has_asked_catalog && deadline.remaining() < deadline.brief && self.shared.cache.read().is_empty() {
                 has_asked_catalog = true;
@@ -47,41 +73,24 @@ impl Router {
                     return Err(Error::new(ErrorKind::UnknownKeySpace, detail));
                 }
             }
-            let key = Shown(target.key().unwrap_or_default());
-            let detail = match self.rpc.isolation() {
-                Some(reason) => reason,
-                None if self.rpc.local().is_some_and(|host| host.awaits_cluster()) => {
-                    ClusterError::NotFounded.to_string()
-                }
-                None => format!(
-                    "no host has reported the range of the key space {space:?} at {key} in time; the hosts may be overloaded or down, so see `longboat cluster health`{}",
-                    self.rpc.unreached()
-                ),
-            };
             deadline.extend_attempts();
-            deadline.retry(Error::new(ErrorKind::Timeout, detail)).await?;
+            deadline.retry(self.not_found(target)).await?;
             refuted.clear();
+            has_turn = false;
         }
     }
 
-    /// Returns the route if another search finds it. A route is only a hint, so it cannot be too old for this request.
-    async fn await_other_searches(
-        &self,
-        target: &Target,
-        refuted: &[GroupId],
-        deadline: &Deadline<'_>,
-    ) -> Option<Route> {
-        let mut pause = BACKOFF_MIN;
-        while Arc::strong_count(&self.shared.searching) > SEARCHES_MAX
-            && 2 * pause <= SEARCH_WAIT_MAX.min(deadline.remaining() / 4)
-        {
-            self.rpc.calls().sleep(pause).await.ok()?;
-            if let Some(route) = self.shared.cache.read().find(target).filter(|route| !refuted.contains(&route.group)) {
-                return Some(route.clone());
-            }
-            pause *= 2;
-        }
-        None
+    fn not_found(&self, target: &Target) -> Error {
+        let (space, key) = (&self.space, Shown(target.key().unwrap_or_default()));
+        let detail = match self.rpc.isolation() {
+            Some(reason) => reason,
+            None if self.rpc.local().is_some_and(|host| host.awaits_cluster()) => ClusterError::NotFounded.to_string(),
+            None => format!(
+                "no host has reported the range of the key space {space:?} at {key} in time; the hosts may be overloaded or down, so see `longboat cluster health`{}",
+                self.rpc.unreached()
+            ),
+        };
+        Error::new(ErrorKind::Timeout, detail)
     }
 
     async fn is_unknown(&self, timeout: Duration) -> Option<bool> {
@@ -108,7 +117,7 @@ impl Router {
                 if accepts(&route) && latest.as_ref().is_none_or(|latest| latest.generation <= route.generation) {
                     (settled, latest) = (leader.map(|leader| (route.group, leader)), Some(route));
                 } else if leader.is_some() && !target.is_in(&route.span) {
-                    cache.suggest(route);
+                    cache.suggest(route, self.rpc.now());
                 }
             }
             drop(cache);

@@ -28,6 +28,7 @@ mod merges;
 mod missed_rebuild;
 mod monitoring;
 mod operations;
+mod outages;
 mod outdated;
 mod ownership;
 mod random;

@@ -265,6 +265,26 @@ pub fn a_client_leaves_a_leader_without_a_quorum() {
     scene.finish(&[("slowest request in ms", slowest, 5500)]);
 }
 
+/// The group has no quorum for 8 s, while a call arrives every millisecond.
+pub fn calls_that_keep_arriving_through_an_outage_wait_together() {
+    const CALLS: u64 = 14_000;
+    let (mut scene, mut open) = (Scene::start(1, 1, true), Vec::new());
+    scene.cluster.world.around.network.listen_in();
+    for (one, other) in [(1, 2), (1, 3), (2, 3)] {
+        scene.cluster.world.inject(GrayFault::Cut(HostId(one), HostId(other)), 8 * SECOND);
+    }
+    for call in 0..CALLS {
+        open.push(if call % 2 == 0 { scene.begin_write(GROUP, true, TIMEOUT) } else { scene.begin_read(GROUP, TIMEOUT) });
+        scene.cluster.pass(MILLI);
+    }
+    open.retain_mut(|call| scene.check(call).map(|outcome| assert_eq!(outcome, Ok(()))).is_pending());
+    let unfinished = open.len() as u64;
+    open.into_iter().for_each(|call| assert_eq!(scene.complete(call), Ok(())));
+    let sent = scene.cluster.world.around.network.overheard().into_iter().filter(|it| it.from == OUTSIDE);
+    let requests: usize = sent.map(|it| it.frame.windows(NAME.len()).filter(|it| *it == NAME.as_bytes()).count()).sum();
+    scene.finish(&[("requests per 100 calls", 100 * requests as u64 / CALLS, 125), ("unfinished calls", unfinished, 100)]);
+}
+
 /// A replica that is far behind answers the search first, and is local to another client. Neither waits for it.
 pub fn a_lagging_replica_is_passed_over() {
     let (mut scene, group, lagging) = (Scene::start(1, 2, true), GroupId(2), HostId(2));

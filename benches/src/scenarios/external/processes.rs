@@ -11,7 +11,7 @@ use serde_json::json;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use testkit::process::{Process, free_addresses, retry};
 
 const SPACE: &str = "bench";
@@ -23,15 +23,18 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(clap::Args, Clone, Debug)]
 pub(super) struct Child {
     /// Run the host with this ID.
-    #[arg(long, hide = true, requires = "seed")]
+    #[arg(long, hide = true, requires_all = ["seed", "listen", "endpoint"])]
     host: Option<u64>,
     /// The address of host 1.
     #[arg(long, hide = true)]
     seed: Option<SocketAddr>,
+    /// The address of this host.
+    #[arg(long, hide = true)]
+    listen: Option<SocketAddr>,
     /// Run this many clients.
     #[arg(long, hide = true, requires = "endpoint")]
     doomed: Option<u32>,
-    /// The endpoint that they begin with.
+    /// The endpoint of this host, or the endpoint that the clients begin with.
     #[arg(long, hide = true)]
     endpoint: Option<SocketAddr>,
 }
@@ -40,12 +43,13 @@ impl Child {
     /// Returns whether this process is a child, once that has ended.
     pub(super) fn run(&self, dir: &Path) -> Result<bool, BoxError> {
         let wait = || std::io::stdin().lines().map_while(Result::ok).count();
-        if let Some((id, seed)) = self.host.zip(self.seed) {
-            let host = builder(id, dir, seed).extension(RangeStore::new().space::<Kv>(SPACE)).open()?;
-            if id == HOSTS {
+        if let Self { host: Some(id), seed: Some(seed), listen: Some(listen), endpoint: Some(endpoint), .. } = *self {
+            let is_new = !data_dir(dir, id).exists();
+            let host = builder(id, dir, seed, [listen, endpoint]).extension(RangeStore::new().space::<Kv>(SPACE)).open()?;
+            if id == HOSTS && is_new {
                 host.cluster().init(longboat::InitOptions::default().new_cluster()).wait()?;
             }
-            println!("{}", host.endpoint_address().ok_or("it has no endpoint")?);
+            println!("ready");
             wait();
             host.abort()?;
         } else if let Some((count, endpoint)) = self.doomed.zip(self.endpoint) {
@@ -68,13 +72,11 @@ fn data_dir(dir: &Path, id: u64) -> PathBuf {
     dir.join(format!("host-{id}"))
 }
 
-fn builder(id: u64, dir: &Path, seed: SocketAddr) -> NodeHostBuilder {
-    let any_port = SocketAddr::new(seed.ip(), 0);
-    let (data_dir, listen_address) = (data_dir(dir, id), if id == 1 { seed } else { any_port });
-    let mut options = HostOptions::default();
+fn builder(id: u64, dir: &Path, seed: SocketAddr, [listen_address, endpoint]: [SocketAddr; 2]) -> NodeHostBuilder {
+    let (data_dir, mut options) = (data_dir(dir, id), HostOptions::default());
     (options.admin.enabled, options.discovery.gossip, options.discovery.insecure) = (true, true, true);
     options.discovery.seeds.push(seed.into());
-    (options.endpoint.listen_address, options.endpoint.insecure) = (Some(any_port), true);
+    (options.endpoint.listen_address, options.endpoint.insecure) = (Some(endpoint), true);
     NodeHost::builder(NodeHostConfig { data_dir, host_id: HostId(id), listen_address, ..Default::default() })
         .options(options)
 }
@@ -115,8 +117,8 @@ impl Doomed {
 pub(super) struct Hosts {
     processes: Vec<Process>,
     dir: PathBuf,
-    seed: SocketAddr,
-    endpoint: SocketAddr,
+    /// Of each host, the address for its peers and then its endpoint.
+    addresses: Vec<SocketAddr>,
 }
 
 impl Hosts {
@@ -125,30 +127,45 @@ impl Hosts {
         if data_dir(dir, 1).exists() {
             return Err(format!("{} has the data of an earlier run", dir.display()).into());
         }
-        let seed = free_addresses(1)?[0];
-        let mut hosts = Self { processes: Vec::new(), dir: dir.to_owned(), seed, endpoint: seed };
-        for id in 1..=HOSTS {
-            let mut process = Child::spawn(&format!("--host {id} --seed {seed}"), dir)?;
-            hosts.endpoint = process.read_line().ok_or_else(|| format!("host {id} has not started"))?.parse()?;
-            hosts.processes.push(process);
-        }
-        let client = Client::open(hosts.endpoint)?;
+        let addresses = free_addresses(2 * HOSTS as usize)?;
+        let mut hosts = Self { processes: Vec::new(), dir: dir.to_owned(), addresses };
+        hosts.start_missing()?;
+        let client = Client::open(hosts.endpoint())?;
         let create = || Ok(client.kv.create((1..=HOSTS).map(HostId)).wait()?);
         retry("the key space", create).map_err(|error| error.to_string())?;
         Ok(hosts)
     }
 
+    fn start_missing(&mut self) -> Result<(), BoxError> {
+        for (id, addresses) in (1..=HOSTS).zip(self.addresses.chunks(2)).skip(self.processes.len()) {
+            let (seed, listen, endpoint) = (self.addresses[0], addresses[0], addresses[1]);
+            let arguments = format!("--host {id} --seed {seed} --listen {listen} --endpoint {endpoint}");
+            let mut process = Child::spawn(&arguments, &self.dir)?;
+            process.read_line().ok_or_else(|| format!("host {id} has not started"))?;
+            self.processes.push(process);
+        }
+        Ok(())
+    }
+
+    /// Kills the last `count` hosts, and starts them again at `back_at`.
+    pub(super) fn restart(&mut self, count: usize, back_at: Instant) -> Result<(), BoxError> {
+        self.processes.truncate(self.processes.len() - count);
+        std::thread::sleep(back_at.saturating_duration_since(Instant::now()));
+        self.start_missing()
+    }
+
     pub(super) fn endpoint(&self) -> SocketAddr {
-        self.endpoint
+        self.addresses[1]
     }
 
     pub(super) fn start_clients(&self, count: u32) -> Result<Doomed, BoxError> {
-        Child::spawn(&format!("--doomed {count} --endpoint {}", self.endpoint), &self.dir).map(Doomed)
+        Child::spawn(&format!("--doomed {count} --endpoint {}", self.endpoint()), &self.dir).map(Doomed)
     }
 
     /// Opens a host in this process.
     pub(super) fn join_without_replicas(&self) -> Result<(NodeHost, Ranges<Kv>), BoxError> {
-        let host = builder(HOSTS + 1, &self.dir, self.seed).open()?;
+        let seed = self.addresses[0];
+        let host = builder(HOSTS + 1, &self.dir, seed, [SocketAddr::new(seed.ip(), 0); 2]).open()?;
         let kv = Ranges::<Kv>::new(&host, SPACE)?.with_timeout(TIMEOUT);
         retry("the new host", || Ok(kv.list(..).wait()?)).map_err(|error| error.to_string())?;
         Ok((host, kv))
@@ -162,7 +179,7 @@ impl Hosts {
     /// Fails with the findings of the cluster's health, unless they end soon. A busy machine causes some briefly.
     pub(super) fn check_health(&self) -> Result<(), String> {
         let check = || {
-            let admin = AdminClient::at_endpoint(self.endpoint.to_string(), None)?;
+            let admin = AdminClient::at_endpoint(self.endpoint().to_string(), None)?;
             let health = admin.request(&json!({ "command": "cluster", "name": "health" }), TIMEOUT, |_| {})?;
             if health["findings"] == json!([]) { Ok(()) } else { Err(health["findings"].to_string().into()) }
         };

@@ -182,6 +182,18 @@ fn a_group_is_not_unknown_before_the_founding_or_while_it_awaits_its_restore() {
 }
 
 #[test]
+fn a_group_is_not_unknown_while_the_catalog_does_not_answer() {
+    let hosts = empty::<Sum>(1);
+    let catalog = hosts[1].cluster().init(InitOptions::default().new_cluster()).wait().unwrap().record.group;
+    let client = hosts[1].client::<Sum>("m").unwrap();
+    hosts[1].close_replica(catalog).unwrap().wait().unwrap();
+    wait_for("the cause", || {
+        let error = client.read(G, &(), std::time::Duration::from_secs(2)).wait().unwrap_err();
+        error.kind == ClientErrorKind::Timeout && error.detail.contains("the catalog does not say")
+    });
+}
+
+#[test]
 fn witnesses_and_non_voting_members_keep_their_roles_and_the_calling_host_stores_nothing() {
     let old = founded::<Sum>(4);
     let new = NewGroup::new(G, "m", [1, 3].map(HostId)).and_witness(HostId(2)).and_non_voting(HostId(4));

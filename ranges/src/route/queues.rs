@@ -1,0 +1,65 @@
+//! The queues in which requests wait together for a route, or for the end of a range's pause.
+
+use super::Deadline;
+use crate::error::{Error, Result};
+use crate::span::Span;
+use longboat::GroupId;
+use longboat_cluster::client::{Place, Rank, Retries};
+use longboat_raft::Time;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+/// What requests wait for.
+#[derive(PartialEq, Eq, Hash)]
+pub(super) enum Obstacle {
+    /// No route is known for these keys. A search for one key brings the routes around it.
+    Unknown(Span),
+    /// The group is frozen, or checks its keys.
+    Paused(GroupId),
+}
+
+#[derive(Default)]
+pub(super) struct Queues(Mutex<HashMap<Obstacle, Weak<Retries>>>);
+
+impl Queues {
+    pub(super) fn join(&self, obstacle: Obstacle) -> Turn {
+        let mut queues = self.0.lock();
+        let retries = queues.get(&obstacle).and_then(Weak::upgrade).unwrap_or_else(|| {
+            // Each pruning leaves half of the table free, so its cost per insertion is constant.
+            if queues.len() == queues.capacity() {
+                queues.retain(|_, retries| retries.strong_count() > 0);
+                let live = queues.len();
+                queues.reserve(live);
+            }
+            let retries = Arc::default();
+            queues.insert(obstacle, Arc::downgrade(&retries));
+            retries
+        });
+        Turn { retries, place: None }
+    }
+}
+
+/// A request's part in a queue.
+pub(super) struct Turn {
+    retries: Arc<Retries>,
+    place: Option<Place>,
+}
+
+impl Turn {
+    /// Returns `true` once the request may make an attempt, and `false` at its deadline.
+    pub(super) async fn wait(&mut self, deadline: &Deadline<'_>) -> Result<bool> {
+        self.place = self.place.take().or_else(|| self.retries.place());
+        if self.place.is_some() {
+            return Ok(true);
+        }
+        let released = self.retries.queue(deadline.rpc.calls(), Rank::Ordinary, deadline.began, deadline.at);
+ released.await.map_err(|_| Error::closed())
+    }
+
+    /// Releases further requests, since the obstacle has gone or changed.
+    pub(super) fn pass_on(self, now: Time) {
+        self.retries.answered(now, Duration::ZERO);
+    }
+}
