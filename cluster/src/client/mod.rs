@@ -21,7 +21,7 @@ mod versions;
 pub use error::{ClientError, ClientErrorKind};
 pub use pending::{PendingRequest, PendingRequests};
 #[doc(hidden)]
-pub use retries::{Place, Rank, Retries};
+pub use retries::{Place, Rank, Retries, Ticket};
 pub use server::CommandFilter;
 
 use crate::identity::ClusterRecord;

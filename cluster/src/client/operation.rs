@@ -6,7 +6,7 @@
 use super::error::{ClientError, ClientErrorKind, Resumable};
 use super::message::{Action, Cause, Condition, Failure, InSession, Outcomes, Request};
 use super::pending::{Caller, Outcome, Results};
-use super::retries::{Rank, Retries};
+use super::retries::{Rank, Retries, Ticket};
 use super::route::{HeldLease, Kind};
 use super::router::Path;
 use crate::retry::AttemptTimeout;
@@ -192,14 +192,13 @@ impl Operation {
             return calls.sleep(backoff.min(self.times.left_for_attempts(self.path.now()))).await;
         }
         let rank = if self.lease.is_some() { Rank::Blocking } else { Rank::Ordinary };
-        while !retries.queue(&calls, rank, self.times.began, self.gives_up_at(is_unanswered)).await? {
-            let now = self.path.now();
-            if now >= self.times.deadline || !retries.is_moving(now) {
-                break;
-            }
-            // The group serves other calls, so the caller has no reason to look for another group.
-            self.unapplied_deadline = now.plus_nanos(now.nanos_since(self.times.began).max(1));
-            self.times.attempts_end = self.times.attempts_end.max(self.unapplied_deadline.min(self.times.deadline));
+        let Times { began, attempts_end, deadline } = self.times;
+        let ticket = Ticket { rank, began, patience_end: self.gives_up_at(is_unanswered), deadline };
+        if retries.queue(&calls, ticket).await? {
+            // A wait behind other calls gives the caller no reason to look for another group.
+            let attempt_end = self.path.now().plus_nanos(nanos(self.attempt_timeout.within(Duration::MAX)));
+            self.unapplied_deadline = self.unapplied_deadline.max(attempt_end);
+            self.times.attempts_end = attempts_end.max(attempt_end).min(deadline);
         }
         Ok(())
     }

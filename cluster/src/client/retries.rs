@@ -17,6 +17,8 @@ const PLACES: usize = 4;
 /// The pause between two probes is an eighth of the time since the last answer, within these bounds.
 const PROBE_PAUSE_MIN: Duration = Duration::from_millis(16);
 const PROBE_PAUSE_MAX: Duration = Duration::from_millis(256);
+/// After a released call has had to queue again, this many answers release only one call each.
+const CAUTIOUS_ANSWERS: u32 = 8;
 /// The queue counts as moving for this long after an answer.
 const MOVING: Duration = Duration::from_secs(1);
 
@@ -31,6 +33,7 @@ struct State {
     queue: BTreeMap<(Rank, Time, u64), Waiter>,
     last_number: u64,
     has_prober: bool,
+    cautious_answers: u32,
     /// When the last answer came, and how long its attempt took.
     answer: Option<(Time, Duration)>,
 }
@@ -44,10 +47,23 @@ pub enum Rank {
     Ordinary,
 }
 
+/// The terms on which a call queues.
+#[derive(Clone, Copy, Debug)]
+pub struct Ticket {
+    /// Where the call joins the queue.
+    pub rank: Rank,
+    /// When the call began.
+    pub began: Time,
+    /// From this time on, the call leaves a queue that is not moving.
+    pub patience_end: Time,
+    /// When the call leaves in any case.
+    pub deadline: Time,
+}
+
 #[derive(Debug)]
 struct Waiter {
-    until: Time,
-    turn: Arc<Completion<()>>,
+    ticket: Ticket,
+    is_released: Arc<Completion<bool>>,
 }
 
 /// The right to retry without queueing. Dropping it frees the place.
@@ -68,7 +84,7 @@ impl Retries {
 
     /// Whether a call has been answered lately.
     pub fn is_moving(&self, now: Time) -> bool {
-        self.0.lock().answer.is_some_and(|(at, _)| now.nanos_since(at) < nanos(MOVING))
+        self.0.lock().is_moving(now)
     }
 
     /// Takes a place, unless all are taken or calls are queued.
@@ -80,40 +96,36 @@ impl Retries {
         })
     }
 
-    /// Queues a call. Returns whether it was released before `until`.
+    /// Queues a call. Returns `true` once the call is released, and `false` if it has to leave.
     ///
     /// # Errors
     /// If the host or connection has closed.
-    pub async fn queue(self: &Arc<Self>, calls: &Arc<Calls>, rank: Rank, began: Time, until: Time) -> Result<bool, RequestError> {
-        let (released, turn) = Pending::single();
+    pub async fn queue(self: &Arc<Self>, calls: &Arc<Calls>, ticket: Ticket) -> Result<bool, RequestError> {
+        let (outcome, is_released) = Pending::single();
         let (key, had_prober) = {
             let mut state = self.0.lock();
-            state.last_number += 1;
-            let key = (rank, began, state.last_number);
-            state.queue.insert(key, Waiter { until, turn });
-            (key, std::mem::replace(&mut state.has_prober, true))
+            (state.add(Waiter { ticket, is_released }), std::mem::replace(&mut state.has_prober, true))
         };
         if !had_prober {
             calls.spawn_listener(Arc::clone(self).probe(Arc::clone(calls)));
         }
-        let timer = calls.sleep(Duration::from_nanos(until.nanos_since(calls.clock().now())));
-        let outcome = futures_lite::future::or(async { released.await.map(|()| true) }, async {
-            timer.await.map(|()| false)
-        })
-        .await;
+        let timer = calls.sleep(Duration::from_nanos(ticket.deadline.nanos_since(calls.clock().now())));
+        let outcome = futures_lite::future::or(outcome, async { timer.await.map(|()| false) }).await;
         if outcome != Ok(true) {
             self.0.lock().queue.remove(&key);
         }
         outcome
     }
 
-    /// Releases the two oldest calls, after an attempt that `took` this long has been answered.
+    /// Releases the oldest calls, after an attempt that `took` this long has been answered.
     pub fn answered(&self, now: Time, took: Duration) {
         let mut state = self.0.lock();
         state.answer = Some((now, took));
-        let released = [state.take_oldest(now, took), state.take_oldest(now, took)];
+        state.cautious_answers = state.cautious_answers.saturating_sub(1);
+        let first = state.take_oldest(now, took);
+        let second = if state.cautious_answers == 0 { state.take_oldest(now, took) } else { None };
         drop(state);
-        released.into_iter().flatten().for_each(Waiter::release);
+        first.into_iter().chain(second).for_each(|waiter| waiter.wake(true));
     }
 
     /// Runs while calls are queued.
@@ -127,34 +139,64 @@ impl Retries {
             if calls.sleep((quiet / 8).max(took).clamp(PROBE_PAUSE_MIN, PROBE_PAUSE_MAX)).await.is_err() {
                 return;
             }
-            let mut state = self.0.lock();
+            let (now, mut state) = (calls.clock().now(), self.0.lock());
             if state.queue.is_empty() {
                 state.has_prober = false;
                 return;
             }
             if state.answer == answer {
-                let blocking = state.queue.first_entry().filter(|it| it.key().0 == Rank::Blocking).map(|it| it.remove());
-                let newest = state.queue.pop_last().map(|(_, waiter)| waiter);
+                let (impatient, probes) = (state.take_impatient(now), state.take_probes());
                 drop(state);
-                blocking.into_iter().chain(newest).for_each(Waiter::release);
+                impatient.into_iter().for_each(|waiter| waiter.wake(false));
+                probes.for_each(|waiter| waiter.wake(true));
             }
         }
     }
 }
 
 impl State {
+    fn is_moving(&self, now: Time) -> bool {
+        self.answer.is_some_and(|(at, _)| now.nanos_since(at) < nanos(MOVING))
+    }
+
+    fn add(&mut self, waiter: Waiter) -> (Rank, Time, u64) {
+        self.last_number += 1;
+        let key = (waiter.ticket.rank, waiter.ticket.began, self.last_number);
+        // Only a call that has been refused goes to the front.
+        if self.queue.first_key_value().is_some_and(|(first, _)| key < *first) {
+            self.cautious_answers = CAUTIOUS_ANSWERS;
+        }
+        self.queue.insert(key, waiter);
+        key
+    }
+
     /// Passes over the calls that would probably run out of time in flight. Their timers end them, with a known outcome.
     fn take_oldest(&mut self, now: Time, took: Duration) -> Option<Waiter> {
-        std::iter::from_fn(|| self.queue.pop_first()).find_map(|((_, began, _), waiter)| {
+        let mut oldest = std::iter::from_fn(|| self.queue.pop_first()).map(|(_, waiter)| waiter);
+        oldest.find(|Waiter { ticket, .. }| {
             // One slow answer must not doom calls that have most of their time left.
-            let needed = nanos(2 * took).min(waiter.until.nanos_since(began) / 4);
-            (waiter.until.nanos_since(now) > needed).then_some(waiter)
+            let needed = nanos(2 * took).min(ticket.deadline.nanos_since(ticket.began) / 4);
+            ticket.deadline.nanos_since(now) > needed
         })
+    }
+
+    fn take_impatient(&mut self, now: Time) -> Vec<Waiter> {
+        if self.is_moving(now) {
+            return Vec::new();
+        }
+        let impatient = self.queue.iter().filter(|(_, waiter)| waiter.ticket.patience_end <= now);
+        let keys = Vec::from_iter(impatient.map(|(key, _)| *key));
+        keys.iter().filter_map(|key| self.queue.remove(key)).collect()
+    }
+
+    fn take_probes(&mut self) -> impl Iterator<Item = Waiter> + use<> {
+        let blocking = self.queue.first_entry().filter(|it| it.key().0 == Rank::Blocking).map(|it| it.remove());
+        blocking.into_iter().chain(self.queue.pop_last().map(|(_, newest)| newest))
     }
 }
 
 impl Waiter {
-    fn release(self) {
-        self.turn.complete(0, std::iter::once(Ok(())));
+    fn wake(self, is_released: bool) {
+        self.is_released.complete(0, std::iter::once(Ok(is_released)));
     }
 }

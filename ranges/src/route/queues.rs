@@ -4,7 +4,7 @@ use super::Deadline;
 use crate::error::{Error, Result};
 use crate::span::Span;
 use longboat::GroupId;
-use longboat_cluster::client::{Place, Rank, Retries};
+use longboat_cluster::client::{Place, Rank, Retries, Ticket};
 use longboat_raft::Time;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -54,8 +54,9 @@ impl Turn {
         if self.place.is_some() {
             return Ok(true);
         }
-        let released = self.retries.queue(deadline.rpc.calls(), Rank::Ordinary, deadline.began, deadline.at);
- released.await.map_err(|_| Error::closed())
+        let Deadline { rpc, began, at, .. } = *deadline;
+let ticket = Ticket { rank: Rank::Ordinary, began, patience_end: at, deadline: at };
+self.retries.queue(rpc.calls(), ticket).await.map_err(|_| Error::closed())
     }
 
     /// Releases further requests, since the obstacle has gone or changed.
