@@ -188,7 +188,7 @@ impl Operation {
     /// Waits for `backoff`, or in the queue if many calls retry.
     async fn pause(&mut self, retries: &Arc<Retries>, backoff: Duration, is_unanswered: bool) -> Result<(), RequestError> {
         let calls = Arc::clone(self.path.rpc().calls());
-        if let Some(_place) = retries.place() {
+        if !retries.has_queue() && let Some(_place) = retries.place() {
             return calls.sleep(backoff.min(self.times.left_for_attempts(self.path.now()))).await;
         }
         let rank = if self.lease.is_some() { Rank::Blocking } else { Rank::Ordinary };

@@ -54,7 +54,7 @@ pub struct Ticket {
     pub rank: Rank,
     /// When the call began.
     pub began: Time,
-    /// From this time on, the call leaves a queue that is not moving.
+    /// From this time on, the call may be told to leave a queue that is not moving, so that its caller looks elsewhere.
     pub patience_end: Time,
     /// When the call leaves in any case.
     pub deadline: Time,
@@ -87,10 +87,10 @@ impl Retries {
         self.0.lock().is_moving(now)
     }
 
-    /// Takes a place, unless all are taken or calls are queued.
+    /// Takes a place, unless all are taken.
     pub fn place(self: &Arc<Self>) -> Option<Place> {
         let mut state = self.0.lock();
-        (state.places < PLACES && state.queue.is_empty()).then(|| {
+        (state.places < PLACES).then(|| {
             state.places += 1;
             Place(Arc::clone(self))
         })
@@ -180,11 +180,13 @@ impl State {
         })
     }
 
+    /// Only a few leave at a time. Most likely they find no other way, and return.
     fn take_impatient(&mut self, now: Time) -> Vec<Waiter> {
         if self.is_moving(now) {
             return Vec::new();
         }
-        let impatient = self.queue.iter().filter(|(_, waiter)| waiter.ticket.patience_end <= now);
+        let oldest = self.queue.range((Rank::Ordinary, Time::ZERO, 0)..).take(PLACES);
+        let impatient = oldest.filter(|(_, waiter)| waiter.ticket.patience_end <= now);
         let keys = Vec::from_iter(impatient.map(|(key, _)| *key));
         keys.iter().filter_map(|key| self.queue.remove(key)).collect()
     }

@@ -234,7 +234,8 @@ impl Router {
     async fn wait_for_paused(&self, target: &Target, group: GroupId, turn: &mut Option<Turn>, deadline: &mut Deadline<'_>) -> Result<()> {
         let detail = format!("group {group} is merging, or checking its keys; see `longboat cluster health`");
         let error = Error::new(ErrorKind::Timeout, detail);
-        if !turn.get_or_insert_with(|| self.shared.queues.join(Obstacle::Paused(group))).wait(deadline).await? {
+        let turn = turn.get_or_insert_with(|| self.shared.queues.join(Obstacle::Paused(group)));
+        if !turn.has_place() && !turn.wait(deadline).await? {
             return Err(error);
         }
         deadline.retry(error).await?;

@@ -48,12 +48,14 @@ pub(super) struct Turn {
 }
 
 impl Turn {
-    /// Returns `true` once the request may make an attempt, and `false` at its deadline.
-    pub(super) async fn wait(&mut self, deadline: &Deadline<'_>) -> Result<bool> {
+    /// Whether the request is one of the few that keep trying. Takes a place if one is free.
+    pub(super) fn has_place(&mut self) -> bool {
         self.place = self.place.take().or_else(|| self.retries.place());
-        if self.place.is_some() {
-            return Ok(true);
-        }
+        self.place.is_some()
+    }
+
+    /// Returns `true` once the request is released from the queue, and `false` at its deadline.
+    pub(super) async fn wait(&self, deadline: &Deadline<'_>) -> Result<bool> {
         let Deadline { rpc, began, at, .. } = *deadline;
 let ticket = Ticket { rank: Rank::Ordinary, began, patience_end: at, deadline: at };
 self.retries.queue(rpc.calls(), ticket).await.map_err(|_| Error::closed())

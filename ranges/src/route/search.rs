@@ -38,7 +38,7 @@ impl Router {
         queued: &mut Option<(Span, Turn)>,
         deadline: &mut Deadline<'_>,
     ) -> Result<Route> {
-        let (space, mut has_asked_catalog, mut has_turn) = (&self.space, false, false);
+        let (space, mut has_asked_catalog) = (&self.space, false);
         loop {
             let accepts = |route: &Route| target.is_in(&route.span) && !refuted.contains(&route.group);
             let area = {
@@ -50,12 +50,11 @@ impl Router {
             };
             if let Some((_, turn)) = queued.take_if(|(joined, _)| !area.covers(joined)) {
                 turn.pass_on(self.rpc.now());
-                has_turn = false;
             }
-            if !has_turn {
-                let join = || (area.clone(), self.shared.queues.join(Obstacle::Unknown(area)));
-                has_turn = queued.get_or_insert_with(join).1.wait(deadline).await?;
-                if !has_turn {
+            let join = || (area.clone(), self.shared.queues.join(Obstacle::Unknown(area)));
+            let (_, turn) = queued.get_or_insert_with(join);
+            if !turn.has_place() {
+                if !turn.wait(deadline).await? {
                     return Err(self.not_found(target));
                 }
                 continue;
@@ -76,7 +75,6 @@ impl Router {
             deadline.extend_attempts();
             deadline.retry(self.not_found(target)).await?;
             refuted.clear();
-            has_turn = false;
         }
     }
 
