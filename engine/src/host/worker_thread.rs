@@ -3,6 +3,8 @@
 //! Invariants:
 //! - One thread at a time holds the poller and step workers, and never during a state machine call, so a stall does not
 //!   lock them. The replacement thread takes them over together with the apply queues.
+//! - A slow call keeps the poller and step workers waiting for at most a quarter of the shortest election timeout. They
+//!   then move to a new thread, long before the call counts as stalled, or the peers would suspect this host.
 //! - While a call is stalled, the apply workers have a thread of their own, so that further stalls block nothing else.
 //! - A replaced thread only finishes the tasks of its stalled group, then exits.
 //! - A panic fails the host, but the thread goes on, so that its workers fail their requests and a close ends it.
@@ -33,6 +35,12 @@ const FAILED_PAUSE: Duration = Duration::from_millis(20);
 /// The most rounds in which a worker drains its work at shutdown.
 const LAST_ROUNDS_MAX: usize = 10_000;
 
+/// The watchdog's checks per shortest election timeout. An apply round that spans two checks is slow.
+const CHECKS_PER_TIMEOUT: u64 = 8;
+
+/// No shorter apply round is slow, since a batch of commands may be sized to take nearly this long.
+const SLOW_ROUND_NANOS_MIN: u64 = 10_000_000;
+
 /// Workers that one thread runs in turn.
 pub(crate) struct WorkerThread {
     name: String,
@@ -47,19 +55,23 @@ pub(crate) struct WorkerThread {
     /// Its apply workers, by index.
     applies: Range<usize>,
     /// Set if it has both kinds of workers.
-    detached: Option<Detached>,
+    phase: Option<Mutex<Phase>>,
+    /// Wakes detached apply workers. Their mailboxes still wake the step workers' thread, which passes that on.
+    detached_notifier: Notifier,
     /// The current thread and its stalled predecessors.
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// The state of apply workers that have left the thread of the step workers.
-#[derive(Default)]
-struct Detached {
-    is_active: AtomicBool,
-    /// Their mailboxes still wake the step workers' thread, which passes that on.
-    notifier: Notifier,
-    /// They wait here for that thread once the stalls have ended.
-    returning: Mutex<Vec<ApplyWorker>>,
+/// Where the apply workers are, in relation to the thread of the poller and step workers.
+enum Phase {
+    /// That thread has them, but is not running them.
+    Stepping,
+    /// That thread is running them. Holds the time at which the watchdog first saw this round.
+    Applying(Option<Time>),
+    /// They have a thread of their own.
+    Detached,
+    /// They wait for that thread to take them back.
+    Returning(Vec<ApplyWorker>),
 }
 
 impl WorkerThread {
@@ -73,9 +85,21 @@ impl WorkerThread {
         applies: Range<usize>,
     ) -> Arc<Self> {
         let (shared, notifier, stop) = (Arc::clone(shared), Arc::clone(notifier), Arc::clone(stop));
-        let detached = (!workers.is_empty() && !applies.is_empty()).then(Detached::default);
+        let phase = (!workers.is_empty() && !applies.is_empty()).then(|| Mutex::new(Phase::Stepping));
         let (workers, is_broken, threads) = (Mutex::new(workers), AtomicBool::new(false), Mutex::default());
-        Arc::new(Self { name, shared, notifier, transport, stop, workers, is_broken, applies, detached, threads })
+        Arc::new(Self {
+            name,
+            shared,
+            notifier,
+            transport,
+            stop,
+            workers,
+            is_broken,
+            applies,
+            phase,
+            detached_notifier: Notifier::default(),
+            threads,
+        })
     }
 
     /// Starts the first thread.
@@ -100,12 +124,11 @@ impl WorkerThread {
             self.notifier.take();
             let stopping = self.stop.load(Ordering::SeqCst);
             let (again, next) = self.run_workers();
-            if let Some(detached) = self.detached.as_ref().filter(|it| it.is_active.load(Ordering::SeqCst)) {
-                detached.notifier.notify();
-                applies = std::mem::take(&mut *detached.returning.lock());
-                detached.is_active.store(applies.is_empty(), Ordering::SeqCst);
-            }
+            self.begin_applying(&mut applies);
             let Some(applied) = self.run_applies(&mut applies) else { return };
+            if !applies.is_empty() && !self.end_applying() {
+                return self.run_detached(applies);
+            }
             if applied.did {
                 let now = clock.now();
                 self.shared.fail_on_panic(|| self.workers.lock().iter_mut().for_each(|worker| worker.after_apply(now)));
@@ -120,6 +143,39 @@ impl WorkerThread {
         }
     }
 
+    /// Takes back returning apply workers, or wakes detached apply workers.
+    fn begin_applying(&self, applies: &mut Vec<ApplyWorker>) {
+        let Some(mut phase) = self.phase.as_ref().map(Mutex::lock) else { return };
+        match &mut *phase {
+            Phase::Detached => return self.detached_notifier.notify(),
+            Phase::Returning(returning) => *applies = std::mem::take(returning),
+            Phase::Stepping | Phase::Applying(_) => {}
+        }
+        *phase = Phase::Applying(None);
+    }
+
+    /// Returns false if the poller and step workers have moved to another thread.
+    fn end_applying(&self) -> bool {
+        let Some(mut phase) = self.phase.as_ref().map(Mutex::lock) else { return true };
+        let has_workers = matches!(*phase, Phase::Applying(_));
+        if has_workers {
+            *phase = Phase::Stepping;
+        }
+        has_workers
+    }
+
+    /// Moves the poller and step workers to a new thread, if they have waited for one apply round for `nanos`. Changes
+    /// nothing if no thread can be spawned.
+    fn detach_after(self: &Arc<Self>, nanos: u64, now: Time) {
+        let Some(mut phase) = self.phase.as_ref().map(Mutex::lock) else { return };
+        if let Phase::Applying(since) = &mut *phase
+            && now.nanos_since(*since.get_or_insert(now)) >= nanos
+            && self.start(Vec::new()).is_ok()
+        {
+            *phase = Phase::Detached;
+        }
+    }
+
     fn park(&self, timeout: Duration) {
         if self.is_broken.load(Ordering::Relaxed) {
             std::thread::sleep(FAILED_PAUSE);
@@ -129,39 +185,33 @@ impl WorkerThread {
     }
 
     /// Runs only the apply workers, until no call is stalled.
-    fn run_detached(&self, detached: &Detached, mut applies: Vec<ApplyWorker>) {
-        detached.notifier.attach(None);
+    fn run_detached(&self, mut applies: Vec<ApplyWorker>) {
+        let phase = self.phase.as_ref().expect("only a thread with both kinds of workers detaches");
+        self.detached_notifier.attach(None);
         loop {
-            detached.notifier.take();
+            self.detached_notifier.take();
             let stopping = self.stop.load(Ordering::SeqCst);
             let Some(work) = self.run_applies(&mut applies) else { return };
             if stopping && !work.again {
                 return;
             }
             // The flag is read under the lock, since the other thread takes no workers after its last round.
-            let mut returning = detached.returning.lock();
+            let mut phase = phase.lock();
             if !self.shared.stalls.has_any() && !self.stop.load(Ordering::SeqCst) {
-                *returning = applies;
+                *phase = Phase::Returning(applies);
                 return self.notifier.notify();
             }
-            drop(returning);
+            drop(phase);
             if !work.again {
-                detached.notifier.park(until(&*self.shared.clock, work.next));
+                self.detached_notifier.park(until(&*self.shared.clock, work.next));
             }
         }
     }
 
     /// Continues the work of a thread that has stalled.
     fn take_over(self: &Arc<Self>, applies: Vec<ApplyWorker>) {
-        let Some(detached) = &self.detached else { return self.run(applies) };
-        if !detached.is_active.swap(true, Ordering::SeqCst) {
-            let this = Arc::clone(self);
-            if self.spawn(move || this.run(Vec::new())).is_err() {
-                detached.is_active.store(false, Ordering::SeqCst);
-                return self.run(applies);
-            }
-        }
-        self.run_detached(detached, applies);
+        self.detach_after(0, self.shared.clock.now());
+        if self.end_applying() { self.run(applies) } else { self.run_detached(applies) }
     }
 
     /// Returns `None` if the thread must end.
@@ -231,7 +281,7 @@ impl WorkerThread {
     /// Wakes the thread to check whether it should stop.
     pub(crate) fn wake(&self) {
         self.notifier.notify();
-        self.detached.iter().for_each(|detached| detached.notifier.notify());
+        self.detached_notifier.notify();
     }
 
     /// Whether all threads, including replaced ones, have exited.
@@ -282,11 +332,15 @@ impl Watchdog {
                         shared.stalls.not_replaced(&shared, &stalled);
                     }
                 }
-                snapshots.check_stalls(shared.clock.now());
+                let timeout = shared.peers.shortest_timeout().unwrap_or(u64::MAX);
+                let slow_nanos = (timeout / CHECKS_PER_TIMEOUT).max(SLOW_ROUND_NANOS_MIN);
+                let now = shared.clock.now();
+                worker_threads.iter().for_each(|worker_thread| worker_thread.detach_after(slow_nanos, now));
+                snapshots.check_stalls(now);
                 if watch.is_watching_lookups() {
                     std::thread::sleep(every.min(Duration::from_nanos(LONG_LOOKUP_NANOS / 2)));
                 } else {
-                    std::thread::park_timeout(every);
+                    std::thread::park_timeout(every.min(Duration::from_nanos(slow_nanos)));
                 }
             }
         })?;

@@ -33,7 +33,7 @@ use std::io;
 /// ms plus twice its fixed cost.
 ///
 /// When a call exceeds `apply_stall_ms`, the other groups move to one of four spare threads. If the next call stalls
-/// too, the host gives up its leaders.
+/// too, the host gives up its leaders. One slow call causes no election in another group.
 ///
 /// The lookup of a `read`, and `state_hash`, pause the group's writes. After 6 ms the other groups continue on another
 /// thread, for up to 16 such calls at once. To scan a `ConcurrentMachine` or a `DiskMachine` without pausing its

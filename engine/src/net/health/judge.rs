@@ -188,7 +188,7 @@ impl Judge {
         let call_limit = worker_limit.max(2 * sample.apply_stall_nanos);
         let apply_has_stalled = |(worker, backlog): (&Waiting, &Option<Backlog>)| {
             backlog.is_some_and(|backlog| {
-                // On few cores those calls have blocked this thread too, which looks like a pause of the process.
+                // Those calls count in full, even if the samples have missed some of that time.
                 let nanos = worker.nanos.max(backlog.stalled_calls * sample.apply_stall_nanos);
                 nanos >= if backlog.is_in_call { call_limit } else { worker_limit }
             })
