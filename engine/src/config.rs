@@ -77,6 +77,8 @@ pub struct EngineConfig {
     pub apply_stall_nanos: u64,
     /// How long a save, recovery or stream may make no progress before the snapshot pool uses a spare thread.
     pub snapshot_stall_nanos: u64,
+    /// The on-disk state machines that one start may open at once. With 1, they are opened in order on its thread.
+    pub opens_max: usize,
     /// The log that all replicas together may apply between two of their default snapshots.
     pub unsaved_log_bytes_max: u64,
     /// Whether a new cluster balances the replicas and the leaders of its factories' groups.

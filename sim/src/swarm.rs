@@ -513,6 +513,7 @@ impl Swarm {
             suspect_after_nanos: 0,
             apply_stall_nanos: 1_000_000_000,
             snapshot_stall_nanos: 5_000_000_000,
+            opens_max: 1,
             // The mixed workload takes default snapshots after a few dozen entries.
             unsaved_log_bytes_max: match &self.splits {
                 Some(plan) if plan.features.has(crate::workload::mixed::Feature::Snapshots) => 256 << 10,

@@ -165,6 +165,7 @@ fn engine_config(host: HostId) -> EngineConfig {
         suspect_after_nanos: 0,
         apply_stall_nanos: 1_000 * MILLI,
         snapshot_stall_nanos: 5_000 * MILLI,
+        opens_max: 1,
         unsaved_log_bytes_max: u64::MAX,
         balances_new_cluster: false,
     }

@@ -14,12 +14,14 @@ use super::{Placement, Result};
 use crate::error::PlacementError;
 use crate::survey::{Inspection, recorded_store};
 use crate::timing::CALL_TIMEOUT;
+use longboat_engine::StoredReplica;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::error::StartError;
 use longboat_engine::host::start::{Start, StartSpec, Starter};
 use longboat_engine::state::registry::factories::RecordedReplica;
 use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
 use longboat_engine::state::registry::placement_file::Managed;
+use longboat_engine::util::parallel::map_in_parallel;
 use longboat_raft::{GroupId, History, HostId, Membership, ReplicaId, ReplicaKind, Time};
 use longboat_rsm::lineage::MemberStores;
 use std::collections::{BTreeMap, BTreeSet};
@@ -280,19 +282,8 @@ impl Placement {
             if !catalog.unfinished_deletions().is_empty() {
                 self.spread_deletions();
             }
-            for stored in starter.stored().into_iter().filter(|stored| !replaced.contains_key(&stored.group)) {
-                let Some(_claim) = self.try_claim(stored.group) else { continue };
-                let (group, replica, factories) = (stored.group, stored.replica, &self.host.factories);
-                // A replica that was started by hand and is still blank may or may not be a witness.
-                let adopted = || {
-                    let machine = factories.adopter(group)?;
-                    self.of_unknown_kind.lock().extend(stored.kind.is_none().then_some(group));
-                    Some(Managed { replica, machine, witness: stored.kind? == ReplicaKind::Witness, deleting: None })
-                };
-                if let Some(managed) = factories.record_of(group, replica).or_else(adopted) {
-                    failures.extend(self.restart(&starter, group, &managed).err().map(|error| (group, error)));
-                }
-            }
+            let stored = starter.stored().into_iter().filter(|stored| !replaced.contains_key(&stored.group));
+            failures.extend(self.restart_all(&starter, stored));
             failures.extend(replaced.into_iter().map(|(group, reason)| (group, StartError::Machine { group, reason })));
         }
         if let Some(node) = self.node() {
@@ -300,6 +291,35 @@ impl Placement {
             *node.unstarted.lock() = stored.map(|hosted| (hosted.group, hosted.replica)).collect();
         }
         self.is_resumed.store(true, Ordering::SeqCst);
+        failures
+    }
+
+    /// Restarts the managed replicas among `stored`, and returns the failures. On-disk replicas start in parallel.
+    fn restart_all(
+        self: &Arc<Self>,
+        starter: &Starter,
+        stored: impl Iterator<Item = StoredReplica>,
+    ) -> Vec<(GroupId, StartError)> {
+        let is_on_disk = |stored: &StoredReplica| {
+            let (group, factories) = (stored.group, &self.host.factories);
+            let recorded = factories.record_of(group, stored.replica).map(|managed| managed.machine);
+            recorded.or_else(|| factories.adopter(group)).is_some_and(|machine| factories.is_on_disk(&machine))
+        };
+        let (on_disk, in_memory): (Vec<_>, Vec<_>) = stored.partition(is_on_disk);
+        let restart = |stored: StoredReplica| {
+            let _claim = self.try_claim(stored.group)?;
+            let (group, replica, factories) = (stored.group, stored.replica, &self.host.factories);
+            // A replica that was started by hand and is still blank may or may not be a witness.
+            let adopted = || {
+                let machine = factories.adopter(group)?;
+                self.of_unknown_kind.lock().extend(stored.kind.is_none().then_some(group));
+                Some(Managed { replica, machine, witness: stored.kind? == ReplicaKind::Witness, deleting: None })
+            };
+            let managed = factories.record_of(group, replica).or_else(adopted)?;
+            self.restart(starter, group, &managed).err().map(|error| (group, error))
+        };
+        let mut failures: Vec<_> = in_memory.into_iter().filter_map(restart).collect();
+        failures.extend(map_in_parallel(on_disk, self.host.config.opens_max, restart).into_iter().flatten());
         failures
     }
 

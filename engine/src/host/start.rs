@@ -20,6 +20,7 @@ use crate::snapshot::gc::remove_orphans;
 use crate::state::HostShared;
 use crate::state::registry::factories::BuiltReplica;
 use crate::util::NEVER;
+use crate::util::parallel::map_in_parallel;
 use ahash::{AHashMap, AHashSet};
 use bytes::Bytes;
 use crossbeam_channel::Sender;
@@ -28,7 +29,7 @@ use longboat_raft::{
     Core, CoreConfig, Fingerprint, GroupId, Guard, HardState, Index, LogPos, Membership, ReplicaId, ReplicaKind,
     Restored, Run, SnapshotMeta,
 };
-use longboat_rsm::{DynMachine, Pending, RequestError, WitnessMachine};
+use longboat_rsm::{DynMachine, MachineKind, Pending, RequestError, WitnessMachine};
 use parking_lot::Mutex;
 use std::any::TypeId;
 use std::collections::BTreeSet;
@@ -287,8 +288,8 @@ impl Starter {
         }
     }
 
-    /// Opens the state machines' storage with no lock held, since user code may be slow. Opens nothing if one of the
-    /// replicas is running or starting, and so may be using its storage.
+    /// Opens the state machines' storage in parallel and with no lock held, since user code may be slow. Opens nothing
+    /// if one of the replicas is running or starting, and so may be using its storage.
     fn open_all(&self, specs: Vec<StartSpec>) -> Result<(Vec<(StartSpec, Opened)>, Claim<'_>), StartError> {
         let mut claim = Claim { starter: self, groups: Vec::with_capacity(specs.len()) };
         {
@@ -306,7 +307,8 @@ impl Starter {
             let machine = std::mem::replace(&mut spec.machine, Box::new(WitnessMachine));
             (spec, Opened::open(machine, &stop))
         };
-        Ok((specs.into_iter().map(open).collect(), claim))
+        let on_disk = specs.iter().filter(|spec| spec.machine.kind() == MachineKind::OnDisk).count();
+        Ok((map_in_parallel(specs, on_disk.min(self.host.config.opens_max), open), claim))
     }
 
     /// Builds a stored or new replica, and returns a new one's initial state. Reads at most `room` bytes of log.

@@ -7,6 +7,7 @@ pub mod heap_trim;
 pub mod histogram;
 pub mod intern;
 pub mod notify;
+pub mod parallel;
 pub(crate) mod rate_limit;
 pub mod ready;
 pub mod short_queue;

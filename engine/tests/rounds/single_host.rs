@@ -212,6 +212,7 @@ impl SingleHost {
             suspect_after_nanos: 0,
             apply_stall_nanos: 1000 * MILLI,
             snapshot_stall_nanos: 5000 * MILLI,
+            opens_max: 1,
             unsaved_log_bytes_max: u64::MAX,
             balances_new_cluster: false,
         }

@@ -150,7 +150,8 @@ pub struct NodeHostConfig {
     /// The combined rate limit for saving and exporting snapshots. Default: 128 MiB/s. 0 means unlimited.
     ///
     /// Each snapshot is charged 256 KiB for its syncs, which also limits the rate of small snapshots. A
-    /// [`StateMachine`](crate::StateMachine) applies no entries while it is being saved.
+    /// [`StateMachine`](crate::StateMachine) applies no entries while it is being saved, so those are saved one at a
+    /// time, and ahead of other state machines.
     pub snapshot_save_bytes_per_s: u64,
     /// The combined rate limit for outgoing snapshot transfers. Default: 128 MiB/s. 0 means unlimited.
     pub snapshot_send_bytes_per_s: u64,
@@ -207,6 +208,9 @@ impl Default for NodeHostConfig {
 
 /// The default snapshot rate limit: a small share of disk and CPU capacity, so that request latency barely changes.
 const SNAPSHOT_BYTES_PER_S: u64 = 128 << 20;
+
+/// The on-disk state machines that one start opens at once. They mostly wait for the disk.
+const OPENS_MAX: usize = 16;
 
 /// The maximum number of workers of each kind.
 const WORKERS_MAX: u64 = 256;
@@ -310,6 +314,7 @@ impl NodeHostConfig {
             suspect_after_nanos: self.suspect_after_ms * 1_000_000,
             apply_stall_nanos: self.apply_stall_ms * 1_000_000,
             snapshot_stall_nanos: self.snapshot_stall_ms * 1_000_000,
+            opens_max: OPENS_MAX,
             unsaved_log_bytes_max: longboat_engine::config::UNSAVED_LOG_BYTES_MAX,
             balances_new_cluster: options.cluster.balance,
         }

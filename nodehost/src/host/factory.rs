@@ -19,8 +19,9 @@ type PerReplica<T> = Arc<dyn Fn(GroupId, ReplicaId) -> Result<T, MachineError> +
 /// [`NodeHostBuilder::factory`](crate::NodeHostBuilder::factory).
 ///
 /// The host restarts the factory's replicas when it opens, and deletes their data when they are removed. The closures
-/// run on the host's snapshot threads or in `open`. They must not wait for a placement operation. A panic counts as an
-/// error. Closing the host drops them, after its state machines.
+/// run on the host's snapshot threads, or during `open`, which restarts up to 16 on-disk replicas at once. They must
+/// not wait for a placement operation. A panic counts as an error. Closing the host drops them, after its state
+/// machines.
 ///
 /// A replica that a factory started or adopts is *managed*. If one fails to restart, the failure is logged, and
 /// `resume_managed` retries and returns it. A member that you add with `add_voter` or `replace_replica` starts by
@@ -157,6 +158,10 @@ impl MachineFactory for Registered {
 
     fn merges(&self) -> bool {
         self.0.merges
+    }
+
+    fn is_on_disk(&self) -> bool {
+        self.0.kind == MachineKind::OnDisk
     }
 
     fn builds(&self, machine_type: TypeId) -> bool {

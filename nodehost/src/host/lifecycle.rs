@@ -93,6 +93,9 @@ impl NodeHost {
     ///
     /// Each replica uses `template` with its own group and replica IDs. `machine` creates an empty state machine for
     /// each replica except witnesses. A replica that fails to start does not affect the others.
+    ///
+    /// Up to 16 on-disk state machines are opened at once. `machine` runs on the calling thread, so leave slow work to
+    /// [`DiskMachine::open`](crate::DiskMachine::open).
     pub fn resume_all<S: Machine>(
         &self,
         template: &GroupConfig,

@@ -45,6 +45,7 @@ use longboat_cluster::timing::Timing;
 use longboat_cluster::{Cluster, Node};
 use longboat_engine::events::SnapshotTransfer;
 use longboat_engine::log::inbox::WriterInbox;
+use longboat_engine::util::parallel::map_in_parallel;
 use longboat_engine::{
     CloseError, GroupShared, Host, HostParts, HostShared, Incarnations, PeerFile, PeerStores, PlacementFile,
     QuarantinedReplica, ReplicaConfig, StartError, StartSpec, Starter, ThreadLayout, Threads, TimelineStatus,
@@ -53,7 +54,7 @@ use longboat_io::{Clock, MonotonicClock, RayonSpawner};
 use longboat_logdb::{LogStats, SharedLog, SharedLogConfig};
 use longboat_raft::{GroupId, HostId, ReplicaId, StoreId};
 use longboat_rsm::snapshot::SnapshotStore;
-use longboat_rsm::{Machine, Pending, RequestError, WitnessMachine};
+use longboat_rsm::{Machine, MachineKind, Pending, RequestError, WitnessMachine};
 use longboat_transport::custom::Identity;
 use longboat_transport::{Registry, TransportStats};
 use parking_lot::Mutex;
@@ -420,7 +421,7 @@ impl NodeHost {
         Ok(started.pop().expect("one was started"))
     }
 
-    /// Starts several replicas with batched journal writes.
+    /// Starts several replicas with batched journal writes. Opens up to 16 on-disk state machines at once.
     ///
     /// Either all replicas start or none does, with one exception. If an on-disk state machine cannot open its storage
     /// during a restart or join, its replica stops with [`MachineFailed`](crate::ReplicaEvent::MachineFailed) and the
@@ -484,9 +485,11 @@ impl NodeHost {
         &self,
         replicas: Vec<ReplicaSpec<S>>,
     ) -> Vec<(GroupId, Result<Group<S>, StartError>)> {
-        let start =
-            |(start, config, machine): ReplicaSpec<S>| (config.group, self.start_replica(start, config, || machine));
-        replicas.into_iter().map(start).collect()
+        // On this thread, because only it knows whether it may wait.
+        self.await_stops(replicas.iter().map(|(_, config, _)| config.group));
+        let start = |spec: ReplicaSpec<S>| (spec.1.group, self.start_now([spec]).map(|mut started| started.remove(0)));
+        let threads = if S::KIND == MachineKind::OnDisk { self.inner.shared.config.opens_max } else { 1 };
+        map_in_parallel(replicas, threads, start)
     }
 
     pub(crate) fn starter(&self) -> Option<Arc<Starter>> {

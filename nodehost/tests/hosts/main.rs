@@ -58,6 +58,7 @@ mod members;
 mod membership_reads;
 mod metrics;
 mod neighbours;
+mod opens;
 mod origins;
 mod own_network;
 mod own_storage;

@@ -110,7 +110,8 @@ pub trait DiskMachine: Send + 'static {
     const MERGES: bool = false;
 
     /// Opens or creates the storage and returns the index of its last command, or zero if it has none. Called once,
-    /// before any other method. `stop` is set if the host closes in the meantime.
+    /// before any other method. `stop` is set if the host closes in the meantime. Several groups may be opened at once,
+    /// on threads that the host starts.
     ///
     /// The application must delete the storage of removed replicas. A joining or imported replica overwrites leftover
     /// state from a snapshot, but a new group requires empty storage.

@@ -35,6 +35,11 @@ pub trait MachineFactory: Send + Sync {
         false
     }
 
+    /// Whether its state machines have storage of their own, which may be slow to open.
+    fn is_on_disk(&self) -> bool {
+        false
+    }
+
     /// Whether it builds state machines of this type. Only a factory with versions must know.
     fn builds(&self, _machine_type: TypeId) -> bool {
         false
@@ -199,6 +204,11 @@ impl Factories {
     /// Whether the groups of the factory `machine` [merge](MachineFactory::merges).
     pub fn merges(&self, machine: &str) -> bool {
         self.find(machine).is_some_and(|factory| factory.merges())
+    }
+
+    /// Whether the state machines of the factory `machine` are [on disk](MachineFactory::is_on_disk).
+    pub fn is_on_disk(&self, machine: &str) -> bool {
+        self.find(machine).is_some_and(|factory| factory.is_on_disk())
     }
 
     /// Records that the group is a catalog of the cluster, or is to become one.

@@ -99,7 +99,9 @@ impl SimHost {
             Some(root) => SnapshotStore::new(Arc::new(RealDisk), root.join("snapshots")),
             None => SnapshotStore::new(disk, config.data_dir.join("snapshots")),
         };
-        let engine = config.engine(&crate::HostOptions::default(), seed, incarnations.incarnation());
+        let mut engine = config.engine(&crate::HostOptions::default(), seed, incarnations.incarnation());
+        // Further threads would keep a seed from replaying.
+        engine.opens_max = 1;
         let notifiers = Notifiers::separate(&engine);
         let (jobs, transport) =
             (Arc::new(Jobs::default()), hub.join(config.host_id, log.store, incarnations.incarnation()));
