@@ -91,9 +91,14 @@ impl Progress {
         self.passes.store(self.passes.load(Ordering::Relaxed).wrapping_add(1), Ordering::Release);
     }
 
+    /// The progress counter, which changes whenever the thread enters or leaves user code.
+    pub fn passes(&self) -> u64 {
+        self.passes.load(Ordering::Acquire)
+    }
+
     /// The progress counter, or `None` outside user code. A stalled call keeps returning the same value.
     pub fn place(&self) -> Option<u64> {
-        Some(self.passes.load(Ordering::Acquire)).filter(|passes| passes % 2 == 1)
+        Some(self.passes()).filter(|passes| passes % 2 == 1)
     }
 }
 

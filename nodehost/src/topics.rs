@@ -369,7 +369,8 @@ pub mod streams {
 /// A running host first writes an export to its data directory and then copies it, so a slow or frozen volume delays
 /// neither commands nor snapshots. There are two exceptions: an export that would leave less than twice
 /// `disk_reserve_bytes` free, and one of an on-disk state machine that exceeds 256 MiB. These go straight to their
-/// destination, so that replica's snapshots wait for the volume, and so do the commands of a plain `StateMachine`.
+/// destination, so that replica's snapshots wait for the volume, and so do the commands of a plain `StateMachine`. The
+/// snapshots of other plain state machines wait for such an export for `snapshot_stall_ms`.
 ///
 /// An aborted export stays unfinished until the volume responds. A host allows 256 unfinished exports, or eight times
 /// `snapshot_saves_max` if that is more, and refuses further ones with `ExportsStalled`.

@@ -52,8 +52,7 @@ impl<'a> Exporter<'a> {
         Self { host, dir, cancelled: AtomicBool::new(false) }
     }
 
-    /// Returns one result per task, in any order. `at_once` must not exceed the host's concurrent saves, because an
-    /// exclusive state machine applies nothing while its export is queued.
+    /// Returns one result per task, in any order.
     pub(super) async fn run(
         &self,
         tasks: Vec<Task<'_>>,

@@ -6,6 +6,7 @@
 use crate::group::GroupShared;
 use crate::group::admin::Timeout;
 use crate::state::snapshots::save_permits::SavePermit;
+use crate::state::snapshots::save_turns::SaveTurn;
 use longboat_raft::{Index, SnapshotMeta, Time};
 use longboat_rsm::snapshot::SavedSnapshot;
 use longboat_rsm::{AnyCompletion, Completion, RequestError, SnapshotRefusal, Stage};
@@ -105,6 +106,7 @@ pub struct SnapshotRequest {
     /// Stops the job at its next block.
     stop: Arc<AtomicBool>,
     pub(crate) permit: Option<SavePermit>,
+    pub(crate) turn: Option<SaveTurn>,
     /// A member waits for it.
     pub(crate) is_urgent: bool,
     /// The read index that an export must cover, or zero.
@@ -136,6 +138,7 @@ impl SnapshotRequest {
             options,
             stop,
             permit: None,
+            turn: None,
             is_urgent: false,
             barrier: Index::ZERO,
             is_default: false,

@@ -61,7 +61,7 @@ pub enum Command {
     Status(Arc<GroupShared>, Reply<ReplicaStatus>),
     /// Summarize a page of replicas from this slot on, and name the first slot of the next page.
     Summarize(u32, Reply<(Vec<GroupSummary>, Option<u32>)>),
-    /// A queued snapshot request has got its permit.
+    /// A queued snapshot request has got its permit or its turn.
     SavePermitted(Arc<GroupShared>, Box<SnapshotRequest>),
     /// A save has ended.
     SnapshotSaved(Arc<GroupShared>, Box<SaveOutcome>),

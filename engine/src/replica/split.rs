@@ -246,7 +246,7 @@ impl Replica {
         if is_stale_export || (request.is_urgent && split.phase != Phase::Unsettled) {
             return Some(request);
         }
-        request.permit = None;
+        (request.permit, request.turn) = (None, None);
         match &split.save {
             Some(held) if held.is_from_client() => request.refuse(&self.shared, RequestError::Busy),
             _ => split.save = Some(request),

@@ -18,6 +18,7 @@ use crate::snapshot::receive::Receives;
 use crate::snapshot::send::Sends;
 use crate::state::HostShared;
 use crate::state::snapshots::save_permits::SavePermits;
+use crate::state::snapshots::save_turns::SaveTurns;
 use crate::state::snapshots::send_permits::SendPermits;
 use crate::state::snapshots::stalls::HeldPermit;
 use ahash::{AHashMap, AHashSet};
@@ -54,6 +55,7 @@ pub struct SnapshotIo {
     pub save_permits: Arc<SavePermits>,
     /// Limits concurrent exports, which may wait for their volume and so must not hold up saves.
     pub(crate) export_permits: Arc<SavePermits>,
+    pub(crate) save_turns: Arc<SaveTurns>,
     receives: Receives,
     /// The received files that are not recorded yet.
     received: Mutex<AHashMap<(GroupId, Index), Received>>,
@@ -79,6 +81,7 @@ impl SnapshotIo {
             reader,
             save_permits: SavePermits::new(host.config.snapshot_saves_max),
             export_permits: SavePermits::for_exports(host.config.snapshot_saves_max),
+            save_turns: Arc::default(),
             send_permits: SendPermits::new(host.config.snapshot_sends_max),
             sends: Sends::new(host.config.snapshot_send_bytes_per_s),
             receives: Receives::new(host.config.snapshot_receive_bytes_per_s),
@@ -113,6 +116,7 @@ impl SnapshotIo {
     /// Checks for state machines that have stalled on the pool.
     pub fn check_stalls(&self, now: Time) {
         self.host.snapshot_stalls.check(&self.host, &*self.spawner, now);
+        self.save_turns.review(now, self.host.config.snapshot_stall_nanos);
         self.save_permits.drop_aborted();
         self.export_permits.drop_aborted();
         if !self.spawner.is_stuck() {

@@ -11,6 +11,7 @@ use crate::mailbox::{Command, MachineJob};
 use crate::snapshot::SnapshotIo;
 use crate::state::metrics::Counted;
 use crate::state::snapshots::stalls::HeldPermit;
+use longboat_io::Job;
 use longboat_raft::Index;
 use longboat_rsm::snapshot::{
     Content, Prepared, PublishJob, SaveJob, SavedSnapshot, SnapshotError, SnapshotHeader, SnapshotWriter, SpoolLimits,
@@ -44,6 +45,7 @@ impl SnapshotIo {
         let index = task.meta.pos.index;
         let may_omit_file = !task.request.is_from_client() && task.meta.membership.has_full_member(shared.replica);
         let place = task.request.permit.as_ref().map_or(HeldPermit::Nothing, |permit| HeldPermit::Save(permit.turn()));
+        let turn = task.request.turn.take();
         let (is_export, (written, export)) = (export_to.is_some(), mpsc::channel());
         let on_done = move |result: Result<SavedSnapshot, SnapshotError>| {
             // Storage that cannot be synced must not take further writes.
@@ -64,7 +66,7 @@ impl SnapshotIo {
                 io.spawner.spawn_detached(Box::new(job));
             }
         };
-        let job = SaveJob::new(longboat_rsm::snapshot::SaveTask {
+        let mut job = SaveJob::new(longboat_rsm::snapshot::SaveTask {
             prepared,
             header,
             replica: shared.replica,
@@ -73,11 +75,19 @@ impl SnapshotIo {
             stop,
             on_done: Box::new(on_done),
         });
-        if is_export {
-            self.spawner.spawn_apart(self.watched(shared, place, job.spooling(spool_limits(shared), written)));
-        } else {
-            self.spawn_watched(shared, place, if may_omit_file { job.omitting_empty_file() } else { job });
+        // A paused group must not wait for a pool thread. But only the pool limits the threads that stalled saves keep.
+        let is_apart = is_export || (turn.is_some() && self.host.snapshot_stalls.list().is_empty());
+        if let Some(turn) = turn {
+            turn.follow(job.progress());
+            job = job.holding_until_written(turn);
         }
+        if is_export {
+            job = job.spooling(spool_limits(shared), written);
+        } else if may_omit_file {
+            job = job.omitting_empty_file();
+        }
+        let job = self.watched(shared, place, job);
+        if is_apart { self.spawner.spawn_apart(job) } else { self.spawner.spawn(job) }
     }
 
     /// Reports a save that did not start, which ends its request and restores the previous request's index.

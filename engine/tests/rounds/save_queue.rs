@@ -1,11 +1,13 @@
-//! Snapshot requests that wait for a save permit.
+//! Snapshot requests that wait for a save permit or for their turn.
 
+use crate::fixtures::{NEVER, request_snapshot, submit};
 use crate::list::List;
 use crate::single_host::{MILLI, SingleHost, outcome, voters};
-use longboat_engine::{SnapshotOptions, SnapshotOutcome};
+use longboat_engine::{EngineConfig, GroupShared, ReplicaConfig, SnapshotOptions, SnapshotOutcome};
 use longboat_io::Clock;
 use longboat_raft::Time;
 use longboat_rsm::{PendingBatch, RequestError};
+use std::sync::Arc;
 
 #[test]
 fn a_queued_request_can_be_aborted_stopped_or_time_out_and_does_not_pause_its_group() {
@@ -37,12 +39,89 @@ fn a_queued_request_can_be_aborted_stopped_or_time_out_and_does_not_pause_its_gr
     assert_eq!(outcome(stopped), Err(RequestError::Stopped));
     assert!(matches!(outcome(late), Err(RequestError::Timeout { .. })));
 
-    for _ in 0..2 {
-        single.run_jobs();
-        single.pass(5);
-    }
+    single.pass_with_jobs(35, 5);
     for pending in running.into_iter().chain([queued]) {
         assert!(matches!(outcome(pending), Ok(SnapshotOutcome::Saved { .. })));
     }
     assert_eq!(single.host.snapshots.save_permits.running(), 0);
+}
+
+/// Starts groups of an exclusive state machine, on a host that allows all of them to be saved at once.
+fn start(count: u64, snapshot_entries: u64) -> (SingleHost, Vec<Arc<GroupShared>>) {
+    let mut single = SingleHost::temporary_with(EngineConfig { snapshot_saves_max: 32, ..SingleHost::engine() });
+    let config = |group| ReplicaConfig { snapshot_entries, ..SingleHost::config_of(group) };
+    let groups = (1..=count).map(|group| single.start_machine(config(group), voters(1), List::default())).collect();
+    single.pass(300);
+    (single, groups)
+}
+
+/// Writes to each group while no job runs, and returns the IDs of the groups that do not apply the write.
+fn paused(single: &mut SingleHost, groups: &[Arc<GroupShared>]) -> Vec<u64> {
+    single.pass(5);
+    groups.iter().for_each(|group| drop(submit::<List>(group, [1], NEVER)));
+    single.pass(5);
+    let is_paused = |group: &&Arc<GroupShared>| group.published.applied() < group.published.commit();
+    groups.iter().filter(is_paused).map(|group| group.group.0).collect()
+}
+
+#[test]
+fn snapshots_and_exports_that_are_requested_together_pause_one_group_at_a_time() {
+    let ((mut single, groups), dir) = (start(32, 0), tempfile::tempdir().unwrap());
+    let options = [SnapshotOptions::default(), SnapshotOptions::export_to(dir.path())].into_iter().cycle();
+    let request = |(group, options): (&Arc<GroupShared>, _)| group.enqueue_snapshot(options, NEVER).unwrap();
+    let requests: Vec<_> = groups.iter().zip(options).map(request).collect();
+    for _ in &groups {
+        assert_eq!(paused(&mut single, &groups).len(), 1);
+        single.run_jobs();
+    }
+    assert_eq!(paused(&mut single, &groups), [0; 0]);
+    for request in requests {
+        assert!(matches!(outcome(request), Ok(SnapshotOutcome::Saved { .. } | SnapshotOutcome::Exported { .. })));
+    }
+}
+
+#[test]
+fn automatic_snapshots_that_are_due_together_pause_one_group_at_a_time() {
+    let (mut single, groups) = start(4, 100);
+    groups.iter().for_each(|group| drop(submit::<List>(group, 0..100, NEVER)));
+    for _ in &groups {
+        assert_eq!(paused(&mut single, &groups).len(), 1);
+        single.run_jobs();
+    }
+    single.pass(5);
+    assert!(groups.iter().all(|group| group.published.start().0 >= 100));
+}
+
+#[test]
+fn repeated_requests_to_one_group_do_not_keep_another_group_waiting() {
+    let (mut single, groups) = start(2, 0);
+    for at in [0, 0, 0, 0, 1] {
+        drop(request_snapshot(&groups[at]));
+        paused(&mut single, &groups);
+    }
+    single.pass_with_jobs(2, 5);
+    assert_eq!(paused(&mut single, &groups), [2]);
+}
+
+#[test]
+fn a_waiting_request_can_be_aborted_and_gets_its_turn_once_the_running_save_makes_no_progress() {
+    let (mut single, groups) = start(3, 0);
+    let [_running, aborted, _next] = [0, 1, 2].map(|at| {
+        single.pass(1);
+        request_snapshot(&groups[at])
+    });
+    let mut paused_after = |millis, steps_jobs| {
+        single.pass(millis);
+        if steps_jobs {
+            single.step_jobs();
+        }
+        single.host.snapshots.check_stalls(single.clock.now());
+        paused(&mut single, &groups)
+    };
+    assert_eq!(paused_after(5, true), [1]);
+    assert!(groups[1].abort_snapshots());
+    assert_eq!(paused_after(4000, true), [1]);
+    assert_eq!(outcome(aborted), Err(RequestError::SnapshotAborted));
+    assert_eq!(paused_after(4000, false), [1]);
+    assert_eq!(paused_after(1000, false), [1, 3]);
 }

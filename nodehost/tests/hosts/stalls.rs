@@ -1,6 +1,7 @@
 //! A stalled state machine occupies one thread while a thousand other groups continue.
 
 use crate::many_groups::{GROUPS, ManyGroups, Summing};
+use crate::wakers;
 use longboat::*;
 use std::time::Duration;
 use testkit::*;
@@ -147,15 +148,60 @@ fn when_five_state_machines_hang_the_others_wait_until_one_returns() {
 
 #[test]
 fn the_replicas_of_a_blocked_step_worker_are_reported_as_stalled() {
-    let many = ManyGroups::<Sum>::open(Threads::Compact, |host| host.config.apply_stall_ms = 600_000);
-    many.probe(APPLY).hang(Call::Apply);
-    let hanging = many.group(APPLY).propose(1, TIMEOUT).unwrap();
-    many.probe(APPLY).wait_until_held();
+    let many = ManyGroups::<Sum>::open(Threads::Compact, |_| {});
+    let (stopped, (gate, gated)) = (start_alone(&many.host, NEW, Sum::default()), crossbeam_channel::bounded(0));
+    let mut waiting = stopped.wait_applied(Index(u64::MAX), TIMEOUT).unwrap();
+    wakers::poll(&mut waiting, move || gated.iter().for_each(drop));
+    put(&stopped, 1);
+    // The step worker fails the request, and so calls its waker.
+    many.host.stop_replica(GroupId(NEW)).unwrap();
+    gate.send_timeout((), TIMEOUT).unwrap();
     let rows = many.host.group_summaries();
-    assert!(rows.len() as u64 == GROUPS && rows.iter().all(|row| row.problem == Some(Problem::WorkerStalled)));
-    many.probe(APPLY).release();
-    assert_eq!(hanging.wait(), Ok(1));
+    assert!(rows[..GROUPS as usize].iter().all(|row| row.problem == Some(Problem::WorkerStalled)));
+    drop(gate);
+    assert_eq!(many.add_one(1..=1), [1]);
     many.close();
+}
+
+/// The call never counts as stalled, so no spare thread takes over.
+#[test]
+fn other_groups_keep_committing_in_their_terms_while_an_apply_blocks_the_compact_thread() {
+    let hosts = Hosts::start(3, |host| (host.config.threads, host.config.apply_stall_ms) = (Threads::Compact, 600_000));
+    let mut cluster = Groups::<Sum>::new(hosts, Hosts::machine);
+    cluster.template.election_timeout_ms = 4_000;
+    let mut cluster = cluster.with_groups(31);
+    cluster.iter().for_each(|host| host.wait_caught_up(TIMEOUT).unwrap());
+    let others = Vec::from_iter((2..=31).map(|group| cluster.group(cluster.leader(group), group)));
+    let terms = || Vec::from_iter(others.iter().map(|group| group.info().term));
+    let before = terms();
+    for round in 1..=2 {
+        (1..=3).for_each(|id| cluster.probe(id).hang(Call::Apply));
+        let blocked = cluster.group(cluster.leader(1), 1).propose(1, TIMEOUT).unwrap();
+        (1..=3).for_each(|id| cluster.probe(id).wait_until_held());
+        let write = |group: &Group<Sum>| (group.info().commit, group.propose(1, TIMEOUT).unwrap());
+        let (commits, writes): (Vec<_>, Vec<_>) = others.iter().map(write).unzip();
+        wait_for("the commits", || others.iter().zip(&commits).all(|(group, old)| group.info().commit > *old));
+        (1..=3).for_each(|id| cluster.probe(id).release());
+        assert!(writes.into_iter().chain([blocked]).all(|write| write.wait() == Ok(round)));
+        cluster.iter().for_each(|host| host.wait_caught_up(TIMEOUT).unwrap());
+    }
+    assert_eq!(terms(), before);
+    cluster.close_all();
+}
+
+#[test]
+fn a_paused_group_does_not_wait_for_a_snapshot_thread() {
+    let hosts = Hosts::start(1, |host| (host.config.snapshot_workers, host.config.snapshot_stall_ms) = (1, 600_000));
+    let viewed = start_alone(&hosts[1], 1, Viewed::<Sum>::probed(hosts.probe(1)));
+    let exclusive = start_alone(&hosts[1], 2, Sum::default());
+    put(&viewed, 1);
+    put(&exclusive, 1);
+    hosts.probe(1).hold(Call::Save);
+    let slow = viewed.request_snapshot(SnapshotOptions::default(), TIMEOUT).unwrap();
+    hosts.probe(1).wait_until_held();
+    exclusive.request_snapshot(SnapshotOptions::default(), TIMEOUT).unwrap().wait().expect("saved");
+    hosts.probe(1).release();
+    slow.wait().expect("saved");
 }
 
 #[test]
@@ -199,7 +245,7 @@ fn a_host_closes_without_a_state_machine_that_hangs_and_names_its_group() {
 #[test]
 fn others_are_saved_while_state_machines_hang_in_their_saves() {
     let events = Events::default();
-    let many = ManyGroups::<Sum>::open(Threads::Compact, |host| host.listeners = events.listeners());
+    let many = ManyGroups::<Viewed<Sum>>::open(Threads::Compact, |host| host.listeners = events.listeners());
     many.add_one(1..=GROUPS);
     let ask = |group| {
         let options = SnapshotOptions::default().with_compaction_overhead(0);

@@ -17,7 +17,7 @@ impl<F: Fn()> Wake for OnWake<F> {
 }
 
 /// Polls an unresolved future, and returns a handle to its waker.
-fn poll<F: Fn() + Send + Sync + 'static>(future: &mut (impl Future + Unpin), on_wake: F) -> Arc<OnWake<F>> {
+pub(crate) fn poll<F: Fn() + Send + Sync + 'static>(future: &mut (impl Future + Unpin), on_wake: F) -> Arc<OnWake<F>> {
     let waker = Arc::new(OnWake(on_wake));
     assert!(Pin::new(future).poll(&mut Context::from_waker(&Waker::from(Arc::clone(&waker)))).is_pending());
     waker

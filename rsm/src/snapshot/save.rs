@@ -17,7 +17,7 @@ use crate::files::SnapshotFiles;
 use crate::lineage::Lineage;
 use crate::machine::{DynMachine, MachineError, MachineKind, SavePart, SaveView, StopSignal};
 use crate::split::Split;
-use longboat_io::{Job, JobState, Progress};
+use longboat_io::{Job, JobState, Progress, Throttle};
 use longboat_raft::{GroupEpoch, GroupId, Index, ReplicaId, SnapshotMeta, plant, sometimes};
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -234,6 +234,7 @@ pub struct SaveJob {
     stop: Arc<AtomicBool>,
     progress: Arc<Progress>,
     stage: Stage,
+    held_until_written: Option<Box<dyn Send>>,
     /// Declared last, so that a dropped job removes its files before it reports.
     outcome: Outcome<SavedSnapshot>,
 }
@@ -241,11 +242,27 @@ pub struct SaveJob {
 impl SaveJob {
     /// Creates the job.
     pub fn new(task: SaveTask) -> Self {
-        let SaveTask { prepared, mut header, replica, store, export_to, stop, on_done } = task;
+        let SaveTask { prepared, mut header, replica, mut store, export_to, stop, on_done } = task;
         prepared.fill_in(&mut header);
+        if let Source::Locked(_) = prepared.source {
+            // Its group is paused, unlike the group of a view.
+            store.throttle = store.throttle.map(Throttle::with_priority);
+        }
         let outcome = Outcome::new(on_done);
         let progress = Arc::default();
-        Self { prepared, replica, header, store, export_to, spool: None, stop, progress, stage: Stage::Begin, outcome }
+        Self {
+            prepared,
+            replica,
+            header,
+            store,
+            export_to,
+            spool: None,
+            stop,
+            progress,
+            stage: Stage::Begin,
+            held_until_written: None,
+            outcome,
+        }
     }
 
     /// Writes no file if it would hold only the position: no state, no tables, and a last command at the snapshot's index.
@@ -263,6 +280,13 @@ impl SaveJob {
     #[must_use]
     pub fn spooling(mut self, limits: SpoolLimits, written: Sender<SnapshotWriter>) -> Self {
         self.spool = Some((limits, written));
+        self
+    }
+
+    /// Drops `guard` once the state is written, before the file is synced, or else with the job.
+    #[must_use]
+    pub fn holding_until_written(mut self, guard: impl Send + 'static) -> Self {
+        self.held_until_written = Some(Box::new(guard));
         self
     }
 
@@ -357,6 +381,7 @@ impl SaveJob {
                 };
             }
             Stage::Publish(mut publication) => {
+                self.held_until_written = None;
                 let state = publication.step();
                 self.stage = Stage::Publish(publication);
                 return state;

@@ -33,7 +33,7 @@ pub struct SnapshotStore {
     /// This process's bookkeeping of directory names.
     pub(crate) names: Arc<Names>,
     /// How fast saves and exports may write.
-    pub(crate) throttle: Option<Arc<Throttle>>,
+    pub(crate) throttle: Option<Throttle>,
     /// Set while the disk is too full for snapshots.
     pub(crate) no_room: Arc<AtomicBool>,
 }
@@ -76,7 +76,7 @@ impl SnapshotStore {
     /// so that many small snapshots cannot monopolize the disk.
     #[must_use]
     pub fn with_write_limit(self, bytes_per_s: u64) -> Self {
-        Self { throttle: (bytes_per_s > 0).then(|| Arc::new(Throttle::new(bytes_per_s))), ..self }
+        Self { throttle: (bytes_per_s > 0).then(|| Throttle::new(bytes_per_s)), ..self }
     }
 
     /// Makes saves and incoming transfers fail and remove their files while `no_room` is set. Exports are exempt,

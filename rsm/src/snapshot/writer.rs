@@ -39,7 +39,7 @@ pub struct SnapshotWriter {
 struct FileSink {
     target: Target,
     stop: Arc<AtomicBool>,
-    throttle: Option<Arc<Throttle>>,
+    throttle: Option<Throttle>,
 }
 
 /// Where a snapshot's bytes go.
@@ -111,7 +111,7 @@ pub(super) fn check_stop(stop: &AtomicBool) -> Result<(), SnapshotError> {
 impl SnapshotWriter {
     pub(super) fn new(
         target: Target,
-        throttle: Option<Arc<Throttle>>,
+        throttle: Option<Throttle>,
         header: SnapshotHeader,
         stop: Arc<AtomicBool>,
     ) -> Result<Self, SnapshotError> {

@@ -5,7 +5,7 @@ use crate::mailbox::ApplyItem;
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
 use longboat_raft::{Guard, Index, LogPos, SnapshotMeta};
-use longboat_rsm::{RequestError, SnapshotRefusal};
+use longboat_rsm::{MachineKind, RequestError, SnapshotRefusal};
 
 impl Replica {
     /// Admits a snapshot request. Returns whether the replica needs ready handling, to schedule the request's deadline.
@@ -36,7 +36,7 @@ impl Replica {
             let permits = if request.export_to().is_some() { &cx.io.export_permits } else { &cx.io.save_permits };
             let Some(admitted) = permits.admit(&self.shared, request) else { return true };
             request = admitted;
-        } else {
+        } else if stuck || request.permit.is_none() {
             request.permit = cx.io.save_permits.ask(&self.shared, freed, stuck);
         }
         if request.permit.is_none() {
@@ -74,6 +74,10 @@ impl Replica {
         if !export && self.snapshots.is_redundant(index) {
             tracing::debug!(%group, %replica, %index, "snapshot request ignored");
             return request.complete(Ok(SnapshotOutcome::Ignored));
+        }
+        if self.shared.machine.kind() == MachineKind::Exclusive && !self.shared.witness {
+            let Some(admitted) = cx.io.save_turns.admit(&self.shared, request) else { return };
+            request = admitted;
         }
         let term = self.core.term_at(index).expect("an entry handed to apply is in the log or at its start");
         let meta = SnapshotMeta { pos: LogPos::new(term, index), membership: self.core.membership().clone() };

@@ -2,6 +2,7 @@
 
 pub(crate) mod disk_calls;
 pub mod save_permits;
+pub(crate) mod save_turns;
 pub mod send_permits;
 pub mod stalls;
 pub mod transfers;

@@ -254,7 +254,7 @@ impl SavePermits {
 }
 
 /// Returns a dequeued request to its replica, or resolves it if it was aborted.
-fn dispatch(shared: &Weak<GroupShared>, request: SnapshotRequest) {
+pub(super) fn dispatch(shared: &Weak<GroupShared>, request: SnapshotRequest) {
     let Some(shared) = shared.upgrade() else { return };
     match request.permit {
         Some(_) => shared.host.command(shared.worker(), Command::SavePermitted(Arc::clone(&shared), Box::new(request))),
