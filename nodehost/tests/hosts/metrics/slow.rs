@@ -110,7 +110,8 @@ fn a_group_that_is_only_read_is_among_the_hottest() {
 #[test]
 fn a_warning_that_repeats_is_summarized() {
     let (id, dir, probe, start) = (unique_id(), temp_dir(), Probe::default(), Instant::now());
-    let config = NodeHostConfig { snapshot_workers: 1, ..host_config(&dir, id.0) };
+    // Each thread counts its own repeats, and on a busy machine a compact thread may be replaced.
+    let config = NodeHostConfig { threads: Threads::Separate, ..host_config(&dir, id.0) };
     let host = NodeHost::open(config).unwrap();
     let group = start_alone(&host, 1, Sum::probed(&probe));
     put(&group, 1);
