@@ -197,7 +197,8 @@ fn a_survivor_without_a_quorum_is_backed_up_as_stale_on_request() {
     wait_for("the stops", || (2..=3).all(|i| cluster[i].stopped_groups() == [GroupId(1)]));
     let (backup, mut options) = (temp_dir(), BackupOptions::default());
     (options.barrier_timeout, options.allow_stale) = (Duration::from_millis(200), true);
-    let manifest = attempt(cluster.host(1), &backup, options, proceed).unwrap().manifest;
+    // The short timeout also limits the read of the catalog.
+    let manifest = until("a backup", || attempt(cluster.host(1), &backup, options.clone(), proceed).ok()).manifest;
     assert!(manifest.skipped.is_empty() && manifest.groups[0].stale && !manifest.is_complete(), "{manifest:?}");
     assert_eq!(restored(&backup).read(1), [7]);
 
