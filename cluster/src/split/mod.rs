@@ -16,5 +16,5 @@ mod service;
 
 pub use forward::split_group;
 pub use propose::split;
-pub use recorded::split_recorded;
+pub use recorded::{split_range, split_recorded};
 pub(crate) use service::{is_child_removed, serve};

@@ -11,11 +11,13 @@ use longboat_engine::state::peers::fencing::STORE_NOT_KNOWN;
 use longboat_raft::{ChangeError, ControlKind, GroupId, HostId, Membership, Time};
 use longboat_rsm::lineage::CHILDREN_MAX;
 use longboat_rsm::split::{SplitBegin, SplitEntry};
-use longboat_rsm::{Pending, RequestError, SplitDone, SplitError};
+use longboat_rsm::{Pending, RequestError, SplitDone, SplitError, SplitRefusal};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// The feature level from which an entry may name a generation.
+const GENERATION_LEVEL: u32 = 5;
 /// The pause before another attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// How long a member's host may take to answer a check, and how long another host may.
@@ -33,7 +35,14 @@ pub fn split(
     argument: &[u8],
     timeout: Duration,
 ) -> Result<Pending<SplitDone>, RequestError> {
-    let request = SplitRequest::at(&parent.host, (parent.group, child), (machine_type, argument))?;
+    start(parent, SplitRequest::at(&parent.host, (parent.group, child), (machine_type, argument))?, timeout)
+}
+
+pub(super) fn start(
+    parent: &Arc<GroupShared>,
+    request: SplitRequest,
+    timeout: Duration,
+) -> Result<Pending<SplitDone>, RequestError> {
     parent.check_open()?;
     if parent.witness {
         return Err(refused(SplitError::Invalid("a witness cannot split its group; use another replica".to_owned())));
@@ -88,11 +97,16 @@ async fn attempt_split(
     let (machine_type, argument) = (machine_type.clone(), Bytes::clone(argument));
     let nonce = crate::nonce::draw(parent);
     // Built after the check, which makes the stores of all reachable hosts known.
-    let begin = SplitBegin { child: *child, machine_type, argument, members: child_members(parent, &members)?, nonce };
+    let first_members = child_members(parent, &members)?;
+    let generation_max = request.generation_max.filter(|_| parent.host.finalized_level() >= GENERATION_LEVEL);
+    let begin = SplitBegin { child: *child, machine_type, argument, members: first_members, nonce, generation_max };
     let proposed = parent.enqueue_control(ControlKind::Split, &SplitEntry::Begin(Box::new(begin)).encode(), deadline);
     proposed?.await.map_err(|error| match error {
         RequestError::ConfigRefused(ChangeError::InFlight) => refused(SplitError::InProgress),
         RequestError::ConfigRefused(ChangeError::ChangeId { .. }) => refused(SplitError::MembershipChanging),
+        RequestError::ConfigRefused(SplitBegin::OUTDATED) => {
+            refused(SplitError::Machine(SplitRefusal::rejected("the range has changed meanwhile")))
+        }
         RequestError::ConfigRefused(ChangeError::Exists(leader)) => {
             refused(SplitError::ChildExists { child: *child, host: members.host_of(leader).unwrap_or_default() })
         }

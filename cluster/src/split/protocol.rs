@@ -22,6 +22,8 @@ pub(super) struct SplitRequest {
     pub(super) child: GroupId,
     pub(super) machine_type: String,
     pub(super) argument: Bytes,
+    /// See [`SplitBegin::generation_max`](longboat_rsm::split::SplitBegin::generation_max). It is never zero.
+    pub(super) generation_max: Option<u64>,
 }
 
 impl SplitRequest {
@@ -57,7 +59,8 @@ impl SplitRequest {
                 "the argument has {bytes} bytes and exceeds the limit of {SPLIT_ARGUMENT_BYTES_MAX}"
             ));
         }
-        Ok(Self { parent, child, machine_type: machine_type.to_owned(), argument: Bytes::copy_from_slice(argument) })
+        let (machine_type, argument) = (machine_type.to_owned(), Bytes::copy_from_slice(argument));
+        Ok(Self { parent, child, machine_type, argument, generation_max: None })
     }
 }
 
@@ -136,8 +139,9 @@ impl rpc::Call for Call {
             Self::Release { parent, child } => Fields::new(2, parent.0, child.0, ""),
             Self::Find { parent } => Fields::new(3, parent.0, 0, ""),
             Self::Removed { child } => Fields::new(5, 0, child.0, ""),
-            Self::Split(SplitRequest { parent, child, machine_type, argument }) => {
-                Fields { rest: argument, ..Fields::new(4, parent.0, child.0, machine_type) }
+            Self::Split(SplitRequest { parent, child, machine_type, argument, generation_max }) => {
+                let numbers = [parent.0, child.0, generation_max.unwrap_or(0)];
+                Fields { kind: 4, numbers, text: machine_type, rest: argument }
             }
         };
         fields.encode()
@@ -150,16 +154,19 @@ impl rpc::Call for Call {
 
 impl Call {
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        let Fields { kind, numbers: [parent, child, lease_ms], text, rest } = Fields::decode(bytes)?;
+        let Fields { kind, numbers: [parent, child, third], text, rest } = Fields::decode(bytes)?;
         let (parent, child) = (GroupId(parent), GroupId(child));
         match kind {
             1 if text.len() <= MACHINE_TYPE_BYTES_MAX => {
                 let machine_type = (!text.is_empty()).then(|| text.to_owned());
-                Some(Self::Check { parent, child, machine_type, lease: Duration::from_millis(lease_ms) })
+                Some(Self::Check { parent, child, machine_type, lease: Duration::from_millis(third) })
             }
             2 => Some(Self::Release { parent, child }),
             3 => Some(Self::Find { parent }),
-            4 => SplitRequest::new(parent, child, text, rest).ok().map(Self::Split),
+            4 => {
+                let request = SplitRequest::new(parent, child, text, rest).ok()?;
+                Some(Self::Split(SplitRequest { generation_max: (third > 0).then_some(third), ..request }))
+            }
             5 => Some(Self::Removed { child }),
             _ => None,
         }
@@ -226,7 +233,8 @@ mod tests {
     fn calls_round_trip_and_truncated_ones_are_invalid() {
         let (parent, child) = (GroupId(1), GroupId(2));
         let check = |machine_type| Call::Check { parent, child, machine_type, lease: Duration::from_secs(3) };
-        let split = Call::Split(SplitRequest::new(parent, child, "kv", b"m").expect("valid"));
+        let request = SplitRequest::new(parent, child, "kv", b"m").expect("valid");
+        let split = Call::Split(SplitRequest { generation_max: Some(3), ..request });
         let others = [Call::Release { parent, child }, Call::Find { parent }, Call::Removed { child }, split];
         for call in [check(None), check(Some("kv".to_owned()))].into_iter().chain(others) {
             let bytes = call.encode();

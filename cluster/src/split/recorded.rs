@@ -4,7 +4,7 @@
 //! last look at the intents, so either it waits for this split, or this split is refused.
 
 use super::forward::{find_parent, forward, split_group};
-use super::propose::{UnknownOnDrop, split};
+use super::propose::{UnknownOnDrop, start};
 use super::protocol::SplitRequest;
 use super::service::splittable;
 use crate::catalog::{Catalog, Command, GroupRecord, GroupState, Intent};
@@ -27,7 +27,22 @@ pub fn split_recorded(
     (machine_type, argument): (&str, &[u8]),
     timeout: Duration,
 ) -> Result<Pending<SplitDone>, RequestError> {
-    let request = SplitRequest::at(node.host(), (parent, child), (machine_type, argument))?;
+    split_range(node, (parent, child), (machine_type, argument), None, timeout)
+}
+
+/// Like [`split_recorded`]. Once feature level 5 is finalized, the split is refused if the generation of the parent's
+/// range descriptor exceeds `generation_max`, however late the request reaches the leader.
+///
+/// # Errors
+/// As [`split_group`].
+pub fn split_range(
+    node: &Arc<Node>,
+    groups: (GroupId, GroupId),
+    arguments: (&str, &[u8]),
+    generation_max: Option<u64>,
+    timeout: Duration,
+) -> Result<Pending<SplitDone>, RequestError> {
+    let request = SplitRequest { generation_max, ..SplitRequest::at(node.host(), groups, arguments)? };
     let deadline = node.rpc().after(timeout);
     let (pending, reply) = Reply::new(deadline);
     let (mut outcome, caller) = (UnknownOnDrop(reply), Arc::clone(node));
@@ -60,7 +75,7 @@ async fn run(node: &Arc<Node>, request: &SplitRequest, deadline: Time) -> Result
         return Err(RequestError::SplitRefused(SplitError::ChildExists { child, host }));
     }
     let result = match current_parent(node, &catalog, parent, deadline).await {
-        Ok(Parent::Local(own)) => match split(&own, child, arguments.0, arguments.1, rpc.until(deadline)) {
+        Ok(Parent::Local(own)) => match start(&own, request.clone(), rpc.until(deadline)) {
             Ok(pending) => pending.await,
             Err(error) => Err(error),
         },

@@ -1,7 +1,7 @@
 //! Answers the calls of other hosts about a split.
 
-use super::propose::split;
-use super::protocol::{Call, LEASE_MAX, SplitRequest, encode_answer};
+use super::propose::start;
+use super::protocol::{Call, LEASE_MAX, encode_answer};
 use crate::rpc;
 use longboat_engine::calls::{Request, Service};
 use longboat_engine::{GroupShared, HostShared};
@@ -34,11 +34,11 @@ fn answer(host: &HostShared, call: Call, request: Request) {
         }
         Call::Find { parent } => splittable(host, parent).map(drop).ok_or(RequestError::GroupNotFound(parent)),
         Call::Removed { child } => host.has_tombstone(child).then_some(()).ok_or(RequestError::GroupNotFound(child)),
-        Call::Split(SplitRequest { parent, child, machine_type, argument }) => {
+        Call::Split(split) => {
             // Leaves time for the answer to arrive.
             let timeout = request.remaining() / 10 * 9;
-            let local = splittable(host, parent).ok_or(RequestError::GroupNotFound(parent));
-            let pending = local.and_then(|local| split(&local, child, &machine_type, &argument, timeout));
+            let local = splittable(host, split.parent).ok_or(RequestError::GroupNotFound(split.parent));
+            let pending = local.and_then(|local| start(&local, split, timeout));
             return host.calls.spawn(async move {
                 let result = async { pending?.await }.await;
                 request.reply(encode_answer(&result.map(|done| done.index)));

@@ -165,6 +165,14 @@ impl Replica {
         if is_full || needs_removed || !self.cold.splits.is_empty() || self.core.has_pending_change() {
             return Err(ChangeError::InFlight);
         }
+        // No split is open, so the descriptor shows all earlier splits unless a snapshot has yet to be recovered.
+        if let Some(generation_max) = begin.generation_max {
+            let is_recovered = self.shared.published.applied() >= self.core.start().index;
+            let descriptor = self.shared.descriptor().filter(|_| is_recovered).ok_or(ChangeError::InFlight)?;
+            if descriptor.generation > generation_max {
+                return Err(SplitBegin::OUTDATED);
+            }
+        }
         if self.shared.host.has_used(self.shared.group, begin.child) {
             return Err(ChangeError::Exists(self.config.replica));
         }

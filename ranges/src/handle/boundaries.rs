@@ -1,6 +1,10 @@
 //! Lists the ranges of a key space, and splits and merges them on request.
+//!
+//! Invariant: once a call has succeeded, none of its attempts has an effect any more. A boundary is fixed and released
+//! in a session. A split names the generation of its range, and a merge the group that it ends.
 
-use super::{Ranges, Task, delegate};
+use super::Ranges;
+use super::delegate::{Task, delegate, delegate_once, may_have_old_hosts};
 use crate::call::{Access, Call};
 use crate::descriptor::RangeInfo;
 use crate::error::{Error, ErrorKind, Result};
@@ -9,6 +13,7 @@ use crate::machine::{MERGE_BYTES_MAX, RangeMachine, check_boundary};
 use crate::merge::{STEP_TIMEOUT, Terms};
 use crate::route::Deadline;
 use crate::span::Span;
+use crate::split::split;
 use longboat::GroupId;
 
 impl<M: RangeMachine> Ranges<M> {
@@ -18,8 +23,8 @@ impl<M: RangeMachine> Ranges<M> {
     /// [partition](RangeMachine::partition).
     pub fn split_at(&self, key: impl Into<Vec<u8>>) -> Call<()> {
         let (key, this) = (key.into(), self.clone());
-        if let Some(call) = self.delegated(|| Task::SplitAt(key.clone())) {
-            return call;
+        if may_have_old_hosts(&self.router) {
+            return self.delegated(Task::SplitAt(key));
         }
         let checked = check_boundary::<M>(&key).map_err(|problem| Error::new(ErrorKind::Invalid, problem));
         self.call(Access::Write, async move {
@@ -41,8 +46,8 @@ impl<M: RangeMachine> Ranges<M> {
     /// fixed boundary.
     pub fn release_boundary(&self, key: impl Into<Vec<u8>>) -> Call<()> {
         let (key, this) = (key.into(), self.clone());
-        if let Some(call) = self.delegated(|| Task::ReleaseBoundary(key.clone())) {
-            return call;
+        if may_have_old_hosts(&self.router) {
+            return self.delegated(Task::ReleaseBoundary(key));
         }
         self.call(Access::Write, async move {
             check_inner(&key)?;
@@ -63,21 +68,34 @@ impl<M: RangeMachine> Ranges<M> {
     /// changes, which requires a pause in the writes to that range.
     pub fn merge_at(&self, key: impl Into<Vec<u8>>) -> Call<()> {
         let (key, this) = (key.into(), self.clone());
-        if let Some(call) = self.delegated(|| Task::MergeAt(key.clone())) {
-            return call;
+        if may_have_old_hosts(&self.router) {
+            return self.delegated(Task::MergeAt(key));
         }
         self.call(Access::Write, async move {
             check_inner(&key)?;
             let deadline = &mut this.deadline();
-            let mut terms = Terms { bytes_max: MERGE_BYTES_MAX, needs_calm: false, step_timeout: STEP_TIMEOUT };
-            loop {
-                let Err(obstacle) = this.try_merge(&key, terms, deadline).await else { return Ok(()) };
-                terms = terms.after(&obstacle);
-                let error = obstacle.at(&key);
-                let is_open = error.kind == ErrorKind::Timeout;
-                deadline.retry(error.after_effects(is_open)).await?;
+            let (source, range) = this.describe_until(&key, deadline).await?;
+            if range.descriptor.span.start() != key {
+                Ok(())
+            } else if this.router.is_external() {
+                delegate(&this.router, Task::Merge { key, source }, deadline.remaining()).await
+            } else {
+                this.merge_group(&key, source, deadline).await
             }
         })
+    }
+
+    /// Succeeds once the range of `source` no longer starts at `key`.
+    pub(super) async fn merge_group(&self, key: &[u8], source: GroupId, deadline: &mut Deadline<'_>) -> Result<()> {
+        let mut terms =
+            Terms { source: Some(source), bytes_max: MERGE_BYTES_MAX, needs_calm: false, step_timeout: STEP_TIMEOUT };
+        loop {
+            let Err(obstacle) = self.try_merge(key, terms, deadline).await else { return Ok(()) };
+            terms = terms.after(&obstacle);
+            let error = obstacle.at(key);
+            let is_open = error.kind == ErrorKind::Timeout;
+            deadline.retry(error.after_effects(is_open)).await?;
+        }
     }
 
     /// Lists the ranges that have keys of `span`, in order. Each range confirms its own entry, so all need a quorum.
@@ -129,15 +147,16 @@ impl<M: RangeMachine> Ranges<M> {
             if range.descriptor.span.start() == key {
                 return Ok(range);
             }
-            let split = match range.descriptor.is_idle() {
-                _ if self.router.is_external() => {
-                    delegate(&self.router, Task::Divide(key.to_vec()), deadline.remaining()).await
-                }
-                true => {
-                    crate::split::split(self.router.node(), &self.router.factory, group, key, deadline.remaining())
-                        .await
-                }
-                false => Err(Error::new(ErrorKind::Timeout, format_args!("group {group} is in a merge"))),
+            let generation = range.descriptor.generation;
+            let split = if !range.descriptor.is_idle() {
+                Err(Error::new(ErrorKind::Timeout, format_args!("group {group} is in a merge")))
+            } else if may_have_old_hosts(&self.router) {
+                delegate_once(&self.router, Task::Divide(key.to_vec()), deadline).await
+            } else if self.router.is_external() {
+                delegate_once(&self.router, Task::Split { key: key.to_vec(), group, generation }, deadline).await
+            } else {
+                let (node, factory) = (self.router.node(), &self.router.factory);
+                split(node, factory, group, key, Some(generation), deadline.remaining()).await
             };
             may_have_split |= split.as_ref().map_or_else(|error| error.may_have_applied, |()| true);
             if let Err(error) = split {

@@ -29,8 +29,8 @@ impl<M: RangeMachine> Ranges<M> {
     /// lone host on loopback, and on hosts that are not [strict](longboat::ClusterOptions::strict).
     pub fn create(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
         let (hosts, this) = (Vec::from_iter(hosts), self.clone());
-        if let Some(call) = self.delegated(|| Task::Create(hosts.clone())) {
-            return call;
+        if self.router.is_external() {
+            return self.delegated(Task::Create(hosts));
         }
         self.call(Access::Write, async move {
             let deadline = &mut this.deadline();

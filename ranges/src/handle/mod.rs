@@ -14,13 +14,14 @@ pub use scan::Scan;
 use crate::call::{Access, Call};
 use crate::codec::{Blob, decode_output, try_encode};
 use crate::error::{Error, ErrorKind, Result};
-use crate::machine::message::{Entry, Operation, Proposal, Query, Target, is_write};
+use crate::machine::message::{Entry, Operation, Proposal, Query, Target, is_for_clients};
 use crate::machine::{RangeMachine, Replica, check_names, factory_name, is_of_space};
 use crate::route::{ATTEMPT_TIMEOUT, Deadline, Home, Router};
 use crate::span::Span;
 use longboat::{Client, ClientErrorKind, Cluster, Connection, GroupId, NodeHost, OnDisk, Postcard};
 use longboat_cluster::Node;
 use longboat_cluster::catalog::Contents;
+use longboat_cluster::external::ExternalClient;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,8 +54,8 @@ impl<M: RangeMachine> Ranges<M> {
 
     /// Like [`Ranges::new`], in a process that is no host. The handle does not keep the connection open.
     ///
-    /// Writes, reads, batches, scans and watches go straight to the ranges. The calls that create the key space or change its
-    /// boundaries run on a host that has it. Only [`Ranges::fill_gaps`] is refused.
+    /// Writes, reads, batches, scans and watches go straight to the ranges. The creation of the key space, splits and
+    /// merges run on a host that has it and reaches the catalog. Only [`Ranges::fill_gaps`] is refused.
     ///
     /// # Errors
     /// Fails if the name is invalid, or this connection uses it with another type of the same machine.
@@ -70,7 +71,13 @@ impl<M: RangeMachine> Ranges<M> {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn connect(connection: &Connection, name: &str) -> Result<Self> {
-        Self::at(Home::External(Arc::clone(connection.external_client())), name)
+        Self::of_client(connection.external_client(), name)
+    }
+
+    /// Like [`Ranges::connect`], for the simulator.
+    #[doc(hidden)]
+    pub fn of_client(client: &Arc<ExternalClient>, name: &str) -> Result<Self> {
+        Self::at(Home::External(Arc::clone(client)), name)
     }
 
     /// Like [`Ranges::new`], for the simulator. It also serves the key space's replicas to other hosts.
@@ -81,7 +88,8 @@ impl<M: RangeMachine> Ranges<M> {
 
     fn at(home: Home, name: &str) -> Result<Self> {
         let factory = factory_name::<M>(name);
-        let client = check_names(name, &factory).and_then(|()| home.clients().client_with_alias(&factory, is_write));
+        let client =
+            check_names(name, &factory).and_then(|()| home.clients().client_with_alias(&factory, is_for_clients));
         let invalid = |limit| Error::new(ErrorKind::Invalid, format_args!("the key space's name {name:?} {limit}"));
         let client: Client<OnDisk<Replica<M>>> = client.map_err(invalid)?;
         let router = Arc::new(Router::new(home, name, factory));
@@ -201,10 +209,10 @@ impl<M: RangeMachine> Ranges<M> {
         Call::spawn(&self.router.rpc, None, access, || task)
     }
 
-    /// The call with which an external client has a host run `task`, or `None` on a host.
-    fn delegated(&self, task: impl FnOnce() -> Task) -> Option<Call<()>> {
-        let (task, this) = self.router.is_external().then(|| (task(), self.clone()))?;
-        Some(self.call(Access::Write, async move { delegate(&this.router, task, this.timeout).await }))
+    /// The call with which an external client has a host run `task`.
+    fn delegated(&self, task: Task) -> Call<()> {
+        let this = self.clone();
+        self.call(Access::Write, async move { delegate(&this.router, task, this.timeout).await })
     }
 
     pub(crate) fn deadline(&self) -> Deadline<'_> {

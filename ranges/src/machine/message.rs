@@ -26,10 +26,10 @@ pub(crate) enum Operation<C> {
     WriteMany(Vec<C>),
 }
 
-/// Whether an encoded operation has only commands of the application.
-pub(crate) fn is_write(encoded: &[u8]) -> bool {
-    // The variants `Write` and `WriteMany`.
-    matches!(encoded.first(), Some(0 | 5))
+/// Whether an external client may propose an encoded operation.
+pub(crate) fn is_for_clients(encoded: &[u8]) -> bool {
+    // The variants `Write`, `FixStart`, `ReleaseStart` and `WriteMany`.
+    matches!(encoded.first(), Some(0 | 2 | 3 | 5))
 }
 
 /// The encoded output or answer of one item of a batch, or the reason for its refusal.

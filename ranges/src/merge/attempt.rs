@@ -23,6 +23,8 @@ const STEP_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 
 #[derive(Clone, Copy)]
 pub(crate) struct Terms {
+    /// The only group that may be the source. Any other group at its key has begun after it has merged.
+    pub(crate) source: Option<GroupId>,
     pub(crate) bytes_max: u64,
     pub(crate) needs_calm: bool,
     pub(crate) step_timeout: Duration,
@@ -90,7 +92,7 @@ impl Obstacle {
 }
 
 impl<M: RangeMachine> Ranges<M> {
-    /// Succeeds if no range starts at `key` afterwards.
+    /// Succeeds if no range starts at `key` afterwards, or only a successor of the source in `terms`.
     pub(crate) async fn try_merge(
         &self,
         key: &[u8],
@@ -123,7 +125,7 @@ impl<M: RangeMachine> Ranges<M> {
     ) -> Result<Option<Merge>, Obstacle> {
         let (source, Description { descriptor: right, is_calm, .. }) =
             self.describe_until(key, deadline).await.map_err(Obstacle::Failed)?;
-        if right.span.start() != key {
+        if right.span.start() != key || terms.source.is_some_and(|only| only != source) {
             return Ok(None);
         }
         if right.is_fixed {

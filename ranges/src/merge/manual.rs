@@ -45,7 +45,8 @@ impl ManualMerge {
     pub fn plan<M: RangeMachine>(ranges: &Ranges<M>, key: &str, patience: Duration) -> Call<Self> {
         let (this, key) = (ranges.clone(), key.as_bytes().to_vec());
         ranges.call(Access::Read, async move {
-            let terms = Terms { bytes_max: MERGE_BYTES_MAX, needs_calm: false, step_timeout: this.timeout };
+            let terms =
+                Terms { source: None, bytes_max: MERGE_BYTES_MAX, needs_calm: false, step_timeout: this.timeout };
             let planned = this.plan(&key, terms, &mut this.deadline()).await.map_err(|obstacle| obstacle.at(&key))?;
             let merge =
                 Merge { timeout: patience, ..planned.ok_or(Error::new(ErrorKind::Invalid, "no range starts there"))? };

@@ -39,8 +39,12 @@ impl<M: RangeMachine> Shrinker<M> {
     async fn tend(self: Arc<Self>, group: GroupId) -> Option<()> {
         let (space, delay) = (&self.space, self.space.limits.merge_delay);
         let (mut pause, mut has_deferred) = (delay, false);
-        let mut terms =
-            Terms { bytes_max: space.limits.merged_bytes_max(), needs_calm: true, step_timeout: STEP_TIMEOUT };
+        let mut terms = Terms {
+            source: None,
+            bytes_max: space.limits.merged_bytes_max(),
+            needs_calm: true,
+            step_timeout: STEP_TIMEOUT,
+        };
         loop {
             self.ranges.router.node().sleep(pause).await.ok()?;
             let local = space.local(group).filter(|local| local.state.claims())?;

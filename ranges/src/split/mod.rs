@@ -12,6 +12,7 @@ use crate::error::{Error, Result};
 use crate::machine::Space;
 use longboat::{Cluster, GroupId};
 use longboat_cluster::Node;
+use longboat_cluster::split::split_range;
 use longboat_cluster::view::host_warnings::HostWarning;
 use measure::{Earlier, Measured, Measurement, Partition, Postponement};
 use parking_lot::Mutex;
@@ -35,19 +36,19 @@ const SPLITS_MAX: usize = 8;
 /// Health warns of a partition that has this many times the size at which a range splits.
 const PARTITION_WARNING_FACTOR: u64 = 4;
 
-/// Splits `parent` at `key`, with a new ID from the catalog.
+/// Splits `parent` at `key`, with a new ID from the catalog, unless its generation exceeds `generation_max`.
 pub(crate) async fn split(
     node: &Arc<Node>,
     factory: &str,
     parent: GroupId,
     key: &[u8],
+    generation_max: Option<u64>,
     timeout: Duration,
 ) -> Result<()> {
     let deadline = node.rpc().after(timeout);
     let child = Cluster::new(Arc::clone(node)).allocate_group_ids(1, timeout).await.map_err(Error::of_cluster)?[0];
     sync::sync_stores(node, parent, node.rpc().until(deadline)).await;
-    let pending =
-        longboat_cluster::split::split_recorded(node, (parent, child), (factory, key), node.rpc().until(deadline));
+    let pending = split_range(node, (parent, child), (factory, key), generation_max, node.rpc().until(deadline));
     pending.map_err(Error::of_split)?.await.map(drop).map_err(Error::of_split)
 }
 
@@ -247,7 +248,7 @@ impl Splitter {
     }
 
     async fn split(self: Arc<Self>, group: GroupId, key: Vec<u8>) {
-        if let Err(error) = split(&self.node, &self.space.factory, group, &key, SPLIT_TIMEOUT).await {
+        if let Err(error) = split(&self.node, &self.space.factory, group, &key, None, SPLIT_TIMEOUT).await {
             tracing::info!(%group, %error, "cannot split a range; retrying");
             drop(self.node.sleep(SPLIT_PAUSE).await);
         }

@@ -66,6 +66,7 @@ impl Replica {
             argument: Bytes::new(),
             members,
             nonce: 0,
+            generation_max: None,
         };
         if accepts {
             self.machine.apply_split(&begin.at(self.last.next())).expect("applies");

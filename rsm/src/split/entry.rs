@@ -4,12 +4,14 @@
 
 use super::{SPLIT_ARGUMENT_BYTES_MAX, Split};
 use bytes::{Buf, BufMut, Bytes};
-use longboat_raft::{ControlKind, GroupId, Index, Membership, Run};
+use longboat_raft::{ChangeError, ControlKind, GroupId, Index, Membership, Run};
 
 const BEGIN: u8 = 1;
 const END: u8 = 2;
 /// The nonce follows, and then the fields of `BEGIN`.
 const BEGIN_WITH_NONCE: u8 = 3;
+/// A generation follows, and then a whole entry of either other kind. It needs feature level 5.
+const BEGIN_WITH_GENERATION: u8 = 4;
 
 /// The body of a split's control entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,15 +40,30 @@ pub struct SplitBegin {
     pub members: Membership,
     /// Tells the split from one with the same child and index in another history of the parent. Zero if it has none.
     pub nonce: u32,
+    /// The leader refuses the entry once the parent's range descriptor has a higher generation.
+    pub generation_max: Option<u64>,
 }
 
 impl SplitBegin {
+    /// The refusal for an exceeded `generation_max`. A leader's refusals travel as those of membership changes.
+    pub const OUTDATED: ChangeError = ChangeError::NotJoint;
+
     /// The split as the state machine sees it, if its entry has this index.
     pub fn at(&self, index: Index) -> Split {
         Split { nonce: super::HiddenNonce(self.nonce), ..Split::new(index, self.child, self.argument.clone()) }
     }
 
-    fn decode(nonce: u32, mut body: &[u8]) -> Option<Self> {
+    fn decode(mut body: &[u8]) -> Option<Self> {
+        let mut generation_max = None;
+        if let [BEGIN_WITH_GENERATION, rest @ ..] = body {
+            body = rest;
+            generation_max = Some(body.try_get_u64_le().ok()?);
+        }
+        let nonce = match body.try_get_u8().ok()? {
+            BEGIN => 0,
+            BEGIN_WITH_NONCE => body.try_get_u32_le().ok()?,
+            _ => return None,
+        };
         let child = GroupId(body.try_get_u64_le().ok()?);
         let name_bytes = usize::from(body.try_get_u8().ok()?);
         let argument_bytes = body.try_get_u32_le().ok()? as usize;
@@ -61,6 +78,7 @@ impl SplitBegin {
             argument: Bytes::copy_from_slice(argument),
             members,
             nonce,
+            generation_max,
         })
     }
 }
@@ -76,16 +94,11 @@ impl SplitEntry {
 
     /// Decodes the body of a control entry. Returns `None` if it is invalid.
     pub fn decode(body: &[u8]) -> Option<Self> {
-        let begin = |nonce, rest| SplitBegin::decode(nonce, rest).map(|begin| Self::Begin(Box::new(begin)));
         match body {
-            [BEGIN, rest @ ..] => begin(0, rest),
-            [BEGIN_WITH_NONCE, rest @ ..] => {
-                rest.split_first_chunk().and_then(|(nonce, rest)| begin(u32::from_le_bytes(*nonce), rest))
-            }
             [END, accepted @ (0 | 1), index @ ..] => {
                 Some(Self::End { index: Index(u64::from_le_bytes(index.try_into().ok()?)), accepted: *accepted == 1 })
             }
-            _ => None,
+            _ => SplitBegin::decode(body).map(|begin| Self::Begin(Box::new(begin))),
         }
     }
 
@@ -94,6 +107,10 @@ impl SplitEntry {
         let mut out = Vec::new();
         match self {
             Self::Begin(begin) => {
+                if let Some(generation) = begin.generation_max {
+                    out.put_u8(BEGIN_WITH_GENERATION);
+                    out.put_u64_le(generation);
+                }
                 if begin.nonce == 0 {
                     out.put_u8(BEGIN);
                 } else {
@@ -129,7 +146,7 @@ mod tests {
     fn begin() -> SplitBegin {
         let members = Membership::from_voters([(ReplicaId(1), Member { host: HostId(7), store: StoreId::ZERO })]);
         let (machine_type, argument) = ("kv".to_owned(), Bytes::from_static(b"m"));
-        SplitBegin { child: GroupId(9), machine_type, argument, members, nonce: 0 }
+        SplitBegin { child: GroupId(9), machine_type, argument, members, nonce: 0, generation_max: None }
     }
 
     #[test]
@@ -145,6 +162,13 @@ mod tests {
     fn a_nonce_precedes_the_other_fields() {
         let entry = SplitEntry::Begin(Box::new(SplitBegin { nonce: 7, ..begin() }));
         let bytes = [b"\x03\x07\0\0\0", &BEGIN_FIXTURE[1..]].concat();
+        assert_eq!((entry.encode(), SplitEntry::decode(&bytes)), (bytes, Some(entry)));
+    }
+
+    #[test]
+    fn a_generation_precedes_the_nonce() {
+        let entry = SplitEntry::Begin(Box::new(SplitBegin { nonce: 7, generation_max: Some(5), ..begin() }));
+        let bytes = [b"\x04\x05\0\0\0\0\0\0\0\x03\x07\0\0\0", &BEGIN_FIXTURE[1..]].concat();
         assert_eq!((entry.encode(), SplitEntry::decode(&bytes)), (bytes, Some(entry)));
     }
 
