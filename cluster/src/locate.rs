@@ -6,6 +6,7 @@
 
 use crate::Node;
 use crate::rpc::{FanOut, Method, Requester};
+use longboat_engine::{GroupShared, HealthCause};
 use longboat_raft::{GroupEpoch, GroupId, HostId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -75,6 +76,18 @@ async fn returned_hosts(rpc: &Requester) -> BTreeSet<HostId> {
         returned.extend(known.intersection(&lost));
     }
     returned
+}
+
+/// Why a replica sends an external client to the other hosts at once, if it has no leader and can elect none. A host
+/// would have missed the heartbeats, but a client could only wait for its timeout, and again at each group.
+pub(crate) fn cut_off(replica: &GroupShared) -> Option<&'static str> {
+    if replica.leader().is_some() {
+        return None;
+    }
+    let members = replica.membership();
+    let hosts = members.voters.iter().filter_map(|voter| members.host_of(*voter));
+    let lost = hosts.filter(|host| replica.host.health_of(*host).cause() == Some(HealthCause::Unreachable)).count();
+    (lost > 0 && 2 * lost >= members.voters.len()).then_some("it knows no leader, and reaches no quorum of the group")
 }
 
 /// The pause before the next search of an operation that has run for `age`.

@@ -86,6 +86,14 @@ impl Server {
                 return Err(denied());
             }
             let (replica, machine) = self.admit(name, &request, call.is_external())?;
+            let needs_leader =
+                request.action != Action::Locate && !matches!(request.condition, Some(Condition::Staleness(_)));
+            if call.is_external()
+                && needs_leader
+                && let Some(reason) = crate::locate::cut_off(&replica)
+            {
+                return Err(Failure::new(Cause::Unavailable, reason));
+            }
             if request.action == Action::Propose {
                 if call.is_external() && !request.items.iter().all(|command| (machine.is_for_clients)(command)) {
                     return Err(denied());

@@ -30,6 +30,11 @@ pub(crate) fn serve(node: &Arc<Node>) {
         if call.is_external() && !node.offers_externally(&shared) {
             return call.refuse(CallError::Denied);
         }
+        if call.is_external()
+            && let Some(reason) = crate::locate::cut_off(&shared)
+        {
+            return call.reply(Response::Unavailable { reason: reason.to_owned(), may_have_applied: false }.encode());
+        }
         // Leaves time for the reply.
         let deadline = shared.deadline_after(call.remaining() / 8 * 7);
         let is_stream = matches!(&request, Request::Read(_, read) if !read.wait.is_zero());
