@@ -122,6 +122,7 @@ pub use bytes;
 pub mod driven {
     pub use crate::config::memory_limit::share as memory_share;
     pub use crate::config::rocksdb_options::check as check_rocksdb_options;
+    pub use crate::external::{ClusterView, Identity, serve_listing};
     pub use crate::host::extension::ExtensionParts;
     pub use crate::host::factory::checked as checked_factories;
     pub use longboat_cluster::backup::BackupSource;

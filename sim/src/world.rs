@@ -314,6 +314,7 @@ impl World {
     pub fn heal(&mut self) {
         self.say(|_| "-- all faults heal --".to_owned());
         self.plan.end();
+        self.splits.iter().for_each(Splits::heal);
         self.around.network.mend();
         self.around.oracle.planned.clear();
         self.around.network.set_faults(self.around.swarm.healed_network());

@@ -47,24 +47,36 @@ impl Endpoint {
     }
 }
 
+/// The connections of a client or an endpoint: [`Links`], or those of the simulator.
+pub trait LinkSet: Transport {
+    /// Closes the connection to `peer`, if there is one.
+    fn remove(&self, peer: HostId);
+}
+
+impl LinkSet for Links {
+    fn remove(&self, peer: HostId) {
+        Self::remove(self, peer);
+    }
+}
+
 /// The polling thread's side of the calls over some links. Dropping it closes them, and fails their calls.
 #[derive(Debug)]
-pub struct ExternalCalls {
+pub struct ExternalCalls<L: LinkSet = Links> {
     calls: Arc<Calls>,
-    links: Arc<Links>,
+    links: Arc<L>,
     due: Time,
 }
 
-impl ExternalCalls {
+impl<L: LinkSet> ExternalCalls<L> {
     /// The calls of a client, whose links lead to hosts.
-    pub fn of_client(clock: Arc<dyn Clock>, links: Arc<Links>) -> Self {
+    pub fn of_client(clock: Arc<dyn Clock>, links: Arc<L>) -> Self {
         let calls = Arc::new_cyclic(|calls| Calls::for_one_thread(calls, clock, weak(&links)));
         Self { calls, links, due: Time::ZERO }
     }
 
     /// The calls of an endpoint, whose links lead to clients. The handlers and step workers of `host` serve them. No ID of
     /// a link may be used twice.
-    pub fn of_endpoint(host: &Arc<Calls>, links: Arc<Links>, request_bytes_max: usize) -> Self {
+    pub fn of_endpoint(host: &Arc<Calls>, links: Arc<L>, request_bytes_max: usize) -> Self {
         let calls = Arc::new_cyclic(|calls| Calls {
             reply_bytes_max: REPLY_BYTES_MAX,
             workers: host.workers.clone(),
@@ -88,11 +100,13 @@ impl ExternalCalls {
         links.wait(if is_idle { until_due.min(wait_max) } else { Duration::ZERO });
         // A round follows, so the work that this causes needs no wakeup.
         calls.signalled.store(true, Ordering::SeqCst);
-        links.poll(&mut Sink { calls, links, now: calls.clock.now() });
+        links.poll(&mut Sink { calls, links: &**links, now: calls.clock.now() });
         (0..WORKER_PASSES).for_each(|_| worker.iter().for_each(|worker| worker.run(|| true)));
         *due = calls.round(calls.clock.now(), &**links, Vec::new);
     }
+}
 
+impl ExternalCalls {
     /// The memory of each peer's partly received frames and unsent replies.
     pub fn buffered_bytes(&self) -> BTreeMap<HostId, usize> {
         let mut all = BTreeMap::from_iter(self.links.buffered_bytes());
@@ -103,20 +117,20 @@ impl ExternalCalls {
     }
 }
 
-impl Drop for ExternalCalls {
+impl<L: LinkSet> Drop for ExternalCalls<L> {
     fn drop(&mut self) {
         self.links.close();
         self.calls.close();
     }
 }
 
-fn weak(links: &Arc<Links>) -> Weak<dyn Transport> {
+fn weak(links: &Arc<impl LinkSet>) -> Weak<dyn Transport> {
     Arc::downgrade(links) as _
 }
 
 struct Sink<'a> {
     calls: &'a Arc<Calls>,
-    links: &'a Links,
+    links: &'a dyn LinkSet,
     now: Time,
 }
 

@@ -23,7 +23,7 @@ mod turns;
 
 pub use error::CallError;
 pub(crate) use executor::Runner;
-pub use external::ExternalCalls;
+pub use external::{ExternalCalls, LinkSet};
 pub use longboat_transport::wire::CALL_BYTES_MAX;
 pub use request::{PendingCall, Request};
 pub use turns::Access;

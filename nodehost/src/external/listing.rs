@@ -1,6 +1,6 @@
 //! Tells external clients which hosts there are, and where their endpoints are.
 
-use super::{Identity, service};
+use super::Identity;
 use crate::{Address, NodeHost};
 use longboat_cluster::Node;
 use longboat_cluster::rpc::{Losses, Method};
@@ -70,7 +70,7 @@ impl Advertised {
 type Answers = Mutex<BTreeMap<HostId, (Option<Advertised>, Time)>>;
 
 /// Answers both requests, for as long as `host` returns a handle. A host without an endpoint says so.
-pub(crate) fn serve(
+pub fn serve(
     node: &Node,
     host: impl Fn() -> Option<NodeHost> + Send + Sync + 'static,
     listening: Option<SocketAddr>,
@@ -108,7 +108,7 @@ async fn list(node: Arc<Node>, answers: Arc<Answers>, peer_addresses: BTreeMap<H
     }
     let endpoint = |host| answers.get(&host)?.0.as_ref()?.resolve(peer_addresses.get(&host));
     Some(Listing {
-        identity: service::identity(&node).ok()?,
+        identity: Identity::of(&node)?,
         hosts: hosts.iter().map(|host| (*host, endpoint(*host))).collect(),
         finalized_level: rpc.finalized_level(),
         losses: node.clients().losses(),

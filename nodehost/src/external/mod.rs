@@ -1,7 +1,8 @@
 //! External clients: processes that use a cluster through its hosts' endpoints, and are no hosts themselves.
 //!
-//! `connection` is the client's handle, and its `roster` keeps it connected to every host. On a host, `service` runs the
-//! clients' connections, and `listing` tells them where the hosts are. Routing, sessions and retries are those of a host.
+//! `connection` is the client's handle, and its `roster` keeps it connected to every host of its `view`. On a host,
+//! `service` runs the clients' connections, and `listing` tells them where the hosts are. Routing, sessions and retries
+//! are those of a host.
 //!
 //! Invariants: nothing durable records a client but its sessions and cursors. A client uses only hosts of the cluster and
 //! timeline that it has met first.
@@ -11,13 +12,16 @@ mod listing;
 mod options;
 mod roster;
 mod service;
+mod view;
 
 pub use connection::{Connection, HostConnection};
-pub(crate) use listing::serve as serve_listing;
+pub use listing::serve as serve_listing;
 pub use options::{ConnectError, ConnectOptions};
 pub(crate) use service::{Refusal, Service};
+pub use view::ClusterView;
 
 use crate::{ClusterId, TimelineId};
+use longboat_cluster::Node;
 use longboat_raft::HostId;
 use serde::{Deserialize, Serialize};
 
@@ -32,13 +36,18 @@ pub(crate) struct Welcome {
 
 /// The history that a host serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Identity {
+pub struct Identity {
     /// `None` without a catalog.
     cluster: Option<ClusterId>,
     timeline: TimelineId,
 }
 
 impl Identity {
+    /// The history that a host serves, or `None` if it takes no clients.
+    pub fn of(node: &Node) -> Option<Self> {
+        service::identity(node).ok()
+    }
+
     /// Checks that a client that has met `self` may use a host with `other`. A cluster may get its ID meanwhile.
     fn bind(&mut self, other: Self) -> Result<(), String> {
         match (self.cluster, other.cluster) {

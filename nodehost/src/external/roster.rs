@@ -1,7 +1,6 @@
-//! What an external client knows of the hosts, and the upkeep that keeps it connected to each.
+//! The upkeep that keeps an external client connected to each host.
 
-use super::listing::{ListHosts, Listing};
-use super::{ConnectOptions, HostConnection, Identity};
+use super::{ClusterView, ConnectOptions, HostConnection};
 use crate::ops::admin::dial_client;
 use crate::{Address, CertificateRole, ClusterId, ConnectError};
 use longboat_cluster::blocking::block_on;
@@ -9,8 +8,8 @@ use longboat_cluster::rpc::{self, Losses, Requester};
 use longboat_raft::HostId;
 use longboat_transport::Transport;
 use longboat_transport::tcp::links::Links;
-use parking_lot::{Mutex, RwLock};
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -20,8 +19,6 @@ use std::time::{Duration, Instant};
 
 /// How often one host is asked for its listing.
 const LIST_INTERVAL: Duration = Duration::from_secs(2);
-/// The client knows the hosts of this many listings, so that one host with a partial view hides none.
-const LISTINGS_KEPT: usize = 3;
 /// The time for each step of a connection's handshake, and for a listing.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The bounds of the pause before an address is dialled again. Up to half of it is skipped at random.
@@ -32,11 +29,7 @@ pub(super) struct Roster {
     links: Arc<Links>,
     seeds: Vec<Address>,
     options: ConnectOptions,
-    identity: Mutex<Option<Identity>>,
-    /// The newest is last.
-    listings: RwLock<VecDeque<Listing>>,
-    /// The last endpoint of every host that was ever listed. A host that is cut off or retired lists no others.
-    learned: Mutex<BTreeMap<HostId, Address>>,
+    view: ClusterView,
     /// The addresses that the client wants to reach.
     dials: Mutex<HashMap<Address, Dial>>,
     /// The host that has last answered at each address.
@@ -66,8 +59,8 @@ impl Roster {
     pub(super) fn new(links: Arc<Links>, options: ConnectOptions) -> Result<Self, ConnectError> {
         let seeds = options.endpoints()?;
         options.tls.as_ref().map(|tls| tls.check_role(CertificateRole::Client)).transpose()?;
-        let (identity, listings, learned, dials, answered, is_closing) = Default::default();
-        Ok(Self { links, seeds, options, identity, listings, learned, dials, answered, is_closing })
+        let (view, (dials, answered, is_closing)) = (ClusterView::new(options.cluster), Default::default());
+        Ok(Self { links, seeds, options, view, dials, answered, is_closing })
     }
 
     /// Asks for a listing if one is due, and dials what is not connected. Each dial unparks this thread at its end.
@@ -85,30 +78,14 @@ impl Roster {
     }
 
     fn list(&self, rpc: &Requester, host: HostId) {
-        let Ok(Some(listing)) = block_on(rpc.ask(host, &ListHosts, STEP_TIMEOUT.min(self.options.timeout))) else {
-            return;
-        };
-        if self.bind(listing.identity).is_err() {
-            return self.links.remove(host);
+        if block_on(self.view.list(rpc, host, STEP_TIMEOUT.min(self.options.timeout))).is_err() {
+            self.links.remove(host);
         }
-        let endpoints = listing.hosts.iter().filter_map(|(host, address)| Some((*host, address.clone()?)));
-        self.learned.lock().extend(endpoints);
-        let mut listings = self.listings.write();
-        listings.push_back(listing);
-        if listings.len() > LISTINGS_KEPT {
-            listings.pop_front();
-        }
-    }
-
-    fn bind(&self, other: Identity) -> Result<(), String> {
-        let mut bound = self.identity.lock();
-        let mut identity = bound.unwrap_or(Identity { cluster: self.options.cluster, ..other });
-        identity.bind(other).map(|()| *bound = Some(identity))
     }
 
     /// The listed hosts, each with the newest endpoint that is known.
     fn endpoints(&self) -> BTreeMap<HostId, Option<Address>> {
-        let (hosts, learned) = (rpc::Roster::hosts(self), self.learned.lock());
+        let (hosts, learned) = (self.view.hosts(), self.view.learned_endpoints());
         hosts.into_iter().map(|host| (host, learned.get(&host).cloned())).collect()
     }
 
@@ -117,7 +94,7 @@ impl Roster {
     fn wanted(&self) -> HashSet<Address> {
         let is_missing = |host: &HostId| self.links.peer_level(*host).is_none();
         let listed = self.endpoints().into_iter().filter_map(|(host, address)| address.filter(|_| is_missing(&host)));
-        let (learned, answered) = (self.learned.lock(), self.answered.lock());
+        let (learned, answered) = (self.view.learned_endpoints(), self.answered.lock());
         let unlisted = learned.iter().filter(|(host, _)| is_missing(host)).map(|(_, address)| address);
         let others = unlisted.chain(&self.seeds).filter(|address| answered.get(address).is_none_or(is_missing));
         listed.chain(others.cloned()).collect()
@@ -149,7 +126,7 @@ impl Roster {
         let tls = self.options.tls.as_ref().map(|tls| tls.role_credentials(CertificateRole::Client)).transpose();
         let tls = tls.map_err(|error| refused(error.to_string()))?;
         let (connection, welcome) = dial_client(&address.to_string(), tls.as_ref(), STEP_TIMEOUT)?;
-        self.bind(welcome.identity).map_err(refused)?;
+        self.view.bind(welcome.identity).map_err(refused)?;
         self.links.add(welcome.host, connection)?;
         self.answered.lock().insert(address.clone(), welcome.host);
         let is_other =
@@ -164,7 +141,7 @@ impl Roster {
     }
 
     pub(super) fn has_listing(&self) -> bool {
-        !self.listings.read().is_empty()
+        self.view.has_listing()
     }
 
     /// Whether the endpoint of a listed host is being dialled for the first time.
@@ -188,7 +165,7 @@ impl Roster {
     }
 
     pub(super) fn cluster(&self) -> Option<ClusterId> {
-        self.identity.lock().and_then(|identity| identity.cluster)
+        self.view.cluster()
     }
 
     pub(super) fn connections(&self) -> Vec<HostConnection> {
@@ -225,7 +202,7 @@ impl Dial {
 
 impl rpc::Roster for Roster {
     fn hosts(&self) -> BTreeSet<HostId> {
-        self.listings.read().iter().flat_map(|listing| listing.hosts.keys().copied()).collect()
+        self.view.hosts()
     }
 
     fn peer_level(&self, host: HostId) -> Option<u32> {
@@ -233,11 +210,11 @@ impl rpc::Roster for Roster {
     }
 
     fn finalized_level(&self) -> u32 {
-        self.listings.read().iter().map(|listing| listing.finalized_level).max().unwrap_or(0)
+        self.view.finalized_level()
     }
 
     fn losses(&self) -> Losses {
-        self.listings.read().iter().map(|listing| listing.losses).max().unwrap_or_default()
+        self.view.losses()
     }
 
     fn isolation(&self) -> Option<String> {

@@ -13,6 +13,7 @@ mod deletion;
 mod disk_space;
 mod external;
 mod from_backup;
+mod front_ends;
 mod gaps;
 mod growth;
 mod history;

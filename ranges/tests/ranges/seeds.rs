@@ -67,6 +67,7 @@ fn every_key_has_one_owner_with_every_acknowledged_write() {
             "rollbacks",
             "recoveries",
             "faults",
+            "calls at front ends",
         ] {
             assert!(totals.get(event) > Some(&0), "no {event} took place: {totals:?}");
         }

@@ -19,10 +19,10 @@ type Factories = Vec<Arc<dyn MachineFactory>>;
 pub(crate) type ExtensionSource = Rc<dyn Fn(u64) -> Box<dyn Extension>>;
 
 impl World {
-    /// Builds a mixed run with a catalog, and without the sharded store. Call [`World::extend`] next.
+    /// Builds a mixed run with a catalog and front ends, and without the sharded store. Call [`World::extend`] next.
     pub fn for_extension(seed: u64, trace: Trace) -> Self {
         let mut rng = Rng::new(mixed::FIRST_SEED + seed);
-        let mut swarm = Swarm::draw_mixed_with([Feature::Catalog].into_iter().collect(), &mut rng);
+        let mut swarm = Swarm::draw_mixed_with([Feature::Catalog, Feature::FrontEnds].into_iter().collect(), &mut rng);
         swarm.splits.iter_mut().for_each(|plan| plan.is_extension = true);
         Self::with(rng, swarm, trace)
     }

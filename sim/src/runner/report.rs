@@ -109,6 +109,8 @@ pub struct Totals {
     pub rollbacks: u64,
     /// Rollbacks that finished although their caller had crashed.
     pub orphaned_rollbacks: u64,
+    /// Writes that were acknowledged to front ends.
+    pub front_end_writes: u64,
     /// Seeds with a violation.
     pub violations: u64,
     /// The seeds that failed.
@@ -147,6 +149,7 @@ impl Totals {
             self.restored_exports += o.restored_exports;
             self.rollbacks += o.rollbacks;
             self.orphaned_rollbacks += o.orphaned_rollbacks;
+            self.front_end_writes += o.front_end_writes;
             o.attempts + o.writes + o.reads + o.index_reads + o.stale_reads + o.snapshots + o.changes + o.transfers
         };
         self.faults += counts.faults;
@@ -190,6 +193,7 @@ impl Totals {
             restored_exports,
             rollbacks,
             orphaned_rollbacks,
+            front_end_writes,
             violations,
             failing,
             commits,
@@ -222,6 +226,7 @@ impl Totals {
         self.restored_exports += restored_exports;
         self.rollbacks += rollbacks;
         self.orphaned_rollbacks += orphaned_rollbacks;
+        self.front_end_writes += front_end_writes;
         self.violations += violations;
         self.failing.extend(failing);
         self.commits.extend(commits.iter().cloned());
@@ -264,6 +269,7 @@ impl Totals {
             "restored_exports": self.restored_exports,
             "rollbacks": self.rollbacks,
             "orphaned_rollbacks": self.orphaned_rollbacks,
+            "front_end_writes": self.front_end_writes,
             "operations_per_simulated_minute": operations,
             "faults_per_simulated_minute": faults,
             "points": longboat_raft::sometimes::ALL.len(),

@@ -145,6 +145,8 @@ pub struct Outcomes {
     pub rollbacks: u64,
     /// Rollbacks that finished although their caller had crashed.
     pub orphaned_rollbacks: u64,
+    /// Writes that were acknowledged to front ends before the end of the episodes.
+    pub front_end_writes: u64,
     /// Logs compacted on request.
     pub compactions: u64,
     /// Reads of pinned entries.

@@ -65,11 +65,13 @@ pub enum Feature {
     Exports,
     /// Groups are rolled back, if there is a catalog.
     Rollbacks,
+    /// External clients read and write through the hosts' endpoints.
+    FrontEnds,
 }
 
 impl Feature {
     /// Every feature, with its name and the number of seeds in 1,000 that draw it.
-    const ALL: [(Self, &str, u32); 22] = [
+    const ALL: [(Self, &str, u32); 23] = [
         (Self::Reads, "reads", 600),
         (Self::InlineReads, "inline-reads", 600),
         (Self::BoundedReads, "bounded-reads", 500),
@@ -92,6 +94,7 @@ impl Feature {
         (Self::ByHand, "by-hand", 600),
         (Self::Exports, "exports", 500),
         (Self::Rollbacks, "rollbacks", 400),
+        (Self::FrontEnds, "front-ends", 500),
     ];
     /// The later features are drawn from a copy of the generator, so that old seeds keep their configurations.
     const FIRST_COUNT: usize = 17;

@@ -256,8 +256,8 @@ impl Splits {
         if has(Feature::Backups) && has(Feature::Catalog) {
             splits.spawn(context.clone().take_backups());
         }
-        if has(Feature::Client) {
-            splits.tasks.extend(remote::tasks(&context, share(CLIENTS)));
+        if has(Feature::Client) || has(Feature::FrontEnds) {
+            splits.tasks.extend(remote::tasks(&context, if has(Feature::Client) { share(CLIENTS) } else { 0 }));
         }
         if plan.is_mixed {
             context.facts.has_episodes.set(true);
@@ -284,6 +284,10 @@ impl Splits {
     fn poll(&mut self, now: Time, hosts: &[SimHost]) {
         self.next = now.plus_nanos(POLL_NANOS);
         self.context.update(hosts);
+        if let Some(front_ends) = &self.context.front_ends {
+            let fault = front_ends.borrow_mut().run(now, hosts, self.context.facts.is_calm.get());
+            fault.into_iter().for_each(|line| self.context.say(line));
+        }
         let mut waker = task::Context::from_waker(Waker::noop());
         let mut is_pending = |task: &mut Task| task.as_mut().poll(&mut waker).is_pending();
         self.tasks.retain_mut(&mut is_pending);
@@ -307,6 +311,11 @@ impl Splits {
 
     pub(crate) fn lose_power(&self, host: HostId) {
         self.factories[host.0 as usize - 1].lose_power();
+        self.context.front_ends.iter().for_each(|it| it.borrow_mut().lose_power(host, self.context.now()));
+    }
+
+    pub(crate) fn heal(&self) {
+        self.context.front_ends.iter().for_each(|front_ends| front_ends.borrow_mut().heal());
     }
 }
 

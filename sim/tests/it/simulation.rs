@@ -157,7 +157,7 @@ fn mixed_runs_restore_recover_and_serve_through_outages_deterministically() {
     let mut missing: Vec<fn(&Outcomes) -> u64> = vec![|o| o.recoveries, |o| o.outages, |o| o.online_restores];
     missing.extend([|o| o.empty_starts, |o| o.foreign_hosts, |o| o.foundings] as [fn(&Outcomes) -> u64; 3]);
     missing.extend([|o| o.seats, |o| o.wipes, |o| o.restored_exports] as [fn(&Outcomes) -> u64; 3]);
-    missing.extend([|o| o.rollbacks, |o| o.orphaned_rollbacks] as [fn(&Outcomes) -> u64; 2]);
+    missing.extend([|o| o.rollbacks, |o| o.orphaned_rollbacks, |o| o.front_end_writes] as [fn(&Outcomes) -> u64; 3]);
     for seed in mixed::FIRST_SEED..mixed::FIRST_SEED + 100 {
         let report = expect_pass(run(seed, Trace::default()), "");
         missing.retain(|count| count(&report.counts.outcomes) == 0);

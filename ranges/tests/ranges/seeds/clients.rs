@@ -1,7 +1,7 @@
-//! The clients: they write, read and scan at random hosts, and never pause.
+//! The clients: they write, read and scan at random hosts and front ends, and never pause.
 
 use super::checker::{Contents, KEYS, Outcome};
-use super::workload::{Host, MILLI, RETRY_NANOS, Workload};
+use super::workload::{Caller, MILLI, RETRY_NANOS, Workload};
 use crate::support::{items, key};
 use longboat_ranges::{Error, Row};
 use longboat_sim::workload::mixed::Feature;
@@ -33,31 +33,31 @@ impl Workload {
 
     /// Returns `None` unless the write is acknowledged.
     async fn write(&self, number: usize) -> Option<()> {
-        let (host, item, began) = (self.any_host()?, self.sim.fresh_number(), self.now());
-        let result = self.on(&host, host.lists.write((key(number), item))).await?;
-        self.record_write(&host, (number, item), began, result)
+        let (caller, item, began) = (self.any_caller()?, self.sim.fresh_number(), self.now());
+        let result = self.at(&caller, caller.lists.write((key(number), item))).await?;
+        self.record_write(&caller, (number, item), began, result)
     }
 
     async fn write_many(&self) -> Option<()> {
-        let (host, began) = (self.any_host()?, self.now());
+        let (caller, began) = (self.any_caller()?, self.now());
         let items = [(); BATCH_ITEMS].map(|()| (self.any_key(), self.sim.fresh_number()));
-        let call = host.lists.write_many(items.map(|(number, item)| (key(number), item)));
+        let call = caller.lists.write_many(items.map(|(number, item)| (key(number), item)));
         let mut lengths = [0; KEYS];
-        for (item @ (number, _), result) in items.into_iter().zip(self.on(&host, call).await?.ok()?) {
+        for (item @ (number, _), result) in items.into_iter().zip(self.at(&caller, call).await?.ok()?) {
             // A restore or a recovery may shorten a list between two items.
             if let Ok(length) = result
                 && self.undisturbed_since.get().is_some_and(|since| since <= began)
             {
                 assert!(std::mem::replace(&mut lengths[number], length) < length, "{items:?} ran out of order");
             }
-            self.count("batched writes", u64::from(self.record_write(&host, item, began, result).is_some()));
+            self.count("batched writes", u64::from(self.record_write(&caller, item, began, result).is_some()));
         }
         Some(())
     }
 
     async fn read_many(&self) -> Option<()> {
-        let (host, began, numbers) = (self.any_host()?, self.now(), [(); BATCH_ITEMS].map(|()| self.any_key()));
-        let lists = self.on(&host, host.lists.read_many(numbers.map(key))).await?.ok()?;
+        let (caller, began, numbers) = (self.any_caller()?, self.now(), [(); BATCH_ITEMS].map(|()| self.any_key()));
+        let lists = self.at(&caller, caller.lists.read_many(numbers.map(key))).await?.ok()?;
         for (number, list) in numbers.into_iter().zip(lists).filter_map(|(number, list)| Some((number, list.ok()?))) {
             self.checker.borrow_mut().record(number, (began, self.now()), Outcome::Read(list));
         }
@@ -66,13 +66,12 @@ impl Workload {
 
     fn record_write(
         &self,
-        host: &Host,
+        caller: &Caller,
         (number, item): (usize, u64),
         began: u64,
         result: Result<usize, Error>,
     ) -> Option<()> {
-        self.sim
-            .say(format!("host {}: writing {item} to key {number} gave {result:?}", host.running.shared.config.host));
+        self.sim.say(format!("{}: writing {item} to key {number} gave {result:?}", caller.name()));
         let outcome = match result {
             Ok(length) => Outcome::Written { item, length },
             Err(Error { may_have_applied: true, .. }) => return None,
@@ -83,30 +82,30 @@ impl Workload {
     }
 
     async fn read(&self, number: usize, is_bounded: bool) -> Option<()> {
-        let host = self.any_host()?;
+        let caller = self.any_caller()?;
         let (lists, began) = match is_bounded {
             true => {
-                let lists = host.lists.with_staleness(Duration::from_nanos(STALENESS_NANOS));
+                let lists = caller.lists.with_staleness(Duration::from_nanos(STALENESS_NANOS));
                 (lists, self.now().saturating_sub(GLOBAL_STALENESS_NANOS))
             }
-            false => (host.lists.clone(), self.now()),
+            false => (caller.lists.clone(), self.now()),
         };
-        let list = self.on(&host, lists.read(key(number))).await?.ok()?;
+        let list = self.at(&caller, lists.read(key(number))).await?.ok()?;
         self.checker.borrow_mut().record(number, (began, self.now()), Outcome::Read(list));
         self.count("reads", 1);
         Some(())
     }
 
     async fn scan(&self) -> Option<Contents> {
-        let scan = async |host: &Host| {
-            let (mut scan, mut rows) = (host.lists.scan(..), Vec::new());
+        let scan = async |caller: &Caller| {
+            let (mut scan, mut rows) = (caller.lists.scan(..), Vec::new());
             while let Some(page) = scan.next_page().await? {
                 rows.extend(page);
             }
             Ok::<_, Error>(rows)
         };
         let began = self.now();
-        let rows = self.attempt("a scan", scan).await?;
+        let rows = self.attempt_anywhere("a scan", scan).await?;
         Some(self.record_rows(began, &rows))
     }
 

@@ -1,4 +1,5 @@
-//! Consumes a watch of all keys at random hosts. After a restore or a recovery it starts over, as the guide says.
+//! Consumes a watch of all keys at random hosts and front ends. After a restore or a recovery it starts over, as the
+//! guide says.
 
 use super::checker::Contents;
 use super::workload::{MILLI, RETRY_NANOS, Workload};
@@ -64,13 +65,13 @@ impl Workload {
         Some(())
     }
 
-    /// Opens the watch at one host, and consumes it for a while.
+    /// Opens the watch at one host or front end, and consumes it for a while.
     async fn consume(&self, name: &str) -> Option<()> {
         let record = |what: &dyn Fn(&mut Watched)| {
             self.subscription.borrow_mut().iter_mut().for_each(|subscription| what(&mut subscription.watched));
         };
-        let host = self.any_host()?;
-        let opened = self.on(&host, host.lists.watch(name, ..)).await?;
+        let caller = self.any_caller()?;
+        let opened = self.at(&caller, caller.lists.watch(name, ..)).await?;
         let mut watch = opened.inspect_err(|error| self.sim.say(format!("opening {name} gave {error:?}"))).ok()?;
         record(&Watched::reopened);
         while self.is_watch_wanted() {
@@ -84,10 +85,10 @@ impl Workload {
                 }
                 None if self.chance(10) => break,
                 None => {
-                    if self.on(&host, watch.ack()).await?.is_ok() {
+                    if self.at(&caller, watch.ack()).await?.is_ok() {
                         record(&Watched::acknowledged);
                     }
-                    self.on(&host, self.sim.pause(ACK_NANOS)).await?;
+                    self.at(&caller, self.sim.pause(ACK_NANOS)).await?;
                 }
             }
         }

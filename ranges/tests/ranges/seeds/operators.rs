@@ -1,6 +1,6 @@
 //! The operators, who split, merge and move ranges. Splits and merges go on during restores and recoveries.
 
-use super::workload::{Host, MILLI, TIMEOUT, Workload};
+use super::workload::{Caller, MILLI, TIMEOUT, Workload};
 use crate::support::key;
 use longboat_ranges::Span;
 use longboat_sim::workload::mixed::Feature;
@@ -40,24 +40,24 @@ impl Workload {
 
     pub(super) async fn split(&self) -> Option<()> {
         let key = key(self.any_key());
-        let split = async |host: &Host| {
-            host.lists.split_at(key.clone()).await?;
-            host.lists.release_boundary(key.clone()).await
+        let split = async |caller: &Caller| {
+            caller.lists.split_at(key.clone()).await?;
+            caller.lists.release_boundary(key.clone()).await
         };
-        self.attempt("a split", split).await
+        self.attempt_anywhere("a split", split).await
     }
 
     async fn merge(&self) -> Option<()> {
         let key = key(self.any_key());
-        let merge = async |host: &Host| {
-            let span = host.lists.list(Span::key(&key)).await?.remove(0).span;
+        let merge = async |caller: &Caller| {
+            let span = caller.lists.list(Span::key(&key)).await?.remove(0).span;
             let Some(boundary) = Some(span.start()).filter(|start| !start.is_empty()).or(span.end()) else {
                 return Ok(());
             };
-            host.lists.release_boundary(boundary).await?;
-            host.lists.merge_at(boundary).await
+            caller.lists.release_boundary(boundary).await?;
+            caller.lists.merge_at(boundary).await
         };
-        self.attempt("a merge", merge).await
+        self.attempt_anywhere("a merge", merge).await
     }
 
     async fn move_replica(&self) -> Option<()> {

@@ -42,6 +42,18 @@ pub(super) struct Host {
     pub(super) lists: Ranges<Lists>,
 }
 
+/// A handle on one incarnation of a host, or in a front end.
+pub(super) struct Caller {
+    host: Option<RunningHost>,
+    pub(super) lists: Ranges<Lists>,
+}
+
+impl Caller {
+    pub(super) fn name(&self) -> String {
+        self.host.as_ref().map_or("a front end".to_owned(), |host| format!("host {}", host.shared.config.host))
+    }
+}
+
 pub(super) struct Workload {
     pub(super) sim: Context,
     pub(super) checker: RefCell<Checker>,
@@ -156,6 +168,35 @@ impl Workload {
             handles.insert(id, Host { running, lists });
         }
         handles.get(&id).cloned()
+    }
+
+    /// Draws a front end for a third of the calls, and otherwise a running host.
+    pub(super) fn any_caller(&self) -> Option<Caller> {
+        if let Some(client) = self.sim.any_front_end().filter(|_| self.chance(333)) {
+            self.count("calls at front ends", 1);
+            let lists = Ranges::of_client(&client, SPACE).unwrap().with_timeout(TIMEOUT);
+            return Some(Caller { host: None, lists });
+        }
+        self.any_host().map(|Host { running, lists }| Caller { host: Some(running), lists })
+    }
+
+    /// Returns `None` if the caller's host stops first.
+    pub(super) async fn at<T>(&self, caller: &Caller, call: impl Future<Output = T>) -> Option<T> {
+        match &caller.host {
+            Some(host) => self.sim.on(&host.shared, call).await,
+            None => Some(call.await),
+        }
+    }
+
+    /// Makes a call at any host or front end. Returns `None` unless it succeeds.
+    pub(super) async fn attempt_anywhere<T, E: Debug>(
+        &self,
+        what: &str,
+        call: impl AsyncFn(&Caller) -> Result<T, E>,
+    ) -> Option<T> {
+        let caller = self.any_caller()?;
+        let outcome = self.at(&caller, call(&caller)).await?;
+        outcome.inspect_err(|error| self.sim.awaits(format!("{what} at {} gave {error:?}", caller.name()))).ok()
     }
 
     /// Returns `None` if the host stops first.

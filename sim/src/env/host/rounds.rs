@@ -215,6 +215,11 @@ impl Incarnation {
         self.jobs.iter_mut().for_each(|job| job.not_before = job.not_before.max(until));
     }
 
+    /// Whether all of the host's workers are paused.
+    pub(crate) fn is_suspended(&self, now: Time) -> bool {
+        self.wakes.iter().all(|wake| wake.paused_until > now)
+    }
+
     /// Runs one round of a worker, and the checks that follow it.
     pub fn run(&mut self, role: Role, now: Time, around: &Surroundings, id: HostId) {
         self.disk.set_now(now);

@@ -3,6 +3,7 @@
 use super::{SplitPlan, Task};
 use crate::check::splits::SplitOracle;
 use crate::env::clock::SimClock;
+use crate::env::front_ends::{self, FrontEnds};
 use crate::env::host::{SimHost, Surroundings};
 use crate::env::network::Network;
 use crate::machines::shard::{KEYS, ROOT};
@@ -10,6 +11,7 @@ use crate::swarm::Swarm;
 use crate::workload::client::Outcomes;
 use crate::workload::mixed::{Feature, Features};
 use longboat_cluster::Node;
+use longboat_cluster::external::ExternalClient;
 use longboat_engine::state::HostShared;
 use longboat_engine::{GroupShared, Starter};
 use longboat_io::Clock;
@@ -50,6 +52,7 @@ pub struct Shared {
     /// Lines for the timeline.
     pub(super) lines: RefCell<Vec<String>>,
     pub(super) features: Features,
+    pub(crate) front_ends: Option<RefCell<FrontEnds>>,
     spawned: RefCell<VecDeque<Task>>,
     clock: Arc<SimClock>,
     timeout_nanos: u64,
@@ -133,6 +136,7 @@ impl Deref for Context {
 
 impl Context {
     pub(super) fn new(plan: &SplitPlan, around: &Surroundings, oracle: Arc<SplitOracle>) -> Self {
+        let front_ends = || RefCell::new(FrontEnds::new(&around.clock, plan.rng.clone().fork()));
         Self(Rc::new(Shared {
             oracle,
             swarm: Arc::clone(&around.swarm),
@@ -145,6 +149,7 @@ impl Context {
             network: Arc::clone(&around.network),
             has_acted: Arc::default(),
             features: plan.features,
+            front_ends: plan.features.has(Feature::FrontEnds).then(front_ends),
             spawned: RefCell::default(),
             facts: Default::default(),
             outcomes: RefCell::default(),
@@ -243,6 +248,7 @@ impl Context {
         total.restored_exports += own.restored_exports;
         total.rollbacks += own.rollbacks;
         total.orphaned_rollbacks += own.orphaned_rollbacks;
+        total.front_end_writes += own.front_end_writes;
     }
 
     /// Adds a line to the timeline.
@@ -286,6 +292,17 @@ impl Context {
 
     pub(crate) fn host(&self, id: HostId) -> Option<RunningHost> {
         self.hosts.borrow().iter().find(|host| host.shared.config.host == id).cloned()
+    }
+
+    /// The client of a front end, if the run has front ends and this front end has connected. Its calls always end.
+    pub fn front_end(&self, number: usize) -> Option<Arc<ExternalClient>> {
+        self.front_ends.as_ref()?.borrow().client(number)
+    }
+
+    /// The same for a random front end.
+    pub fn any_front_end(&self) -> Option<Arc<ExternalClient>> {
+        let number = self.rng().below(front_ends::COUNT as u64);
+        self.front_end(number as usize)
     }
 
     pub(super) fn closing_hosts(&self) -> BTreeSet<HostId> {

@@ -1,10 +1,12 @@
-//! Requests to the sharded store through the engine's `Client`, at random hosts: in sessions, without, and in batches.
+//! Requests to the sharded store through the engine's `Client`, at random hosts and at front ends: in sessions,
+//! without, and in batches.
 //!
 //! Only the client retries. A command is sent to another group only after its group has answered that the key has moved.
 
 use super::context::until;
 use super::{Context, MILLI};
 use crate::check::splits::Floor;
+use crate::env::front_ends;
 use crate::machines::shard::{Append, KEYS, Length, MACHINE, NOT_OWNER, ROOT, ShardMachine};
 use crate::workload::mixed::Feature;
 use longboat_cluster::client::{Client, ClientError, ClientErrorKind, RemoteMachine};
@@ -32,7 +34,7 @@ type Served<S> = Rc<RefCell<BTreeMap<HostId, (Arc<HostShared>, Client<S>)>>>;
 trait Shards: RemoteMachine<Command = Append, Output = u64, Query = u64, Answer = Length> {}
 impl<S: RemoteMachine<Command = Append, Output = u64, Query = u64, Answer = Length>> Shards for S {}
 
-/// The callers, and a task that starts the client service of each new incarnation.
+/// The `callers` at hosts, a caller at each front end, and a task that starts each incarnation's client service.
 pub(super) fn tasks(context: &Context, callers: usize) -> Vec<Task> {
     match context.kind {
         MachineKind::Exclusive => tasks_of::<ShardMachine>(context, callers),
@@ -43,11 +45,13 @@ pub(super) fn tasks(context: &Context, callers: usize) -> Vec<Task> {
 
 fn tasks_of<S: Shards>(context: &Context, callers: usize) -> Vec<Task> {
     let served = Served::<S>::default();
-    let caller = |_| {
-        let caller = Caller { context: context.clone(), served: Rc::clone(&served), routes: [ROOT; KEYS as usize] };
-        Box::pin(caller.run()) as Task
-    };
-    (0..callers).map(caller).chain([Box::pin(serve(context.clone(), Rc::clone(&served))) as Task]).collect()
+    let caller = || Caller { context: context.clone(), served: Rc::clone(&served), routes: [ROOT; KEYS as usize] };
+    let mut tasks = Vec::from_iter((0..callers).map(|_| Box::pin(caller().run()) as Task));
+    if context.has(Feature::FrontEnds) {
+        tasks.extend((0..front_ends::COUNT).map(|number| Box::pin(caller().run_at_front_end(number)) as Task));
+    }
+    tasks.push(Box::pin(serve(context.clone(), Rc::clone(&served))));
+    tasks
 }
 
 async fn serve<S: Shards>(context: Context, served: Served<S>) {
@@ -59,7 +63,8 @@ async fn serve<S: Shards>(context: Context, served: Served<S>) {
                 served.insert(id, (host.shared, clients.client::<S, S>(MACHINE).expect("the name is valid")));
             }
         }
-        if context.is_stopped() { Poll::Ready(()) } else { Poll::Pending }
+        let has_callers = Rc::strong_count(&served) > 1;
+        if has_callers { Poll::Pending } else { Poll::Ready(()) }
     })
     .await;
 }
@@ -76,22 +81,55 @@ impl<S: Shards> Caller<S> {
             let key = self.context.any_key();
             let served = self.context.pick(&self.served.borrow().values().cloned().collect::<Vec<_>>());
             if let Some((host, client)) = served {
-                let (context, choice) = (self.context.clone(), self.context.rng().below(10));
-                let request = async {
-                    match choice {
-                        0..3 => self.read(&client, key).await,
-                        3..7 => self.write(&client, key, 1).await,
-                        7 => self.write(&client.without_sessions(), key, 1).await,
-                        _ => self.write(&client, key, choice - 5).await,
-                    }
-                };
-                context.on(&host, request).await;
+                self.context.clone().on(&host, self.request(&client, key)).await;
             }
             self.context.pause(REQUEST_NANOS).await;
         }
     }
 
-    async fn write(&mut self, client: &Client<S>, key: u8, count: u64) {
+    async fn run_at_front_end(mut self, number: usize) {
+        let context = self.context.clone();
+        let client = || Some(context.front_end(number)?.clients().client::<S, S>(MACHINE).expect("the name is valid"));
+        while !context.is_stopped() {
+            if let Some(client) = client() {
+                let written = self.request(&client, context.any_key()).await;
+                context.outcomes.borrow_mut().front_end_writes += written;
+            }
+            context.pause(REQUEST_NANOS).await;
+        }
+        // After the faults it must reach every group again, with the routes and sessions that it has.
+        for group in context.oracle.live_groups() {
+            while let Some(&key) = context.oracle.keys_of(group).first()
+                && context.oracle.deletion(group).is_none()
+            {
+                self.routes[usize::from(key)] = group;
+                if let Some(client) = client()
+                    && self.write(&client, key, 1).await > 0
+                {
+                    break;
+                }
+                context.awaits(format!("front end {number} cannot write to group {group}"));
+                context.pause(REQUEST_NANOS).await;
+            }
+        }
+    }
+
+    /// Makes a random request, and returns the number of acknowledged writes.
+    async fn request(&mut self, client: &Client<S>, key: u8) -> u64 {
+        let choice = self.context.rng().below(10);
+        match choice {
+            0..3 => {
+                self.read(client, key).await;
+                0
+            }
+            3..7 => self.write(client, key, 1).await,
+            7 => self.write(&client.without_sessions(), key, 1).await,
+            _ => self.write(client, key, choice - 5).await,
+        }
+    }
+
+    /// Returns the number of acknowledged writes.
+    async fn write(&mut self, client: &Client<S>, key: u8, count: u64) -> u64 {
         let context = self.context.clone();
         let (group, mut floor) = (self.routes[usize::from(key)], context.oracle.floor(key));
         let commands: Vec<_> = (0..count).map(|_| Append { key, serial: context.fresh_number() }).collect();
@@ -100,6 +138,7 @@ impl<S: Shards> Caller<S> {
             [command] => vec![client.propose(group, command, timeout).await],
             batch => client.propose_batch(group, batch, timeout).await,
         };
+        let written = outcomes.iter().flatten().filter(|position| **position != NOT_OWNER).count();
         for (command, outcome) in commands.into_iter().zip(outcomes) {
             match outcome {
                 Ok(NOT_OWNER) => {
@@ -126,6 +165,7 @@ impl<S: Shards> Caller<S> {
                 }
             }
         }
+        written as u64
     }
 
     async fn read(&mut self, client: &Client<S>, key: u8) {

@@ -1,0 +1,86 @@
+//! What an external client has learned from the listings. It has no sockets or threads, so the simulator runs it.
+
+use super::Identity;
+use super::listing::{ListHosts, Listing};
+use crate::{Address, ClusterId};
+use longboat_cluster::rpc::{Losses, Requester};
+use longboat_raft::HostId;
+use parking_lot::{Mutex, RwLock};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+/// The client knows the hosts of this many listings, so that one host with a partial view hides none.
+const LISTINGS_KEPT: usize = 3;
+
+/// The cluster, as one connection knows it.
+#[derive(Debug, Default)]
+pub struct ClusterView {
+    /// The cluster that the application has named.
+    expected: Option<ClusterId>,
+    identity: Mutex<Option<Identity>>,
+    /// The newest is last.
+    listings: RwLock<VecDeque<Listing>>,
+    /// The last endpoint of every host that was ever listed. A host that is cut off or retired lists no others.
+    learned: Mutex<BTreeMap<HostId, Address>>,
+}
+
+impl ClusterView {
+    pub(super) fn new(expected: Option<ClusterId>) -> Self {
+        Self { expected, ..Self::default() }
+    }
+
+    /// Asks `host` for its listing. Silence changes nothing.
+    ///
+    /// # Errors
+    /// As [`ClusterView::bind`].
+    pub async fn list(&self, rpc: &Requester, host: HostId, timeout: Duration) -> Result<(), String> {
+        let Ok(Some(listing)) = rpc.ask(host, &ListHosts, timeout).await else { return Ok(()) };
+        self.bind(listing.identity)?;
+        let endpoints = listing.hosts.iter().filter_map(|(host, address)| Some((*host, address.clone()?)));
+        self.learned.lock().extend(endpoints);
+        let mut listings = self.listings.write();
+        listings.push_back(listing);
+        if listings.len() > LISTINGS_KEPT {
+            listings.pop_front();
+        }
+        Ok(())
+    }
+
+    /// Notes the history that a host serves.
+    ///
+    /// # Errors
+    /// Says why the client must not use that host.
+    pub fn bind(&self, other: Identity) -> Result<(), String> {
+        let mut bound = self.identity.lock();
+        let mut identity = bound.unwrap_or(Identity { cluster: self.expected, ..other });
+        identity.bind(other).map(|()| *bound = Some(identity))
+    }
+
+    /// Whether any host has sent its listing.
+    pub fn has_listing(&self) -> bool {
+        !self.listings.read().is_empty()
+    }
+
+    /// The hosts of the latest listings.
+    pub fn hosts(&self) -> BTreeSet<HostId> {
+        self.listings.read().iter().flat_map(|listing| listing.hosts.keys().copied()).collect()
+    }
+
+    /// The highest finalized feature level in them.
+    pub fn finalized_level(&self) -> u32 {
+        self.listings.read().iter().map(|listing| listing.finalized_level).max().unwrap_or(0)
+    }
+
+    /// The latest losses in them.
+    pub fn losses(&self) -> Losses {
+        self.listings.read().iter().map(|listing| listing.losses).max().unwrap_or_default()
+    }
+
+    pub(super) fn cluster(&self) -> Option<ClusterId> {
+        self.identity.lock().and_then(|identity| identity.cluster)
+    }
+
+    pub(super) fn learned_endpoints(&self) -> BTreeMap<HostId, Address> {
+        self.learned.lock().clone()
+    }
+}
