@@ -114,6 +114,11 @@ pub trait Transport: Send + Sync + 'static {
     /// Replaces connections that have hung. The polling thread calls this four times per election timeout. Optional.
     fn check_connections(&self) {}
 
+    /// The memory in the buffers of all connections, if the replies of calls share their limit with it.
+    fn buffered_bytes_in_all(&self) -> usize {
+        0
+    }
+
     /// Frees empty buffers. The polling thread calls this after a long idle period. Optional.
     fn shrink(&self) {}
 

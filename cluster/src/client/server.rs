@@ -96,7 +96,9 @@ impl Server {
         };
         match admit() {
             Ok((replica, machine, mut request)) => {
-                self.host.calls.spawn_for(request.group, async move {
+                // The endpoint counts an answer only as a reply, so the answer must not wait in a queue.
+                let (group, is_eager) = (request.group, call.is_external() && request.action == Action::Read);
+                let task = async move {
                     let call = match request.action {
                         Action::Locate | Action::Register | Action::Close => Some(call),
                         Action::Read => call.in_turn(Access::Read).await,
@@ -111,7 +113,8 @@ impl Server {
                     }
                     let reply = run(replica, machine, request, remaining - margin).await;
                     call.reply(reply.encode());
-                });
+                };
+                if is_eager { self.host.calls.spawn_eager(group, task) } else { self.host.calls.spawn_for(group, task) }
             }
             Err(failure) => call.reply(Reply::failure(failure).encode()),
         }

@@ -12,7 +12,7 @@ pub enum CallError {
     /// The host has no handler for the service.
     #[error("the host does not offer this service")]
     NoService,
-    /// Too many calls to the host are in flight. The request was not handled.
+    /// Too many calls to the host are in flight. The request has had no effect.
     #[error("too many calls to the host are in flight; try again later")]
     Busy,
     /// The request exceeds the size limit, and was not sent.

@@ -26,6 +26,15 @@ const JOBS_PER_CHECK: usize = 4;
 
 type BoxedFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum TaskKind {
+    Plain,
+    /// It does not count for [`Executor::has_finished`].
+    Listener,
+    /// The thread that wakes it polls it, unless it is being polled.
+    Eager,
+}
+
 pub(super) enum Job {
     Request(Arc<Handler>, Request),
     Reply(Caller, Result<Bytes, CallError>),
@@ -79,9 +88,9 @@ impl Executor {
     }
 
     /// Polls `future` on this thread, and queues it whenever it is woken.
-    pub(super) fn spawn(self: &Arc<Self>, future: impl Future<Output = ()> + Send + 'static, is_awaited: bool) {
+    pub(super) fn spawn(self: &Arc<Self>, future: impl Future<Output = ()> + Send + 'static, kind: TaskKind) {
         let future = Mutex::new(Some(Box::pin(future) as BoxedFuture));
-        let task = Arc::new(Task { future, is_awaited, is_queued: AtomicBool::new(false), executor: Arc::clone(self) });
+        let task = Arc::new(Task { future, kind, is_queued: AtomicBool::new(false), executor: Arc::clone(self) });
         task.run();
         let added = self.state.lock().as_mut().map(|state| state.add(&task));
         if added.is_none() {
@@ -112,8 +121,9 @@ impl Executor {
         // In this order, because a job may spawn a task.
         let is_idle = self.is_idle();
         let tasks = self.state.lock().as_ref().map(|state| state.tasks.clone()).unwrap_or_default();
-        let is_done =
-            |task: Arc<Task>| !task.is_awaited || task.future.try_lock().is_some_and(|future| future.is_none());
+        let is_done = |task: Arc<Task>| {
+            task.kind == TaskKind::Listener || task.future.try_lock().is_some_and(|future| future.is_none())
+        };
         is_idle && tasks.iter().filter_map(Weak::upgrade).all(is_done)
     }
 
@@ -194,8 +204,7 @@ impl Drop for Runner {
 
 pub(super) struct Task {
     future: Mutex<Option<BoxedFuture>>,
-    /// Whether it counts for [`Executor::has_finished`].
-    is_awaited: bool,
+    kind: TaskKind,
     is_queued: AtomicBool,
     executor: Arc<Executor>,
 }
@@ -207,10 +216,13 @@ impl Task {
         drop(future);
     }
 
-    /// Polls the future. A panic ends only this task.
     fn run(self: &Arc<Self>) {
+        self.poll(&mut self.future.lock());
+    }
+
+    /// Polls the future. A panic ends only this task.
+    fn poll(self: &Arc<Self>, slot: &mut Option<BoxedFuture>) {
         let waker = Waker::from(Arc::clone(self));
-        let mut slot = self.future.lock();
         self.is_queued.store(false, Ordering::SeqCst);
         let poll = || {
             let Some(mut future) = slot.take() else { return };
@@ -230,7 +242,11 @@ impl Wake for Task {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        if !self.is_queued.swap(true, Ordering::SeqCst) {
+        if self.kind == TaskKind::Eager
+            && let Some(mut slot) = self.future.try_lock()
+        {
+            self.poll(&mut slot);
+        } else if !self.is_queued.swap(true, Ordering::SeqCst) {
             self.executor.queue([Job::Task(Arc::clone(self))]);
         }
     }

@@ -2,6 +2,8 @@
 //!
 //! Invariants: a client reaches only the services that [`Endpoint::offers`]. A host keeps nothing of a closed connection.
 
+use super::reply_memory::ReplyMemory;
+use super::stripe::Stripe;
 use super::{Calls, Service};
 use bytes::Bytes;
 use longboat_io::Clock;
@@ -63,12 +65,17 @@ impl ExternalCalls {
     }
 
     /// The calls of an endpoint, whose links lead to clients. The handlers and step workers of `host` serve them. No ID of
-    /// a link may be used twice.
-    pub fn of_endpoint(host: &Arc<Calls>, links: Arc<Links>, request_bytes_max: usize) -> Self {
+    /// a link may be used twice. Requests in progress may take `bytes_max`, and so may replies with the links' buffers.
+    pub fn of_endpoint(host: &Arc<Calls>, links: Arc<Links>, bytes_max: usize) -> Self {
         let calls = Arc::new_cyclic(|calls| Calls {
             reply_bytes_max: REPLY_BYTES_MAX,
+            stripes: Box::new([Stripe::new(StoreId(0), 0, ReplyMemory::limited(bytes_max))]),
             workers: host.workers.clone(),
-            endpoint: Some(Endpoint { host: Arc::clone(host), request_bytes: AtomicUsize::new(0), request_bytes_max }),
+            endpoint: Some(Endpoint {
+                host: Arc::clone(host),
+                request_bytes: AtomicUsize::new(0),
+                request_bytes_max: bytes_max,
+            }),
             ..Calls::for_one_thread(calls, Arc::clone(&host.clock), weak(&links))
         });
         Self { calls, links, due: Time::ZERO }

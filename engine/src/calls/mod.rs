@@ -8,7 +8,7 @@
 //!
 //! A full link holds replies back (`backlog`), and then the requests that would make more (`turns`). A slow call is told from a
 //! lost call by `probes`, and a slow host from a lost host by `pings`. The calls between external clients and a host
-//! have their own instances and thread (`external`).
+//! have their own instances and thread (`external`), and one limit for all replies (`reply_memory`).
 
 mod backlog;
 mod error;
@@ -17,6 +17,7 @@ mod external;
 mod peer;
 mod pings;
 mod probes;
+mod reply_memory;
 mod request;
 mod stripe;
 mod turns;
@@ -30,7 +31,7 @@ pub use turns::Access;
 
 use crate::util::{NEVER, Notifier, spread};
 use bytes::Bytes;
-use executor::{Executor, Job};
+use executor::{Executor, Job, TaskKind};
 use external::Endpoint;
 use longboat_io::Clock;
 use longboat_raft::{GroupId, HostId, StoreId, Time};
@@ -41,6 +42,7 @@ use parking_lot::Mutex;
 use peer::{Caller, Peer, Wait};
 use pings::PING_SERVICE;
 use probes::PROBE_SERVICE;
+use reply_memory::ReplyMemory;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -122,7 +124,7 @@ impl Calls {
         Arc::new_cyclic(|calls| Self {
             host,
             reply_bytes_max: reply_bytes_max.max(REPLY_BYTES_MIN),
-            stripes: step_workers.iter().map(|_| Stripe::new(store, incarnation)).collect(),
+            stripes: step_workers.iter().map(|_| Stripe::new(store, incarnation, ReplyMemory::default())).collect(),
             workers: step_workers.iter().cloned().map(|worker| Executor::new(move || worker.notify())).collect(),
             ..Self::for_one_thread(calls, clock, transport)
         })
@@ -141,7 +143,7 @@ impl Calls {
             signalled: AtomicBool::new(false),
             has_stalled_worker: AtomicBool::new(false),
             reply_bytes_max: REPLY_BYTES_MIN,
-            stripes: Box::new([Stripe::new(StoreId(0), 0)]),
+            stripes: Box::new([Stripe::new(StoreId(0), 0, ReplyMemory::default())]),
             poller: executor(),
             workers: Box::new([executor()]),
             endpoint: None,
@@ -244,17 +246,22 @@ impl Calls {
     /// Polls `task` on this thread, and from then on the poller whenever it is woken. It must not block. After the host
     /// has closed, it is dropped instead.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.poller.spawn(task, true);
+        self.poller.spawn(task, TaskKind::Plain);
     }
 
     /// Like [`Calls::spawn`], for a task that only waits for news. A close does not wait for it.
     pub fn spawn_listener(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.poller.spawn(task, false);
+        self.poller.spawn(task, TaskKind::Listener);
     }
 
     /// Like [`Calls::spawn`], on the step worker of `group`. The group needs no replica here.
     pub fn spawn_for(&self, group: GroupId, task: impl Future<Output = ()> + Send + 'static) {
-        self.workers[self.worker_of(group)].spawn(task, true);
+        self.workers[self.worker_of(group)].spawn(task, TaskKind::Plain);
+    }
+
+    /// Like [`Calls::spawn_for`], but whichever thread wakes the task polls it. So no results can pile up before it.
+    pub fn spawn_eager(&self, group: GroupId, task: impl Future<Output = ()> + Send + 'static) {
+        self.workers[self.worker_of(group)].spawn(task, TaskKind::Eager);
     }
 
     /// Resolves after `duration` on the host's clock, or fails with [`RequestError::Stopped`] when the host closes.
@@ -321,14 +328,14 @@ impl Calls {
     /// Returns `None` if a request may begin at once, and otherwise whether it may later.
     fn take_turn(&self, from: HostId, access: Access, wait_max: Duration) -> Option<Pending<bool>> {
         let now = self.clock.now();
-        let wait = |peer: &mut Peer| {
-            (!peer.take_turn(now, access)).then(|| {
+        let wait = |peer: &mut Peer, memory: &mut ReplyMemory| {
+            (!peer.take_turn(now, access, memory)).then(|| {
                 let (pending, turn) = Pending::single();
                 peer.wait_for_turn(access, turn, now.plus_nanos(nanos(wait_max)));
                 pending
             })
         };
-        self.stripe(from).with_known(from, wait)?.inspect(|_| self.signal())
+        self.stripe(from).with_memory(from, wait)?.inspect(|_| self.signal())
     }
 
     /// Queues the reply to a request.
@@ -340,9 +347,11 @@ impl Calls {
         turn: Option<Access>,
         outcome: Result<Bytes, CallError>,
     ) {
-        let reply = |peer: &mut Peer| peer.reply(id, request_bytes, turn, outcome, self.reply_bytes_max);
+        let reply = |peer: &mut Peer, memory: &mut ReplyMemory| {
+            peer.reply(id, request_bytes, turn, outcome, self.reply_bytes_max, memory)
+        };
         self.endpoint.iter().for_each(|endpoint| endpoint.release(request_bytes));
-        if self.stripe(to).with_known(to, reply).is_some() {
+        if self.stripe(to).with_memory(to, reply).is_some() {
             self.signal();
         }
     }

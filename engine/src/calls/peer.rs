@@ -3,6 +3,7 @@
 use super::backlog::Backlog;
 use super::pings::Pings;
 use super::probes::{self, PROBE_SERVICE};
+use super::reply_memory::{ReplyMemory, Usage};
 use super::turns::{Access, Turn, Turns};
 use super::{CallError, PendingCall, Service};
 use crate::util::NEVER;
@@ -144,10 +145,14 @@ impl Peer {
         self.unsent_reply_bytes + self.backlog.bytes()
     }
 
+    pub(super) fn usage(&self) -> Usage {
+        Usage { unsent: self.reply_bytes(), expected: self.turns.iter().map(Turns::expected_bytes).sum() }
+    }
+
     /// The requests that wait for their turn, each with a refusal.
     pub(super) fn refuse_turns(&mut self) -> Vec<(Turn, bool)> {
         let mut refused = Vec::new();
-        self.turns.iter_mut().for_each(|turns| turns.decide(NEVER, true, &mut refused));
+        self.turns.iter_mut().for_each(|turns| turns.decide(NEVER, 0, &mut refused));
         refused
     }
 
@@ -255,8 +260,22 @@ impl Peer {
     }
 
     /// Returns whether a request may begin at once. If not, it should [wait](Self::wait_for_turn).
-    pub(super) fn take_turn(&mut self, now: Time, access: Access) -> bool {
-        self.turns[access as usize].take(now, self.backlog.is_link_full())
+    pub(super) fn take_turn(&mut self, now: Time, access: Access, memory: &mut ReplyMemory) -> bool {
+        self.with_room(access, memory, |turns, room| turns.take(now, room))
+    }
+
+    /// Tells `begin` for how many replies there is room, and counts the requests that it begins.
+    fn with_room<T>(
+        &mut self,
+        access: Access,
+        memory: &mut ReplyMemory,
+        begin: impl FnOnce(&mut Turns, usize) -> T,
+    ) -> T {
+        let (before, turns) = (self.usage(), &mut self.turns[access as usize]);
+        let room = if self.backlog.is_link_full() { 0 } else { memory.room(before, turns.reply_bytes()) };
+        let result = begin(turns, room);
+        memory.replace(before, self.usage());
+        result
     }
 
     pub(super) fn wait_for_turn(&mut self, access: Access, turn: Turn, until: Time) {
@@ -264,8 +283,12 @@ impl Peer {
     }
 
     /// See [`Turns::decide`].
-    pub(super) fn decide_turns(&mut self, now: Time, decided: &mut Vec<(Turn, bool)>) {
-        self.turns.iter_mut().for_each(|turns| turns.decide(now, self.backlog.is_link_full(), decided));
+    pub(super) fn decide_turns(&mut self, now: Time, memory: &mut ReplyMemory, decided: &mut Vec<(Turn, bool)>) {
+        for access in Access::ALL {
+            if self.turns[access as usize].has_waiting() {
+                self.with_room(access, memory, |turns, room| turns.decide(now, room, decided));
+            }
+        }
     }
 
     /// Whether replies or requests wait for the link.
@@ -274,7 +297,7 @@ impl Peer {
     }
 
     /// Queues the reply to an admitted request, which may have had a turn. One that would take the unsent replies
-    /// beyond `unsent_bytes_max` is replaced by an error.
+    /// beyond `unsent_bytes_max` is replaced by an error. So is the reply to a read that does not fit in `memory`.
     pub(super) fn reply(
         &mut self,
         id: CallId,
@@ -282,7 +305,9 @@ impl Peer {
         turn: Option<Access>,
         outcome: Result<Bytes, CallError>,
         unsent_bytes_max: usize,
+        memory: &mut ReplyMemory,
     ) {
+        let (before, is_read) = (self.usage(), matches!(turn, Some(Access::Read | Access::Stream)));
         self.served.remove(&(id.incarnation, id.number));
         self.served_bytes -= request_bytes;
         if let Some(access) = turn {
@@ -290,6 +315,8 @@ impl Peer {
         }
         let room = unsent_bytes_max.saturating_sub(self.reply_bytes());
         let (status, payload) = match outcome {
+            // A read has had no effect, so its caller may treat it as refused.
+            Ok(payload) if is_read && !memory.fits(before, payload.len()) => (CallError::Busy.status(), Bytes::new()),
             Ok(payload) if payload.len() <= room => (0, payload),
             Ok(_) => {
                 self.replaced_replies += 1;
@@ -299,6 +326,7 @@ impl Peer {
         };
         self.unsent_reply_bytes += payload.len();
         self.unsent.push(CallRecord { id, kind: CallKind::Reply { status }, payload });
+        memory.replace(before, self.usage());
     }
 
     pub(super) fn take_unsent(&mut self) -> Vec<CallRecord> {
@@ -317,7 +345,7 @@ mod tests {
         let id = |number| CallId { store: StoreId(2), incarnation: 1, number };
         let mut peer = Peer::default();
         assert!(peer.admit(id(1), Service::Client as u8, 0, NEVER));
-        peer.reply(id(1), 0, None, Ok(Bytes::from_static(b"answer")), usize::MAX);
+        peer.reply(id(1), 0, None, Ok(Bytes::from_static(b"answer")), usize::MAX, &mut ReplyMemory::default());
         peer.answer_probe(Time::ZERO, id(probes::number(Time::ZERO)), &probes::encode([1, 2]), false);
         assert_eq!(peer.take_unsent()[1].payload, probes::encode([1]));
     }

@@ -4,6 +4,7 @@
 
 use super::peer::{Caller, Peer, Wait};
 use super::pings::{PING_NANOS, PING_SERVICE};
+use super::reply_memory::ReplyMemory;
 use super::turns::Turn;
 use super::{CallError, Service};
 use crate::util::NEVER;
@@ -13,6 +14,7 @@ use longboat_transport::wire::{CallId, CallKind, CallRecord};
 use longboat_transport::{Lane, Sent, Transport};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// A frame ends at this size, so that the transport can refuse part of a backlog and appends can interleave.
@@ -45,14 +47,17 @@ struct State {
     /// When to offer the refused replies to the transport again.
     resend_at: Time,
     warn_at: Time,
+    memory: ReplyMemory,
+    /// The peer whose waiting requests are considered first, so that all get the memory in turn.
+    first_in_turn: HostId,
 }
 
 impl Stripe {
-    pub(super) fn new(store: StoreId, incarnation: u64) -> Self {
+    pub(super) fn new(store: StoreId, incarnation: u64, memory: ReplyMemory) -> Self {
         Self {
             ping_id: CallId { store, incarnation, number: 0 },
             has_silent: AtomicBool::new(false),
-            state: Mutex::new(Some(State::default())),
+            state: Mutex::new(Some(State { memory, ..State::default() })),
         }
     }
 
@@ -68,6 +73,11 @@ impl Stripe {
     /// The same, but also `None` if there has been no call to or from the peer.
     pub(super) fn with_known<T>(&self, host: HostId, f: impl FnOnce(&mut Peer) -> T) -> Option<T> {
         self.with(|state| state.peers.get_mut(&host).map(f))?
+    }
+
+    /// The same, with the memory for the replies of all peers.
+    pub(super) fn with_memory<T>(&self, host: HostId, f: impl FnOnce(&mut Peer, &mut ReplyMemory) -> T) -> Option<T> {
+        self.with(|state| state.peers.get_mut(&host).map(|peer| f(peer, &mut state.memory)))?
     }
 
     /// Whether a call is one of this incarnation.
@@ -174,7 +184,7 @@ impl Stripe {
                 frames(&records).for_each(|records| self.send(now, transport, to, records));
             }
         }
-        self.decide_turns(now);
+        self.decide_turns(now, transport);
         self.with(|state| {
             let resend = state.peers.values().any(Peer::is_waiting).then_some(state.resend_at);
             [resend, state.expire_at, state.ping_at].into_iter().flatten().min()
@@ -224,11 +234,21 @@ impl Stripe {
     }
 
     /// Begins or refuses the requests that wait for their turn, and reports the replies that did not fit.
-    fn decide_turns(&self, now: Time) {
+    fn decide_turns(&self, now: Time, transport: &dyn Transport) {
         let (mut decided, mut replaced) = (Vec::new(), Vec::new());
+        let in_links = transport.buffered_bytes_in_all();
         self.with(|state| {
+            state.memory.recount(in_links, state.peers.values().map(Peer::usage));
+            for hosts in [(Included(state.first_in_turn), Unbounded), (Unbounded, Excluded(state.first_in_turn))] {
+                for (host, peer) in state.peers.range_mut(hosts) {
+                    let earlier = decided.len();
+                    peer.decide_turns(now, &mut state.memory, &mut decided);
+                    if decided[earlier..].iter().any(|(_, may_begin)| *may_begin) {
+                        state.first_in_turn = HostId(host.0.wrapping_add(1));
+                    }
+                }
+            }
             for (host, peer) in &mut state.peers {
-                peer.decide_turns(now, &mut decided);
                 if peer.replaced_replies > 0 && state.warn_at <= now {
                     state.warn_at = now.plus_nanos(WARNING_NANOS);
                     replaced.push((*host, std::mem::take(&mut peer.replaced_replies)));

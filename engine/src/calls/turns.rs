@@ -5,6 +5,9 @@
 //!
 //! A request may also keep its credit for long, as one to a group without a quorum does. So credits are added while
 //! nothing is answered, and such requests delay the others only briefly.
+//!
+//! An external client's request also needs room in the [memory that all share](super::reply_memory), for a reply like
+//! the recent replies.
 
 use longboat_raft::Time;
 use longboat_rsm::Completion;
@@ -24,6 +27,10 @@ const GAIN_MAX: usize = 16;
 /// How long requests wait without any reply before credits are added. Each further time adds twice as many.
 const STALL_NANOS: u64 = 50_000_000;
 const FIRST_STALL_CREDITS: usize = 4;
+/// How long requests wait without any reply before the requests that have begun give up their room.
+const LAPSE_NANOS: u64 = 250_000_000;
+/// The expected size of a reply is the moving average of about this many.
+const AVERAGED_REPLIES: usize = 8;
 
 /// The requests that share credits. Their replies tend to differ in size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,6 +41,10 @@ pub enum Access {
     Write,
     /// Pages of change streams.
     Stream,
+}
+
+impl Access {
+    pub(super) const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Stream];
 }
 
 /// Tells a waiting request whether it may begin.
@@ -51,22 +62,41 @@ pub(super) struct Turns {
     /// When credits are added, unless there is a reply before.
     stalled_at: Option<Time>,
     stall_credits: usize,
+    /// The expected size of a reply.
+    reply_bytes: usize,
+    /// The requests that have begun, and hold room for their replies.
+    begun: usize,
+    /// When they give it up, unless there is a reply before.
+    lapses_at: Option<Time>,
 }
 
 impl Turns {
-    /// Returns whether a new request may begin at once.
-    pub(super) fn take(&mut self, now: Time, is_link_full: bool) -> bool {
+    pub(super) fn reply_bytes(&self) -> usize {
+        self.reply_bytes
+    }
+
+    /// The expected size of the replies to the requests that have begun.
+    pub(super) fn expected_bytes(&self) -> usize {
+        self.begun * self.reply_bytes
+    }
+
+    /// Returns whether a new request may begin at once. There is `room` for that many replies.
+    pub(super) fn take(&mut self, now: Time, room: usize) -> bool {
         if std::mem::replace(&mut self.idle_at, now.plus_nanos(IDLE_NANOS)) <= now && self.waiting.is_empty() {
             (self.credits, self.stall_credits) = (FIRST_CREDITS, FIRST_STALL_CREDITS);
             self.waiting.shrink_to_fit();
         }
-        let may_begin = !is_link_full && self.waiting.is_empty() && self.credits > 0;
+        let may_begin = room > 0 && self.waiting.is_empty() && self.credits > 0;
         self.credits -= usize::from(may_begin);
+        self.begun += usize::from(may_begin);
         may_begin
     }
 
     /// Queues a request that may not.
     pub(super) fn wait(&mut self, turn: Turn, until: Time) {
+        if self.waiting.is_empty() {
+            (self.stalled_at, self.lapses_at) = (None, None);
+        }
         self.refuse_at = self.refuse_at.min(until);
         self.waiting.push_back((turn, until));
     }
@@ -81,19 +111,25 @@ impl Turns {
         self.credits += if self.credits < self.waiting.len() { gain } else { 1 };
         self.credits = self.credits.min(WINDOW_BYTES / bytes.max(1)).min(SAVED_CREDITS_MAX.max(self.waiting.len()));
         (self.stalled_at, self.stall_credits) = (None, gain);
+        self.reply_bytes = (self.reply_bytes * (AVERAGED_REPLIES - 1) + bytes) / AVERAGED_REPLIES;
+        (self.begun, self.lapses_at) = (self.begun.saturating_sub(1), None);
     }
 
     /// Moves the requests that begin or are refused now to `decided`.
-    pub(super) fn decide(&mut self, now: Time, is_link_full: bool, decided: &mut Vec<(Turn, bool)>) {
-        if is_link_full || self.waiting.is_empty() {
+    pub(super) fn decide(&mut self, now: Time, room: usize, decided: &mut Vec<(Turn, bool)>) {
+        if *self.lapses_at.get_or_insert(now.plus_nanos(LAPSE_NANOS)) <= now {
+            (self.begun, self.lapses_at) = (0, None);
+        }
+        if room == 0 {
             self.stalled_at = None;
         } else {
             if *self.stalled_at.get_or_insert(now.plus_nanos(STALL_NANOS)) <= now {
                 self.credits += self.stall_credits.min(self.waiting.len());
                 (self.stalled_at, self.stall_credits) = (None, self.stall_credits.saturating_mul(2));
             }
-            let count = self.credits.min(self.waiting.len());
+            let count = self.credits.min(self.waiting.len()).min(room);
             self.credits -= count;
+            self.begun += count;
             decided.extend(self.waiting.drain(..count).map(|(turn, _)| (turn, true)));
         }
         if self.refuse_at <= now {

@@ -34,6 +34,7 @@ mod pipeline;
 mod reads;
 mod replace;
 mod replies;
+mod reply_memory;
 mod save_queue;
 mod single_host;
 mod slices;

@@ -24,13 +24,13 @@ const UNANSWERED: u8 = 4;
 const PROBE: CallKind = CallKind::Request { service: 8, timeout_nanos: 0 };
 
 /// A host that passes the requests that have their turn to the test.
-struct Server {
-    single: SingleHost,
-    begun: Arc<Mutex<Vec<Request>>>,
+pub(crate) struct Server {
+    pub(crate) single: SingleHost,
+    pub(crate) begun: Arc<Mutex<Vec<Request>>>,
 }
 
 impl Server {
-    fn with_requests(count: u64, timeout_nanos: u64) -> Self {
+    pub(crate) fn with_requests(count: u64, timeout_nanos: u64) -> Self {
         // Twice this may wait for the link.
         let config = EngineConfig { log_memory_bytes_max: 128 << 20, ..SingleHost::engine() };
         let (mut single, begun) = (SingleHost::temporary_with(config), Arc::<Mutex<Vec<Request>>>::default());
@@ -60,7 +60,7 @@ impl Server {
         count
     }
 
-    fn pass(&mut self, millis: u64) {
+    pub(crate) fn pass(&mut self, millis: u64) {
         self.single.sleep(millis);
         (0..3).for_each(|_| self.single.poll());
     }

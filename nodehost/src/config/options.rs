@@ -126,8 +126,9 @@ pub struct EndpointOptions {
     /// limit on open files. Default: 4,096. Range: 0 to 1,000,000.
     pub clients_max: usize,
     /// The memory for all external clients. Requests in progress get half, and further ones are retried by their clients.
-    /// Unread replies and partly received requests get the other half, and the connections with the most are closed beyond
-    /// that. Default: 256 MiB. Range: 64 MiB to 1 TiB.
+    /// Unread replies and partly received requests get the other half. Requests wait until their replies are likely to
+    /// fit, and a read whose reply does not fit is retried. If that is not enough, the connections with the most are
+    /// closed. Default: 256 MiB. Range: 64 MiB to 1 TiB.
     pub memory_bytes_max: u64,
 }
 

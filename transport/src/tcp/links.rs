@@ -225,6 +225,10 @@ impl Transport for Links {
         }
     }
 
+    fn buffered_bytes_in_all(&self) -> usize {
+        self.state.lock().links.values().map(Link::buffered_bytes).sum()
+    }
+
     fn stats(&self) -> TransportStats {
         TransportStats::default()
     }

@@ -3,14 +3,16 @@
 use super::external::{bag, start};
 use super::machines::Bag;
 use super::{GROUP, count, failure};
-use bytes::Bytes;
+use bytes::{BufMut, Bytes, BytesMut};
 use longboat::*;
 use longboat_cluster::client::message::{Action, Items, Request};
 use longboat_engine::calls::Service;
 use longboat_transport::tcp::links::FrameReader;
-use longboat_transport::wire::{CallId, CallKind, CallRecord};
+use longboat_transport::wire::CallRecord;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use testkit::*;
 
@@ -113,18 +115,70 @@ fn clients_that_hold_too_much_memory_are_closed_and_others_are_served() {
     let streams = Vec::from_iter((0..4).map(|_| greeted(&hosts[1])));
     streams.iter().for_each(|mut stream| drop(stream.write_all(&partial)));
     wait_for("the limit", || hosts[1].external_clients() <= 3);
-    drop(streams);
-
-    // It never reads, and each reply has about 900 kB.
-    let queries = Items::from_iter(std::iter::repeat_n(Bytes::from_static(&[0; 8]), 64 << 10));
-    let payload = request(Action::Read, 0, queries).encode("bag");
-    let mut deaf = greeted(&hosts[1]);
-    let mut send = |number| {
-        let kind = CallKind::Request { service: Service::Client as u8, timeout_nanos: 60_000_000_000 };
-        let id = CallId { store: StoreId(0), incarnation: 0, number };
-        deaf.write_all(&frame(&CallRecord::encode(&[CallRecord { id, kind, payload: payload.clone() }])))
-    };
-    (1..=32).for_each(|number| drop(send(number)));
     assert_eq!(bag(&connection).propose(GROUP, &7, TIMEOUT).wait(), Ok(1));
-    wait_for("the end of its connection", || hosts[1].external_clients() == 1);
+}
+
+/// The answers that exist, and the most that have existed at once.
+static ANSWERS: AtomicUsize = AtomicUsize::new(0);
+static ANSWERS_MAX: AtomicUsize = AtomicUsize::new(0);
+
+/// It takes longer to encode than to look up, and has 1 MiB then.
+struct Large;
+
+impl Codec for Large {
+    fn encode(&self, out: &mut BytesMut) {
+        std::thread::sleep(Duration::from_millis(10));
+        out.put_bytes(0, 1 << 20);
+        ANSWERS.fetch_sub(1, Relaxed);
+    }
+
+    fn decode(_: Payload<'_>) -> Result<Self, CodecError> {
+        Ok(Self)
+    }
+}
+
+struct LargeAnswers;
+
+impl StateMachine for LargeAnswers {
+    type Command = ();
+    type Output = ();
+    type Query = ();
+    type Answer = Large;
+
+    fn apply(&mut self, _: Index, (): ()) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn lookup(&self, (): ()) -> Result<Large, MachineError> {
+        // It fills a time slice.
+        std::thread::sleep(Duration::from_millis(3));
+        ANSWERS_MAX.fetch_max(ANSWERS.fetch_add(1, Relaxed) + 1, Relaxed);
+        Ok(Large)
+    }
+
+    fn save(&self, _: &mut dyn Write) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn recover(&mut self, _: &mut dyn Read) -> Result<(), MachineError> {
+        Ok(())
+    }
+}
+
+#[test]
+fn large_answers_wait_in_no_queue_and_all_reach_their_clients() {
+    let hosts = Hosts::with_default_timing(1, |setup| {
+        setup.endpoint();
+        setup.options.endpoint.memory_bytes_max = 64 << 20;
+        setup.config.threads = Threads::Separate;
+        setup.factories.push(Factory::new("large", |_, _| Ok(LargeAnswers)));
+    });
+    hosts[1].serve_clients::<LargeAnswers>("large").unwrap();
+    hosts[1].cluster().init(InitOptions::default().timeout(TIMEOUT)).wait().unwrap();
+    hosts.create(GROUP, "large", &[1]).unwrap();
+    let connections = Vec::from_iter((0..4).map(|_| hosts.external(1)));
+    let clients = Vec::from_iter(connections.iter().map(|it| it.client::<LargeAnswers>("large").unwrap()));
+    let reads = Vec::from_iter(clients.iter().cycle().take(128).map(|client| client.read(GROUP, &(), TIMEOUT)));
+    assert_eq!(reads.into_iter().filter_map(|read| read.wait().ok()).count(), 128);
+    assert!(ANSWERS_MAX.load(Relaxed) <= 8, "{ANSWERS_MAX:?}");
 }

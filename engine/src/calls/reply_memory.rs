@@ -1,0 +1,69 @@
+//! The memory that the replies to all external clients of a host share.
+//!
+//! The size of a reply is unknown until it is made. So requests begin by the size that is expected, and a reply that
+//! does not fit after all is discarded if its request can be repeated.
+//!
+//! Both limits of a peer are a part of what is still free. So peers that read slowly leave room for the others.
+
+/// A peer's replies, with those that are expected, may take this part of the free memory.
+const FREE_DIVISOR: usize = 4;
+/// A peer's next reply is expected to have at most this size, so that peers with smaller replies cannot starve it.
+const NEXT_BYTES_MAX: usize = 1 << 20;
+
+/// The memory of the replies to one peer, or to all.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Usage {
+    /// The replies that have been made.
+    pub(super) unsent: usize,
+    /// The replies to the requests that have begun.
+    pub(super) expected: usize,
+}
+
+impl Usage {
+    fn total(self) -> usize {
+        self.unsent + self.expected
+    }
+}
+
+/// The default has no limit, and is that of the calls between hosts.
+#[derive(Default)]
+pub(super) struct ReplyMemory {
+    bytes_max: Option<usize>,
+    /// Never too low. Only [`ReplyMemory::recount`] lowers the unsent bytes.
+    all: Usage,
+}
+
+impl ReplyMemory {
+    pub(super) fn limited(bytes_max: usize) -> Self {
+        Self { bytes_max: Some(bytes_max), all: Usage::default() }
+    }
+
+    /// Counts anew. `in_links` is the memory of the connections' own buffers.
+    pub(super) fn recount(&mut self, in_links: usize, peers: impl Iterator<Item = Usage>) {
+        if self.bytes_max.is_some() {
+            self.all = Usage { unsent: in_links, expected: 0 };
+            peers.for_each(|peer| self.replace(Usage::default(), peer));
+        }
+    }
+
+    /// Records that a peer has begun or answered requests.
+    pub(super) fn replace(&mut self, before: Usage, after: Usage) {
+        if self.bytes_max.is_some() {
+            self.all.unsent += after.unsent - before.unsent;
+            self.all.expected = (self.all.expected + after.expected).saturating_sub(before.expected);
+        }
+    }
+
+    /// How many requests a peer may begin, if their replies are expected to have `reply_bytes` each.
+    pub(super) fn room(&self, peer: Usage, reply_bytes: usize) -> usize {
+        let Some(bytes_max) = self.bytes_max else { return usize::MAX };
+        let needed = self.all.total() + FREE_DIVISOR * (peer.total() + reply_bytes.min(NEXT_BYTES_MAX));
+        // Each further request also reduces what is free.
+        bytes_max.checked_sub(needed).map_or(0, |spare| 1 + spare / ((FREE_DIVISOR + 1) * reply_bytes.max(1)))
+    }
+
+    /// Whether a reply that has been made may be kept.
+    pub(super) fn fits(&self, peer: Usage, reply_bytes: usize) -> bool {
+        self.bytes_max.is_none_or(|bytes_max| self.all.unsent + peer.unsent + reply_bytes <= bytes_max)
+    }
+}
