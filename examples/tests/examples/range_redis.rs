@@ -262,3 +262,49 @@ fn no_command_runs_before_the_password() {
     }
     assert_eq!([(); 3].map(|()| client.reply().unwrap()), [ok(), bulk("long"), bulk("long")]);
 }
+
+/// The most memory that the process has had, in MiB.
+#[cfg(target_os = "linux")]
+fn peak_mib(process: &Process) -> usize {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", process.pid().as_raw_nonzero())).unwrap();
+    status.split_once("VmHWM:").unwrap().1.split_whitespace().next().unwrap().parse::<usize>().unwrap() >> 10
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn slow_clients_with_pipelines_of_large_reads_take_little_memory() {
+    let (dir, address) = (temp_dir(), free_addresses(1).unwrap()[0]);
+    let (process, mut client) = start(dir.path(), address, "");
+    let value = "v".repeat(1_000_000);
+    (0..8).for_each(|key| assert_eq!(ask(&mut client, &format!("SET {key} {value}")), ok()));
+    let (before, pipeline) = (peak_mib(&process), String::from_iter((0..64).map(|n| format!("GET {}\r\n", n % 8))));
+    let mut clients = Vec::from_iter((0..32).map(|_| Client::connect(address, TIMEOUT).unwrap()));
+    for client in &mut clients {
+        // The server now expects small values.
+        assert_eq!(ask(client, "GET missing"), Reply::Bulk(None));
+        client.send(pipeline.as_bytes()).unwrap();
+    }
+    for turn in (0..32).cycle().take(8 * 32).chain([0; 56]) {
+        assert!(clients[turn].reply().unwrap() == bulk(&value));
+    }
+    let growth = peak_mib(&process) - before;
+    assert!(growth < 384, "{growth} MiB");
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn unfinished_commands_share_the_memory_and_lose_it_to_other_clients() {
+    let (dir, address) = (temp_dir(), free_addresses(1).unwrap()[0]);
+    let (process, mut client) = start(dir.path(), address, "");
+    let (before, mut command) = (peak_mib(&process), Vec::new());
+    Client::write_command(&mut command, &[&vec![b'x'; 1 << 20][..]; 7]);
+    let (unfinished, end) = command.split_at(command.len() - 1);
+    // Together they have 672 MiB, so they are sent only if some of their connections are closed.
+    let mut clients = Vec::from_iter((0..96).map(|_| Client::connect(address, TIMEOUT).unwrap()));
+    clients.iter_mut().for_each(|client| drop(client.send(unfinished)));
+    assert_eq!(ask(&mut client, "SET boat long"), ok());
+    let mut finish = |client: &mut Client| client.send(end).and_then(|()| client.reply()).is_ok();
+    let answered = clients.iter_mut().map(&mut finish).filter(|is_answered| *is_answered).count();
+    let growth = peak_mib(&process) - before;
+    assert!(answered < 96 && growth < 512, "{answered} were answered, with {growth} MiB");
+}

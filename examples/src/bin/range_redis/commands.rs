@@ -1,6 +1,7 @@
 //! Runs Redis commands on the range store.
 
 use crate::cursors::Cursors;
+use crate::memory::{Account, Buffer};
 use crate::replicas::Replicas;
 use crate::{Error, Result};
 use bytes::Bytes;
@@ -16,8 +17,14 @@ use tokio::time::{Instant, timeout_at};
 /// The most keys in a reply to `KEYS` or `SCAN`.
 const KEYS_MAX: usize = 10_000;
 /// The values that one command reads at a time.
-const READS_AT_ONCE: usize = 64;
+const READS_AT_ONCE: usize = 32;
 const REPLY_BYTES_MAX: usize = 64 << 20;
+/// The largest reply with one value.
+pub(crate) const VALUE_REPLY_BYTES: usize = resp::BULK_BYTES_MAX + 64;
+/// The memory for a page of a scan, which has about 1 MiB and one more row, and for a reply with its keys.
+const PAGE_BYTES: usize = 4 << 20;
+/// A smaller reply keeps its spare capacity.
+const SHRUNK_BYTES_MIN: usize = 4 << 10;
 const NOT_AN_INTEGER: &str = "value is not an integer or out of range";
 const OVERFLOW: &str = "increment would overflow";
 
@@ -34,10 +41,12 @@ impl Store {
         Self { kv: kv.with_timeout(timeout), timeout, replicas, cursors: Mutex::default() }
     }
 
-    pub(crate) async fn reply(&self, command: &[Bytes], protocol: Protocol) -> Vec<u8> {
+    /// Runs a command. Before it reads values, it reserves their memory in `account`.
+    pub(crate) async fn reply(&self, command: &[Bytes], protocol: Protocol, account: &mut Account) -> Vec<u8> {
         let arguments: Vec<&[u8]> = command[1..].iter().map(Bytes::as_ref).collect();
         let mut out = Vec::new();
-        let result = self.execute(&command[0].to_ascii_uppercase(), &arguments, protocol, &mut out).await;
+        let result = self.execute(&command[0].to_ascii_uppercase(), &arguments, protocol, account, &mut out).await;
+        out.shrink_to(SHRUNK_BYTES_MIN);
         result.map_or_else(|error| error_reply(&error), |()| out)
     }
 
@@ -54,13 +63,24 @@ impl Store {
     }
 
     /// Appends the reply to one command. If it fails, `out` may have a part of it.
-    async fn execute(&self, name: &[u8], arguments: &[&[u8]], protocol: Protocol, out: &mut Vec<u8>) -> Result {
+    async fn execute(
+        &self,
+        name: &[u8],
+        arguments: &[&[u8]],
+        protocol: Protocol,
+        account: &mut Account,
+        out: &mut Vec<u8>,
+    ) -> Result {
         let kv = &self.kv;
         match (name, arguments) {
-            (b"GET", &[key]) => protocol.write_value(out, kv.get(key).await?.as_deref()),
+            (b"GET", &[key]) => {
+                account.reserve(Buffer::Reply, VALUE_REPLY_BYTES).await;
+                protocol.write_value(out, kv.get(key).await?.as_deref());
+            }
             (b"MGET", keys @ [_, ..]) => {
                 resp::write_array(out, keys.len());
                 for keys in keys.chunks(READS_AT_ONCE) {
+                    account.reserve(Buffer::Reply, out.len() + batch_bytes(keys.len())).await;
                     for value in kv.get_many(keys.iter().copied()).await? {
                         protocol.write_value(out, value?.as_deref());
                     }
@@ -72,6 +92,7 @@ impl Store {
             (b"EXISTS", keys @ [_, ..]) => {
                 let mut count = 0;
                 for keys in keys.chunks(READS_AT_ONCE) {
+                    account.reserve(Buffer::Reply, batch_bytes(keys.len())).await;
                     count += kv.get_many(keys.iter().copied()).await?.all()?.iter().flatten().count();
                 }
                 resp::write_integer(out, count as i64);
@@ -100,14 +121,16 @@ impl Store {
                 let existed = kv.delete_many(keys.iter().copied()).await?.all()?;
                 resp::write_integer(out, existed.into_iter().map(i64::from).sum());
             }
-            (b"KEYS", &[pattern]) => write_keys(out, &self.keys(pattern).await?),
+            (b"KEYS", &[pattern]) => write_keys(out, &self.keys(pattern, account).await?),
             (b"SCAN", [cursor, options @ ..]) => {
+                account.reserve(Buffer::Reply, PAGE_BYTES).await;
                 let (cursor, keys) = self.scan(number(cursor)?, options).await?;
                 resp::write_array(out, 2);
                 resp::write_bulk(out, Some(cursor.to_string().as_bytes()));
                 write_keys(out, &keys);
             }
             (b"DBSIZE", []) => {
+                account.reserve(Buffer::Reply, PAGE_BYTES).await;
                 let (mut scan, mut count) = (kv.scan(..), 0);
                 while let Some(rows) = scan.next_page().await? {
                     count += rows.len();
@@ -177,15 +200,17 @@ impl Store {
         }
     }
 
-    async fn keys(&self, pattern: &[u8]) -> Result<Vec<Vec<u8>>> {
+    async fn keys(&self, pattern: &[u8], account: &mut Account) -> Result<Vec<Vec<u8>>> {
         let (mut scan, mut keys) = (self.kv.scan(matching(pattern)?), Vec::new());
-        while let Some(rows) = scan.next_page().await? {
+        loop {
+            // The reply copies the keys.
+            account.reserve(Buffer::Reply, 2 * keys.iter().map(Vec::len).sum::<usize>() + PAGE_BYTES).await;
+            let Some(rows) = scan.next_page().await? else { return Ok(keys) };
             keys.extend(rows.into_iter().map(|(key, _)| key));
             if keys.len() > KEYS_MAX {
                 return Err(format!("more than {KEYS_MAX} keys match; use a longer prefix, or SCAN").into());
             }
         }
-        Ok(keys)
     }
 
     /// Returns the next cursor, which is 0 at the end, and one page of keys.
@@ -205,6 +230,11 @@ impl Store {
         let rest = scan.remaining();
         Ok((if rest.is_empty() { 0 } else { self.cursors.lock().add(rest.start(), cursor) }, keys))
     }
+}
+
+/// The memory for reading the values of `keys` keys. A batch of several has them both encoded and decoded.
+fn batch_bytes(keys: usize) -> usize {
+    (2 * keys - 1) * resp::BULK_BYTES_MAX
 }
 
 /// Returns the amount that the command adds, if it is an increment or a decrement.

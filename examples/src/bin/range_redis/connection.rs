@@ -1,10 +1,11 @@
 //! Accepts clients, and answers the commands of each in order.
 
 use crate::commands::{Store, error_reply};
+use crate::memory::{Account, Buffer};
 use crate::parser::Parser;
 use crate::password::Password;
 use crate::session::{NOT_AUTHENTICATED, Session};
-use bytes::BytesMut;
+use bytes::{BufMut, BytesMut};
 use longboat_examples::resp::ProtocolError;
 use rustix::process::{Resource, getrlimit};
 use std::io;
@@ -12,15 +13,16 @@ use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, RawFd};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::tcp::ReadHalf;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 static CONNECTIONS: Semaphore = Semaphore::const_new(512);
-/// The bytes that all clients together may send while they do not read their replies.
-static BACKLOG: Semaphore = Semaphore::const_new(256 << 20);
 /// Only commands that were read together can run together.
 const READ_BYTES: usize = 256 << 10;
+/// A connection keeps its buffer after commands of up to this size.
+const KEPT_BYTES_MAX: usize = 16 << 10;
 /// The standard library allows 128, and a client that finds no room tries again only after a second.
 const PENDING_CONNECTIONS_MAX: i32 = 4096;
 /// A client that has yet to send the password may hold a connection for this long, and have this many bytes buffered.
@@ -59,7 +61,7 @@ async fn serve(mut stream: TcpStream, store: &'static Store, password: Option<&'
         return stream.write_all(b"-ERR max number of clients reached\r\n").await;
     };
     stream.set_nodelay(true)?;
-    let mut connection = Connection { stream, input: BytesMut::new(), backlog: None };
+    let mut connection = Connection { stream, input: BytesMut::new(), input_bytes: 0, account: Account::new() };
     let mut parser = Parser::default();
     let mut session = Session::new(store, password);
     if !timeout(LOGIN_TIMEOUT, log_in(&mut connection, &mut parser, &mut session)).await?? {
@@ -71,8 +73,8 @@ async fn serve(mut stream: TcpStream, store: &'static Store, password: Option<&'
         if parsed.is_ok() && session.waiting.is_empty() && connection.receive().await? == 0 {
             return Ok(());
         }
-        while let Some(reply) = session.next_reply().await {
-            connection.send(&reply).await?;
+        while let Some(reply) = session.next_reply(&mut connection.account).await {
+            connection.send(&reply.bytes).await?;
         }
         if session.has_quit {
             return Ok(());
@@ -87,9 +89,9 @@ async fn serve(mut stream: TcpStream, store: &'static Store, password: Option<&'
 async fn log_in(connection: &mut Connection, parser: &mut Parser, session: &mut Session) -> io::Result<bool> {
     while !session.is_authenticated() {
         let parsed = parser.fill(&mut session.waiting, &mut connection.input);
-        if let Some(reply) = session.next_reply().await {
+        if let Some(reply) = session.next_reply(&mut connection.account).await {
             // Unlike `send`, this reads nothing while the client does not read.
-            connection.stream.write_all(&reply).await?;
+            connection.stream.write_all(&reply.bytes).await?;
         } else if session.has_quit || parsed.is_err() {
             return Ok(false);
         } else if connection.input.len() > LOGIN_BYTES_MAX {
@@ -104,44 +106,71 @@ async fn log_in(connection: &mut Connection, parser: &mut Parser, session: &mut 
 struct Connection {
     stream: TcpStream,
     input: BytesMut,
-    /// Accounts for what `send` has added to `input`.
-    backlog: Option<SemaphorePermit<'static>>,
+    /// The size of `input`, and of the commands that were parsed from it, which share its memory.
+    input_bytes: usize,
+    account: Account,
 }
 
 impl Connection {
+    /// Waits for more input. All commands that were parsed must have been answered.
     async fn receive(&mut self) -> io::Result<usize> {
-        if self.backlog.take().is_some() {
-            // The backlog is answered, so free its buffer.
+        let answered_bytes = self.input_bytes - self.input.len();
+        if answered_bytes > KEPT_BYTES_MAX {
             self.input = BytesMut::from(&self.input[..]);
         }
-        self.input.reserve(READ_BYTES);
-        self.stream.read_buf(&mut self.input).await
+        if answered_bytes > 0 {
+            self.input_bytes = self.input.len();
+            self.account.end_overdraft();
+        }
+        self.account.settle(Buffer::Reply, 0);
+        loop {
+            self.account.settle(Buffer::Input, self.input_bytes);
+            let (mut reader, _) = self.stream.split();
+            tokio::select! {
+                biased;
+                ready = reader.readable() => ready?,
+                error = self.account.stalled() => return Err(error),
+            }
+            self.account.reserve(Buffer::Input, self.input_bytes + READ_BYTES).await;
+            if let Some(bytes) = read_now(&mut reader, &mut self.input).await? {
+                self.input_bytes += bytes;
+                self.account.settle(Buffer::Input, self.input_bytes);
+                return Ok(bytes);
+            }
+        }
     }
 
     /// Keeps reading while the write is blocked, because many clients send a whole pipeline before they read a reply.
     async fn send(&mut self, mut reply: &[u8]) -> io::Result<()> {
         let (mut reader, mut writer) = self.stream.split();
+        let mut has_ended = false;
         while !reply.is_empty() {
-            let bytes = tokio::select! {
+            let stalled = self.account.stalled();
+            let read = async {
+                reader.readable().await?;
+                self.account.reserve_within_total(Buffer::Input, self.input_bytes + READ_BYTES).await;
+                read_now(&mut reader, &mut self.input).await
+            };
+            tokio::select! {
                 biased;
                 written = writer.write_buf(&mut reply) => {
                     written?;
-                    continue;
                 }
-                read = reader.read_buf(&mut self.input) => read?,
-            };
-            if bytes == 0 {
-                return writer.write_all(reply).await;
+                read = read, if !has_ended => match read? {
+                    Some(0) => has_ended = true,
+                    bytes => self.input_bytes += bytes.unwrap_or(0),
+                },
+                error = stalled => return Err(error),
             }
-            let Ok(permit) = BACKLOG.try_acquire_many(bytes as u32) else {
-                tracing::warn!("closing a connection that sends too many commands without reading the replies");
-                return Err(io::ErrorKind::OutOfMemory.into());
-            };
-            match &mut self.backlog {
-                Some(backlog) => backlog.merge(permit),
-                None => self.backlog = Some(permit),
-            }
+            self.account.settle(Buffer::Input, self.input_bytes);
         }
+        self.account.settle(Buffer::Reply, 0);
         Ok(())
     }
+}
+
+/// Reads what has arrived, if anything has. It does not wait for the client, since memory is reserved meanwhile.
+async fn read_now(reader: &mut ReadHalf<'_>, input: &mut BytesMut) -> io::Result<Option<usize>> {
+    input.reserve(READ_BYTES);
+    timeout(Duration::ZERO, reader.read_buf(&mut input.limit(READ_BYTES))).await.ok().transpose()
 }

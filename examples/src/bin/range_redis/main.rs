@@ -4,6 +4,7 @@
 mod commands;
 mod connection;
 mod cursors;
+mod memory;
 mod parser;
 mod password;
 mod replicas;

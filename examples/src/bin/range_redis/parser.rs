@@ -7,8 +7,10 @@ use std::collections::VecDeque;
 /// A command's name and arguments, or the limit that it exceeds.
 pub(crate) type Request = Result<Vec<Bytes>, String>;
 
-/// The requests of one connection that are parsed ahead, and so may run at a time. This bounds the memory for their replies.
+/// The requests of one connection that are parsed ahead, and so may run at a time.
 const REQUESTS_MAX: usize = 64;
+/// Nothing is parsed ahead of a command with more words, whose list can take five times the memory of its text.
+const WORDS_AHEAD_MAX: usize = 8;
 /// Any length can be skipped, because that needs no memory.
 const SKIPPED_MAX: usize = isize::MAX as usize;
 
@@ -28,7 +30,8 @@ enum Rest {
 impl Parser {
     /// Moves requests from `input` to `queue`, until the queue is full or it needs more bytes.
     pub(crate) fn fill(&mut self, queue: &mut VecDeque<Request>, input: &mut BytesMut) -> Result<(), ProtocolError> {
-        while queue.len() < REQUESTS_MAX {
+        let is_long = |request: &Request| request.as_ref().is_ok_and(|words| words.len() > WORDS_AHEAD_MAX);
+        while queue.len() < REQUESTS_MAX && !queue.back().is_some_and(is_long) {
             let Some(request) = self.next(input)? else { break };
             queue.push_back(request);
         }

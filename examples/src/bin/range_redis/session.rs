@@ -4,7 +4,8 @@
 //! - A command starts only after each earlier command of the connection that may have the same key has ended.
 //! - If the server has a password, only `AUTH`, `HELLO` and `QUIT` run before the client has sent it.
 
-use crate::commands::{Store, error_reply, is};
+use crate::commands::{Store, VALUE_REPLY_BYTES, error_reply, is};
+use crate::memory::{Account, Buffer};
 use crate::parser::Request;
 use crate::password::Password;
 use bytes::Bytes;
@@ -15,7 +16,24 @@ use tokio::sync::oneshot;
 /// The commands whose first argument is their only key, unless they take several.
 const WITH_ONE_KEY: [&str; 7] = ["GET", "SET", "SETNX", "INCR", "DECR", "INCRBY", "DECRBY"];
 const WITH_KEYS: [&str; 3] = ["DEL", "EXISTS", "MGET"];
+/// Those of them that read their key's value.
+const READS: [&str; 3] = ["GET", "EXISTS", "MGET"];
+/// The reads that start together are expected to return this much, so that a slow client holds little.
+const READ_AHEAD_BYTES: usize = 3 << 20;
 pub(crate) const NOT_AUTHENTICATED: &[u8] = b"-NOAUTH Authentication required.\r\n";
+
+pub(crate) struct Reply {
+    pub(crate) bytes: Vec<u8>,
+    /// The memory of a read that has run ahead. Other replies are small, or count in the connection's account.
+    account: Option<Account>,
+}
+
+/// A command that starts together with others.
+struct Started {
+    command: Vec<Bytes>,
+    account: Option<Account>,
+    sender: oneshot::Sender<Reply>,
+}
 
 pub(crate) struct Session {
     store: &'static Store,
@@ -28,7 +46,9 @@ pub(crate) struct Session {
     /// The requests that have not started.
     pub(crate) waiting: VecDeque<Request>,
     /// The replies to the commands that have started together, in their order.
-    running: VecDeque<oneshot::Receiver<Vec<u8>>>,
+    running: VecDeque<oneshot::Receiver<Reply>>,
+    /// The size of the last reply to a read.
+    read_bytes: usize,
 }
 
 impl Session {
@@ -42,6 +62,7 @@ impl Session {
             has_quit: false,
             waiting: VecDeque::new(),
             running: VecDeque::new(),
+            read_bytes: VALUE_REPLY_BYTES,
         }
     }
 
@@ -50,7 +71,7 @@ impl Session {
     }
 
     /// Returns the next reply, or `None` if all requests are answered or the client has quit.
-    pub(crate) async fn next_reply(&mut self) -> Option<Vec<u8>> {
+    pub(crate) async fn next_reply(&mut self, account: &mut Account) -> Option<Reply> {
         if self.has_quit {
             return None;
         }
@@ -59,21 +80,39 @@ impl Session {
             self.start_together();
         }
         if let Some(reply) = self.running.pop_front() {
-            return Some(reply.await.expect("the task answers each command while this receiver exists"));
+            let reply = reply.await.expect("the task answers each command while this receiver exists");
+            if reply.account.is_some() {
+                self.read_bytes = reply.bytes.len();
+            }
+            return Some(reply);
         }
-        Some(match self.waiting.pop_front()? {
-            Ok(command) => self.execute(&command).await,
-            Err(problem) => error_reply(&problem.into()),
-        })
+        let request = self.waiting.pop_front()?;
+        let bytes = match &request {
+            Ok(command) => self.execute(command, account).await,
+            Err(problem) => error_reply(&problem.as_str().into()),
+        };
+        if request.is_ok_and(|command| is_any(&command, &READS)) {
+            self.read_bytes = bytes.len();
+        }
+        account.settle(Buffer::Reply, bytes.len());
+        Some(Reply { bytes, account: None })
     }
 
-    /// Starts the waiting commands, up to the first that has not exactly one key. Each key gets a task.
+    /// Starts the waiting commands, up to the first that has not exactly one key, or no memory. Each key gets a task.
     fn start_together(&mut self) {
         let mut by_key = BTreeMap::<Bytes, Vec<_>>::new();
-        let count = self.waiting.iter().take_while(|request| request.as_deref().is_ok_and(has_one_key)).count();
-        for command in self.waiting.drain(..count).flatten() {
+        let mut reads = 0..READ_AHEAD_BYTES / self.read_bytes;
+        while let Some(Ok(command)) = self.waiting.front()
+            && has_one_key(command)
+        {
+            let is_read = is_any(command, &READS);
+            let account = if is_read { reads.next().and_then(|_| Account::ahead(VALUE_REPLY_BYTES)) } else { None };
+            if is_read && account.is_none() {
+                break;
+            }
+            let Some(Ok(command)) = self.waiting.pop_front() else { unreachable!("it was just seen") };
             let (sender, reply) = oneshot::channel();
-            by_key.entry(command[1].clone()).or_default().push((command, sender));
+            by_key.entry(command[1].clone()).or_default().push(Started { command, account, sender });
             self.running.push_back(reply);
         }
         for commands in by_key.into_values() {
@@ -81,7 +120,7 @@ impl Session {
         }
     }
 
-    async fn execute(&mut self, command: &[Bytes]) -> Vec<u8> {
+    async fn execute(&mut self, command: &[Bytes], account: &mut Account) -> Vec<u8> {
         let name = command[0].to_ascii_uppercase();
         let arguments: Vec<&[u8]> = command[1..].iter().map(Bytes::as_ref).collect();
         let mut reply = Vec::new();
@@ -115,7 +154,7 @@ impl Session {
             (b"SELECT", [b"0"]) => resp::write_simple(out, "OK"),
             (b"PING", []) => resp::write_simple(out, "PONG"),
             (b"PING" | b"ECHO", &[text]) => resp::write_bulk(out, Some(text)),
-            _ => return self.store.reply(command, self.protocol).await,
+            _ => return self.store.reply(command, self.protocol, account).await,
         }
         reply
     }
@@ -161,17 +200,19 @@ fn write_outcome(out: &mut Vec<u8>, outcome: Result<(), &str>) {
 }
 
 /// Runs the commands of one key, until the connection closes.
-async fn run_in_turn(store: &Store, protocol: Protocol, commands: Vec<(Vec<Bytes>, oneshot::Sender<Vec<u8>>)>) {
-    let (commands, senders): (Vec<_>, Vec<_>) = commands.into_iter().unzip();
-    let mut senders = senders.into_iter();
+async fn run_in_turn(store: &Store, protocol: Protocol, started: Vec<Started>) {
+    let (commands, rest): (Vec<_>, Vec<_>) =
+        started.into_iter().map(|it| (it.command, (it.account, it.sender))).unzip();
+    let mut rest = rest.into_iter();
     for equal in commands.chunk_by(PartialEq::eq) {
         let mut replies = store.add_repeatedly(&equal[0], equal.len()).await.into_iter().flatten();
-        for (command, sender) in equal.iter().zip(&mut senders) {
-            let reply = match replies.next() {
-                Some(reply) => reply,
-                None => store.reply(command, protocol).await,
+        for (command, (mut account, sender)) in equal.iter().zip(&mut rest) {
+            let bytes = match replies.next() {
+                Some(bytes) => bytes,
+                None => store.reply(command, protocol, account.as_mut().unwrap_or(&mut Account::new())).await,
             };
-            if sender.send(reply).is_err() {
+            account.iter_mut().for_each(|account| account.settle(Buffer::Reply, bytes.len()));
+            if sender.send(Reply { bytes, account }).is_err() {
                 return;
             }
         }
@@ -179,6 +220,9 @@ async fn run_in_turn(store: &Store, protocol: Protocol, commands: Vec<(Vec<Bytes
 }
 
 fn has_one_key(command: &[Bytes]) -> bool {
-    let is_any = |names: &[&str]| names.iter().any(|name| is(&command[0], name));
-    command.len() >= 2 && is_any(&WITH_ONE_KEY) || command.len() == 2 && is_any(&WITH_KEYS)
+    command.len() >= 2 && is_any(command, &WITH_ONE_KEY) || command.len() == 2 && is_any(command, &WITH_KEYS)
+}
+
+fn is_any(command: &[Bytes], names: &[&str]) -> bool {
+    names.iter().any(|name| is(&command[0], name))
 }

@@ -1,0 +1,104 @@
+//! The memory for the buffers of all connections: their commands, and their replies.
+//!
+//! A buffer is reserved before it is filled, at the largest size that it can reach.
+//!
+//! Invariant: connections cannot wait for each other forever, because one at a time may overdraw the total. It does so
+//! only until it has answered the commands that it has begun to read.
+
+use std::io;
+use std::time::Duration;
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+const TOTAL_BYTES: usize = 256 << 20;
+/// With less free memory than this, a connection that holds much is closed once its client has stalled for the timeout.
+const SCARCE_BYTES: usize = 2 << 20;
+const HARMLESS_BYTES_MAX: usize = 64 << 10;
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
+
+static FREE: Semaphore = Semaphore::const_new(TOTAL_BYTES);
+static OVERDRAFT: Semaphore = Semaphore::const_new(1);
+
+#[derive(Clone, Copy)]
+pub(crate) enum Buffer {
+    Input,
+    Reply,
+}
+
+/// The memory of one connection, or of one command that runs ahead of the connection's next reply.
+pub(crate) struct Account {
+    /// By [`Buffer`].
+    bytes: [usize; 2],
+    granted: SemaphorePermit<'static>,
+    overdraft: Option<SemaphorePermit<'static>>,
+}
+
+impl Account {
+    pub(crate) fn new() -> Self {
+        Self { bytes: [0; 2], granted: FREE.try_acquire_many(0).expect("it is never closed"), overdraft: None }
+    }
+
+    /// Reserves a reply that is not needed yet, if that leaves half of the total free.
+    pub(crate) fn ahead(bytes: usize) -> Option<Self> {
+        let granted =
+            FREE.try_acquire_many(bytes as u32).ok().filter(|_| FREE.available_permits() >= TOTAL_BYTES / 2)?;
+        Some(Self { bytes: [0, bytes], granted, overdraft: None })
+    }
+
+    /// Waits until `buffer` may grow to `bytes`.
+    pub(crate) async fn reserve(&mut self, buffer: Buffer, bytes: usize) {
+        if self.overdraft.is_some() {
+            self.bytes[buffer as usize] = bytes;
+            return;
+        }
+        tokio::select! {
+            biased;
+            () = self.reserve_within_total(buffer, bytes) => {}
+            overdraft = OVERDRAFT.acquire() => self.overdraft = overdraft.ok(),
+        }
+    }
+
+    /// The same without the overdraft, for a buffer that has no limit of its own.
+    pub(crate) async fn reserve_within_total(&mut self, buffer: Buffer, bytes: usize) {
+        self.bytes[buffer as usize] = bytes;
+        let missing = self.bytes.iter().sum::<usize>().saturating_sub(self.granted.num_permits()) as u32;
+        // Unlike an attempt, a wait may yield to other tasks although memory is free.
+        let granted = match FREE.try_acquire_many(missing) {
+            Ok(granted) => granted,
+            Err(_) => FREE.acquire_many(missing).await.expect("it is never closed"),
+        };
+        self.granted.merge(granted);
+    }
+
+    /// Records the size that `buffer` has, and returns the memory that is not needed.
+    pub(crate) fn settle(&mut self, buffer: Buffer, bytes: usize) {
+        self.bytes[buffer as usize] = bytes;
+        if let Some(spare) = self.granted.num_permits().checked_sub(self.bytes.iter().sum()) {
+            drop(self.granted.split(spare));
+            self.end_overdraft();
+        }
+    }
+
+    /// Lets another connection overdraw the total. The next reservation then also waits for what this account lacks.
+    pub(crate) fn end_overdraft(&mut self) {
+        self.overdraft = None;
+    }
+
+    /// Resolves if a client that makes no progress meanwhile should lose its connection, since others need the memory.
+    pub(crate) fn stalled(&self) -> impl Future<Output = io::Error> + use<> {
+        let holds_much = self.overdraft.is_some() || self.bytes.iter().sum::<usize>() > HARMLESS_BYTES_MAX;
+        async move {
+            if !holds_much {
+                return std::future::pending().await;
+            }
+            loop {
+                tokio::time::sleep(STALL_TIMEOUT).await;
+                if FREE.available_permits() < SCARCE_BYTES {
+                    tracing::warn!(
+                        "closing a stalled connection, because the clients' buffers have reached their limit"
+                    );
+                    return io::ErrorKind::OutOfMemory.into();
+                }
+            }
+        }
+    }
+}
