@@ -127,7 +127,9 @@ impl Error {
                 return Self::new(ErrorKind::Gap, format_args!("group {group} lacks some of its changes; {remedy}"));
             }
             StreamError::TooManyCursors(group) => {
-                let detail = format_args!("group {group} has as many watches as it may have; call unwatch for one");
+                let remedy = "list them with `longboat cluster watches` or `Ranges::watches`, and remove those that \
+                              have no consumer with `longboat cluster unwatch` or `Ranges::unwatch`";
+                let detail = format_args!("group {group} has as many watches as it may have, expired or not; {remedy}");
                 return Self::new(ErrorKind::TooLarge, detail);
             }
             StreamError::Timeout { .. } => ErrorKind::Timeout,

@@ -17,6 +17,7 @@ mod restore;
 mod session;
 mod set;
 mod verify;
+mod watches;
 
 use crate::Outcome;
 use crate::target::RunningHost;
@@ -69,8 +70,12 @@ subcommands! {
     Set(set::Set),
     /// Bring back the groups that have lost their quorum for good. Acknowledged writes may be lost.
     Recover(recover::Recover),
+    /// Remove watches, with the changes that their consumers have not acknowledged.
+    Unwatch(watches::Unwatch),
     /// Compare the state of each group's replicas; fail unless all were compared, and are equal.
     Verify(verify::Verify),
+    /// List the watches of the range store, with their keys and lags; fail if a range does not answer.
+    Watches(watches::Watches),
 }
 
 #[derive(Debug, Args)]

@@ -282,3 +282,9 @@ pub fn cursors(rpc: &Requester, group: GroupId, timeout: Duration) -> CursorCall
     let route = Route::new(rpc, group);
     route.clone().spawn(async move { route.list(timeout).await })
 }
+
+/// The name of the range store's watch that has this cursor, if any. A hash of the watch's span follows that name.
+pub fn watch_name(cursor: &str) -> Option<&str> {
+    let (name, hash) = cursor.rsplit_once('.')?;
+    (hash.len() == 15 && hash.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(name)
+}

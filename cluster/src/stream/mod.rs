@@ -9,7 +9,7 @@ mod service;
 
 pub use backlogs::{Backlogs, limit_backlogs};
 pub use changes::{Change, ChangeStream};
-pub use cursor::{ChangePage, Cursor, CursorOptions, cursors};
+pub use cursor::{ChangePage, Cursor, CursorOptions, cursors, watch_name};
 pub use error::{Gap, StreamError};
 use route::Route;
 pub(crate) use service::serve;

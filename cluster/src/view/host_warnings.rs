@@ -143,12 +143,12 @@ impl HostWarning {
                  repair it, and wait until no group is under-replicated"
             }
             Self::BacklogsLarge { .. } | Self::CursorExpiring(..) => {
-                "start or speed up its consumer, or remove it with `unwatch` (`watches` lists its span) or `Cursor::delete`; \
-                 streams.backlog_bytes_max limits the memory of all of them"
+                "start or speed up its consumer, or remove a watch with `longboat cluster unwatch NAME` and a cursor \
+                 with `Cursor::delete`; streams.backlog_bytes_max limits the memory of all of them"
             }
             Self::CursorExpired(..) => {
-                "remove it with `unwatch` (`watches` lists its span) or `Cursor::delete`; its consumer then creates it again, \
-                 and reads the state anew"
+                "remove a watch with `longboat cluster unwatch NAME` and a cursor with `Cursor::delete`; its consumer \
+                 then creates it again, and reads the state anew"
             }
             Self::Rebuilt(_) => {
                 "before any other host restarts, check that its volume is mounted; if it is not, follow \"A host came back \

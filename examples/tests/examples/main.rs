@@ -13,3 +13,4 @@ mod resources;
 mod restore;
 mod scale;
 mod small;
+mod watches;

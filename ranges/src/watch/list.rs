@@ -1,12 +1,11 @@
 //! Lists the watches of a key space, from the cursors of its ranges.
 
-use super::open::watch_name;
 use crate::call::{Access, Call};
 use crate::error::Error;
 use crate::handle::Ranges;
 use crate::machine::RangeMachine;
 use crate::span::Span;
-use longboat_cluster::stream::cursors;
+use longboat_cluster::stream::{cursors, watch_name};
 use std::collections::BTreeMap;
 
 /// One entry of [`Ranges::watches`].

@@ -230,9 +230,3 @@ fn cursor_name<M: RangeMachine>(name: &str, span: &Span) -> Result<String> {
     std::iter::once(span.start()).chain(span.end()).try_for_each(check_boundary::<M>).map_err(invalid)?;
     Ok(format!("{name}.{:015x}", SipHasher13::new().hash(&encode(span)) >> 4))
 }
-
-/// The name of the watch that has this cursor, if it is one's.
-pub(super) fn watch_name(cursor: &str) -> Option<&str> {
-    let (name, hash) = cursor.rsplit_once('.')?;
-    (hash.len() == 15 && hash.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(name)
-}

@@ -7,7 +7,7 @@ use longboat::{CursorOptions, HostId, StreamError};
 use longboat_ranges::{ErrorKind, Kv, KvCommand, Ranges, Span, Watch};
 use std::pin::Pin;
 use std::time::Duration;
-use testkit::{Hosts, TIMEOUT, restore_with_deleted, temp_dir, until, wait_for};
+use testkit::{Hosts, TIMEOUT, assert_has, restore_with_deleted, temp_dir, until, wait_for};
 
 const BRIEF: Duration = Duration::from_millis(300);
 
@@ -302,6 +302,8 @@ fn a_watch_that_is_refused_as_one_too_many_leaves_nothing_behind() {
     let (hosts, _stores) = start_in_memory(1, manual_store(NEVER));
     let kv = create::<Kv>(&hosts, "kv", 1);
     (0..64).for_each(|number| drop(kv.watch(&format!("w{number}"), "m"..).wait().unwrap()));
-    assert_eq!(kv.watch("refused", ..).wait().unwrap_err().kind, ErrorKind::TooLarge);
+    let refusal = kv.watch("refused", ..).wait().unwrap_err();
+    assert_eq!(refusal.kind, ErrorKind::TooLarge);
+    assert_has(&refusal.to_string(), "`longboat cluster unwatch`");
     assert_eq!(kv.watches().wait().unwrap().len(), 64);
 }

@@ -121,7 +121,7 @@ impl Request {
     pub(crate) fn is_read_only(&self) -> bool {
         match self {
             Self::Status {} | Self::Ping {} | Self::Groups { .. } | Self::Group { .. } | Self::Top { .. } => true,
-            Self::Cluster { name, .. } => matches!(name.as_str(), "groups" | "health" | "hosts" | "ranges"),
+            Self::Cluster { name, .. } => matches!(name.as_str(), "groups" | "health" | "hosts" | "ranges" | "watches"),
             _ => false,
         }
     }

@@ -13,6 +13,7 @@ mod repair;
 mod restore;
 mod verify;
 mod view;
+mod watches;
 
 pub(super) use failure::Failure;
 pub(super) use progress::Progress;
@@ -42,7 +43,9 @@ pub(super) fn execute(host: &NodeHost, name: &str, line: &[u8], reply: &mut Repl
         "restore" => call.run(restore::restore),
         "set" => call.run(repair::set),
         "recover" => call.run(recovery::recover),
+        "unwatch" => call.run(watches::unwatch),
         "verify" => call.run(verify::verify),
+        "watches" => call.run(watches::watches),
         _ => Err(Failure::invalid(format_args!("this host has no cluster request {name:?}"))),
     }
 }
