@@ -21,7 +21,7 @@ mod versions;
 pub use error::{ClientError, ClientErrorKind};
 pub use pending::{PendingRequest, PendingRequests};
 #[doc(hidden)]
-pub use retries::{Place, Rank, Retries, Ticket};
+pub use retries::{Exit, Place, Retries, Ticket};
 pub use server::CommandFilter;
 
 use crate::identity::ClusterRecord;
@@ -112,6 +112,7 @@ impl<S: Machine<Output: Codec, Query: Codec, Answer: Codec>> RemoteMachine for S
 /// | Type name | 64 bytes | `ConfigError` |
 /// | Request, or remote reply | 65,536 items and about 16 MiB | `TooLarge` |
 /// | Commands in sessions, per host and group | 1,024 in flight | They queue |
+/// | Requests to another host, per type | 2,048 in flight | They queue |
 /// | Calls per peer | 16,384 and 64 MiB in flight | They queue |
 /// | Replies that a full link has not taken, per peer | Twice `log_memory_bytes_max`, or 256 MiB if that is more | The reply is logged and counts as lost, so a command without a session may have been applied |
 /// | Cached routes, per type | 262,144 | Idle routes and their sessions are dropped |

@@ -6,7 +6,7 @@
 use super::error::{ClientError, ClientErrorKind, Resumable};
 use super::message::{Action, Cause, Condition, Failure, InSession, Outcomes, Request};
 use super::pending::{Caller, Outcome, Results};
-use super::retries::{Rank, Retries, Ticket};
+use super::retries::{Exit, Place, Rank, Retries, Ticket};
 use super::route::{HeldLease, Kind};
 use super::router::Path;
 use crate::retry::AttemptTimeout;
@@ -17,6 +17,10 @@ use longboat_rsm::RequestError;
 use longboat_rsm::retry::{BACKOFF_MS_MAX, BACKOFF_MS_MIN};
 use std::sync::Arc;
 use std::time::Duration;
+
+/// Why a call times out in a queue that is moving.
+const BACKLOG: &str =
+    "it waited behind earlier calls; there is a backlog, or more calls arrive than the hosts can serve";
 
 /// The times of a call.
 #[derive(Clone, Copy)]
@@ -59,6 +63,35 @@ pub(super) struct Operation {
     may_have_applied: bool,
     results: Results,
     caller: Caller,
+}
+
+/// An attempt's place in the window of its host.
+struct Admission {
+    window: Arc<Retries>,
+    /// `None` if the call has been released from the window's queue, and has yet to take a place.
+    place: Option<Place>,
+    since: Time,
+}
+
+impl Admission {
+    /// Takes a place in `window`, in turn. Returns `false` if the call must queue.
+    fn take(window: &Arc<Retries>, admission: &mut Option<Admission>, now: Time) -> bool {
+        if let Some(other) = admission.take_if(|it| !Arc::ptr_eq(&it.window, window)) {
+            other.end(now);
+        }
+        if admission.is_none() && window.has_queue() {
+            return false;
+        }
+        let place = admission.take().and_then(|it| it.place).or_else(|| window.place());
+        *admission = place.map(|place| Admission { window: Arc::clone(window), place: Some(place), since: now });
+        admission.is_some()
+    }
+
+    /// Lets further calls in.
+    fn end(self, now: Time) {
+        drop(self.place);
+        self.window.answered(now, Duration::from_nanos(now.nanos_since(self.since)));
+    }
 }
 
 /// Where the time of a call went.
@@ -135,11 +168,15 @@ impl Operation {
             failed = self.path.route.lock().obstacle(kind).cloned();
         }
         while !self.request.items.is_empty() {
-            let attempted_at = self.path.now();
+            let (mut attempted_at, mut admission) = (self.path.now(), None);
             let attempt = match failed.take() {
                 Some(failure) => Err(failure),
-                None => self.attempt().await,
+                None => self.attempt(&mut admission).await,
             };
+            if let Some(admission) = admission {
+                attempted_at = admission.since;
+                admission.end(self.path.now());
+            }
             let mut outcomes = attempt.unwrap_or_else(|failure| Outcomes::from_buf([Err(failure)]));
             if outcomes.len() < self.request.items.len() {
                 outcomes.resize(self.request.items.len(), outcomes[0].clone());
@@ -157,7 +194,7 @@ impl Operation {
             }
             self.settle(outcomes.drain(..settled), false);
             let failure = outcomes.iter().find_map(|it| it.as_ref().err()).expect("only a failure is retried");
-            let retries = self.path.route.lock().note_retry(kind, failure);
+            let retries = self.path.note_retry(kind, failure);
             let (paused_at, is_unanswered) = (self.path.now(), is_unanswered(&outcomes));
             let paused = Box::pin(self.pause(&retries, Duration::from_millis(backoff_ms), is_unanswered)).await;
             self.trace.backoff_nanos += self.path.now().nanos_since(paused_at);
@@ -166,8 +203,10 @@ impl Operation {
                 self.settle(outcomes.iter().map(|_| Err(Failure::closed())), false);
             } else if self.path.now() >= self.gives_up_at(is_unanswered) {
                 if retries.has_queue() && retries.is_moving(self.path.now()) {
-                    let detail = "it waited behind earlier calls; the group has a backlog, or gets more calls than it can serve";
-                    outcomes.iter_mut().filter_map(|it| it.as_mut().err()).for_each(|it| it.detail = detail.to_owned());
+                    outcomes
+                        .iter_mut()
+                        .filter_map(|it| it.as_mut().err())
+                        .for_each(|it| it.detail = BACKLOG.to_owned());
                 }
                 self.settle(outcomes.into_iter(), true);
             }
@@ -186,21 +225,36 @@ impl Operation {
     }
 
     /// Waits for `backoff`, or in the queue if many calls retry.
-    async fn pause(&mut self, retries: &Arc<Retries>, backoff: Duration, is_unanswered: bool) -> Result<(), RequestError> {
-        let calls = Arc::clone(self.path.rpc().calls());
-        if !retries.has_queue() && let Some(_place) = retries.place() {
-            return calls.sleep(backoff.min(self.times.left_for_attempts(self.path.now()))).await;
+    async fn pause(
+        &mut self,
+        retries: &Arc<Retries>,
+        backoff: Duration,
+        is_unanswered: bool,
+    ) -> Result<(), RequestError> {
+        let now = self.path.now();
+        if now >= self.gives_up_at(is_unanswered) {
+            return Ok(());
         }
+        if !retries.has_queue()
+            && let Some(_place) = retries.place()
+        {
+            return self.path.rpc().calls().sleep(backoff.min(self.times.left_for_attempts(now))).await;
+        }
+        self.queue(retries, is_unanswered).await.map(drop)
+    }
+
+    async fn queue(&mut self, retries: &Arc<Retries>, is_unanswered: bool) -> Result<Exit, RequestError> {
         let rank = if self.lease.is_some() { Rank::Blocking } else { Rank::Ordinary };
         let Times { began, attempts_end, deadline } = self.times;
         let ticket = Ticket { rank, began, patience_end: self.gives_up_at(is_unanswered), deadline };
-        if retries.queue(&calls, ticket).await? {
+        let exit = retries.queue(self.path.rpc().calls(), ticket).await?;
+        if exit != Exit::Overdue {
             // A wait behind other calls gives the caller no reason to look for another group.
             let attempt_end = self.path.now().plus_nanos(nanos(self.attempt_timeout.within(Duration::MAX)));
             self.unapplied_deadline = self.unapplied_deadline.max(attempt_end);
             self.times.attempts_end = attempts_end.max(attempt_end).min(deadline);
         }
-        Ok(())
+        Ok(exit)
     }
 
     /// A replica logs only its own part of one attempt.
@@ -224,7 +278,7 @@ impl Operation {
     }
 
     /// Sends the remaining items once. An error means that nothing was sent.
-    async fn attempt(&mut self) -> Result<Outcomes, Failure> {
+    async fn attempt(&mut self, admission: &mut Option<Admission>) -> Result<Outcomes, Failure> {
         self.request.check_size()?;
         // Only the group's log can tell what became of an earlier attempt.
         if self.may_have_applied && self.request.condition == Some(Condition::UnlessRetired) {
@@ -252,6 +306,13 @@ impl Operation {
                 found => found?,
             };
             let Some(target) = target else { continue };
+            if let Some(window) = self.path.window(target).filter(|window| !Admission::take(window, admission, now)) {
+                if Box::pin(self.queue(&window, true)).await.map_err(|_| Failure::closed())? == Exit::Overdue {
+                    return Err(Failure::new(Cause::Busy, format!("host {target}: {BACKLOG}")));
+                }
+                *admission = Some(Admission { window, place: None, since: self.path.now() });
+                continue;
+            }
             if confirmed_by != Some(target)
                 && let Some(needs) = self.path.unconfirmed(target, &self.request)
             {

@@ -3,17 +3,24 @@
 //! A few calls retry by themselves. Further calls wait in a queue, where a call costs nothing but a timer. While
 //! nothing is answered, the newest call is released now and then as a probe, since it has the most time left. Each
 //! answer releases two of the oldest calls, so the calls in flight double with each round trip until some are refused.
+//!
+//! A client has a queue for each of thousands of groups. So those queues share their places, and take turns to probe.
 
 use longboat_engine::calls::{Calls, nanos};
 use longboat_raft::Time;
 use longboat_rsm::{Completion, Pending, RequestError};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The calls that may retry by themselves.
+/// The calls that may retry by themselves, for one thing and for all things of a client.
 const PLACES: usize = 4;
+const SHARED_PLACES: usize = 64;
+/// The queues of a client that may probe after each pause, and how long a queue keeps its position for that.
+const SHARED_PROBES: usize = 32;
+const SHARED_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The pause between two probes is an eighth of the time since the last answer, within these bounds.
 const PROBE_PAUSE_MIN: Duration = Duration::from_millis(16);
 const PROBE_PAUSE_MAX: Duration = Duration::from_millis(256);
@@ -22,9 +29,22 @@ const CAUTIOUS_ANSWERS: u32 = 8;
 /// The queue counts as moving for this long after an answer.
 const MOVING: Duration = Duration::from_secs(1);
 
-/// The calls that wait for the same thing.
+/// The calls that wait for the same thing. The default is the budget that a client's queues share.
 #[derive(Debug, Default)]
-pub struct Retries(Mutex<State>);
+pub struct Retries {
+    role: Role,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+enum Role {
+    /// Its places are those of other queues, and its waiters are their probers.
+    #[default]
+    Budget,
+    Within(Arc<Retries>),
+    /// It has this many places, for attempts in flight.
+    Window(usize),
+}
 
 #[derive(Debug, Default)]
 struct State {
@@ -60,95 +80,139 @@ pub struct Ticket {
     pub deadline: Time,
 }
 
+impl Ticket {
+    /// An ordinary call that waits until its deadline.
+    pub fn until(began: Time, deadline: Time) -> Self {
+        Self { rank: Rank::Ordinary, began, patience_end: deadline, deadline }
+    }
+}
+
+/// Why a call has left the queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Exit {
+    /// Another call has been answered.
+    Released,
+    /// The call is to find out whether the obstacle has gone.
+    Probe,
+    /// Its deadline has passed, or its patience has ended.
+    Overdue,
+}
+
 #[derive(Debug)]
 struct Waiter {
     ticket: Ticket,
-    is_released: Arc<Completion<bool>>,
+    exit: Arc<Completion<Exit>>,
 }
 
-/// The right to retry without queueing. Dropping it frees the place.
+/// The right to go on without queueing. Dropping it frees the place.
 #[derive(Debug)]
 pub struct Place(Arc<Retries>);
 
 impl Drop for Place {
     fn drop(&mut self) {
-        self.0.0.lock().places -= 1;
+        self.0.state.lock().places -= 1;
+        self.0.budget().into_iter().for_each(|budget| budget.state.lock().places -= 1);
     }
 }
 
 impl Retries {
-    /// Whether calls are queued.
-    pub fn has_queue(&self) -> bool {
-        !self.0.lock().queue.is_empty()
+    /// A queue that shares `budget` with other queues.
+    pub fn within(budget: &Arc<Self>) -> Arc<Self> {
+        Arc::new(Self { role: Role::Within(Arc::clone(budget)), state: Mutex::default() })
+    }
+
+    /// A queue for the right to have one of `places` attempts in flight.
+    pub(super) fn window(places: usize) -> Arc<Self> {
+        Arc::new(Self { role: Role::Window(places), state: Mutex::default() })
+    }
+
+    fn budget(&self) -> Option<&Arc<Self>> {
+        if let Role::Within(budget) = &self.role { Some(budget) } else { None }
+    }
+
+    pub(super) fn has_queue(&self) -> bool {
+        !self.state.lock().queue.is_empty()
     }
 
     /// Whether a call has been answered lately.
-    pub fn is_moving(&self, now: Time) -> bool {
-        self.0.lock().is_moving(now)
+    pub(super) fn is_moving(&self, now: Time) -> bool {
+        self.state.lock().is_moving(now)
     }
 
     /// Takes a place, unless all are taken.
     pub fn place(self: &Arc<Self>) -> Option<Place> {
-        let mut state = self.0.lock();
-        (state.places < PLACES).then(|| {
-            state.places += 1;
+        let places_max = if let Role::Window(places) = self.role { places } else { PLACES };
+        let (mut state, mut shared) = (self.state.lock(), self.budget().map(|budget| budget.state.lock()));
+        (state.places < places_max && shared.as_ref().is_none_or(|shared| shared.places < SHARED_PLACES)).then(|| {
+            shared.iter_mut().chain([&mut state]).for_each(|state| state.places += 1);
             Place(Arc::clone(self))
         })
     }
 
-    /// Queues a call. Returns `true` once the call is released, and `false` if it has to leave.
+    /// Queues a call.
     ///
     /// # Errors
     /// If the host or connection has closed.
-    pub async fn queue(self: &Arc<Self>, calls: &Arc<Calls>, ticket: Ticket) -> Result<bool, RequestError> {
-        let (outcome, is_released) = Pending::single();
+    pub async fn queue(self: &Arc<Self>, calls: &Arc<Calls>, ticket: Ticket) -> Result<Exit, RequestError> {
+        let (outcome, exit) = Pending::single();
         let (key, had_prober) = {
-            let mut state = self.0.lock();
-            (state.add(Waiter { ticket, is_released }), std::mem::replace(&mut state.has_prober, true))
+            let mut state = self.state.lock();
+            (state.add(Waiter { ticket, exit }), std::mem::replace(&mut state.has_prober, true))
         };
         if !had_prober {
-            calls.spawn_listener(Arc::clone(self).probe(Arc::clone(calls)));
+            calls.spawn_listener(Arc::clone(self).prober(Arc::clone(calls)));
         }
         let timer = calls.sleep(Duration::from_nanos(ticket.deadline.nanos_since(calls.clock().now())));
-        let outcome = futures_lite::future::or(outcome, async { timer.await.map(|()| false) }).await;
-        if outcome != Ok(true) {
-            self.0.lock().queue.remove(&key);
+        let outcome = futures_lite::future::or(outcome, async { timer.await.map(|()| Exit::Overdue) }).await;
+        if !matches!(outcome, Ok(Exit::Released | Exit::Probe)) {
+            self.state.lock().queue.remove(&key);
         }
         outcome
     }
 
     /// Releases the oldest calls, after an attempt that `took` this long has been answered.
     pub fn answered(&self, now: Time, took: Duration) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.answer = Some((now, took));
+        if !state.has_prober {
+            return;
+        }
         state.cautious_answers = state.cautious_answers.saturating_sub(1);
         let first = state.take_oldest(now, took);
         let second = if state.cautious_answers == 0 { state.take_oldest(now, took) } else { None };
         drop(state);
-        first.into_iter().chain(second).for_each(|waiter| waiter.wake(true));
+        first.into_iter().chain(second).for_each(|waiter| waiter.wake(Exit::Released));
+        self.budget().into_iter().for_each(|budget| budget.answered(now, Duration::ZERO));
+    }
+
+    /// Boxed, because a prober queues in turn.
+    fn prober(self: Arc<Self>, calls: Arc<Calls>) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        Box::pin(async move { _ = self.probe(&calls).await })
     }
 
     /// Runs while calls are queued.
-    async fn probe(self: Arc<Self>, calls: Arc<Calls>) {
+    async fn probe(&self, calls: &Arc<Calls>) -> Result<(), RequestError> {
         let mut quiet_since = calls.clock().now();
         loop {
-            let answer = self.0.lock().answer;
+            let answer = self.state.lock().answer;
             let (answered_at, took) = answer.unwrap_or_default();
             quiet_since = quiet_since.max(answered_at);
             let quiet = Duration::from_nanos(calls.clock().now().nanos_since(quiet_since));
-            if calls.sleep((quiet / 8).max(took).clamp(PROBE_PAUSE_MIN, PROBE_PAUSE_MAX)).await.is_err() {
-                return;
+            calls.sleep((quiet / 8).max(took).clamp(PROBE_PAUSE_MIN, PROBE_PAUSE_MAX)).await?;
+            if let Some(budget) = self.budget().filter(|_| self.state.lock().awaits_probe(answer)) {
+                let now = calls.clock().now();
+                budget.queue(calls, Ticket::until(now, now.plus_nanos(nanos(SHARED_WAIT_MAX)))).await?;
             }
-            let (now, mut state) = (calls.clock().now(), self.0.lock());
+            let (now, mut state) = (calls.clock().now(), self.state.lock());
             if state.queue.is_empty() {
                 state.has_prober = false;
-                return;
+                return Ok(());
             }
-            if state.answer == answer {
-                let (impatient, probes) = (state.take_impatient(now), state.take_probes());
+            if state.awaits_probe(answer) {
+                let (impatient, probes) = (state.take_impatient(now), state.take_probes(&self.role));
                 drop(state);
-                impatient.into_iter().for_each(|waiter| waiter.wake(false));
-                probes.for_each(|waiter| waiter.wake(true));
+                impatient.into_iter().for_each(|waiter| waiter.wake(Exit::Overdue));
+                probes.into_iter().for_each(|waiter| waiter.wake(Exit::Probe));
             }
         }
     }
@@ -157,6 +221,11 @@ impl Retries {
 impl State {
     fn is_moving(&self, now: Time) -> bool {
         self.answer.is_some_and(|(at, _)| now.nanos_since(at) < nanos(MOVING))
+    }
+
+    /// Whether calls are queued, and nothing has been answered since `answer`.
+    fn awaits_probe(&self, answer: Option<(Time, Duration)>) -> bool {
+        !self.queue.is_empty() && self.answer == answer
     }
 
     fn add(&mut self, waiter: Waiter) -> (Rank, Time, u64) {
@@ -170,10 +239,13 @@ impl State {
         key
     }
 
+    fn oldest(&mut self) -> impl Iterator<Item = Waiter> {
+        std::iter::from_fn(|| self.queue.pop_first()).map(|(_, waiter)| waiter)
+    }
+
     /// Passes over the calls that would probably run out of time in flight. Their timers end them, with a known outcome.
     fn take_oldest(&mut self, now: Time, took: Duration) -> Option<Waiter> {
-        let mut oldest = std::iter::from_fn(|| self.queue.pop_first()).map(|(_, waiter)| waiter);
-        oldest.find(|Waiter { ticket, .. }| {
+        self.oldest().find(|Waiter { ticket, .. }| {
             // One slow answer must not doom calls that have most of their time left.
             let needed = nanos(2 * took).min(ticket.deadline.nanos_since(ticket.began) / 4);
             ticket.deadline.nanos_since(now) > needed
@@ -186,19 +258,21 @@ impl State {
             return Vec::new();
         }
         let oldest = self.queue.range((Rank::Ordinary, Time::ZERO, 0)..).take(PLACES);
-        let impatient = oldest.filter(|(_, waiter)| waiter.ticket.patience_end <= now);
-        let keys = Vec::from_iter(impatient.map(|(key, _)| *key));
+        let keys = Vec::from_iter(oldest.filter(|(_, waiter)| waiter.ticket.patience_end <= now).map(|(key, _)| *key));
         keys.iter().filter_map(|key| self.queue.remove(key)).collect()
     }
 
-    fn take_probes(&mut self) -> impl Iterator<Item = Waiter> + use<> {
+    fn take_probes(&mut self, role: &Role) -> Vec<Waiter> {
+        if matches!(role, Role::Budget) {
+            return self.oldest().take(SHARED_PROBES).collect();
+        }
         let blocking = self.queue.first_entry().filter(|it| it.key().0 == Rank::Blocking).map(|it| it.remove());
-        blocking.into_iter().chain(self.queue.pop_last().map(|(_, newest)| newest))
+        blocking.into_iter().chain(self.queue.pop_last().map(|(_, newest)| newest)).collect()
     }
 }
 
 impl Waiter {
-    fn wake(self, is_released: bool) {
-        self.is_released.complete(0, std::iter::once(Ok(is_released)));
+    fn wake(self, exit: Exit) {
+        self.exit.complete(0, std::iter::once(Ok(exit)));
     }
 }

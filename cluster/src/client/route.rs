@@ -165,8 +165,8 @@ impl Route {
     }
 
     /// Records why a call must be retried, and returns what paces it.
-    pub(super) fn note_retry(&mut self, kind: Kind, failure: &Failure) -> Arc<Retries> {
-        let retries = self.retries(kind).unwrap_or_default();
+    pub(super) fn note_retry(&mut self, kind: Kind, failure: &Failure, budget: &Arc<Retries>) -> Arc<Retries> {
+        let retries = self.retries(kind).unwrap_or_else(|| Retries::within(budget));
         let cause = if failure.cause.is_transient() { failure.cause } else { Cause::Busy };
         let last_failure = Failure::new(cause, &failure.detail);
         self.troubles.retain(|trouble| trouble.kind != kind);

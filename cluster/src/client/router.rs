@@ -2,7 +2,8 @@
 
 use super::Local;
 use super::message::{Action, Cause, Failure, Reply, Request};
-use super::route::{HeldLease, Route, SharedRoute};
+use super::retries::Retries;
+use super::route::{HeldLease, Kind, Route, SharedRoute};
 use super::route_cache::RouteCache;
 use super::server::{decode, leader_host};
 use super::versions::{CommandVersions, Needs};
@@ -14,14 +15,18 @@ use longboat_engine::config::RANGE_FACTORY_PREFIX;
 use longboat_engine::group::GroupShared;
 use longboat_raft::{GroupId, History, HostId, SessionId, Time};
 use longboat_rsm::Pending;
-use parking_lot::MutexGuard;
+use parking_lot::{Mutex, MutexGuard};
 use std::any::TypeId;
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// The bounds of the timeout of a search or registration, whatever that of the request which starts it.
 const SHARED_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const SHARED_TIMEOUT_MAX: Duration = Duration::from_secs(16);
+
+/// The attempts in flight to each other host. More would only wait there, until they time out with an unknown outcome.
+const WINDOW: usize = 2_048;
 
 /// The routes of a host's or a connection's clients of one state machine type.
 pub(super) struct Router {
@@ -30,6 +35,8 @@ pub(super) struct Router {
     local: Option<Local>,
     pub(super) rpc: Requester,
     routes: RouteCache,
+    retry_budget: Arc<Retries>,
+    windows: Mutex<BTreeMap<HostId, Arc<Retries>>>,
     /// See [`Client::limit_unapplied_retries`](super::Client::limit_unapplied_retries).
     pub(super) patience: OnceLock<Duration>,
     pub(super) versions: CommandVersions,
@@ -48,6 +55,8 @@ impl Router {
         Self {
             name: name.to_owned(),
             routes: RouteCache::new(rpc.local().map_or(1, |host| host.mailboxes.all_step().len())),
+            retry_budget: Arc::default(),
+            windows: Mutex::default(),
             local,
             rpc,
             patience: OnceLock::new(),
@@ -129,6 +138,17 @@ impl Path {
 
     pub(super) fn now(&self) -> Time {
         self.rpc().now()
+    }
+
+    /// Records why a call must be retried, and returns what paces it.
+    pub(super) fn note_retry(&self, kind: Kind, failure: &Failure) -> Arc<Retries> {
+        self.route.lock().note_retry(kind, failure, &self.router.retry_budget)
+    }
+
+    /// What limits the attempts in flight to `target`. This host's own replicas refuse what they cannot serve.
+    pub(super) fn window(&self, target: HostId) -> Option<Arc<Retries>> {
+        let get = || Arc::clone(self.router.windows.lock().entry(target).or_insert_with(|| Retries::window(WINDOW)));
+        (self.rpc().local_id() != Some(target)).then(get)
     }
 
     /// The host for the next attempt: this one if its replica is ready and relays, else the cached one. If there is none, searches
@@ -333,7 +353,11 @@ impl Path {
             match self.ask_any(&AwaitsRestore(self.group), timeout).await.flatten() {
                 Some(false) => {}
                 Some(true) => return unavailable("no host has restored it yet; see `longboat cluster health`"),
-                None => return unavailable("no host has a replica, and the catalog does not say whether it awaits a restore"),
+                None => {
+                    return unavailable(
+                        "no host has a replica, and the catalog does not say whether it awaits a restore",
+                    );
+                }
             }
         }
         if let Some(reason) = rpc.isolation() {

@@ -89,6 +89,8 @@ impl Cache {
 
     fn overlapping(&self, span: &Span) -> impl Iterator<Item = &Route> {
         let before_end = self.0.range::<[u8], _>((Bound::Unbounded, span.bounds().1)).rev();
-        before_end.map(|(_, (route, _))| route).take_while(|route| route.span.end().is_none_or(|end| span.start() < end))
+        before_end
+            .map(|(_, (route, _))| route)
+            .take_while(|route| route.span.end().is_none_or(|end| span.start() < end))
     }
 }

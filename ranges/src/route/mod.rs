@@ -26,7 +26,7 @@ use crate::span::Key;
 use cache::Cache;
 use longboat::{ClientError, ClientErrorKind, GroupId, Postcard};
 use longboat_cluster::Node;
-use longboat_cluster::client::Clients;
+use longboat_cluster::client::{Clients, Exit};
 use longboat_cluster::external::ExternalClient;
 use longboat_cluster::rpc::Requester;
 use longboat_raft::Time;
@@ -231,11 +231,17 @@ impl Router {
 
     /// Pauses, and then learns whether another group has taken over from a frozen or checking one. A silent host delays that
     /// only briefly, since the group itself will tell in the end.
-    async fn wait_for_paused(&self, target: &Target, group: GroupId, turn: &mut Option<Turn>, deadline: &mut Deadline<'_>) -> Result<()> {
+    async fn wait_for_paused(
+        &self,
+        target: &Target,
+        group: GroupId,
+        turn: &mut Option<Turn>,
+        deadline: &mut Deadline<'_>,
+    ) -> Result<()> {
         let detail = format!("group {group} is merging, or checking its keys; see `longboat cluster health`");
         let error = Error::new(ErrorKind::Timeout, detail);
         let turn = turn.get_or_insert_with(|| self.shared.queues.join(Obstacle::Paused(group)));
-        if !turn.has_place() && !turn.wait(deadline).await? {
+        if !turn.has_place() && turn.wait(deadline).await? == Exit::Overdue {
             return Err(error);
         }
         deadline.retry(error).await?;

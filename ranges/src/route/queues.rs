@@ -4,7 +4,7 @@ use super::Deadline;
 use crate::error::{Error, Result};
 use crate::span::Span;
 use longboat::GroupId;
-use longboat_cluster::client::{Place, Rank, Retries, Ticket};
+use longboat_cluster::client::{Exit, Place, Retries, Ticket};
 use longboat_raft::Time;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -21,11 +21,14 @@ pub(super) enum Obstacle {
 }
 
 #[derive(Default)]
-pub(super) struct Queues(Mutex<HashMap<Obstacle, Weak<Retries>>>);
+pub(super) struct Queues {
+    budget: Arc<Retries>,
+    by_obstacle: Mutex<HashMap<Obstacle, Weak<Retries>>>,
+}
 
 impl Queues {
     pub(super) fn join(&self, obstacle: Obstacle) -> Turn {
-        let mut queues = self.0.lock();
+        let mut queues = self.by_obstacle.lock();
         let retries = queues.get(&obstacle).and_then(Weak::upgrade).unwrap_or_else(|| {
             // Each pruning leaves half of the table free, so its cost per insertion is constant.
             if queues.len() == queues.capacity() {
@@ -33,7 +36,7 @@ impl Queues {
                 let live = queues.len();
                 queues.reserve(live);
             }
-            let retries = Arc::default();
+            let retries = Retries::within(&self.budget);
             queues.insert(obstacle, Arc::downgrade(&retries));
             retries
         });
@@ -54,11 +57,11 @@ impl Turn {
         self.place.is_some()
     }
 
-    /// Returns `true` once the request is released from the queue, and `false` at its deadline.
-    pub(super) async fn wait(&self, deadline: &Deadline<'_>) -> Result<bool> {
+    /// Queues the request.
+    pub(super) async fn wait(&self, deadline: &Deadline<'_>) -> Result<Exit> {
         let Deadline { rpc, began, at, .. } = *deadline;
-let ticket = Ticket { rank: Rank::Ordinary, began, patience_end: at, deadline: at };
-self.retries.queue(rpc.calls(), ticket).await.map_err(|_| Error::closed())
+        let ticket = Ticket::until(began, at);
+        self.retries.queue(rpc.calls(), ticket).await.map_err(|_| Error::closed())
     }
 
     /// Releases further requests, since the obstacle has gone or changed.

@@ -10,6 +10,7 @@ use crate::machine::message::Target;
 use crate::span::{Shown, Span};
 use longboat::{Cluster, ClusterError, GroupId};
 use longboat_cluster::Node;
+use longboat_cluster::client::Exit;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,7 +39,7 @@ impl Router {
         queued: &mut Option<(Span, Turn)>,
         deadline: &mut Deadline<'_>,
     ) -> Result<Route> {
-        let (space, mut has_asked_catalog) = (&self.space, false);
+        let (space, mut has_asked_catalog, mut is_probe) = (&self.space, false, false);
         loop {
             let accepts = |route: &Route| target.is_in(&route.span) && !refuted.contains(&route.group);
             let area = {
@@ -53,9 +54,10 @@ impl Router {
             }
             let join = || (area.clone(), self.shared.queues.join(Obstacle::Unknown(area)));
             let (_, turn) = queued.get_or_insert_with(join);
-            if !turn.has_place() {
-                if !turn.wait(deadline).await? {
-                    return Err(self.not_found(target));
+            if !std::mem::take(&mut is_probe) && !turn.has_place() {
+                match turn.wait(deadline).await? {
+                    Exit::Overdue => return Err(self.not_found(target)),
+                    exit => is_probe = exit == Exit::Probe,
                 }
                 continue;
             }

@@ -274,7 +274,11 @@ pub fn calls_that_keep_arriving_through_an_outage_wait_together() {
         scene.cluster.world.inject(GrayFault::Cut(HostId(one), HostId(other)), 8 * SECOND);
     }
     for call in 0..CALLS {
-        open.push(if call % 2 == 0 { scene.begin_write(GROUP, true, TIMEOUT) } else { scene.begin_read(GROUP, TIMEOUT) });
+        open.push(if call % 2 == 0 {
+            scene.begin_write(GROUP, true, TIMEOUT)
+        } else {
+            scene.begin_read(GROUP, TIMEOUT)
+        });
         scene.cluster.pass(MILLI);
     }
     open.retain_mut(|call| scene.check(call).map(|outcome| assert_eq!(outcome, Ok(()))).is_pending());
@@ -282,7 +286,10 @@ pub fn calls_that_keep_arriving_through_an_outage_wait_together() {
     open.into_iter().for_each(|call| assert_eq!(scene.complete(call), Ok(())));
     let sent = scene.cluster.world.around.network.overheard().into_iter().filter(|it| it.from == OUTSIDE);
     let requests: usize = sent.map(|it| it.frame.windows(NAME.len()).filter(|it| *it == NAME.as_bytes()).count()).sum();
-    scene.finish(&[("requests per 100 calls", 100 * requests as u64 / CALLS, 125), ("unfinished calls", unfinished, 100)]);
+    scene.finish(&[
+        ("requests per 100 calls", 100 * requests as u64 / CALLS, 125),
+        ("unfinished calls", unfinished, 100),
+    ]);
 }
 
 /// A replica that is far behind answers the search first, and is local to another client. Neither waits for it.

@@ -45,7 +45,8 @@ impl Child {
         let wait = || std::io::stdin().lines().map_while(Result::ok).count();
         if let Self { host: Some(id), seed: Some(seed), listen: Some(listen), endpoint: Some(endpoint), .. } = *self {
             let is_new = !data_dir(dir, id).exists();
-            let host = builder(id, dir, seed, [listen, endpoint]).extension(RangeStore::new().space::<Kv>(SPACE)).open()?;
+            let host =
+                builder(id, dir, seed, [listen, endpoint]).extension(RangeStore::new().space::<Kv>(SPACE)).open()?;
             if id == HOSTS && is_new {
                 host.cluster().init(longboat::InitOptions::default().new_cluster()).wait()?;
             }
