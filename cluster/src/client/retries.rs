@@ -179,7 +179,8 @@ impl Retries {
         }
         state.cautious_answers = state.cautious_answers.saturating_sub(1);
         let first = state.take_oldest(now, took);
-        let second = if state.cautious_answers == 0 { state.take_oldest(now, took) } else { None };
+        let is_crowded = matches!(self.role, Role::Window(places) if 2 * state.places > places);
+        let second = if state.cautious_answers == 0 && !is_crowded { state.take_oldest(now, took) } else { None };
         drop(state);
         first.into_iter().chain(second).for_each(|waiter| waiter.wake(Exit::Released));
         self.budget().into_iter().for_each(|budget| budget.answered(now, Duration::ZERO));
