@@ -28,6 +28,7 @@ mod merged_ids;
 mod merges;
 mod missed_rebuild;
 mod monitoring;
+mod open_loop;
 mod operations;
 mod outages;
 mod outdated;
