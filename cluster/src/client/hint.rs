@@ -1,9 +1,20 @@
 //! Takes a leader's host from a caller that has asked the hosts itself, which saves its first request a search.
+//! Also takes that caller's word that queued calls have a better way.
 
 use super::Clients;
-use longboat_raft::{GroupId, History, HostId};
+use longboat_raft::{GroupId, History, HostId, Time};
 
 impl Clients {
+    /// Has the queued calls of the clients of `name` for `group` time out, if they began before `time` and cannot have
+    /// been applied.
+    #[doc(hidden)]
+    pub fn dismiss_queued(&self, name: &str, group: GroupId, time: Time) {
+        let route =
+            self.routers.lock().iter().find(|(_, it)| it.name == name).and_then(|(_, it)| it.known_route(group));
+        let queues = route.map(|route| route.lock().all_retries()).unwrap_or_default();
+        queues.iter().for_each(|retries| retries.dismiss(time));
+    }
+
     /// Sends the next request of the clients of `name` for `group` to `leader`, if they know nothing about the group.
     /// A wrong host costs an attempt.
     #[doc(hidden)]

@@ -244,15 +244,22 @@ impl Operation {
     }
 
     async fn queue(&mut self, retries: &Arc<Retries>, is_unanswered: bool) -> Result<Exit, RequestError> {
+        // A number that no attempt has used would only block its session.
+        self.lease.take_if(|_| !self.may_have_applied);
         let rank = if self.lease.is_some() { Rank::Blocking } else { Rank::Ordinary };
         let Times { began, attempts_end, deadline } = self.times;
         let ticket = Ticket { rank, began, patience_end: self.gives_up_at(is_unanswered), deadline };
         let exit = retries.queue(self.path.rpc().calls(), ticket).await?;
-        if exit != Exit::Overdue {
-            // A wait behind other calls gives the caller no reason to look for another group.
-            let attempt_end = self.path.now().plus_nanos(nanos(self.attempt_timeout.within(Duration::MAX)));
-            self.unapplied_deadline = self.unapplied_deadline.max(attempt_end);
-            self.times.attempts_end = attempts_end.max(attempt_end).min(deadline);
+        let now = self.path.now();
+        match exit {
+            // A wait behind calls that are served gives the caller no reason to look for another group.
+            Exit::Released => {
+                let attempt_end = now.plus_nanos(nanos(self.attempt_timeout.within(Duration::MAX)));
+                self.unapplied_deadline = self.unapplied_deadline.max(attempt_end);
+                self.times.attempts_end = attempts_end.max(attempt_end).min(deadline);
+            }
+            Exit::Probe => {}
+            Exit::Overdue => self.unapplied_deadline = self.unapplied_deadline.min(now),
         }
         Ok(exit)
     }

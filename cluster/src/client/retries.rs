@@ -54,6 +54,10 @@ struct State {
     last_number: u64,
     has_prober: bool,
     cautious_answers: u32,
+    /// When the last released call began.
+    released: Option<Time>,
+    /// The longest of the recent attempts. It fades with each answer.
+    slowest: Duration,
     /// When the last answer came, and how long its attempt took.
     answer: Option<(Time, Duration)>,
 }
@@ -94,7 +98,7 @@ pub enum Exit {
     Released,
     /// The call is to find out whether the obstacle has gone.
     Probe,
-    /// Its deadline has passed, or its patience has ended.
+    /// Its deadline has passed, its patience has ended, or it was dismissed.
     Overdue,
 }
 
@@ -173,17 +177,27 @@ impl Retries {
     /// Releases the oldest calls, after an attempt that `took` this long has been answered.
     pub fn answered(&self, now: Time, took: Duration) {
         let mut state = self.state.lock();
-        state.answer = Some((now, took));
+        (state.answer, state.slowest) = (Some((now, took)), took.max(state.slowest / 8 * 7));
         if !state.has_prober {
             return;
         }
         state.cautious_answers = state.cautious_answers.saturating_sub(1);
-        let first = state.take_oldest(now, took);
+        let first = state.take_oldest(now);
         let is_crowded = matches!(self.role, Role::Window(places) if 2 * state.places > places);
-        let second = if state.cautious_answers == 0 && !is_crowded { state.take_oldest(now, took) } else { None };
+        let second = if state.cautious_answers == 0 && !is_crowded { state.take_oldest(now) } else { None };
         drop(state);
         first.into_iter().chain(second).for_each(|waiter| waiter.wake(Exit::Released));
         self.budget().into_iter().for_each(|budget| budget.answered(now, Duration::ZERO));
+    }
+
+    /// Tells the ordinary calls that began before `time` to leave.
+    pub(super) fn dismiss(&self, time: Time) {
+        let mut state = self.state.lock();
+        let early = state.queue.range((Rank::Ordinary, Time::ZERO, 0)..(Rank::Ordinary, time, 0));
+        let keys = Vec::from_iter(early.map(|(key, _)| *key));
+        let dismissed = Vec::from_iter(keys.iter().filter_map(|key| state.queue.remove(key)));
+        drop(state);
+        dismissed.into_iter().for_each(|waiter| waiter.wake(Exit::Overdue));
     }
 
     /// Boxed, because a prober queues in turn.
@@ -232,25 +246,30 @@ impl State {
     fn add(&mut self, waiter: Waiter) -> (Rank, Time, u64) {
         self.last_number += 1;
         let key = (waiter.ticket.rank, waiter.ticket.began, self.last_number);
-        // Only a call that has been refused goes to the front.
-        if self.queue.first_key_value().is_some_and(|(first, _)| key < *first) {
+        // A call that is as old as a released call has been refused.
+        if Some(waiter.ticket.began) <= self.released {
             self.cautious_answers = CAUTIOUS_ANSWERS;
         }
         self.queue.insert(key, waiter);
         key
     }
 
-    fn oldest(&mut self) -> impl Iterator<Item = Waiter> {
-        std::iter::from_fn(|| self.queue.pop_first()).map(|(_, waiter)| waiter)
-    }
-
-    /// Passes over the calls that would probably run out of time in flight. Their timers end them, with a known outcome.
-    fn take_oldest(&mut self, now: Time, took: Duration) -> Option<Waiter> {
-        self.oldest().find(|Waiter { ticket, .. }| {
-            // One slow answer must not doom calls that have most of their time left.
-            let needed = nanos(2 * took).min(ticket.deadline.nanos_since(ticket.began) / 4);
-            ticket.deadline.nanos_since(now) > needed
-        })
+    /// The oldest call that has twice the time that attempts take, or else the newest call. A call that ran out of time
+    /// in flight would end with an unknown outcome, and release no further call.
+    fn take_oldest(&mut self, now: Time) -> Option<Waiter> {
+        let mut from = (Rank::Blocking, Time::ZERO, 0);
+        let key = loop {
+            let Some((key, Waiter { ticket, .. })) = self.queue.range(from..).next() else {
+                break *self.queue.last_key_value()?.0;
+            };
+            match nanos(2 * self.slowest).saturating_sub(ticket.deadline.nanos_since(now)) {
+                0 => break *key,
+                // Most calls have the same timeout.
+                lacking => from = (ticket.rank, ticket.began.plus_nanos(lacking), 0),
+            }
+        };
+        self.released = Some(key.1);
+        self.queue.remove(&key)
     }
 
     /// Only a few leave at a time. Most likely they find no other way, and return.
@@ -265,7 +284,8 @@ impl State {
 
     fn take_probes(&mut self, role: &Role) -> Vec<Waiter> {
         if matches!(role, Role::Budget) {
-            return self.oldest().take(SHARED_PROBES).collect();
+            let oldest = std::iter::from_fn(|| self.queue.pop_first()).take(SHARED_PROBES);
+            return oldest.map(|(_, waiter)| waiter).collect();
         }
         let blocking = self.queue.first_entry().filter(|it| it.key().0 == Rank::Blocking).map(|it| it.remove());
         blocking.into_iter().chain(self.queue.pop_last().map(|(_, newest)| newest)).collect()

@@ -179,8 +179,16 @@ impl Route {
         self.troubles.iter().find(|trouble| trouble.kind == kind).map(|trouble| Arc::clone(&trouble.retries))
     }
 
-    /// Why calls of this kind are queued, if they are. A new call must then queue behind them.
+    pub(super) fn all_retries(&self) -> Vec<Arc<Retries>> {
+        self.troubles.iter().map(|trouble| Arc::clone(&trouble.retries)).collect()
+    }
+
+    /// Why calls of this kind are queued, if they are. A new call must then queue behind them, unless it has a
+    /// condition of its own, which the group may well meet.
     pub(super) fn obstacle(&self, kind: Kind) -> Option<&Failure> {
+        if matches!(kind, Kind::BoundedRead | Kind::ConditionalWrite) {
+            return None;
+        }
         let trouble = self.troubles.iter().find(|trouble| trouble.kind == kind && trouble.retries.has_queue())?;
         Some(&trouble.last_failure)
     }

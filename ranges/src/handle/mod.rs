@@ -231,7 +231,6 @@ impl<M: RangeMachine> Ranges<M> {
         proposal: Proposal<M>,
         deadline: &mut Deadline<'_>,
     ) -> Result<(GroupId, Vec<u8>)> {
-        let frees_space = matches!(proposal, Proposal::FreesSpace(_));
         let attempt = move |group, deadline: &Deadline<'_>| {
             let timeout = deadline.remaining();
             let pending = match &proposal {
@@ -242,7 +241,7 @@ impl<M: RangeMachine> Ranges<M> {
             };
             async move {
                 let result = pending.await;
-                if frees_space && result.as_ref().is_err_and(|error| error.kind == ClientErrorKind::Timeout) {
+                if result.as_ref().is_err_and(|error| error.kind == ClientErrorKind::Timeout) {
                     self.check_space(group);
                 }
                 result
@@ -251,13 +250,21 @@ impl<M: RangeMachine> Ranges<M> {
         self.router.send(target, Access::Write, deadline, attempt).await
     }
 
-    /// Finds out, for later attempts, whether the group's host is below its disk reserve.
+    /// Finds out, for later attempts, whether the group's host is below its disk reserve. Deletions that have queued
+    /// behind other writes can then go their own way.
     fn check_space(&self, group: GroupId) {
+        if let Some(noted_at) = self.router.lack_of_space_noted_at() {
+            return self.router.reroute_queued(group, noted_at);
+        }
+        if !self.router.may_check_space() {
+            return;
+        }
         let (answer, router) =
             (self.query::<bool>(group, Query::LacksSpace, ATTEMPT_TIMEOUT), Arc::clone(&self.router));
         self.router.rpc.calls().spawn(async move {
             if answer.await == Ok(Some(true)) {
                 router.note_lack_of_space();
+                router.reroute_queued(group, router.rpc.now());
             }
         });
     }

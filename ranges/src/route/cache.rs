@@ -34,6 +34,11 @@ impl Cache {
         self.preceding(target).map(|(route, _)| route).filter(|route| target.is_in(&route.span))
     }
 
+    /// When the route of `target` was learned.
+    pub(super) fn learned_at(&self, target: &Target) -> Option<Time> {
+        self.preceding(target).filter(|(route, _)| target.is_in(&route.span)).map(|(_, at)| *at)
+    }
+
     /// The last route that begins at or before `target`.
     fn preceding(&self, target: &Target) -> Option<&(Route, Time)> {
         let end = match target {

@@ -29,6 +29,7 @@ use longboat_cluster::Node;
 use longboat_cluster::client::{Clients, Exit};
 use longboat_cluster::external::ExternalClient;
 use longboat_cluster::rpc::Requester;
+use longboat_engine::calls::nanos;
 use longboat_raft::Time;
 use parking_lot::{Mutex, RwLock};
 use queues::{Obstacle, Queues, Turn};
@@ -49,6 +50,8 @@ const NEW_OWNER_TIMEOUT_MIN: Duration = Duration::from_millis(20);
 const BRIEF_ATTEMPT: Duration = Duration::from_secs(1);
 /// How long a host assumes that other hosts still lack space.
 const LACK_OF_SPACE: Duration = Duration::from_secs(30);
+/// The least time between two questions about space.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Where a handle runs.
 pub(crate) enum Home {
@@ -81,6 +84,7 @@ struct Shared {
     queues: Queues,
     /// On the host's clock.
     lacks_space_until_nanos: AtomicU64,
+    next_space_check_nanos: AtomicU64,
 }
 
 type SharedByFactory = Mutex<BTreeMap<String, Arc<Shared>>>;
@@ -107,7 +111,7 @@ impl Route {
 impl<'a> Deadline<'a> {
     pub(crate) fn after(rpc: &'a Requester, timeout: Duration) -> Self {
         let (began, brief) = (rpc.now(), BRIEF_ATTEMPT.min(timeout / 2));
-        let at = began.plus_nanos(longboat_engine::calls::nanos(timeout));
+        let at = began.plus_nanos(nanos(timeout));
         Self { rpc, began, at, backoff: BACKOFF_MIN, attempt_timeout: ATTEMPT_TIMEOUT, brief, reason: None }
     }
 
@@ -179,7 +183,7 @@ impl Router {
         mut attempt: impl FnMut(GroupId, &Deadline<'_>) -> F,
     ) -> Result<(GroupId, Vec<u8>)> {
         check_length(target)?;
-        let (mut refuted, mut paused) = (Vec::new(), None);
+        let (mut refuted, mut paused, mut silent) = (Vec::new(), None, None);
         loop {
             let cached = self.cached_group(target).filter(|group| access != Access::Write || !self.has_retired(*group));
             let group = match cached.filter(|group| !refuted.contains(group)) {
@@ -187,6 +191,10 @@ impl Router {
                 // The rare steps are boxed, because every request copies this future several times.
                 None => Box::pin(self.search(target, &mut refuted, deadline)).await?.group,
             };
+            if let Some(former) = silent.take().filter(|silent| *silent != group) {
+                let learned_at = self.shared.cache.read().learned_at(target);
+                learned_at.into_iter().for_each(|time| self.reroute_queued(former, time));
+            }
             let attempted_at = self.rpc.now();
             let reply = attempt(group, deadline).await.map(|Postcard(reply)| reply);
             if let Some(turn) = paused.take_if(|_| !matches!(reply, Ok(Reply::Paused))) {
@@ -206,6 +214,7 @@ impl Router {
                 Err(error) if matches!(error.kind, ClientErrorKind::Timeout | ClientErrorKind::UnknownGroup) => {
                     // A group that does not answer may have given the key away long ago.
                     self.shared.cache.write().evict(target, group, attempted_at);
+                    silent = Some(group);
                     if error.may_have_applied {
                         return Err(Error::of_client(error));
                     }
@@ -217,6 +226,11 @@ impl Router {
                 Err(error) => return Err(Error::of_client(error)),
             }
         }
+    }
+
+    /// Has the calls that have queued for `group` before `time` choose their way again.
+    pub(crate) fn reroute_queued(&self, group: GroupId, time: Time) {
+        self.home.clients().dismiss_queued(&self.factory, group, time);
     }
 
     /// The group that last had `target`, if that is known.
@@ -262,13 +276,26 @@ impl Router {
         let replica = self.rpc.local().and_then(|host| host.group(group));
         match replica.as_ref().and_then(|it| Some((&it.host, it.membership().host_of(it.leader()?.1)?))) {
             Some((host, leader)) => lacks_space(host, leader),
-            None => self.rpc.now().0 < self.shared.lacks_space_until_nanos.load(Ordering::Relaxed),
+            None => self.lack_of_space_noted_at().is_some(),
         }
     }
 
     /// A group has reported it. Only hosts that share a group know each other's health.
     pub(crate) fn note_lack_of_space(&self) {
         self.shared.lacks_space_until_nanos.store(self.rpc.after(LACK_OF_SPACE).0, Ordering::Relaxed);
+    }
+
+    /// When a group has reported a lack of space, unless that is long ago.
+    pub(crate) fn lack_of_space_noted_at(&self) -> Option<Time> {
+        let until = self.shared.lacks_space_until_nanos.load(Ordering::Relaxed);
+        (self.rpc.now().0 < until).then(|| Time(until - nanos(LACK_OF_SPACE)))
+    }
+
+    /// Whether it is time for another question about space.
+    pub(crate) fn may_check_space(&self) -> bool {
+        let (now, next) = (self.rpc.now().0, self.rpc.after(SPACE_CHECK_INTERVAL).0);
+        let advance = |due| (due <= now).then_some(next);
+        self.shared.next_space_check_nanos.fetch_update(Ordering::Relaxed, Ordering::Relaxed, advance).is_ok()
     }
 
     /// Whether the local replica has retired. A write that met its deletion would end with an unknown outcome.

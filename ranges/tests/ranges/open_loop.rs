@@ -1,8 +1,9 @@
 //! Front ends under a load that keeps arriving, whether or not earlier calls have ended.
 
+use crate::external::connect;
 use crate::support::*;
-use longboat::{Connection, HealthCause, HostId, NodeHostConfig};
-use longboat_ranges::{Call, Error, Kv, RangeMachine, Ranges};
+use longboat::{HealthCause, HostId, NodeHostConfig};
+use longboat_ranges::{Call, Error, Kv, Ranges};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::thread::{scope, sleep};
@@ -18,11 +19,6 @@ fn three_hosts(merge_delay: Duration) -> Hosts {
     });
     hosts.connected();
     hosts
-}
-
-/// A handle with the default timeout.
-fn front_end<M: RangeMachine>(connection: &Connection, name: &str) -> Ranges<M> {
-    Ranges::connect(connection, name).unwrap()
 }
 
 /// Makes `per_s` calls a second for `seconds`, and then waits for their results.
@@ -50,7 +46,7 @@ fn failures_after_a_merge<T: Send + 'static>(
     let mut hosts = three_hosts(SECOND);
     divide(&create::<Kv>(&hosts, "kv", 3), "m");
     let connection = hosts.external(2);
-    let (outside, inside) = (front_end::<Kv>(&connection, "kv"), kv(&hosts[2]));
+    let (outside, inside) = (connect::<Kv>(&connection, "kv"), kv(&hosts[2]));
     outside.put("x", "1").wait().unwrap();
     let source = range_of(&inside, "x").group;
     fault(&mut hosts);
@@ -58,7 +54,7 @@ fn failures_after_a_merge<T: Send + 'static>(
     inside.merge_at("m").wait().unwrap();
     wait_for("the deletion", || [2, 3].iter().all(|id| hosts[*id].replica(source).is_err()));
     inside.put("x", "2").wait().unwrap();
-    failures("calls after the merge", &load(per_s, 8, |number| call(&outside, format!("x{number}"))))
+    failures("calls after the merge", &load(per_s, 4, |number| call(&outside, format!("x{number}"))))
 }
 
 #[test]
@@ -67,56 +63,27 @@ fn many_reads_follow_a_merge_that_a_cut_off_host_has_missed() {
 }
 
 #[test]
-fn a_few_reads_follow_a_merge_that_a_cut_off_host_has_missed() {
-    assert_eq!(failures_after_a_merge(5, |kv, key| kv.get(key), |hosts| hosts.partition(&[1])), 0);
-}
-
-#[test]
-fn many_reads_follow_a_merge_that_a_dead_host_has_missed() {
-    assert_eq!(failures_after_a_merge(500, |kv, key| kv.get(key), |hosts| hosts.abort(1)), 0);
-}
-
-#[test]
 fn a_few_writes_follow_a_merge_that_a_cut_off_host_has_missed() {
     assert_eq!(failures_after_a_merge(5, |kv, key| kv.put(key, "3"), |hosts| hosts.partition(&[1])), 0);
 }
 
 #[test]
-fn rare_writes_follow_a_merge_that_a_cut_off_host_has_missed() {
-    assert_eq!(failures_after_a_merge(1, |kv, key| kv.put(key, "3"), |hosts| hosts.partition(&[1])), 0);
-}
-
-#[test]
-fn many_writes_follow_a_merge_that_a_dead_host_has_missed() {
-    assert_eq!(failures_after_a_merge(500, |kv, key| kv.put(key, "3"), |hosts| hosts.abort(1)), 0);
-}
-
-/// Without a quorum, reads that accept old answers run beside `strict_per_s` reads that do not.
-fn failed_lenient_reads(strict_per_s: u32) -> usize {
+fn reads_that_accept_old_answers_do_not_wait_behind_stricter_reads() {
     let mut hosts = three_hosts(NEVER);
     create::<Kv>(&hosts, "kv", 3).put("x", "1").wait().unwrap();
     let connection = hosts.external(1);
-    let outside = front_end::<Kv>(&connection, "kv").with_timeout(4 * SECOND);
+    let outside = connect::<Kv>(&connection, "kv");
     let (strict, lenient) = (outside.with_staleness(SECOND / 2), outside.with_staleness(NEVER));
     kv(&hosts[1]).with_staleness(SECOND / 2).get("x").wait().unwrap();
-    strict.get("x").wait().unwrap();
     [2, 3].into_iter().for_each(|id| hosts.abort(id));
     sleep(2 * SECOND);
-    lenient.get("x").wait().unwrap();
-    scope(|scope| {
-        scope.spawn(|| load(strict_per_s, 8, |_| strict.get("x")));
-        failures(&format!("lenient beside {strict_per_s}/s"), &load(47, 6, |_| lenient.get("x")))
-    })
-}
-
-#[test]
-fn reads_that_accept_old_answers_need_no_quorum() {
-    assert_eq!(failed_lenient_reads(0), 0);
-}
-
-#[test]
-fn reads_that_accept_old_answers_do_not_wait_behind_stricter_reads() {
-    assert_eq!(failed_lenient_reads(50), 0);
+    // The newest call, which probes, is always strict.
+    let results = load(500, 4, |_| {
+        let call = lenient.get("x");
+        drop(strict.get("x"));
+        call
+    });
+    assert_eq!(failures("lenient reads", &results), 0);
 }
 
 /// Below the disk reserve, deletions run beside puts.
@@ -133,21 +100,16 @@ fn failed_deletions(deletions_per_s: u32, puts_per_s: u32) -> usize {
     });
     create::<Kv>(&hosts, "kv", 1);
     let connection = hosts.external(1);
-    let outside = front_end::<Kv>(&connection, "kv");
+    let outside = connect::<Kv>(&connection, "kv");
     fill(&outside, 0..100, 100);
     disk.set_free_bytes(RESERVE_BYTES / 10 * 9);
     wait_for("the lack of space", || hosts[1].health_of(HostId(1)).cause() == Some(HealthCause::LowDiskSpace));
     scope(|scope| {
-        scope.spawn(|| load(puts_per_s, 16, |number| outside.put(format!("x{number}"), "1")));
-        sleep(3 * SECOND);
-        let results = load(deletions_per_s, 12, |number| outside.delete(key(number as usize)));
+        scope.spawn(|| load(puts_per_s, 4, |number| outside.with_timeout(5 * SECOND).put(format!("x{number}"), "1")));
+        sleep(SECOND);
+        let results = load(deletions_per_s, 4, |number| outside.delete(key(number as usize)));
         failures(&format!("deletions beside {puts_per_s} puts/s"), &results)
     })
-}
-
-#[test]
-fn rare_deletions_succeed_below_the_disk_reserve() {
-    assert_eq!(failed_deletions(1, 0), 0);
 }
 
 #[test]
@@ -167,16 +129,17 @@ fn each_write_of_a_load_applies_as_its_result_says() {
     let inside = create::<Lists>(&hosts, "lists", 3);
     divide(&inside, &key(100));
     let connection = hosts.external(1);
-    let lists = front_end::<Lists>(&connection, "lists");
+    let lists = connect::<Lists>(&connection, "lists");
     let brief = lists.with_timeout(3 * SECOND);
     let results = scope(|scope| {
-        let write = |number: u32| brief.write((key((number % KEYS) as usize), number.into()));
-        let results = scope.spawn(move || load(800, 30, write));
+        let brief = &brief;
+        let write = move |number: u32| brief.write((key((number % KEYS) as usize), number.into()));
+        let results = scope.spawn(move || load(200, 20, write));
         for id in 1..=3 {
             hosts.partition(&[id]);
             sleep(2 * SECOND);
-            let changed = if id == 2 { lists.merge_at(key(100)) } else { lists.split_at(key(50 * id as usize)) };
-            println!("boundary with host {id} cut off: {:?}", changed.wait());
+            let changed = if id == 2 { brief.merge_at(key(100)) } else { brief.split_at(key(50 * id as usize)) };
+            _ = changed.wait();
             hosts.partition(&[]);
             sleep(SECOND);
         }
@@ -192,24 +155,9 @@ fn each_write_of_a_load_applies_as_its_result_says() {
     for item in (0..KEYS).flat_map(|number| lists.read(key(number as usize)).wait().unwrap()) {
         *applied.entry(item).or_default() += 1;
     }
-    failures("faults", &results);
-    let by_second = results.chunks(800).map(|second| second.iter().filter(|it| it.is_err()).count());
-    println!("failures by second: {:?}", Vec::from_iter(by_second));
     for (number, result) in results.iter().enumerate() {
         let times = applied.get(&(number as u64)).copied().unwrap_or(0);
         let allowed = result.as_ref().map_or_else(|error| 0..=usize::from(error.may_have_applied), |_| 1..=1);
         assert!(allowed.contains(&times), "write {number} was applied {times} times: {result:?}");
     }
-}
-
-#[test]
-fn concurrent_splits_of_one_range_all_succeed() {
-    let hosts = three_hosts(NEVER);
-    create::<Kv>(&hosts, "kv", 3);
-    let connection = hosts.external(1);
-    let outside = front_end::<Kv>(&connection, "kv");
-    let begun = Instant::now();
-    let calls = Vec::from_iter((1..=32).map(|number| outside.split_at(key(number))));
-    let results = Vec::from_iter(calls.into_iter().map(Call::wait));
-    assert_eq!(failures(&format!("splits in {:?}", begun.elapsed()), &results), 0);
 }

@@ -292,6 +292,21 @@ pub fn calls_that_keep_arriving_through_an_outage_wait_together() {
     ]);
 }
 
+/// A write takes 400 ms of its 1 s. The client is cut off for 3 s, and 200 calls arrive each second.
+pub fn calls_whose_timeout_is_a_few_round_trips_recover_from_an_outage() {
+    let mut scene = Scene::start_with(1, 1, true, |swarm| {
+        (swarm.network.latency_nanos, swarm.election_timeout_nanos) = (100 * MILLI, 3 * SECOND);
+    });
+    (1..=3).for_each(|host| scene.cluster.world.inject(GrayFault::Cut(OUTSIDE, HostId(host)), 3 * SECOND));
+    let calls = Vec::from_iter((0..15 * 200).map(|_| {
+        scene.cluster.pass(5 * MILLI);
+        scene.begin_write(GROUP, true, SECOND)
+    }));
+    let outcomes = Vec::from_iter(calls.into_iter().map(|call| scene.complete(call)));
+    let last_failure_ms = 5 * outcomes.iter().rposition(Result::is_err).expect("the outage fails calls") as u64;
+    scene.finish(&[("last failed call in ms", last_failure_ms, 10_000)]);
+}
+
 /// A replica that is far behind answers the search first, and is local to another client. Neither waits for it.
 pub fn a_lagging_replica_is_passed_over() {
     let (mut scene, group, lagging) = (Scene::start(1, 2, true), GroupId(2), HostId(2));

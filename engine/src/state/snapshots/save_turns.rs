@@ -24,7 +24,7 @@ struct State {
     granted: u64,
     /// That turn, unless it has ended.
     current: Option<Current>,
-    /// The requests that wait, in the order of their turns. Each has a permit.
+    /// The requests that wait, in the order of their turns, though urgent requests go first. Each has a permit.
     queue: Vec<(Weak<GroupShared>, SnapshotRequest)>,
 }
 
@@ -105,7 +105,8 @@ impl SaveTurns {
         if state.granted != number || state.current.take().is_none() || state.queue.is_empty() {
             return;
         }
-        let (replica, mut request) = state.queue.remove(0);
+        let next = state.queue.iter().position(|(_, request)| request.is_urgent).unwrap_or(0);
+        let (replica, mut request) = state.queue.remove(next);
         // Repeated requests to one replica must not keep the other replicas waiting.
         state.queue.sort_by_key(|(of, _)| of.ptr_eq(&replica));
         request.turn = Some(self.grant(&mut state));
