@@ -105,22 +105,49 @@ fn a_pipeline_of_inline_commands_is_answered_in_order_until_quit() {
     assert_eq!(ask(&mut Client::connect(address, TIMEOUT).unwrap(), "EXISTS n m"), Reply::Integer(0));
 }
 
-#[test]
-fn a_command_does_not_wait_for_an_earlier_command_on_another_key() {
-    let dir = temp_dir();
-    let address = free_addresses(1).unwrap()[0];
-    let (_process, mut client) = start(dir.path(), address, "--merge-delay-ms 86400000");
+/// Starts a server whose range of the keys before `m` does not answer.
+fn start_with_a_stopped_range(dir: &Path, address: SocketAddr) -> (Process, Client) {
+    let (process, mut client) = start(dir, address, "--merge-delay-ms 86400000");
     assert_eq!(ask(&mut client, "SPLIT m"), ok());
     let Reply::Array(ranges) = ask(&mut client, "RANGES") else { panic!("no ranges") };
     let Reply::Simple(first) = &ranges[0] else { panic!("{ranges:?}") };
     let group: u64 = first.split(' ').next().unwrap().parse().unwrap();
     let stop =
         serde_json::json!({ "command": "stop_replica", "group": group, "timeout_ms": TIMEOUT.as_secs() * 1_000 });
-    longboat::AdminClient::new(dir.path().join("data")).request(&stop, TIMEOUT, drop).unwrap();
+    longboat::AdminClient::new(dir.join("data")).request(&stop, TIMEOUT, drop).unwrap();
+    (process, client)
+}
+
+#[test]
+fn a_command_does_not_wait_for_an_earlier_command_on_another_key() {
+    let dir = temp_dir();
+    let address = free_addresses(1).unwrap()[0];
+    let (_process, mut client) = start_with_a_stopped_range(dir.path(), address);
 
     client.send(b"SET a stuck\r\nSET z done\r\n").unwrap();
     let mut observer = Client::connect(address, TIMEOUT).unwrap();
     wait_for("the second write", || ask(&mut observer, "GET z") == bulk("done"));
+}
+
+#[test]
+fn reads_that_wait_for_a_range_do_not_block_other_connections() {
+    let mget = |key: &str| format!("MGET{}", format!(" {key}").repeat(32));
+    // Each kind could need more than all memory.
+    for (count, read) in [(9, &*mget("a")), (400, "GET a"), (80, "KEYS a*")] {
+        let (dir, address) = (temp_dir(), free_addresses(1).unwrap()[0]);
+        let (_process, mut client) = start_with_a_stopped_range(dir.path(), address);
+        let mut readers = Vec::from_iter((0..count).map(|_| Client::connect(address, TIMEOUT).unwrap()));
+        for reader in &mut readers {
+            // The reply shows that the server has the read too.
+            reader.send(format!("SELECT 0\r\n{read}\r\n").as_bytes()).unwrap();
+            assert_eq!(reader.reply().unwrap(), ok());
+        }
+        assert_eq!(ask(&mut client, "PING"), Reply::Simple("PONG".into()));
+        assert_eq!(ask(&mut client, "INCR z"), Reply::Integer(1));
+        assert_eq!(ask(&mut client, "GET z"), bulk("1"));
+        assert_eq!(ask(&mut client, &mget("z")), Reply::Array(vec![bulk("1"); 32]));
+        assert_eq!(ask(&mut client, "KEYS z*"), Reply::Array(vec![bulk("z")]));
+    }
 }
 
 #[test]

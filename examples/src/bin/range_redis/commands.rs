@@ -7,11 +7,12 @@ use crate::{Error, Result};
 use bytes::Bytes;
 use longboat::HostId;
 use longboat_examples::resp::{self, Protocol};
-use longboat_ranges::{ErrorKind, Kv, Ranges, Span};
+use longboat_ranges::{ErrorKind, Kv, RangeInfo, Ranges, Span};
 use parking_lot::Mutex;
+use std::io;
 use std::str::FromStr;
 use std::time::Duration;
-use tokio::time::error::Elapsed;
+use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
 /// The most keys in a reply to `KEYS` or `SCAN`.
@@ -23,6 +24,7 @@ const REPLY_BYTES_MAX: usize = 64 << 20;
 pub(crate) const VALUE_REPLY_BYTES: usize = resp::BULK_BYTES_MAX + 64;
 /// The memory for a page of a scan, which has about 1 MiB and one more row, and for a reply with its keys.
 const PAGE_BYTES: usize = 4 << 20;
+const PAGE_ROWS: usize = 1_000;
 /// A smaller reply keeps its spare capacity.
 const SHRUNK_BYTES_MIN: usize = 4 << 10;
 const NOT_AN_INTEGER: &str = "value is not an integer or out of range";
@@ -38,22 +40,45 @@ pub(crate) struct Store {
 
 impl Store {
     pub(crate) fn new(kv: &Ranges<Kv>, timeout: Duration, replicas: Option<Replicas>) -> Self {
-        Self { kv: kv.with_timeout(timeout), timeout, replicas, cursors: Mutex::default() }
+        Self { kv: kv.clone(), timeout, replicas, cursors: Mutex::default() }
+    }
+
+    /// The deadline of a command that starts now, and has `waited` for the memory of its input.
+    fn deadline(&self, waited: Duration) -> Instant {
+        Instant::now() + self.timeout.saturating_sub(waited)
+    }
+
+    /// A handle whose calls end at `deadline`.
+    fn kv_until(&self, deadline: Instant) -> Result<Ranges<Kv>> {
+        let remaining = deadline.checked_duration_since(Instant::now()).ok_or_else(timed_out)?;
+        Ok(self.kv.with_timeout(remaining))
     }
 
     /// Runs a command. Before it reads values, it reserves their memory in `account`.
-    pub(crate) async fn reply(&self, command: &[Bytes], protocol: Protocol, account: &mut Account) -> Vec<u8> {
+    pub(crate) async fn reply(
+        &self,
+        command: &[Bytes],
+        protocol: Protocol,
+        account: &mut Account,
+        waited: Duration,
+    ) -> Vec<u8> {
         let arguments: Vec<&[u8]> = command[1..].iter().map(Bytes::as_ref).collect();
         let mut out = Vec::new();
-        let result = self.execute(&command[0].to_ascii_uppercase(), &arguments, protocol, account, &mut out).await;
+        let (name, deadline) = (command[0].to_ascii_uppercase(), self.deadline(waited));
+        let result = self.execute(&name, &arguments, protocol, account, deadline, &mut out).await;
         out.shrink_to(SHRUNK_BYTES_MIN);
         result.map_or_else(|error| error_reply(&error), |()| out)
     }
 
     /// Answers `times` equal increments with one write. Returns `None` if the commands must run one by one.
-    pub(crate) async fn add_repeatedly(&self, command: &[Bytes], times: usize) -> Option<Vec<Vec<u8>>> {
+    pub(crate) async fn add_repeatedly(
+        &self,
+        command: &[Bytes],
+        times: usize,
+        waited: Duration,
+    ) -> Option<Vec<Vec<u8>>> {
         let amount = increment(&command[0].to_ascii_uppercase(), &command[1..])?.ok()?;
-        let last = match self.add(&command[1], amount * times as i128).await {
+        let last = match self.add(&command[1], amount * times as i128, self.deadline(waited)).await {
             Ok(last) => i128::from(last),
             // The first increments may still fit.
             Err(error) if error.to_string() == OVERFLOW => return None,
@@ -63,37 +88,45 @@ impl Store {
     }
 
     /// Appends the reply to one command. If it fails, `out` may have a part of it.
+    ///
+    /// A command that reads several batches or pages gets a new deadline after each.
     async fn execute(
         &self,
         name: &[u8],
         arguments: &[&[u8]],
         protocol: Protocol,
         account: &mut Account,
+        mut deadline: Instant,
         out: &mut Vec<u8>,
     ) -> Result {
-        let kv = &self.kv;
+        let kv = &self.kv_until(deadline)?;
         match (name, arguments) {
             (b"GET", &[key]) => {
-                account.reserve(Buffer::Reply, VALUE_REPLY_BYTES).await;
-                protocol.write_value(out, kv.get(key).await?.as_deref());
+                let _permit = self.admit(&[key], 0, VALUE_REPLY_BYTES, account, deadline).await?;
+                protocol.write_value(out, self.kv_until(deadline)?.get(key).await?.as_deref());
             }
             (b"MGET", keys @ [_, ..]) => {
                 resp::write_array(out, keys.len());
                 for keys in keys.chunks(READS_AT_ONCE) {
-                    account.reserve(Buffer::Reply, out.len() + batch_bytes(keys.len())).await;
-                    for value in kv.get_many(keys.iter().copied()).await? {
+                    let _permit = self.admit(keys, out.len(), batch_bytes(keys.len()), account, deadline).await?;
+                    for value in self.kv_until(deadline)?.get_many(keys.iter().copied()).await? {
                         protocol.write_value(out, value?.as_deref());
                     }
                     if out.len() > REPLY_BYTES_MAX {
                         return Err(format!("the values exceed {REPLY_BYTES_MAX} bytes; ask for fewer keys").into());
                     }
+                    account.settle(Buffer::Reply, out.len());
+                    deadline = Instant::now() + self.timeout;
                 }
             }
             (b"EXISTS", keys @ [_, ..]) => {
                 let mut count = 0;
                 for keys in keys.chunks(READS_AT_ONCE) {
-                    account.reserve(Buffer::Reply, batch_bytes(keys.len())).await;
-                    count += kv.get_many(keys.iter().copied()).await?.all()?.iter().flatten().count();
+                    let _permit = self.admit(keys, 0, batch_bytes(keys.len()), account, deadline).await?;
+                    let values = self.kv_until(deadline)?.get_many(keys.iter().copied()).await?;
+                    count += values.all()?.iter().flatten().count();
+                    account.settle(Buffer::Reply, 0);
+                    deadline = Instant::now() + self.timeout;
                 }
                 resp::write_integer(out, count as i64);
             }
@@ -121,33 +154,31 @@ impl Store {
                 let existed = kv.delete_many(keys.iter().copied()).await?.all()?;
                 resp::write_integer(out, existed.into_iter().map(i64::from).sum());
             }
-            (b"KEYS", &[pattern]) => write_keys(out, &self.keys(pattern, account).await?),
+            (b"KEYS", &[pattern]) => write_keys(out, &self.keys(pattern, account, deadline).await?),
             (b"SCAN", [cursor, options @ ..]) => {
-                account.reserve(Buffer::Reply, PAGE_BYTES).await;
-                let (cursor, keys) = self.scan(number(cursor)?, options).await?;
+                let (cursor, keys) = self.scan(number(cursor)?, options, account, deadline).await?;
                 resp::write_array(out, 2);
                 resp::write_bulk(out, Some(cursor.to_string().as_bytes()));
                 write_keys(out, &keys);
             }
             (b"DBSIZE", []) => {
-                account.reserve(Buffer::Reply, PAGE_BYTES).await;
-                let (mut scan, mut count) = (kv.scan(..), 0);
-                while let Some(rows) = scan.next_page().await? {
-                    count += rows.len();
+                let (mut rest, mut count) = (Span::ALL, 0);
+                while !rest.is_empty() {
+                    count += self.page(&mut rest, PAGE_ROWS, 0, account, deadline).await?.len();
+                    deadline = Instant::now() + self.timeout;
                 }
                 resp::write_integer(out, count as i64);
             }
             _ => match increment(name, arguments) {
-                Some(amount) => resp::write_integer(out, self.add(arguments[0], amount?).await?),
-                None => self.administer(name, arguments, out).await?,
+                Some(amount) => resp::write_integer(out, self.add(arguments[0], amount?, deadline).await?),
+                None => self.administer(kv, name, arguments, out).await?,
             },
         }
         Ok(())
     }
 
     /// Runs the commands that Redis does not have.
-    async fn administer(&self, name: &[u8], arguments: &[&[u8]], out: &mut Vec<u8>) -> Result {
-        let kv = &self.kv;
+    async fn administer(&self, kv: &Ranges<Kv>, name: &[u8], arguments: &[&[u8]], out: &mut Vec<u8>) -> Result {
         match (name, arguments) {
             (b"RANGES", []) => {
                 let ranges = kv.list(..).await?;
@@ -186,35 +217,81 @@ impl Store {
     }
 
     /// Retries until no other write comes between the read and the write. A machine of your own would need one command.
-    async fn add(&self, key: &[u8], amount: i128) -> Result<i64> {
+    async fn add(&self, key: &[u8], amount: i128, deadline: Instant) -> Result<i64> {
         // All calls share one timeout, so that the client has its reply before it sends the command again.
-        let deadline = Instant::now() + self.timeout;
         loop {
-            let old = timeout_at(deadline, self.kv.get(key)).await??;
+            let old = self.kv_until(deadline)?.get(key).await?;
             let count = old.as_deref().map_or(Ok(0), integer)?;
             let new = i64::try_from(i128::from(count) + amount).map_err(|_| OVERFLOW)?;
-            let kv = self.kv.with_timeout(deadline - Instant::now());
+            let kv = self.kv_until(deadline)?;
             if kv.compare_and_set(key, old.as_deref(), Some(new.to_string().as_bytes())).await? {
                 return Ok(new);
             }
         }
     }
 
-    async fn keys(&self, pattern: &[u8], account: &mut Account) -> Result<Vec<Vec<u8>>> {
-        let (mut scan, mut keys) = (self.kv.scan(matching(pattern)?), Vec::new());
-        loop {
-            // The reply copies the keys.
-            account.reserve(Buffer::Reply, 2 * keys.iter().map(Vec::len).sum::<usize>() + PAGE_BYTES).await;
-            let Some(rows) = scan.next_page().await? else { return Ok(keys) };
-            keys.extend(rows.into_iter().map(|(key, _)| key));
+    /// Reserves `bytes` for a read of `keys`, beside the `held` bytes of the reply. Keep the result while it runs.
+    ///
+    /// A read cannot be cancelled, so it keeps its memory while its range has no quorum. When memory is short, it
+    /// therefore waits for its ranges first, with a call that returns no values.
+    async fn admit(
+        &self,
+        keys: &[&[u8]],
+        held: usize,
+        bytes: usize,
+        account: &mut Account,
+        deadline: Instant,
+    ) -> Result<Option<SemaphorePermit<'static>>> {
+        if account.try_reserve_reply(held + bytes) {
+            return Ok(None);
+        }
+        account.settle(Buffer::Reply, held);
+        let mut confirmed = Vec::<RangeInfo>::new();
+        for key in keys {
+            if !confirmed.iter().any(|range| range.span.contains(key)) {
+                confirmed.extend(self.kv_until(deadline)?.list(Span::key(key)).await?);
+            }
+        }
+        Ok(Some(timeout_at(deadline, account.reserve_confirmed(bytes)).await.map_err(|_| timed_out())?))
+    }
+
+    /// Returns the first keys of `rest`, and removes them from it. The reply has `held` bytes so far.
+    async fn page(
+        &self,
+        rest: &mut Span,
+        rows: usize,
+        held: usize,
+        account: &mut Account,
+        deadline: Instant,
+    ) -> Result<Vec<Vec<u8>>> {
+        let _permit = self.admit(&[rest.start()], held, PAGE_BYTES, account, deadline).await?;
+        let mut scan = self.kv_until(deadline)?.scan(rest.clone()).page_rows(rows as u32);
+        let keys = Vec::from_iter(scan.next_page().await?.into_iter().flatten().map(|(key, _)| key));
+        *rest = scan.remaining();
+        account.settle(Buffer::Reply, held + keys_bytes(&keys));
+        Ok(keys)
+    }
+
+    async fn keys(&self, pattern: &[u8], account: &mut Account, mut deadline: Instant) -> Result<Vec<Vec<u8>>> {
+        let (mut rest, mut keys) = (matching(pattern)?, Vec::new());
+        while !rest.is_empty() {
+            keys.extend(self.page(&mut rest, PAGE_ROWS, keys_bytes(&keys), account, deadline).await?);
+            deadline = Instant::now() + self.timeout;
             if keys.len() > KEYS_MAX {
                 return Err(format!("more than {KEYS_MAX} keys match; use a longer prefix, or SCAN").into());
             }
         }
+        Ok(keys)
     }
 
     /// Returns the next cursor, which is 0 at the end, and one page of keys.
-    async fn scan(&self, cursor: u64, options: &[&[u8]]) -> Result<(u64, Vec<Vec<u8>>)> {
+    async fn scan(
+        &self,
+        cursor: u64,
+        options: &[&[u8]],
+        account: &mut Account,
+        deadline: Instant,
+    ) -> Result<(u64, Vec<Vec<u8>>)> {
         let (mut span, mut count) = (Span::ALL, 10);
         for option in options.chunks(2) {
             match *option {
@@ -225,9 +302,8 @@ impl Store {
         }
         let start = self.cursors.lock().next_key(cursor);
         let start = start.ok_or("the cursor has expired, or is from another server; start again at 0")?;
-        let mut scan = self.kv.scan(span.intersection(&Span::new(start, None))).page_rows(count as u32);
-        let keys = scan.next_page().await?.into_iter().flatten().map(|(key, _)| key).collect();
-        let rest = scan.remaining();
+        let mut rest = span.intersection(&Span::new(start, None));
+        let keys = self.page(&mut rest, count, 0, account, deadline).await?;
         Ok((if rest.is_empty() { 0 } else { self.cursors.lock().add(rest.start(), cursor) }, keys))
     }
 }
@@ -235,6 +311,16 @@ impl Store {
 /// The memory for reading the values of `keys` keys. A batch of several has them both encoded and decoded.
 fn batch_bytes(keys: usize) -> usize {
     (2 * keys - 1) * resp::BULK_BYTES_MAX
+}
+
+/// The memory for `keys`, and for their copy in the reply.
+fn keys_bytes(keys: &[Vec<u8>]) -> usize {
+    2 * keys.iter().map(Vec::len).sum::<usize>()
+}
+
+/// The error of a command whose deadline has passed before it had an effect.
+fn timed_out() -> io::Error {
+    io::ErrorKind::TimedOut.into()
 }
 
 /// Returns the amount that the command adds, if it is an increment or a decrement.
@@ -263,7 +349,9 @@ pub(crate) fn error_reply(error: &Error) -> Vec<u8> {
     let code = match error.downcast_ref::<longboat_ranges::Error>() {
         Some(error) if error.may_have_applied => "UNKNOWN",
         Some(error) if matches!(error.kind, ErrorKind::Timeout | ErrorKind::Closed) => "TRYAGAIN",
-        None if error.is::<Elapsed>() => "TRYAGAIN",
+        None if error.downcast_ref().is_some_and(|error: &io::Error| error.kind() == io::ErrorKind::TimedOut) => {
+            "TRYAGAIN"
+        }
         _ => "ERR",
     };
     let mut out = Vec::new();

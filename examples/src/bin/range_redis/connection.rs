@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::ReadHalf;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 static CONNECTIONS: Semaphore = Semaphore::const_new(512);
 /// Only commands that were read together can run together.
@@ -61,7 +61,8 @@ async fn serve(mut stream: TcpStream, store: &'static Store, password: Option<&'
         return stream.write_all(b"-ERR max number of clients reached\r\n").await;
     };
     stream.set_nodelay(true)?;
-    let mut connection = Connection { stream, input: BytesMut::new(), input_bytes: 0, account: Account::new() };
+    let mut connection =
+        Connection { stream, input: BytesMut::new(), input_bytes: 0, account: Account::new(), waited: Duration::ZERO };
     let mut parser = Parser::default();
     let mut session = Session::new(store, password);
     if !timeout(LOGIN_TIMEOUT, log_in(&mut connection, &mut parser, &mut session)).await?? {
@@ -70,7 +71,9 @@ async fn serve(mut stream: TcpStream, store: &'static Store, password: Option<&'
     loop {
         let parsed = parser.fill(&mut session.waiting, &mut connection.input);
         // Sending a reply can add to the input, so only a pass without requests waits for more.
-        if parsed.is_ok() && session.waiting.is_empty() && connection.receive().await? == 0 {
+        if !session.waiting.is_empty() {
+            session.waited = std::mem::take(&mut connection.waited);
+        } else if parsed.is_ok() && connection.receive().await? == 0 {
             return Ok(());
         }
         while let Some(reply) = session.next_reply(&mut connection.account).await {
@@ -109,6 +112,8 @@ struct Connection {
     /// The size of `input`, and of the commands that were parsed from it, which share its memory.
     input_bytes: usize,
     account: Account,
+    /// How long the input has waited for memory since the last request was parsed.
+    waited: Duration,
 }
 
 impl Connection {
@@ -131,7 +136,9 @@ impl Connection {
                 ready = reader.readable() => ready?,
                 error = self.account.stalled() => return Err(error),
             }
+            let began = Instant::now();
             self.account.reserve(Buffer::Input, self.input_bytes + READ_BYTES).await;
+            self.waited += began.elapsed();
             if let Some(bytes) = read_now(&mut reader, &mut self.input).await? {
                 self.input_bytes += bytes;
                 self.account.settle(Buffer::Input, self.input_bytes);

@@ -74,7 +74,8 @@ struct Options {
     /// How long a small range must be calm before it merges. Choose more than the timeout.
     #[arg(long, default_value_t = 30_000)]
     merge_delay_ms: u64,
-    /// How long a command waits for a range. Choose less than the time after which clients send it again, often 5 s.
+    /// How long a command waits for memory and a range. Choose less than the time after which clients send it again,
+    /// often 5 s.
     #[arg(long, default_value_t = 4_000, value_parser = clap::value_parser!(u64).range(1..=3_600_000))]
     timeout_ms: u64,
     /// Exit when the parent process does (Linux only).

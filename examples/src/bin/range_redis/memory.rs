@@ -2,20 +2,26 @@
 //!
 //! A buffer is reserved before it is filled, at the largest size that it can reach.
 //!
-//! Invariant: connections cannot wait for each other forever, because one at a time may overdraw the total. It does so
-//! only until it has answered the commands that it has begun to read.
+//! Invariants:
+//! - Connections cannot wait for each other forever, because one at a time may overdraw the total. It does so only
+//!   until it has answered the commands that it has begun to read.
+//! - Reads that have no values yet reserve at most half of the total and [`CONFIRMED_BYTES`], so they cannot keep a
+//!   connection from its input.
 
 use std::io;
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 const TOTAL_BYTES: usize = 256 << 20;
+/// The share of the second half of the total for reads whose ranges have just answered.
+const CONFIRMED_BYTES: usize = 96 << 20;
 /// With less free memory than this, a connection that holds much is closed once its client has stalled for the timeout.
 const SCARCE_BYTES: usize = 2 << 20;
 const HARMLESS_BYTES_MAX: usize = 64 << 10;
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 static FREE: Semaphore = Semaphore::const_new(TOTAL_BYTES);
+static CONFIRMED: Semaphore = Semaphore::const_new(CONFIRMED_BYTES);
 static OVERDRAFT: Semaphore = Semaphore::const_new(1);
 
 #[derive(Clone, Copy)]
@@ -39,9 +45,29 @@ impl Account {
 
     /// Reserves a reply that is not needed yet, if that leaves half of the total free.
     pub(crate) fn ahead(bytes: usize) -> Option<Self> {
-        let granted =
-            FREE.try_acquire_many(bytes as u32).ok().filter(|_| FREE.available_permits() >= TOTAL_BYTES / 2)?;
-        Some(Self { bytes: [0, bytes], granted, overdraft: None })
+        let mut account = Self::new();
+        account.try_reserve_reply(bytes).then_some(account)
+    }
+
+    /// Reserves a reply if the account has the memory already, or half of the total stays free.
+    pub(crate) fn try_reserve_reply(&mut self, bytes: usize) -> bool {
+        let missing = (self.bytes[Buffer::Input as usize] + bytes).saturating_sub(self.granted.num_permits());
+        if missing > 0 && self.overdraft.is_none() {
+            match FREE.try_acquire_many(missing as u32) {
+                Ok(granted) if FREE.available_permits() >= TOTAL_BYTES / 2 => self.granted.merge(granted),
+                _ => return false,
+            }
+        }
+        self.bytes[Buffer::Reply as usize] = bytes;
+        true
+    }
+
+    /// Waits until the reply may grow by `bytes`, for a read whose ranges have just answered. They can still fail, so
+    /// the read must keep the permit until it ends. Call it only after [`Self::try_reserve_reply`] has failed.
+    pub(crate) async fn reserve_confirmed(&mut self, bytes: usize) -> SemaphorePermit<'static> {
+        let permit = CONFIRMED.acquire_many(bytes as u32).await.expect("it is never closed");
+        self.reserve(Buffer::Reply, self.bytes[Buffer::Reply as usize] + bytes).await;
+        permit
     }
 
     /// Waits until `buffer` may grow to `bytes`.
@@ -100,5 +126,28 @@ impl Account {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::pin::pin;
+    use std::task::{Context, Poll, Waker};
+
+    fn now<T>(future: impl Future<Output = T>) -> Option<T> {
+        let Poll::Ready(output) = pin!(future).poll(&mut Context::from_waker(Waker::noop())) else { return None };
+        Some(output)
+    }
+
+    #[test]
+    fn reads_whose_ranges_fail_after_a_confirmation_leave_memory_for_input() {
+        let unconfirmed = Vec::from_iter(std::iter::from_fn(|| Account::ahead(1 << 20)));
+        let confirmed = Vec::from_iter(std::iter::from_fn(|| {
+            let mut account = Account::new();
+            now(account.reserve_confirmed(1 << 20)).map(|permit| (account, permit))
+        }));
+        assert_eq!((unconfirmed.len(), confirmed.len()), (128, 96));
+        assert!(now(Account::new().reserve_within_total(Buffer::Input, 32 << 20)).is_some());
     }
 }

@@ -11,6 +11,7 @@ use crate::password::Password;
 use bytes::Bytes;
 use longboat_examples::resp::{self, Protocol};
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// The commands whose first argument is their only key, unless they take several.
@@ -45,6 +46,8 @@ pub(crate) struct Session {
     pub(crate) has_quit: bool,
     /// The requests that have not started.
     pub(crate) waiting: VecDeque<Request>,
+    /// How long the input of the latest requests has waited for memory.
+    pub(crate) waited: Duration,
     /// The replies to the commands that have started together, in their order.
     running: VecDeque<oneshot::Receiver<Reply>>,
     /// The size of the last reply to a read.
@@ -61,6 +64,7 @@ impl Session {
             is_in_transaction: false,
             has_quit: false,
             waiting: VecDeque::new(),
+            waited: Duration::ZERO,
             running: VecDeque::new(),
             read_bytes: VALUE_REPLY_BYTES,
         }
@@ -116,7 +120,7 @@ impl Session {
             self.running.push_back(reply);
         }
         for commands in by_key.into_values() {
-            tokio::spawn(run_in_turn(self.store, self.protocol, commands));
+            tokio::spawn(run_in_turn(self.store, self.protocol, self.waited, commands));
         }
     }
 
@@ -154,7 +158,7 @@ impl Session {
             (b"SELECT", [b"0"]) => resp::write_simple(out, "OK"),
             (b"PING", []) => resp::write_simple(out, "PONG"),
             (b"PING" | b"ECHO", &[text]) => resp::write_bulk(out, Some(text)),
-            _ => return self.store.reply(command, self.protocol, account).await,
+            _ => return self.store.reply(command, self.protocol, account, self.waited).await,
         }
         reply
     }
@@ -200,16 +204,16 @@ fn write_outcome(out: &mut Vec<u8>, outcome: Result<(), &str>) {
 }
 
 /// Runs the commands of one key, until the connection closes.
-async fn run_in_turn(store: &Store, protocol: Protocol, started: Vec<Started>) {
+async fn run_in_turn(store: &Store, protocol: Protocol, waited: Duration, started: Vec<Started>) {
     let (commands, rest): (Vec<_>, Vec<_>) =
         started.into_iter().map(|it| (it.command, (it.account, it.sender))).unzip();
     let mut rest = rest.into_iter();
     for equal in commands.chunk_by(PartialEq::eq) {
-        let mut replies = store.add_repeatedly(&equal[0], equal.len()).await.into_iter().flatten();
+        let mut replies = store.add_repeatedly(&equal[0], equal.len(), waited).await.into_iter().flatten();
         for (command, (mut account, sender)) in equal.iter().zip(&mut rest) {
             let bytes = match replies.next() {
                 Some(bytes) => bytes,
-                None => store.reply(command, protocol, account.as_mut().unwrap_or(&mut Account::new())).await,
+                None => store.reply(command, protocol, account.as_mut().unwrap_or(&mut Account::new()), waited).await,
             };
             account.iter_mut().for_each(|account| account.settle(Buffer::Reply, bytes.len()));
             if sender.send(Reply { bytes, account }).is_err() {
