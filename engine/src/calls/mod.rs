@@ -209,6 +209,11 @@ impl Calls {
         self.stripe(peer).is_silent(peer)
     }
 
+    /// Pings `peer` until it answers, so that [`Calls::is_silent`] is current without calls. It wakes no poller.
+    pub fn request_ping(&self, peer: HostId) {
+        self.stripe(peer).request_ping(peer, self.clock().now());
+    }
+
     fn wait(&self, timeout: Duration, limit: Duration, is_watched: bool) -> Wait {
         let now = self.clock.now();
         Wait { made_at: now, timeout_nanos: nanos(timeout), limit: now.plus_nanos(nanos(limit)), is_watched }

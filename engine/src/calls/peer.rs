@@ -160,6 +160,10 @@ impl Peer {
         self.pings.is_silent()
     }
 
+    pub(super) fn request_ping(&mut self) {
+        self.pings.request();
+    }
+
     pub(super) fn has_watched_calls(&self) -> bool {
         self.watched_calls > 0
     }

@@ -1,7 +1,8 @@
 //! Tells a peer that has stopped answering from one whose handlers are slow.
 //!
 //! A paused host or a cut link breaks no connection, and hosts that share no group exchange no heartbeats. So a peer is
-//! pinged while a watched call waits for it. Its poller answers at once. A peer that does not is *silent* until it does.
+//! pinged while a watched call waits for it, and on request. Its poller answers at once. A peer that does not is
+//! *silent* until it does.
 //!
 //! Time is counted in ticks, so a pause of this host counts as one.
 
@@ -22,11 +23,17 @@ pub(super) struct Pings {
     /// It replies although it is suspected, as a host does whose replicas have stopped.
     defies_suspicion: bool,
     is_silent: bool,
+    /// A ping is due at the next tick, even if no call waits.
+    is_requested: bool,
 }
 
 impl Pings {
     pub(super) fn is_silent(&self) -> bool {
         self.is_silent
+    }
+
+    pub(super) fn request(&mut self) {
+        self.is_requested = true;
     }
 
     /// Records a reply. `is_awaited` says whether a watched call is in flight.
@@ -38,6 +45,7 @@ impl Pings {
     /// Returns whether to send a ping.
     pub(super) fn tick(&mut self, is_awaited: bool, is_suspected: bool) -> bool {
         let has_replied = std::mem::take(&mut self.has_replied);
+        let is_awaited = std::mem::take(&mut self.is_requested) || is_awaited;
         self.defies_suspicion = is_suspected && (self.defies_suspicion || has_replied);
         if has_replied || (!is_awaited && self.unanswered == 0) {
             return false;

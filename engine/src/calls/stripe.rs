@@ -123,6 +123,13 @@ impl Stripe {
         self.with(queue).unwrap_or(Err(CallError::Closed))
     }
 
+    pub(super) fn request_ping(&self, to: HostId, now: Time) {
+        self.with(|state| {
+            state.peers.entry(to).or_default().request_ping();
+            state.ping_at.get_or_insert(now.plus_nanos(PING_NANOS));
+        });
+    }
+
     /// Pings the peers that have not replied, if that is due, and fails the watched calls to the silent ones.
     pub(super) fn ping(&self, now: Time, transport: &dyn Transport, suspected: impl FnOnce() -> Vec<HostId>) {
         if self.with(|state| state.ping_at.take_if(|at| *at <= now)).flatten().is_none() {

@@ -70,7 +70,8 @@ pub struct HostConnection {
     pub host: HostId,
     /// Its endpoint, if that is known.
     pub endpoint: Option<Address>,
-    /// Why it is not connected, or `None` if it is. The groups that it leads are reached through their other replicas.
+    /// Why it is not reached, or `None` if it is connected and answers. The groups that it leads are reached through
+    /// their other replicas.
     pub problem: Option<String>,
 }
 
@@ -82,8 +83,8 @@ impl Connection {
     /// [timeout](ConnectOptions::timeout), for example if the hosts are down or their cluster is not founded.
     pub fn open(options: ConnectOptions) -> Result<Self, ConnectError> {
         let (deadline, links) = (after(options.timeout), Arc::new(Links::new(QUEUE_BYTES_MAX)?));
-        let roster = Arc::new(Roster::new(Arc::clone(&links), options)?);
         let calls = ExternalCalls::of_client(Arc::new(MonotonicClock::new()), Arc::clone(&links));
+        let roster = Arc::new(Roster::new(Arc::clone(&links), Arc::clone(calls.calls()), options)?);
         let rpc = Requester::external(Arc::clone(calls.calls()), Arc::clone(&roster) as _);
         let is_stopped = Arc::<AtomicBool>::default();
         let (polled, stop) = (Arc::clone(&links), Arc::clone(&is_stopped));
@@ -131,10 +132,10 @@ impl Connection {
     }
 
     /// Whether it reaches enough hosts to serve: more than half, or one of two. For a readiness probe. Does not block.
+    ///
+    /// A host that is paused or cut off from the client stops counting within a few seconds, even without requests.
     pub fn is_ready(&self) -> bool {
-        let hosts = self.hosts();
-        let reached = hosts.iter().filter(|host| host.problem.is_none()).count();
-        reached > hosts.len() / 2 || (reached, hosts.len()) == (1, 2)
+        self.0.roster.is_ready()
     }
 
     /// Returns the cluster's ID, or `None` if it has no catalog.

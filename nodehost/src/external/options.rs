@@ -20,8 +20,9 @@ pub struct ConnectOptions {
 impl ConnectOptions {
     /// Begins with the [endpoints](crate::EndpointOptions) of 1 to 64 hosts, each a DNS name or an IP address, and a port.
     ///
-    /// One that answers is enough, since it lists the others. They are used again whenever no host is connected, so a name
-    /// that outlives the hosts is best. It may belong to a load balancer.
+    /// One that answers is enough, since it lists the others. An address is dialled again, every second or two,
+    /// while it has led to no connected host, the connection is not [ready](super::Connection::is_ready), or the
+    /// endpoint of a host is unknown. So a name that outlives the hosts is best. It may belong to a load balancer.
     pub fn new(endpoints: impl IntoIterator<Item = impl ToString>) -> Self {
         let endpoints = endpoints.into_iter().map(|endpoint| endpoint.to_string()).collect();
         Self { endpoints, tls: None, cluster: None, timeout: Duration::from_secs(10) }

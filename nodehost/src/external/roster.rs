@@ -5,6 +5,7 @@ use crate::ops::admin::dial_client;
 use crate::{Address, CertificateRole, ClusterId, ConnectError};
 use longboat_cluster::blocking::block_on;
 use longboat_cluster::rpc::{self, Losses, Requester};
+use longboat_engine::calls::Calls;
 use longboat_raft::HostId;
 use longboat_transport::Transport;
 use longboat_transport::tcp::links::Links;
@@ -17,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How often one host is asked for its listing.
+/// How often one host is asked for its listing, and all hosts are pinged.
 const LIST_INTERVAL: Duration = Duration::from_secs(2);
 /// The time for each step of a connection's handshake, and for a listing.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -27,6 +28,7 @@ const REDIAL_MAX: Duration = Duration::from_secs(2);
 
 pub(super) struct Roster {
     links: Arc<Links>,
+    calls: Arc<Calls>,
     seeds: Vec<Address>,
     options: ConnectOptions,
     view: ClusterView,
@@ -56,11 +58,11 @@ pub(super) struct Upkeep {
 }
 
 impl Roster {
-    pub(super) fn new(links: Arc<Links>, options: ConnectOptions) -> Result<Self, ConnectError> {
+    pub(super) fn new(links: Arc<Links>, calls: Arc<Calls>, options: ConnectOptions) -> Result<Self, ConnectError> {
         let seeds = options.endpoints()?;
         options.tls.as_ref().map(|tls| tls.check_role(CertificateRole::Client)).transpose()?;
         let (view, (dials, answered, is_closing)) = (ClusterView::new(options.cluster), Default::default());
-        Ok(Self { links, seeds, options, view, dials, answered, is_closing })
+        Ok(Self { links, calls, seeds, options, view, dials, answered, is_closing })
     }
 
     /// Asks for a listing if one is due, and dials what is not connected. Each dial unparks this thread at its end.
@@ -68,6 +70,7 @@ impl Roster {
         if !self.has_listing() || upkeep.listed_at.is_none_or(|at| at.elapsed() >= LIST_INTERVAL) {
             let mut hosts = Vec::from_iter(self.links.peers().into_iter().filter(|host| !rpc.is_unreachable(*host)));
             hosts.sort_unstable();
+            hosts.iter().for_each(|host| self.calls.request_ping(*host));
             upkeep.turn += 1;
             if let Some(at) = upkeep.turn.checked_rem(hosts.len()) {
                 upkeep.listed_at = Some(Instant::now());
@@ -89,15 +92,36 @@ impl Roster {
         hosts.into_iter().map(|host| (host, learned.get(&host).cloned())).collect()
     }
 
+    /// Whether `host` is connected, and answers its pings.
+    fn is_reached(&self, host: HostId) -> bool {
+        self.links.peer_level(host).is_some() && !self.calls.is_silent(host)
+    }
+
+    /// See [`Connection::is_ready`](super::Connection::is_ready).
+    pub(super) fn is_ready(&self) -> bool {
+        let hosts = self.view.hosts();
+        let reached = hosts.iter().filter(|host| self.is_reached(**host)).count();
+        reached > hosts.len() / 2 || (reached, hosts.len()) == (1, 2)
+    }
+
+    /// Whether the client needs a host that it may find only through a given address.
+    fn is_searching(&self) -> bool {
+        let is_lost = |(host, endpoint): (HostId, Option<Address>)| endpoint.is_none() && !self.is_reached(host);
+        self.has_listing() && (!self.is_ready() || self.endpoints().into_iter().any(is_lost))
+    }
+
     /// The endpoints of the listed hosts that are not connected, and all other given or learned addresses that lead to no
-    /// connected host.
+    /// connected host. A search adds each given address that is no host's endpoint, since a load balancer or a DNS name
+    /// may lead to another host each time.
     fn wanted(&self) -> HashSet<Address> {
         let is_missing = |host: &HostId| self.links.peer_level(*host).is_none();
         let listed = self.endpoints().into_iter().filter_map(|(host, address)| address.filter(|_| is_missing(&host)));
+        let is_searching = self.is_searching();
         let (learned, answered) = (self.view.learned_endpoints(), self.answered.lock());
         let unlisted = learned.iter().filter(|(host, _)| is_missing(host)).map(|(_, address)| address);
         let others = unlisted.chain(&self.seeds).filter(|address| answered.get(address).is_none_or(is_missing));
-        listed.chain(others.cloned()).collect()
+        let shared = self.seeds.iter().filter(|seed| is_searching && learned.values().all(|address| address != *seed));
+        listed.chain(others.chain(shared).cloned()).collect()
     }
 
     fn dial_missing(self: &Arc<Self>) {
@@ -170,7 +194,9 @@ impl Roster {
 
     pub(super) fn connections(&self) -> Vec<HostConnection> {
         let describe = |(host, endpoint): (HostId, Option<Address>)| {
-            let problem = self.links.peer_level(host).is_none().then(|| match &endpoint {
+            let problem = (!self.is_reached(host)).then(|| match &endpoint {
+                _ if self.is_closing.load(Ordering::SeqCst) => "the connection is closed".to_owned(),
+                _ if self.links.peer_level(host).is_some() => "it has stopped answering".to_owned(),
                 Some(address) => self.dials.lock().get(address).unwrap_or(&Dial::default()).problem().to_owned(),
                 None => "no endpoint of it is known; check that it runs, and its endpoint.listen_address".to_owned(),
             });
@@ -186,7 +212,7 @@ impl Roster {
 
 impl Dial {
     fn problem(&self) -> &str {
-        self.error.as_deref().unwrap_or("it has not answered yet")
+        self.error.as_deref().unwrap_or("an attempt to connect is under way")
     }
 
     fn end(&mut self, outcome: io::Result<()>) {
@@ -222,7 +248,7 @@ impl rpc::Roster for Roster {
     }
 
     fn unreached(&self) -> Vec<String> {
-        let missing = self.endpoints().into_iter().filter(|(host, _)| self.links.peer_level(*host).is_none());
+        let missing = self.endpoints().into_iter().filter(|(host, _)| !self.is_reached(*host));
         let describe = |(host, endpoint): (HostId, Option<Address>)| match endpoint {
             Some(address) => format!("host {host} at {address}"),
             None => format!("host {host}, whose endpoint is unknown"),

@@ -3,6 +3,10 @@
 use super::machines::{ALL, Bag};
 use super::{GROUP, count, failure};
 use longboat::*;
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use testkit::*;
 
@@ -259,4 +263,48 @@ fn it_is_not_ready_without_most_endpoints_and_its_timeouts_name_them() {
     hosts.abort(2);
     wait_for("the loss of host 2", || !connection.is_ready());
     assert_has(&bag(&connection).read(GROUP, &ALL, BRIEF).wait().unwrap_err().detail, &format!("host 2 at {endpoint}"));
+}
+
+#[test]
+fn it_dials_a_balancer_again_that_has_led_to_a_host_that_is_cut_off() {
+    let hosts = Hosts::in_memory(3, configure);
+    hosts.iter().for_each(|host| host.serve_clients::<Bag>("bag").unwrap());
+    hosts.connected();
+    hosts.found();
+    hosts.create(GROUP, "bag", &[1, 2, 3]).unwrap();
+    // No client has asked for a listing yet, so host 1 knows no endpoint but its own.
+    hosts.partition(&[1]);
+    let (endpoints, dials) = ([1, 2, 3].map(|id| hosts[id].endpoint_address().unwrap()), Arc::new(AtomicUsize::new(0)));
+    let balancer = tunnel(endpoints[0], move |mut near, _| {
+        let mut far = TcpStream::connect(endpoints[dials.fetch_add(1, Ordering::SeqCst) % 3])?;
+        let (mut from, mut to) = (far.try_clone()?, near.try_clone()?);
+        std::thread::spawn(move || io::copy(&mut from, &mut to));
+        io::copy(&mut near, &mut far).map(drop)
+    });
+    let connection = Connection::open(ConnectOptions::new([balancer]).timeout(TIMEOUT)).unwrap();
+    assert_eq!(bag(&connection).propose(GROUP, &7, TIMEOUT).wait(), Ok(1));
+    wait_for("all hosts", || connection.hosts().iter().all(|host| host.problem.is_none() && host.endpoint.is_some()));
+}
+
+#[test]
+fn it_is_not_ready_while_its_host_is_paused_or_after_it_is_closed() {
+    let hosts = Hosts::start(1, configure);
+    let is_paused = Arc::new(AtomicBool::new(false));
+    let gate = Arc::clone(&is_paused);
+    let address = relay(hosts[1].endpoint_address().unwrap(), move |mut from, mut to| {
+        let mut buffer = [0; 4096];
+        while let Ok(bytes @ 1..) = from.read(&mut buffer) {
+            wait_for("the end of the pause", || !gate.load(Ordering::SeqCst));
+            let Ok(()) = to.write_all(&buffer[..bytes]) else { return };
+        }
+    });
+    let connection = Connection::open(ConnectOptions::new([address]).timeout(TIMEOUT)).unwrap();
+    let problem = || connection.hosts()[0].problem.clone();
+    is_paused.store(true, Ordering::SeqCst);
+    assert_eq!(until("the silence", problem), "it has stopped answering");
+    assert!(!connection.is_ready());
+    is_paused.store(false, Ordering::SeqCst);
+    wait_for("the answer", || connection.is_ready());
+    connection.close(TIMEOUT);
+    assert_eq!((connection.is_ready(), problem().as_deref()), (false, Some("the connection is closed")));
 }
