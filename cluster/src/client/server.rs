@@ -207,7 +207,7 @@ impl Server {
 fn describe(name: &str) -> String {
     match name.strip_prefix(RANGE_FACTORY_PREFIX).map(|names| names.split_once(':')) {
         Some(Some((_, machine))) => format!("the range machine {machine:?}"),
-        Some(None) => "a range machine without a name, such as Kv".to_owned(),
+        Some(None) => "Kv (or another unnamed range machine)".to_owned(),
         None => format!("{name:?}"),
     }
 }

@@ -43,7 +43,11 @@ impl<M: RangeMachine> Ranges<M> {
         let name = cursor_name::<M>(name, &span);
         self.call(Access::Write, async move {
             let name = name?;
-            this.open_watch(&name, span).await.map_err(|error| error.after_effects(true))
+            this.open_watch(&name, span).await.map_err(|error| match error.kind {
+                // A refused watch is left in no range.
+                ErrorKind::TooLarge => error,
+                _ => error.after_effects(true),
+            })
         })
     }
 

@@ -136,6 +136,6 @@ fn a_handle_of_another_machine_is_told_both_machines() {
     let error = connect::<Kv>(&connection, "lists").get("a").wait().unwrap_err();
     assert_has(
         &error.detail,
-        &format!("the range machine {:?}, not a range machine without a name, such as Kv", Lists::NAME),
+        &format!("the range machine {:?}, not Kv (or another unnamed range machine)", Lists::NAME),
     );
 }

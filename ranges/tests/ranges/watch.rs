@@ -303,7 +303,7 @@ fn a_watch_that_is_refused_as_one_too_many_leaves_nothing_behind() {
     let kv = create::<Kv>(&hosts, "kv", 1);
     (0..64).for_each(|number| drop(kv.watch(&format!("w{number}"), "m"..).wait().unwrap()));
     let refusal = kv.watch("refused", ..).wait().unwrap_err();
-    assert_eq!(refusal.kind, ErrorKind::TooLarge);
+    assert_eq!((refusal.kind, refusal.may_have_applied), (ErrorKind::TooLarge, false));
     assert_has(&refusal.to_string(), "`longboat cluster unwatch`");
     assert_eq!(kv.watches().wait().unwrap().len(), 64);
 }
