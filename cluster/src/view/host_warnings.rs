@@ -133,7 +133,10 @@ impl HostWarning {
             Self::CertificateExpired(_) | Self::CertificateExpiring(_) => {
                 "install a new certificate, and run `longboat cert reload` on the host; if the date stays, rotate the CA"
             }
-            Self::ClientExpiring(..) => "issue a new certificate for that client, and replace its files",
+            Self::ClientExpiring(..) => {
+                "issue a new certificate for that client, and replace its files; the finding stays until the client \
+                 connects again, which it does when it restarts or the old certificate expires"
+            }
             Self::PartitionLarge(..) => {
                 "have the application spread those rows over more partitions, or delete some; `longboat cluster ranges` shows their keys"
             }

@@ -132,7 +132,9 @@ fn health_names_a_client_whose_certificate_expires_soon() {
         let findings = hosts[1].cluster().health(TIMEOUT).wait().unwrap().findings;
         findings.into_iter().find(|finding| finding.kind.name() == "certificate_expiry")
     };
-    assert_has(&until("the finding", finding).cause, "web");
+    let found = until("the finding", finding);
+    assert_has(&found.cause, "web");
+    assert_has(&found.remedy, "until the client connects again");
     drop(connection);
     wait_for("its end", || finding().is_none());
 }
