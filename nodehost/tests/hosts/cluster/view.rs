@@ -367,3 +367,13 @@ fn views_answer_within_two_seconds_with_a_host_paused() {
     (0..2).for_each(|_| assert_eq!(round(), [CatalogAccess::Available; 3]));
     assert!(slowest < Duration::from_secs(2), "{slowest:?}");
 }
+
+#[test]
+fn the_watches_of_a_key_space_that_no_host_has_are_an_error() {
+    let hosts = Hosts::start(1, |setup| setup.options.admin.enabled = true);
+    hosts.found();
+    let args = serde_json::json!({ "space": "nope", "timeout_ms": 60_000 });
+    let request = serde_json::json!({ "command": "cluster", "name": "watches", "args": args });
+    let refusal = AdminClient::new(hosts.dir(1)).request(&request, TIMEOUT, drop).unwrap_err();
+    assert_has(&refusal.to_string(), "the key space \"nope\"");
+}

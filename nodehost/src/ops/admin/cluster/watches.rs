@@ -108,6 +108,10 @@ impl Listing {
         map.ranges.retain(|RangeView { descriptor, .. }| {
             descriptor.state != RangeState::Retired && space.is_none_or(|space| space == descriptor.space)
         });
+        if let Some(space) = space.filter(|_| map.ranges.is_empty() && map.stopped.is_empty()) {
+            let problem = format!("no host that answers has the key space {space:?}; see `longboat cluster ranges`");
+            return Err(Failure::new("unknown_key_space", problem));
+        }
         let mut listing = Self { unanswered: map.stopped, unreachable: map.unreachable, ..Self::default() };
         for ranges in map.ranges.chunks(RANGES_AT_ONCE) {
             let calls = Vec::from_iter(ranges.iter().map(|range| host.cursors(range.group, timeout)));
