@@ -28,7 +28,8 @@ fn the_watches_that_front_ends_have_left_are_listed_and_removed() {
     let right = listed.iter().find(|watch| watch["start"] == "m").unwrap();
     assert_eq!((listed.len(), &right["name"], &right["ranges"]), (64, &json!("w0"), &json!(1)));
     assert!(right["lag_bytes"].as_u64() > Some(0) && right["expired"] == false, "{right}");
-    assert_eq!((text("watches").lines().count(), text("watches --space other")), (65, "no watches\n".to_owned()));
+    assert_eq!(text("watches").lines().count(), 65);
+    assert_eq!(ask("watches --space other")["error"]["kind"], "unknown_key_space");
 
     assert_eq!(ask("unwatch w1")["error"]["kind"], "not_confirmed");
     assert_eq!(ask("unwatch w1 absent --yes")["error"]["kind"], "unknown_watch");

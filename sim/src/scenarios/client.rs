@@ -300,7 +300,7 @@ pub fn calls_whose_timeout_is_a_few_round_trips_recover_from_an_outage() {
     (1..=3).for_each(|host| scene.cluster.world.inject(GrayFault::Cut(OUTSIDE, HostId(host)), 3 * SECOND));
     let calls = Vec::from_iter((0..15 * 200).map(|_| {
         scene.cluster.pass(5 * MILLI);
-        scene.begin_write(GROUP, true, SECOND)
+        scene.begin_write(GROUP, true, Duration::from_secs(1))
     }));
     let outcomes = Vec::from_iter(calls.into_iter().map(|call| scene.complete(call)));
     let last_failure_ms = 5 * outcomes.iter().rposition(Result::is_err).expect("the outage fails calls") as u64;
