@@ -47,7 +47,7 @@ fn external_clients_come_and_go_and_their_rate_is_compared() {
     let report =
         report(&format!("external-clients --connected 5 --churn 50 --requests 4 --pairs 1 --duration 0.05 {outage}"));
     for outage in [&report["external_outage"], &report["host_outage"]] {
-        assert_eq!(["succeeded", "failed"].map(|it| outage[it].as_u64().unwrap()).iter().sum::<u64>(), 200);
+        assert_eq!(["succeeded", "failed"].map(|it| outage[it].as_u64().unwrap_or(0)).iter().sum::<u64>(), 200);
     }
     assert_eq!(report["churned"], 50);
     assert!(report["gets"]["ratio"].as_f64() > Some(0.0), "{report}");
