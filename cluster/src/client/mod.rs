@@ -97,7 +97,7 @@ impl<S: Machine<Output: Codec, Query: Codec, Answer: Codec>> RemoteMachine for S
 ///
 /// Calls that a group cannot serve now wait in a queue, with reads apart from writes. Only a few of them retry. Once
 /// the group answers, the queue drains in order, as fast as the group serves it. A queued call that has too little time
-/// left goes last. The queue has no limit: it holds the calls that you make within their timeout.
+/// left is passed over. The queue has no limit: it holds the calls that you make within their timeout.
 ///
 /// # Sessions
 ///

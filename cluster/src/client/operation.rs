@@ -37,6 +37,11 @@ impl Times {
         request.plan_attempt(timeout.within(self.left_for_attempts(now)), self.left(now))
     }
 
+    /// Whether less than half of the call's time is left, and less than a first attempt may take.
+    fn is_late(&self, now: Time) -> bool {
+        self.left(now) < AttemptTimeout::FIRST.within(self.left(self.began) / 2)
+    }
+
     fn left_for_attempts(&self, now: Time) -> Duration {
         Duration::from_nanos(self.attempts_end.nanos_since(now))
     }
@@ -336,7 +341,7 @@ impl Operation {
             let (epoch, session) = (self.path.route.lock().epoch(), self.session());
             let mut request = Request { epoch, session, ..self.request.clone() };
             let timeout = self.times.plan_attempt(now, &mut request, self.attempt_timeout);
-            let reply = self.path.send(target, request, timeout, self.times.left(now)).await;
+            let reply = self.path.send(target, request, timeout, self.times.left(now), self.times.is_late(now)).await;
             self.trace.note_attempt(target, self.path.now().nanos_since(now));
             return Ok(reply.outcomes);
         }

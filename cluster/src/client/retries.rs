@@ -254,15 +254,14 @@ impl State {
         key
     }
 
-    /// The oldest call that has twice the time that attempts take, or else the newest call. A call that ran out of time
-    /// in flight would end with an unknown outcome, and release no further call.
+    /// The oldest call that has twice the time that attempts take, or nearly all of its time. A call that ran out of
+    /// time in flight would end with an unknown outcome, and release no further call.
     fn take_oldest(&mut self, now: Time) -> Option<Waiter> {
         let mut from = (Rank::Blocking, Time::ZERO, 0);
         let key = loop {
-            let Some((key, Waiter { ticket, .. })) = self.queue.range(from..).next() else {
-                break *self.queue.last_key_value()?.0;
-            };
-            match nanos(2 * self.slowest).saturating_sub(ticket.deadline.nanos_since(now)) {
+            let (key, Waiter { ticket, .. }) = self.queue.range(from..).next()?;
+            let needed = nanos(2 * self.slowest).min(ticket.deadline.nanos_since(ticket.began) / 8 * 7);
+            match needed.saturating_sub(ticket.deadline.nanos_since(now)) {
                 0 => break *key,
                 // Most calls have the same timeout.
                 lacking => from = (ticket.rank, ticket.began.plus_nanos(lacking), 0),

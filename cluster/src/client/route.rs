@@ -40,7 +40,8 @@ pub(super) struct Route {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Read,
-    BoundedRead,
+    /// With the logarithm of its bound.
+    BoundedRead(Option<u32>),
     Write,
     ConditionalWrite,
     Deletion,
@@ -49,7 +50,7 @@ pub(super) enum Kind {
 impl Kind {
     pub(super) fn of(request: &Request) -> Self {
         match request.condition {
-            Some(Condition::Staleness(_)) => Self::BoundedRead,
+            Some(Condition::Staleness(bound)) => Self::BoundedRead(bound.as_millis().checked_ilog2()),
             Some(Condition::Options(_)) => Self::ConditionalWrite,
             Some(Condition::Deletion) => Self::Deletion,
             _ if request.action == Action::Read => Self::Read,
@@ -186,7 +187,7 @@ impl Route {
     /// Why calls of this kind are queued, if they are. A new call must then queue behind them, unless it has a
     /// condition of its own, which the group may well meet.
     pub(super) fn obstacle(&self, kind: Kind) -> Option<&Failure> {
-        if matches!(kind, Kind::BoundedRead | Kind::ConditionalWrite) {
+        if matches!(kind, Kind::BoundedRead(_) | Kind::ConditionalWrite) {
             return None;
         }
         let trouble = self.troubles.iter().find(|trouble| trouble.kind == kind && trouble.retries.has_queue())?;

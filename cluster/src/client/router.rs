@@ -216,7 +216,7 @@ impl Path {
     }
 
     async fn register(&self, target: HostId, timeout: Duration) -> Result<(), Failure> {
-        let reply = self.send(target, self.request(Action::Register), timeout, SHARED_TIMEOUT_MAX).await;
+        let reply = self.send(target, self.request(Action::Register), timeout, SHARED_TIMEOUT_MAX, false).await;
         let history = reply.history;
         let id = reply.single().and_then(|id| decode(&id)).map(SessionId);
         // A lost registration only leaves an unused session.
@@ -245,9 +245,18 @@ impl Path {
     }
 
     /// Makes one attempt at `target`, and updates the route. An attempt that is slow but not lost may last for `limit`.
-    pub(super) async fn send(&self, target: HostId, request: Request, timeout: Duration, limit: Duration) -> Reply {
+    /// The timeout of a brief attempt says nothing about the host.
+    pub(super) async fn send(
+        &self,
+        target: HostId,
+        request: Request,
+        timeout: Duration,
+        limit: Duration,
+        is_brief: bool,
+    ) -> Reply {
         let reply = self.ask(target, request, timeout, limit).await;
-        let blames_host = reply.outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(|f| f.cause.blames_host()));
+        let mut causes = reply.outcomes.iter().filter_map(|outcome| Some(outcome.as_ref().err()?.cause));
+        let blames_host = causes.any(|cause| cause.blames_host() && !(is_brief && cause == Cause::Timeout));
         let (now, mut route) = (self.now(), self.route.lock());
         if reply.history.epoch() > route.epoch() {
             drop(route);
