@@ -71,7 +71,7 @@ fn prepare(
         if needs_route { Some(router.route(request.group)) } else { router.known_route(request.group) }
     {
         let mut route = shared.lock();
-        if !route.accepts(own, history.epoch(), now) || route.obstacle(Kind::of(request)).is_some() {
+        if !route.accepts(own, history.epoch(), now) || route.obstacle(Kind::of(request), now).is_some() {
             return None;
         }
         route.succeeded(own, Some(leader), history, now);

@@ -62,41 +62,14 @@ pub(super) struct Operation {
     times: Times,
     /// When the call times out if the group has not served it, and no attempt can have been applied.
     unapplied_deadline: Time,
+    /// What lets the next attempt pass the window of its host, and since when.
+    place: Option<(Place, Time)>,
     trace: Trace,
     attempt_timeout: AttemptTimeout,
     /// Whether an earlier attempt in the session may have been applied.
     may_have_applied: bool,
     results: Results,
     caller: Caller,
-}
-
-/// An attempt's place in the window of its host.
-struct Admission {
-    window: Arc<Retries>,
-    /// `None` if the call has been released from the window's queue, and has yet to take a place.
-    place: Option<Place>,
-    since: Time,
-}
-
-impl Admission {
-    /// Takes a place in `window`, in turn. Returns `false` if the call must queue.
-    fn take(window: &Arc<Retries>, admission: &mut Option<Admission>, now: Time) -> bool {
-        if let Some(other) = admission.take_if(|it| !Arc::ptr_eq(&it.window, window)) {
-            other.end(now);
-        }
-        if admission.is_none() && window.has_queue() {
-            return false;
-        }
-        let place = admission.take().and_then(|it| it.place).or_else(|| window.place());
-        *admission = place.map(|place| Admission { window: Arc::clone(window), place: Some(place), since: now });
-        admission.is_some()
-    }
-
-    /// Lets further calls in.
-    fn end(self, now: Time) {
-        drop(self.place);
-        self.window.answered(now, Duration::from_nanos(now.nanos_since(self.since)));
-    }
 }
 
 /// Where the time of a call went.
@@ -137,6 +110,7 @@ impl Operation {
             lease,
             resumed: None,
             times,
+            place: None,
             trace: Trace::default(),
             attempt_timeout: AttemptTimeout::FIRST,
             may_have_applied: false,
@@ -170,18 +144,17 @@ impl Operation {
     async fn run(mut self, mut failed: Option<Failure>) {
         let (kind, mut backoff_ms) = (Kind::of(&self.request), BACKOFF_MS_MIN);
         if failed.is_none() && self.request.check_size().is_ok() {
-            failed = self.path.route.lock().obstacle(kind).cloned();
+            failed = self.path.route.lock().obstacle(kind, self.times.began).cloned();
         }
         while !self.request.items.is_empty() {
-            let (mut attempted_at, mut admission) = (self.path.now(), None);
+            let attempted_at = self.path.now();
             let attempt = match failed.take() {
                 Some(failure) => Err(failure),
-                None => self.attempt(&mut admission).await,
+                None => self.attempt().await,
             };
-            if let Some(admission) = admission {
-                attempted_at = admission.since;
-                admission.end(self.path.now());
-            }
+            let ((place, since), now) = (self.place.take().unzip(), self.path.now());
+            let took = Duration::from_nanos(now.nanos_since(since.unwrap_or(attempted_at)));
+            place.into_iter().for_each(|place| place.end(now, took));
             let mut outcomes = attempt.unwrap_or_else(|failure| Outcomes::from_buf([Err(failure)]));
             if outcomes.len() < self.request.items.len() {
                 outcomes.resize(self.request.items.len(), outcomes[0].clone());
@@ -191,23 +164,20 @@ impl Operation {
                 self.settle(outcomes.into_iter(), false);
                 self.lease = None;
                 let retries = self.path.route.lock().retries(kind);
-                if let Some(retries) = retries {
-                    let now = self.path.now();
-                    retries.answered(now, Duration::from_nanos(now.nanos_since(attempted_at)));
-                }
+                retries.into_iter().for_each(|retries| retries.answered(now, took));
                 break;
             }
             self.settle(outcomes.drain(..settled), false);
             let failure = outcomes.iter().find_map(|it| it.as_ref().err()).expect("only a failure is retried");
             let retries = self.path.note_retry(kind, failure);
-            let (paused_at, is_unanswered) = (self.path.now(), is_unanswered(&outcomes));
+            let is_unanswered = is_unanswered(&outcomes);
             let paused = Box::pin(self.pause(&retries, Duration::from_millis(backoff_ms), is_unanswered)).await;
-            self.trace.backoff_nanos += self.path.now().nanos_since(paused_at);
+            self.trace.backoff_nanos += self.path.now().nanos_since(now);
             backoff_ms = (2 * backoff_ms).min(BACKOFF_MS_MAX);
             if paused.is_err() {
                 self.settle(outcomes.iter().map(|_| Err(Failure::closed())), false);
             } else if self.path.now() >= self.gives_up_at(is_unanswered) {
-                if retries.has_queue() && retries.is_moving(self.path.now()) {
+                if retries.has_backlog(self.path.now()) {
                     outcomes
                         .iter_mut()
                         .filter_map(|it| it.as_mut().err())
@@ -240,15 +210,16 @@ impl Operation {
         if now >= self.gives_up_at(is_unanswered) {
             return Ok(());
         }
-        if !retries.has_queue()
+        if !retries.is_stalled(now)
             && let Some(_place) = retries.place()
         {
             return self.path.rpc().calls().sleep(backoff.min(self.times.left_for_attempts(now))).await;
         }
-        self.queue(retries, is_unanswered).await.map(drop)
+        self.queue(retries, is_unanswered).await
     }
 
-    async fn queue(&mut self, retries: &Arc<Retries>, is_unanswered: bool) -> Result<Exit, RequestError> {
+    /// Leaves the call with a place, unless it is overdue.
+    async fn queue(&mut self, retries: &Arc<Retries>, is_unanswered: bool) -> Result<(), RequestError> {
         // A number that no attempt has used would only block its session.
         self.lease.take_if(|_| !self.may_have_applied);
         let rank = if self.lease.is_some() { Rank::Blocking } else { Rank::Ordinary };
@@ -258,15 +229,16 @@ impl Operation {
         let now = self.path.now();
         match exit {
             // A wait behind calls that are served gives the caller no reason to look for another group.
-            Exit::Released => {
+            Exit::Released(place) => {
+                self.place = Some((place, now));
                 let attempt_end = now.plus_nanos(nanos(self.attempt_timeout.within(Duration::MAX)));
                 self.unapplied_deadline = self.unapplied_deadline.max(attempt_end);
                 self.times.attempts_end = attempts_end.max(attempt_end).min(deadline);
             }
-            Exit::Probe => {}
+            Exit::Probe(place) => self.place = Some((place, now)),
             Exit::Overdue => self.unapplied_deadline = self.unapplied_deadline.min(now),
         }
-        Ok(exit)
+        Ok(())
     }
 
     /// A replica logs only its own part of one attempt.
@@ -290,7 +262,7 @@ impl Operation {
     }
 
     /// Sends the remaining items once. An error means that nothing was sent.
-    async fn attempt(&mut self, admission: &mut Option<Admission>) -> Result<Outcomes, Failure> {
+    async fn attempt(&mut self) -> Result<Outcomes, Failure> {
         self.request.check_size()?;
         // Only the group's log can tell what became of an earlier attempt.
         if self.may_have_applied && self.request.condition == Some(Condition::UnlessRetired) {
@@ -318,12 +290,17 @@ impl Operation {
                 found => found?,
             };
             let Some(target) = target else { continue };
-            if let Some(window) = self.path.window(target).filter(|window| !Admission::take(window, admission, now)) {
-                if Box::pin(self.queue(&window, true)).await.map_err(|_| Failure::closed())? == Exit::Overdue {
-                    return Err(Failure::new(Cause::Busy, format!("host {target}: {BACKLOG}")));
+            if self.place.is_none()
+                && let Some(window) = self.path.window(target)
+            {
+                self.place = window.place().map(|place| (place, now));
+                if self.place.is_none() {
+                    Box::pin(self.queue(&window, true)).await.map_err(|_| Failure::closed())?;
+                    if self.place.is_none() {
+                        return Err(Failure::new(Cause::Busy, format!("host {target}: {BACKLOG}")));
+                    }
+                    continue;
                 }
-                *admission = Some(Admission { window, place: None, since: self.path.now() });
-                continue;
             }
             if confirmed_by != Some(target)
                 && let Some(needs) = self.path.unconfirmed(target, &self.request)

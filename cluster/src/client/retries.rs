@@ -2,7 +2,10 @@
 //!
 //! A few calls retry by themselves. Further calls wait in a queue, where a call costs nothing but a timer. While
 //! nothing is answered, the newest call is released now and then as a probe, since it has the most time left. Each
-//! answer releases two of the oldest calls, so the calls in flight double with each round trip until some are refused.
+//! answer releases two of the oldest calls, up to a limit on the released calls in flight.
+//!
+//! New calls pass a queue that is moving, so the backlog gets the capacity that they leave, and never less than its
+//! limit. If they queued too, a client that is slower with queued calls would never catch up.
 //!
 //! A client has a queue for each of thousands of groups. So those queues share their places, and take turns to probe.
 
@@ -24,8 +27,9 @@ const SHARED_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The pause between two probes is an eighth of the time since the last answer, within these bounds.
 const PROBE_PAUSE_MIN: Duration = Duration::from_millis(16);
 const PROBE_PAUSE_MAX: Duration = Duration::from_millis(256);
-/// After a released call has had to queue again, this many answers release only one call each.
-const CAUTIOUS_ANSWERS: u32 = 8;
+/// The released calls that may be in flight, from one queue and from all queues of a client. Each queue may have one.
+const RELEASED: usize = 256;
+const SHARED_RELEASED: usize = 2_048;
 /// The queue counts as moving for this long after an answer.
 const MOVING: Duration = Duration::from_secs(1);
 
@@ -53,9 +57,10 @@ struct State {
     queue: BTreeMap<(Rank, Time, u64), Waiter>,
     last_number: u64,
     has_prober: bool,
-    cautious_answers: u32,
-    /// When the last released call began.
-    released: Option<Time>,
+    /// The calls that have left the queue, and whose next attempt has not ended.
+    released: usize,
+    /// In a budget, the queues that have a prober.
+    sharers: usize,
     /// The longest of the recent attempts. It fades with each answer.
     slowest: Duration,
     /// When the last answer came, and how long its attempt took.
@@ -92,12 +97,12 @@ impl Ticket {
 }
 
 /// Why a call has left the queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub enum Exit {
     /// Another call has been answered.
-    Released,
+    Released(Place),
     /// The call is to find out whether the obstacle has gone.
-    Probe,
+    Probe(Place),
     /// Its deadline has passed, its patience has ended, or it was dismissed.
     Overdue,
 }
@@ -110,12 +115,28 @@ struct Waiter {
 
 /// The right to go on without queueing. Dropping it frees the place.
 #[derive(Debug)]
-pub struct Place(Arc<Retries>);
+pub struct Place {
+    retries: Arc<Retries>,
+    is_released: bool,
+}
+
+impl Place {
+    /// Frees the place of an attempt that `took` this long. A window lets further calls in, whatever the outcome.
+    pub(super) fn end(self, now: Time, took: Duration) {
+        let window = matches!(self.retries.role, Role::Window(_)).then(|| Arc::clone(&self.retries));
+        drop(self);
+        window.into_iter().for_each(|window| window.answered(now, took));
+    }
+}
 
 impl Drop for Place {
     fn drop(&mut self) {
-        self.0.state.lock().places -= 1;
-        self.0.budget().into_iter().for_each(|budget| budget.state.lock().places -= 1);
+        if self.is_released {
+            self.retries.state.lock().released -= 1;
+        } else {
+            self.retries.state.lock().places -= 1;
+            self.retries.budget().into_iter().for_each(|budget| budget.state.lock().places -= 1);
+        }
     }
 }
 
@@ -134,13 +155,16 @@ impl Retries {
         if let Role::Within(budget) = &self.role { Some(budget) } else { None }
     }
 
-    pub(super) fn has_queue(&self) -> bool {
-        !self.state.lock().queue.is_empty()
+    /// Whether calls are queued, and no call has been answered lately.
+    pub(super) fn is_stalled(&self, now: Time) -> bool {
+        let state = self.state.lock();
+        !state.queue.is_empty() && !state.is_moving(now)
     }
 
-    /// Whether a call has been answered lately.
-    pub(super) fn is_moving(&self, now: Time) -> bool {
-        self.state.lock().is_moving(now)
+    /// Whether calls are queued, although calls are being answered.
+    pub(super) fn has_backlog(&self, now: Time) -> bool {
+        let state = self.state.lock();
+        !state.queue.is_empty() && state.is_moving(now)
     }
 
     /// Takes a place, unless all are taken.
@@ -149,7 +173,7 @@ impl Retries {
         let (mut state, mut shared) = (self.state.lock(), self.budget().map(|budget| budget.state.lock()));
         (state.places < places_max && shared.as_ref().is_none_or(|shared| shared.places < SHARED_PLACES)).then(|| {
             shared.iter_mut().chain([&mut state]).for_each(|state| state.places += 1);
-            Place(Arc::clone(self))
+            Place { retries: Arc::clone(self), is_released: false }
         })
     }
 
@@ -164,30 +188,35 @@ impl Retries {
             (state.add(Waiter { ticket, exit }), std::mem::replace(&mut state.has_prober, true))
         };
         if !had_prober {
+            self.budget().into_iter().for_each(|budget| budget.state.lock().sharers += 1);
             calls.spawn_listener(Arc::clone(self).prober(Arc::clone(calls)));
         }
         let timer = calls.sleep(Duration::from_nanos(ticket.deadline.nanos_since(calls.clock().now())));
         let outcome = futures_lite::future::or(outcome, async { timer.await.map(|()| Exit::Overdue) }).await;
-        if !matches!(outcome, Ok(Exit::Released | Exit::Probe)) {
+        if !matches!(outcome, Ok(Exit::Released(_) | Exit::Probe(_))) {
             self.state.lock().queue.remove(&key);
         }
         outcome
     }
 
     /// Releases the oldest calls, after an attempt that `took` this long has been answered.
-    pub fn answered(&self, now: Time, took: Duration) {
+    pub fn answered(self: &Arc<Self>, now: Time, took: Duration) {
         let mut state = self.state.lock();
         (state.answer, state.slowest) = (Some((now, took)), took.max(state.slowest / 8 * 7));
         if !state.has_prober {
             return;
         }
-        state.cautious_answers = state.cautious_answers.saturating_sub(1);
-        let first = state.take_oldest(now);
-        let is_crowded = matches!(self.role, Role::Window(places) if 2 * state.places > places);
-        let second = if state.cautious_answers == 0 && !is_crowded { state.take_oldest(now) } else { None };
+        let sharers = self.budget().map_or(1, |budget| budget.state.lock().sharers.max(1));
+        let released_max = (SHARED_RELEASED / sharers).clamp(1, RELEASED);
+        let oldest = [(); 2].map(|()| if state.released < released_max { state.take_oldest(now) } else { None });
         drop(state);
-        first.into_iter().chain(second).for_each(|waiter| waiter.wake(Exit::Released));
+        oldest.into_iter().flatten().for_each(|waiter| waiter.wake(Exit::Released(self.released_place())));
         self.budget().into_iter().for_each(|budget| budget.answered(now, Duration::ZERO));
+    }
+
+    /// The place of a call that [`State::released`] counts already.
+    fn released_place(self: &Arc<Self>) -> Place {
+        Place { retries: Arc::clone(self), is_released: true }
     }
 
     /// Tells the ordinary calls that began before `time` to leave.
@@ -206,7 +235,7 @@ impl Retries {
     }
 
     /// Runs while calls are queued.
-    async fn probe(&self, calls: &Arc<Calls>) -> Result<(), RequestError> {
+    async fn probe(self: &Arc<Self>, calls: &Arc<Calls>) -> Result<(), RequestError> {
         let mut quiet_since = calls.clock().now();
         loop {
             let answer = self.state.lock().answer;
@@ -221,13 +250,15 @@ impl Retries {
             let (now, mut state) = (calls.clock().now(), self.state.lock());
             if state.queue.is_empty() {
                 state.has_prober = false;
+                self.budget().into_iter().for_each(|budget| budget.state.lock().sharers -= 1);
                 return Ok(());
             }
             if state.awaits_probe(answer) {
                 let (impatient, probes) = (state.take_impatient(now), state.take_probes(&self.role));
+                state.released += probes.len();
                 drop(state);
                 impatient.into_iter().for_each(|waiter| waiter.wake(Exit::Overdue));
-                probes.into_iter().for_each(|waiter| waiter.wake(Exit::Probe));
+                probes.into_iter().for_each(|waiter| waiter.wake(Exit::Probe(self.released_place())));
             }
         }
     }
@@ -246,10 +277,6 @@ impl State {
     fn add(&mut self, waiter: Waiter) -> (Rank, Time, u64) {
         self.last_number += 1;
         let key = (waiter.ticket.rank, waiter.ticket.began, self.last_number);
-        // A call that is as old as a released call has been refused.
-        if Some(waiter.ticket.began) <= self.released {
-            self.cautious_answers = CAUTIOUS_ANSWERS;
-        }
         self.queue.insert(key, waiter);
         key
     }
@@ -267,7 +294,7 @@ impl State {
                 lacking => from = (ticket.rank, ticket.began.plus_nanos(lacking), 0),
             }
         };
-        self.released = Some(key.1);
+        self.released += 1;
         self.queue.remove(&key)
     }
 

@@ -184,13 +184,13 @@ impl Route {
         self.troubles.iter().map(|trouble| Arc::clone(&trouble.retries)).collect()
     }
 
-    /// Why calls of this kind are queued, if they are. A new call must then queue behind them, unless it has a
-    /// condition of its own, which the group may well meet.
-    pub(super) fn obstacle(&self, kind: Kind) -> Option<&Failure> {
+    /// Why calls of this kind are queued, if their queue is stalled. A new call must then queue behind them, unless it
+    /// has a condition of its own, which the group may well meet.
+    pub(super) fn obstacle(&self, kind: Kind, now: Time) -> Option<&Failure> {
         if matches!(kind, Kind::BoundedRead(_) | Kind::ConditionalWrite) {
             return None;
         }
-        let trouble = self.troubles.iter().find(|trouble| trouble.kind == kind && trouble.retries.has_queue())?;
+        let trouble = self.troubles.iter().find(|trouble| trouble.kind == kind && trouble.retries.is_stalled(now))?;
         Some(&trouble.last_failure)
     }
 

@@ -21,26 +21,44 @@ pub(crate) struct Route {
     pub(super) generation: u64,
 }
 
-/// Routes by their first key, each with the time at which it was learned.
+struct Entry {
+    route: Route,
+    learned_at: Time,
+    /// Whether its group has failed to answer since.
+    is_doubted: bool,
+}
+
+/// Routes by their first key.
 #[derive(Default)]
-pub(super) struct Cache(BTreeMap<Key, (Route, Time)>);
+pub(super) struct Cache(BTreeMap<Key, Entry>);
 
 impl Cache {
+    /// Whether it has no route that is beyond doubt.
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.0.values().all(|entry| entry.is_doubted)
     }
 
+    /// The route of `target`, unless it is doubted.
     pub(super) fn find(&self, target: &Target) -> Option<&Route> {
-        self.preceding(target).map(|(route, _)| route).filter(|route| target.is_in(&route.span))
+        self.entry(target).filter(|entry| !entry.is_doubted).map(|entry| &entry.route)
+    }
+
+    /// The route of `target`, if it is doubted.
+    pub(super) fn doubted(&self, target: &Target) -> Option<&Route> {
+        self.entry(target).filter(|entry| entry.is_doubted).map(|entry| &entry.route)
     }
 
     /// When the route of `target` was learned.
     pub(super) fn learned_at(&self, target: &Target) -> Option<Time> {
-        self.preceding(target).filter(|(route, _)| target.is_in(&route.span)).map(|(_, at)| *at)
+        self.entry(target).map(|entry| entry.learned_at)
+    }
+
+    fn entry(&self, target: &Target) -> Option<&Entry> {
+        self.preceding(target).filter(|entry| target.is_in(&entry.route.span))
     }
 
     /// The last route that begins at or before `target`.
-    fn preceding(&self, target: &Target) -> Option<&(Route, Time)> {
+    fn preceding(&self, target: &Target) -> Option<&Entry> {
         let end = match target {
             Target::Key(key) => Bound::Included(&key[..]),
             Target::Before(key) => key.as_deref().map_or(Bound::Unbounded, Bound::Excluded),
@@ -50,9 +68,9 @@ impl Cache {
 
     /// The span of the route of `target`, or else the gap between its neighbours.
     pub(super) fn area(&self, target: &Target) -> Span {
-        let start = match self.preceding(target) {
-            Some((route, _)) if target.is_in(&route.span) => return route.span.clone(),
-            Some((route, _)) => route.span.end().unwrap_or_default(),
+        let start = match self.preceding(target).map(|entry| &entry.route) {
+            Some(route) if target.is_in(&route.span) => return route.span.clone(),
+            Some(route) => route.span.end().unwrap_or_default(),
             None => &[],
         };
         let next = self.0.range::<[u8], _>((Bound::Included(start), Bound::Unbounded)).next();
@@ -66,36 +84,46 @@ impl Cache {
 
     /// Takes what some replica has reported, unless the cache has later news.
     pub(super) fn suggest(&mut self, route: Route, now: Time) {
-        if self.overlapping(&route.span).all(|known| known.generation < route.generation) {
+        if self.overlapping(&route.span).all(|known| known.is_doubted || known.route.generation < route.generation) {
             self.replace(route, now);
         }
     }
 
     /// Takes a route whatever its generation, which a restore may have lowered.
     pub(super) fn replace(&mut self, route: Route, now: Time) {
-        for start in Vec::from_iter(self.overlapping(&route.span).map(|known| known.span.start().to_vec())) {
+        for start in Vec::from_iter(self.overlapping(&route.span).map(|known| known.route.span.start().to_vec())) {
             self.0.remove(&start[..]);
         }
         if self.0.len() >= ROUTES_MAX {
             self.0.clear();
         }
-        self.0.insert(Key::from_slice(route.span.start()), (route, now));
+        self.0.insert(Key::from_slice(route.span.start()), Entry { route, learned_at: now, is_doubted: false });
     }
 
-    /// Forgets that `group` has `target`, unless that was learned after `doubted_at`.
-    pub(super) fn evict(&mut self, target: &Target, group: GroupId, doubted_at: Time) {
-        let is_doubted = |(route, learned_at): &&(Route, Time)| {
-            route.group == group && target.is_in(&route.span) && *learned_at <= doubted_at
-        };
-        if let Some(start) = self.preceding(target).filter(is_doubted).map(|(route, _)| route.span.start().to_vec()) {
-            self.0.remove(&start[..]);
+    /// Forgets that `group` has `target`, unless that was learned after `asked_at`.
+    pub(super) fn evict(&mut self, target: &Target, group: GroupId, asked_at: Time) {
+        if let Some(start) = self.start_of(target, group, asked_at) {
+            self.0.remove(&start);
         }
     }
 
-    fn overlapping(&self, span: &Span) -> impl Iterator<Item = &Route> {
+    /// Doubts that `group` has `target`, unless that was learned after `asked_at`.
+    pub(super) fn doubt(&mut self, target: &Target, group: GroupId, asked_at: Time) {
+        if let Some(entry) = self.start_of(target, group, asked_at).and_then(|start| self.0.get_mut(&start)) {
+            entry.is_doubted = true;
+        }
+    }
+
+    /// The first key of the route of `target`, if it leads to `group` and was known at `time`.
+    fn start_of(&self, target: &Target, group: GroupId, time: Time) -> Option<Key> {
+        let entry = self.entry(target).filter(|entry| entry.route.group == group && entry.learned_at <= time)?;
+        Some(Key::from_slice(entry.route.span.start()))
+    }
+
+    fn overlapping(&self, span: &Span) -> impl Iterator<Item = &Entry> {
         let before_end = self.0.range::<[u8], _>((Bound::Unbounded, span.bounds().1)).rev();
         before_end
-            .map(|(_, (route, _))| route)
-            .take_while(|route| route.span.end().is_none_or(|end| span.start() < end))
+            .map(|(_, entry)| entry)
+            .take_while(|entry| entry.route.span.end().is_none_or(|end| span.start() < end))
     }
 }

@@ -133,6 +133,9 @@ impl<'a> Deadline<'a> {
             Some(reason) => reason.after_effects(error.may_have_applied),
             None => error,
         };
+        if self.remaining().is_zero() {
+            return Err(error);
+        }
         let slept = self.rpc.calls().sleep(self.backoff.min(self.remaining())).await;
         slept.map_err(|_| Error::closed().after_effects(error.may_have_applied))?;
         self.backoff = BACKOFF_MAX.min(self.backoff + self.backoff / 4);
@@ -212,14 +215,16 @@ impl Router {
                     refuted.clear();
                 }
                 Err(error) if matches!(error.kind, ClientErrorKind::Timeout | ClientErrorKind::UnknownGroup) => {
-                    // A group that does not answer may have given the key away long ago.
-                    self.shared.cache.write().evict(target, group, attempted_at);
+                    if error.kind == ClientErrorKind::Timeout {
+                        // A group that does not answer may have given the key away long ago.
+                        self.shared.cache.write().doubt(target, group, attempted_at);
+                        deadline.extend_attempts();
+                    } else {
+                        self.shared.cache.write().evict(target, group, attempted_at);
+                    }
                     silent = Some(group);
                     if error.may_have_applied {
                         return Err(Error::of_client(error));
-                    }
-                    if error.kind == ClientErrorKind::Timeout {
-                        deadline.extend_attempts();
                     }
                     Box::pin(deadline.retry(Error { kind: ErrorKind::Timeout, ..Error::of_client(error) })).await?;
                 }
@@ -255,7 +260,7 @@ impl Router {
         let detail = format!("group {group} is merging, or checking its keys; see `longboat cluster health`");
         let error = Error::new(ErrorKind::Timeout, detail);
         let turn = turn.get_or_insert_with(|| self.shared.queues.join(Obstacle::Paused(group)));
-        if !turn.has_place() && turn.wait(deadline).await? == Exit::Overdue {
+        if !turn.has_place() && matches!(turn.wait(deadline).await?, Exit::Overdue) {
             return Err(error);
         }
         deadline.retry(error).await?;

@@ -31,7 +31,8 @@ impl Router {
         found
     }
 
-    /// Only a few requests search in each gap of the cache. The others wait for the routes that those searches bring.
+    /// Only a few requests search in each gap of the cache. The others wait for the routes that those searches bring,
+    /// or keep to a doubted route, so that they wait in the queue of its group and in no second queue.
     async fn search_in_turn(
         &self,
         target: &Target,
@@ -42,12 +43,12 @@ impl Router {
         let (space, mut has_asked_catalog, mut is_probe) = (&self.space, false, false);
         loop {
             let accepts = |route: &Route| target.is_in(&route.span) && !refuted.contains(&route.group);
-            let area = {
+            let (area, doubted) = {
                 let cache = self.shared.cache.read();
                 if let Some(route) = cache.find(target).filter(|route| accepts(route)) {
                     return Ok(route.clone());
                 }
-                cache.area(target)
+                (cache.area(target), cache.doubted(target).cloned())
             };
             if let Some((_, turn)) = queued.take_if(|(joined, _)| !area.covers(joined)) {
                 turn.pass_on(self.rpc.now());
@@ -55,14 +56,21 @@ impl Router {
             let join = || (area.clone(), self.shared.queues.join(Obstacle::Unknown(area)));
             let (_, turn) = queued.get_or_insert_with(join);
             if !std::mem::take(&mut is_probe) && !turn.has_place() {
+                if let Some(route) = doubted.filter(accepts) {
+                    *queued = None;
+                    return Ok(route);
+                }
                 match turn.wait(deadline).await? {
                     Exit::Overdue => return Err(self.not_found(target)),
-                    exit => is_probe = exit == Exit::Probe,
+                    exit => is_probe = matches!(exit, Exit::Probe(_)),
                 }
                 continue;
             }
             if let Some(route) = self.ask_hosts(target, accepts, deadline.attempt_timeout()).await {
                 self.shared.cache.write().replace(route.clone(), self.rpc.now());
+                if let Some(former) = doubted.filter(|former| former.group != route.group) {
+                    self.reroute_queued(former.group, self.rpc.now());
+                }
                 return Ok(route);
             }
             // Not earlier, because a program may use a key space while another host creates it.
