@@ -137,15 +137,29 @@ impl Operation {
                 self.path.route.lock().failed(own, self.path.now());
             }
         }
+        let may_queue = failed.is_none() && self.request.check_size().is_ok();
+        let obstacle = may_queue.then(|| self.path.route.lock().obstacle(Kind::of(&self.request), self.times.began));
+        let (calls, group) = (Arc::clone(self.path.rpc().calls()), self.request.group);
+        match obstacle.flatten() {
+            Some((retries, cause)) => calls.spawn_for(group, Box::new(self).queue_first(retries, cause)),
+            None => calls.spawn_for(group, self.run(failed)),
+        }
+    }
+
+    /// Waits in a stalled queue before the first attempt. An outage has many such calls, so their task is small.
+    async fn queue_first(mut self: Box<Self>, retries: Arc<Retries>, cause: Cause) {
+        let failed = match self.queue(&retries, is_unanswered(cause)).await {
+            Ok(()) if self.place.is_some() => None,
+            Ok(()) => self.path.route.lock().last_failure(Kind::of(&self.request)),
+            Err(_) => Some(Failure::closed()),
+        };
+        self.trace.backoff_nanos = self.path.now().nanos_since(self.times.began);
         Arc::clone(self.path.rpc().calls()).spawn_for(self.request.group, self.run(failed));
     }
 
     /// Makes attempts until all items are final. `failed` is the outcome of one that has been made.
     async fn run(mut self, mut failed: Option<Failure>) {
         let (kind, mut backoff_ms) = (Kind::of(&self.request), BACKOFF_MS_MIN);
-        if failed.is_none() && self.request.check_size().is_ok() {
-            failed = self.path.route.lock().obstacle(kind, self.times.began).cloned();
-        }
         while !self.request.items.is_empty() {
             let attempted_at = self.path.now();
             let attempt = match failed.take() {
@@ -170,7 +184,7 @@ impl Operation {
             self.settle(outcomes.drain(..settled), false);
             let failure = outcomes.iter().find_map(|it| it.as_ref().err()).expect("only a failure is retried");
             let retries = self.path.note_retry(kind, failure);
-            let is_unanswered = is_unanswered(&outcomes);
+            let is_unanswered = outcomes[0].as_ref().is_err_and(|failure| is_unanswered(failure.cause));
             let paused = Box::pin(self.pause(&retries, Duration::from_millis(backoff_ms), is_unanswered)).await;
             self.trace.backoff_nanos += self.path.now().nanos_since(now);
             backoff_ms = (2 * backoff_ms).min(BACKOFF_MS_MAX);
@@ -388,9 +402,8 @@ fn settled_without_session(outcomes: &Outcomes) -> usize {
 }
 
 /// Whether the group has not served the request, so that its caller may look for another.
-fn is_unanswered(outcomes: &Outcomes) -> bool {
-    let kind = outcomes.first().and_then(|outcome| Some(outcome.as_ref().err()?.cause.kind(true)));
-    matches!(kind, Some(ClientErrorKind::Timeout | ClientErrorKind::UnknownGroup))
+fn is_unanswered(cause: Cause) -> bool {
+    matches!(cause.kind(true), ClientErrorKind::Timeout | ClientErrorKind::UnknownGroup)
 }
 
 #[cfg(test)]

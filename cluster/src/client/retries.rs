@@ -29,7 +29,7 @@ const PROBE_PAUSE_MIN: Duration = Duration::from_millis(16);
 const PROBE_PAUSE_MAX: Duration = Duration::from_millis(256);
 /// The released calls that may be in flight, from one queue and from all queues of a client. Each queue may have one.
 const RELEASED: usize = 256;
-const SHARED_RELEASED: usize = 2_048;
+const SHARED_RELEASED: usize = 512;
 /// The queue counts as moving for this long after an answer.
 const MOVING: Duration = Duration::from_secs(1);
 

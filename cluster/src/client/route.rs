@@ -177,21 +177,30 @@ impl Route {
     }
 
     pub(super) fn retries(&self, kind: Kind) -> Option<Arc<Retries>> {
-        self.troubles.iter().find(|trouble| trouble.kind == kind).map(|trouble| Arc::clone(&trouble.retries))
+        self.trouble(kind).map(|trouble| Arc::clone(&trouble.retries))
     }
 
     pub(super) fn all_retries(&self) -> Vec<Arc<Retries>> {
         self.troubles.iter().map(|trouble| Arc::clone(&trouble.retries)).collect()
     }
 
-    /// Why calls of this kind are queued, if their queue is stalled. A new call must then queue behind them, unless it
-    /// has a condition of its own, which the group may well meet.
-    pub(super) fn obstacle(&self, kind: Kind, now: Time) -> Option<&Failure> {
+    /// The queue of this kind of calls, if it is stalled, and the last cause. A new call must then join the queue, unless
+    /// it has a condition of its own, which the group may well meet.
+    pub(super) fn obstacle(&self, kind: Kind, now: Time) -> Option<(Arc<Retries>, Cause)> {
         if matches!(kind, Kind::BoundedRead(_) | Kind::ConditionalWrite) {
             return None;
         }
-        let trouble = self.troubles.iter().find(|trouble| trouble.kind == kind && trouble.retries.is_stalled(now))?;
-        Some(&trouble.last_failure)
+        let trouble = self.trouble(kind).filter(|trouble| trouble.retries.is_stalled(now))?;
+        Some((Arc::clone(&trouble.retries), trouble.last_failure.cause))
+    }
+
+    /// What to tell a call that has only waited in the queue.
+    pub(super) fn last_failure(&self, kind: Kind) -> Option<Failure> {
+        self.trouble(kind).map(|trouble| trouble.last_failure.clone())
+    }
+
+    fn trouble(&self, kind: Kind) -> Option<&Trouble> {
+        self.troubles.iter().find(|trouble| trouble.kind == kind)
     }
 
     /// Forgets a group that no longer exists.
