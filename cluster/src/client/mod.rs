@@ -17,12 +17,14 @@ mod route_cache;
 mod router;
 mod server;
 mod versions;
+mod waiters;
 
 pub use error::{ClientError, ClientErrorKind};
 pub use pending::{PendingRequest, PendingRequests};
 #[doc(hidden)]
-pub use retries::{Exit, Place, Retries, Ticket};
+pub use retries::{Exit, Place, Retries};
 pub use server::CommandFilter;
+pub use waiters::Ticket;
 
 use crate::identity::ClusterRecord;
 use crate::rpc::{Losses, Requester, Rpc};

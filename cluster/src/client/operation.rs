@@ -6,9 +6,10 @@
 use super::error::{ClientError, ClientErrorKind, Resumable};
 use super::message::{Action, Cause, Condition, Failure, InSession, Outcomes, Request};
 use super::pending::{Caller, Outcome, Results};
-use super::retries::{Exit, Place, Rank, Retries, Ticket};
+use super::retries::{Exit, Place, Retries};
 use super::route::{HeldLease, Kind};
 use super::router::Path;
+use super::waiters::{Rank, Ticket};
 use crate::retry::AttemptTimeout;
 use bytes::Bytes;
 use longboat_engine::calls::nanos;

@@ -1,6 +1,6 @@
 //! Paces the calls that wait for the same thing, such as a leader or a route, so that an outage creates little work.
 //!
-//! A few calls retry by themselves. Further calls wait in a queue, where a call costs nothing but a timer. While
+//! A few calls retry by themselves. Further calls wait in a queue, where a call costs nothing but memory. While
 //! nothing is answered, the newest call is released now and then as a probe, since it has the most time left. Each
 //! answer releases two of the oldest calls, up to a limit on the released calls in flight.
 //!
@@ -9,11 +9,13 @@
 //!
 //! A client has a queue for each of thousands of groups. So those queues share their places, and take turns to probe.
 
+use super::waiters::{Ticket, Waiters};
+use longboat_engine::Reply;
 use longboat_engine::calls::{Calls, nanos};
+use longboat_engine::util::NEVER;
 use longboat_raft::Time;
 use longboat_rsm::{Completion, Pending, RequestError};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +36,7 @@ const SHARED_RELEASED: usize = 512;
 const MOVING: Duration = Duration::from_secs(1);
 
 /// The calls that wait for the same thing. The default is the budget that a client's queues share.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Retries {
     role: Role,
     state: Mutex<State>,
@@ -50,12 +52,12 @@ enum Role {
     Window(usize),
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct State {
     places: usize,
-    /// By rank, the beginning of the call, and a number.
-    queue: BTreeMap<(Rank, Time, u64), Waiter>,
-    last_number: u64,
+    queue: Waiters<Waiter>,
+    /// When the task that ends overdue calls wakes, or has woken.
+    next_expiry: Option<Time>,
     has_prober: bool,
     /// The calls that have left the queue, and whose next attempt has not ended.
     released: usize,
@@ -65,35 +67,6 @@ struct State {
     slowest: Duration,
     /// When the last answer came, and how long its attempt took.
     answer: Option<(Time, Duration)>,
-}
-
-/// Where a call joins the queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Rank {
-    /// The call holds something that the other calls may need, so it goes first, and probes too.
-    Blocking,
-    /// Behind the calls that began earlier.
-    Ordinary,
-}
-
-/// The terms on which a call queues.
-#[derive(Clone, Copy, Debug)]
-pub struct Ticket {
-    /// Where the call joins the queue.
-    pub rank: Rank,
-    /// When the call began.
-    pub began: Time,
-    /// From this time on, the call may be told to leave a queue that is not moving, so that its caller looks elsewhere.
-    pub patience_end: Time,
-    /// When the call leaves in any case.
-    pub deadline: Time,
-}
-
-impl Ticket {
-    /// An ordinary call that waits until its deadline.
-    pub fn until(began: Time, deadline: Time) -> Self {
-        Self { rank: Rank::Ordinary, began, patience_end: deadline, deadline }
-    }
 }
 
 /// Why a call has left the queue.
@@ -107,11 +80,10 @@ pub enum Exit {
     Overdue,
 }
 
-#[derive(Debug)]
-struct Waiter {
-    ticket: Ticket,
-    exit: Arc<Completion<Exit>>,
-}
+struct Waiter(Arc<Completion<(Exit, Option<Receipt>)>>);
+
+/// Resolves when it is dropped, and so tells that the calls which share it have run.
+type Receipt = Arc<Reply<()>>;
 
 /// The right to go on without queueing. Dropping it frees the place.
 #[derive(Debug)]
@@ -137,6 +109,12 @@ impl Drop for Place {
             self.retries.state.lock().places -= 1;
             self.retries.budget().into_iter().for_each(|budget| budget.state.lock().places -= 1);
         }
+    }
+}
+
+impl std::fmt::Debug for Retries {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Retries").field("role", &self.role).finish_non_exhaustive()
     }
 }
 
@@ -177,26 +155,27 @@ impl Retries {
         })
     }
 
-    /// Queues a call.
+    /// Queues a call, which must be a task of `calls`.
     ///
     /// # Errors
     /// If the host or connection has closed.
     pub async fn queue(self: &Arc<Self>, calls: &Arc<Calls>, ticket: Ticket) -> Result<Exit, RequestError> {
         let (outcome, exit) = Pending::single();
-        let (key, had_prober) = {
+        let (had_prober, expires_first) = {
             let mut state = self.state.lock();
-            (state.add(Waiter { ticket, exit }), std::mem::replace(&mut state.has_prober, true))
+            state.queue.add(ticket, Waiter(exit));
+            let expires_first = state.next_expiry.is_none_or(|next| ticket.deadline < next);
+            state.next_expiry = if expires_first { Some(ticket.deadline) } else { state.next_expiry };
+            (std::mem::replace(&mut state.has_prober, true), expires_first)
         };
         if !had_prober {
             self.budget().into_iter().for_each(|budget| budget.state.lock().sharers += 1);
             calls.spawn_listener(Arc::clone(self).prober(Arc::clone(calls)));
         }
-        let timer = calls.sleep(Duration::from_nanos(ticket.deadline.nanos_since(calls.clock().now())));
-        let outcome = futures_lite::future::or(outcome, async { timer.await.map(|()| Exit::Overdue) }).await;
-        if !matches!(outcome, Ok(Exit::Released(_) | Exit::Probe(_))) {
-            self.state.lock().queue.remove(&key);
+        if expires_first {
+            calls.spawn_listener(Arc::clone(self).expire(Arc::clone(calls), ticket.deadline));
         }
-        outcome
+        outcome.await.map(|(exit, _receipt)| exit)
     }
 
     /// Releases the oldest calls, after an attempt that `took` this long has been answered.
@@ -206,12 +185,17 @@ impl Retries {
         if !state.has_prober {
             return;
         }
-        let sharers = self.budget().map_or(1, |budget| budget.state.lock().sharers.max(1));
-        let released_max = (SHARED_RELEASED / sharers).clamp(1, RELEASED);
+        let released_max = self.share();
         let oldest = [(); 2].map(|()| if state.released < released_max { state.take_oldest(now) } else { None });
         drop(state);
         oldest.into_iter().flatten().for_each(|waiter| waiter.wake(Exit::Released(self.released_place())));
         self.budget().into_iter().for_each(|budget| budget.answered(now, Duration::ZERO));
+    }
+
+    /// How many calls of this queue may be on their way out at a time.
+    fn share(&self) -> usize {
+        let sharers = self.budget().map_or(1, |budget| budget.state.lock().sharers.max(1));
+        (SHARED_RELEASED / sharers).clamp(1, RELEASED)
     }
 
     /// The place of a call that [`State::released`] counts already.
@@ -221,12 +205,36 @@ impl Retries {
 
     /// Tells the ordinary calls that began before `time` to leave.
     pub(super) fn dismiss(&self, time: Time) {
-        let mut state = self.state.lock();
-        let early = state.queue.range((Rank::Ordinary, Time::ZERO, 0)..(Rank::Ordinary, time, 0));
-        let keys = Vec::from_iter(early.map(|(key, _)| *key));
-        let dismissed = Vec::from_iter(keys.iter().filter_map(|key| state.queue.remove(key)));
-        drop(state);
+        let dismissed = self.state.lock().queue.take_earlier(time);
         dismissed.into_iter().for_each(|waiter| waiter.wake(Exit::Overdue));
+    }
+
+    /// Ends the calls at their deadlines, from `due` on, until the queue is empty or another task takes over.
+    ///
+    /// It ends a few calls at a time. On a busy thread, the replies to new calls would otherwise wait behind all
+    /// overdue calls, until the new calls were overdue too.
+    async fn expire(self: Arc<Self>, calls: Arc<Calls>, mut due: Time) {
+        while calls.sleep(Duration::from_nanos(due.nanos_since(calls.clock().now()))).await.is_ok() {
+            let now = calls.clock().now();
+            let overdue = {
+                let mut state = self.state.lock();
+                if state.next_expiry != Some(due) {
+                    return;
+                }
+                Vec::from_iter(std::iter::from_fn(|| state.queue.take_overdue(now)).take(self.share()))
+            };
+            let (have_run, receipt) = Reply::new(NEVER);
+            let receipts = std::iter::repeat_n(Arc::new(receipt), overdue.len());
+            std::iter::zip(overdue, receipts).for_each(|(waiter, it)| waiter.wake_with(Exit::Overdue, Some(it)));
+            _ = have_run.await;
+            let mut state = self.state.lock();
+            if state.next_expiry != Some(due) {
+                return;
+            }
+            state.next_expiry = state.queue.first_deadline();
+            let Some(next) = state.next_expiry else { return };
+            due = next;
+        }
     }
 
     /// Boxed, because a prober queues in turn.
@@ -254,7 +262,7 @@ impl Retries {
                 return Ok(());
             }
             if state.awaits_probe(answer) {
-                let (impatient, probes) = (state.take_impatient(now), state.take_probes(&self.role));
+                let (impatient, probes) = (state.take_impatient(now), state.take_probes(&self.role, now));
                 state.released += probes.len();
                 drop(state);
                 impatient.into_iter().for_each(|waiter| waiter.wake(Exit::Overdue));
@@ -274,52 +282,31 @@ impl State {
         !self.queue.is_empty() && self.answer == answer
     }
 
-    fn add(&mut self, waiter: Waiter) -> (Rank, Time, u64) {
-        self.last_number += 1;
-        let key = (waiter.ticket.rank, waiter.ticket.began, self.last_number);
-        self.queue.insert(key, waiter);
-        key
-    }
-
-    /// The oldest call that has twice the time that attempts take, or nearly all of its time. A call that ran out of
-    /// time in flight would end with an unknown outcome, and release no further call.
+    /// The oldest call that has twice the time that attempts take. A call that ran out of time in flight would end
+    /// with an unknown outcome, and release no further call.
     fn take_oldest(&mut self, now: Time) -> Option<Waiter> {
-        let mut from = (Rank::Blocking, Time::ZERO, 0);
-        let key = loop {
-            let (key, Waiter { ticket, .. }) = self.queue.range(from..).next()?;
-            let needed = nanos(2 * self.slowest).min(ticket.deadline.nanos_since(ticket.began) / 8 * 7);
-            match needed.saturating_sub(ticket.deadline.nanos_since(now)) {
-                0 => break *key,
-                // Most calls have the same timeout.
-                lacking => from = (ticket.rank, ticket.began.plus_nanos(lacking), 0),
-            }
-        };
-        self.released += 1;
-        self.queue.remove(&key)
+        self.queue.take_oldest(now, 2 * self.slowest).inspect(|_| self.released += 1)
     }
 
     /// Only a few leave at a time. Most likely they find no other way, and return.
     fn take_impatient(&mut self, now: Time) -> Vec<Waiter> {
-        if self.is_moving(now) {
-            return Vec::new();
-        }
-        let oldest = self.queue.range((Rank::Ordinary, Time::ZERO, 0)..).take(PLACES);
-        let keys = Vec::from_iter(oldest.filter(|(_, waiter)| waiter.ticket.patience_end <= now).map(|(key, _)| *key));
-        keys.iter().filter_map(|key| self.queue.remove(key)).collect()
+        if self.is_moving(now) { Vec::new() } else { self.queue.take_impatient(now, PLACES) }
     }
 
-    fn take_probes(&mut self, role: &Role) -> Vec<Waiter> {
+    fn take_probes(&mut self, role: &Role, now: Time) -> Vec<Waiter> {
         if matches!(role, Role::Budget) {
-            let oldest = std::iter::from_fn(|| self.queue.pop_first()).take(SHARED_PROBES);
-            return oldest.map(|(_, waiter)| waiter).collect();
+            return std::iter::from_fn(|| self.queue.take_oldest(now, Duration::ZERO)).take(SHARED_PROBES).collect();
         }
-        let blocking = self.queue.first_entry().filter(|it| it.key().0 == Rank::Blocking).map(|it| it.remove());
-        blocking.into_iter().chain(self.queue.pop_last().map(|(_, newest)| newest)).collect()
+        self.queue.take_blocking().into_iter().chain(self.queue.take_newest()).collect()
     }
 }
 
 impl Waiter {
     fn wake(self, exit: Exit) {
-        self.exit.complete(0, std::iter::once(Ok(exit)));
+        self.wake_with(exit, None);
+    }
+
+    fn wake_with(self, exit: Exit, receipt: Option<Receipt>) {
+        self.0.complete(0, std::iter::once(Ok((exit, receipt))));
     }
 }
