@@ -32,6 +32,8 @@ const PROBE_PAUSE_MAX: Duration = Duration::from_millis(256);
 /// The released calls that may be in flight, from one queue and from all queues of a client. Each queue may have one.
 const RELEASED: usize = 256;
 const SHARED_RELEASED: usize = 512;
+/// This many times as many overdue calls are ended at a time.
+const OVERDUE_SHARES: usize = 4;
 /// The queue counts as moving for this long after an answer.
 const MOVING: Duration = Duration::from_secs(1);
 
@@ -192,7 +194,7 @@ impl Retries {
         self.budget().into_iter().for_each(|budget| budget.answered(now, Duration::ZERO));
     }
 
-    /// How many calls of this queue may be on their way out at a time.
+    /// The most released calls of this queue in flight.
     fn share(&self) -> usize {
         let sharers = self.budget().map_or(1, |budget| budget.state.lock().sharers.max(1));
         (SHARED_RELEASED / sharers).clamp(1, RELEASED)
@@ -211,7 +213,7 @@ impl Retries {
 
     /// Ends the calls at their deadlines, from `due` on, until the queue is empty or another task takes over.
     ///
-    /// It ends a few calls at a time. On a busy thread, the replies to new calls would otherwise wait behind all
+    /// It ends them in batches. On a busy thread, the replies to new calls would otherwise wait behind all
     /// overdue calls, until the new calls were overdue too.
     async fn expire(self: Arc<Self>, calls: Arc<Calls>, mut due: Time) {
         while calls.sleep(Duration::from_nanos(due.nanos_since(calls.clock().now()))).await.is_ok() {
@@ -221,7 +223,7 @@ impl Retries {
                 if state.next_expiry != Some(due) {
                     return;
                 }
-                Vec::from_iter(std::iter::from_fn(|| state.queue.take_overdue(now)).take(self.share()))
+                Vec::from_iter(std::iter::from_fn(|| state.queue.take_overdue(now)).take(OVERDUE_SHARES * self.share()))
             };
             let (have_run, receipt) = Reply::new(NEVER);
             let receipts = std::iter::repeat_n(Arc::new(receipt), overdue.len());

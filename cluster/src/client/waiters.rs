@@ -75,7 +75,7 @@ impl<T> Waiters<T> {
         loop {
             let (&turn, (ticket, _)) = self.by_turn.range(from..).next()?;
             let needed = nanos(needed).min(ticket.deadline.nanos_since(ticket.began) / 8 * 7);
-            match needed.saturating_sub(ticket.deadline.nanos_since(now)) {
+            match now.plus_nanos(needed).nanos_since(ticket.deadline) {
                 0 => return self.take(turn),
                 // Most calls have the same timeout.
                 lacking => from = (ticket.rank, ticket.began.plus_nanos(lacking), 0),

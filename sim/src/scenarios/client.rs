@@ -307,6 +307,48 @@ pub fn calls_whose_timeout_is_a_few_round_trips_recover_from_an_outage() {
     scene.finish(&[("last failed call in ms", last_failure_ms, 12_000)]);
 }
 
+/// The calls of an outage take many round trips, and a new call does not wait for them.
+pub fn a_new_call_passes_the_backlog_of_an_outage() {
+    let mut scene = Scene::start(1, 1, true);
+    (1..=3).for_each(|host| scene.cluster.world.inject(GrayFault::Cut(OUTSIDE, HostId(host)), 4 * SECOND));
+    let mut backlog = Vec::new();
+    for _ in 0..400 {
+        backlog.extend((0..20).map(|_| scene.begin_read(GROUP, TIMEOUT)));
+        scene.cluster.pass(10 * MILLI);
+    }
+    assert_eq!(scene.complete(backlog.swap_remove(1_000)), Ok(()));
+    scene.length();
+    backlog.retain_mut(|call| scene.check(call).map(|outcome| assert_eq!(outcome, Ok(()))).is_pending());
+    let served_earlier = 8_000 - backlog.len() as u64;
+    backlog.into_iter().for_each(|call| assert_eq!(scene.complete(call), Ok(())));
+    scene.finish(&[("calls served before the new call", served_earlier, 4_000)]);
+}
+
+/// Calls with different timeouts share a queue.
+pub fn each_queued_call_ends_at_its_own_deadline() {
+    let mut scene = Scene::start(1, 1, true);
+    (1..=3).for_each(|host| scene.cluster.world.inject(GrayFault::Cut(OUTSIDE, HostId(host)), 12 * SECOND));
+    let (mut open, mut error_ms) = (Vec::new(), 0);
+    for step in 0..1_100 {
+        let now = scene.cluster.world.now();
+        if step < 500 {
+            let millis = [5_000, 300, 2_000][step % 3];
+            open.extend(
+                (0..4)
+                    .map(|_| (scene.begin_read(GROUP, Duration::from_millis(millis)), now.plus_nanos(millis * MILLI))),
+            );
+        }
+        open.retain_mut(|(call, deadline)| {
+            let Poll::Ready(outcome) = scene.check(call) else { return true };
+            assert_eq!(outcome.map_err(|error| error.kind), Err(ClientErrorKind::Timeout));
+            error_ms = error_ms.max(now.0.abs_diff(deadline.0) / MILLI);
+            false
+        });
+        scene.cluster.pass(10 * MILLI);
+    }
+    scene.finish(&[("unfinished calls", open.len() as u64, 0), ("largest error in ms", error_ms, 20)]);
+}
+
 /// A replica that is far behind answers the search first, and is local to another client. Neither waits for it.
 pub fn a_lagging_replica_is_passed_over() {
     let (mut scene, group, lagging) = (Scene::start(1, 2, true), GroupId(2), HostId(2));

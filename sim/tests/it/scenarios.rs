@@ -29,6 +29,8 @@ scenario_tests! {
     client::a_client_leaves_a_leader_without_a_quorum,
     client::calls_that_keep_arriving_through_an_outage_wait_together,
     client::calls_whose_timeout_is_a_few_round_trips_recover_from_an_outage,
+    client::a_new_call_passes_the_backlog_of_an_outage,
+    client::each_queued_call_ends_at_its_own_deadline,
     client::a_lagging_replica_is_passed_over,
     client::a_remote_request_costs_one_more_round_trip,
     client::a_replica_refuses_a_newer_epoch_and_a_session_of_another_history,
