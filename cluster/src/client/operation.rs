@@ -167,9 +167,7 @@ impl Operation {
                 Some(failure) => Err(failure),
                 None => self.attempt().await,
             };
-            let ((place, since), now) = (self.place.take().unzip(), self.path.now());
-            let took = Duration::from_nanos(now.nanos_since(since.unwrap_or(attempted_at)));
-            place.into_iter().for_each(|place| place.end(now, took));
+            let (took, now) = (self.end_place(attempted_at), self.path.now());
             let mut outcomes = attempt.unwrap_or_else(|failure| Outcomes::from_buf([Err(failure)]));
             if outcomes.len() < self.request.items.len() {
                 outcomes.resize(self.request.items.len(), outcomes[0].clone());
@@ -256,6 +254,33 @@ impl Operation {
         Ok(())
     }
 
+    /// Queues in the course of an attempt. Fails with `failure` if the call gets no place.
+    async fn queue_for_place(&mut self, retries: &Arc<Retries>, failure: Failure) -> Result<(), Failure> {
+        self.queue(retries, true).await.map_err(|_| Failure::closed())?;
+        if self.place.is_some() { Ok(()) } else { Err(failure) }
+    }
+
+    /// Lets the queue judge whether a command can still finish, if it has waited long for a session. A timeout in flight
+    /// would take that session out of use, and so make the next commands wait as long.
+    async fn queue_if_short_of_time(&mut self, waiting_since: Time) -> Result<(), Failure> {
+        let now = self.path.now();
+        if 2 * now.nanos_since(waiting_since) <= nanos(self.times.left(now)) {
+            return Ok(());
+        }
+        self.end_place(waiting_since);
+        let failure = Failure::new(Cause::Timeout, "registering a session");
+        let retries = self.path.note_retry(Kind::of(&self.request), &failure);
+        self.queue_for_place(&retries, failure).await
+    }
+
+    /// Frees the place of the attempt that has begun at `attempted_at`. Returns its time outside of queues.
+    fn end_place(&mut self, attempted_at: Time) -> Duration {
+        let ((place, since), now) = (self.place.take().unzip(), self.path.now());
+        let took = Duration::from_nanos(now.nanos_since(since.unwrap_or(attempted_at)));
+        place.into_iter().for_each(|place| place.end(now, took));
+        took
+    }
+
     /// A replica logs only its own part of one attempt.
     fn log_if_slow(&self) {
         let Trace { attempts, target, sent_nanos, backoff_nanos } = self.trace;
@@ -283,7 +308,7 @@ impl Operation {
         if self.may_have_applied && self.request.condition == Some(Condition::UnlessRetired) {
             self.request.condition = None;
         }
-        let (mut has_searched, mut confirmed_by) = (false, None);
+        let (begun, mut has_searched, mut confirmed_by) = (self.path.now(), false, None);
         loop {
             if self.path.rpc().is_closing() {
                 return Err(Failure::closed());
@@ -310,10 +335,8 @@ impl Operation {
             {
                 self.place = window.place().map(|place| (place, now));
                 if self.place.is_none() {
-                    Box::pin(self.queue(&window, true)).await.map_err(|_| Failure::closed())?;
-                    if self.place.is_none() {
-                        return Err(Failure::new(Cause::Busy, format!("host {target}: {BACKLOG}")));
-                    }
+                    let failure = Failure::new(Cause::Busy, format!("host {target}: {BACKLOG}"));
+                    Box::pin(self.queue_for_place(&window, failure)).await?;
                     continue;
                 }
             }
@@ -327,6 +350,7 @@ impl Operation {
             if self.in_session && self.session().is_none() {
                 self.lease = self.path.lease(target, timeout).await?;
                 if self.lease.is_none() {
+                    Box::pin(self.queue_if_short_of_time(begun)).await?;
                     continue;
                 }
             }

@@ -304,7 +304,7 @@ pub fn calls_whose_timeout_is_a_few_round_trips_recover_from_an_outage() {
     }));
     let outcomes = Vec::from_iter(calls.into_iter().map(|call| scene.complete(call)));
     let last_failure_ms = 5 * outcomes.iter().rposition(Result::is_err).expect("the outage fails calls") as u64;
-    scene.finish(&[("last failed call in ms", last_failure_ms, 12_000)]);
+    scene.finish(&[("last failed call in ms", last_failure_ms, 7_500)]);
 }
 
 /// The calls of an outage take many round trips, and a new call does not wait for them.
