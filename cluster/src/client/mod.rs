@@ -18,6 +18,7 @@ mod router;
 mod server;
 mod versions;
 mod waiters;
+mod window;
 
 pub use error::{ClientError, ClientErrorKind};
 pub use pending::{PendingRequest, PendingRequests};

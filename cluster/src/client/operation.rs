@@ -167,7 +167,8 @@ impl Operation {
                 Some(failure) => Err(failure),
                 None => self.attempt().await,
             };
-            let (took, now) = (self.end_place(attempted_at), self.path.now());
+            let (since, now) = (self.place.take().map_or(attempted_at, |(_, since)| since), self.path.now());
+            let took = Duration::from_nanos(now.nanos_since(since));
             let mut outcomes = attempt.unwrap_or_else(|failure| Outcomes::from_buf([Err(failure)]));
             if outcomes.len() < self.request.items.len() {
                 outcomes.resize(self.request.items.len(), outcomes[0].clone());
@@ -260,25 +261,17 @@ impl Operation {
         if self.place.is_some() { Ok(()) } else { Err(failure) }
     }
 
-    /// Lets the queue judge whether a command can still finish, if it has waited long for a session. A timeout in flight
-    /// would take that session out of use, and so make the next commands wait as long.
-    async fn queue_if_short_of_time(&mut self, waiting_since: Time) -> Result<(), Failure> {
-        let now = self.path.now();
-        if 2 * now.nanos_since(waiting_since) <= nanos(self.times.left(now)) {
+    /// Leaves a command to the queue if it has hardly more time left than the registration of its session took. A timeout
+    /// in flight would take that session out of use, and so make the next commands wait for a registration too.
+    async fn queue_if_short_of_time(&mut self) -> Result<(), Failure> {
+        let needed = self.path.route.lock().registration_nanos() / 4 * 5;
+        if needed <= nanos(self.times.left(self.path.now())) {
             return Ok(());
         }
-        self.end_place(waiting_since);
+        self.place = None;
         let failure = Failure::new(Cause::Timeout, "registering a session");
         let retries = self.path.note_retry(Kind::of(&self.request), &failure);
         self.queue_for_place(&retries, failure).await
-    }
-
-    /// Frees the place of the attempt that has begun at `attempted_at`. Returns its time outside of queues.
-    fn end_place(&mut self, attempted_at: Time) -> Duration {
-        let ((place, since), now) = (self.place.take().unzip(), self.path.now());
-        let took = Duration::from_nanos(now.nanos_since(since.unwrap_or(attempted_at)));
-        place.into_iter().for_each(|place| place.end(now, took));
-        took
     }
 
     /// A replica logs only its own part of one attempt.
@@ -308,7 +301,7 @@ impl Operation {
         if self.may_have_applied && self.request.condition == Some(Condition::UnlessRetired) {
             self.request.condition = None;
         }
-        let (begun, mut has_searched, mut confirmed_by) = (self.path.now(), false, None);
+        let (mut has_searched, mut confirmed_by) = (false, None);
         loop {
             if self.path.rpc().is_closing() {
                 return Err(Failure::closed());
@@ -330,15 +323,11 @@ impl Operation {
                 found => found?,
             };
             let Some(target) = target else { continue };
-            if self.place.is_none()
-                && let Some(window) = self.path.window(target)
-            {
-                self.place = window.place().map(|place| (place, now));
-                if self.place.is_none() {
-                    let failure = Failure::new(Cause::Busy, format!("host {target}: {BACKLOG}"));
-                    Box::pin(self.queue_for_place(&window, failure)).await?;
-                    continue;
-                }
+            let window = self.path.window(target);
+            if let Some(queue) = window.as_ref().filter(|_| self.place.is_none()).and_then(|window| window.obstacle()) {
+                let failure = Failure::new(Cause::Busy, format!("host {target}: {BACKLOG}"));
+                Box::pin(self.queue_for_place(queue, failure)).await?;
+                continue;
             }
             if confirmed_by != Some(target)
                 && let Some(needs) = self.path.unconfirmed(target, &self.request)
@@ -350,15 +339,20 @@ impl Operation {
             if self.in_session && self.session().is_none() {
                 self.lease = self.path.lease(target, timeout).await?;
                 if self.lease.is_none() {
-                    Box::pin(self.queue_if_short_of_time(begun)).await?;
+                    Box::pin(self.queue_if_short_of_time()).await?;
                     continue;
                 }
             }
             let (epoch, session) = (self.path.route.lock().epoch(), self.session());
             let mut request = Request { epoch, session, ..self.request.clone() };
             let timeout = self.times.plan_attempt(now, &mut request, self.attempt_timeout);
+            let counted = window.map(|window| (window.begin(), window));
             let reply = self.path.send(target, request, timeout, self.times.left(now), self.times.is_late(now)).await;
-            self.trace.note_attempt(target, self.path.now().nanos_since(now));
+            let ended = self.path.now();
+            self.trace.note_attempt(target, ended.nanos_since(now));
+            if let Some((number, window)) = counted {
+                window.end(number, ended, Duration::from_nanos(ended.nanos_since(now)));
+            }
             return Ok(reply.outcomes);
         }
     }

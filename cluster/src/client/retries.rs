@@ -23,15 +23,14 @@ use std::time::Duration;
 /// The calls that may retry by themselves, for one thing and for all things of a client.
 const PLACES: usize = 4;
 const SHARED_PLACES: usize = 64;
-/// The queues of a client that may probe after each pause, and how long a queue keeps its position for that.
+/// The queues of a client that may probe after each shortest pause, and how long a queue keeps its position for that.
 const SHARED_PROBES: usize = 32;
 const SHARED_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The pause between two probes is an eighth of the time since the last answer, within these bounds.
 const PROBE_PAUSE_MIN: Duration = Duration::from_millis(16);
 const PROBE_PAUSE_MAX: Duration = Duration::from_millis(256);
-/// The released calls that may be in flight, from one queue and from all queues of a client. Each queue may have one.
-const RELEASED: usize = 256;
-const SHARED_RELEASED: usize = 512;
+/// The released calls that may be in flight, from all queues that share a budget. Each queue may have one.
+const RELEASED: usize = 512;
 /// This many times as many overdue calls are ended at a time.
 const OVERDUE_SHARES: usize = 4;
 /// The queue counts as moving for this long after an answer.
@@ -50,8 +49,7 @@ enum Role {
     #[default]
     Budget,
     Within(Arc<Retries>),
-    /// It has this many places, for attempts in flight.
-    Window(usize),
+    Alone,
 }
 
 #[derive(Default)]
@@ -94,15 +92,6 @@ pub struct Place {
     is_released: bool,
 }
 
-impl Place {
-    /// Frees the place of an attempt that `took` this long. A window lets further calls in, whatever the outcome.
-    pub(super) fn end(self, now: Time, took: Duration) {
-        let window = matches!(self.retries.role, Role::Window(_)).then(|| Arc::clone(&self.retries));
-        drop(self);
-        window.into_iter().for_each(|window| window.answered(now, took));
-    }
-}
-
 impl Drop for Place {
     fn drop(&mut self) {
         if self.is_released {
@@ -126,9 +115,9 @@ impl Retries {
         Arc::new(Self { role: Role::Within(Arc::clone(budget)), state: Mutex::default() })
     }
 
-    /// A queue for the right to have one of `places` attempts in flight.
-    pub(super) fn window(places: usize) -> Arc<Self> {
-        Arc::new(Self { role: Role::Window(places), state: Mutex::default() })
+    /// A queue without a budget.
+    pub(super) fn alone() -> Arc<Self> {
+        Arc::new(Self { role: Role::Alone, state: Mutex::default() })
     }
 
     fn budget(&self) -> Option<&Arc<Self>> {
@@ -149,9 +138,8 @@ impl Retries {
 
     /// Takes a place, unless all are taken.
     pub fn place(self: &Arc<Self>) -> Option<Place> {
-        let places_max = if let Role::Window(places) = self.role { places } else { PLACES };
         let (mut state, mut shared) = (self.state.lock(), self.budget().map(|budget| budget.state.lock()));
-        (state.places < places_max && shared.as_ref().is_none_or(|shared| shared.places < SHARED_PLACES)).then(|| {
+        (state.places < PLACES && shared.as_ref().is_none_or(|shared| shared.places < SHARED_PLACES)).then(|| {
             shared.iter_mut().chain([&mut state]).for_each(|state| state.places += 1);
             Place { retries: Arc::clone(self), is_released: false }
         })
@@ -182,12 +170,17 @@ impl Retries {
 
     /// Releases the oldest calls, after an attempt that `took` this long has been answered.
     pub fn answered(self: &Arc<Self>, now: Time, took: Duration) {
+        self.answered_with_spare(now, took, 0);
+    }
+
+    /// The same, with `spare` further released calls in flight.
+    pub(super) fn answered_with_spare(self: &Arc<Self>, now: Time, took: Duration, spare: usize) {
         let mut state = self.state.lock();
         (state.answer, state.slowest) = (Some((now, took)), took.max(state.slowest / 8 * 7));
         if !state.has_prober {
             return;
         }
-        let released_max = self.share();
+        let released_max = self.share() + spare;
         let oldest = [(); 2].map(|()| if state.released < released_max { state.take_oldest(now) } else { None });
         drop(state);
         oldest.into_iter().flatten().for_each(|waiter| waiter.wake(Exit::Released(self.released_place())));
@@ -197,7 +190,7 @@ impl Retries {
     /// The most released calls of this queue in flight.
     fn share(&self) -> usize {
         let sharers = self.budget().map_or(1, |budget| budget.state.lock().sharers.max(1));
-        (SHARED_RELEASED / sharers).clamp(1, RELEASED)
+        (RELEASED / sharers).max(1)
     }
 
     /// The place of a call that [`State::released`] counts already.
@@ -252,7 +245,10 @@ impl Retries {
             let (answered_at, took) = answer.unwrap_or_default();
             quiet_since = quiet_since.max(answered_at);
             let quiet = Duration::from_nanos(calls.clock().now().nanos_since(quiet_since));
-            calls.sleep((quiet / 8).max(took).clamp(PROBE_PAUSE_MIN, PROBE_PAUSE_MAX)).await?;
+            // A budget never slows down, or groups that stay unavailable would delay a group that has come back.
+            let is_budget = matches!(self.role, Role::Budget);
+            let pause_max = if is_budget { PROBE_PAUSE_MIN } else { PROBE_PAUSE_MAX };
+            calls.sleep((quiet / 8).max(took).clamp(PROBE_PAUSE_MIN, pause_max)).await?;
             if let Some(budget) = self.budget().filter(|_| self.state.lock().awaits_probe(answer)) {
                 let now = calls.clock().now();
                 budget.queue(calls, Ticket::until(now, now.plus_nanos(nanos(SHARED_WAIT_MAX)))).await?;
@@ -263,7 +259,7 @@ impl Retries {
                 self.budget().into_iter().for_each(|budget| budget.state.lock().sharers -= 1);
                 return Ok(());
             }
-            if state.awaits_probe(answer) {
+            if is_budget || state.awaits_probe(answer) {
                 let (impatient, probes) = (state.take_impatient(now), state.take_probes(&self.role, now));
                 state.released += probes.len();
                 drop(state);

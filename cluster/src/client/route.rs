@@ -31,6 +31,7 @@ pub(super) struct Route {
     sessions: SmallVec<[Session; 1]>,
     /// The number of sessions ever added. Their IDs may repeat in another history.
     added: u64,
+    registration_nanos: u64,
     troubles: Vec<Trouble>,
     pub(super) search: Flight,
     pub(super) registration: Flight,
@@ -234,8 +235,13 @@ impl Route {
         self.sessions.len() < SESSIONS_MAX
     }
 
-    pub(super) fn add_session(&mut self, id: SessionId, history: History) {
-        self.added += 1;
+    /// How long the last registration took. A command takes about as long.
+    pub(super) fn registration_nanos(&self) -> u64 {
+        self.registration_nanos
+    }
+
+    pub(super) fn add_session(&mut self, id: SessionId, history: History, registration_nanos: u64) {
+        (self.added, self.registration_nanos) = (self.added + 1, registration_nanos);
         self.sessions.reserve_exact(1);
         self.sessions.push(Session { key: self.added, history, state: ClientSession::new(id) });
     }
@@ -298,10 +304,10 @@ mod tests {
     #[test]
     fn a_lease_of_a_dropped_session_does_not_affect_a_new_one_with_its_id() {
         let mut route = Route::default();
-        route.add_session(SessionId(5), History(1));
+        route.add_session(SessionId(5), History(1), 0);
         let old = route.lease().expect("a free number");
         route.forget();
-        route.add_session(SessionId(5), History(1));
+        route.add_session(SessionId(5), History(1), 0);
         let _open = route.lease();
         route.release(&old);
         let call = route.lease().map(|lease| lease.session.call);

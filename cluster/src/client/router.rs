@@ -7,6 +7,7 @@ use super::route::{HeldLease, Kind, Route, SharedRoute};
 use super::route_cache::RouteCache;
 use super::server::{decode, leader_host};
 use super::versions::{CommandVersions, Needs};
+use super::window::Window;
 use crate::locate::{AwaitsRestore, IsDeleted, Located, OUTSIDE_CLUSTER, locate};
 use crate::rpc::{Losses, Method, Requester};
 use longboat_engine::HealthCause;
@@ -25,9 +26,6 @@ use std::time::Duration;
 const SHARED_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const SHARED_TIMEOUT_MAX: Duration = Duration::from_secs(16);
 
-/// The attempts in flight to each other host. More would only wait there, until they time out with an unknown outcome.
-const WINDOW: usize = 2_048;
-
 /// The routes of a host's or a connection's clients of one state machine type.
 pub(super) struct Router {
     pub(super) name: String,
@@ -36,7 +34,7 @@ pub(super) struct Router {
     pub(super) rpc: Requester,
     routes: RouteCache,
     retry_budget: Arc<Retries>,
-    windows: Mutex<BTreeMap<HostId, Arc<Retries>>>,
+    windows: Mutex<BTreeMap<HostId, Arc<Window>>>,
     /// See [`Client::limit_unapplied_retries`](super::Client::limit_unapplied_retries).
     pub(super) patience: OnceLock<Duration>,
     pub(super) versions: CommandVersions,
@@ -146,8 +144,8 @@ impl Path {
     }
 
     /// What limits the attempts in flight to `target`. This host's own replicas refuse what they cannot serve.
-    pub(super) fn window(&self, target: HostId) -> Option<Arc<Retries>> {
-        let get = || Arc::clone(self.router.windows.lock().entry(target).or_insert_with(|| Retries::window(WINDOW)));
+    pub(super) fn window(&self, target: HostId) -> Option<Arc<Window>> {
+        let get = || Arc::clone(self.router.windows.lock().entry(target).or_default());
         (self.rpc().local_id() != Some(target)).then(get)
     }
 
@@ -216,6 +214,7 @@ impl Path {
     }
 
     async fn register(&self, target: HostId, timeout: Duration) -> Result<(), Failure> {
+        let begun = self.now();
         let reply = self.send(target, self.request(Action::Register), timeout, SHARED_TIMEOUT_MAX, false).await;
         let history = reply.history;
         let id = reply.single().and_then(|id| decode(&id)).map(SessionId);
@@ -224,7 +223,7 @@ impl Path {
         if id.is_zero() {
             return Err(Failure::new(Cause::Failed, format!("host {target} registered an invalid session")));
         }
-        self.route.lock().add_session(id, history);
+        self.route.lock().add_session(id, history, self.now().nanos_since(begun));
         Ok(())
     }
 

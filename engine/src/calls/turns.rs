@@ -4,7 +4,7 @@
 //! made, so credits start few. Each reply returns one, or more if it is small and requests wait.
 //!
 //! A request may also keep its credit for long, as one to a group without a quorum does. So credits are added while
-//! nothing is answered, and such requests delay the others only briefly.
+//! requests wait and no large reply is made, and such requests delay the others only briefly.
 //!
 //! An external client's request also needs room in the [memory that all share](super::reply_memory), for a reply like
 //! the recent replies.
@@ -24,7 +24,7 @@ const SAVED_CREDITS_MAX: usize = 256;
 /// A reply earns as many credits as replies like it fit in this size, up to the limit.
 const GAIN_BYTES: usize = 256 << 10;
 const GAIN_MAX: usize = 16;
-/// How long requests wait without any reply before credits are added. Each further time adds twice as many.
+/// How long requests wait without a large reply before credits are added. Each further time adds twice as many.
 const STALL_NANOS: u64 = 50_000_000;
 const FIRST_STALL_CREDITS: usize = 4;
 /// How long requests wait without any reply before the requests that have begun give up their room.
@@ -59,7 +59,7 @@ pub(super) struct Turns {
     refuse_at: Time,
     /// When the credits are reset, unless a request arrives before.
     idle_at: Time,
-    /// When credits are added, unless there is a reply before.
+    /// When credits are added, unless there is a large reply before.
     stalled_at: Option<Time>,
     stall_credits: usize,
     /// The expected size of a reply.
@@ -110,7 +110,10 @@ impl Turns {
         let gain = (GAIN_BYTES / bytes.max(1)).clamp(1, GAIN_MAX);
         self.credits += if self.credits < self.waiting.len() { gain } else { 1 };
         self.credits = self.credits.min(WINDOW_BYTES / bytes.max(1)).min(SAVED_CREDITS_MAX.max(self.waiting.len()));
-        (self.stalled_at, self.stall_credits) = (None, gain);
+        // Small replies do not show that the queue moves fast enough: most of its requests may be for a stalled group.
+        if gain < GAIN_MAX || self.waiting.is_empty() {
+            (self.stalled_at, self.stall_credits) = (None, gain);
+        }
         self.reply_bytes = (self.reply_bytes * (AVERAGED_REPLIES - 1) + bytes) / AVERAGED_REPLIES;
         (self.begun, self.lapses_at) = (self.begun.saturating_sub(1), None);
     }

@@ -324,6 +324,118 @@ pub fn a_new_call_passes_the_backlog_of_an_outage() {
     scene.finish(&[("calls served before the new call", served_earlier, 4_000)]);
 }
 
+/// Two hosts die, so `lost` groups lose their quorum. They keep getting calls. After 5 s, [`GROUP`] loses its leader.
+/// Returns how many of 1,000 writes to [`GROUP`] fail, and the longest wait of one in milliseconds.
+fn failover_beside_lost_groups(lost: u64) -> (u64, u64) {
+    let mut scene = Scene::start_with(1, 1 + lost, true, |swarm| {
+        (swarm.hosts, swarm.network.latency_nanos) = (6, MILLI);
+        swarm.groups.iter_mut().skip(1).for_each(|(_, hosts)| *hosts = [2, 5, 6].map(HostId).to_vec());
+    });
+    [5, 6].into_iter().for_each(|host| scene.cluster.stop(HostId(host)));
+    let (mut open, mut failed, mut longest_ms) = (Vec::new(), 0, 0);
+    for step in 0..2_100 {
+        let now = scene.cluster.world.now();
+        if step == 500 {
+            scene.cluster.stop(LEADER);
+        }
+        for group in (0..5).map(|call| GroupId(2 + (5 * step + call) % lost)) {
+            drop(scene.begin_read(group, Duration::from_secs(10)));
+            drop(scene.begin_write(group, true, Duration::from_secs(10)));
+        }
+        if (500..1_500).contains(&step) {
+            open.push((scene.begin_write(GROUP, true, Duration::from_secs(5)), now));
+        }
+        open.retain_mut(|(call, begun)| {
+            let Poll::Ready(outcome) = scene.check(call) else { return true };
+            (failed, longest_ms) =
+                (failed + u64::from(outcome.is_err()), longest_ms.max(now.nanos_since(*begun) / MILLI));
+            false
+        });
+        if step >= 1_500 && open.is_empty() {
+            break;
+        }
+        scene.cluster.pass(10 * MILLI);
+    }
+    (failed, longest_ms)
+}
+
+/// The queue of a group that has a new leader does not wait for the probes of groups that stay unavailable.
+pub fn a_failover_does_not_wait_for_groups_without_a_quorum() {
+    let (failed, longest_ms) = failover_beside_lost_groups(600);
+    assert!(failed == 0 && longest_ms < 3_000, "{failed} writes failed, and the longest took {longest_ms} ms");
+}
+
+/// Makes 40,000 reads, of which up to `in_flight` are unfinished. Returns the failures and the milliseconds for all.
+fn burst(in_flight: usize) -> (u64, u64) {
+    let (mut scene, mut open, mut left, mut failed) = (Scene::start(1, 1, true), Vec::new(), 40_000, 0);
+    let begun = scene.cluster.world.now();
+    while left > 0 || !open.is_empty() {
+        let count = left.min(in_flight - open.len());
+        open.extend((0..count).map(|_| scene.begin_read(GROUP, Duration::from_secs(5))));
+        left -= count;
+        scene.cluster.pass(10 * MILLI);
+        open.retain_mut(|call| scene.check(call).map(|outcome| failed += u64::from(outcome.is_err())).is_pending());
+    }
+    (failed, scene.cluster.world.now().nanos_since(begun) / MILLI)
+}
+
+/// Queued calls use the whole window of their host.
+pub fn a_burst_is_as_fast_as_calls_that_their_caller_paces() {
+    let (paced, at_once) = (burst(2_000), burst(usize::MAX));
+    assert!(at_once.0 == 0 && at_once.1 < 2 * paced.1, "(failures, ms) paced: {paced:?}, at once: {at_once:?}");
+}
+
+/// Another group of [`LEADER`] loses its quorum, and gets `per_s` writes a second. Returns how many of 1,000 calls to
+/// [`GROUP`] fail, and the longest wait of one in milliseconds.
+fn calls_beside_a_lost_group(per_s: u64, in_session: bool) -> (u64, u64) {
+    let mut scene = Scene::start_with(1, 2, true, |swarm| {
+        (swarm.hosts, swarm.network.latency_nanos) = (6, MILLI);
+        swarm.groups[1].1 = [1, 5, 6].map(HostId).to_vec();
+    });
+    for _ in 0..2 {
+        let call = scene.begin_write(GroupId(2), in_session, TIMEOUT);
+        assert_eq!(scene.complete(call), Ok(()));
+    }
+    [5, 6].into_iter().for_each(|host| scene.cluster.stop(HostId(host)));
+    let (mut open, mut failed, mut longest_ms) = (Vec::new(), 0, 0);
+    for step in 0..800 {
+        let now = scene.cluster.world.now();
+        (0..per_s / 100).for_each(|_| drop(scene.begin_write(GroupId(2), in_session, Duration::from_secs(10))));
+        if step < 500 {
+            open.push((scene.begin_read(GROUP, Duration::from_secs(2)), now));
+            open.push((scene.begin_write(GROUP, in_session, Duration::from_secs(2)), now));
+        }
+        open.retain_mut(|(call, begun)| {
+            let Poll::Ready(outcome) = scene.check(call) else { return true };
+            (failed, longest_ms) =
+                (failed + u64::from(outcome.is_err()), longest_ms.max(now.nanos_since(*begun) / MILLI));
+            false
+        });
+        scene.cluster.pass(10 * MILLI);
+    }
+    (failed, longest_ms)
+}
+
+/// The attempts of one group do not fill the window that it shares with the other groups of its host.
+pub fn a_group_without_a_quorum_does_not_delay_the_others_of_its_host() {
+    let loads = [(5_000, true), (5_000, false)];
+    let results = loads.map(|(per_s, in_session)| calls_beside_a_lost_group(per_s, in_session));
+    assert!(results.iter().all(|(failed, longest_ms)| *failed == 0 && *longest_ms < 500), "{results:?}");
+}
+
+/// A search and a registration take 600 ms, and a write 400 ms.
+pub fn first_commands_that_have_time_to_finish_are_sent() {
+    let failed = [2_000, 1_500, 1_300].map(|timeout_ms| {
+        let mut scene = Scene::start_with(1, 2, true, |swarm| {
+            (swarm.network.latency_nanos, swarm.election_timeout_nanos) = (100 * MILLI, 3 * SECOND);
+        });
+        let timeout = Duration::from_millis(timeout_ms);
+        let calls = Vec::from_iter((0..50).map(|_| scene.begin_write(GroupId(2), true, timeout)));
+        calls.into_iter().filter_map(|call| scene.complete(call).err()).count()
+    });
+    assert_eq!(failed, [0; 3]);
+}
+
 /// Calls with different timeouts share a queue.
 pub fn each_queued_call_ends_at_its_own_deadline() {
     let mut scene = Scene::start(1, 1, true);

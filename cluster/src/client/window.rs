@@ -1,0 +1,51 @@
+//! Limits the attempts that are on their way to one other host. More would only wait there, until they time out with an
+//! unknown outcome.
+//!
+//! Only the attempts after the latest that has ended count. An attempt that was overtaken waits for its group, such as
+//! a group without a quorum, and must not hold up the calls to other groups.
+
+use super::retries::Retries;
+use longboat_raft::Time;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+const WINDOW: u64 = 2_048;
+/// Queued calls may fill this much of the window. The rest is kept for new calls.
+const BACKLOG_WINDOW: u64 = WINDOW / 4 * 3;
+
+pub(super) struct Window {
+    /// The number of the latest attempt, and of the latest that has ended.
+    begun: AtomicU64,
+    ended: AtomicU64,
+    queue: Arc<Retries>,
+}
+
+impl Default for Window {
+    fn default() -> Self {
+        Self { begun: AtomicU64::new(0), ended: AtomicU64::new(0), queue: Retries::alone() }
+    }
+}
+
+impl Window {
+    /// The queue that a call must join, if the window is full.
+    pub(super) fn obstacle(&self) -> Option<&Arc<Retries>> {
+        (self.used() >= WINDOW).then_some(&self.queue)
+    }
+
+    /// Counts an attempt, and returns its number.
+    pub(super) fn begin(&self) -> u64 {
+        self.begun.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    /// Lets further calls in, whatever the outcome of the attempt.
+    pub(super) fn end(&self, number: u64, now: Time, took: Duration) {
+        self.ended.fetch_max(number, Ordering::Relaxed);
+        let spare = if self.used() < BACKLOG_WINDOW { BACKLOG_WINDOW } else { 0 };
+        self.queue.answered_with_spare(now, took, spare as usize);
+    }
+
+    fn used(&self) -> u64 {
+        self.begun.load(Ordering::Relaxed).saturating_sub(self.ended.load(Ordering::Relaxed))
+    }
+}
