@@ -167,8 +167,7 @@ impl Operation {
                 Some(failure) => Err(failure),
                 None => self.attempt().await,
             };
-            let (since, now) = (self.place.take().map_or(attempted_at, |(_, since)| since), self.path.now());
-            let took = Duration::from_nanos(now.nanos_since(since));
+            let (took, now) = (self.end_place(attempted_at), self.path.now());
             let mut outcomes = attempt.unwrap_or_else(|failure| Outcomes::from_buf([Err(failure)]));
             if outcomes.len() < self.request.items.len() {
                 outcomes.resize(self.request.items.len(), outcomes[0].clone());
@@ -268,10 +267,18 @@ impl Operation {
         if needed <= nanos(self.times.left(self.path.now())) {
             return Ok(());
         }
-        self.place = None;
+        self.end_place(self.path.now());
         let failure = Failure::new(Cause::Timeout, "registering a session");
         let retries = self.path.note_retry(Kind::of(&self.request), &failure);
         self.queue_for_place(&retries, failure).await
+    }
+
+    /// Frees the place of the attempt that has begun at `attempted_at`. Returns its time outside of queues.
+    fn end_place(&mut self, attempted_at: Time) -> Duration {
+        let ((place, since), now) = (self.place.take().unzip(), self.path.now());
+        let took = Duration::from_nanos(now.nanos_since(since.unwrap_or(attempted_at)));
+        place.into_iter().for_each(|place| place.end(now, took));
+        took
     }
 
     /// A replica logs only its own part of one attempt.

@@ -49,6 +49,7 @@ enum Role {
     #[default]
     Budget,
     Within(Arc<Retries>),
+    /// That of a [window](super::window).
     Alone,
 }
 
@@ -90,6 +91,16 @@ type Receipt = Arc<Reply<()>>;
 pub struct Place {
     retries: Arc<Retries>,
     is_released: bool,
+}
+
+impl Place {
+    /// Frees the place of an attempt that `took` this long. A window's queue then releases further calls, whatever the
+    /// outcome and the host of the attempt: its own host may have failed.
+    pub(super) fn end(self, now: Time, took: Duration) {
+        let window = matches!(self.retries.role, Role::Alone).then(|| Arc::clone(&self.retries));
+        drop(self);
+        window.into_iter().for_each(|window| window.answered(now, took));
+    }
 }
 
 impl Drop for Place {

@@ -385,6 +385,16 @@ pub fn a_burst_is_as_fast_as_calls_that_their_caller_paces() {
     assert!(at_once.0 == 0 && at_once.1 < 2 * paced.1, "(failures, ms) paced: {paced:?}, at once: {at_once:?}");
 }
 
+/// Most of the calls wait for the window of a host that never answers again.
+pub fn a_burst_follows_a_new_leader() {
+    let mut scene = Scene::start(1, 1, true);
+    scene.cluster.world.inject(GrayFault::Paused(LEADER), 15 * SECOND);
+    let calls = Vec::from_iter((0..12_000).map(|_| scene.begin_read(GROUP, Duration::from_secs(10))));
+    let failed = calls.into_iter().filter_map(|call| scene.complete(call).err()).count();
+    scene.cluster.pass(15 * SECOND);
+    scene.finish(&[("failed calls", failed as u64, 0)]);
+}
+
 /// Another group of [`LEADER`] loses its quorum, and gets `per_s` writes a second. Returns how many of 1,000 calls to
 /// [`GROUP`] fail, and the longest wait of one in milliseconds.
 fn calls_beside_a_lost_group(per_s: u64, in_session: bool) -> (u64, u64) {
