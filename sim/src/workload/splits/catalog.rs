@@ -25,7 +25,7 @@ use longboat::{
 use longboat_cluster::planner::Goal;
 use longboat_cluster::rebalance::{Executor, Surveyor};
 use longboat_cluster::split::split_recorded;
-use longboat_engine::{BuiltReplica, MachineFactory};
+use longboat_engine::{BuiltReplica, HostedState, MachineFactory};
 use longboat_raft::{GroupId, HostId, Index, ReplicaId, Rng, Time};
 use longboat_rsm::Machine;
 use std::any::TypeId;
@@ -525,7 +525,12 @@ impl Context {
     /// Checks that exactly `voters` hosts store the group, and that each runs one of its voters.
     fn check_voters(&self, group: GroupId, voters: usize) -> Result<(), String> {
         let hosts = self.hosts();
-        let stored: Vec<_> = hosts.iter().filter_map(|host| host.shared.hosted_replica(group)).collect();
+        let mut stored: Vec<_> = hosts.iter().filter_map(|host| host.shared.hosted_replica(group)).collect();
+        if self.outcomes.borrow().rollbacks > 0 {
+            // A host that was down for the cleanup after a rollback keeps its old replica, stopped, until the next cleanup.
+            let latest = stored.iter().map(|hosted| hosted.epoch).max();
+            stored.retain(|hosted| Some(hosted.epoch) == latest || hosted.state != HostedState::Stopped);
+        }
         let ids: BTreeSet<_> = stored.iter().map(|hosted| hosted.replica).collect();
         let is_retired = |host| Some(host) == self.facts.retired.get();
         let is_whole = stored.iter().all(|hosted| {
