@@ -16,7 +16,7 @@ use longboat_transport::tcp::links::Links;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{self, JoinHandle};
+use std::thread::{self, JoinHandle, ThreadId};
 use std::time::{Duration, Instant};
 
 /// Beyond this, requests to a host back off until its connection has taken earlier ones.
@@ -60,6 +60,7 @@ struct Inner {
     links: Arc<Links>,
     is_stopped: Arc<AtomicBool>,
     poller: Mutex<Option<JoinHandle<()>>>,
+    poller_id: ThreadId,
 }
 
 /// A host, as a [`Connection`] sees it.
@@ -89,8 +90,9 @@ impl Connection {
         let is_stopped = Arc::<AtomicBool>::default();
         let (polled, stop) = (Arc::clone(&links), Arc::clone(&is_stopped));
         let poller = thread::Builder::new().name("lb-client".to_owned()).spawn(move || poll(calls, &polled, &stop))?;
+        let poller_id = poller.thread().id();
         let (client, poller) = (Arc::new(ExternalClient::new(rpc.clone())), Mutex::new(Some(poller)));
-        let inner = Inner { client, roster: Arc::clone(&roster), links, is_stopped, poller };
+        let inner = Inner { client, roster: Arc::clone(&roster), links, is_stopped, poller, poller_id };
 
         let mut upkeep = Upkeep::default();
         await_hosts(&roster, &rpc, &mut upkeep, deadline)?;
@@ -146,7 +148,8 @@ impl Connection {
     /// Waits until no request is in flight, so stop sending first. It does not wait for the next change of a stream or a watch.
     /// Then it closes the sessions, and refuses further requests.
     ///
-    /// It blocks for at most `timeout`, and then fails the remaining requests. Only the first call has an effect.
+    /// It blocks for at most `timeout`, and then fails the remaining requests. A further call waits for the first call, up
+    /// to its own `timeout`.
     pub fn close(&self, timeout: Duration) {
         self.0.close(timeout);
     }
@@ -195,10 +198,12 @@ fn await_hosts(
 
 impl Inner {
     fn close(&self, timeout: Duration) {
-        let Some(poller) = self.poller.lock().take() else { return };
         // A closure of the application may own the last handle.
-        let may_wait = poller.thread().id() != thread::current().id();
-        let deadline = after(timeout);
+        let (may_wait, deadline) = (self.poller_id != thread::current().id(), after(timeout));
+        let Some(poller) = self.poller.lock().take() else {
+            wait_until(deadline, || !may_wait || self.is_stopped.load(Ordering::SeqCst));
+            return;
+        };
         wait_until(deadline, || !may_wait || self.client.rpc().calls().have_tasks_finished());
         self.roster.begin_closing();
         if may_wait {

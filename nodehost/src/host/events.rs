@@ -30,10 +30,11 @@ pub struct MembershipChange {
     pub membership: Arc<Membership>,
 }
 
-/// Receives leader and membership changes.
+/// Receives leader and membership changes of every group but the cluster's catalog.
 ///
-/// All listeners run on one dedicated thread, so a slow listener delays only other events. When the event queue is
-/// full, events are dropped and counted in [`HostInfo::events_dropped`](crate::HostInfo::events_dropped).
+/// All listeners run on one dedicated thread, so a slow listener delays only other events. Beyond 65,536 queued
+/// events, further events are dropped and counted in [`HostInfo::events_dropped`](crate::HostInfo::events_dropped). So a
+/// job that must run only at the leader should also check `is_leader`.
 /// [`HostEvent::LogFailed`], [`HostEvent::RolledBack`] and [`HostEvent::ShuttingDown`] are never dropped. A panic in a
 /// listener is caught and logged.
 pub trait RaftEventListener: Send + Sync + 'static {
@@ -92,7 +93,7 @@ impl Listeners {
         let thread = std::thread::Builder::new().name(name).spawn(move || {
             while let Some(event) = shared.events.next() {
                 // A panicking listener must not stop event delivery.
-                if std::panic::catch_unwind(AssertUnwindSafe(|| self.tell(&event))).is_err() {
+                if std::panic::catch_unwind(AssertUnwindSafe(|| self.tell(&shared, &event))).is_err() {
                     tracing::error!(?event, "an event listener panicked");
                 }
             }
@@ -100,17 +101,18 @@ impl Listeners {
         Ok(Some(thread))
     }
 
-    fn tell(&self, event: &HostEvent) {
+    fn tell(&self, host: &HostShared, event: &HostEvent) {
         let HostEvent::Replica { group, replica, what } = event else { return self.tell_system(event) };
         let (group, replica) = (*group, *replica);
+        let raft = self.raft.as_ref().filter(|_| !host.factories.is_catalog(group));
         match what {
             ReplicaEvent::LeaderChanged { leader, term } => {
-                if let Some(raft) = &self.raft {
+                if let Some(raft) = raft {
                     raft.leader_changed(&LeaderChange { group, replica, leader: *leader, term: *term });
                 }
             }
             ReplicaEvent::MembershipChanged(membership) => {
-                if let Some(raft) = &self.raft {
+                if let Some(raft) = raft {
                     let membership = Arc::clone(membership);
                     raft.membership_changed(&MembershipChange { group, replica, membership });
                 }

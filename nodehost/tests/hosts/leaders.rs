@@ -220,4 +220,5 @@ fn a_leader_that_is_stopped_deleted_or_fails_reports_the_loss_of_its_lead() {
             || Vec::from_iter(heard.leaders.lock().unwrap().iter().filter(|it| it.group == group).map(|it| it.leader));
         wait_for("the report", || leaders().ends_with(&[Some(ReplicaId(1)), None]));
     }
+    assert!(heard.leaders.lock().unwrap().iter().all(|it| groups.contains(&it.group)), "the catalog was reported");
 }

@@ -129,6 +129,21 @@ fn a_close_does_not_wait_for_an_idle_watch() {
 }
 
 #[test]
+fn each_of_two_closes_waits_for_the_calls_in_flight() {
+    let hosts = start_with_endpoints();
+    create::<Kv>(&hosts, "kv", 3);
+    let connection = hosts.external(1);
+    let outside = connect::<Kv>(&connection, "kv");
+    let calls = Vec::from_iter((0..2_000).map(|number| outside.put(key(number), "1")));
+    let close = || {
+        connection.close(100 * TIMEOUT);
+        kv(&hosts[1]).scan(..).count()
+    };
+    let stored = std::thread::scope(|scope| [scope.spawn(close), scope.spawn(close)].map(|it| it.join().unwrap()));
+    assert_eq!(stored, [calls.len(); 2]);
+}
+
+#[test]
 fn a_handle_of_another_machine_is_told_both_machines() {
     let hosts = start_with_endpoints();
     create::<Lists>(&hosts, "lists", 3);
