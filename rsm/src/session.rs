@@ -9,6 +9,7 @@
 
 mod encoding;
 mod map;
+mod preview;
 #[cfg(test)]
 mod tests;
 

@@ -20,6 +20,9 @@ use longboat_raft::{EntryKind, EntryRef, Index, PayloadCodec, Run, SessionCall, 
 use std::any::Any;
 use std::cell::Cell;
 
+/// The most entries that are looked at in advance, so that those with sessions can share a batch.
+const PREVIEWED_MAX: usize = 1_024;
+
 /// An iterator over a batch of committed commands and their log indexes, in log order.
 ///
 /// Passed to `apply_batch`. It yields at least one command and must be consumed completely. It ends early when the
@@ -34,6 +37,8 @@ pub struct Commands<'a, C> {
     ahead: Option<(Index, C)>,
     /// The entry of a session at which the batch ended.
     session: Option<EntryRef<'a>>,
+    /// The entries of sessions through this index are known to apply, so they do not end the batch.
+    admitted_through: Index,
     error: Option<MachineError>,
     slice: TimeSlice<'a>,
     given: usize,
@@ -45,7 +50,18 @@ impl<'a, C: Codec> Commands<'a, C> {
     #[inline(always)]
     fn new(run: &'a Run, entries: Option<Entries<'a>>, slice: TimeSlice<'a>) -> Self {
         let last = run.first().prev();
-        Self { run, entries, ahead: None, session: None, error: None, slice, given: 0, last, has_cursors: false }
+        Self {
+            run,
+            entries,
+            ahead: None,
+            session: None,
+            admitted_through: Index::ZERO,
+            error: None,
+            slice,
+            given: 0,
+            last,
+            has_cursors: false,
+        }
     }
 
     /// Whether the group has a cursor at these indexes, expired or not. Every replica gets the same answer.
@@ -112,7 +128,7 @@ impl<'a, C: Codec> Commands<'a, C> {
     fn decode_next(&mut self) -> Option<(Index, C)> {
         while self.session.is_none() && self.error.is_none() && self.entries_left() > 0 && self.slice.admit() {
             let entry = self.entries.as_mut()?.next()?;
-            if entry.session.is_some() {
+            if entry.session.is_some() && entry.index > self.admitted_through {
                 self.session = Some(entry);
             } else if entry.kind == EntryKind::Command {
                 return self.decode(&entry);
@@ -413,18 +429,57 @@ impl<O: Send + 'static> Applier<O> {
         M: Applies<Output = O>,
     {
         loop {
-            commands.given = 0;
-            commands.ahead = commands.advance();
-            self.batch(machine, commands, results)?;
+            if commands.session.is_none() {
+                commands.given = 0;
+                commands.ahead = commands.advance();
+                self.batch(machine, commands, results)?;
+            }
             let Some(entry) = commands.session.take() else { return Ok(()) };
             commands.start_slice();
             results.mixed.extend(results.outputs.drain(..).map(Ok));
+            if M::HAS_STORAGE
+                && commands.entries_left() > 0
+                && self.session_batch(machine, commands, &entry, results)?
+            {
+                continue;
+            }
             let result = self.session_entry(machine, commands.run, &entry, results)?;
             results.mixed.push(result);
         }
     }
 
-    /// Applies one batch, which ends at a session's entry or with the slice.
+    /// Applies `first` and the entries that follow it as one batch, since each batch costs an on-disk state machine a write.
+    /// Returns false, and does nothing, unless the table is certain to let `first` through.
+    ///
+    /// The table changes only afterwards, and then as it would have for each entry alone.
+    #[inline(never)]
+    fn session_batch<'a, M: Applies<Output = O>>(
+        &mut self,
+        machine: &mut M,
+        commands: &mut Commands<'a, M::Command>,
+        first: &EntryRef<'a>,
+        results: &mut Results<O>,
+    ) -> Result<bool, MachineError> {
+        let entries = std::iter::once(*first).chain(commands.entries.clone().into_iter().flatten());
+        let Some((table, codec)) = self.table.as_ref().zip(self.codec) else { return Ok(false) };
+        commands.admitted_through = table.applies_through(entries.clone().take(PREVIEWED_MAX));
+        if commands.admitted_through < first.index {
+            return Ok(false);
+        }
+        commands.given = 0;
+        commands.ahead = commands.decode(first);
+        self.batch(machine, commands, results)?;
+        for (output, entry) in results.outputs.iter().zip(entries.filter(|entry| entry.kind == EntryKind::Command)) {
+            let Some(call) = entry.session else { continue };
+            let Admission::Apply(session, series) = self.admit(entry.index, call)? else {
+                unreachable!("the table has refused entry {}, which it had admitted", entry.index)
+            };
+            self.keep_applied::<M>(session, series, Some(codec.encode(output)), M::is_refused(output));
+        }
+        Ok(true)
+    }
+
+    /// Applies one batch, which ends at a session's entry that is not admitted, or with the slice.
     #[inline(always)]
     fn batch<M>(
         &self,

@@ -21,13 +21,21 @@ impl SessionMap {
         self.sessions.len()
     }
 
-    pub(super) fn get_mut(&mut self, id: SessionId) -> Option<&mut Session> {
-        let at = if self.len() <= SEARCHED_SESSIONS_MAX {
+    fn position(&self, id: SessionId) -> Option<usize> {
+        if self.len() <= SEARCHED_SESSIONS_MAX {
             self.sessions.iter().position(|(other, _)| *other == id)
         } else {
             self.positions.get(&id).copied()
-        };
-        Some(&mut self.sessions[at?].1)
+        }
+    }
+
+    pub(super) fn get(&self, id: SessionId) -> Option<&Session> {
+        Some(&self.sessions[self.position(id)?].1)
+    }
+
+    pub(super) fn get_mut(&mut self, id: SessionId) -> Option<&mut Session> {
+        let at = self.position(id)?;
+        Some(&mut self.sessions[at].1)
     }
 
     /// Returns the session that had this ID.

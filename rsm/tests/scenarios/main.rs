@@ -4,4 +4,5 @@
 mod guards;
 mod kinds;
 mod recoveries;
+mod session_batches;
 mod support;

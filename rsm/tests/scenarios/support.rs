@@ -117,6 +117,7 @@ pub struct Stored {
     pub seen: (Vec<u64>, u64),
     pub durable: (Vec<u64>, u64),
     pub syncs: usize,
+    pub batches: usize,
     /// Every view has a handle on it.
     pub viewed: Arc<()>,
 }
@@ -151,6 +152,7 @@ impl DiskMachine for DiskList {
 
     fn apply_batch(&mut self, commands: &mut Commands<'_, u64>, outputs: &mut Vec<u64>) -> Result<(), MachineError> {
         let mut disk = self.disk.lock();
+        disk.batches += 1;
         for (index, command) in commands {
             disk.seen.0.push(command);
             disk.seen.1 = index.0;
@@ -164,6 +166,10 @@ impl DiskMachine for DiskList {
         disk.syncs += 1;
         disk.durable = disk.seen.clone();
         Ok(())
+    }
+
+    fn session_results() -> Option<OutputCodec<u64>> {
+        Some(OutputCodec::new())
     }
 
     fn durable_applied(&self) -> Option<Index> {
@@ -212,6 +218,12 @@ pub enum Entry {
         series: u64,
         command: u64,
     },
+    /// The command is its sequence number.
+    Acknowledging {
+        session: u64,
+        series: u64,
+        responded_to: u64,
+    },
 }
 
 pub fn run_of(first: u64, entries: &[Entry]) -> Run {
@@ -224,6 +236,10 @@ pub fn run_of(first: u64, entries: &[Entry]) -> Run {
                 let history = u64::from(matches!(entry, Entry::RegisterAfterImport(_)));
                 let call = SessionCall::Register { sessions_max, history };
                 builder.push_session_with(call, 0, 8, |_| ()).map(drop).unwrap();
+            }
+            Entry::Acknowledging { session, series, responded_to } => {
+                let call = SessionCall::Propose { session: SessionId(session), series, responded_to };
+                builder.push_session_with(call, 0, 8, |out| out.put_u64_le(series)).map(drop).unwrap();
             }
             Entry::Session { session, series, command } => {
                 let call = SessionCall::Propose { session: SessionId(session), series, responded_to: 0 };
