@@ -9,6 +9,7 @@ pub mod change_streams;
 pub mod client;
 mod cluster;
 pub mod disk_full;
+pub mod frames;
 pub mod gray;
 pub mod health;
 pub mod leadership;

@@ -77,6 +77,11 @@ pub trait Transport: Send + Sync + 'static {
         self.send(to, lane, parts)
     }
 
+    /// Whether a small frame would arrive as soon on the bulk lane as on the control lane, if the transport can tell.
+    fn is_bulk_clear(&self, _to: HostId) -> bool {
+        false
+    }
+
     /// Whether the host has an address, reachable or not. A transport without addresses knows every host.
     fn knows(&self, _host: HostId) -> bool {
         true

@@ -390,6 +390,10 @@ impl Transport for TcpTransport {
         Sent::Unreachable
     }
 
+    fn is_bulk_clear(&self, to: HostId) -> bool {
+        self.shared.peers.read().by_host.get(&to).is_some_and(|peer| peer.is_bulk_clear())
+    }
+
     fn knows(&self, host: HostId) -> bool {
         self.shared.registry.knows(host)
     }

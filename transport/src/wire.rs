@@ -27,7 +27,7 @@ pub use host::{
     ReadCheck, Side, Starts, StoppedReplica,
 };
 pub use host::{LeadershipStatus, StalledWorkers};
-pub use read::{Incoming, Messages, for_each_group, messages, messages_for};
+pub use read::{Incoming, Messages, for_each_group, is_control, messages, messages_for};
 
 use longboat_raft::{DecodeError, RunError};
 

@@ -64,7 +64,7 @@ impl Sink {
         }
     }
 
-    fn hand_over(&mut self, frame: InFrame) {
+    fn hand_over(&mut self, mut frame: InFrame) {
         if frame.lane == Lane::Snapshot {
             self.snapshots.frame(frame.from, frame.frame);
             return;
@@ -74,6 +74,9 @@ impl Sink {
                 self.host.counters.bad_frames.fetch_add(1, Ordering::Relaxed);
             }
             return;
+        }
+        if wire::is_control(&frame.frame) {
+            frame.lane = Lane::Control;
         }
         if self.touched.len() == 1 {
             self.give(0, frame);

@@ -120,7 +120,7 @@ impl WritePipeline {
     #[inline]
     pub(crate) fn hold(&mut self, host: HostId, group: GroupId, history: History, message: &Message) {
         match message.body {
-            Body::AppendAccepted { .. } => self.held.push_control(host, group, history, message),
+            Body::AppendAccepted { .. } => self.held.push_ack(host, group, history, message),
             _ => self.held.push(host, group, history, message),
         }
     }

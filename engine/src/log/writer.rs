@@ -14,14 +14,17 @@ use crate::log::rewrite::RewriteJob;
 use crate::log::sync_pace::{SyncPace, Synced};
 use crate::net::outbox::OutFrame;
 use crate::state::HostShared;
-use crate::util::{HeapTrim, Work, Worker};
+use crate::util::{HeapTrim, NEVER, Work, Worker};
 use longboat_io::Spawner;
 use longboat_logdb::{LogDb, LogError, Seq, Update};
 use longboat_raft::{GroupId, Time, plant};
-use longboat_transport::Transport;
+use longboat_transport::{Lane, Transport};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+
+/// How long acknowledgements wait for a step worker, before the log writer sends them itself.
+const ACK_WAIT_NANOS: u64 = 1_000_000;
 
 /// The idle time after which the store records its durable position.
 const IDLE_NANOS: u64 = 10_000_000;
@@ -85,6 +88,8 @@ pub struct LogWriter<L: LogDb> {
     submitted: Seq,
     last_submit: Time,
     pace: SyncPace,
+    /// When to send the acknowledgements that no step worker has taken.
+    acks_due: Option<Time>,
     stated: bool,
     next_housekeeping: Time,
     next_look: Time,
@@ -116,6 +121,7 @@ impl<L: LogDb> LogWriter<L> {
             submitted: Seq(0),
             last_submit: Time::ZERO,
             pace: SyncPace::default(),
+            acks_due: None,
             stated: true,
             next_housekeeping: Time::ZERO,
             next_look: Time::ZERO,
@@ -192,11 +198,31 @@ impl<L: LogDb> LogWriter<L> {
         self.pace.take_next().filter(|_| self.host.config.sync_pacing)
     }
 
+    /// The step worker that is to send the acknowledgements of the first `durable` batches, because it is likely to have
+    /// frames of its own. A lone write would only wait for one more wake-up.
+    fn ack_sender(&self, durable: usize) -> Option<usize> {
+        let is_busy = |batch: &Waiting, worker| {
+            let has_several = self.waiting.len() > 1 || batch.groups.is_some_and(|[first, last]| first != last);
+            has_several || self.host.mailboxes.step(worker).durable.is_wanted(batch.worker_seq)
+        };
+        self.waiting.range(..durable).find_map(|batch| batch.worker.filter(|worker| is_busy(batch, *worker)))
+    }
+
     /// Releases the durable batches. Sends one frame per host and lane, and wakes each worker at most once.
     fn release(&mut self, through: Seq) {
         let durable = self.waiting.iter().take_while(|w| w.seq <= through).count();
+        let (mailboxes, sender) = (&self.host.mailboxes, self.ack_sender(durable));
         let held = self.waiting.range_mut(..durable).flat_map(|batch| batch.held.drain(..));
-        Self::send(&*self.transport, OutFrame::merge(held.collect()));
+        for mut frame in OutFrame::merge(held.collect()) {
+            if let Some(worker) = sender.filter(|_| frame.is_lane_free && self.transport.is_bulk_clear(frame.to)) {
+                if !mailboxes.acks.add(frame.to, frame.parts.swap_remove(0)) {
+                    self.acks_due = Some(self.host.clock.now().plus_nanos(ACK_WAIT_NANOS));
+                }
+                self.touched[worker] = true;
+            } else {
+                self.transport.send(frame.to, frame.lane, &frame.parts);
+            }
+        }
         for batch in self.waiting.drain(..durable) {
             if let Some(mut reply) = batch.durable {
                 reply.resolve(Ok(()));
@@ -215,6 +241,16 @@ impl<L: LogDb> LogWriter<L> {
             if std::mem::take(touched) {
                 self.host.mailboxes.step(worker).notifier.notify();
             }
+        }
+    }
+
+    /// Sends the acknowledgements that have waited too long for a step worker.
+    fn send_overdue_acks(&mut self, now: Time) {
+        let acks = &self.host.mailboxes.acks;
+        if self.acks_due.take_if(|due| *due <= now || acks.is_empty()).is_some() {
+            let mut frames = Vec::new();
+            acks.take(&mut frames);
+            frames.into_iter().for_each(|(to, frame)| _ = self.transport.send(to, Lane::Control, &[frame]));
         }
     }
 
@@ -273,6 +309,7 @@ impl<L: LogDb> LogWriter<L> {
 
     fn round(&mut self, now: Time) -> Result<Work, LogError> {
         self.host.vitals.count_writer_round();
+        self.send_overdue_acks(now);
         let any = self.submit(now);
         let progress = self.log.poll()?;
         self.host.incarnations.reached(progress.place);
@@ -297,6 +334,7 @@ impl<L: LogDb> LogWriter<L> {
         // A host that refuses proposals until housekeeping catches up writes nothing, but is not idle.
         let is_idle = self.stated && !self.host.budgets.is_journal_overfull();
         let next = if is_idle { now.plus_nanos(IDLE_NANOS * 10) } else { self.next_housekeeping };
+        let next = self.acks_due.map_or(next, |due| due.min(next));
         Ok(Work { did: any, again: progress.in_flight || !self.unsubmitted.is_empty(), next: Some(next) })
     }
 
@@ -311,6 +349,7 @@ impl<L: LogDb> LogWriter<L> {
         }
         self.log.close()?;
         self.release(self.submitted);
+        self.send_overdue_acks(NEVER);
         self.inbox.set_stats(self.log.stats());
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! The mailboxes of the step and apply workers, and the messages that they carry.
 
+mod acks;
 pub mod apply;
 pub(crate) mod apply_queue;
 pub mod deletion;

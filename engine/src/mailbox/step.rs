@@ -178,6 +178,11 @@ impl DurableMark {
         self.durable.load(Ordering::Acquire)
     }
 
+    /// Whether the worker is to be woken for this batch.
+    pub fn is_wanted(&self, seq: u64) -> bool {
+        seq <= self.wanted.load(Ordering::Relaxed)
+    }
+
     /// Requests a wakeup for each batch through `seq`.
     pub fn want(&self, seq: u64) {
         self.wanted.store(seq, Ordering::SeqCst);

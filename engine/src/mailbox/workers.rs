@@ -1,5 +1,6 @@
 //! The inboxes of all workers of a host.
 
+use crate::mailbox::acks::Acks;
 use crate::mailbox::apply::ApplyInbox;
 use crate::mailbox::step::WorkerInbox;
 use crate::util::Notifier;
@@ -9,6 +10,8 @@ use std::sync::Arc;
 pub struct Mailboxes {
     step: Box<[WorkerInbox]>,
     apply: Box<[ApplyInbox]>,
+    /// For whichever step worker sends frames next.
+    pub(crate) acks: Acks,
 }
 
 impl Mailboxes {
@@ -17,6 +20,7 @@ impl Mailboxes {
         Self {
             step: step.iter().cloned().map(WorkerInbox::new).collect(),
             apply: apply.iter().cloned().map(ApplyInbox::new).collect(),
+            acks: Acks::default(),
         }
     }
 

@@ -6,6 +6,7 @@ use crate::net::outbox::{Outbox, Unsent};
 use crate::net::read_checks::ReadChecks;
 use crate::state::HostShared;
 use crate::state::peers::Peer;
+use bytes::Bytes;
 use longboat_raft::{GroupId, History, HostId, Index, Message, Time};
 use longboat_transport::Transport;
 use longboat_transport::wire::{HostMessage, OriginNotice, StoppedReplica};
@@ -22,6 +23,8 @@ pub(crate) struct Outbound {
     early: Outbox,
     pub(crate) read_checks: ReadChecks,
     unsent: Vec<(GroupId, Unsent)>,
+    /// The buffer that is swapped with that of the log writer's acknowledgements.
+    acks: Vec<(HostId, Bytes)>,
     /// The peers whose append queues may have waiting groups.
     watched: Vec<Arc<Peer>>,
     poll_at: Option<Time>,
@@ -37,6 +40,7 @@ impl Outbound {
             early: Outbox::default(),
             read_checks,
             unsent: Vec::new(),
+            acks: Vec::new(),
             watched: Vec::new(),
             poll_at: None,
             gone: Vec::new(),
@@ -93,9 +97,9 @@ impl Outbound {
         self.early.limit_commit_delay(nanos);
     }
 
-    /// Queues a host message, to be written together with the round's control frame.
+    /// Queues a host message that needs no order, to be written together with the round's frames.
     pub(crate) fn push_host_message(&mut self, host: HostId, message: &HostMessage) {
-        self.early.push_host_message(host, message);
+        self.early.push_frame(host, message.encode());
     }
 
     /// Sends a host message at once.
@@ -109,10 +113,11 @@ impl Outbound {
     pub(crate) fn flush(&mut self, now: Time, host: &HostShared) -> Vec<(GroupId, Unsent)> {
         let transport = (!host.has_stalled_poller(now)).then_some(&*self.transport);
         self.read_checks.flush(&mut self.early);
-        if self.watched.is_empty() {
-            self.early.share_frames();
+        if transport.is_some() {
+            host.mailboxes.acks.take(&mut self.acks);
+            self.acks.drain(..).for_each(|(to, frame)| self.early.push_frame(to, frame));
         }
-        self.early.send(now, transport, &mut self.unsent);
+        self.early.send(now, transport, |to| self.watched.iter().any(|peer| peer.host == to), &mut self.unsent);
         std::mem::take(&mut self.unsent)
     }
 

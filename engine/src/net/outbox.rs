@@ -1,8 +1,10 @@
 //! Batches a round's messages into one frame per remote host and lane.
 //!
 //! Commit indexes are delayed, so that appends replace them or share their frame (see `commit_queue`). One that a follower's
-//! own request waits for is sent at once, and so is that of a membership change, a control entry or a check. It then
-//! takes the control lane, unless it would be alone there and a small bulk frame is leaving on an uncongested link.
+//! own request waits for is sent at once, and so is that of a membership change, a control entry or a check.
+//!
+//! Such commit indexes, acknowledgements and the messages of reads are *lane-free*: they need no order. They take the
+//! control lane, unless they would be alone there and can share the system call of a small bulk frame on a clear link.
 //!
 //! Invariant: appends to a host leave in order and without gaps. After a dropped bulk frame the round's later ones are
 //! dropped too, and all are reported.
@@ -14,13 +16,13 @@ use bytes::Bytes;
 use longboat_raft::{
     Body, GroupId, History, HostId, Index, Message, RefusedForward, RefusedReason, ReplicaId, Run, Time,
 };
-use longboat_transport::wire::{FrameBuilder, HostMessage, Parts};
+use longboat_transport::wire::{FrameBuilder, Parts};
 use longboat_transport::{Lane, Sent, Transport};
 
 /// The size at which a frame is finished before the round ends.
 const FRAME_FLUSH_BYTES: usize = 1 << 20;
 
-/// The size up to which a bulk frame takes along the commit indexes that are not delayed. Sending it takes about as long
+/// The size up to which a bulk frame takes lane-free messages along. Sending it takes about as long
 /// as a system call for a second frame.
 const SHARED_FRAME_BYTES: usize = 64 << 10;
 
@@ -36,6 +38,8 @@ pub struct OutFrame {
     pub lane: Lane,
     /// The frame, in parts.
     pub parts: Parts,
+    /// It has only lane-free messages, and so only one part.
+    pub(crate) is_lane_free: bool,
     /// Where a bulk frame begins in its host's `entries`.
     first_entry: usize,
 }
@@ -55,6 +59,7 @@ impl OutFrame {
                 }
                 builder.append(&next.parts);
                 bytes += next.len_bytes();
+                merged.is_lane_free &= next.is_lane_free;
             }
             if !builder.is_empty() {
                 merged.parts = builder.finish();
@@ -101,9 +106,10 @@ impl Unsent {
 struct HostOut {
     host: HostId,
     control: FrameBuilder,
-    /// Host messages, which are written together with the control frame.
-    host_frames: Vec<Bytes>,
-    /// The control lane has more than commit indexes.
+    /// Finished lane-free frames, and the lane of the frame that takes them along, if there is one.
+    lane_free: Vec<Bytes>,
+    carrier: Option<Lane>,
+    /// The control frame has messages that are not lane-free.
     needs_control: bool,
     bulk: FrameBuilder,
     /// The round's messages with entries, of which the first `framed` are in finished frames.
@@ -124,7 +130,8 @@ impl HostOut {
         Self {
             host,
             control: FrameBuilder::new(),
-            host_frames: Vec::new(),
+            lane_free: Vec::new(),
+            carrier: None,
             needs_control: false,
             bulk: FrameBuilder::new(),
             entries: Vec::new(),
@@ -151,7 +158,8 @@ impl HostOut {
         if lane == Lane::Bulk {
             self.framed = self.entries.len();
         }
-        Some(OutFrame { to: self.host, lane, parts: self.builder(lane).finish(), first_entry })
+        let is_lane_free = lane == Lane::Control && !self.needs_control;
+        Some(OutFrame { to: self.host, lane, parts: self.builder(lane).finish(), is_lane_free, first_entry })
     }
 
     #[inline(never)]
@@ -174,19 +182,28 @@ impl HostOut {
         delays
     }
 
-    /// Moves a control frame with only commit indexes into the round's bulk frame, if that is its only one and small.
-    fn share_frame(&mut self) {
-        let is_small = self.framed == 0 && (1..SHARED_FRAME_BYTES).contains(&self.bulk.len_bytes());
-        if is_small && !self.needs_control && !self.control.is_empty() {
-            self.bulk.append(&self.control.finish());
+    /// Finishes the round's frames. `is_clear` says whether the bulk lane to a host may carry lane-free messages.
+    fn finish_all(&mut self, now: Time, nanos_max: u64, is_clear: impl Fn(HostId) -> bool, frames: &mut Vec<OutFrame>) {
+        let has_lane_free = !(self.lane_free.is_empty() && self.control.is_empty());
+        let may_share = has_lane_free && !self.needs_control && self.framed == 0 && !self.is_prompt;
+        let may_share = may_share && !(self.bulk.is_empty() && self.commits.is_empty()) && is_clear(self.host);
+        self.release_commits(now, nanos_max, may_share, frames);
+        if may_share && (1..SHARED_FRAME_BYTES).contains(&self.bulk.len_bytes()) {
+            self.lane_free.extend(self.control.finish());
+            self.carrier = Some(Lane::Bulk);
+        } else if let Some(control) = self.finish(Lane::Control, 0) {
+            frames.push(control);
+            self.carrier = Some(Lane::Control);
         }
+        frames.extend(self.finish(Lane::Bulk, 0));
+        self.is_prompt = now < self.prompt_until;
     }
 
-    /// If a bulk frame leaves anyway or a commit index is due, adds those that have waited for half of the delay.
-    fn release_commits(&mut self, now: Time, nanos_max: u64, frames: &mut Vec<OutFrame>) {
+    /// If a frame leaves anyway or a commit index is due, adds those that have waited for half of the delay.
+    fn release_commits(&mut self, now: Time, nanos_max: u64, can_share: bool, frames: &mut Vec<OutFrame>) {
         self.commits.end_round(now);
         let delay = if self.is_prompt { 0 } else { self.commits.delay_nanos(nanos_max) };
-        if !self.bulk.is_empty() || self.commits.due(delay).is_some_and(|due| due <= now) {
+        if can_share || !self.bulk.is_empty() || self.commits.due(delay).is_some_and(|due| due <= now) {
             while let Some(commit) = self.commits.pop(now, delay / 2) {
                 self.push_commit(Lane::Bulk, commit);
                 frames.extend(self.finish(Lane::Bulk, FRAME_FLUSH_BYTES));
@@ -253,7 +270,8 @@ impl Outbox {
             return;
         }
         let lane = Self::lane(message);
-        out.needs_control |= lane == Lane::Control && !is_bare;
+        let is_lane_free = is_bare || matches!(message.body, Body::ReadIndex { .. } | Body::ReadIndexResponse { .. });
+        out.needs_control |= lane == Lane::Control && !is_lane_free;
         out.builder(lane).push(group, history, message);
         if let Some(unsent) = Unsent::of(message) {
             out.entries.push((group, unsent));
@@ -264,11 +282,10 @@ impl Outbox {
         }
     }
 
-    /// Like [`Outbox::push`], for a message that is neither a commit index nor a read index, and has no entries.
+    /// Like [`Outbox::push`], for an acknowledgement.
     #[inline]
-    pub(crate) fn push_control(&mut self, host: HostId, group: GroupId, history: History, message: &Message) {
+    pub(crate) fn push_ack(&mut self, host: HostId, group: GroupId, history: History, message: &Message) {
         let out = self.host(host);
-        out.needs_control = true;
         out.control.push(group, history, message);
         if out.control.len_bytes() >= FRAME_FLUSH_BYTES {
             let frame = out.finish(Lane::Control, FRAME_FLUSH_BYTES);
@@ -276,11 +293,9 @@ impl Outbox {
         }
     }
 
-    /// Adds a message from this host to `host`.
-    pub(crate) fn push_host_message(&mut self, host: HostId, message: &HostMessage) {
-        let out = self.host(host);
-        out.host_frames.push(message.encode());
-        out.needs_control = true;
+    /// Adds a finished frame that is lane-free.
+    pub(crate) fn push_frame(&mut self, host: HostId, frame: Bytes) {
+        self.host(host).lane_free.push(frame);
     }
 
     /// Finishes the bulk frame for `host` if it has reached `bytes`.
@@ -314,7 +329,7 @@ impl Outbox {
     /// Whether nothing is queued.
     pub fn is_empty(&self) -> bool {
         let is_idle =
-            |h: &HostOut| h.host_frames.is_empty() && h.control.is_empty() && h.bulk.is_empty() && h.commits.is_empty();
+            |h: &HostOut| h.lane_free.is_empty() && h.control.is_empty() && h.bulk.is_empty() && h.commits.is_empty();
         self.full.is_empty() && self.hosts.iter().all(is_idle)
     }
 
@@ -323,14 +338,9 @@ impl Outbox {
         self.hosts.iter().filter_map(|h| h.commits.due(h.commits.delay_nanos(self.commit_delay_nanos_max))).min()
     }
 
-    /// Saves the control frames that have only commit indexes. Not for a congested link, where bulk frames wait.
-    pub(crate) fn share_frames(&mut self) {
-        self.hosts.iter_mut().filter(|h| !h.is_prompt).for_each(HostOut::share_frame);
-    }
-
     /// Takes all frames, control first.
     pub fn take(&mut self) -> Vec<OutFrame> {
-        let frames = self.take_due(Time(u64::MAX));
+        let frames = self.take_due(Time(u64::MAX), |_| false);
         self.end_round();
         frames
     }
@@ -338,19 +348,15 @@ impl Outbox {
     fn end_round(&mut self) {
         for h in &mut self.hosts {
             h.entries.clear();
-            (h.framed, h.dropped, h.needs_control) = (0, false, false);
+            h.lane_free.clear();
+            (h.framed, h.dropped, h.needs_control, h.carrier) = (0, false, false, None);
         }
     }
 
     /// Takes all frames except delayed commit indexes.
-    fn take_due(&mut self, now: Time) -> Vec<OutFrame> {
+    fn take_due(&mut self, now: Time, is_clear: impl Fn(HostId) -> bool) -> Vec<OutFrame> {
         let mut frames = std::mem::take(&mut self.full);
-        for h in &mut self.hosts {
-            frames.extend(h.finish(Lane::Control, 0));
-            h.release_commits(now, self.commit_delay_nanos_max, &mut frames);
-            frames.extend(h.finish(Lane::Bulk, 0));
-            h.is_prompt = now < h.prompt_until;
-        }
+        self.hosts.iter_mut().for_each(|h| h.finish_all(now, self.commit_delay_nanos_max, &is_clear, &mut frames));
         frames
     }
 
@@ -362,20 +368,29 @@ impl Outbox {
     }
 
     /// Sends everything except delayed commit indexes, and adds the entries that were dropped to `unsent`. Without a
-    /// transport, everything is dropped.
-    pub(crate) fn send(&mut self, now: Time, transport: Option<&dyn Transport>, unsent: &mut Vec<(GroupId, Unsent)>) {
-        for out in self.hosts.iter_mut().filter(|out| out.control.is_empty()) {
-            if let Some((last, transport)) = out.host_frames.pop().zip(transport) {
-                transport.send_after(out.host, Lane::Control, &out.host_frames, &[last]);
+    /// transport, everything is dropped. Appends wait for the links to the hosts that are `paced`.
+    pub(crate) fn send(
+        &mut self,
+        now: Time,
+        transport: Option<&dyn Transport>,
+        is_paced: impl Fn(HostId) -> bool,
+        unsent: &mut Vec<(GroupId, Unsent)>,
+    ) {
+        let frames = self.take_due(now, |host| !is_paced(host) && transport.is_some_and(|it| it.is_bulk_clear(host)));
+        for out in self.hosts.iter_mut().filter(|out| out.carrier.is_none()) {
+            if let Some((last, transport)) = out.lane_free.pop().zip(transport) {
+                transport.send_after(out.host, Lane::Control, &out.lane_free, &[last]);
             }
-            out.host_frames.clear();
         }
-        for OutFrame { to, lane, parts, first_entry } in self.take_due(now) {
+        for OutFrame { to, lane, parts, first_entry, .. } in frames {
             let out = self.host(to);
-            if lane != Lane::Bulk {
-                transport.map(|transport| transport.send_after(to, lane, &out.host_frames, &parts));
-                out.host_frames.clear();
-            } else if !out.dropped && transport.is_none_or(|it| it.send(to, lane, &parts) != Sent::Queued) {
+            if lane == Lane::Bulk && out.dropped {
+                continue;
+            }
+            let before =
+                if out.carrier.take_if(|carrier| *carrier == lane).is_some() { &out.lane_free[..] } else { &[] };
+            let is_sent = transport.is_some_and(|it| it.send_after(to, lane, before, &parts) == Sent::Queued);
+            if lane == Lane::Bulk && !is_sent {
                 out.dropped = true;
                 unsent.extend(out.entries.drain(first_entry..));
             }
@@ -424,7 +439,7 @@ mod tests {
     }
 
     fn sent(outbox: &mut Outbox, now: u64) -> Vec<Body> {
-        outbox.take_due(Time(now)).iter().flat_map(bodies).collect()
+        outbox.take_due(Time(now), |_| false).iter().flat_map(bodies).collect()
     }
 
     /// Puts each message in its own frame, and merges the frames.
@@ -521,19 +536,20 @@ mod tests {
 
     #[test]
     fn an_awaited_commit_index_shares_only_a_small_bulk_frame_and_only_to_save_a_frame() {
-        let lanes = |others: &[Body]| {
+        let lane = |others: &[Body], is_clear| {
             let mut outbox = Outbox::default();
             outbox.expedite_group(HOST, GroupId(1), Index(5));
             outbox.push(HOST, GroupId(1), HISTORY, &commit(5));
             others.iter().for_each(|body| outbox.push(HOST, GroupId(2), HISTORY, &message(2, body.clone())));
-            outbox.share_frames();
-            let frames = outbox.take_due(Time(0));
-            frames.iter().filter(|frame| bodies(frame).contains(&commit(5).body)).map(|f| f.lane).collect::<Vec<_>>()
+            outbox.take_due(Time(0), |_| is_clear);
+            outbox.hosts[0].carrier
         };
-        assert_eq!(lanes(&[forward(1, 10)]), [Lane::Bulk]);
-        assert_eq!(lanes(&[]), [Lane::Control]);
-        assert_eq!(lanes(&[forward(1, SHARED_FRAME_BYTES)]), [Lane::Control]);
-        assert_eq!(lanes(&[forward(1, 10), Body::TimeoutNow]), [Lane::Control]);
+        assert_eq!(lane(&[forward(1, 10)], true), Some(Lane::Bulk));
+        assert_eq!(lane(&[forward(1, 10), Body::ReadIndex { context: 1 }], true), Some(Lane::Bulk));
+        assert_eq!(lane(&[forward(1, 10)], false), Some(Lane::Control));
+        assert_eq!(lane(&[], true), Some(Lane::Control));
+        assert_eq!(lane(&[forward(1, SHARED_FRAME_BYTES)], true), Some(Lane::Control));
+        assert_eq!(lane(&[forward(1, 10), Body::TimeoutNow], true), Some(Lane::Control));
     }
 
     #[test]

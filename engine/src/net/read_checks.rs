@@ -56,7 +56,8 @@ impl ReadChecks {
     /// Queues the round's exchange, if it has reads.
     pub(crate) fn flush(&mut self, outbox: &mut Outbox) {
         if !self.due.is_empty() {
-            self.due.drain(..).for_each(|host| outbox.push_host_message(host, &HostMessage::ReadCheck(self.open)));
+            let check = HostMessage::ReadCheck(self.open).encode();
+            self.due.drain(..).for_each(|host| outbox.push_frame(host, check.clone()));
             self.open.number += 1;
         }
     }

@@ -31,6 +31,8 @@ scenario_tests! {
     client::calls_whose_timeout_is_a_few_round_trips_recover_from_an_outage,
     client::a_new_call_passes_the_backlog_of_an_outage,
     client::a_failover_does_not_wait_for_groups_without_a_quorum,
+    frames::acknowledgements_share_the_bulk_lane_only_while_it_is_clear,
+    frames::acknowledgements_do_not_wait_for_a_stalled_worker,
     client::a_burst_follows_a_new_leader,
     client::a_burst_is_as_fast_as_calls_that_their_caller_paces,
     client::a_group_without_a_quorum_does_not_delay_the_others_of_its_host,

@@ -85,6 +85,12 @@ impl Peer {
         matches!(&self.links[Lane::Bulk as usize].lock().link, Link::Up { greeting, .. } if greeting.gossips)
     }
 
+    /// See [`Transport::is_bulk_clear`](crate::Transport::is_bulk_clear).
+    pub(super) fn is_bulk_clear(&self) -> bool {
+        let bulk = self.links[Lane::Bulk as usize].lock();
+        matches!(bulk.link, Link::Up { .. }) && bulk.queue.is_empty() && bulk.stall.is_clear()
+    }
+
     /// Asks which process answers at the registered address now, without disturbing the lanes.
     pub(super) fn probe(&self, shared: &Shared, now: Instant) {
         self.links[Self::PROBE].lock().want(now);

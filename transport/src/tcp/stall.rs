@@ -17,6 +17,12 @@ const STALLED_CHECKS: u32 = 7;
 /// How often that number doubles for a link that delivers in bursts, and so stalls again after each redial.
 const DOUBLINGS_MAX: u32 = 3;
 
+/// A connection is clear only if a receipt leaves at most this part of what it confirms outstanding, plus a few frames.
+const OUTSTANDING_DIVISOR: u64 = 8;
+const OUTSTANDING_BYTES: u64 = 4 << 10;
+/// Until the next receipt, it stays clear for twice the bytes that the last receipt has confirmed, plus these.
+const BURST_BYTES: u64 = 32 << 10;
+
 /// The minimum interval between a connection's receipts, and the longest delay of one. It grows with the number of
 /// peers, or a host with many would send as many receipts as frames.
 pub(super) fn receipt_interval(peers: usize) -> Duration {
@@ -37,6 +43,9 @@ pub(super) struct StallDetector {
     sent: u64,
     sent_at_check: u64,
     received: u64,
+    /// The bytes that the last receipt has confirmed, and whether it has left many outstanding.
+    confirmed: u64,
+    is_behind: bool,
     /// Checks since the last receipt, and those of them that found data outstanding.
     quiet: u32,
     stalled: u32,
@@ -57,6 +66,8 @@ impl StallDetector {
     /// Records a receipt. Returns whether it is valid.
     pub(super) fn receipt(&mut self, received: u64) -> bool {
         let is_valid = self.received < received && received <= self.sent;
+        self.confirmed = received.saturating_sub(self.received);
+        self.is_behind = self.sent.saturating_sub(received) > self.confirmed / OUTSTANDING_DIVISOR + OUTSTANDING_BYTES;
         (self.received, self.quiet, self.stalled, self.probe_answered) = (received, 0, 0, false);
         is_valid
     }
@@ -64,6 +75,13 @@ impl StallDetector {
     /// Whether the peer has read all that was sent.
     pub(super) fn is_drained(&self) -> bool {
         self.received == self.sent
+    }
+
+    /// Whether a frame would arrive without waiting behind earlier frames, as far as the receipts show.
+    pub(super) fn is_clear(&self) -> bool {
+        !self.is_behind
+            && self.stalled < 2
+            && self.sent.saturating_sub(self.received) <= 2 * self.confirmed + BURST_BYTES
     }
 
     pub(super) fn probe_answered(&mut self) {

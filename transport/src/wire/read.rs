@@ -74,6 +74,13 @@ pub fn for_each_group(frame: &Bytes, mut visit: impl FnMut(GroupId)) -> Result<(
     Ok(())
 }
 
+/// Whether the frame begins with an acknowledgement, or a request or response for a read index. Such a frame is control
+/// traffic on either lane.
+pub fn is_control(frame: &[u8]) -> bool {
+    let first = frame.get(BODY_HEADER_BYTES).filter(|_| frame[0] == BODY_MESSAGES);
+    matches!(first, Some(&(kind::APPEND_ACCEPTED | kind::READ_INDEX | kind::READ_INDEX_RESPONSE)))
+}
+
 /// Checks the body's header; returns where the records end.
 fn open(frame: &[u8]) -> Result<usize, WireError> {
     let mut fields = Fields(frame);

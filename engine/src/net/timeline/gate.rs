@@ -50,6 +50,10 @@ impl Transport for Gate {
         }
     }
 
+    fn is_bulk_clear(&self, to: HostId) -> bool {
+        self.link.is_bulk_clear(to)
+    }
+
     fn knows(&self, host: HostId) -> bool {
         self.link.knows(host)
     }

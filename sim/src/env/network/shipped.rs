@@ -217,13 +217,19 @@ impl Transport for ShippedTransport {
     }
 
     fn send_after(&self, to: HostId, lane: Lane, before: &[Bytes], parts: &[Bytes]) -> Sent {
-        self.network.check_sent(self.host, to, lane, parts.concat().into());
+        for frame in before.iter().cloned().chain([parts.concat().into()]) {
+            self.network.check_sent(self.host, to, lane, frame);
+        }
         let sent = self.tcp.send_after(to, lane, before, parts);
         self.network.count(sent);
         if sent == Sent::Queued {
             self.check_contact();
         }
         sent
+    }
+
+    fn is_bulk_clear(&self, to: HostId) -> bool {
+        self.tcp.is_bulk_clear(to)
     }
 
     fn knows(&self, host: HostId) -> bool {
