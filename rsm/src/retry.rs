@@ -74,6 +74,20 @@ impl ClientSession {
         Some(series)
     }
 
+    /// Like [`begin`](Self::begin), for `count` commands with consecutive numbers. Returns the first.
+    #[doc(hidden)]
+    pub fn begin_many(&mut self, count: usize) -> Option<Series> {
+        let first = Series(self.next);
+        let next = self.next + count as u64;
+        (next - 1 - self.responded_to <= SESSION_WINDOW as u64).then(|| self.next = next).map(|()| first)
+    }
+
+    /// Ends the commands of a [`begin_many`](Self::begin_many).
+    #[doc(hidden)]
+    pub fn end_many(&mut self, first: Series, count: usize) {
+        (first.0..).take(count).for_each(|series| self.end(Series(series)));
+    }
+
     /// Returns the commands that have begun and not ended, oldest first. After deserializing a session, retry or
     /// [end](Self::end) each of them. A no-op session tracks none.
     pub fn outstanding(&self) -> Vec<Series> {

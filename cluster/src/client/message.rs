@@ -7,6 +7,7 @@ pub use super::error::{Cause, Failure};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use longboat_engine::calls::{CALL_BYTES_MAX, nanos};
 use longboat_raft::{GroupEpoch, GroupId, History, HostId, ProposeOptions, SessionCall, SessionId, Term};
+use longboat_rsm::session::SESSION_WINDOW;
 use smallvec::SmallVec;
 use std::time::Duration;
 
@@ -83,7 +84,7 @@ pub struct Request {
     pub group: GroupId,
     /// The highest epoch that the client has seen. Replicas of lower ones refuse.
     pub epoch: GroupEpoch,
-    /// Only for a proposal of one command, and to close a session.
+    /// Only for a proposal, whose commands have consecutive numbers from this number on, and to close a session.
     pub session: Option<InSession>,
     /// Only for a proposal or read.
     pub condition: Option<Condition>,
@@ -224,7 +225,12 @@ impl Request {
             && items.is_empty() != matches!(action, Action::Propose | Action::Read)
             && match (action, session) {
                 (Action::Close, _) => session.is_some(),
-                (_, Some(_)) => action == Action::Propose && items.len() == 1 && responded_to < series,
+                (_, Some(_)) => {
+                    action == Action::Propose
+                        && items.len() <= SESSION_WINDOW
+                        && responded_to < series
+                        && series.checked_add(SESSION_WINDOW as u64).is_some()
+                }
                 (_, None) => true,
             };
         is_valid.then_some((name, Self { action, group, epoch, session, condition, extension_ms, items }))

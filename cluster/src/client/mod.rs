@@ -115,7 +115,7 @@ impl<S: Machine<Output: Codec, Query: Codec, Answer: Codec>> RemoteMachine for S
 /// | Type name | 64 bytes | `ConfigError` |
 /// | Request, or remote reply | 65,536 items and about 16 MiB | `TooLarge` |
 /// | Commands in sessions, per host and group | 1,024 in flight | They queue |
-/// | Requests to another host, per type | 2,048 in flight | They queue |
+/// | Requests to another host, per type | 2,048 in flight after the last that has ended | They queue |
 /// | Calls per peer | 16,384 and 64 MiB in flight | They queue |
 /// | Replies that a full link has not taken, per peer | Twice `log_memory_bytes_max`, or 256 MiB if that is more | The reply is logged and counts as lost, so a command without a session may have been applied |
 /// | Cached routes, per type | 262,144 | Idle routes and their sessions are dropped |
@@ -179,6 +179,20 @@ impl<S: RemoteMachine> Client<S> {
         let (items, condition) = (Items::from_buf([command]), Some(Condition::UnlessRetired));
         let request = Request { items, condition, ..Request::new(Action::Propose, group, GroupEpoch::default()) };
         PendingRequest::new(self.submit(request, self.uses_sessions, timeout))
+    }
+
+    /// Like [`Client::propose_unless_retired`], for up to 64 commands of 128 KiB in all, which take effect in their order.
+    /// Only feature level 5 understands it.
+    #[doc(hidden)]
+    pub fn propose_series(
+        &self,
+        group: GroupId,
+        commands: impl IntoIterator<Item = Bytes>,
+        timeout: Duration,
+    ) -> PendingRequests<S::Output> {
+        let (items, condition) = (commands.into_iter().collect(), Some(Condition::UnlessRetired));
+        let request = Request { items, condition, ..Request::new(Action::Propose, group, GroupEpoch::default()) };
+        PendingRequests::new(self.submit(request, self.uses_sessions, timeout))
     }
 
     /// Proposes a command that frees space, such as a deletion.

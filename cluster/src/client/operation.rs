@@ -344,7 +344,7 @@ impl Operation {
                 continue;
             }
             if self.in_session && self.session().is_none() {
-                self.lease = self.path.lease(target, timeout).await?;
+                self.lease = self.path.lease(target, self.request.items.len(), timeout).await?;
                 if self.lease.is_none() {
                     Box::pin(self.queue_if_short_of_time()).await?;
                     continue;
@@ -377,16 +377,19 @@ impl Operation {
         if !self.in_session {
             return settled_without_session(outcomes);
         }
-        let Some(failure) = failures.next() else { return 1 };
+        // All commands in a session are sent again, or none.
+        let all = outcomes.len();
+        let Some(failure) = failures.clone().find(|it| it.cause.is_transient()).or(failures.next()) else { return all };
+        let has_effect = outcomes.iter().any(|it| it.as_ref().err().is_none_or(|failure| failure.may_have_applied));
         // A refusal is the outcome of all attempts.
-        self.may_have_applied =
-            (self.may_have_applied || failure.may_have_applied) && failure.cause != Cause::CommandRefused;
+        let is_refused = all == 1 && failure.cause == Cause::CommandRefused;
+        self.may_have_applied = (self.may_have_applied || has_effect) && !is_refused;
         if failure.cause != Cause::SessionExpired {
-            return usize::from(!failure.cause.is_transient());
+            return if failure.cause.is_transient() { 0 } else { all };
         }
         self.lease.take().into_iter().for_each(HeldLease::expire);
         // A new session could not detect a duplicate.
-        usize::from(self.may_have_applied)
+        if self.may_have_applied { all } else { 0 }
     }
 
     /// Takes the session out of use if the outcome is unknown, since its later commands would let the group forget that outcome.

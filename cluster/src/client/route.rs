@@ -74,10 +74,11 @@ struct Session {
     state: ClientSession,
 }
 
-/// A command's sequence number in one of the sessions.
+/// The consecutive sequence numbers of some commands in one of the sessions.
 struct Lease {
     key: u64,
     series: Series,
+    count: usize,
     session: InSession,
 }
 
@@ -90,12 +91,12 @@ pub(super) struct HeldLease {
 impl HeldLease {
     /// Leases a number, if a session of the route has one.
     pub(super) fn take(route: &SharedRoute) -> Option<Self> {
-        Self::take_locked(route, &mut route.lock())
+        Self::take_locked(route, &mut route.lock(), 1)
     }
 
-    /// The same for a caller that has locked the route.
-    pub(super) fn take_locked(route: &SharedRoute, locked: &mut Route) -> Option<Self> {
-        Some(Self { lease: locked.lease()?, route: Arc::clone(route) })
+    /// The same for `count` numbers, and a caller that has locked the route.
+    pub(super) fn take_locked(route: &SharedRoute, locked: &mut Route, count: usize) -> Option<Self> {
+        Some(Self { lease: locked.lease(count)?, route: Arc::clone(route) })
     }
 
     pub(super) fn session(&self) -> InSession {
@@ -209,17 +210,22 @@ impl Route {
         (self.epoch, self.target, self.sessions) = (GroupEpoch::default(), None, SmallVec::new());
     }
 
-    /// Leases a number in the first session whose window has one.
-    fn lease(&mut self) -> Option<Lease> {
+    /// Leases numbers in the first session whose window has them.
+    fn lease(&mut self, count: usize) -> Option<Lease> {
         self.sessions.iter_mut().find_map(|Session { key, history, state }| {
-            let series = state.begin()?;
-            Some(Lease { key: *key, series, session: InSession { call: state.call(series)?, history: *history } })
+            let series = state.begin_many(count)?;
+            Some(Lease {
+                key: *key,
+                series,
+                count,
+                session: InSession { call: state.call(series)?, history: *history },
+            })
         })
     }
 
     fn release(&mut self, lease: &Lease) {
         if let Some(session) = self.sessions.iter_mut().find(|session| session.key == lease.key) {
-            session.state.end(lease.series);
+            session.state.end_many(lease.series, lease.count);
         }
     }
 
@@ -305,12 +311,12 @@ mod tests {
     fn a_lease_of_a_dropped_session_does_not_affect_a_new_one_with_its_id() {
         let mut route = Route::default();
         route.add_session(SessionId(5), History(1), 0);
-        let old = route.lease().expect("a free number");
+        let old = route.lease(1).expect("a free number");
         route.forget();
         route.add_session(SessionId(5), History(1), 0);
-        let _open = route.lease();
+        let _open = route.lease(1);
         route.release(&old);
-        let call = route.lease().map(|lease| lease.session.call);
+        let call = route.lease(1).map(|lease| lease.session.call);
         assert_eq!(call, Some(SessionCall::Propose { session: SessionId(5), series: 2, responded_to: 0 }));
     }
 }

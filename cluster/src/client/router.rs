@@ -190,11 +190,16 @@ impl Path {
         })
     }
 
-    /// Leases a sequence number. If none is free, registers a session at `target` and returns `None`.
-    pub(super) async fn lease(&self, target: HostId, timeout: Duration) -> Result<Option<HeldLease>, Failure> {
+    /// Leases `count` sequence numbers. If they are not free, registers a session at `target` and returns `None`.
+    pub(super) async fn lease(
+        &self,
+        target: HostId,
+        count: usize,
+        timeout: Duration,
+    ) -> Result<Option<HeldLease>, Failure> {
         let (outcome, is_first) = {
             let mut route = self.route.lock();
-            if let Some(lease) = HeldLease::take_locked(&self.route, &mut route) {
+            if let Some(lease) = HeldLease::take_locked(&self.route, &mut route, count) {
                 return Ok(Some(lease));
             }
             if !route.may_add_session() {

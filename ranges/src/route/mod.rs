@@ -304,7 +304,7 @@ impl Router {
     }
 
     /// Whether the local replica has retired. A write that met its deletion would end with an unknown outcome.
-    fn has_retired(&self, group: GroupId) -> bool {
+    pub(crate) fn has_retired(&self, group: GroupId) -> bool {
         self.rpc.local().and_then(|host| host.group(group)).is_some_and(|replica| replica.has_retired())
     }
 

@@ -115,7 +115,7 @@ fn a_batch_has_limits() {
 
     kv.put("large", vec![7; 1_000_000]).wait().unwrap();
     let answers = kv.get_many(vec!["large"; BATCH_ITEMS_MAX]).wait().unwrap();
-    assert!((268..=270).contains(&answers.iter().filter(|answer| answer.is_ok()).count()));
+    assert!((268..=268 + 16).contains(&answers.iter().filter(|answer| answer.is_ok()).count()));
     assert_eq!(answers.all().unwrap_err().kind, ErrorKind::TooLarge);
 }
 
@@ -197,10 +197,51 @@ fn replicas_stay_equal_if_their_builds_word_an_abort_differently() {
 }
 
 #[test]
+fn overlapping_items_of_different_messages_keep_their_order() {
+    let hosts = start(3, |_| store());
+    let kv = create::<Kv>(&hosts, "kv", 3);
+    // A message has two of these commands.
+    let value = |number: usize| vec![number as u8; 50_000];
+    let swap = |number: usize| KvCommand::CompareAndSet {
+        key: key(number % 5).into(),
+        expected: number.checked_sub(5).map(value),
+        value: Some(value(number)),
+    };
+    assert_eq!(kv.write_many((0..200).map(swap)).wait().unwrap().all().unwrap(), [KvOutput::Done; 200]);
+}
+
+#[test]
+fn commands_for_one_key_share_their_syncs_although_a_watch_exists() {
+    let hosts = start(2, |_| store());
+    hosts.finalized();
+    let mut watch = create::<Kv>(&hosts, "kv", 1).watch("all", ..).wait().unwrap();
+    for host in [1, 2] {
+        let (commands, syncs) = (Vec::from_iter((0..640).map(|n| put("a", &key(n)))), || hosts[1].info().log.syncs);
+        let before = syncs();
+        kv(&hosts[host]).write_many(commands.clone()).wait().unwrap().all().unwrap();
+        assert!(syncs() - before < 100, "{} syncs", syncs() - before);
+        let changes = Vec::from_iter(commands.iter().map(|_| watch.next_timeout(TIMEOUT).unwrap().unwrap()));
+        assert!(changes.is_sorted_by(|one, next| one.position.index < next.position.index));
+        assert!(changes.into_iter().map(|change| change.command.unwrap()).eq(commands));
+    }
+}
+
+#[test]
 fn each_item_applies_once_and_in_order_through_splits_merges_and_restarts() {
+    write_lists_through_changes(false);
+}
+
+#[test]
+fn each_item_applies_once_and_in_order_through_splits_and_restarts_with_a_watch() {
+    write_lists_through_changes(true);
+}
+
+fn write_lists_through_changes(is_watched: bool) {
     const KEYS: usize = 20;
     let mut hosts = start(3, |_| manual_store(Duration::from_secs(120)).space::<Lists>("lists"));
     let (lists, is_over) = (create::<Lists>(&hosts, "lists", 3), AtomicBool::new(false));
+    hosts.finalized();
+    let _watch = is_watched.then(|| lists.watch("all", ..).wait().unwrap());
     let count = std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             let mut count = 0;
@@ -217,7 +258,8 @@ fn each_item_applies_once_and_in_order_through_splits_merges_and_restarts() {
         [5, 15, 10].into_iter().for_each(|number| divide(&lists, &key(number)));
         hosts.abort(2);
         hosts.open(2);
-        [10, 5].into_iter().for_each(|number| lists.merge_at(key(number)).wait().unwrap());
+        // A range with unacknowledged changes does not merge.
+        [10, 5].into_iter().filter(|_| !is_watched).for_each(|number| lists.merge_at(key(number)).wait().unwrap());
         is_over.store(true, Ordering::SeqCst);
         writer.join().unwrap()
     });

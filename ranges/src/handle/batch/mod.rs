@@ -4,6 +4,7 @@
 //! not sent, or its range has reported that it did not run.
 
 mod outcomes;
+mod series;
 mod share;
 
 pub use outcomes::Outcomes;
@@ -42,7 +43,7 @@ impl<M: RangeMachine> Ranges<M> {
     ///
     /// The call uses 64 ranges at a time, so it can take the handle's timeout for every 64 that do not answer.
     ///
-    /// A range with a [watch](Ranges::watch) takes the commands one by one, since each change needs a position of its own.
+    /// A range with a [watch](Ranges::watch) logs each command in an entry of its own, since each change needs a position.
     pub fn write_many(&self, commands: impl IntoIterator<Item = M::Command>) -> Call<Outcomes<M::Output>> {
         self.write_many_then(commands, |output| output)
     }
@@ -75,7 +76,7 @@ impl<M: RangeMachine> Ranges<M> {
         let (mut items, mut results) = (Vec::new(), Vec::new());
         for (place, request) in requests.take(BATCH_ITEMS_MAX + 1).enumerate() {
             match request {
-                Ok((span, request)) => items.push(Item { place, span, request }),
+                Ok((span, request)) => items.push(Item { place, span, chain: 0, request }),
                 Err(error) => results.push((place, Err(error))),
             }
         }
@@ -147,8 +148,15 @@ impl<M: RangeMachine> Ranges<M> {
         let deadline = &mut Deadline::after(&self.router.rpc, timeout);
         let route = self.router.locate(&Target::of(&items[0].span, false), deadline).await?;
         let (mut span, mut share) = (route.span, Vec::new());
+        let (mut chain, mut chain_span) = (0, items[0].span.clone());
         while items.front().is_some_and(|item| share.is_empty() || span.contains(item.span.start())) {
-            let item = items.pop_front().expect("it was just seen");
+            let mut item = items.pop_front().expect("it was just seen");
+            if !chain_span.contains(item.span.start()) {
+                (chain, chain_span) = (chain + 1, item.span.clone());
+            } else if !chain_span.covers(&item.span) {
+                chain_span = chain_span.hull(&item.span);
+            }
+            item.chain = chain;
             if !span.covers(&item.span) {
                 span = span.hull(&item.span);
             }

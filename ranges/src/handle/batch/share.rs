@@ -1,8 +1,11 @@
-//! Sends the items of a batch that are probably in one range, one message at a time.
+//! Sends the items of a batch that are probably in one range, in *waves* of messages that are in flight together.
 //!
 //! A range runs the first items of a message, and reports how many. If it refuses the whole message, as one with a watch
-//! does, the items go in messages of their own.
+//! does, the items go in messages of their own, or in a [series](super::series).
+//!
+//! Invariant: commands that overlap are in flight together only within one message or series.
 
+use super::series;
 use crate::call::{Access, Call};
 use crate::codec::{Blob, decode_output};
 use crate::error::{Error, ErrorKind, Result};
@@ -11,18 +14,21 @@ use crate::machine::RangeMachine;
 use crate::machine::message::{ItemResult, Proposal, Query, Target};
 use crate::span::Span;
 use longboat::GroupId;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// The limits of a message with several items. Its range takes no other request meanwhile.
+/// The size of a message with several items. Its range takes no other request meanwhile.
 const MESSAGE_BYTES_MAX: usize = 256 << 10;
-const MESSAGE_ITEMS_MAX: usize = 1_024;
-/// The time that a message with several commands should take. A replica cannot stop by the clock, so the sender begins with
-/// [`WRITES_MAX`] commands, and sizes each further message by the last.
-const MESSAGE_TIME: Duration = Duration::from_millis(500);
-/// A message has at most this many times the items of the last, since later items may be slower.
+/// The limits of a wave. The reply to each message of queries may have a megabyte.
+const WAVE_ITEMS_MAX: usize = 1_024;
+const WRITE_MESSAGES_MAX: usize = 16;
+const READ_MESSAGES_MAX: usize = 8;
+/// The time that a wave should take. A replica cannot stop by the clock, so the sender begins with [`WRITES_MAX`]
+/// commands, and sizes each further wave by the last.
+const WAVE_TIME: Duration = Duration::from_millis(500);
+/// A wave or message has at most this many times the items of the last, since later items may be slower.
 const GROWTH_MAX: usize = 4;
 /// The most items that are in flight in messages of their own.
 const WRITES_MAX: usize = 64;
@@ -34,6 +40,8 @@ pub(super) struct Item<M: RangeMachine> {
     /// Its place in the batch.
     pub(super) place: usize,
     pub(super) span: Span,
+    /// Items of a share that overlap, directly or through other items, have the same number.
+    pub(super) chain: usize,
     pub(super) request: Request<M>,
 }
 
@@ -54,22 +62,23 @@ pub(super) struct Share<M: RangeMachine> {
     ranges: Ranges<M>,
     access: Access,
     items: VecDeque<Item<M>>,
-    /// The most items in the next message.
+    /// The most items in the next wave, and in each of its messages.
     items_max: usize,
+    message_items_max: usize,
     answered_bytes: Arc<AtomicUsize>,
     /// The encoded results so far.
     results: Vec<(usize, Result<Vec<u8>>)>,
 }
 
 impl<M: RangeMachine> Request<M> {
-    fn encoded(&self) -> &[u8] {
+    pub(super) fn encoded(&self) -> &[u8] {
         match self {
             Self::Write(proposal) => proposal.encoded(),
             Self::Read(query) => query,
         }
     }
 
-    fn proposal(&self) -> &Proposal<M> {
+    pub(super) fn proposal(&self) -> &Proposal<M> {
         let Self::Write(proposal) = self else { unreachable!("a batch has one kind of request") };
         proposal
     }
@@ -90,9 +99,10 @@ impl<M: RangeMachine> Share<M> {
         let items_max = match access {
             Access::Write if is_watched() => 1,
             Access::Write => WRITES_MAX,
-            Access::Read => MESSAGE_ITEMS_MAX,
+            Access::Read => WAVE_ITEMS_MAX,
         };
-        Self { ranges, access, results: Vec::with_capacity(items.len()), items, items_max, answered_bytes }
+        let (results, message_items_max) = (Vec::with_capacity(items.len()), WAVE_ITEMS_MAX);
+        Self { ranges, access, results, items, items_max, message_items_max, answered_bytes }
     }
 
     pub(super) async fn send<T>(mut self, decode: impl Fn(&[u8]) -> Result<T>) -> Sent<M, T> {
@@ -111,68 +121,122 @@ impl<M: RangeMachine> Share<M> {
                 let detail = format!("the results of the batch exceed {ANSWERED_BYTES_MAX} bytes; divide it");
                 return Err(Error::new(ErrorKind::TooLarge, detail));
             }
-            let count = self.fitting();
-            if count <= 1 {
+            let counts = self.plan_wave();
+            if counts.first().is_some_and(|count| *count > 1) {
+                if !self.send_wave(counts).await? {
+                    break;
+                }
+            } else if self.access == Access::Read || !self.send_series().await? {
                 self.send_singly().await?;
-                continue;
-            }
-            let sent_at = self.ranges.router.rpc.now();
-            match self.send_together(count).await {
-                Ok((group, results)) => {
-                    let has_stopped = results.len() < count;
-                    let elapsed = Duration::from_nanos(self.ranges.router.rpc.now().nanos_since(sent_at));
-                    self.items_max = next_items_max(count, results.len(), elapsed);
-                    for result in results {
-                        let item = self.items.pop_front().expect("no more items have run than were sent");
-                        let result = result.map(|Blob(bytes)| bytes).map_err(|(kind, detail)| Error::new(kind, detail));
-                        self.record(item.place, result);
-                    }
-                    if has_stopped && self.ranges.router.cached_group(&self.target()) != Some(group) {
-                        break;
-                    }
-                }
-                Err(error) if error.may_have_applied || concerns_all(&error) => {
-                    self.results.extend(self.items.drain(..count).map(|item| (item.place, Err(error.clone()))));
-                    return Err(error);
-                }
-                Err(_) => self.items_max = 1,
             }
         }
         Ok(())
     }
 
-    fn target(&self) -> Target {
-        Target::of(&self.items[0].span, false)
+    /// The number of items in each message of the next wave.
+    fn plan_wave(&self) -> Vec<usize> {
+        let is_write = self.access == Access::Write;
+        let messages_max = if is_write { WRITE_MESSAGES_MAX } else { READ_MESSAGES_MAX };
+        let (mut counts, mut earlier, mut taken) = (Vec::new(), BTreeSet::new(), 0);
+        while counts.len() < messages_max {
+            let mut bytes = 0;
+            let fits = |item: &&Item<M>| {
+                bytes += item.request.encoded().len();
+                bytes <= MESSAGE_BYTES_MAX && !earlier.contains(&item.chain)
+            };
+            let items = self.items.range(taken..).take(self.message_items_max.min(self.items_max - taken));
+            let count = items.clone().take_while(fits).count();
+            if count == 0 {
+                break;
+            }
+            counts.push(count);
+            taken += count;
+            if is_write && taken < self.items.len().min(self.items_max) {
+                earlier.extend(items.take(count).map(|item| item.chain));
+            }
+        }
+        counts
     }
 
-    /// How many of the first items fit into one message.
-    fn fitting(&self) -> usize {
-        let mut bytes = 0;
-        let fits = |item: &&Item<M>| {
-            bytes += item.request.encoded().len();
-            bytes <= MESSAGE_BYTES_MAX
-        };
-        self.items.iter().take(self.items_max).take_while(fits).count()
+    /// Sends the first items in messages of these sizes. Returns whether the next item may be in the same range.
+    async fn send_wave(&mut self, counts: Vec<usize>) -> Result<bool> {
+        let sent_at = self.ranges.router.rpc.now();
+        let messages = Vec::from_iter(counts.into_iter().map(|count| {
+            let items = Vec::from_iter(self.items.drain(..count));
+            (self.send_together(&items), items)
+        }));
+        let (mut outcome, mut unrun, mut is_refused) = (Ok(true), Vec::new(), false);
+        let (mut ran, mut stopped_after) = (0, None);
+        for (call, items) in messages {
+            let mut items = items.into_iter();
+            match call.await {
+                Ok((group, results)) => {
+                    let count = results.len();
+                    for (result, item) in results.into_iter().zip(items.by_ref()) {
+                        let result = result.map(|Blob(bytes)| bytes).map_err(|(kind, detail)| Error::new(kind, detail));
+                        self.record(item.place, result);
+                    }
+                    ran += count;
+                    if let Some(next) = items.as_slice().first() {
+                        stopped_after = stopped_after.max(Some(count));
+                        let is_same = self.ranges.router.cached_group(&Target::of(&next.span, false)) == Some(group);
+                        outcome = outcome.map(|stays| stays && is_same);
+                    }
+                }
+                Err(error) if ends_share(&error) => {
+                    self.results.extend(items.by_ref().map(|item| (item.place, Err(error.clone()))));
+                    outcome = Err(error);
+                }
+                Err(_) => is_refused = true,
+            }
+            unrun.extend(items);
+        }
+        unrun.into_iter().rev().for_each(|item| self.items.push_front(item));
+        let elapsed = Duration::from_nanos(self.ranges.router.rpc.now().nanos_since(sent_at));
+        self.items_max = if is_refused { 1 } else { next_items_max(ran, elapsed) };
+        // Large results would otherwise have the later items sent again and again.
+        let grown = WAVE_ITEMS_MAX.min(GROWTH_MAX * self.message_items_max);
+        self.message_items_max = stopped_after.map_or(grown, |count| 2 * count);
+        outcome
     }
 
-    /// Returns the group that has run the first of `count` items, and the results of those that it has run.
-    async fn send_together(&mut self, count: usize) -> Result<(GroupId, Vec<ItemResult>)> {
-        let (ranges, target) = (&self.ranges, self.target());
-        let (group, results) = match self.access {
-            Access::Write => {
-                let proposal = Proposal::of_many(self.items.range(..count).map(|item| item.request.proposal()))?;
-                ranges.propose(&target, proposal, &mut ranges.deadline()).await?
+    /// Resolves to the group that has run the first of `items`, and the results of the items that it has run.
+    fn send_together(&self, items: &[Item<M>]) -> Call<(GroupId, Vec<ItemResult>)> {
+        let (ranges, access, count) = (self.ranges.clone(), self.access, items.len());
+        let (target, requests) = (Target::of(&items[0].span, false), items.iter().map(|item| &item.request));
+        let proposal = (access == Access::Write).then(|| Proposal::of_many(requests.clone().map(Request::proposal)));
+        let queries = requests.filter(|_| access == Access::Read).map(|it| Blob(it.encoded().to_vec())).collect();
+        let group = ranges.router.cached_group(&target);
+        Call::spawn(&self.ranges.router.rpc, group, access, move || async move {
+            let deadline = &mut ranges.deadline();
+            let (group, results) = match proposal {
+                Some(proposal) => ranges.propose(&target, proposal?, deadline).await?,
+                None => ranges.ask_encoded(&target, Query::LookupMany(queries), ranges.staleness_max, deadline).await?,
+            };
+            let results = decode_output::<Vec<ItemResult>>(&results).ok().filter(|it| (1..=count).contains(&it.len()));
+            let malformed = || Error::new(ErrorKind::Failed, format_args!("group {group} has sent a malformed reply"));
+            Ok((group, results.ok_or_else(|| malformed().after_effects(access == Access::Write))?))
+        })
+    }
+
+    /// Sends the first commands as a series, if that is quicker. Returns whether it has given each of them its result.
+    async fn send_series(&mut self) -> Result<bool> {
+        let Some(results) = series::send(&self.ranges, &self.items) else { return Ok(false) };
+        let (mut outcome, mut unrun) = (Ok(true), Vec::new());
+        for result in results.await {
+            let item = self.items.pop_front().expect("no more items have run than were sent");
+            let Some(result) = result else {
+                unrun.push(item);
+                continue;
+            };
+            if let Some(error) = result.as_ref().err().filter(|error| ends_share(error)) {
+                outcome = Err(error.clone());
             }
-            Access::Read => {
-                let queries = self.items.range(..count).map(|item| Blob(item.request.encoded().to_vec())).collect();
-                ranges
-                    .ask_encoded(&target, Query::LookupMany(queries), ranges.staleness_max, &mut ranges.deadline())
-                    .await?
-            }
-        };
-        let results = decode_output::<Vec<ItemResult>>(&results).ok().filter(|it| (1..=count).contains(&it.len()));
-        let malformed = || Error::new(ErrorKind::Failed, format_args!("group {group} has sent a malformed reply"));
-        Ok((group, results.ok_or_else(|| malformed().after_effects(self.access == Access::Write))?))
+            self.record(item.place, result);
+        }
+        let has_all = unrun.is_empty();
+        unrun.into_iter().rev().for_each(|item| self.items.push_front(item));
+        outcome.map(|_| has_all)
     }
 
     /// Sends the first items at the same time, as far as their order does not matter.
@@ -183,7 +247,7 @@ impl<M: RangeMachine> Share<M> {
             if access == Access::Write && running.iter().any(|(_, span, _)| !span.intersection(&item.span).is_empty()) {
                 break;
             }
-            let Item { place, span, request } = self.items.pop_front().expect("it was just seen");
+            let Item { place, span, request, .. } = self.items.pop_front().expect("it was just seen");
             let (ranges, target) = (self.ranges.clone(), Target::of(&span, false));
             let group = ranges.router.cached_group(&target);
             let task = move || async move {
@@ -201,7 +265,7 @@ impl<M: RangeMachine> Share<M> {
         let mut outcome = Ok(());
         for (place, _, call) in running {
             let result = call.await;
-            if let Some(error) = result.as_ref().err().filter(|error| error.may_have_applied || concerns_all(error)) {
+            if let Some(error) = result.as_ref().err().filter(|error| ends_share(error)) {
                 outcome = Err(error.clone());
             }
             self.record(place, result);
@@ -215,16 +279,15 @@ impl<M: RangeMachine> Share<M> {
     }
 }
 
-/// The most items in the next message, after `ran` of the `sent` ones have run in `elapsed`.
-fn next_items_max(sent: usize, ran: usize, elapsed: Duration) -> usize {
-    let in_time = ((ran as f64 * MESSAGE_TIME.div_duration_f64(elapsed)) as usize).clamp(WRITES_MAX, MESSAGE_ITEMS_MAX);
-    // Large results would otherwise have the later items sent again and again.
-    in_time.min(ran * if ran < sent { 2 } else { GROWTH_MAX })
+/// The most items in the next wave, after `ran` items have run in `elapsed`.
+fn next_items_max(ran: usize, elapsed: Duration) -> usize {
+    let in_time = ((ran as f64 * WAVE_TIME.div_duration_f64(elapsed)) as usize).clamp(WRITES_MAX, WAVE_ITEMS_MAX);
+    in_time.min(ran * GROWTH_MAX)
 }
 
-/// Whether the other items would only fail in the same way.
-fn concerns_all(error: &Error) -> bool {
-    matches!(error.kind, ErrorKind::Timeout | ErrorKind::Closed | ErrorKind::UnknownKeySpace)
+/// Whether later items could overtake a command, or would only fail in the same way.
+fn ends_share(error: &Error) -> bool {
+    error.may_have_applied || matches!(error.kind, ErrorKind::Timeout | ErrorKind::Closed | ErrorKind::UnknownKeySpace)
 }
 
 #[cfg(test)]
@@ -232,9 +295,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_grow_only_while_their_items_are_quick_and_all_run() {
-        let next = |(sent, ran, millis)| next_items_max(sent, ran, Duration::from_millis(millis));
-        let rounds = [(64, 64, 0), (512, 512, 5), (64, 64, 250), (64, 64, 960), (1_024, 3, 5)];
-        assert_eq!(rounds.map(next), [256, 1_024, 128, 64, 6]);
+    fn waves_grow_only_while_their_items_are_quick() {
+        let next = |(ran, millis)| next_items_max(ran, Duration::from_millis(millis));
+        assert_eq!([(64, 0), (512, 5), (64, 250), (64, 960), (3, 5)].map(next), [256, 1_024, 128, 64, 12]);
     }
 }
