@@ -1,4 +1,4 @@
-//! Library code for the examples and their drivers: two on-disk state machines, the Redis protocol, and client loads.
+//! Library code for the examples and their drivers: three on-disk state machines, the Redis protocol, and client loads.
 
 #![forbid(unsafe_code)]
 
@@ -9,3 +9,4 @@ mod ordered;
 pub mod output;
 pub mod range;
 pub mod resp;
+pub mod shared;

@@ -107,6 +107,7 @@ pub mod machines {
     pub use longboat_rsm::{
         Codec, CodecError, Commands, Concurrent, ConcurrentMachine, DiskMachine, Machine, MachineError, MachineKind,
         OnDisk, OutputCodec, Payload, RecoveredFile, RecoveredFiles, SavePart, SnapshotFiles, StateMachine, StopSignal,
+        SyncRequest,
     };
 }
 

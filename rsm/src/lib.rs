@@ -30,7 +30,7 @@ pub use error::{RequestError, SnapshotRefusal, Stage, TransferError};
 pub use files::{RecoveredFile, RecoveredFiles, SnapshotFiles};
 pub use machine::{
     Commands, Concurrent, ConcurrentMachine, DiskMachine, DynMachine, Lookups, Machine, MachineError, MachineKind,
-    OnDisk, SavePart, SaveView, StateMachine, StopSignal, StorageState, Typed, WitnessMachine,
+    OnDisk, SavePart, SaveView, StateMachine, StopSignal, StorageState, SyncRequest, Typed, WitnessMachine,
 };
 pub use plants::PLANTS;
 pub use reads::{AnyReads, IndexReads, Reads, panic_text};

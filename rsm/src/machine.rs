@@ -7,16 +7,18 @@ mod disk;
 #[cfg(test)]
 pub(crate) mod echo;
 mod exclusive;
+mod sync_request;
 mod witness;
 
 pub use apply::Commands;
 pub use concurrent::{Concurrent, ConcurrentMachine};
 pub use disk::{DiskMachine, OnDisk};
 pub use exclusive::{StateMachine, Typed};
+pub use sync_request::SyncRequest;
 pub use witness::WitnessMachine;
 
 use crate::codec::{Codec, OutputCodec};
-use crate::completion::AnyCompletion;
+use crate::completion::{AnyCompletion, Pending};
 use crate::cursor::Cursors;
 use crate::descriptor::RangeDescriptor;
 use crate::files::{RecoveredFiles, SnapshotFiles};
@@ -315,6 +317,11 @@ pub trait DynMachine: Send {
     /// See [`DiskMachine::sync`]. Does nothing for in-memory state machines.
     fn sync(&mut self) -> Result<(), MachineError> {
         Ok(())
+    }
+
+    /// See [`DiskMachine::request_sync`]. Returns the future outcome, unless the sync has ended.
+    fn request_sync(&mut self, _is_awaited: bool) -> Result<Option<Pending<()>>, MachineError> {
+        self.sync().map(|()| None)
     }
 
     /// The progress of the state machine's own storage, or `None` if it is in memory.

@@ -9,7 +9,7 @@ use crate::state::snapshots::save_permits::SavePermit;
 use crate::state::snapshots::save_turns::SaveTurn;
 use longboat_raft::{Index, SnapshotMeta, Time};
 use longboat_rsm::snapshot::SavedSnapshot;
-use longboat_rsm::{AnyCompletion, Completion, RequestError, SnapshotRefusal, Stage};
+use longboat_rsm::{AnyCompletion, Completion, Pending, RequestError, SnapshotRefusal, Stage};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,6 +32,9 @@ pub struct SnapshotOptions {
     /// The request is an operator's or a backup's, and not the application's own.
     #[doc(hidden)]
     pub needs_state: bool,
+    /// Nobody waits for the snapshot, so it need not hasten the state machine's sync.
+    #[doc(hidden)]
+    pub is_unawaited: bool,
 }
 
 impl SnapshotOptions {
@@ -172,6 +175,11 @@ impl SnapshotRequest {
         self.results.is_some()
     }
 
+    /// Whether a caller or a member needs the snapshot soon.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.is_urgent || (self.is_from_client() && !self.options.is_unawaited)
+    }
+
     /// Set once it is aborted.
     pub fn stop(&self) -> &Arc<AtomicBool> {
         &self.stop
@@ -229,14 +237,28 @@ pub struct SaveTask {
     pub earliest: Index,
     /// Whether the save must fail if the state machine's `save` may be a stub.
     pub needs_state: bool,
+    /// How it asks an on-disk state machine to sync.
+    pub sync: SyncKind,
     /// The request.
     pub request: SnapshotRequest,
+}
+
+/// How a save asks an on-disk state machine to sync.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SyncKind {
+    /// The state machine chooses the time.
+    Unawaited,
+    /// The sync should begin now.
+    Awaited,
+    /// The same, for a snapshot that is written already and waits for its sync.
+    Repeated,
 }
 
 impl SaveTask {
     /// Combines the task with its result.
     pub fn ended(self, result: Result<SavedSnapshot, NotSaved>) -> SaveOutcome {
-        SaveOutcome { result, index: self.meta.pos.index, previous: self.previous, request: self.request }
+        let Self { meta, previous, sync, request, .. } = self;
+        SaveOutcome { result, index: meta.pos.index, previous, sync, unsynced: None, request }
     }
 }
 
@@ -258,6 +280,10 @@ pub struct SaveOutcome {
     pub index: Index,
     /// The previous request's index.
     pub previous: Index,
+    /// How it has asked for the sync.
+    pub sync: SyncKind,
+    /// The outcome of that sync, if it has outlasted the save.
+    pub unsynced: Option<Pending<()>>,
     /// The request.
     pub request: SnapshotRequest,
 }

@@ -20,7 +20,7 @@ use longboat_logdb::SnapshotRecord;
 use longboat_raft::prefetch::{prefetch, prefetch_range};
 use longboat_raft::{GroupId, History, HostId, Index, Message, ReplicaId, Run, SnapshotMeta, Term};
 use longboat_rsm::measure::Measured;
-use longboat_rsm::{AnyCompletion, AnyReads};
+use longboat_rsm::{AnyCompletion, AnyReads, RequestError};
 use longboat_transport::Lane;
 use longboat_transport::wire::{OriginNotice, QuiescedGroup, QuiescedSum, ReadCheck, Side, StoppedReplica};
 use std::collections::VecDeque;
@@ -66,6 +66,8 @@ pub enum Command {
     SavePermitted(Arc<GroupShared>, Box<SnapshotRequest>),
     /// A save has ended.
     SnapshotSaved(Arc<GroupShared>, Box<SaveOutcome>),
+    /// The state machine has ended the sync for the snapshot at this index.
+    SnapshotSynced(Arc<GroupShared>, Index, Box<Result<(), RequestError>>),
     /// The snapshot at this index cannot be sent, because its file is corrupt or missing.
     SnapshotDamaged(Arc<GroupShared>, Index),
     /// A transfer to a follower ended.

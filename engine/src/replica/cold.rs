@@ -6,6 +6,7 @@ use crate::group::snapshot::SnapshotRequest;
 use crate::replica::origin::Mismatch;
 use crate::replica::redirect::HeldForwards;
 use crate::replica::removal::RemovalNotice;
+use crate::replica::snapshot::unsynced::Unsynced;
 use crate::replica::split::OpenSplit;
 use crate::replica::verify::Comparison;
 use longboat_raft::lazy_box::Emptied;
@@ -21,6 +22,8 @@ pub(crate) struct ColdState {
     pub(crate) gone: BTreeSet<ReplicaId>,
     /// A snapshot request that waits for the running saves.
     pub(crate) next_save: Option<Box<SnapshotRequest>>,
+    /// The saved snapshots that wait for the state machine's sync, oldest first.
+    pub(super) unsynced: Vec<Unsynced>,
     /// Snapshots older than the newest one that are kept, ascending.
     pub(crate) older: Vec<Index>,
     /// The hosts of non-members, known from a handshake or an earlier membership. Members are looked up in the interned
@@ -52,6 +55,7 @@ impl Emptied for ColdState {
         removed: None,
         gone: BTreeSet::new(),
         next_save: None,
+        unsynced: Vec::new(),
         older: Vec::new(),
         routes: Vec::new(),
         delivered: None,
@@ -69,7 +73,7 @@ impl Emptied for ColdState {
         let Self { removed, gone, next_save, older, routes, delivered, recover_first, installing, .. } = self;
         let Self { fenced, mismatches, missed, comparisons, .. } = self;
         let none = removed.is_none() && next_save.is_none() && delivered.is_none() && recover_first.is_none();
-        let none = none && self.held_forwards.is_empty() && self.splits.is_empty();
+        let none = none && self.held_forwards.is_empty() && self.splits.is_empty() && self.unsynced.is_empty();
         let no_list = gone.is_empty() && older.is_empty() && routes.is_empty() && fenced.is_empty();
         none && no_list && mismatches.is_empty() && missed.is_empty() && installing.is_none() && comparisons.is_empty()
     }

@@ -48,6 +48,8 @@ pub(crate) enum Deferred {
     Request(SnapshotRequest),
     /// A save has ended.
     Saved(Arc<GroupShared>, Box<SaveOutcome>),
+    /// The state machine is durable through this index.
+    Synced(longboat_raft::Index),
     /// The log store wants to recycle the segment that holds the group's hard state or uncommitted entries.
     Rewrite,
     /// A client's request about the log.
@@ -121,6 +123,7 @@ impl Replica {
         match work {
             Deferred::Request(request) => return self.request_snapshot(cx, request),
             Deferred::Saved(_, outcome) => return self.save_ended(cx, *outcome),
+            Deferred::Synced(index) => self.record_synced(cx, index),
             Deferred::Rewrite => self.rewrite_tail(cx),
             Deferred::Compact => self.resume_compaction(cx),
             Deferred::Log(request) => {

@@ -6,7 +6,7 @@
 //! state machine, or its view, until it is written.
 
 use crate::group::GroupShared;
-use crate::group::snapshot::{NotSaved, SaveTask, SnapshotOutcome, SnapshotRequest};
+use crate::group::snapshot::{NotSaved, SaveOutcome, SaveTask, SnapshotOutcome, SnapshotRequest, SyncKind};
 use crate::mailbox::{Command, MachineJob};
 use crate::snapshot::SnapshotIo;
 use crate::state::metrics::Counted;
@@ -47,6 +47,7 @@ impl SnapshotIo {
         let place = task.request.permit.as_ref().map_or(HeldPermit::Nothing, |permit| HeldPermit::Save(permit.turn()));
         let turn = task.request.turn.take();
         let (is_export, (written, export)) = (export_to.is_some(), mpsc::channel());
+        let (sync, (later_sync, unsynced)) = (task.sync, mpsc::channel());
         let on_done = move |result: Result<SavedSnapshot, SnapshotError>| {
             // Storage that cannot be synced must not take further writes.
             if let Err(error @ (SnapshotError::Machine(_) | SnapshotError::Panicked(_))) = &result
@@ -57,6 +58,7 @@ impl SnapshotIo {
             let export =
                 export.try_recv().map(|writer| publish_export(&group_shared, index, writer, task.request.hand_over()));
             let outcome = task.ended(result.map_err(|error| NotSaved::Failed(failure_of(error))));
+            let outcome = SaveOutcome { unsynced: unsynced.try_recv().ok(), ..outcome };
             group_shared.job_done(job);
             io.host
                 .mailboxes
@@ -74,7 +76,8 @@ impl SnapshotIo {
             export_to,
             stop,
             on_done: Box::new(on_done),
-        });
+        })
+        .syncing_later(sync != SyncKind::Unawaited, later_sync);
         // A paused group must not wait for a pool thread. But only the pool limits the threads that stalled saves keep.
         let is_apart = is_export || (turn.is_some() && self.host.snapshot_stalls.list().is_empty());
         if let Some(turn) = turn {
@@ -83,6 +86,8 @@ impl SnapshotIo {
         }
         if is_export {
             job = job.spooling(spool_limits(shared), written);
+        } else if sync == SyncKind::Repeated {
+            job = job.only_syncing();
         } else if may_omit_file {
             job = job.omitting_empty_file();
         }

@@ -47,6 +47,10 @@ impl StepWorker {
                 }),
                 None => self.cx.io.stray_save(&shared, &outcome),
             },
+            Command::SnapshotSynced(shared, index, result) => self.with_replica(&shared, |replica, cx| match *result {
+                Ok(()) => cx.defer(replica.at(), Deferred::Synced(index)),
+                Err(error) => replica.sync_failed(&cx.io, index, &error),
+            }),
             Command::SnapshotDamaged(shared, index) => {
                 self.with_replica(&shared, |replica, cx| replica.snapshot_corrupt(cx, index))
             }

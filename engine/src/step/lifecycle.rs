@@ -81,6 +81,7 @@ impl StepWorker {
         }
         replica.shared.close(queued.clone());
         replica.fail_all(queued, under_way);
+        replica.abandon_unsynced(&self.cx.io, queued);
         let shared = &replica.shared;
         let (term, was_leader) = (shared.published.term(), replica.core.leader() == Some(shared.replica));
         // Handles outlive the replica, and must not keep reporting its last leader.

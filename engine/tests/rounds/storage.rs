@@ -222,8 +222,14 @@ fn an_assertion_in_an_apply_worker_stops_one_replica() {
     // Queue a save whose index differs from the state machine's applied index.
     let meta = SnapshotMeta { pos: LogPos::new(Term(1), Index(999)), membership: Default::default() };
     let request = SnapshotRequest::periodic(&shared);
-    let save =
-        Box::new(SaveTask { needs_state: false, earliest: meta.pos.index, meta, previous: Index::ZERO, request });
+    let save = Box::new(SaveTask {
+        needs_state: false,
+        sync: longboat_engine::group::snapshot::SyncKind::Awaited,
+        earliest: meta.pos.index,
+        meta,
+        previous: Index::ZERO,
+        request,
+    });
     let task = ApplyTask { shared: Arc::clone(&shared), items: [ApplyItem::Save(save)].into_iter().collect() };
     single.host.shared.mailboxes.apply(0).push(&mut vec![task]);
     single.host.applies[0].run_round(single.clock.now());

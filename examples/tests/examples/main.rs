@@ -12,5 +12,6 @@ mod ranges;
 mod resources;
 mod restore;
 mod scale;
+mod shared;
 mod small;
 mod watches;

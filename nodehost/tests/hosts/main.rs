@@ -46,6 +46,7 @@ mod files;
 mod follower_reads;
 mod forked;
 mod gray_reports;
+mod later_syncs;
 mod leaders;
 mod leases;
 mod lifecycle;

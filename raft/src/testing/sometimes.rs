@@ -93,6 +93,7 @@ pub const ALL: &[(&str, &str)] = &[
     ("host-refused-as-corrupt", "a store is not opened because its journal is damaged"),
     ("host-refused-as-an-older-copy", "a store is not opened because it was found to be an older copy"),
     ("snapshot-file-corrupted", "a byte of a snapshot changes on a disk"),
+    ("snapshot-waits-for-a-sync", "a saved snapshot waits for its state machine's sync"),
     ("snapshot-without-a-file", "an on-disk state machine's snapshot is only a record"),
     ("older-snapshot-used", "the newest snapshot is damaged, and an older one and the log take its place"),
     ("state-lost-with-its-snapshots", "no snapshot of a replica is whole, and it asks its leader for one"),

@@ -3,9 +3,11 @@
 //! Invariants: entries are applied without duplicates or gaps; applied and durable progress are tracked separately.
 
 use super::apply::{Applier, Applies, Commands, late_deferral};
-use super::{DynMachine, Lookups, Machine, MachineError, MachineKind, SavePart, SaveView, StopSignal, StorageState};
+use super::{
+    DynMachine, Lookups, Machine, MachineError, MachineKind, SavePart, SaveView, StopSignal, StorageState, SyncRequest,
+};
 use crate::codec::{Codec, OutputCodec};
-use crate::completion::AnyCompletion;
+use crate::completion::{AnyCompletion, Pending};
 use crate::cursor::Cursors;
 use crate::descriptor::RangeDescriptor;
 use crate::error::RequestError;
@@ -18,6 +20,7 @@ use longboat_raft::{EntryKind, GroupEpoch, Index, Run};
 use parking_lot::RwLock;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A replicated state machine that persists its own state, for example in a key-value store shared by many groups.
 ///
@@ -41,7 +44,7 @@ use std::sync::Arc;
 /// | Split without copying | `split_in_place` |
 /// | Move without rewriting keys | Write SST files in `save_part`, list them in `save_files`, and ingest them in `recover_files` |
 /// | Keep writes to moved keys out of change streams | `is_refused`, `was_refused` and `forget_refusals` |
-/// | Compact logs without one sync per group | `durable_applied`, for groups without sessions or cursors |
+/// | Compact logs without one sync per group | `request_sync` |
 ///
 /// Store each group's range and applied index in a row of its own.
 ///
@@ -151,11 +154,21 @@ pub trait DiskMachine: Send + 'static {
     /// An error stops this replica.
     fn sync(&mut self) -> Result<(), MachineError>;
 
+    /// Asks for a [`DiskMachine::sync`] that may end later. Snapshots use this method, and the default calls `sync`.
+    ///
+    /// Override it if many groups share a store: keep the requests, and complete them all after the store's next sync or
+    /// flush. The group applies commands meanwhile, and only the snapshot and the compaction of the log wait. So a store
+    /// needs no write-ahead log of its own. Begin that sync soon if a request [is awaited](SyncRequest::is_awaited), and
+    /// otherwise within the time for which a restart may replay the log.
+    fn request_sync(&mut self, request: SyncRequest) {
+        request.complete(self.sync());
+    }
+
     /// Returns the index of the last command that would survive a power loss, if the storage tracks it.
     ///
-    /// With the default, `None`, [`DiskMachine::sync`] is called before the log is compacted. Implement this to avoid
-    /// one sync per group when many groups share a store: a periodic snapshot is then taken at this index, if it has
-    /// advanced since the last snapshot, only commands follow it, and the group has no session or change stream.
+    /// A periodic snapshot is then taken at this index without a sync, if the index has advanced since the last
+    /// snapshot, only commands follow it, and the group has no session or change stream.
+    /// [`DiskMachine::request_sync`] has none of these limits.
     fn durable_applied(&self) -> Option<Index> {
         None
     }
@@ -584,6 +597,19 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
         self.machine.0.sync()?;
         self.state.durable = self.state.applied;
         Ok(())
+    }
+
+    fn request_sync(&mut self, is_awaited: bool) -> Result<Option<Pending<()>>, MachineError> {
+        self.check_open()?;
+        let (request, outcome) = SyncRequest::new(is_awaited);
+        self.machine.0.request_sync(request);
+        match outcome.wait_timeout(Duration::ZERO) {
+            Ok(Ok(())) => self.state.durable = self.state.applied,
+            Ok(Err(RequestError::Snapshot(text))) => return Err(MachineError::user(text)),
+            Ok(Err(error)) => unreachable!("a sync request has failed with {error}"),
+            Err(outcome) => return Ok(Some(outcome)),
+        }
+        Ok(None)
     }
 
     fn storage(&self) -> Option<StorageState> {

@@ -12,6 +12,7 @@ use super::spool::SpoolLimits;
 use super::state_check::{self, Noting, StateProof};
 use super::store::SnapshotStore;
 use super::writer::{SnapshotWriter, check_stop};
+use crate::completion::Pending;
 use crate::cursor::imported_tables;
 use crate::files::SnapshotFiles;
 use crate::lineage::Lineage;
@@ -223,6 +224,9 @@ enum Stage {
     Publish(Box<Publication>),
 }
 
+/// Whether a sync that may outlast its job is awaited, and where its future outcome goes.
+type LaterSync = (bool, Sender<Pending<()>>);
+
 /// Saves a state machine: write, sync, rename, sync of the directories.
 pub struct SaveJob {
     prepared: Prepared,
@@ -231,6 +235,7 @@ pub struct SaveJob {
     store: SnapshotStore,
     export_to: Option<PathBuf>,
     spool: Option<(SpoolLimits, Sender<SnapshotWriter>)>,
+    later_sync: Option<LaterSync>,
     stop: Arc<AtomicBool>,
     progress: Arc<Progress>,
     stage: Stage,
@@ -257,6 +262,7 @@ impl SaveJob {
             store,
             export_to,
             spool: None,
+            later_sync: None,
             stop,
             progress,
             stage: Stage::Begin,
@@ -273,6 +279,19 @@ impl SaveJob {
             self.stage = Stage::Sync;
         }
         self
+    }
+
+    /// Writes no file, because the snapshot has one already.
+    #[must_use]
+    pub fn only_syncing(self) -> Self {
+        Self { stage: Stage::Sync, ..self }
+    }
+
+    /// Lets the state machine's sync outlast the job. Its future outcome is then sent to `unsynced` before the job reports
+    /// success, and the snapshot must not be used before that outcome.
+    #[must_use]
+    pub fn syncing_later(self, is_awaited: bool, unsynced: Sender<Pending<()>>) -> Self {
+        Self { later_sync: Some((is_awaited, unsynced)), ..self }
     }
 
     /// Holds an export on this host within `limits`, and ends once the state machine has written it. The export is then
@@ -320,7 +339,7 @@ impl SaveJob {
                 part = view.write_part_until(&mut watched, &stop)?;
                 if part == SavePart::Done && !stop.is_set() { view.files(&mut files) } else { Ok(()) }
             }
-            Source::Durable(machine) => make_durable(&mut **machine.lock(), index),
+            Source::Durable(machine) => make_durable(&mut **machine.lock(), index, self.later_sync.take()),
             Source::Nothing => Ok(()),
         });
         let has_state = watched.has_state(&files);
@@ -366,7 +385,8 @@ impl SaveJob {
             Stage::Sync => {
                 sometimes!("snapshot-without-a-file");
                 if let Source::Durable(machine) = &self.prepared.source {
-                    run_user_code(&self.progress, || make_durable(&mut **machine.lock(), self.header.meta.pos.index))?;
+                    let (index, later) = (self.header.meta.pos.index, self.later_sync.take());
+                    run_user_code(&self.progress, || make_durable(&mut **machine.lock(), index, later))?;
                 }
                 return Ok(JobState::Done);
             }
@@ -391,13 +411,20 @@ impl SaveJob {
     }
 }
 
-/// Ensures that the storage is durable through `index`.
-fn make_durable(machine: &mut dyn DynMachine, index: Index) -> Result<(), MachineError> {
+/// Ensures that the storage is durable through `index`, now or `later`.
+fn make_durable(machine: &mut dyn DynMachine, index: Index, later: Option<LaterSync>) -> Result<(), MachineError> {
     if plant::is("storage-not-synced") {
         return Ok(());
     }
     if machine.storage().is_some_and(|s| s.durable < index) {
-        machine.sync()?;
+        match later {
+            None => machine.sync()?,
+            Some((is_awaited, unsynced)) => {
+                if let Some(outcome) = machine.request_sync(is_awaited)? {
+                    return unsynced.send(outcome).map_err(|error| MachineError::user(error.to_string()));
+                }
+            }
+        }
     }
     match machine.storage() {
         Some(storage) if storage.durable < index => {

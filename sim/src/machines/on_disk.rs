@@ -4,7 +4,9 @@
 use crate::hash::Hash64;
 use crate::machines::in_memory::{Add, Seen};
 use longboat_raft::Index;
-use longboat_rsm::{Commands, DiskMachine, DynMachine, Machine, MachineError, OnDisk, SavePart, StopSignal};
+use longboat_rsm::{
+    Commands, DiskMachine, DynMachine, Machine, MachineError, OnDisk, SavePart, StopSignal, SyncRequest,
+};
 use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
@@ -66,6 +68,8 @@ pub struct DiskList {
     ballast: usize,
     /// The storage's open count when this instance opened it, or zero before that.
     opened: u64,
+    /// The requests that wait for the storage to sync itself.
+    unsynced: Vec<SyncRequest>,
 }
 
 impl Drop for DiskList {
@@ -130,6 +134,7 @@ impl DiskMachine for DiskList {
             let count = store.current.serials.len() as u64;
             if store.flush_every > 0 && count.is_multiple_of(store.flush_every) {
                 store.durable = store.current.clone();
+                self.unsynced.drain(..).for_each(|request| request.complete(Ok(())));
             }
             outputs.push(count);
         }
@@ -139,7 +144,16 @@ impl DiskMachine for DiskList {
     fn sync(&mut self) -> Result<(), MachineError> {
         let store = &mut *self.store.lock();
         store.durable = store.current.clone();
+        self.unsynced.drain(..).for_each(|request| request.complete(Ok(())));
         Ok(())
+    }
+
+    fn request_sync(&mut self, request: SyncRequest) {
+        if request.is_awaited() || self.store.lock().flush_every == 0 {
+            request.complete(self.sync());
+        } else {
+            self.unsynced.push(request);
+        }
     }
 
     fn durable_applied(&self) -> Option<Index> {
@@ -202,5 +216,5 @@ pub(crate) fn empty(ballast: usize) -> Box<dyn DynMachine> {
 
 /// A state machine over existing storage.
 pub(crate) fn over(store: Shared, ballast: usize) -> Box<dyn DynMachine> {
-    OnDisk(DiskList { store, ballast, opened: 0 }).into_dyn()
+    OnDisk(DiskList { store, ballast, opened: 0, unsynced: Vec::new() }).into_dyn()
 }

@@ -123,6 +123,10 @@ impl DynMachine for Watched {
         self.inner.sync()
     }
 
+    fn request_sync(&mut self, is_awaited: bool) -> Result<Option<longboat_rsm::Pending<()>>, MachineError> {
+        self.inner.request_sync(is_awaited)
+    }
+
     fn storage(&self) -> Option<StorageState> {
         self.inner.storage()
     }

@@ -9,6 +9,7 @@ use crate::log::pipeline::AfterDurable;
 use crate::mailbox::{ApplyItem, Recovery};
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
+use crate::replica::snapshot::unsynced::superseded;
 use crate::snapshot::{Received, SnapshotIo};
 use crate::state::metrics::Counted;
 use longboat_logdb::{Record, SnapshotRecord};
@@ -45,6 +46,7 @@ impl Replica {
         lease_nanos.into_iter().for_each(|nanos| self.core.restore_lease(nanos));
         let record = SnapshotRecord { meta: meta.clone(), bytes, resets_log };
         self.snapshots.installed(record.clone());
+        self.abandon_unsynced(&cx.io, &superseded());
         cx.pipeline.after_durable(AfterDurable::Installed { at: self.at, meta: Box::new(meta), resets_log });
         Box::new(Record::Snapshot(record))
     }

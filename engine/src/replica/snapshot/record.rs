@@ -4,11 +4,12 @@
 
 use crate::events::ReplicaEvent;
 use crate::group::reason;
-use crate::group::snapshot::{NotSaved, SaveOutcome, SnapshotOutcome, SnapshotRequest};
+use crate::group::snapshot::{NotSaved, SaveOutcome, SnapshotOutcome, SnapshotRequest, SyncKind};
 use crate::log::pipeline::AfterDurable;
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
 use crate::replica::snapshot::state::SnapshotState;
+use crate::replica::snapshot::unsynced::superseded;
 use crate::snapshot::SnapshotIo;
 use crate::snapshot::save::report_failure;
 use crate::state::metrics::Counted;
@@ -23,7 +24,7 @@ impl Replica {
     /// Handles the outcome of a save. Returns whether a postponed request follows it.
     pub(crate) fn save_ended(&mut self, cx: &mut StepContext, outcome: SaveOutcome) -> bool {
         let was_last = self.snapshots.end_save();
-        let SaveOutcome { result, index, previous, request } = outcome;
+        let SaveOutcome { result, index, previous, sync, unsynced, request } = outcome;
         let is_unasked =
             request.is_default || (request.is_urgent && !asks_for_snapshots(self.shared.snapshot_entries()));
         if is_unasked && matches!(result, Ok(_) | Err(NotSaved::Failed(RequestError::Snapshot(_)))) {
@@ -34,7 +35,10 @@ impl Replica {
             self.shared.ready(reason::SNAPSHOT_DUE);
         }
         match (result, request.export_to()) {
-            (Ok(saved), None) => self.record_snapshot(cx, saved, request),
+            (Ok(saved), None) => {
+                let saved = (saved.meta.pos.index, (sync != SyncKind::Repeated).then_some(saved));
+                self.record_after_sync(cx, saved, unsynced, request);
+            }
             // The job that publishes the export completes its request.
             (Ok(_), Some(_)) => {}
             (Err(why), export) => {
@@ -57,14 +61,13 @@ impl Replica {
         Err(error)
     }
 
-    fn record_snapshot(&mut self, cx: &mut StepContext, saved: SavedSnapshot, request: SnapshotRequest) {
+    pub(super) fn record_snapshot(&mut self, cx: &mut StepContext, saved: SavedSnapshot, request: SnapshotRequest) {
         let (group, replica, index) = (self.config.group, self.config.replica, saved.meta.pos.index);
         if self.snapshots.is_overtaken(index) {
             sometimes!("save-overtaken-by-an-install");
             tracing::debug!(%group, %replica, %index, "snapshot superseded by an install");
             self.discard_snapshot(&cx.io, index);
-            return request
-                .complete(Err(RequestError::Snapshot("superseded by a snapshot from the leader".to_owned())));
+            return request.complete(Err(superseded()));
         }
         self.keep_previous();
         let record = SnapshotRecord { meta: saved.meta, bytes: saved.bytes, resets_log: false };
@@ -195,7 +198,7 @@ impl Replica {
     /// Deletes an unused snapshot, unless another one at the same index, and so with the same name and content, is in
     /// use.
     pub fn discard_snapshot(&self, io: &SnapshotIo, index: Index) {
-        if !self.snapshots.refers_to(index) && !self.cold.older.contains(&index) {
+        if !self.snapshots.refers_to(index) && !self.cold.older.contains(&index) && !self.has_unsynced(index) {
             io.remove_one(self.config.group, self.config.replica, index);
         }
     }

@@ -1,6 +1,6 @@
 //! Step 1 of a snapshot: a request is refused, ignored, postponed, or queued as a save behind the preceding applies.
 
-use crate::group::snapshot::{SaveTask, SnapshotOutcome, SnapshotRequest};
+use crate::group::snapshot::{SaveTask, SnapshotOutcome, SnapshotRequest, SyncKind};
 use crate::mailbox::ApplyItem;
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
@@ -43,7 +43,7 @@ impl Replica {
             tracing::debug!(group = %self.config.group, replica = %self.config.replica, freed, "snapshot save waiting for a permit");
             return false;
         }
-        if !self.snapshots.must_wait(request.export_to().is_some(), request.is_from_client()) {
+        if !self.snapshots.must_wait(&request) {
             self.queue_save(cx, request);
         } else if self.cold.next_save.is_none() {
             self.cold.next_save = Some(Box::new(request));
@@ -71,17 +71,18 @@ impl Replica {
         if !export && request.is_from_client() && self.snapshots.adopt_replacement(index) {
             return self.finish_save(cx, index, None, request);
         }
-        if !export && self.snapshots.is_redundant(index) {
+        let Some(sync) = (if export { Some(SyncKind::Awaited) } else { self.sync_kind(index, &request) }) else {
             tracing::debug!(%group, %replica, %index, "snapshot request ignored");
             return request.complete(Ok(SnapshotOutcome::Ignored));
-        }
+        };
         if self.shared.machine.kind() == MachineKind::Exclusive && !self.shared.witness {
             let Some(admitted) = cx.io.save_turns.admit(&self.shared, request) else { return };
             request = admitted;
         }
         let term = self.core.term_at(index).expect("an entry handed to apply is in the log or at its start");
         let meta = SnapshotMeta { pos: LogPos::new(term, index), membership: self.core.membership().clone() };
-        let previous = self.snapshots.begin_save(index, export, self.only_replaces_file(&request));
+        let is_unawaited = sync == SyncKind::Unawaited && self.shared.machine.kind() == MachineKind::OnDisk;
+        let previous = self.snapshots.begin_save(index, export, self.only_replaces_file(&request), is_unawaited);
         let unsaved = previous.max(self.snapshots.newest_index()).next();
         let earliest = if request.is_from_client() { index } else { unsaved.max(meta.membership.change_id) };
         tracing::debug!(%group, %replica, %index, export, "snapshot save queued");
@@ -90,7 +91,7 @@ impl Replica {
         }
         request.is_default = self.is_default_snapshot(&request);
         let needs_state = !request.is_from_client() || request.options().needs_state;
-        let task = SaveTask { meta, previous, earliest, needs_state, request };
+        let task = SaveTask { meta, previous, earliest, needs_state, sync, request };
         cx.apply(&self.shared, ApplyItem::Save(Box::new(task)));
     }
 

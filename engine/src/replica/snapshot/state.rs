@@ -4,6 +4,7 @@
 //! - A failed or aborted save restores the index of the previous request, so that the next request is not ignored.
 //! - An export changes neither the newest record nor the index of the last request.
 
+use crate::group::snapshot::SnapshotRequest;
 use longboat_logdb::SnapshotRecord;
 use longboat_raft::Index;
 
@@ -18,6 +19,10 @@ pub struct SnapshotState {
     last_request: Index,
     /// Saves that are queued or running.
     saves: u32,
+    /// Saves that have ended, and wait for the state machine's sync.
+    unsynced: u32,
+    /// The last request leaves the time of that sync to the state machine.
+    is_unawaited: bool,
     /// The latest of them is an export.
     exporting: bool,
     /// The last request only replaces a file, so it compacts nothing and cannot stand in for a client's.
@@ -114,22 +119,27 @@ impl SnapshotState {
 
     /// Whether a save at `index` would repeat an earlier one.
     pub(super) fn is_redundant(&self, index: Index) -> bool {
-        index <= self.last_request && !(self.newest_is_corrupt && self.saves == 0)
+        index <= self.last_request && !(self.newest_is_corrupt && self.is_idle())
+    }
+
+    fn is_idle(&self) -> bool {
+        self.saves == 0 && self.unsynced == 0
     }
 
     /// Whether a request must wait for the running saves: an export and a local save cannot stand in for each other.
-    pub(super) fn must_wait(&self, export: bool, is_from_client: bool) -> bool {
-        self.saves > 0 && (self.exporting || export || (self.only_replaces && is_from_client))
+    pub(super) fn must_wait(&self, request: &SnapshotRequest) -> bool {
+        let is_weaker = (self.only_replaces && request.is_from_client()) || (self.is_unawaited && request.is_awaited());
+        self.saves > 0 && (self.exporting || request.export_to().is_some() || is_weaker)
     }
 
     /// Counts a save at `index`. Returns the index of the previous request.
-    pub(super) fn begin_save(&mut self, index: Index, export: bool, only_replaces: bool) -> Index {
+    pub(super) fn begin_save(&mut self, index: Index, export: bool, only_replaces: bool, is_unawaited: bool) -> Index {
         self.saves += 1;
         self.exporting = export;
         if export {
             return self.last_request;
         }
-        self.only_replaces = only_replaces;
+        (self.only_replaces, self.is_unawaited) = (only_replaces, is_unawaited);
         std::mem::replace(&mut self.last_request, index)
     }
 
@@ -145,6 +155,14 @@ impl SnapshotState {
         self.saves == 0
     }
 
+    pub(super) fn begin_wait(&mut self) {
+        self.unsynced += 1;
+    }
+
+    pub(super) fn end_wait(&mut self) {
+        self.unsynced -= 1;
+    }
+
     /// Undoes the request of a save that has ended without a snapshot.
     pub(super) fn save_failed(&mut self, index: Index, previous: Index, export: bool) {
         // A leader's snapshot that was installed meanwhile is newer than both.
@@ -152,7 +170,7 @@ impl SnapshotState {
             self.last_request = previous;
         }
         // The previous request may have failed too, and have ended first.
-        if self.saves == 0 {
+        if self.is_idle() {
             self.last_request = self.last_request.min(self.newest_index());
         }
     }
@@ -164,7 +182,7 @@ impl SnapshotState {
 
     /// Makes the replica's own snapshot the newest.
     pub(super) fn saved(&mut self, record: SnapshotRecord, log_bytes: u64) {
-        if self.saves == 0 {
+        if self.is_idle() {
             // It may be older than its request.
             self.last_request = self.last_request.min(record.meta.pos.index);
         }

@@ -1,0 +1,107 @@
+//! Between steps 2 and 3 of a snapshot: it waits until its on-disk state machine is durable. It holds no thread or
+//! permit meanwhile, so the snapshots of many groups can share one sync.
+//!
+//! Invariants: a snapshot is recorded only once a sync that was requested at or after its index has succeeded, and
+//! only if the state machine has not been replaced since. Snapshots are recorded in order, and none displaces another.
+
+use crate::group::snapshot::{SnapshotRequest, SyncKind};
+use crate::mailbox::Command;
+use crate::replica::Replica;
+use crate::replica::context::StepContext;
+use crate::snapshot::SnapshotIo;
+use crate::state::flow::disk_space::DiskLevel;
+use longboat_raft::{Guard, Index, plant, sometimes};
+use longboat_rsm::snapshot::SavedSnapshot;
+use longboat_rsm::{Pending, RequestError};
+use std::sync::Arc;
+
+/// With this many waiting snapshots, the next sync is awaited. That bounds their files, and the log that they hold.
+const UNAWAITED_MAX: usize = 16;
+
+/// A snapshot that waits for a sync.
+#[derive(Debug)]
+pub(crate) struct Unsynced {
+    index: Index,
+    /// `None` for a further request at the index of the previous snapshot.
+    saved: Option<SavedSnapshot>,
+    request: SnapshotRequest,
+}
+
+impl Replica {
+    /// How a local save at `index` asks for its sync, or `None` if the save is redundant.
+    pub(super) fn sync_kind(&self, index: Index, request: &SnapshotRequest) -> Option<SyncKind> {
+        if self.snapshots.is_redundant(index) {
+            let is_waiting = self.cold.unsynced.last().is_some_and(|last| last.index == index);
+            return (is_waiting && request.is_awaited()).then_some(SyncKind::Repeated);
+        }
+        let is_pressing =
+            self.cold.unsynced.len() >= UNAWAITED_MAX || self.shared.host.budgets.disk().level() >= DiskLevel::Low;
+        Some(if is_pressing || request.is_awaited() { SyncKind::Awaited } else { SyncKind::Unawaited })
+    }
+
+    /// Records a snapshot, at once or after its `sync`.
+    pub(super) fn record_after_sync(
+        &mut self,
+        cx: &mut StepContext,
+        (index, saved): (Index, Option<SavedSnapshot>),
+        sync: Option<Pending<()>>,
+        mut request: SnapshotRequest,
+    ) {
+        self.snapshots.begin_wait();
+        let Some(sync) = sync.filter(|_| !plant::is("storage-not-synced")) else {
+            self.cold.unsynced.push(Unsynced { index, saved, request });
+            return self.record_synced(cx, index);
+        };
+        sometimes!("snapshot-waits-for-a-sync");
+        request.permit = None;
+        self.cold.unsynced.push(Unsynced { index, saved, request });
+        let replica = Arc::downgrade(&self.shared);
+        self.shared.host.calls.spawn_listener(async move {
+            let result = Box::new(sync.await);
+            if let Some(shared) = replica.upgrade() {
+                shared.command(Command::SnapshotSynced(Arc::clone(&shared), index, result));
+            }
+        });
+    }
+
+    /// Records the snapshots through `index`, at which the state machine is durable.
+    pub(crate) fn record_synced(&mut self, cx: &mut StepContext, index: Index) {
+        if self.core.guard() != Guard::None {
+            return self.abandon_unsynced(&cx.io, &RequestError::StateLost);
+        }
+        while self.cold.unsynced.first().is_some_and(|first| first.index <= index) {
+            let Unsynced { index, saved, request } = self.cold.unsynced.remove(0);
+            self.snapshots.end_wait();
+            match saved {
+                Some(saved) => self.record_snapshot(cx, saved, request),
+                None if self.snapshots.newest_index() == index => self.finish_save(cx, index, None, request),
+                None => request.complete(Err(superseded())),
+            }
+        }
+    }
+
+    /// Stops the replica, because storage that cannot be synced must not take further writes.
+    pub(crate) fn sync_failed(&mut self, io: &SnapshotIo, index: Index, error: &RequestError) {
+        self.shared.machine_failed(format!("sync at index {index} failed: {error}"));
+        self.abandon_unsynced(io, error);
+    }
+
+    /// Fails the waiting snapshots, and deletes their files.
+    pub(crate) fn abandon_unsynced(&mut self, io: &SnapshotIo, error: &RequestError) {
+        let abandoned = self.cold.get_mut().map(|cold| std::mem::take(&mut cold.unsynced)).unwrap_or_default();
+        for Unsynced { index, request, .. } in abandoned.into_iter().rev() {
+            self.snapshots.end_wait();
+            self.snapshots.save_failed(index, self.snapshots.newest_index(), false);
+            self.discard_snapshot(io, index);
+            request.complete(Err(error.clone()));
+        }
+    }
+
+    pub(super) fn has_unsynced(&self, index: Index) -> bool {
+        self.cold.unsynced.iter().any(|unsynced| unsynced.index == index)
+    }
+}
+
+pub(super) fn superseded() -> RequestError {
+    RequestError::Snapshot("superseded by a snapshot from the leader".to_owned())
+}

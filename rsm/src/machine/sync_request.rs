@@ -1,0 +1,48 @@
+//! The request with which an on-disk state machine reports later that its commands are durable.
+//!
+//! Invariant: a request has exactly one outcome, and a dropped request has failed.
+
+use super::MachineError;
+use crate::completion::{Completion, Pending};
+use crate::error::RequestError;
+use std::sync::Arc;
+
+/// A request to make a group's applied commands durable. See [`DiskMachine::request_sync`](super::DiskMachine::request_sync).
+///
+/// Complete it on any thread. Dropping it fails it.
+#[derive(Debug)]
+#[must_use = "dropping the request stops its replica"]
+pub struct SyncRequest {
+    outcome: Arc<Completion<()>>,
+    is_awaited: bool,
+}
+
+impl SyncRequest {
+    /// Returns a request and its outcome, to test a state machine.
+    pub fn new(is_awaited: bool) -> (Self, Pending<()>) {
+        let (pending, outcome) = Pending::single();
+        (Self { outcome, is_awaited }, pending)
+    }
+
+    /// Whether the sync should begin now: a caller or a follower waits for it, the disk is short of space, or the group
+    /// has many waiting snapshots. Otherwise only the compaction of the log waits.
+    pub fn is_awaited(&self) -> bool {
+        self.is_awaited
+    }
+
+    /// Reports that every command which was applied before the request is durable. An error stops the replica.
+    pub fn complete(self, result: Result<(), MachineError>) {
+        self.resolve(result);
+    }
+
+    fn resolve(&self, result: Result<(), MachineError>) {
+        self.outcome.complete(0, std::iter::once(result.map_err(|error| RequestError::Snapshot(error.to_string()))));
+    }
+}
+
+impl Drop for SyncRequest {
+    /// The first outcome of a completion wins.
+    fn drop(&mut self) {
+        self.resolve(Err(MachineError::user("the sync request was dropped")));
+    }
+}
