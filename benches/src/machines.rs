@@ -4,3 +4,4 @@ pub mod bulk;
 pub mod chain;
 pub mod counter;
 pub mod stored;
+pub mod value;

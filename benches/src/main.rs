@@ -17,6 +17,7 @@ use longboat_bench::scenarios::founding::{self, FoundingReport};
 use longboat_bench::scenarios::gray::{self, GrayReport};
 use longboat_bench::scenarios::handover::{self, RollingRestartReport, TransferReport};
 use longboat_bench::scenarios::idle::IdleReport;
+use longboat_bench::scenarios::interfaces::{self, InterfacesReport};
 use longboat_bench::scenarios::interference::InterferenceReport;
 use longboat_bench::scenarios::links::LinkReport;
 use longboat_bench::scenarios::placement::{self, PlacementReport};
@@ -93,6 +94,8 @@ enum Command {
     Create(Run<restart::CreateOptions>),
     /// Time the founding of three hosts, and the start of new groups by hand with and without a catalog.
     Founding(Run<founding::Options>),
+    /// Measure each public way to write and read, with each kind of state machine and several sizes.
+    Interfaces(Run<interfaces::Options>),
     /// Time the creation of groups through factories, and the moves of their empty replicas.
     Placement(Run<placement::Options>),
     /// Time a clean restart of three hosts with many groups, until each group has completed a write.
@@ -382,6 +385,7 @@ fn run(command: Command) -> Result<(), BoxError> {
             run.print("journal", &report, journal::JournalReport::table)
         }),
         Command::Create(run) => run.report("create", restart::create, CreateReport::table),
+        Command::Interfaces(run) => run.report("interfaces", interfaces::run, InterfacesReport::table),
         Command::Founding(run) => run.report("founding", founding::run, FoundingReport::table),
         Command::Placement(run) => run.report("placement", placement::run, PlacementReport::table),
         Command::Restart(run) => run.report("restart", restart::run, RestartReport::table),

@@ -11,6 +11,7 @@ pub mod founding;
 pub mod gray;
 pub mod handover;
 pub mod idle;
+pub mod interfaces;
 pub mod interference;
 pub mod journal;
 pub mod links;

@@ -336,7 +336,7 @@ fn open_host(config: &ClusterConfig, id: u64, dir: &Path) -> Result<NodeHost, Bo
 }
 
 /// The system chose the ports: now everyone can be told. Returns the relays that delay the traffic, if any.
-fn introduce(hosts: &[NodeHost], round_trip: Duration) -> Result<Vec<Relay>, BoxError> {
+pub(crate) fn introduce(hosts: &[NodeHost], round_trip: Duration) -> Result<Vec<Relay>, BoxError> {
     let mut relays = Vec::new();
     for (n, target) in hosts.iter().enumerate() {
         let mut address = target.local_address();

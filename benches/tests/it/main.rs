@@ -4,6 +4,7 @@ mod clients;
 mod founding;
 mod gray;
 mod house;
+mod interfaces;
 mod links;
 mod load;
 mod processes;
