@@ -119,8 +119,9 @@ fn a_request_at_the_index_of_a_waiting_snapshot_asks_for_a_prompt_sync() {
 #[test]
 fn many_waiting_snapshots_ask_for_a_prompt_sync() {
     let scene = Scene::start();
-    let requests = Vec::from_iter((0..18).map(|_| scene.periodic().1));
-    assert!(!requests[15].is_awaited() && requests[17].is_awaited());
+    let requests = Vec::from_iter((0..80).map(|_| scene.periodic().1));
+    let awaited = Vec::from_iter((0..80).filter(|nth| requests[*nth].is_awaited()));
+    assert!(matches!(awaited[..], [64..=66] | [64..=66, 65..=67]), "{awaited:?}");
 }
 
 #[test]

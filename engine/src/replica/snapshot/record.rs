@@ -4,7 +4,7 @@
 
 use crate::events::ReplicaEvent;
 use crate::group::reason;
-use crate::group::snapshot::{NotSaved, SaveOutcome, SnapshotOutcome, SnapshotRequest, SyncKind};
+use crate::group::snapshot::{NotSaved, SaveOutcome, SnapshotOutcome, SnapshotRequest};
 use crate::log::pipeline::AfterDurable;
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
@@ -35,10 +35,7 @@ impl Replica {
             self.shared.ready(reason::SNAPSHOT_DUE);
         }
         match (result, request.export_to()) {
-            (Ok(saved), None) => {
-                let saved = (saved.meta.pos.index, (sync != SyncKind::Repeated).then_some(saved));
-                self.record_after_sync(cx, saved, unsynced, request);
-            }
+            (Ok(saved), None) => self.record_after_sync(cx, saved, (sync, unsynced), request),
             // The job that publishes the export completes its request.
             (Ok(_), Some(_)) => {}
             (Err(why), export) => {

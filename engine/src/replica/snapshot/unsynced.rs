@@ -15,8 +15,8 @@ use longboat_rsm::snapshot::SavedSnapshot;
 use longboat_rsm::{Pending, RequestError};
 use std::sync::Arc;
 
-/// With this many waiting snapshots, the next sync is awaited. That bounds their files, and the log that they hold.
-const UNAWAITED_MAX: usize = 16;
+/// One of this many waiting snapshots has an awaited sync. That bounds their files, and the log that they hold.
+const UNAWAITED_MAX: usize = 64;
 
 /// A snapshot that waits for a sync.
 #[derive(Debug)]
@@ -25,6 +25,7 @@ pub(crate) struct Unsynced {
     /// `None` for a further request at the index of the previous snapshot.
     saved: Option<SavedSnapshot>,
     request: SnapshotRequest,
+    is_awaited: bool,
 }
 
 impl Replica {
@@ -34,8 +35,8 @@ impl Replica {
             let is_waiting = self.cold.unsynced.last().is_some_and(|last| last.index == index);
             return (is_waiting && request.is_awaited()).then_some(SyncKind::Repeated);
         }
-        let is_pressing =
-            self.cold.unsynced.len() >= UNAWAITED_MAX || self.shared.host.budgets.disk().level() >= DiskLevel::Low;
+        let is_pressing = self.cold.unsynced.iter().rev().take_while(|it| !it.is_awaited).count() >= UNAWAITED_MAX
+            || self.shared.host.budgets.disk().level() >= DiskLevel::Low;
         Some(if is_pressing || request.is_awaited() { SyncKind::Awaited } else { SyncKind::Unawaited })
     }
 
@@ -43,18 +44,20 @@ impl Replica {
     pub(super) fn record_after_sync(
         &mut self,
         cx: &mut StepContext,
-        (index, saved): (Index, Option<SavedSnapshot>),
-        sync: Option<Pending<()>>,
+        saved: SavedSnapshot,
+        (kind, sync): (SyncKind, Option<Pending<()>>),
         mut request: SnapshotRequest,
     ) {
+        let (index, is_awaited) = (saved.meta.pos.index, kind != SyncKind::Unawaited);
+        let saved = (kind != SyncKind::Repeated).then_some(saved);
         self.snapshots.begin_wait();
         let Some(sync) = sync.filter(|_| !plant::is("storage-not-synced")) else {
-            self.cold.unsynced.push(Unsynced { index, saved, request });
+            self.cold.unsynced.push(Unsynced { index, saved, request, is_awaited });
             return self.record_synced(cx, index);
         };
         sometimes!("snapshot-waits-for-a-sync");
         request.permit = None;
-        self.cold.unsynced.push(Unsynced { index, saved, request });
+        self.cold.unsynced.push(Unsynced { index, saved, request, is_awaited });
         let replica = Arc::downgrade(&self.shared);
         self.shared.host.calls.spawn_listener(async move {
             let result = Box::new(sync.await);
@@ -70,7 +73,7 @@ impl Replica {
             return self.abandon_unsynced(&cx.io, &RequestError::StateLost);
         }
         while self.cold.unsynced.first().is_some_and(|first| first.index <= index) {
-            let Unsynced { index, saved, request } = self.cold.unsynced.remove(0);
+            let Unsynced { index, saved, request, .. } = self.cold.unsynced.remove(0);
             self.snapshots.end_wait();
             match saved {
                 Some(saved) => self.record_snapshot(cx, saved, request),
