@@ -10,7 +10,7 @@ use crate::replica::Replica;
 use crate::replica::context::StepContext;
 use crate::snapshot::SnapshotIo;
 use crate::state::flow::disk_space::DiskLevel;
-use longboat_raft::{Guard, Index, plant, sometimes};
+use longboat_raft::{Guard, Index, sometimes};
 use longboat_rsm::snapshot::SavedSnapshot;
 use longboat_rsm::{Pending, RequestError};
 use std::sync::Arc;
@@ -51,7 +51,7 @@ impl Replica {
         let (index, is_awaited) = (saved.meta.pos.index, kind != SyncKind::Unawaited);
         let saved = (kind != SyncKind::Repeated).then_some(saved);
         self.snapshots.begin_wait();
-        let Some(sync) = sync.filter(|_| !plant::is("storage-not-synced")) else {
+        let Some(sync) = sync else {
             self.cold.unsynced.push(Unsynced { index, saved, request, is_awaited });
             return self.record_synced(cx, index);
         };
