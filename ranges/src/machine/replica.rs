@@ -17,7 +17,7 @@ use crate::rest;
 use crate::span::Shown;
 use crate::store::{Order, Progress, Row, Size, StoredRange, size_of_rows};
 use longboat::{Commands, DiskMachine, GroupId, Index, MachineError, OutputCodec, Postcard, RangeDescriptor, SavePart};
-use longboat::{GroupEpoch, Split, SplitMethod, SplitRefusal, StopSignal, SyncRequest};
+use longboat::{GroupEpoch, Split, SplitMethod, SplitRefusal, StopSignal};
 use siphasher::sip::SipHasher13;
 use std::hash::Hasher;
 use std::io;
@@ -289,10 +289,6 @@ impl<M: RangeMachine> DiskMachine for Replica<M> {
 
     fn sync(&mut self) -> Result<(), MachineError> {
         Ok(self.space.storage.sync()?)
-    }
-
-    fn request_sync(&mut self, request: SyncRequest) {
-        self.space.storage.request_sync(request);
     }
 
     fn prepare(&mut self) -> Result<View, MachineError> {

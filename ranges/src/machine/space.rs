@@ -226,8 +226,8 @@ impl Space {
     /// was accepted.
     pub(crate) fn snapshot(&self, group: GroupId, compact_through: Option<Index>) -> bool {
         let Some(replica) = self.replica(group) else { return false };
-        let mut options = SnapshotOptions::default();
-        (options.compaction_index, options.is_unawaited) = (compact_through, true);
+        let options = SnapshotOptions::default();
+        let options = compact_through.map_or(options.clone(), |index| options.with_compaction_index(index));
         replica.enqueue_snapshot(options, replica.deadline_after(SNAPSHOT_TIMEOUT)).is_ok()
     }
 

@@ -7,10 +7,8 @@
 
 use super::buffer::{Buffer, BufferView};
 use super::overlay::{overlay, visit_overlaid};
-use super::sync_queue::SyncQueue;
 use super::{Batch, Order, ReadStore, Row, RowIter, Store, Visitor};
 use crate::span::Span;
-use longboat::SyncRequest;
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::io;
@@ -31,7 +29,6 @@ pub(crate) struct Combined<S: Store> {
     /// Keeps later batches from being held while one goes straight to the store.
     turn: Mutex<()>,
     thread: Option<JoinHandle<()>>,
-    syncs: SyncQueue,
 }
 
 struct Shared<S> {
@@ -143,8 +140,7 @@ impl<S: Store + 'static> Combined<S> {
     pub(super) fn new(store: S, delay: Duration, on_start: fn()) -> io::Result<Self> {
         let (writing, held, changed) = Default::default();
         let shared = Arc::new(Shared { store: Arc::new(store), writing, held, changed });
-        let (writer, syncer) = (Arc::clone(&shared), Arc::clone(&shared));
-        let syncs = SyncQueue::start(Arc::clone(&shared.store), move || syncer.write_held())?;
+        let writer = Arc::clone(&shared);
         let thread = std::thread::Builder::new().name("lb-ranges".to_owned()).spawn(move || {
             on_start();
             while writer.wait_for_rows(delay) {
@@ -153,7 +149,7 @@ impl<S: Store + 'static> Combined<S> {
                 }
             }
         })?;
-        Ok(Self { shared, turn: Mutex::default(), thread: Some(thread), syncs })
+        Ok(Self { shared, turn: Mutex::default(), thread: Some(thread) })
     }
 }
 
@@ -213,18 +209,6 @@ impl<S: Store> Store for Combined<S> {
     fn sync(&self) -> io::Result<()> {
         self.shared.write_held()?;
         self.shared.store.sync()
-    }
-
-    fn request_sync(&self, request: SyncRequest) {
-        self.syncs.add(request);
-    }
-
-    fn last_batch(&self) -> Option<u64> {
-        self.shared.store.last_batch()
-    }
-
-    fn durable_batch(&self) -> io::Result<Option<u64>> {
-        self.shared.store.durable_batch()
     }
 
     fn reclaim(&self, spans: &mut VecDeque<Span>) -> Result<(), Span> {

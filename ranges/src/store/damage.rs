@@ -11,7 +11,6 @@ use std::fs;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The file that has the first error, as text.
 const RECORD_NAME: &str = "CORRUPT";
@@ -36,30 +35,22 @@ pub(super) fn remedy() -> &'static str {
 
 /// Lists the files of a store, without keeping it open.
 #[derive(Default)]
-pub(crate) struct Files {
-    db: Mutex<Option<Arc<Db>>>,
-    /// Whether the last batch is in the write-ahead log.
-    is_logged: AtomicBool,
-}
+pub(crate) struct Files(Mutex<Option<Arc<Db>>>);
 
 impl Files {
     /// Waits for a listing that is under way.
     pub(super) fn set_store(&self, db: Option<Arc<Db>>) {
-        *self.db.lock() = db;
-    }
-
-    pub(super) fn set_logged(&self, is_logged: bool) {
-        self.is_logged.store(is_logged, Ordering::SeqCst);
+        *self.0.lock() = db;
     }
 
     /// The figures of the store, while it is open.
     pub(crate) fn stats(&self) -> Option<StoreStats> {
-        self.db.lock().as_deref().map(super::stats::read)
+        self.0.lock().as_deref().map(super::stats::read)
     }
 
     /// Those without which the store in `dir` would not open again, with their least lengths. The log is not among them.
     fn needed(&self, dir: &Path) -> Vec<(PathBuf, u64)> {
-        let (current, tables) = (dir.join("CURRENT"), self.db.lock().as_ref().and_then(|db| db.live_files().ok()));
+        let (current, tables) = (dir.join("CURRENT"), self.0.lock().as_ref().and_then(|db| db.live_files().ok()));
         let manifest = longboat_io::read_short_text(&current).ok().map(|name| (dir.join(name.trim_end()), 1));
         let tables = tables.into_iter().flatten();
         let tables = tables.map(|file| (dir.join(file.name.trim_start_matches('/')), file.size as u64));
@@ -68,9 +59,9 @@ impl Files {
 
     /// Whether the write-ahead log is deleted or was emptied. Writes to an emptied file leave zeros at its start.
     fn lacks_log(&self, dir: &Path) -> bool {
-        let has_records = self.db.lock().as_ref().is_some_and(|db| {
+        let has_records = self.0.lock().as_ref().is_some_and(|db| {
             let entries = db.property_int_value("rocksdb.num-entries-active-mem-table");
-            entries.is_ok_and(|entries| entries > Some(0)) && self.is_logged.load(Ordering::SeqCst)
+            entries.is_ok_and(|entries| entries > Some(0))
         });
         let is_emptied = |path: &Path| {
             let mut header = [0; 8];

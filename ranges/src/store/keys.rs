@@ -12,8 +12,6 @@ const RANGE: u8 = 1;
 const PROGRESS: u8 = 2;
 const REPLY: u8 = 3;
 const DATA: u8 = 4;
-/// Its value is the number of the last batch that was written without the write-ahead log.
-pub(super) const UNLOGGED: [u8; 1] = [PROGRESS];
 /// The length of a table's byte and one number.
 const HEAD_BYTES: usize = 9;
 

@@ -25,7 +25,6 @@ mod rocks_scan;
 mod rocks_tests;
 mod staged;
 mod stats;
-mod sync_queue;
 mod tracked;
 pub(crate) mod tuning;
 mod wal;
@@ -39,7 +38,6 @@ pub(crate) use staged::Staged;
 pub(crate) use tracked::TrackedView;
 
 use crate::span::Span;
-use longboat::SyncRequest;
 use std::collections::VecDeque;
 use std::io;
 use std::ops::ControlFlow;
@@ -103,28 +101,7 @@ pub(crate) trait Store: ReadStore {
         self.write(Batch::of_rows(rows))
     }
 
-    /// Makes all batches durable. Further calls soon after are cheap.
     fn sync(&self) -> io::Result<()>;
-
-    /// Completes the request once the batches so far are durable.
-    fn request_sync(&self, request: SyncRequest) {
-        request.complete(self.sync().map_err(Into::into));
-    }
-
-    /// Like [`Store::sync`], if no further call is expected soon.
-    fn flush(&self) -> io::Result<()> {
-        self.sync()
-    }
-
-    /// The number of the last batch, if the store makes its batches durable by itself.
-    fn last_batch(&self) -> Option<u64> {
-        None
-    }
-
-    /// The number through which such a store is durable, as if it had been synced then.
-    fn durable_batch(&self) -> io::Result<Option<u64>> {
-        Ok(None)
-    }
 
     /// Takes one or more of the first `spans`, which are ordered by their start, and frees the space of their deleted rows.
     /// Returns their keys if that may have failed. May take long.
@@ -133,7 +110,7 @@ pub(crate) trait Store: ReadStore {
         Ok(())
     }
 
-    /// Interrupts [`Store::reclaim`], and all later compactions, because the store is about to close. May wait for a flush.
+    /// Interrupts [`Store::reclaim`], and all later compactions, because the store is about to close. Does not block.
     fn stop_compactions(&self) {}
 
     /// The size of the files that compactions rewrite.

@@ -9,7 +9,7 @@ use super::tuning::Tuning;
 use super::{Batch, Order, ReadStore, Store};
 use crate::handle::first_group;
 use crate::{Kv, RangeStore, Ranges, Row, Span};
-use longboat::{HostId, InitOptions, SyncRequest};
+use longboat::{HostId, InitOptions};
 use longboat_faultfs::PowerFs;
 use std::collections::BTreeMap;
 use std::io;
@@ -18,15 +18,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use testkit::{Hosts, TIMEOUT, temp_dir, until};
 
-/// Opens a store that flushes often, and usually has several WAL files. It keeps turning the WAL on and off.
+/// Opens a store that flushes often, and usually has several WAL files.
 fn open(dir: &Path, power: &PowerFs) -> io::Result<Combined<Rocks>> {
     let overrides = "write_buffer_size=256K;max_write_buffer_number=5;min_write_buffer_number_to_merge=3";
-    let tuning = Tuning {
-        cache_bytes: 1 << 20,
-        overrides: overrides.to_owned(),
-        compresses: true,
-        logging_time: Duration::from_millis(20),
-    };
+    let tuning = Tuning { cache_bytes: 1 << 20, overrides: overrides.to_owned(), compresses: true };
     let mut options = tuning.options().unwrap();
     options.set_env(&power.env());
     Rocks::open(dir, options, tuning, Arc::default(), Arc::default(), Arc::default())
@@ -49,7 +44,7 @@ fn a_prefix_of_the_batches_survives_and_includes_the_last_sync() {
         let power = PowerFs::new();
         let store = open(dir.path(), &power).unwrap();
         power.stop_after(power.changes() + rng.u64(..80));
-        let (mut synced, mut requests) = (0, Vec::new());
+        let mut synced = 0;
         let failure = (0..).try_for_each(|number| {
             let mut batch = Batch::of_rows([(key(b'w', number), vec![1; rng.usize(..400_000)])]);
             if rng.bool() {
@@ -60,19 +55,11 @@ fn a_prefix_of_the_batches_survives_and_includes_the_last_sync() {
             match rng.u8(..10) {
                 0 => store.sync().map(|()| synced = number + 1),
                 1 => store.ingest(vec![(key(b'i', number), vec![2; 1 << 20])]),
-                2..5 => {
-                    let (request, outcome) = SyncRequest::new(rng.u8(..4) == 0);
-                    store.request_sync(request);
-                    requests.push((number + 1, outcome));
-                    Ok(())
-                }
                 _ => Ok(()),
             }
         });
         assert!(power.is_off(), "{failure:?}");
         drop(store);
-        let requested = requests.into_iter().filter_map(|(count, outcome)| outcome.wait().ok().map(|()| count));
-        let synced = requested.fold(synced, u32::max);
         power.restore(rng.u32(1..));
 
         let store = open(dir.path(), &power).unwrap();

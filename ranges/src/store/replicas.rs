@@ -9,7 +9,7 @@ use crate::codec::{decode, encode, encode_inline};
 use crate::descriptor::{Descriptor, FIRST_EPOCH};
 use crate::span::Span;
 use ahash::AHashMap;
-use longboat::{GroupId, Index, Split, SyncRequest};
+use longboat::{GroupId, Index, Split};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -198,11 +198,6 @@ impl Storage {
 
     pub(crate) fn sync(&self) -> io::Result<()> {
         self.store.sync()
-    }
-
-    /// See [`Store::request_sync`].
-    pub(crate) fn request_sync(&self, request: SyncRequest) {
-        self.store.request_sync(request);
     }
 
     /// See [`Store::reclaim`].

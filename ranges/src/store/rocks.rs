@@ -1,4 +1,8 @@
 //! The store on RocksDB. It uses only calls that every supported version of `rocksdb` has.
+//!
+//! Invariant: every batch is synced before the next one is written. RocksDB does not sync a write-ahead log (WAL) when it
+//! starts the next one, and does not notice an older WAL that ends early. A power cut could otherwise lose a batch and keep
+//! later batches, whose applied index would stop Raft from replaying the lost commands.
 
 use super::combined::Combined;
 use super::compression::Compression;
@@ -36,9 +40,6 @@ const INGEST_BYTES_MIN: usize = 1 << 20;
 pub(crate) struct Rocks {
     db: Arc<Db>,
     wal: Mutex<Wal>,
-    /// Lets concurrent syncs share a flush.
-    flushing: Mutex<()>,
-    logging_time: Duration,
     listing: Arc<damage::Files>,
     options: Options,
     /// The directory for files that are about to be ingested.
@@ -82,25 +83,13 @@ impl Rocks {
             garbage.load(&saved);
             fs::remove_file(dir.join(GARBAGE_NAME))?;
         }
-        let (logging_time, file_sizes) = (tuning.logging_time, Mutex::new(FileSizes::new(tuning)));
+        let file_sizes = Mutex::new(FileSizes::new(tuning));
         let files = AtomicU64::new(0);
         listing.set_store(Some(Arc::clone(&db)));
         // By default a thread counts every comparison of two keys.
         let stop_counting = || rocksdb::perf::set_perf_stats(rocksdb::PerfStatsLevel::Disable);
         Combined::new(
-            Self {
-                db,
-                wal,
-                flushing: Mutex::default(),
-                logging_time,
-                listing,
-                options,
-                incoming,
-                files,
-                file_sizes,
-                garbage,
-                writes,
-            },
+            Self { db, wal, listing, options, incoming, files, file_sizes, garbage, writes },
             WRITE_DELAY,
             stop_counting,
         )
@@ -108,31 +97,6 @@ impl Rocks {
 
     fn failed(&self, error: rocksdb::Error) -> io::Error {
         damage::noted(self.db.path(), error)
-    }
-
-    /// Makes all batches durable, and logs the batches that follow within `time`.
-    fn sync_and_log(&self, time: Duration) -> io::Result<()> {
-        let _flushing = self.flushing.lock();
-        // Writers wait only for the second flush, of what they write during the first.
-        self.flush_unlogged()?;
-        let mut wal = self.wal.lock();
-        if let Some(last) = wal.unflushed() {
-            self.flush_memtables()?;
-            wal.note_durable(last);
-        }
-        wal.log_for(time);
-        wal.require_all()
-    }
-
-    fn flush_unlogged(&self) -> io::Result<()> {
-        let Some(last) = self.wal.lock().unflushed() else { return Ok(()) };
-        self.flush_memtables()?;
-        self.wal.lock().note_durable(last);
-        Ok(())
-    }
-
-    fn flush_memtables(&self) -> io::Result<()> {
-        self.db.flush().map_err(|error| self.failed(error))
     }
 
     fn ingest_through(&self, path: &Path, rows: Vec<Row>) -> Result<(), rocksdb::Error> {
@@ -168,9 +132,6 @@ impl Rocks {
 impl Drop for Rocks {
     fn drop(&mut self) {
         self.listing.set_store(None);
-        if let Err(error) = self.flush() {
-            tracing::warn!(%error, "cannot flush the ranges; the next start applies their last commands again");
-        }
         if let Some(Err(error)) = self.garbage.save().map(|saved| fs::write(self.db.path().join(GARBAGE_NAME), saved)) {
             tracing::warn!(%error, "cannot record which deleted rows have yet to be compacted");
         }
@@ -236,9 +197,7 @@ impl Store for Rocks {
         }
         let written = self.writes.track(stats::is_throttled(&self.db), || {
             self.file_sizes.lock().adapt(&self.db);
-            let mut wal = self.wal.lock();
-            self.listing.set_logged(false);
-            wal.append(&self.db, batch).map(|is_logged| self.listing.set_logged(is_logged))
+            self.wal.lock().append(&self.db, batch)
         });
         written.map_err(|error| self.failed(error))
     }
@@ -255,23 +214,7 @@ impl Store for Rocks {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.sync_and_log(self.logging_time)
-    }
-
-    fn flush(&self) -> io::Result<()> {
-        let _flushing = self.flushing.lock();
-        self.flush_unlogged()?;
         self.wal.lock().require_all()
-    }
-
-    fn last_batch(&self) -> Option<u64> {
-        Some(self.wal.lock().last())
-    }
-
-    fn durable_batch(&self) -> io::Result<Option<u64>> {
-        let mut wal = self.wal.lock();
-        let durable = wal.find_durable(&self.db).map_err(|error| self.failed(error))?;
-        wal.require_all().map(|()| Some(durable))
     }
 
     fn reclaim(&self, spans: &mut VecDeque<Span>) -> Result<(), Span> {
@@ -279,10 +222,6 @@ impl Store for Rocks {
     }
 
     fn stop_compactions(&self) {
-        // No flush can follow.
-        if let Err(error) = self.sync_and_log(Duration::MAX) {
-            tracing::warn!(%error, "cannot flush the ranges; the next start applies their last commands again");
-        }
         self.db.cancel_all_background_work(false);
     }
 

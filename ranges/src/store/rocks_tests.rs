@@ -7,17 +7,16 @@ use super::rocks_scan::SKIPPED_ROWS_MAX;
 use super::tuning::Tuning;
 use super::{Batch, Garbage, Order, ReadStore, Store, compaction};
 use crate::span::Span;
-use longboat::SyncRequest;
 use rocksdb::{PerfContext, PerfMetric};
 use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Arc;
-use testkit::{temp_dir, wait_for};
+use testkit::temp_dir;
 
 const CACHE_BYTES: usize = 1 << 20;
 
 fn tuning(overrides: &str) -> Tuning {
-    Tuning { cache_bytes: CACHE_BYTES, overrides: overrides.to_owned(), ..Tuning::default() }
+    Tuning { cache_bytes: CACHE_BYTES, overrides: overrides.to_owned(), compresses: true }
 }
 
 fn open(dir: &Path, garbage: &Arc<Garbage>) -> Combined<Rocks> {
@@ -64,56 +63,6 @@ fn deleted_rows_that_slow_a_scan_down_are_compacted_away_wherever_they_lie() {
     let mut spans = VecDeque::from(gaps);
     rocks.reclaim(&mut spans).unwrap();
     assert_eq!((spans.len(), rocks.scan(&all, Order::Ascending).count(), garbage.due_count()), (0, 2, 0));
-}
-
-/// The number and the total size of the files with this extension.
-fn files(dir: &Path, extension: &str) -> (usize, u64) {
-    let paths = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    let sizes = paths.filter(|path| path.extension().is_some_and(|it| it == extension));
-    sizes.fold((0, 0), |(count, bytes), path| (count + 1, bytes + path.metadata().map_or(0, |file| file.len())))
-}
-
-/// A batch that is too large to be held.
-fn large(number: u64) -> Batch {
-    Batch::of_rows([(key(number), vec![7; 3 << 20])])
-}
-
-#[test]
-fn requests_share_a_flush_and_write_no_log() {
-    let dir = temp_dir();
-    let rocks = open(dir.path(), &Arc::default());
-    rocks.write(large(0)).unwrap();
-    let outcomes = Vec::from_iter((0..1_000).map(|number| {
-        let (request, outcome) = SyncRequest::new(number == 999);
-        rocks.request_sync(request);
-        outcome
-    }));
-    outcomes.into_iter().for_each(|outcome| outcome.wait().unwrap());
-    assert_eq!((files(dir.path(), "sst").0, files(dir.path(), "log").1), (1, 0));
-}
-
-#[test]
-fn a_series_of_syncs_flushes_once() {
-    let dir = temp_dir();
-    let tuning = Tuning { logging_time: std::time::Duration::MAX, ..tuning("") };
-    let rocks =
-        Rocks::open(dir.path(), tuning.options().unwrap(), tuning, Arc::default(), Arc::default(), Arc::default());
-    let rocks = rocks.unwrap();
-    (0..50).for_each(|number| rocks.write(Batch::of_rows([(key(number), [])])).and_then(|()| rocks.sync()).unwrap());
-    assert!(files(dir.path(), "sst").0 == 1 && files(dir.path(), "log").1 > 0);
-}
-
-#[test]
-fn only_flushed_batches_count_as_durable() {
-    let (dir, tuning) = (temp_dir(), tuning("write_buffer_size=8M"));
-    let rocks =
-        Rocks::open(dir.path(), tuning.options().unwrap(), tuning, Arc::default(), Arc::default(), Arc::default());
-    let rocks = rocks.unwrap();
-    rocks.write(large(0)).unwrap();
-    assert_eq!((rocks.last_batch(), rocks.durable_batch().unwrap()), (Some(1), Some(0)));
-    (1..4).for_each(|number| rocks.write(large(number)).unwrap());
-    wait_for("the flush", || rocks.durable_batch().unwrap() > Some(0));
-    assert!(rocks.durable_batch().unwrap() < rocks.last_batch());
 }
 
 #[test]

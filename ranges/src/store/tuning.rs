@@ -5,7 +5,6 @@ use longboat::driven::{check_rocksdb_options, memory_share};
 use rocksdb::statistics::StatsLevel;
 use rocksdb::{BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, Options};
 use std::ops::RangeInclusive;
-use std::time::Duration;
 
 /// Pinned, so that a program can go back to any supported version of RocksDB.
 const TABLE_FORMAT: i32 = 6;
@@ -37,14 +36,12 @@ pub(crate) struct Tuning {
     pub(crate) compresses: bool,
     /// An option string.
     pub(crate) overrides: String,
-    /// How long a sync turns the write-ahead log on.
-    pub(crate) logging_time: Duration,
 }
 
 impl Default for Tuning {
     fn default() -> Self {
         let cache_bytes = (memory_share(MEMORY_DIVISOR, MEMORY_BYTES) / 3 * 2) as usize;
-        Self { cache_bytes, compresses: true, overrides: String::new(), logging_time: Duration::from_secs(5) }
+        Self { cache_bytes, compresses: true, overrides: String::new() }
     }
 }
 

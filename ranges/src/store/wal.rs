@@ -1,28 +1,20 @@
-//! Decides which batches go through RocksDB's write-ahead log (WAL), and notices lost batches before RocksDB deletes the
-//! damaged files.
-//!
-//! The Raft logs can replay every batch, so normally the WAL is off, and a batch becomes durable with a flush. But splits,
-//! installs and deletions need syncs, often thousands in a row, and each flush leaves a file to compact. So a sync turns the
-//! WAL on for a while.
+//! Notices that RocksDB's write-ahead log (WAL) has lost batches, before RocksDB deletes the damaged files.
 //!
 //! RocksDB cannot tell corruption from the torn tail of a power cut, and silently drops everything after either. So batches
 //! are numbered. Each batch adds a row with its number and deletes the row of the previous batch. The lowest row therefore
 //! ends the intact prefix, and a second row shows a gap. The file `SYNCED` says how long the prefix must be.
 //!
-//! Invariants: `SYNCED` names only durable batches, so no crash makes the check fail. A batch is logged only if all earlier
-//! batches are durable, and is synced at once, so a crash leaves a prefix. RocksDB does not sync a WAL when it starts the
-//! next, and does not notice an older WAL that ends early.
+//! Invariant: `SYNCED` names only durable batches, so no crash makes the check fail.
 
 use super::rocks::{Db, Rocks};
 use super::{damage, keys};
 use longboat_io::private;
-use rocksdb::{DBRecoveryMode, ErrorKind, IteratorMode, Options, ReadOptions, ReadTier, WriteBatch, WriteOptions};
+use rocksdb::{DBRecoveryMode, ErrorKind, IteratorMode, Options, ReadOptions, WriteBatch, WriteOptions};
 use siphasher::sip::SipHasher13;
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 const FILE_NAME: &str = "SYNCED";
 /// The extension of a WAL file that is kept from RocksDB.
@@ -34,16 +26,12 @@ pub(super) struct Wal {
     /// `SYNCED`. It is locked, because the check runs before RocksDB locks the directory.
     file: File,
     marks: Marks,
-    /// The last batch, durable or not.
-    last: u64,
-    /// When the WAL was last turned on, and for how long.
-    logging: Option<(Instant, Duration)>,
 }
 
 /// The batch numbers in `SYNCED`.
 #[derive(Clone, Copy, Default)]
 struct Marks {
-    /// The last batch that is known to be durable. After a power cut the file may have an earlier number.
+    /// The last batch. After a power cut the file may have an earlier number.
     written: u64,
     /// The last batch that Raft may be unable to replay.
     required: u64,
@@ -61,7 +49,7 @@ impl Wal {
     /// includes the required ones.
     pub(super) fn check(dir: &Path, options: &Options) -> io::Result<Self> {
         let file = open_locked(dir)?;
-        let mut wal = Self { marks: Marks::read(&file)?, file, last: 0, logging: None };
+        let mut wal = Self { marks: Marks::read(&file)?, file };
         let Marks { written, required } = wal.marks;
         let mut logs = log_files(dir)?;
         let names = Vec::from_iter(logs.iter().filter_map(|log| log.file_name()?.to_str()));
@@ -107,62 +95,24 @@ impl Wal {
                 "the write-ahead log of the ranges is corrupt or torn, and no record says how much of it was synced"
             );
         }
-        (wal.marks.written, wal.last) = (found.prefix_end, found.prefix_end);
+        wal.marks.written = found.prefix_end;
         Ok(wal)
     }
 
-    /// Writes the next batch. Returns whether it was logged.
-    pub(super) fn append(&mut self, db: &Db, mut batch: WriteBatch) -> Result<bool, rocksdb::Error> {
-        let is_logged = self.unflushed().is_none() && self.logging.is_some_and(|(since, time)| since.elapsed() < time);
-        let (number, mut options) = (self.last + 1, WriteOptions::default());
-        batch.delete(keys::batch(self.last));
-        batch.put(keys::batch(number), []);
-        if !is_logged {
-            batch.put(keys::UNLOGGED, number.to_be_bytes());
-        }
-        options.set_sync(is_logged);
-        options.disable_wal(!is_logged);
-        db.write_opt(batch, &options)?;
-        self.last = number;
-        if is_logged {
-            self.note_durable(number);
-        }
-        Ok(is_logged)
+    /// Writes and syncs the next batch.
+    pub(super) fn append(&mut self, db: &Db, mut batch: WriteBatch) -> Result<(), rocksdb::Error> {
+        batch.delete(keys::batch(self.marks.written));
+        batch.put(keys::batch(self.marks.written + 1), []);
+        let mut synced = WriteOptions::default();
+        synced.set_sync(true);
+        db.write_opt(batch, &synced)?;
+        self.marks.written += 1;
+        // The batch is written, so this must not fail it. `require_all` reports a lasting error.
+        drop(self.marks.write(&self.file));
+        Ok(())
     }
 
-    pub(super) fn last(&self) -> u64 {
-        self.last
-    }
-
-    /// The last batch, if only a flush can make it durable.
-    pub(super) fn unflushed(&self) -> Option<u64> {
-        (self.marks.written < self.last).then_some(self.last)
-    }
-
-    /// Logs the batches for at least this `time`, if all earlier batches are durable.
-    pub(super) fn log_for(&mut self, time: Duration) {
-        let left = self.logging.map_or(Duration::ZERO, |(since, time)| time.saturating_sub(since.elapsed()));
-        self.logging = Some((Instant::now(), time.max(left)));
-    }
-
-    /// Learns how far RocksDB has flushed by itself, and returns the last durable batch.
-    pub(super) fn find_durable(&mut self, db: &Db) -> Result<u64, rocksdb::Error> {
-        let mut tables_only = ReadOptions::default();
-        tables_only.set_read_tier(ReadTier::Persisted);
-        let row = db.get_opt(keys::UNLOGGED, &tables_only)?;
-        self.note_durable(row.and_then(|row| row.try_into().ok()).map_or(0, u64::from_be_bytes));
-        Ok(self.marks.written)
-    }
-
-    pub(super) fn note_durable(&mut self, number: u64) {
-        if number > self.marks.written {
-            self.marks.written = number;
-            // The batch is written, so this must not fail it. `require_all` reports a lasting error.
-            drop(self.marks.write(&self.file));
-        }
-    }
-
-    /// Records that the store must not open without the batches that are durable so far.
+    /// Records that the store must not open without the batches so far.
     pub(super) fn require_all(&mut self) -> io::Result<()> {
         if self.marks.required < self.marks.written {
             let marks = Marks { required: self.marks.written, ..self.marks };
