@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 /// A state machine that has the sessions 1 and 2.
 fn with_sessions() -> (Box<dyn DynMachine>, Arc<Mutex<Stored>>) {
-    let list = DiskList::default();
+    let list = ListOnDisk::<true>::default();
     let (disk, mut machine) = (Arc::clone(&list.disk), OnDisk(list).into_dyn());
     machine.open(&StopSignal::default()).unwrap();
     machine.apply_run(&run_of(1, &[Entry::Register(8); 2]), None).unwrap();

@@ -124,13 +124,15 @@ pub struct Stored {
 
 /// The same list on such a disk.
 #[derive(Debug, Default)]
-pub struct DiskList {
+pub struct ListOnDisk<const HAS_SESSIONS: bool> {
     pub disk: Arc<Mutex<Stored>>,
     /// Whether the disk tells what it holds durably.
     pub tells_durable: bool,
 }
 
-impl DiskMachine for DiskList {
+pub type DiskList = ListOnDisk<false>;
+
+impl<const HAS_SESSIONS: bool> DiskMachine for ListOnDisk<HAS_SESSIONS> {
     type Command = u64;
     type Output = u64;
     type Query = ();
@@ -169,7 +171,7 @@ impl DiskMachine for DiskList {
     }
 
     fn session_results() -> Option<OutputCodec<u64>> {
-        Some(OutputCodec::new())
+        HAS_SESSIONS.then(OutputCodec::new)
     }
 
     fn durable_applied(&self) -> Option<Index> {

@@ -41,6 +41,8 @@ pub struct DiskStorage {
     in_use: bool,
     /// The number of times that the storage was opened.
     opened: u64,
+    /// The requests that wait for the storage to sync itself.
+    unsynced: Vec<SyncRequest>,
 }
 
 impl DiskStorage {
@@ -49,9 +51,22 @@ impl DiskStorage {
         Arc::new(Mutex::new(Self { flush_every, ..Self::default() }))
     }
 
+    fn flush(&mut self) {
+        self.durable = self.current.clone();
+        self.unsynced.drain(..).for_each(|request| request.complete(Ok(())));
+    }
+
+    /// Serves the waiting requests, as a store does once it is idle.
+    pub(crate) fn rest(&mut self) {
+        if !self.unsynced.is_empty() {
+            self.flush();
+        }
+    }
+
     /// Releases the storage when its process exits. A power loss also discards unsynced data.
     pub fn stop(&mut self, power: bool) {
         self.in_use = false;
+        self.unsynced.clear();
         if power {
             self.current = self.durable.clone();
         }
@@ -68,8 +83,6 @@ pub struct DiskList {
     ballast: usize,
     /// The storage's open count when this instance opened it, or zero before that.
     opened: u64,
-    /// The requests that wait for the storage to sync itself.
-    unsynced: Vec<SyncRequest>,
 }
 
 impl Drop for DiskList {
@@ -133,8 +146,7 @@ impl DiskMachine for DiskList {
             store.current.applied = index.0;
             let count = store.current.serials.len() as u64;
             if store.flush_every > 0 && count.is_multiple_of(store.flush_every) {
-                store.durable = store.current.clone();
-                self.unsynced.drain(..).for_each(|request| request.complete(Ok(())));
+                store.flush();
             }
             outputs.push(count);
         }
@@ -142,9 +154,7 @@ impl DiskMachine for DiskList {
     }
 
     fn sync(&mut self) -> Result<(), MachineError> {
-        let store = &mut *self.store.lock();
-        store.durable = store.current.clone();
-        self.unsynced.drain(..).for_each(|request| request.complete(Ok(())));
+        self.store.lock().flush();
         Ok(())
     }
 
@@ -152,7 +162,7 @@ impl DiskMachine for DiskList {
         if request.is_awaited() || self.store.lock().flush_every == 0 {
             request.complete(self.sync());
         } else {
-            self.unsynced.push(request);
+            self.store.lock().unsynced.push(request);
         }
     }
 
@@ -216,5 +226,5 @@ pub(crate) fn empty(ballast: usize) -> Box<dyn DynMachine> {
 
 /// A state machine over existing storage.
 pub(crate) fn over(store: Shared, ballast: usize) -> Box<dyn DynMachine> {
-    OnDisk(DiskList { store, ballast, opened: 0, unsynced: Vec::new() }).into_dyn()
+    OnDisk(DiskList { store, ballast, opened: 0 }).into_dyn()
 }

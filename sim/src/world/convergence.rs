@@ -87,8 +87,10 @@ impl World {
     pub(crate) fn come_to_rest(&mut self, healed: Time) {
         let groups = self.around.swarm.groups.clone();
         let by = healed.plus_nanos(CONVERGE_NANOS);
-        let converged =
-            self.poll_until(by, |w| w.clients.open() == 0 && w.differing().or_else(|| w.leftover()).is_none());
+        let converged = self.poll_until(by, |w| {
+            w.hosts.iter().for_each(|host| host.storages.lock().values().for_each(|it| it.lock().rest()));
+            w.clients.open() == 0 && w.differing().or_else(|| w.leftover()).is_none()
+        });
         if converged {
             self.compare();
             self.check_cursors();
