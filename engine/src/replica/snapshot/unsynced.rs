@@ -69,6 +69,10 @@ impl Replica {
 
     /// Records the snapshots through `index`, at which the state machine is durable.
     pub(crate) fn record_synced(&mut self, cx: &mut StepContext, index: Index) {
+        // A sync for an abandoned snapshot says nothing about the state that has replaced it.
+        if !self.has_unsynced(index) {
+            return;
+        }
         if self.core.guard() != Guard::None {
             return self.abandon_unsynced(&cx.io, &RequestError::StateLost);
         }
