@@ -32,9 +32,6 @@ pub struct SnapshotOptions {
     /// The request is an operator's or a backup's, and not the application's own.
     #[doc(hidden)]
     pub needs_state: bool,
-    /// Nobody waits for the snapshot, so it need not hasten the state machine's sync.
-    #[doc(hidden)]
-    pub is_unawaited: bool,
 }
 
 impl SnapshotOptions {
@@ -177,7 +174,7 @@ impl SnapshotRequest {
 
     /// Whether a caller or a member needs the snapshot soon.
     pub(crate) fn is_awaited(&self) -> bool {
-        self.is_urgent || (self.is_from_client() && !self.options.is_unawaited)
+        self.is_urgent || self.is_from_client()
     }
 
     /// Set once it is aborted.

@@ -23,7 +23,7 @@ pub struct SnapshotState {
     unsynced: u32,
     /// The last request leaves the time of that sync to the state machine.
     is_unawaited: bool,
-    /// The latest of them is an export.
+    /// The latest save is an export.
     exporting: bool,
     /// The last request only replaces a file, so it compacts nothing and cannot stand in for a client's.
     only_replaces: bool,
