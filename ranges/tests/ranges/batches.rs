@@ -115,7 +115,7 @@ fn a_batch_has_limits() {
 
     kv.put("large", vec![7; 1_000_000]).wait().unwrap();
     let answers = kv.get_many(vec!["large"; BATCH_ITEMS_MAX]).wait().unwrap();
-    assert!((268..=268 + 16).contains(&answers.iter().filter(|answer| answer.is_ok()).count()));
+    assert!((268..=270).contains(&answers.iter().filter(|answer| answer.is_ok()).count()));
     assert_eq!(answers.all().unwrap_err().kind, ErrorKind::TooLarge);
 }
 

@@ -21,7 +21,9 @@ use std::time::Duration;
 
 /// The size of a message with several items. Its range takes no other request meanwhile.
 const MESSAGE_BYTES_MAX: usize = 256 << 10;
-/// The limits of a wave. The reply to each message of queries may have a megabyte.
+/// The expected size of a full reply to queries: a megabyte, and the answer that exceeds it.
+const REPLY_BYTES: usize = 2 << 20;
+/// The limits of a wave.
 const WAVE_ITEMS_MAX: usize = 1_024;
 const WRITE_MESSAGES_MAX: usize = 16;
 const READ_MESSAGES_MAX: usize = 8;
@@ -136,7 +138,8 @@ impl<M: RangeMachine> Share<M> {
     /// The number of items in each message of the next wave.
     fn plan_wave(&self) -> Vec<usize> {
         let is_write = self.access == Access::Write;
-        let messages_max = if is_write { WRITE_MESSAGES_MAX } else { READ_MESSAGES_MAX };
+        let room = ANSWERED_BYTES_MAX.saturating_sub(self.answered_bytes.load(Ordering::Relaxed));
+        let messages_max = if is_write { WRITE_MESSAGES_MAX } else { (room / REPLY_BYTES).clamp(1, READ_MESSAGES_MAX) };
         let (mut counts, mut earlier, mut taken) = (Vec::new(), BTreeSet::new(), 0);
         while counts.len() < messages_max {
             let mut bytes = 0;
