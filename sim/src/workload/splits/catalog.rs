@@ -25,8 +25,8 @@ use longboat::{
 use longboat_cluster::planner::Goal;
 use longboat_cluster::rebalance::{Executor, Surveyor};
 use longboat_cluster::split::split_recorded;
-use longboat_engine::{BuiltReplica, HostedState, MachineFactory};
-use longboat_raft::{GroupId, HostId, Index, ReplicaId, Rng, Time};
+use longboat_engine::{BuiltReplica, MachineFactory};
+use longboat_raft::{GroupEpoch, GroupId, HostId, Index, ReplicaId, Rng, Time};
 use longboat_rsm::Machine;
 use std::any::TypeId;
 use std::cell::{Cell, RefCell};
@@ -127,6 +127,8 @@ pub(crate) struct Facts {
     pub(super) by_hand: RefCell<Vec<Rc<HandGroup>>>,
     /// The rollback that the driver must follow.
     pub(super) rollback: RefCell<Option<Expected>>,
+    /// The last epoch that a rollback has ended, by group.
+    pub(super) ended_lives: RefCell<BTreeMap<GroupId, GroupEpoch>>,
     /// What the mishap or the episode waits for.
     pub(super) awaited: RefCell<String>,
     /// The complete backups that episodes have taken, oldest first.
@@ -442,6 +444,7 @@ impl Context {
     /// Returns once the cluster has repaired itself, first without a lost host and then with it.
     pub(super) async fn await_repairs(&self, waiting_for: &Rc<Cell<String>>) {
         loop {
+            self.clean_up_returned_hosts().await;
             match self.check_cluster().await {
                 Err(what) => waiting_for.set(what),
                 Ok(()) if !self.facts.held.take().is_empty() => self.wait_until(|| self.host(VICTIM).is_some()).await,
@@ -525,12 +528,7 @@ impl Context {
     /// Checks that exactly `voters` hosts store the group, and that each runs one of its voters.
     fn check_voters(&self, group: GroupId, voters: usize) -> Result<(), String> {
         let hosts = self.hosts();
-        let mut stored: Vec<_> = hosts.iter().filter_map(|host| host.shared.hosted_replica(group)).collect();
-        if self.outcomes.borrow().rollbacks > 0 {
-            // A host that was down for the cleanup after a rollback keeps its old replica, stopped, until the next cleanup.
-            let latest = stored.iter().map(|hosted| hosted.epoch).max();
-            stored.retain(|hosted| Some(hosted.epoch) == latest || hosted.state != HostedState::Stopped);
-        }
+        let stored: Vec<_> = hosts.iter().filter_map(|host| host.shared.hosted_replica(group)).collect();
         let ids: BTreeSet<_> = stored.iter().map(|hosted| hosted.replica).collect();
         let is_retired = |host| Some(host) == self.facts.retired.get();
         let is_whole = stored.iter().all(|hosted| {

@@ -194,6 +194,15 @@ impl Context {
             self.awaits(format!("replicas of group {group} remain in epoch {ended}"));
             self.insist("the cleanup", |host| host.cluster().remove_stray_replicas(LONG_TIMEOUT)).await;
         }
+        self.facts.ended_lives.borrow_mut().insert(group, ended);
+    }
+
+    /// Repeats the operator's cleanup if a host that was down for it has returned with a replica of an ended life.
+    pub(super) async fn clean_up_returned_hosts(&self) -> Option<()> {
+        let remains = |(group, ended): (&GroupId, &GroupEpoch)| self.stored_epochs(*group).iter().any(|it| it <= ended);
+        let is_needed = self.facts.ended_lives.borrow().iter().any(remains);
+        let host = is_needed.then(|| self.any_host())??;
+        self.on(&host.shared, host.cluster().remove_stray_replicas(LONG_TIMEOUT)).await?.ok().map(drop)
     }
 
     /// Continues the reference history from the backup, as soon as a host stores the new life of a group that is rolled
