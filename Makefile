@@ -79,7 +79,7 @@ bench: setup ## measure this machine, then run every load scenario: about a quar
 bench-report: setup ## the same, written to docs/bench with plots; each plotted load runs three times
 	@cargo run --locked --release -p longboat-bench -- all --runs 3 --out docs/bench
 
-bench-compare: ## compare with raft-rs, openraft, dragonboat and etcd (needs Go 1.23): over an hour; ARGS=--help lists the options; ARGS="--only etcd" runs only that
+bench-compare: ## compare with raft-rs, openraft, dragonboat and etcd (needs Go 1.27): over an hour; ARGS=--help lists the options; ARGS="--only etcd" runs only that
 	@scripts/bench-compare.sh $(ARGS)
 
 bench-ycsb: ## run YCSB's workloads on the range store of this checkout and of release 0.1.3; ARGS go to `longboat-bench ycsb`

@@ -10,7 +10,7 @@ fn main() {
     let sources = PathBuf::from(manifest).join("rocksdb");
     cc::Build::new()
         .cpp(true)
-        .std("c++20")
+        .std("c++23")
         .file("src/power.cc")
         .include(sources.join("include"))
         .include(&sources)

@@ -21,8 +21,8 @@ unpack() {
     mv "$old.tmp" "$old"
 }
 
-# build_in SOURCE OUTPUT ARGS...: intermediate files, RocksDB among them, are shared with all other builds (from cargo
-# 1.91 on). Programs go to OUTPUT alone, so those of two versions never have the same path.
+# build_in SOURCE OUTPUT ARGS...: intermediate files, RocksDB among them, are shared with all other builds.
+# Programs go to OUTPUT alone, so those of two versions never have the same path.
 # The options are those of scripts/cargo.sh.
 build_in() (
     cd "$1"

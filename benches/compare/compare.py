@@ -146,7 +146,7 @@ class Figures:
     errors: float
 
     @staticmethod
-    def parse(line: str) -> "Figures":
+    def parse(line: str) -> Figures:
         report = json.loads(line)
         if "puts_per_s" in report:  # a failed put fails the range store's run
             report |= {"ops_per_s": report["puts_per_s"], "cpu_us_per_op": report["cpu_per_put_us"], "errors": 0}
@@ -155,7 +155,7 @@ class Figures:
         return Figures(per_s, costs[0], costs[1], costs[2], report["peak_rss_mb"], report["errors"])
 
     @staticmethod
-    def median(runs: list["Figures"]) -> "Figures":
+    def median(runs: list[Figures]) -> Figures:
         return Figures(
             *(statistics.median(values) for values in zip(*(vars(run).values() for run in runs), strict=True))
         )

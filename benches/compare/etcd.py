@@ -46,7 +46,7 @@ class Figures:
     p999_ms: float
 
     @staticmethod
-    def parse(output: str, operations: int) -> "Figures":
+    def parse(output: str, operations: int) -> Figures:
         """Reads the last summary of go-ycsb. It prints earlier summaries as it goes, and exits with 0 after errors."""
         _, _, summary = output.partition("Run finished")
         total = re.search(r"(?m)^TOTAL +- .*Count: (\d+), OPS: ([\d.]+),.* 99\.9th\(us\): (\d+)", summary)

@@ -16,7 +16,6 @@ use longboat_raft::{
     EntryKind, GroupEpoch, GroupId, HardState, HostId, Index, LogPos, Member, Membership, Origin, ReplicaId, Run,
     RunBuilder, SnapshotMeta, Term,
 };
-use smallvec::smallvec;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
@@ -60,7 +59,7 @@ fn batch(n: u64) -> Vec<Update> {
         // Three batches append two entries each, and the fourth overwrites the last one.
         let first = 2 * (n - 2) + 1 - n / 4;
         let cut_tail = n.is_multiple_of(4).then_some(Index(first));
-        let update = Update { cut_tail, runs: smallvec![run(hard_state.term.0, first)], ..update };
+        let update = Update { cut_tail, runs: [run(hard_state.term.0, first)].into(), ..update };
         if n != 7 || group == 2 {
             return update;
         }

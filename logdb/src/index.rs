@@ -60,7 +60,7 @@ pub(crate) struct Group {
     /// The replica that is here, or was when the group was removed; zero when no bootstrap said so.
     pub(crate) replica: ReplicaId,
     /// Ascending, contiguous, from the first entry that is not checkpointed to the last in a sealed segment.
-    pub(crate) spans: SmallVec<[Span; 1]>,
+    pub(crate) spans: SmallVec<Span, 1>,
 }
 
 impl Group {

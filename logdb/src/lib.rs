@@ -68,7 +68,7 @@ pub struct Update {
     /// Removes the entries from this index on. Set whenever `runs` overwrites.
     pub cut_tail: Option<Index>,
     /// Contiguous runs to append right after the last entry.
-    pub runs: SmallVec<[Run; 1]>,
+    pub runs: SmallVec<Run, 1>,
     /// Discards the entries through this one. Its position is kept as the start of the log.
     pub compact_to: Option<LogPos>,
     /// A metadata record, if any.

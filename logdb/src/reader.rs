@@ -230,7 +230,7 @@ fn footer_list(segment: &Segment, from: u32, to: u32) -> Result<Vec<FrameAt>, Re
     let list = sealed.offset + (FOOTER_HEADER_BYTES + sealed.footer.groups as usize * FOOTER_ITEM_BYTES) as u64;
     let bytes =
         segment.read(list + u64::from(from) * FOOTER_ITEM_BYTES as u64, (to - from) as usize * FOOTER_ITEM_BYTES)?;
-    Ok(bytes.chunks_exact(FOOTER_ITEM_BYTES).map(FrameAt::decode).collect())
+    Ok(bytes.as_chunks().0.iter().map(FrameAt::decode).collect())
 }
 
 /// Reads the next entries as far as this span has them.

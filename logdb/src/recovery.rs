@@ -35,8 +35,8 @@ use crate::identity::{LOCK, LOST_AND_FOUND};
 use crate::index::{Change, LogIndex};
 use crate::journal::effect::{Effect, Summaries};
 use crate::journal::format::{
-    BLOCK, DIRECTORY_ITEM_BYTES, DirectoryItem, FOOTER_HEADER_BYTES, FOOTER_ITEM_BYTES, FooterHeader, HeaderFault,
-    RECORD_HEADER_BYTES, RecordHeader, SEGMENT_HEADER_BYTES, SegmentHeader, body_seed, crc, padded,
+    BLOCK, DirectoryItem, FOOTER_HEADER_BYTES, FOOTER_ITEM_BYTES, FooterHeader, HeaderFault, RECORD_HEADER_BYTES,
+    RecordHeader, SEGMENT_HEADER_BYTES, SegmentHeader, body_seed, crc, padded,
 };
 use crate::journal::frame::{self, Frame, FrameFault};
 use crate::journal::pool::Files;
@@ -542,7 +542,7 @@ fn read_record(
     }
     let mut frames = Vec::with_capacity(header.frames as usize);
     let mut damage = None;
-    for item in directory.chunks_exact(DIRECTORY_ITEM_BYTES).map(DirectoryItem::decode) {
+    for item in directory.as_chunks().0.iter().map(DirectoryItem::decode) {
         let end = u64::from(item.offset) + u64::from(item.length);
         if end > header.length {
             return Err(corrupt("frame extends past the end of the record"));

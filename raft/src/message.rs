@@ -33,7 +33,7 @@ pub enum Body {
         /// The leader's commit index.
         commit: Index,
         /// Contiguous runs that start right after `prev`.
-        runs: SmallVec<[Run; 1]>,
+        runs: SmallVec<Run, 1>,
     },
     /// The append was taken: the log matches the leader's through `matched`, durably.
     AppendAccepted {

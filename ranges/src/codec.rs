@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use std::any::{Any, type_name};
 
-type Encoded = SmallVec<[u8; 64]>;
+type Encoded = SmallVec<u8, 64>;
 
 /// Encodes one of this crate's own types.
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
@@ -45,7 +45,7 @@ impl postcard::ser_flavors::Flavor for Append<'_> {
     type Output = ();
 
     fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
-        self.0.extend_from_slice(bytes);
+        self.0.extend_from_slice_copy(bytes);
         Ok(())
     }
 

@@ -11,7 +11,7 @@ use std::ops::{Bound, Range, RangeFrom, RangeFull, RangeInclusive, RangeTo};
 const SHOWN_BYTES_MAX: usize = 64;
 
 /// A short key is inline, so that it costs neither an allocation nor a cache miss.
-pub(crate) type Key = SmallVec<[u8; 24]>;
+pub(crate) type Key = SmallVec<u8, 24>;
 
 /// The keys from a start to before an end, in the order of byte strings.
 ///
@@ -39,7 +39,7 @@ struct Unchecked {
 
 impl Span {
     /// All keys.
-    pub const ALL: Self = Self { start: Key::new_const(), end: None };
+    pub const ALL: Self = Self { start: Key::new(), end: None };
 
     /// The keys from `start` to before `end`, or all from `start` on. It is empty unless `start` precedes `end`.
     pub fn new(start: Vec<u8>, end: Option<Vec<u8>>) -> Self {
@@ -47,12 +47,12 @@ impl Span {
     }
 
     fn between(start: &[u8], end: Option<&[u8]>) -> Self {
-        Self { start: Key::from_slice(start), end: end.map(|end| Key::from_slice(end.max(start))) }
+        Self { start: Key::from(start), end: end.map(|end| Key::from(end.max(start))) }
     }
 
     /// One key.
     pub fn key(key: impl AsRef<[u8]>) -> Self {
-        Self { start: Key::from_slice(key.as_ref()), end: Some(successor(key.as_ref())) }
+        Self { start: Key::from(key.as_ref()), end: Some(successor(key.as_ref())) }
     }
 
     /// The keys that begin with `prefix`.
@@ -133,7 +133,7 @@ impl Span {
 /// The next key.
 fn successor(key: &[u8]) -> Key {
     let mut next = Key::with_capacity(key.len() + 1);
-    next.extend_from_slice(key);
+    next.extend_from_slice_copy(key);
     next.push(0);
     next
 }

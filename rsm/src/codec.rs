@@ -104,7 +104,7 @@ impl<O> OutputCodec<O> {
         let mut out = BytesMut::new();
         (self.encode)(output, &mut out);
         // Cached outputs are long-lived, so drop the buffer's spare capacity.
-        EncodedResult::from_slice(&out)
+        EncodedResult::from(&out[..])
     }
 
     /// Decodes a cached output for a retry. A failure affects only that request, because the state is intact.

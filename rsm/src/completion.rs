@@ -40,7 +40,7 @@ impl<T> Slot<T> {
 }
 
 struct Slots<T> {
-    slots: SmallVec<[Slot<T>; 1]>,
+    slots: SmallVec<Slot<T>, 1>,
     /// Threads blocked in `wait`.
     blocked: u32,
 }
@@ -83,7 +83,7 @@ impl<T: Send + 'static> Completion<T> {
 
     /// Like [`Completion::new`], for requests that may count in the host's metrics.
     pub fn measured(measured: Option<Measured>) -> Arc<Self> {
-        let inner = Mutex::new(Slots { slots: SmallVec::from_buf([Slot::Waiting(None)]), blocked: 0 });
+        let inner = Mutex::new(Slots { slots: SmallVec::inline([Slot::Waiting(None)]), blocked: 0 });
         Arc::new(Self { inner, ready: Condvar::new(), measured, has_failures: false.into(), begun: 0.into() })
     }
 

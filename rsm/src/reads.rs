@@ -81,7 +81,7 @@ impl<S: Machine> Reads<S> {
             slice.start();
         }
         // Errors are delivered separately, because a `Result` is several times as large as most answers.
-        let mut answers = SmallVec::<[_; 1]>::with_capacity(reads.queries.len());
+        let mut answers = SmallVec::<_, 1>::with_capacity(reads.queries.len());
         while !reads.queries.is_empty() && slice.admit() {
             let query = reads.queries.pop_front().expect("the queue is not empty");
             if !reads.completion.begin((reads.answered + answers.len()) as u32) {

@@ -74,7 +74,7 @@ impl Verdict {
 }
 
 /// An encoded result. With many groups each pointer costs a cache miss, so a short one is inline.
-pub(crate) type EncodedResult = SmallVec<[u8; 16]>;
+pub(crate) type EncodedResult = SmallVec<u8, 16>;
 
 /// What a table keeps of an applied command. Only an on-disk state machine's may lack the result.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -106,7 +106,7 @@ struct Session {
     /// The client has the results through this number; they are not kept.
     responded_to: u64,
     /// The commands after that which were applied, in ascending order.
-    results: SmallVec<[(u64, Kept); 1]>,
+    results: SmallVec<(u64, Kept), 1>,
 }
 
 impl Session {

@@ -121,7 +121,7 @@ impl<T: Codec> Wake for Continuation<T> {
             drop(lease);
             return caller.deliver(Outcome::Local(LocalResult(self)));
         };
-        let items = Items::from_buf([self.item.clone()]);
+        let items = Items::inline([self.item.clone()]);
         let condition = is_unless_retired.then_some(Condition::UnlessRetired);
         let request = Request { items, condition, ..Request::new(action, group, GroupEpoch::default()) };
         Operation::new(self.router.path(group), request, lease.is_some(), lease.map(|lease| *lease), times, caller)

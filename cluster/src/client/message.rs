@@ -34,9 +34,9 @@ const EXTENSION_BYTES: usize = 4;
 const MARKS: u8 = DELETION | UNLESS_RETIRED;
 
 /// Encoded commands or queries.
-pub type Items = SmallVec<[Bytes; 1]>;
+pub type Items = SmallVec<Bytes, 1>;
 /// The encoded result or the failure of each item.
-pub type Outcomes = SmallVec<[Result<Bytes, Failure>; 1]>;
+pub type Outcomes = SmallVec<Result<Bytes, Failure>, 1>;
 
 /// What a request asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -239,7 +239,7 @@ impl Request {
 
 impl Reply {
     pub(super) fn failure(failure: Failure) -> Self {
-        Self { history: History::default(), leader: None, outcomes: Outcomes::from_buf([Err(failure)]) }
+        Self { history: History::default(), leader: None, outcomes: Outcomes::inline([Err(failure)]) }
     }
 
     /// The outcome of a request with one result.

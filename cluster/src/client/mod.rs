@@ -141,7 +141,7 @@ impl<S: RemoteMachine> Client<S> {
     /// evicted the session or was restored meanwhile. Resume with any client of this type in the same cluster.
     pub fn resume(&self, error: &ClientError, timeout: Duration) -> Option<PendingRequest<S::Output>> {
         let (group, error::Resumable { command, condition, session }) = (error.group, *error.resumable.clone()?);
-        let items = Items::from_buf([command]);
+        let items = Items::inline([command]);
         let request = Request { items, condition, ..Request::new(Action::Propose, group, GroupEpoch::default()) };
         let ((pending, caller), times) = (Caller::new(), self.times(timeout, timeout));
         Operation::new(self.router.path(group), request, true, None, times, caller).resuming(session).spawn(None);
@@ -176,7 +176,7 @@ impl<S: RemoteMachine> Client<S> {
         command: Bytes,
         timeout: Duration,
     ) -> PendingRequest<S::Output> {
-        let (items, condition) = (Items::from_buf([command]), Some(Condition::UnlessRetired));
+        let (items, condition) = (Items::inline([command]), Some(Condition::UnlessRetired));
         let request = Request { items, condition, ..Request::new(Action::Propose, group, GroupEpoch::default()) };
         PendingRequest::new(self.submit(request, self.uses_sessions, timeout))
     }
@@ -332,7 +332,7 @@ fn request<'a, T: Codec>(action: Action, group: GroupId, values: impl IntoIterat
 
 /// Encodes values into one buffer.
 fn encode<'a, T: Codec>(values: impl IntoIterator<Item = &'a T>) -> Items {
-    let (mut out, mut ranges) = (BytesMut::new(), SmallVec::<[_; 1]>::new());
+    let (mut out, mut ranges) = (BytesMut::new(), SmallVec::<_, 1>::new());
     for value in values {
         let start = out.len();
         value.encode(&mut out);
@@ -341,7 +341,7 @@ fn encode<'a, T: Codec>(values: impl IntoIterator<Item = &'a T>) -> Items {
     let out = out.freeze();
     if ranges.len() == 1 {
         // Slicing would allocate.
-        return Items::from_buf([out]);
+        return Items::inline([out]);
     }
     ranges.into_iter().map(|range| out.slice(range)).collect()
 }

@@ -168,7 +168,7 @@ impl Operation {
                 None => self.attempt().await,
             };
             let (took, now) = (self.end_place(attempted_at), self.path.now());
-            let mut outcomes = attempt.unwrap_or_else(|failure| Outcomes::from_buf([Err(failure)]));
+            let mut outcomes = attempt.unwrap_or_else(|failure| Outcomes::inline([Err(failure)]));
             if outcomes.len() < self.request.items.len() {
                 outcomes.resize(self.request.items.len(), outcomes[0].clone());
             }

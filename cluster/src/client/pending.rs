@@ -15,7 +15,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 /// The encoded result of each item.
-pub(super) type Results = SmallVec<[Result<Bytes, ClientError>; 1]>;
+pub(super) type Results = SmallVec<Result<Bytes, ClientError>, 1>;
 
 /// How a call ended.
 #[derive(Debug)]

@@ -28,7 +28,7 @@ pub(super) struct Route {
     target: Option<HostId>,
     /// Hosts, and until when they are avoided.
     avoided: Vec<(HostId, Time)>,
-    sessions: SmallVec<[Session; 1]>,
+    sessions: SmallVec<Session, 1>,
     /// The number of sessions ever added. Their IDs may repeat in another history.
     added: u64,
     registration_nanos: u64,

@@ -236,7 +236,7 @@ async fn execute<S: RemoteMachine>(
     request: Request,
     timeout: Duration,
 ) -> Result<Outcomes, Failure> {
-    let one = |result| Outcomes::from_buf([Ok(result)]);
+    let one = |result| Outcomes::inline([Ok(result)]);
     match request.action {
         Action::Locate => Ok(one(Bytes::new())),
         Action::Register => {
@@ -262,7 +262,7 @@ pub(super) fn enqueue_reads<S: RemoteMachine>(
     request: &Request,
     timeout: Duration,
 ) -> Result<Parts<S::Answer>, Failure> {
-    let queries = request.items.iter().map(decode).collect::<Result<SmallVec<[S::Query; 1]>, _>>()?;
+    let queries = request.items.iter().map(decode).collect::<Result<SmallVec<S::Query, 1>, _>>()?;
     let enqueue = |times: RequestTimes| {
         let times = times.with_extension(request.extension_ms);
         match request.condition {
@@ -271,7 +271,7 @@ pub(super) fn enqueue_reads<S: RemoteMachine>(
         }
     };
     let part = replica.submit(Operation::Read, request.items.len(), timeout, enqueue);
-    Ok(Parts::from_buf([part.map_err(Failure::refused)?]))
+    Ok(Parts::inline([part.map_err(Failure::refused)?]))
 }
 
 pub(super) fn enqueue_commands<S: RemoteMachine>(
@@ -280,7 +280,7 @@ pub(super) fn enqueue_commands<S: RemoteMachine>(
     timeout: Duration,
 ) -> Result<Parts<S::Output>, Failure> {
     if request.condition == Some(Condition::Deletion) {
-        let commands = request.items.iter().map(decode).collect::<Result<SmallVec<[S::Command; 1]>, _>>()?;
+        let commands = request.items.iter().map(decode).collect::<Result<SmallVec<S::Command, 1>, _>>()?;
         let enqueue = |times| replica.enqueue_deletions::<S>(commands.into_iter(), times);
         return replica.submit(Operation::Proposal, request.items.len(), timeout, enqueue).map_err(Failure::refused);
     }
@@ -322,7 +322,7 @@ async fn outcomes<T: Codec>(mut parts: Parts<T>) -> Outcomes {
     let outcome = |result: Result<T, RequestError>| result.map(|value| encode(&value)).map_err(Failure::failed);
     if parts.len() == 1 && parts[0].1.len() == 1 {
         let (completion, slots) = parts.swap_remove(0);
-        return Outcomes::from_buf([outcome(Pending::new(completion, slots.start).await)]);
+        return Outcomes::inline([outcome(Pending::new(completion, slots.start).await)]);
     }
     PendingBatch::new(parts.into_vec()).await.into_iter().map(outcome).collect()
 }

@@ -76,7 +76,7 @@ impl Opened {
 
     async fn take_turn(&self) -> Result<Turn> {
         let jobs = self.node.extension_state::<BucketJobs>();
-        while jobs.0.fetch_update(Relaxed, Relaxed, |count| (count < BUCKET_JOBS_MAX).then_some(count + 1)).is_err() {
+        while jobs.0.try_update(Relaxed, Relaxed, |count| (count < BUCKET_JOBS_MAX).then_some(count + 1)).is_err() {
             self.node.sleep(TURN_PAUSE).await?;
         }
         Ok(Turn(jobs))

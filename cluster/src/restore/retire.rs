@@ -139,7 +139,7 @@ async fn unexported_index(node: &Node, group: GroupId, epoch: GroupEpoch, dir: P
     on_pool(node, move |starter| {
         let disk = starter.export_disk();
         let exported = if disk.exists(&dir)? { exported_index(disk, group, &dir)? } else { None };
-        Ok(Some(committed).filter(|_| Some(committed) > exported))
+        Ok((Some(committed) > exported).then_some(committed))
     })
     .await
 }

@@ -89,7 +89,7 @@ impl GroupShared {
     fn enqueue_reads_at<S: Machine>(
         &self,
         index: Index,
-        queries: SmallVec<[S::Query; 1]>,
+        queries: SmallVec<S::Query, 1>,
         times: RequestTimes,
     ) -> Result<Part<S::Answer>, RequestError> {
         let (count, limit) = (queries.len(), self.host.config.queue_reads_max);

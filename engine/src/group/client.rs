@@ -35,7 +35,7 @@ const ADMIN_WAITING_MAX: u32 = 1024;
 /// Slots of one completion.
 pub type Part<T> = (Arc<Completion<T>>, Range<u32>);
 /// The slots of one call, which may have filled more than one chunk.
-pub type Parts<T> = SmallVec<[Part<T>; 1]>;
+pub type Parts<T> = SmallVec<Part<T>, 1>;
 
 /// The queue's state before a batch, restored if one of its commands is refused.
 pub(crate) struct Mark {
@@ -146,7 +146,7 @@ impl GroupShared {
         self.admit(count)?;
         // Outside the lock: compression is the slowest part, and both the worker and the caller's iterator may need the
         // queue.
-        let commands: SmallVec<[S::Command; 1]> = commands.collect();
+        let commands: SmallVec<S::Command, 1> = commands.collect();
         self.check_versions(&commands)?;
         let packed = self.packed::<S>(&commands)?;
         {
@@ -418,7 +418,7 @@ impl GroupShared {
         let (count, limit) = (queries.len(), self.host.config.queue_reads_max);
         self.admit_reads(count)?;
         // Collected outside the lock: the iterator is user code, and the worker may need the queue.
-        let queries: SmallVec<[S::Query; 1]> = queries.collect();
+        let queries: SmallVec<S::Query, 1> = queries.collect();
         let part = {
             let mut slot = self.inbox.lock();
             let inbox = slot.get_or_insert_with(Box::default);
@@ -576,7 +576,7 @@ impl GroupShared {
 impl ReadChunk {
     /// Adds the queries of one request. The chunk must hold queries of `S`.
     #[inline]
-    pub(super) fn add<S: Machine>(&mut self, queries: SmallVec<[S::Query; 1]>, times: RequestTimes) -> Part<S::Answer> {
+    pub(super) fn add<S: Machine>(&mut self, queries: SmallVec<S::Query, 1>, times: RequestTimes) -> Part<S::Answer> {
         let reads: &mut Reads<S> =
             self.reads.as_any_mut().downcast_mut().expect("the reads match the state machine type");
         let count = queries.len() as u32;

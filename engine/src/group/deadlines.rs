@@ -15,9 +15,9 @@ use std::ops::Range;
 const EXTENSION_STEP_MS: u32 = 100;
 
 /// The deadlines of a chunk's slots. Slots that arrive together share a deadline, unless they have an extension.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Deadlines {
-    list: SmallVec<[Deadline; 2]>,
+    list: SmallVec<Deadline, 2>,
 }
 
 /// The deadline of the slots from `first_slot` up to the next deadline's.
@@ -27,13 +27,6 @@ struct Deadline {
     extension_ms: u32,
     /// [`NEVER`] once the slots have failed.
     at: Time,
-}
-
-impl Clone for Deadlines {
-    /// The derived method would copy them one by one.
-    fn clone(&self) -> Self {
-        Self { list: SmallVec::from_slice(&self.list) }
-    }
 }
 
 impl Deadlines {

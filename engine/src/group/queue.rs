@@ -132,7 +132,7 @@ impl Extras {
 #[derive(Debug, Default)]
 pub struct Inbox {
     /// Chunks, the last one open.
-    pub chunks: SmallVec<[Chunk; 1]>,
+    pub chunks: SmallVec<Chunk, 1>,
     /// The open chunk of reads.
     pub reads: Option<ReadChunk>,
     /// A snapshot request that waits for the group's worker.

@@ -91,7 +91,7 @@ mod tests {
 
     impl LogReader for Failing {
         fn entries(&self, _: GroupId, _: Index, _: Index, _: usize) -> Entries {
-            let failed = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok();
+            let failed = self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok();
             if failed { Err(ReadError::Failed("too many open files".into())) } else { Ok(Vec::new()) }
         }
     }

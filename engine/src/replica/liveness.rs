@@ -12,7 +12,7 @@ use crate::replica::Replica;
 use crate::state::peers::{Peer, PeerTable};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Progress, ReplicaId, Role, Term, Time, quorum};
 use longboat_transport::wire::{QuiescedGroup, Side, Starts};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use std::sync::Arc;
 
@@ -100,7 +100,7 @@ impl Replica {
             self.member_roles(peers)?
         } else if core.is_delegated() || core.is_quiesced() {
             let host = self.host_of(leader).filter(|host| *host != self.shared.host.config.host);
-            smallvec![(host.ok_or(UnknownHost)?, PeerRole::Follows)]
+            [(host.ok_or(UnknownHost)?, PeerRole::Follows)].into()
         } else {
             SmallVec::new()
         };
@@ -134,7 +134,7 @@ impl Replica {
 /// The replica relies on the host of a member, but does not know that host.
 pub(crate) struct UnknownHost;
 
-type PeerRoles = SmallVec<[(HostId, PeerRole); 2]>;
+type PeerRoles = SmallVec<(HostId, PeerRole), 2>;
 
 /// A delegated or quiesced replica's view of its group.
 #[derive(Clone, Debug, PartialEq, Eq)]

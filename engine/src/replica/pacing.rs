@@ -17,14 +17,14 @@ use smallvec::SmallVec;
 use std::sync::Arc;
 
 /// The members that wait for paced appends, have some in flight, or are owed entries.
-pub(super) type PacedMembers = SmallVec<[PacedMember; 2]>;
+pub(super) type PacedMembers = SmallVec<PacedMember, 2>;
 
 pub(super) struct PacedMember {
     id: ReplicaId,
     peer: Arc<Peer>,
     position: Position,
     /// The last index of each append in the window, oldest first.
-    in_flight: SmallVec<[(Index, AppendId); 4]>,
+    in_flight: SmallVec<(Index, AppendId), 4>,
     debt: Option<Box<Debt>>,
     /// What its host had acknowledged for all groups, when this replica last looked.
     delivered_bytes: u64,
@@ -69,7 +69,7 @@ impl Replica {
         }
         let Some(mut members) = paced else { return false };
         let mut again = false;
-        members.retain(|member| {
+        members.retain_mut(|member| {
             let peer = Arc::clone(&member.peer);
             let mut queue = peer.appends.lock();
             self.release_appends(now, member, &mut queue);
@@ -130,7 +130,7 @@ impl Replica {
         if let Some((sent_at, acked_at)) = progress.and_then(Progress::last_round_trip) {
             queue.window.note_round_trip(sent_at, acked_at);
         }
-        member.in_flight.retain(|&mut (last, id)| {
+        member.in_flight.retain(|&(last, id)| {
             match progress {
                 Some(progress) if last <= progress.matched() => queue.window.acknowledged(now, id),
                 Some(progress) if last < progress.next() => return true,

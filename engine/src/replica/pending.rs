@@ -34,7 +34,7 @@ pub(crate) enum Via {
         number: u64,
         /// The term in which `confirmed` followed this leader.
         term: Term,
-        confirmed: SmallVec<[ReplicaId; 2]>,
+        confirmed: SmallVec<ReplicaId, 2>,
     },
 }
 

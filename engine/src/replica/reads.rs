@@ -75,7 +75,7 @@ impl Replica {
         }
         let is_delegated =
             |member| self.core.progress(member).is_some_and(Progress::is_delegated) && !self.core.is_absent(member);
-        let mut members = SmallVec::<[_; 4]>::new();
+        let mut members = SmallVec::<_, 4>::new();
         self.indexed_members().filter(|&(_, member)| is_delegated(member)).for_each(|member| members.push(member));
         if self.core.confirmed_read_index(|id| members.iter().any(|&(_, member)| member == id)).is_none() {
             self.waiting.unasked.push(chunk);

@@ -30,7 +30,7 @@ const OVERDUE_BYTES_MAX: u64 = 256 << 20;
 pub(crate) struct HostView<'a> {
     cx: &'a StepContext,
     /// Sorted by host.
-    peers: SmallVec<[(HostId, PeerView); 8]>,
+    peers: SmallVec<(HostId, PeerView), 8>,
     stalls: Vec<StalledMachine>,
     deferrals: BTreeMap<GroupId, String>,
 }
@@ -82,7 +82,7 @@ struct Outage {
 pub(crate) struct Findings {
     /// One bit per [`Problem`].
     problems: u32,
-    outages: SmallVec<[Outage; 4]>,
+    outages: SmallVec<Outage, 4>,
 }
 
 impl Findings {

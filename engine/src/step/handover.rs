@@ -53,7 +53,7 @@ struct Pass {
 /// A leader that is being moved.
 struct Attempt {
     at: SlotRef,
-    tried: SmallVec<[ReplicaId; 2]>,
+    tried: SmallVec<ReplicaId, 2>,
     /// How long to wait for a replica that is being elected.
     until: Time,
 }
@@ -84,7 +84,7 @@ impl Targets {
     }
 
     /// The members that may take the replica's place as leader, and their hosts.
-    fn successors(&self, replica: &mut Replica) -> SmallVec<[(ReplicaId, HostId); 4]> {
+    fn successors(&self, replica: &mut Replica) -> SmallVec<(ReplicaId, HostId), 4> {
         let fit = replica.successors(&self.fit);
         if fit.is_empty() { replica.successors(&self.reluctant) } else { fit }
     }

@@ -58,7 +58,7 @@ impl WakeReason {
 #[derive(Default)]
 struct Queue {
     turns: VecDeque<SlotRef>,
-    reasons: AHashMap<SlotRef, SmallVec<[WakeReason; 1]>>,
+    reasons: AHashMap<SlotRef, SmallVec<WakeReason, 1>>,
 }
 
 impl Queue {
@@ -76,7 +76,7 @@ impl Queue {
         }
     }
 
-    fn pop(&mut self) -> Option<(SlotRef, SmallVec<[WakeReason; 1]>)> {
+    fn pop(&mut self) -> Option<(SlotRef, SmallVec<WakeReason, 1>)> {
         let Some(at) = self.turns.pop_front() else {
             // Frees the capacity, which may be tens of thousands of entries.
             *self = Self::default();
@@ -156,7 +156,7 @@ impl StepWorker {
     fn on_read_reply(&mut self, now: Time, from: HostId, number: u64, followed: u64) {
         let agrees = self.host.peers.known(from).is_some_and(|peer| peer.led.total().sum == followed);
         loop {
-            let mut answered = SmallVec::<[SlotRef; PREFETCH_AHEAD]>::new();
+            let mut answered = SmallVec::<SlotRef, PREFETCH_AHEAD>::new();
             while answered.len() < PREFETCH_AHEAD
                 && let Some(at) = self.cx.outbound.read_checks.next_answered(from, number)
             {

@@ -10,7 +10,6 @@ use longboat_raft::{
     Body, EntryKind, GroupEpoch, GroupId, HardState, Index, LogPos, Origin, ReplicaId, RunBuilder, Term,
 };
 use longboat_rsm::{OnDisk, RequestError};
-use smallvec::smallvec;
 use tempfile::TempDir;
 
 /// A host whose store lists the group as quarantined, with this replica id.
@@ -55,7 +54,7 @@ fn small_journal(apply_workers: usize) -> EngineConfig {
 fn vote_and_append(single: &mut SingleHost) {
     let mut entries = RunBuilder::new();
     (0..3).for_each(|_| entries.push(EntryKind::Empty, 0, b""));
-    let runs = smallvec![entries.seal(Term(6), Index(1), Origin::default())];
+    let runs = [entries.seal(Term(6), Index(1), Origin::default())].into();
     hear(single, Body::RequestVote { pre: false, transfer: true, last: LogPos::ZERO });
     hear(single, Body::Append { prev: LogPos::ZERO, commit: Index(1), runs });
 }

@@ -165,7 +165,7 @@ impl DiskMachine for DiskList {
         let word = |b: &[u8]| u64::from_le_bytes(b[..8].try_into().unwrap());
         let mut storage = self.storage.lock();
         storage.applied = word(&bytes);
-        storage.values = bytes[8..].chunks_exact(VALUE_BYTES).map(word).collect();
+        storage.values = bytes[8..].as_chunks::<VALUE_BYTES>().0.iter().map(|value| word(value)).collect();
         storage.recovered += 1;
         Ok(())
     }

@@ -92,7 +92,7 @@ impl ConcurrentMachine for Open {
     fn recover(&mut self, input: &mut dyn Read) -> Result<(), MachineError> {
         let mut bytes = Vec::new();
         input.read_to_end(&mut bytes)?;
-        self.0 = bytes.chunks_exact(8).map(|b| u64::from_le_bytes(b.try_into().expect("eight bytes"))).collect();
+        self.0 = bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
         Ok(())
     }
 }

@@ -17,7 +17,7 @@ CONFIG = "[host]\nhost_id = 1\ndata_dir = 'data'\njournal_segment_bytes = '16MiB
 
 class Defaults(unittest.TestCase):
     protocol: int | None = None
-    client: "redis.Redis"
+    client: redis.Redis
 
     @classmethod
     def setUpClass(cls) -> None:

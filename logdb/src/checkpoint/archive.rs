@@ -260,7 +260,7 @@ pub(crate) fn open(segment: Segment, row: &ArchivedRow) -> Result<Segment, OpenE
     let mut bytes = vec![0; incarnations];
     // If an incarnation is unreadable here, reads of its frames report corruption.
     segment.file.read_lossy(&mut bytes, row.footer_offset + footer.length - incarnations as u64, &mut lost)?;
-    for item in bytes.chunks_exact(FOOTER_ITEM_BYTES).map(FooterIncarnation::decode) {
+    for item in bytes.as_chunks().0.iter().map(FooterIncarnation::decode) {
         segment.begin_incarnation(item.offset.into(), item.incarnation);
     }
     segment.sealed.set(Sealed { offset: row.footer_offset, footer }).expect("just made");

@@ -262,7 +262,7 @@ fn reference(
     from: Index,
 ) -> Result<Option<(GroupId, Index, Reference)>, Failed> {
     let place = at as usize * FOOTER_ITEM_BYTES;
-    let item = FooterGroup::decode(&footer[place..place + FOOTER_ITEM_BYTES]);
+    let item = FooterGroup::decode(footer[place..].first_chunk().expect("the footer has this item"));
     let mut list = items(segment, footer, item.at, item.count);
     let Some(frame) = list.next() else { return Ok(None) };
     let last = list.next_back().unwrap_or(frame);
@@ -292,7 +292,7 @@ pub(crate) fn items<'a>(
     let groups = segment.sealed.get().expect("only asked of sealed segments").footer.groups as usize;
     let (from, to) = (groups + at as usize, groups + at as usize + count as usize);
     let bytes = footer.get(from * FOOTER_ITEM_BYTES..to * FOOTER_ITEM_BYTES).unwrap_or_default();
-    bytes.chunks_exact(FOOTER_ITEM_BYTES).map(FrameAt::decode)
+    bytes.as_chunks().0.iter().map(FrameAt::decode)
 }
 
 /// Deletes the rows of entries through `kept_after`. Uses point deletes, because one range tombstone per group and

@@ -44,7 +44,7 @@ pub(crate) struct Effect {
     /// Boxed, because few effects have one.
     pub(crate) record: Option<Box<Record>>,
     /// Contiguous. Adjacent spans have different terms.
-    pub(crate) spans: SmallVec<[TermSpan; 1]>,
+    pub(crate) spans: SmallVec<TermSpan, 1>,
 }
 
 impl Effect {
@@ -157,17 +157,17 @@ fn span_of(run: &Run) -> TermSpan {
 }
 
 /// Adds entries to those before them.
-fn append(spans: &mut SmallVec<[TermSpan; 1]>, span: TermSpan) {
+fn append(spans: &mut SmallVec<TermSpan, 1>, span: TermSpan) {
     match spans.last_mut() {
         Some(last) if last.term == span.term => last.last = span.last,
         _ => spans.push(span),
     }
 }
 
-fn joined(mut spans: impl Iterator<Item = TermSpan>) -> SmallVec<[TermSpan; 1]> {
+fn joined(mut spans: impl Iterator<Item = TermSpan>) -> SmallVec<TermSpan, 1> {
     // One is the usual number.
     let Some(first) = spans.next() else { return SmallVec::new() };
-    let mut all = SmallVec::from_buf([first]);
+    let mut all = SmallVec::inline([first]);
     spans.for_each(|span| append(&mut all, span));
     all
 }

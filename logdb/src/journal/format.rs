@@ -174,7 +174,7 @@ impl DirectoryItem {
         footer_item(self.group.0, self.offset, self.length)
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Self {
+    pub(crate) fn decode(bytes: &[u8; DIRECTORY_ITEM_BYTES]) -> Self {
         let (group, offset, length) = take_footer_item(bytes);
         Self { group: GroupId(group), offset, length }
     }
@@ -265,7 +265,7 @@ impl FooterGroup {
         footer_item(self.group.0, self.at, self.count)
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Self {
+    pub(crate) fn decode(bytes: &[u8; FOOTER_ITEM_BYTES]) -> Self {
         let (group, at, count) = take_footer_item(bytes);
         Self { group: GroupId(group), at, count }
     }
@@ -286,7 +286,7 @@ impl FrameAt {
         footer_item(self.first.0, self.offset, self.length)
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Self {
+    pub(crate) fn decode(bytes: &[u8; FOOTER_ITEM_BYTES]) -> Self {
         let (first, offset, length) = take_footer_item(bytes);
         Self { first: Index(first), offset, length }
     }
@@ -305,7 +305,7 @@ impl FooterIncarnation {
         footer_item(self.incarnation, self.offset, 0)
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Self {
+    pub(crate) fn decode(bytes: &[u8; FOOTER_ITEM_BYTES]) -> Self {
         let (incarnation, offset, _) = take_footer_item(bytes);
         Self { incarnation, offset }
     }

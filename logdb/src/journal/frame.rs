@@ -30,7 +30,7 @@ pub(crate) struct Frame {
     pub(crate) cut_tail: Option<Index>,
     pub(crate) compact_to: Option<LogPos>,
     pub(crate) record: Option<Box<Record>>,
-    pub(crate) runs: SmallVec<[RunAt; 1]>,
+    pub(crate) runs: SmallVec<RunAt, 1>,
 }
 
 /// Why a frame was rejected.
@@ -207,7 +207,7 @@ pub(crate) fn run_length(head: &[u8]) -> u64 {
 }
 
 /// Decodes a frame's runs and verifies their checksums.
-pub(crate) fn runs(frame: &Frame, bytes: &Bytes) -> Result<SmallVec<[Run; 1]>, FrameFault> {
+pub(crate) fn runs(frame: &Frame, bytes: &Bytes) -> Result<SmallVec<Run, 1>, FrameFault> {
     frame
         .runs
         .iter()
@@ -234,12 +234,7 @@ fn run_fault(e: RunError) -> FrameFault {
 }
 
 /// Locates the runs and checksums their headers, without reading their contents.
-fn walk_runs(
-    bytes: &[u8],
-    mut at: usize,
-    count: usize,
-    mut sum: u32,
-) -> Result<(SmallVec<[RunAt; 1]>, u32), FrameFault> {
+fn walk_runs(bytes: &[u8], mut at: usize, count: usize, mut sum: u32) -> Result<(SmallVec<RunAt, 1>, u32), FrameFault> {
     const BEYOND: FrameFault = FrameFault::Corrupt("frame: run extends past the end of the frame");
     let mut runs = SmallVec::new();
     for _ in 0..count {
@@ -265,7 +260,6 @@ mod tests {
     use super::*;
     use crate::Bootstrap;
     use longboat_raft::{EntryKind, Origin, RunBuilder};
-    use smallvec::smallvec;
 
     fn update() -> Update {
         let run = |first: u64, payloads: &[&[u8]]| {
@@ -279,7 +273,7 @@ mod tests {
             group: GroupId(77),
             hard_state: HardState { term: Term(4), vote: ReplicaId(2), commit: Index(9) },
             cut_tail: Some(Index(10)),
-            runs: smallvec![run(10, &[b"abc", b""]), run(12, &[b"defgh"])],
+            runs: [run(10, &[b"abc", b""]), run(12, &[b"defgh"])].into(),
             compact_to: Some(LogPos::new(Term(3), Index(8))),
             record: Some(Box::new(Record::Bootstrap(Bootstrap::default()))),
         }

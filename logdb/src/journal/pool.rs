@@ -341,7 +341,7 @@ impl Countdown {
 
     /// Counts one poll. Returns whether the delay had already expired.
     pub(crate) fn tick(&self) -> bool {
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_err()
+        self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_err()
     }
 
     fn is_over(&self) -> bool {

@@ -253,7 +253,7 @@ pub(crate) struct Segment {
     /// Set once the footer's frame list has been verified.
     list_checked: OnceLock<()>,
     /// The offset at which each incarnation's records start, ascending.
-    incarnations: Mutex<SmallVec<[FooterIncarnation; 1]>>,
+    incarnations: Mutex<SmallVec<FooterIncarnation, 1>>,
 }
 
 impl Segment {
@@ -317,7 +317,7 @@ impl Segment {
     }
 
     /// The incarnations that have records here.
-    pub(crate) fn incarnations(&self) -> SmallVec<[FooterIncarnation; 1]> {
+    pub(crate) fn incarnations(&self) -> SmallVec<FooterIncarnation, 1> {
         self.incarnations.lock().clone()
     }
 }

@@ -156,7 +156,7 @@ impl<'a> Parts<'a> {
         let mut summary = body.get(summaries).ok_or_else(malformed)?;
         let (items, frames) = lists.split_at_checked(groups * FOOTER_ITEM_BYTES).ok_or_else(malformed)?;
         let mut parts = Self { groups: BTreeMap::new() };
-        for at in items.chunks_exact(FOOTER_ITEM_BYTES).map(FooterGroup::decode) {
+        for at in items.as_chunks().0.iter().map(FooterGroup::decode) {
             let from = at.at as usize * FOOTER_ITEM_BYTES;
             let to = from + at.count as usize * FOOTER_ITEM_BYTES;
             let frames = frames.get(from..to).ok_or_else(malformed)?;

@@ -3,7 +3,6 @@
 use crate::support::*;
 use longboat_logdb::{GroupState, LogReader, ReadError, Update};
 use longboat_raft::{GroupId, HardState, Index, ReplicaId, Run};
-use smallvec::smallvec;
 
 /// Runs a test over every kind of store.
 fn each_host(test: impl Fn(&mut dyn Host)) {
@@ -125,7 +124,7 @@ fn one_update_can_do_all_of_it_in_the_order_of_the_contract() {
         write(host, &mut *log, vec![append(1, hard(1, 0, 0), 1, &[b"1", b"2", b"3"])]);
         let all = Update {
             cut_tail: Some(Index(2)),
-            runs: smallvec![run(1, 2, &[b"zwei"]), run(2, 3, &[b"drei", b"vier"])],
+            runs: [run(1, 2, &[b"zwei"]), run(2, 3, &[b"drei", b"vier"])].into(),
             compact_to: Some(pos(1, 2)),
             ..snapshot(1, hard(2, 3, 3), pos(1, 1), false)
         };

@@ -11,7 +11,6 @@ use longboat_raft::{
     EntryKind, GroupEpoch, GroupId, HardState, HostId, Index, LogPos, Membership, Origin, ReplicaId, Run, RunBuilder,
     SnapshotMeta, StoreId, Term,
 };
-use smallvec::smallvec;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -220,7 +219,7 @@ pub(crate) fn run(term: u64, first: u64, payloads: &[&[u8]]) -> Run {
 
 /// An update that appends entries with payloads of their own.
 pub(crate) fn append(group: u64, hard_state: HardState, first: u64, payloads: &[&[u8]]) -> Update {
-    let runs = smallvec![run(hard_state.term.0, first, payloads)];
+    let runs = [run(hard_state.term.0, first, payloads)].into();
     Update { group: GroupId(group), hard_state, runs, ..Update::default() }
 }
 

@@ -150,7 +150,7 @@ where
                     if Instant::now() < until => {}
                 done => {
                     let expired = matches!(&done, Err(e) if e.last == RequestError::SessionExpired);
-                    self.session = Some(session).filter(|_| !expired);
+                    self.session = (!expired).then_some(session);
                     return done;
                 }
             }

@@ -62,7 +62,7 @@ pub(super) struct Unsealed {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Durability {
     sequence: u64,
-    batches: SmallVec<[Batch; 1]>,
+    batches: SmallVec<Batch, 1>,
     durable: Index,
     /// The last index that the disk holds once all sealed batches are durable.
     sealed_last: Index,

@@ -105,7 +105,7 @@ pub struct Persist {
     /// Removes the entries from this index on.
     pub cut_tail: Option<Index>,
     /// Appended right after the last entry.
-    pub runs: SmallVec<[Run; 1]>,
+    pub runs: SmallVec<Run, 1>,
     /// First of all resets the log to this snapshot. Boxed, because it is rare and large.
     pub install: Option<Box<SnapshotMeta>>,
 }

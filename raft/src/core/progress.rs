@@ -14,6 +14,9 @@ use crate::lazy_box::LazyBox;
 use crate::sometimes;
 use smallvec::SmallVec;
 
+/// The appends in flight that are tracked without an allocation.
+const SENT_INLINE: usize = 2;
+
 /// How entries are sent to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ProgressState {
@@ -49,7 +52,7 @@ pub(super) struct InflightBounds {
 /// Appends that were sent and not yet acknowledged: the last index and the bytes of each, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Inflights {
-    sent: SmallVec<[(Index, u32); 2]>,
+    sent: SmallVec<(Index, u32), SENT_INLINE>,
     bytes: u64,
 }
 
@@ -70,7 +73,7 @@ impl Inflights {
             self.bytes -= self.sent.drain(..acknowledged).map(|(_, bytes)| u64::from(bytes)).sum::<u64>();
         }
         // After a backlog, return to inline storage, which costs no cache miss.
-        if self.sent.is_empty() && self.sent.capacity() > 2 * self.sent.inline_size() {
+        if self.sent.is_empty() && self.sent.capacity() > 2 * SENT_INLINE {
             self.sent.shrink_to_fit();
         }
     }

@@ -179,7 +179,7 @@ impl Core {
     /// The committed runs from `lo` on, from a cold read, of which all are handed out, or from memory. `None` when they
     /// must be read first.
     #[inline(never)]
-    pub(super) fn next_committed(&mut self, lo: Index, hi: Index, bytes_max: usize) -> Option<SmallVec<[Run; 1]>> {
+    pub(super) fn next_committed(&mut self, lo: Index, hi: Index, bytes_max: usize) -> Option<SmallVec<Run, 1>> {
         let fetched = self.apply.cold.get_mut().map(|cold| std::mem::take(&mut cold.fetched)).unwrap_or_default();
         self.apply.cold.shrink();
         if fetched.first().is_some_and(|r| r.first() <= lo && r.last() >= lo) {
@@ -233,7 +233,7 @@ impl Core {
     /// saved commit index; joint changes are safe either way.
     pub(super) fn put_into_effect(&mut self, change: &ConfigChange, index: Index) {
         let next = self.membership.after(change, index);
-        let gone: SmallVec<[ReplicaId; 4]> = self.membership.replicas().filter(|r| !next.contains(*r)).collect();
+        let gone: SmallVec<ReplicaId, 4> = self.membership.replicas().filter(|r| !next.contains(*r)).collect();
         self.membership = Arc::new(next);
         self.is_voter = self.membership.is_voter(self.id);
         self.record_removed(&gone);
@@ -321,7 +321,7 @@ impl Core {
                     out.persist.get_or_insert_with(|| Persist {
                         hard_state,
                         cut_tail,
-                        runs: SmallVec::from_buf([run.clone()]),
+                        runs: SmallVec::inline([run.clone()]),
                         install,
                     });
                 }

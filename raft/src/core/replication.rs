@@ -300,7 +300,7 @@ impl Core {
         let Some(term) = self.log.term_at(index).filter(|_| is_plain) else { return false };
         let (prev, commit) = (LogPos::new(term, index), self.commit);
         push_with(&mut self.outbox.early, || {
-            let body = Body::Append { prev, commit, runs: SmallVec::from_buf([run.clone()]) };
+            let body = Body::Append { prev, commit, runs: SmallVec::inline([run.clone()]) };
             Message { from: self.id, to: peer.id, term: self.term, body }
         });
         self.count_append(at, entries, bytes);
@@ -349,7 +349,7 @@ impl Core {
         Fetch { ticket, lo: self.peers[at].next, hi, bytes_max }
     }
 
-    pub(super) fn append_runs(&mut self, at: usize, mut runs: SmallVec<[Run; 1]>) {
+    pub(super) fn append_runs(&mut self, at: usize, mut runs: SmallVec<Run, 1>) {
         let index = self.peers[at].next.prev();
         // An append without its predecessor's term could never be checked against the follower's log.
         let Some(term) = self.log.term_at(index) else {

@@ -174,7 +174,7 @@ impl Core {
     }
 
     /// All runs from `index` to the log's end; `None` when some are not in memory. For sealing an uncommitted tail again.
-    pub fn tail_from(&self, index: Index) -> Option<SmallVec<[Run; 1]>> {
+    pub fn tail_from(&self, index: Index) -> Option<SmallVec<Run, 1>> {
         self.log.tail_from(index)
     }
 

@@ -26,7 +26,7 @@ const NEAR_RUNS: usize = 4;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Slice {
     /// Contiguous runs from the asked index on.
-    Runs(SmallVec<[Run; 1]>),
+    Runs(SmallVec<Run, 1>),
     /// The entries through `hi` are not in memory.
     Cold { hi: Index },
     /// The entries were compacted.
@@ -38,7 +38,7 @@ pub(crate) enum Slice {
 pub(crate) struct Log {
     start: LogPos,
     last: LogPos,
-    terms: SmallVec<[LogPos; 2]>,
+    terms: SmallVec<LogPos, 2>,
     runs: VecDeque<Run>,
     /// The first index of `runs`, or the one after `last`. Every visit asks for it, and most need no run.
     cached_from: Index,
@@ -282,7 +282,7 @@ impl Log {
     }
 
     /// Where the log starts without the entries through `to`, and the first entry of every term that it has then.
-    pub(crate) fn without(&self, to: Index) -> (LogPos, SmallVec<[LogPos; 2]>) {
+    pub(crate) fn without(&self, to: Index) -> (LogPos, SmallVec<LogPos, 2>) {
         if to <= self.start.index {
             return (self.start, self.terms.clone());
         }
@@ -291,7 +291,7 @@ impl Log {
         let kept = self.terms.partition_point(|t| t.index <= to);
         // The term that reaches over the new start begins right after it.
         let reaching = self.term_end(to.next()).map(|(term, _)| LogPos::new(term, to.next()));
-        let mut terms: SmallVec<[LogPos; 2]> = reaching.into_iter().collect();
+        let mut terms: SmallVec<LogPos, 2> = reaching.into_iter().collect();
         terms.extend(self.terms[kept..].iter().copied().filter(|t| t.index > to.next()));
         (LogPos::new(term, to), terms)
     }
@@ -366,7 +366,7 @@ impl Log {
     #[inline(always)]
     pub(crate) fn entries(&self, lo: Index, hi: Index, bytes_max: usize) -> Slice {
         match self.whole_run(lo, hi, bytes_max) {
-            Some(run) => Slice::Runs(SmallVec::from_buf([run.clone()])),
+            Some(run) => Slice::Runs(SmallVec::inline([run.clone()])),
             None => self.pieces(lo, hi, bytes_max),
         }
     }
@@ -401,7 +401,7 @@ impl Log {
 
     /// All runs from `lo` on, or `None` when some are not in memory.
     #[inline(never)]
-    pub(crate) fn tail_from(&self, lo: Index) -> Option<SmallVec<[Run; 1]>> {
+    pub(crate) fn tail_from(&self, lo: Index) -> Option<SmallVec<Run, 1>> {
         match self.entries(lo, self.last.index, usize::MAX) {
             Slice::Runs(runs) => Some(runs),
             Slice::Cold { .. } | Slice::Compacted => None,

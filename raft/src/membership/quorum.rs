@@ -25,7 +25,7 @@ pub enum VoteResult {
 #[inline]
 pub fn majority_index(reached: impl IntoIterator<Item = Index>) -> Index {
     // Configurations are small, so just sort. An optimised scan in another implementation committed with two of five.
-    let (voters, mut reached) = (reached, SmallVec::<[Index; 8]>::new());
+    let (voters, mut reached) = (reached, SmallVec::<Index, 8>::new());
     // Cheaper than `collect`, which prepares for long iterators.
     voters.into_iter().for_each(|index| reached.push(index));
     if reached.is_empty() {

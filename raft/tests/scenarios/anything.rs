@@ -108,7 +108,7 @@ pub fn any_message(b: &mut Input<'_>, core: &Core) -> Message {
         0..4 => {
             let prev = place(b);
             let mut next = prev.index.0.saturating_add(1) % (1 << 62);
-            let mut runs: smallvec::SmallVec<[Run; 1]> = smallvec::SmallVec::new();
+            let mut runs: smallvec::SmallVec<Run, 1> = smallvec::SmallVec::new();
             for _ in 0..b.roll(3) {
                 let of = if b.byte() < 200 { term } else { b.near(prev.term.0) };
                 let at = if b.byte() < 230 { next } else { b.near(next) };

@@ -174,7 +174,7 @@ mod tests {
     fn divider(ticks: u32, mut key: impl FnMut(u32, &mut fastrand::Rng) -> u32) -> Option<u32> {
         let (mut history, mut rng) = (History::default(), fastrand::Rng::with_seed(1));
         for tick in 0..ticks {
-            let keys = (0..SAMPLES_MAX).map(|_| Key::from_slice(&key(tick, &mut rng).to_be_bytes()));
+            let keys = (0..SAMPLES_MAX).map(|_| Key::from(&key(tick, &mut rng).to_be_bytes()));
             history.add(Usage::new(5_000, keys.collect()));
             history.end_tick(Duration::from_secs(1), 0, 250);
         }
@@ -195,7 +195,7 @@ mod tests {
         let (mut tail, now) = ((vec![0], 0), Duration::ZERO);
         for tick in window..window + 2_000 {
             let keys = std::iter::repeat_with(|| rng.u32((tick - window) * 1_000..tick * 1_000).to_be_bytes());
-            let keys = keys.filter(|key| key[..] >= tail.0[..]).take(SAMPLES_MAX).map(|key| Key::from_slice(&key));
+            let keys = keys.filter(|key| key[..] >= tail.0[..]).take(SAMPLES_MAX).map(|key| Key::from(&key[..]));
             history.add(Usage::new(5_000, keys.collect()));
             history.end_tick(Duration::from_secs(1), tail.1, 250);
             if let Some(key) = history.divider(depths.patience(&tail, now), |key| Some(key.to_vec())) {
@@ -213,7 +213,7 @@ mod tests {
             // A follower may have one tick less than its leader.
             for tick in 1..TICKS as u32 {
                 let keys = (0..SAMPLES_MAX).map(|_| u32::from(is_sorted) * tick * 1_000 + rng.u32(..1_000));
-                history.add(Usage::new(5_000, keys.map(|key| Key::from_slice(&key.to_be_bytes())).collect()));
+                history.add(Usage::new(5_000, keys.map(|key| Key::from(&key.to_be_bytes())).collect()));
                 assert_eq!(history.end_tick(Duration::from_secs(1), 7, 250), None);
             }
             if is_hot {

@@ -116,7 +116,7 @@ impl Meter {
 impl Counter {
     fn sample(&self, key: &[u8]) {
         let mut keys = self.keys.lock();
-        keys.push(Key::from_slice(&key[..key.len().min(SAMPLE_BYTES_MAX)]));
+        keys.push(Key::from(&key[..key.len().min(SAMPLE_BYTES_MAX)]));
         if keys.len() > SAMPLES_MAX {
             *keys = keys.drain(..).step_by(2).collect();
             self.mask.store(self.mask.load(Ordering::Relaxed) << 1 | 1, Ordering::Relaxed);

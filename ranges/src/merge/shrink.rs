@@ -77,7 +77,7 @@ impl<M: RangeMachine> Shrinker<M> {
             node.sleep(Duration::from_secs_f64(limits.merged_bytes_max() as f64 / BYTES_PER_SECOND)).await.ok()?;
             return None;
         };
-        let (start, mut pause) = (Some(range.span.start()).filter(|_| !range.is_fixed), None::<Duration>);
+        let (start, mut pause) = ((!range.is_fixed).then(|| range.span.start()), None::<Duration>);
         for key in start.into_iter().chain(range.span.end()) {
             let next = match self.ranges.try_merge(key, *terms, &mut Deadline::after(node.rpc(), ATTEMPT_TIMEOUT)).await
             {

@@ -97,7 +97,7 @@ impl Cache {
         if self.0.len() >= ROUTES_MAX {
             self.0.clear();
         }
-        self.0.insert(Key::from_slice(route.span.start()), Entry { route, learned_at: now, is_doubted: false });
+        self.0.insert(Key::from(route.span.start()), Entry { route, learned_at: now, is_doubted: false });
     }
 
     /// Forgets that `group` has `target`, unless that was learned after `asked_at`.
@@ -117,7 +117,7 @@ impl Cache {
     /// The first key of the route of `target`, if it leads to `group` and was known at `time`.
     fn start_of(&self, target: &Target, group: GroupId, time: Time) -> Option<Key> {
         let entry = self.entry(target).filter(|entry| entry.route.group == group && entry.learned_at <= time)?;
-        Some(Key::from_slice(entry.route.span.start()))
+        Some(Key::from(entry.route.span.start()))
     }
 
     fn overlapping(&self, span: &Span) -> impl Iterator<Item = &Entry> {

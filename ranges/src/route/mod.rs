@@ -300,7 +300,7 @@ impl Router {
     pub(crate) fn may_check_space(&self) -> bool {
         let (now, next) = (self.rpc.now().0, self.rpc.after(SPACE_CHECK_INTERVAL).0);
         let advance = |due| (due <= now).then_some(next);
-        self.shared.next_space_check_nanos.fetch_update(Ordering::Relaxed, Ordering::Relaxed, advance).is_ok()
+        self.shared.next_space_check_nanos.try_update(Ordering::Relaxed, Ordering::Relaxed, advance).is_ok()
     }
 
     /// Whether the local replica has retired. A write that met its deletion would end with an unknown outcome.

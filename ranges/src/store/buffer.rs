@@ -74,7 +74,7 @@ impl Buffer {
         let end = bytes.min(index.indexed_bytes + INDEX_STEP_BYTES);
         let mut rest = log.iter_from(index.indexed_bytes).peekable();
         while let Some((_, mutation)) = rest.next_if(|(offset, _)| *offset < end) {
-            index.keys.insert(Key::from_slice(mutation.key()));
+            index.keys.insert(Key::from(mutation.key()));
         }
         index.indexed_bytes = rest.next().map_or(log.bytes(), |(offset, _)| offset);
         index.indexed_bytes

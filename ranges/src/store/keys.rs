@@ -18,8 +18,8 @@ const HEAD_BYTES: usize = 9;
 fn key(table: u8, number: u64, rest: &[u8]) -> Key {
     let mut head = [table; HEAD_BYTES];
     head[1..].copy_from_slice(&number.to_be_bytes());
-    let mut key = Key::from_slice(&head);
-    key.extend_from_slice(rest);
+    let mut key = Key::from(&head);
+    key.extend_from_slice_copy(rest);
     key
 }
 

@@ -11,6 +11,7 @@ use testkit::Hosts;
 
 struct Unused;
 
+#[expect(clippy::manual_noop_waker, reason = "the test counts the clones of this waker")]
 impl Wake for Unused {
     fn wake(self: Arc<Self>) {}
 }

@@ -127,7 +127,7 @@ impl<'a> Input<'a> {
             let result = match self.u32()? {
                 MISSING => Kept::Applied,
                 REFUSED => Kept::Refused,
-                bytes => Kept::Result(EncodedResult::from_slice(self.take(bytes as usize)?)),
+                bytes => Kept::Result(EncodedResult::from(self.take(bytes as usize)?)),
             };
             session.results.push((series, result));
         }

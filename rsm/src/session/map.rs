@@ -12,7 +12,7 @@ const SEARCHED_SESSIONS_MAX: usize = 8;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct SessionMap {
-    sessions: SmallVec<[(SessionId, Session); INLINE_SESSIONS]>,
+    sessions: SmallVec<(SessionId, Session), INLINE_SESSIONS>,
     positions: BTreeMap<SessionId, usize>,
 }
 

@@ -16,14 +16,14 @@ impl SessionTable {
     /// The last index up to which each of the `entries` with a session gets [`Verdict::Apply`](super::Verdict::Apply), or
     /// zero. Holds only for a table that results cannot evict sessions from.
     pub(crate) fn applies_through<'a>(&self, entries: impl Iterator<Item = EntryRef<'a>>) -> Index {
-        let mut sessions = SmallVec::<[Seen; 8]>::new();
+        let mut sessions = SmallVec::<Seen, 8>::new();
         let applies =
             |entry: &EntryRef<'_>| entry.session.is_none_or(|call| self.preview(&mut sessions, call).is_some());
         entries.take_while(applies).last().map_or(Index::ZERO, |entry| entry.index)
     }
 
     /// `sessions` is ordered by ID.
-    fn preview(&self, sessions: &mut SmallVec<[Seen; 8]>, call: SessionCall) -> Option<()> {
+    fn preview(&self, sessions: &mut SmallVec<Seen, 8>, call: SessionCall) -> Option<()> {
         let SessionCall::Propose { session: id, series, responded_to } = call else { return None };
         let at = match sessions.binary_search_by_key(&id, |seen| seen.id) {
             Ok(at) => at,

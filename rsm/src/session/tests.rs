@@ -41,7 +41,7 @@ impl StateMachine for List {
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError> {
         let mut bytes = Vec::new();
         input.read_to_end(&mut bytes)?;
-        self.0 = bytes.chunks_exact(8).map(|c| u64::from_le_bytes(c.try_into().unwrap())).collect();
+        self.0 = bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
         Ok(())
     }
 
@@ -199,7 +199,7 @@ fn a_table_on_disk_drops_results_and_keeps_its_sessions() {
     const FIXTURE: &[u8] = include_bytes!("../../corpus/cursors/version-5");
     let mut table = None;
     let session = SessionTable::register(&mut table, Index(7), 0, 4);
-    SessionTable::keep_applied(&mut table, session, 1, Some(EncodedResult::from_slice(b"ok")), false);
+    SessionTable::keep_applied(&mut table, session, 1, Some(EncodedResult::from(b"ok")), false);
     SessionTable::keep_applied(&mut table, session, 2, Some(vec![0; SESSION_RESULT_BYTES_MAX as usize].into()), false);
     assert_eq!(table.as_ref().expect("a table").encode(), FIXTURE);
     let mut table = Some(Box::new(SessionTable::decode(FIXTURE).expect("valid")));
@@ -229,7 +229,7 @@ fn a_refusal_without_its_result_is_stored_in_version_6() {
     const FIXTURE: &[u8] = include_bytes!("../../corpus/cursors/version-6");
     let mut table = None;
     let session = SessionTable::register(&mut table, Index(7), 0, 4);
-    SessionTable::keep_applied(&mut table, session, 1, Some(EncodedResult::from_slice(b"ok")), true);
+    SessionTable::keep_applied(&mut table, session, 1, Some(EncodedResult::from(b"ok")), true);
     SessionTable::keep_applied(&mut table, session, 2, None, true);
     assert_eq!(table.as_ref().expect("a table").encode(), FIXTURE);
     let mut table = Some(Box::new(SessionTable::decode(FIXTURE).expect("valid")));

@@ -33,7 +33,7 @@ fn write_list(list: &[u64], out: &mut dyn Write) -> Result<(), MachineError> {
 fn read_list(input: &mut dyn Read) -> Result<Vec<u64>, MachineError> {
     let mut bytes = Vec::new();
     input.read_to_end(&mut bytes)?;
-    Ok(bytes.chunks_exact(8).map(|c| u64::from_le_bytes(c.try_into().unwrap())).collect())
+    Ok(bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect())
 }
 
 /// A list with exclusive access. A command is appended and its position returned.

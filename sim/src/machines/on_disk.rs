@@ -196,7 +196,7 @@ impl DiskMachine for DiskList {
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError> {
         let mut bytes = Vec::new();
         input.read_to_end(&mut bytes)?;
-        let mut words = bytes.chunks_exact(8).map(|b| u64::from_le_bytes(b.try_into().expect("eight bytes")));
+        let mut words = bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes);
         let mut next = || words.next().ok_or_else(|| user("the snapshot is truncated".to_owned()));
         let mut version = Version { applied: next()?, ..Version::default() };
         let count = next()?;

@@ -68,8 +68,8 @@ pub(crate) enum Action {
 #[derive(Debug)]
 struct Effect {
     node: u32,
-    sent: SmallVec<[u32; 3]>,
-    reads: SmallVec<[(u8, Option<u64>); 1]>,
+    sent: SmallVec<u32, 3>,
+    reads: SmallVec<(u8, Option<u64>), 1>,
     wrong: Option<String>,
     /// Whether a batch remains in flight.
     stalls: bool,

@@ -80,8 +80,8 @@ impl Hasher for Known {
     }
 
     fn write(&mut self, bytes: &[u8]) {
-        for word in bytes.chunks_exact(8) {
-            self.write_u64(u64::from_le_bytes(word.try_into().expect("eight bytes")));
+        for word in bytes.as_chunks().0 {
+            self.write_u64(u64::from_le_bytes(*word));
         }
     }
 

@@ -115,11 +115,11 @@ pub(crate) struct Read {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct State {
     /// The interned state of each replica.
-    pub(crate) nodes: SmallVec<[u32; 5]>,
+    pub(crate) nodes: SmallVec<u32, 5>,
     /// The packets in flight, sorted by link and in send order within each link.
-    pub(crate) net: SmallVec<[u32; 12]>,
+    pub(crate) net: SmallVec<u32, 12>,
     /// The packets that may arrive at any time, sorted by ID.
-    pub(crate) late: SmallVec<[u32; 4]>,
+    pub(crate) late: SmallVec<u32, 4>,
     /// The amount spent of each budget.
     pub(crate) spent: [u8; BUDGETS],
     /// The interned committed log.

@@ -17,7 +17,6 @@ use longboat_cluster::client::{Client, ClientError, ClientErrorKind, Clients, Pe
 use longboat_engine::calls::Service;
 use longboat_raft::{GroupEpoch, GroupId, History, HostId, Rng, SessionCall, SessionId};
 use longboat_rsm::{Codec, CodecError, Payload, RequestError};
-use smallvec::smallvec;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
@@ -227,8 +226,7 @@ pub fn stale_hints_do_not_form_a_cycle() {
     scene.cluster.calls(LEADER).serve(Service::Client, move |request| {
         count.fetch_add(1, Ordering::Relaxed);
         let failure = Failure { cause: Cause::NoReplica, may_have_applied: false, detail: String::new() };
-        request
-            .reply(Reply { history: History(1), leader: Some(HostId(2)), outcomes: smallvec![Err(failure)] }.encode());
+        request.reply(Reply { history: History(1), leader: Some(HostId(2)), outcomes: [Err(failure)].into() }.encode());
     });
     (0..40).for_each(|n| assert_eq!(scene.write(n % 2 == 0), Ok(())));
     let asked = asked.load(Ordering::Relaxed);
@@ -525,10 +523,9 @@ pub fn a_replica_refuses_a_newer_epoch_and_a_session_of_another_history() {
         let reply = scene.cluster.block_on(pending).expect("the host replies");
         Reply::decode(&reply).expect("a valid reply").outcomes.remove(0).map_err(|failure| failure.cause)
     };
-    let id = send(Action::Register, 1, None, smallvec![]).expect("a session");
+    let id = send(Action::Register, 1, None, Default::default()).expect("a session");
     let session = SessionId(u64::decode(Payload::borrowed(&id)).expect("an ID"));
-    let (call, command) =
-        (SessionCall::Propose { session, series: 1, responded_to: 0 }, || smallvec![vec![9; 8].into()]);
+    let (call, command) = (SessionCall::Propose { session, series: 1, responded_to: 0 }, || [vec![9; 8].into()].into());
     assert_eq!(send(Action::Propose, 2, None, command()), Err(Cause::Unavailable));
     for history in [History(history.0 + 1), History(history.0 ^ (1 << 40))] {
         assert_eq!(send(Action::Propose, 1, Some(InSession { call, history }), command()), Err(Cause::SessionExpired));

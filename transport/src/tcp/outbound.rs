@@ -264,13 +264,13 @@ impl Outbound {
         if greeting.level < finalized {
             return Sent::Unreachable;
         }
-        let mut header = SmallVec::<[u8; 256]>::new();
+        let mut header = SmallVec::<u8, 256>::new();
         for frame in before {
-            header.extend_from_slice(&FrameHeader::encode(greeting.version, finalized, frame, frame.len()));
-            header.extend_from_slice(frame);
+            header.extend_from_slice_copy(&FrameHeader::encode(greeting.version, finalized, frame, frame.len()));
+            header.extend_from_slice_copy(frame);
         }
         let total = total + header.len();
-        header.extend_from_slice(&FrameHeader::encode(greeting.version, finalized, &parts[0], len));
+        header.extend_from_slice_copy(&FrameHeader::encode(greeting.version, finalized, &parts[0], len));
         let mut written = 0;
         if self.queue.is_empty() {
             let buffers = std::iter::once(&header[..]).chain(parts.iter().map(|part| &part[..]));
@@ -719,6 +719,6 @@ impl Outbound {
 
 /// Writes as much of the buffers as the socket takes, in one call. A full socket takes nothing.
 fn write<'a>(socket: &dyn Connection, buffers: impl IntoIterator<Item = &'a [u8]>) -> Result<usize, Errno> {
-    let vectors: SmallVec<[IoSlice<'a>; 16]> = buffers.into_iter().take(VECTORS_MAX).map(IoSlice::new).collect();
+    let vectors: SmallVec<IoSlice<'a>, 16> = buffers.into_iter().take(VECTORS_MAX).map(IoSlice::new).collect();
     socket.write(&vectors)
 }

@@ -480,7 +480,7 @@ impl Poller {
             }
         }
         // A connection that ended just now was counted by the review, which has to run again.
-        self.due = earliest(earliest(due, self.accept_again), Some(now).filter(|_| self.stale && shared.tls.is_on()));
+        self.due = earliest(earliest(due, self.accept_again), (self.stale && shared.tls.is_on()).then_some(now));
         self.stale = false;
     }
 

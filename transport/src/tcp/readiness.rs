@@ -103,7 +103,7 @@ impl Poll {
                 events.push((token::WAKE, EventFlags::IN));
             } else if let Some(state) = watched.get(&event.token()) {
                 let flags = u32::from(flags_of(event).bits());
-                let _ = state.ready.fetch_update(SeqCst, SeqCst, |ready| Some(ready.wrapping_add(ONE_EVENT) | flags));
+                let _ = state.ready.try_update(SeqCst, SeqCst, |ready| Some(ready.wrapping_add(ONE_EVENT) | flags));
                 self.ready.push(Arc::clone(state));
             }
         }

@@ -6,7 +6,7 @@ use longboat_raft::{Body, GroupId, History, Message, RefusedReason, Run};
 use smallvec::SmallVec;
 
 /// The parts of one frame, for [`crate::Transport::send`].
-pub type Parts = SmallVec<[Bytes; 4]>;
+pub type Parts = SmallVec<Bytes, 4>;
 
 /// The initial capacity of a frame's head.
 const HEAD_BYTES_START: usize = 4 << 10;

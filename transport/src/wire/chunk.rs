@@ -3,7 +3,6 @@
 use super::*;
 use bytes::{BufMut, Bytes, BytesMut};
 use longboat_raft::{GroupEpoch, GroupId, History, ReplicaId, SnapshotMeta, Term};
-use smallvec::smallvec;
 
 /// The fixed fields of a chunk: kind, version, flags, zero, checksum of the data (4), group, history, from, to, term, stream,
 /// offset, total, length of the metadata (4), length of the data (4).
@@ -130,7 +129,7 @@ impl Chunk {
         head.put_u32_le(meta_len as u32);
         head.put_u32_le(self.data.len() as u32);
         head.put_slice(meta.as_deref().unwrap_or_default());
-        if self.data.is_empty() { smallvec![head.freeze()] } else { smallvec![head.freeze(), self.data.clone()] }
+        if self.data.is_empty() { [head.freeze()].into() } else { [head.freeze(), self.data.clone()].into() }
     }
 }
 
@@ -187,7 +186,7 @@ impl ChunkStatus {
         for field in [self.group.0, self.epoch.0, self.from.0, self.to.0, self.term.0, self.stream_id, self.offset] {
             head.put_u64_le(field);
         }
-        smallvec![head.freeze()]
+        [head.freeze()].into()
     }
 }
 

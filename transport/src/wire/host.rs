@@ -352,7 +352,7 @@ impl HostMessage {
         if fields.0.len() != items * item_bytes {
             return Err(WireError::Truncated { needed: items * item_bytes, available: fields.0.len() });
         }
-        let mut words = fields.0.chunks_exact(8).map(|w| u64::from_le_bytes(w.try_into().expect("eight bytes")));
+        let mut words = fields.0.as_chunks().0.iter().copied().map(u64::from_le_bytes);
         let mut word = || words.next().expect("as many as were checked");
         Ok(match kind {
             HEARTBEAT => Self::Heartbeat(HostHeartbeat {

@@ -62,7 +62,7 @@ pub fn for_each_group(frame: &Bytes, mut visit: impl FnMut(GroupId)) -> Result<(
     while !rest.0.is_empty() {
         if rest.0[0] == kind::COMMITS {
             let count = commits_header(&mut rest)?;
-            for commit in rest.take(count as usize * COMMIT_BYTES)?.chunks_exact(COMMIT_BYTES) {
+            for commit in rest.take(count as usize * COMMIT_BYTES)?.as_chunks::<COMMIT_BYTES>().0 {
                 visit(GroupId(Fields(commit).u64()?));
             }
         } else {
@@ -344,7 +344,7 @@ impl<F: FnMut(GroupId) -> bool> Messages<F> {
 
     /// Decodes the runs of a record whose table of lengths starts at `table`.
     #[inline(always)]
-    fn runs(&mut self, header: &Header, table: usize, runs: &mut SmallVec<[Run; 1]>) -> Result<(), WireError> {
+    fn runs(&mut self, header: &Header, table: usize, runs: &mut SmallVec<Run, 1>) -> Result<(), WireError> {
         let lengths = self.run_lengths(header, table)?;
         let end = self.at;
         let mut inline_at = lengths.end;

@@ -85,7 +85,7 @@ impl Clients {
         match phase {
             Phase::Load => {
                 let next = |row| (row < self.options.rows).then_some(row + 1);
-                let Ok(row) = self.next_row.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next) else {
+                let Ok(row) = self.next_row.try_update(Ordering::Relaxed, Ordering::Relaxed, next) else {
                     return Ok(None);
                 };
                 if let Some(rate) = self.options.rate {

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Members and their hosts.
-type Members = SmallVec<[(ReplicaId, HostId); 4]>;
+type Members = SmallVec<(ReplicaId, HostId), 4>;
 
 impl Replica {
     /// The other voters that could lead once they are up to date. `hosts` are the available peers.
@@ -36,7 +36,7 @@ impl Replica {
         let placed = members.all_voters().filter_map(|id| Some((id, members.host_of(id)?)));
         let mut voters: Members = placed.filter(|(_, host)| hosts.contains(host)).collect();
         let local = Arc::clone(&self.shared.host);
-        voters.retain(|&mut (id, host)| {
+        voters.retain(|&(id, host)| {
             let has_stopped = self.core.is_gone(id) && self.misses(id, &local.peers.peer(host));
             !has_stopped && !self.is_fenced(&local.stores, id)
         });

@@ -90,7 +90,7 @@ impl Budgets {
         let charge = |until: u64| (until <= now.0 + NANOS_PER_S).then(|| until.max(now.0) + nanos);
         self.is_journal_overfull()
             || self.disk.level() != DiskLevel::Enough
-            || self.rewritten_until.fetch_update(Ordering::Relaxed, Ordering::Relaxed, charge).is_ok()
+            || self.rewritten_until.try_update(Ordering::Relaxed, Ordering::Relaxed, charge).is_ok()
     }
 
     /// Whether the disk keeps up, so that workers may take proposals.

@@ -32,7 +32,7 @@ impl SlowRequests {
     pub(super) fn record(&self, at: &GroupShared, operation: Operation, times: StageTimes, now: Time, requests: u64) {
         let total = self.total.fetch_add(requests, Relaxed) + requests;
         let take_turn = |next| (now.0 >= next).then(|| now.plus_nanos(INTERVAL_NANOS).0);
-        if self.next.fetch_update(Relaxed, Relaxed, take_turn).is_err() {
+        if self.next.try_update(Relaxed, Relaxed, take_turn).is_err() {
             return;
         }
         let millis = |from: Time, to: Time| to.nanos_since(from) / 1_000_000;

@@ -167,12 +167,12 @@ fn decode(bytes: &[u8]) -> Option<(bool, Vec<Incarnation>)> {
     }
     let (marked, items) = body.split_first_chunk::<4>()?;
     let word = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().expect("eight bytes"));
-    let items = items.chunks_exact(INCARNATION_BYTES);
-    let whole = items.remainder().is_empty();
-    let list: Vec<_> = items.map(|i| Incarnation { incarnation: word(&i[..8]), began_at: word(&i[8..]) }).collect();
+    let (items, []) = items.as_chunks::<INCARNATION_BYTES>() else { return None };
+    let list: Vec<_> =
+        items.iter().map(|i| Incarnation { incarnation: word(&i[..8]), began_at: word(&i[8..]) }).collect();
     // The numbers must increase, and the last must have a successor.
     let grows = list.is_sorted_by(|a, b| a.incarnation < b.incarnation);
-    let good = whole && grows && list.last().is_none_or(|last| last.incarnation < u64::MAX);
+    let good = grows && list.last().is_none_or(|last| last.incarnation < u64::MAX);
     good.then_some((u32::from_le_bytes(*marked) != 0, list))
 }
 

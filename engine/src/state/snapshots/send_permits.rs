@@ -93,7 +93,7 @@ impl SendTicket {
         (meta, bytes): (SnapshotMeta, Option<u64>),
     ) -> Option<Self> {
         let free = |n: usize| (n < permits.max).then_some(n + 1);
-        permits.running.fetch_update(Ordering::Relaxed, Ordering::Relaxed, free).ok()?;
+        permits.running.try_update(Ordering::Relaxed, Ordering::Relaxed, free).ok()?;
         let number = permits.next_ticket.fetch_add(1, Ordering::Relaxed);
         let permit = Arc::new(SendPermit { permits: Arc::clone(permits), left: AtomicBool::new(false) });
         let received = Arc::default();

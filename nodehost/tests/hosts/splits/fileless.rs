@@ -17,7 +17,8 @@ fn compact(hosts: &Hosts, ids: &[u64]) -> u64 {
         hosts.group::<M>(*id, PARENT).info().first_index > Index(1) && !has_files(&hosts.dir(*id).join("snapshots"))
     };
     until("compactions without a file", || {
-        Some(hosts.put::<M>(ids[0], PARENT, 70)).filter(|_| ids.iter().all(is_fileless))
+        let written = hosts.put::<M>(ids[0], PARENT, 70);
+        ids.iter().all(is_fileless).then_some(written)
     })
 }
 

@@ -137,7 +137,7 @@ impl Drop for Undo<'_> {
 /// An open chunk: entries gathered before they have a place in the log. Sealing turns it into a [`Run`].
 #[derive(Debug, Default)]
 pub struct RunBuilder {
-    pub(super) descriptors: SmallVec<[[u8; DESCRIPTOR_BYTES]; INLINE_ENTRIES]>,
+    pub(super) descriptors: SmallVec<[u8; DESCRIPTOR_BYTES], INLINE_ENTRIES>,
     payloads: Payloads,
     sessions: Vec<u8>,
 }
@@ -473,7 +473,7 @@ fn fill_in(head: &mut [u8], session_bytes: usize, first: LogPos, origin: Origin,
     let (h, rest) = head.split_first_chunk_mut::<RUN_HEADER_BYTES>().expect("the head includes the header");
     let descriptors = &rest[..rest.len() - session_bytes];
     let count = (descriptors.len() / DESCRIPTOR_BYTES) as u32;
-    let has_config = descriptors.chunks_exact(DESCRIPTOR_BYTES).any(|d| d[0] == EntryKind::Config as u8);
+    let has_config = descriptors.as_chunks::<DESCRIPTOR_BYTES>().0.iter().any(|d| d[0] == EntryKind::Config as u8);
     // Written in place as words, because it is next read as words.
     let fields = [
         u64::from(RUN_VERSION) | u64::from(h[1]) << 8 | u64::from(count) << 32,

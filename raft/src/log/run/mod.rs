@@ -554,8 +554,9 @@ fn check(head: &[u8], payload: &[u8]) -> Result<bool, RunError> {
         return Err(RunError::Malformed("index overflow"));
     }
     let (descriptors, records) = head[RUN_HEADER_BYTES..].split_at(count as usize * DESCRIPTOR_BYTES);
-    let (mut total, mut has_config, mut sessions) = (0usize, false, records.chunks_exact(SESSION_BYTES));
-    for d in descriptors.chunks_exact(DESCRIPTOR_BYTES) {
+    let (records, partial_record) = records.as_chunks::<SESSION_BYTES>();
+    let (mut total, mut has_config, mut sessions) = (0usize, false, records.iter());
+    for d in descriptors.as_chunks::<DESCRIPTOR_BYTES>().0 {
         let Some(kind) = control::public_kind(d[0]) else { return Err(RunError::Kind(d[0])) };
         if d[0] == control::KIND_CONTROL {
             control::check(count, head[1], payload)?;
@@ -579,7 +580,7 @@ fn check(head: &[u8], payload: &[u8]) -> Result<bool, RunError> {
             }
         }
     }
-    if sessions.next().is_some() || !sessions.remainder().is_empty() {
+    if sessions.next().is_some() || !partial_record.is_empty() {
         return Err(RunError::Malformed("session records that belong to no entry"));
     }
     if total != payload.len() {

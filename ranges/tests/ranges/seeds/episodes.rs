@@ -1,7 +1,7 @@
 //! The episodes of a run, in which an operator follows the runbooks while the clients go on.
 
 use super::backups::Saved;
-use super::checker::{KEYS, Start};
+use super::checker::Start;
 use super::losses::Losses;
 use super::owners::Owners;
 use super::workload::{Host, MILLI, RETRY_NANOS, VOTERS, Workload};
@@ -56,11 +56,8 @@ impl Workload {
         let saved = self.outdated_backup().await;
         let roll_back = || {
             let now = self.begin_disturbance();
-            for key in 0..KEYS {
-                self.checker
-                    .borrow_mut()
-                    .restart(key, (now, now), Start::Exactly(saved.contents[key].clone()))
-                    .unwrap();
+            for (key, contents) in saved.contents.iter().enumerate() {
+                self.checker.borrow_mut().restart(key, (now, now), Start::Exactly(contents.clone())).unwrap();
             }
             self.owners.replace(Owners::default());
             // They are those of the old cluster.

@@ -248,7 +248,7 @@ impl Clients {
             Action::Yield(group) if watch.next.is_none() && (group == TARGET || group == owner) => {
                 let Some(cursor) = &mut state.groups[group].cursor else { return Ok(()) };
                 let unread = cursor.retained & !cursor.yielded;
-                let change = unread & unread.wrapping_neg();
+                let change = unread.isolate_lowest_one();
                 cursor.yielded |= change;
                 if change == 0 || (watch.span == Span::Target && self.rules.has(Rule::WatchFiltersBySpan)) {
                     return Ok(());

@@ -205,7 +205,7 @@ impl Connection for Session {
 
     fn write(&self, buffers: &[IoSlice<'_>]) -> Result<usize, Errno> {
         let mut state = self.state.lock();
-        let mut buffers = SmallVec::<[IoSlice<'_>; 16]>::from_slice(buffers);
+        let mut buffers = SmallVec::<IoSlice<'_>, 16>::from(buffers);
         let (mut rest, mut taken) = (&mut buffers[..], usize::from(state.withheld));
         IoSlice::advance_slices(&mut rest, taken);
         if state.tls.is_handshaking() {
