@@ -6,7 +6,7 @@ source "$(dirname "$0")/common.sh"
 [ -n "${ROCKSDB_LIB_DIR:-}" ] || export ROCKSDB_COMPILE=1
 scripts/setup.sh go python3 rust_linters
 
-etcd_version=v3.7.4
+etcd_version=v3.7.5
 ycsb_version=v1.0.3
 
 # Both modules have `replace` directives, which `go install` refuses. conda-forge's etcd is several releases older.

@@ -1,5 +1,5 @@
 //! The rows of all replicas of a host: one RocksDB, with one write batch for each round.
-use rocksdb::{BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, Options, WriteBatch, DB};
+use rocksdb::{BlockBasedIndexType, BlockBasedOptions, Cache, DB, DBCompressionType, Options, WriteBatch};
 use std::path::Path;
 
 /// A command is a key of this length, and then the value.
