@@ -62,12 +62,14 @@ def library_flags(artifacts: Path) -> list[str]:
     """Returns the flags with which rustc finds the dependencies. Those of build scripts are not optimized."""
     flags = set()
     for message in map(json.loads, artifacts.read_text().splitlines()):
-        if message["reason"] != "compiler-artifact" or message["profile"]["opt_level"] == "0":
+        if message["reason"] != "compiler-artifact":
             continue
-        name = message["target"]["name"]
-        # rustc needs the hashed name. For a workspace crate, only the metadata file is listed under that name.
-        for file in (Path(file) for file in message["filenames"] if name in DEPENDENCIES and file.endswith(".rmeta")):
-            flags |= {f"--extern={name}={file}", f"-Ldependency={file.parent}"}
+        name, files = message["target"]["name"], [Path(file) for file in message["filenames"]]
+        # Each crate has a directory of its own.
+        flags |= {f"-Ldependency={file.parent}" for file in files}
+        if name in DEPENDENCIES and message["profile"]["opt_level"] != "0":
+            # rustc needs the hashed name. For a workspace crate, only the metadata file is listed under that name.
+            flags |= {f"--extern={name}={file}" for file in files if file.suffix == ".rmeta"}
     return sorted(flags)
 
 
