@@ -118,14 +118,18 @@ fn a_mistyped_key_space_is_unknown() {
 #[test]
 fn a_close_does_not_wait_for_an_idle_watch() {
     let hosts = start_with_endpoints();
-    create::<Kv>(&hosts, "kv", 3);
+    let kv = create::<Kv>(&hosts, "kv", 3);
     let connection = hosts.external(1);
-    let mut watch = connect::<Kv>(&connection, "kv").watch("index", ..).wait().unwrap();
-    let consumer =
-        std::thread::spawn(move || watch.find_map(|item| item.err().filter(|it| it.kind != ErrorKind::Timeout)));
+    // With several watches, some poll is always in flight.
+    let consumers = ["a", "b", "c", "d"].map(|name| {
+        let mut watch = connect::<Kv>(&connection, "kv").watch(name, ..).wait().unwrap();
+        kv.put(name, "1").wait().unwrap();
+        watch.next().unwrap().unwrap();
+        std::thread::spawn(move || watch.find_map(|item| item.err().filter(|it| it.kind != ErrorKind::Timeout)))
+    });
     let closing = std::thread::spawn(move || connection.close(100 * TIMEOUT));
     wait_for("the close", || closing.is_finished());
-    assert_eq!(consumer.join().unwrap().unwrap().kind, ErrorKind::Closed);
+    assert_eq!(consumers.map(|consumer| consumer.join().unwrap().unwrap().kind), [ErrorKind::Closed; 4]);
 }
 
 #[test]

@@ -228,7 +228,11 @@ fn it_keeps_trying_the_endpoints_that_no_connected_host_lists() {
     hosts.close(2);
     hosts[1].remove_peer(HostId(2));
     wait_for("a listing without host 2", || connection.hosts().len() == 1);
-    hosts.open_with(2, listen_on(address));
+    hosts.open_with(2, |setup| {
+        listen_on(address)(setup);
+        // Otherwise host 1 would list it again.
+        setup.is_introduced = false;
+    });
     wait_for("the connection", || hosts[2].external_clients() == 1);
 }
 

@@ -672,8 +672,11 @@ fn a_host_that_closes_in_order_is_not_reported_as_crashing() {
     let mut hosts = start(4, plain);
     for _ in 0..4 {
         hosts.restart(3);
-        await_clean(&hosts);
+        // The controller counts only the restarts that it sees.
+        std::thread::sleep(Duration::from_secs(1));
+        assert!(health(&hosts[1]).findings.iter().all(|found| found.kind.name() != "host_crashing"));
     }
+    await_clean(&hosts);
 }
 
 fn is_reported_as_crashing(delay_s: Option<u64>) {
