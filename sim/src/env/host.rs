@@ -465,6 +465,9 @@ impl SimHost {
     pub(crate) fn toggle_mount(&mut self) {
         self.clear_faults();
         self.lift_disk_limits();
+        // The end of a slow spell reaches only the disk that is mounted then.
+        let usual = self.around.swarm.disk();
+        self.disk.set_delays(usual.latency_nanos, usual.jitter_nanos);
         let (disk, seed) = self.volume.take().unwrap_or_else(|| {
             self.volume = Some((self.disk.clone(), self.seed));
             let seed = longboat_raft::stable_hash([self.seed, self.starts]);
