@@ -44,15 +44,18 @@ pub struct Outage {
     pub succeeded: u64,
     /// The puts that have failed.
     pub failed: u64,
-    /// The time from the start of the hosts to the arrival of the last put that has failed, or has taken a second.
+    /// The time from the start of the hosts to the arrival of the last put that has failed.
+    pub last_failure_s: f64,
+    /// The same for the last put that has failed, or has taken a second.
     pub recovery_s: f64,
 }
 
 impl std::fmt::Display for Outage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { arrivals_per_s, succeeded, failed, recovery_s } = self;
+        let Self { arrivals_per_s, succeeded, failed, last_failure_s, recovery_s } = self;
         let all = succeeded + failed;
-        write!(f, "{failed} of {all} puts failed at {arrivals_per_s}/s; recovered after {recovery_s:.1} s")
+        write!(f, "{failed} of {all} puts failed at {arrivals_per_s}/s, the last after {last_failure_s:.1} s; ")?;
+        write!(f, "recovered after {recovery_s:.1} s")
     }
 }
 
@@ -90,8 +93,12 @@ async fn load(kv: Ranges<Kv>, arrivals_per_s: u32, [begun, back_at, end]: [Insta
             let has_failed = put.await.is_err();
             let report = &mut *report.lock();
             *(if has_failed { &mut report.failed } else { &mut report.succeeded }) += 1;
+            let since_return_s = arrival.saturating_duration_since(back_at).as_secs_f64();
+            if has_failed {
+                report.last_failure_s = report.last_failure_s.max(since_return_s);
+            }
             if has_failed || arrival.elapsed() >= SLOW {
-                report.recovery_s = report.recovery_s.max(arrival.saturating_duration_since(back_at).as_secs_f64());
+                report.recovery_s = report.recovery_s.max(since_return_s);
             }
         });
         tokio::task::coop::consume_budget().await;
