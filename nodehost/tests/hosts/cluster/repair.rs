@@ -671,7 +671,8 @@ fn a_host_that_keeps_crashing_is_reported_before_the_delay_and_while_repair_is_o
 fn a_host_that_closes_in_order_is_not_reported_as_crashing() {
     let mut hosts = start(4, plain);
     for _ in 0..4 {
-        hosts.restart(3);
+        hosts.close(3);
+        hosts.open(3);
         // The controller counts only the restarts that it sees.
         std::thread::sleep(Duration::from_secs(1));
         assert!(health(&hosts[1]).findings.iter().all(|found| found.kind.name() != "host_crashing"));
