@@ -188,7 +188,7 @@ pub const RANGE_FACTORY_PREFIX: &str = "ranges.";
 /// The read leases that a host's leaders propose.
 #[derive(Clone)]
 pub struct LeasePolicy {
-    /// Their duration, at most [`longboat_raft::LEASE_NANOS_MAX`].
+    /// The duration of a lease, at most [`longboat_raft::LEASE_NANOS_MAX`].
     pub nanos: u64,
     /// Selects the groups. It is called when a replica starts.
     pub covers: std::sync::Arc<dyn Fn(GroupId) -> bool + Send + Sync>,

@@ -68,7 +68,7 @@ pub enum HostEvent {
     },
     /// The log store failed or one of the host's threads panicked, and the host has stopped serving.
     ///
-    /// It is also reported, at each start, by a host that has missed a restore or a rebuild of the catalog, or was
+    /// A host also reports this event at each start if it has missed a restore or a rebuild of the catalog, or was
     /// declared lost. Exit the process, and follow the reason. After a disk error, restart once the disk works: no
     /// acknowledged write is lost.
     LogFailed(String),
@@ -338,7 +338,7 @@ impl EventQueue {
 
     /// Queues an event if there is a listener. A fatal one waits for it, since a host can fail while it opens.
     pub fn emit(&self, event: HostEvent) {
-        // These occur once and end the host's service, so they may exceed the bound.
+        // Fatal events occur once and end the host's service, so they may exceed the queue's limit.
         let is_fatal =
             matches!(event, HostEvent::LogFailed(_) | HostEvent::RolledBack { .. } | HostEvent::ShuttingDown);
         if !is_fatal && !self.is_listening() {

@@ -79,7 +79,7 @@ pub struct ApplyWorker {
     index: usize,
     host: Arc<HostShared>,
     snapshots: Arc<SnapshotIo>,
-    /// Its number among the queue's runners.
+    /// This worker's number among the queue's runners.
     runner: u64,
     replaced: bool,
 }

@@ -29,7 +29,7 @@ type BoxedFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum TaskKind {
     Plain,
-    /// It does not count for [`Executor::has_finished`].
+    /// [`Executor::has_finished`] ignores this task.
     Listener,
     /// The thread that wakes it polls it, unless it is being polled.
     Eager,

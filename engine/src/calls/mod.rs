@@ -181,15 +181,15 @@ impl Calls {
         self.start(to, service, payload, self.wait(timeout, limit.max(timeout), to != self.host), group)
     }
 
-    /// Tells `peers`, and all whose clients use this host, that it closes. Each reply follows that peer's last request, so no request is
-    /// in transit when the connections close, and no outcome is unknown.
+    /// Tells `peers`, and all hosts whose clients use this host, that this host is closing. Each peer's reply follows
+    /// its last request. So no request is in transit when the connections close, and no outcome is unknown.
     pub fn announce_closing(&self, peers: impl IntoIterator<Item = HostId>, timeout: Duration) -> Vec<PendingCall> {
         let told = BTreeSet::from_iter(self.stripes.iter().flat_map(Stripe::users).chain(peers));
         let others = told.into_iter().filter(|host| *host != self.host);
         others.map(|to| self.announce_closing_to(to, timeout)).collect()
     }
 
-    /// The same for one peer.
+    /// Tells one peer that this host is closing.
     pub fn announce_closing_to(&self, peer: HostId, timeout: Duration) -> PendingCall {
         self.call(peer, Service::Closing, Bytes::new(), timeout)
     }

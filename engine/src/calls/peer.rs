@@ -33,7 +33,7 @@ impl Caller {
         (PendingCall(pending), Self { completion, group })
     }
 
-    /// The group whose step worker passes the reply on. Without one, the poller does.
+    /// The group whose step worker delivers the reply. Without a group, the poller delivers the reply.
     pub(super) fn group(&self) -> Option<GroupId> {
         self.group
     }
@@ -48,9 +48,9 @@ impl Caller {
 pub(super) struct Wait {
     pub(super) made_at: Time,
     pub(super) timeout_nanos: u64,
-    /// Until when the call waits while the peer is working on it. See [`probes`].
+    /// The latest time until which the call waits while the peer is working on it. See [`probes`].
     pub(super) limit: Time,
-    /// Whether it ends when the peer stops answering pings.
+    /// Whether the call ends when the peer stops answering pings.
     pub(super) is_watched: bool,
 }
 
@@ -75,14 +75,14 @@ pub(super) struct Peer {
     pings: Pings,
     /// No probe is sent before this time.
     probe_at: Time,
-    /// The deadlines of the peer's requests that handlers hold, by incarnation and number.
+    /// The deadlines of the peer's requests that are being handled, by incarnation and number.
     served: AHashMap<(u64, u64), Time>,
     served_bytes: usize,
-    /// It has called the client service.
+    /// The peer has called the client service.
     has_clients: bool,
-    /// It has announced that it closes, and gets no client calls until then.
+    /// The peer has announced that it is closing. It gets no client calls until this time.
     closing_until: Time,
-    /// The store and the incarnation that have last announced that.
+    /// The store and the incarnation from the peer's last announcement that it is closing.
     last_closed: Option<(StoreId, u64)>,
     /// The unsent requests and replies, in order.
     unsent: Vec<CallRecord>,
@@ -90,12 +90,12 @@ pub(super) struct Peer {
     pub(super) backlog: Backlog,
     /// The replies that were replaced by errors, and have not been logged.
     pub(super) replaced_replies: usize,
-    /// By [`Access`].
+    /// The turns of each kind of [`Access`].
     turns: [Turns; 3],
 }
 
 impl Peer {
-    /// Queues a request, unless the peer is silent or too many are in flight.
+    /// Queues a request, unless the peer is unreachable or the calls in flight are at their limit.
     pub(super) fn call(&mut self, request: CallRecord, caller: &Caller, wait: Wait) -> Result<(), CallError> {
         let bytes = request.payload.len();
         if self.is_silent() {
@@ -112,7 +112,7 @@ impl Peer {
         Ok(())
     }
 
-    /// Ends a call, unless it has ended.
+    /// Ends a call and returns its caller. Returns `None` if the call has already ended.
     pub(super) fn end(&mut self, number: u64) -> Option<Caller> {
         let call = self.calls.remove(&number)?;
         self.call_bytes -= call.bytes;
@@ -124,7 +124,7 @@ impl Peer {
         self.calls.iter().filter(|(number, call)| matches(**number, &call.wait)).map(|(number, _)| *number).collect()
     }
 
-    /// Ends the calls that match by their number and wait.
+    /// Ends the calls whose number and `Wait` satisfy `matches`.
     pub(super) fn end_where(&mut self, matches: impl Fn(u64, &Wait) -> bool) -> Vec<Caller> {
         self.numbers_where(matches).into_iter().filter_map(|number| self.end(number)).collect()
     }
@@ -149,7 +149,7 @@ impl Peer {
         Usage { unsent: self.reply_bytes(), expected: self.turns.iter().map(Turns::expected_bytes).sum() }
     }
 
-    /// The requests that wait for their turn, each with a refusal.
+    /// Removes the requests that wait for their turn, and returns each as refused.
     pub(super) fn refuse_turns(&mut self) -> Vec<(Turn, bool)> {
         let mut refused = Vec::new();
         self.turns.iter_mut().for_each(|turns| turns.decide(NEVER, 0, &mut refused));
@@ -168,7 +168,7 @@ impl Peer {
         self.watched_calls > 0
     }
 
-    /// Returns whether to send a ping. Ends the watched calls if the peer is silent.
+    /// Returns whether to send a ping. Ends the watched calls if the peer is unreachable.
     pub(super) fn tick(&mut self, is_suspected: bool, ended: &mut Vec<Caller>) -> bool {
         let pings = self.pings.tick(self.has_watched_calls(), is_suspected);
         if self.is_silent() && self.has_watched_calls() {
@@ -177,8 +177,9 @@ impl Peer {
         pings
     }
 
-    /// Forgets the pings, because the transport knows better. While a watched call waits they still count, since a
-    /// custom transport reports no broken connection.
+    /// Resets the count of unanswered pings after the transport has refused a ping: the transport already knows the
+    /// state of the connection. The count is kept while a watched call waits, since a custom transport reports no
+    /// broken connection.
     pub(super) fn ping_refused(&mut self) {
         if !self.has_watched_calls() {
             self.pings = Pings::default();
@@ -207,7 +208,7 @@ impl Peer {
         self.last_closed
     }
 
-    /// Records the notice `id` that the peer closes, and queues its reply.
+    /// Records the peer's notice `id` that it is closing, and queues the reply to the notice.
     pub(super) fn closes(&mut self, id: CallId, until: Time) {
         (self.closing_until, self.last_closed) = (until, Some((id.store, id.incarnation)));
         self.unsent.push(CallRecord { id, kind: CallKind::Reply { status: 0 }, payload: Bytes::new() });
@@ -235,14 +236,14 @@ impl Peer {
         let unsent = BTreeSet::from_iter(replies.map(|reply| reply.id.number));
         let is_in_progress = |number: &u64| match self.served.get(&(id.incarnation, *number)) {
             Some(deadline) => now < *deadline || !is_stalled,
-            // This reply could overtake the backlog, and a large reply that is about to join it.
+            // The probe's reply could overtake the backlog, or a large reply that is about to join the backlog.
             None => self.backlog.has_reply(*number) || unsent.contains(number),
         };
         let payload = probes::encode(probes::decode(listed).take(CALLS_MAX).filter(is_in_progress));
         self.unsent.push(CallRecord { id, kind: CallKind::Reply { status: 0 }, payload });
     }
 
-    /// Ends the calls that the probe of `sent_at` has listed, and that its reply lacks.
+    /// Ends the calls that the probe sent at `sent_at` has listed, and that the peer no longer reports as in progress.
     pub(super) fn end_lost(&mut self, sent_at: Time, reply: &[u8]) -> Vec<Caller> {
         let in_progress = BTreeSet::from_iter(probes::decode(reply).take(CALLS_MAX));
         self.end_where(|number, wait| wait.overdue_at() <= sent_at && !in_progress.contains(&number))
@@ -263,12 +264,12 @@ impl Peer {
         self.served.len() <= CALLS_MAX && self.served_bytes <= BYTES_MAX
     }
 
-    /// Returns whether a request may begin at once. If not, it should [wait](Self::wait_for_turn).
+    /// Returns whether a request may begin at once. If not, the request should [wait](Self::wait_for_turn).
     pub(super) fn take_turn(&mut self, now: Time, access: Access, memory: &mut ReplyMemory) -> bool {
         self.with_room(access, memory, |turns, room| turns.take(now, room))
     }
 
-    /// Tells `begin` for how many replies there is room, and counts the requests that it begins.
+    /// Tells `begin` how many more replies fit in memory, and accounts for the requests that `begin` starts.
     fn with_room<T>(
         &mut self,
         access: Access,
@@ -300,8 +301,8 @@ impl Peer {
         self.backlog.bytes() > 0 || self.turns.iter().any(Turns::has_waiting)
     }
 
-    /// Queues the reply to an admitted request, which may have had a turn. One that would take the unsent replies
-    /// beyond `unsent_bytes_max` is replaced by an error. So is the reply to a read that does not fit in `memory`.
+    /// Queues the reply to an admitted request, which may have had a turn. An error replaces the reply if the unsent
+    /// replies would exceed `unsent_bytes_max`. An error also replaces a read's reply that does not fit in `memory`.
     pub(super) fn reply(
         &mut self,
         id: CallId,

@@ -16,11 +16,11 @@ const UNANSWERED_MAX: u32 = 10;
 /// The pings to one peer.
 #[derive(Default)]
 pub(super) struct Pings {
-    /// Those sent since its last reply to anything.
+    /// The pings sent since the peer's last reply of any kind.
     unanswered: u32,
-    /// It has replied since the last tick.
+    /// The peer has replied since the last tick.
     has_replied: bool,
-    /// It replies although it is suspected, as a host does whose replicas have stopped.
+    /// The peer replies although it is suspected. A host does so if its replicas have stopped.
     defies_suspicion: bool,
     is_silent: bool,
     /// A ping is due at the next tick, even if no call waits.

@@ -3,7 +3,8 @@
 //! The size of a reply is unknown until it is made. So requests begin by the size that is expected, and a reply that
 //! does not fit after all is discarded if its request can be repeated.
 //!
-//! Both limits of a peer are a part of what is still free. So peers that read slowly leave room for the others.
+//! A peer has two limits: for beginning requests, and for keeping replies. Each limit is a fraction of the memory that
+//! is still free, so peers that read slowly leave memory for the other peers.
 
 /// A peer's replies, with those that are expected, may take this part of the free memory.
 const FREE_DIVISOR: usize = 4;

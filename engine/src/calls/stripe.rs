@@ -70,12 +70,12 @@ impl Stripe {
         self.with(|state| f(state.peers.entry(host).or_default()))
     }
 
-    /// The same, but also `None` if there has been no call to or from the peer.
+    /// Like `with_peer`, but also returns `None` if there has been no call to or from the peer.
     pub(super) fn with_known<T>(&self, host: HostId, f: impl FnOnce(&mut Peer) -> T) -> Option<T> {
         self.with(|state| state.peers.get_mut(&host).map(f))?
     }
 
-    /// The same, with the memory for the replies of all peers.
+    /// Like `with_known`, but also passes the reply memory that all peers share.
     pub(super) fn with_memory<T>(&self, host: HostId, f: impl FnOnce(&mut Peer, &mut ReplyMemory) -> T) -> Option<T> {
         self.with(|state| state.peers.get_mut(&host).map(|peer| f(peer, &mut state.memory)))?
     }

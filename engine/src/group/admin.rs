@@ -1,6 +1,6 @@
 //! Admin requests (leader transfers, membership changes, replacements, leader preferences) and their replies.
 //!
-//! They travel as worker commands instead of through the client queue, so they add no cost to proposals.
+//! Admin requests travel as worker commands instead of through the client queue, so they add no cost to proposals.
 //!
 //! Invariant: a [`Reply`] is resolved exactly once, explicitly or on drop.
 

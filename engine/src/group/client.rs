@@ -199,7 +199,7 @@ impl GroupShared {
         self.host.budgets.disk().refuses_commands().map_or(Ok(()), Err)
     }
 
-    /// The same, for entries that may use the upper half of the disk reserve.
+    /// Checks the host's memory and disk budgets for deletions, which may use the upper half of the disk reserve.
     pub(crate) fn check_takes_deletions(&self) -> Result<(), RequestError> {
         if self.host.is_out_of_memory() {
             return Err(RequestError::Busy);

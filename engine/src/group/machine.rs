@@ -126,7 +126,8 @@ impl GroupShared {
             (None, Some(machine)) => machine.lookup(reads),
             (None, None) => {
                 let machine = self.machine.lock();
-                // It may have waited for an aborted recovery, or for an apply that panicked.
+                // The lookup may have waited for the lock during a recovery that was aborted, or an apply that
+                // panicked.
                 let lost = || self.machine.is_lost().then_some(RequestError::StateLost);
                 match self.refusal().or_else(lost) {
                     Some(error) => reads.fail(&error),

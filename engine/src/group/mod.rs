@@ -1,6 +1,6 @@
 //! The handle through which clients and other threads reach a replica.
 //!
-//! It holds no Raft state, which belongs to the replica's step worker.
+//! The handle holds no Raft state. That state belongs to the replica's step worker.
 
 pub mod admin;
 mod backlog;
@@ -89,7 +89,7 @@ pub struct GroupShared {
     membership: Mutex<Arc<Membership>>,
     /// The membership that the replica began with on this host.
     pub(crate) initial_membership: Arc<Membership>,
-    /// It is a witness: nothing is applied, saved or recovered.
+    /// Whether the replica is a witness, which applies, saves and recovers nothing.
     pub witness: bool,
     /// The state machine.
     pub machine: MachineHandle,
@@ -152,7 +152,7 @@ pub struct GroupParts {
     pub machine: Box<dyn DynMachine>,
     /// The type of the state machine.
     pub machine_type: TypeId,
-    /// It is a witness.
+    /// Whether the replica is a witness.
     pub witness: bool,
     /// The maximum number of client sessions.
     pub sessions_max: u32,
@@ -192,7 +192,7 @@ impl GroupShared {
         Self::worker_among(host.mailboxes.all_step().len(), group)
     }
 
-    /// The same, on a host with this many step workers.
+    /// The step worker that the group is assigned to on a host with this many step workers.
     pub fn worker_among(workers: usize, group: GroupId) -> usize {
         spread(group) % workers
     }

@@ -32,9 +32,9 @@ pub struct Chunk {
     pub deletes: bool,
     /// Whether `completion` has slots for commit notices.
     pub notifies: bool,
-    /// It was forwarded in an earlier term, whose leader did not append it.
+    /// Whether the chunk was forwarded in an earlier term, whose leader did not append it.
     pub is_repeat: bool,
-    /// Its part of the host's memory budget.
+    /// The chunk's share of the host's memory budget.
     pub charge: QueueCharge,
 }
 

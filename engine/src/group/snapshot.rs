@@ -111,7 +111,7 @@ pub struct SnapshotRequest {
     pub(crate) is_urgent: bool,
     /// The read index that an export must cover, or zero.
     pub(crate) barrier: Index,
-    /// It is a [default snapshot](super::triggers), which the application has not asked for.
+    /// The request is for a [default snapshot](super::triggers), which the application has not asked for.
     pub(crate) is_default: bool,
 }
 
@@ -247,7 +247,7 @@ pub enum SyncKind {
     Unawaited,
     /// The sync should begin now.
     Awaited,
-    /// The same, for a snapshot that is written already and waits for its sync.
+    /// The sync should begin now, for a snapshot that is already written and waits for its sync.
     Repeated,
 }
 
@@ -264,7 +264,7 @@ impl SaveTask {
 pub enum NotSaved {
     /// Another save of the replica is in progress.
     Overlaps,
-    /// It failed, was refused or aborted.
+    /// The save failed, was refused or was aborted.
     Failed(RequestError),
 }
 

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 pub(crate) const ENTRY_WEIGHT_BYTES: u64 = 128;
 /// The host's limit is divided among at least this many replicas, which bounds the log that a restart replays.
 const SHARES_MIN: u64 = 64;
-/// It is divided among at most this many, so that each snapshot repays its syncs.
+/// The host's limit is divided among at most this many replicas, so that each snapshot is worth its syncs.
 const SHARES_MAX: u64 = 4096;
 const NEVER: u64 = u64::MAX;
 

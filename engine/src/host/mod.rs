@@ -77,9 +77,9 @@ const FORGOTTEN: longboat_raft::ReplicaId = longboat_raft::ReplicaId(0xFFF2 << 4
 /// One notifier per thread, shared by the workers that it runs.
 #[derive(Debug)]
 pub struct Notifiers {
-    /// One per step worker.
+    /// The notifier of each step worker.
     pub step: Vec<Arc<Notifier>>,
-    /// One per apply worker.
+    /// The notifier of each apply worker.
     pub apply: Vec<Arc<Notifier>>,
     /// The log writer's.
     pub writer: Arc<Notifier>,
@@ -95,7 +95,7 @@ impl Notifiers {
         }
     }
 
-    /// One thread for all step and apply workers; the log writer has its own.
+    /// Creates the notifiers for two threads: one for all step and apply workers, and one for the log writer.
     pub fn compact(config: &EngineConfig) -> Self {
         let one = Notifier::new();
         Self {

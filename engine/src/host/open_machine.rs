@@ -17,7 +17,7 @@ pub(crate) enum NewStorage {
     Empty,
     /// A snapshot replaces whatever is in it.
     Replaced,
-    /// It has the state that a split in place has left there.
+    /// The storage has the state that an in-place split has left there.
     Seeded,
 }
 
@@ -71,7 +71,7 @@ impl Opened {
         if storage == NewStorage::Empty
             && let Some(failed) = &self.failed
         {
-            // It may hold commands of another history, which a later start would mistake for this group's.
+            // The storage may hold commands of another history, which the group's next start would mistake for its own.
             return Err(format!("cannot verify that the new group's storage is empty: {failed}"));
         }
         // Storage that cannot be opened may contain anything.
@@ -106,7 +106,8 @@ pub(crate) struct StartPoint {
 }
 
 impl StartPoint {
-    /// That of a new replica whose snapshot, if it starts from any, is recovered once it has its seat.
+    /// The start point of a new replica. If the replica starts from a snapshot, it recovers that snapshot only once it
+    /// has its seat.
     pub(crate) fn of_unseated(opened: &Opened) -> Self {
         Self { former: !opened.has.is_zero(), ..Self::default() }
     }

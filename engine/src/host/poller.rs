@@ -111,7 +111,7 @@ impl FrameSink for Sink {
             self.detector.message(self.now, from, &frame);
             self.detector.released().into_iter().for_each(|frame| self.hand_over(frame));
         } else if self.host.is_banned(from) {
-            // Its host messages pass, so that it finishes its rollback check and then hears of the ban.
+            // The banned peer's host messages still pass, so that it finishes its rollback check and learns of the ban.
             self.host.counters.dropped_fenced.fetch_add(1, Ordering::Relaxed);
         } else if let Some(frame) = self.detector.admit(InFrame { from, lane, frame }) {
             self.hand_over(frame);

@@ -67,7 +67,7 @@ struct Seeder {
     built: Option<BuiltReplica>,
     /// The child's snapshot, once its file is durable.
     saved: Option<SavedSnapshot>,
-    /// It has begun to write that snapshot.
+    /// The seeder has begun to write the child's snapshot.
     has_files: bool,
     /// A blank child was stopped, and must be started again.
     stopped: bool,
@@ -93,15 +93,15 @@ enum Next {
 /// What the host has under the child's ID.
 enum LocalChild {
     Absent,
-    /// It was invited, and has no snapshot yet.
+    /// The child was invited, and has no snapshot yet.
     Blank {
         is_running: bool,
     },
-    /// It stands at the split or later.
+    /// The child has the state as of the split, or a later state.
     Seeded {
         is_running: bool,
     },
-    /// Its replica ID cannot be used here any more. The group's history may be unrelated.
+    /// The child's replica ID cannot be used on this host any more. The group's history may be unrelated.
     Gone,
     /// A group of another origin.
     Foreign,
@@ -268,7 +268,7 @@ impl Seeder {
                     .to_owned())
             }
             LocalChild::Gone => self.drop_part(),
-            // It installed the leader's snapshot before it stopped.
+            // The child installed the leader's snapshot before it stopped.
             LocalChild::Seeded { is_running: false } if self.stopped => self.start_child(Some(Start::Restart)),
             LocalChild::Seeded { is_running: true } if self.stopped && self.child_is_stopping() => {
                 Ok(Next::Poll(JobState::Blocked))

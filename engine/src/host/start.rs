@@ -53,19 +53,20 @@ pub enum Start {
     Restart,
     /// Begins a group's history from this locally durable snapshot, as every member's host does.
     Snapshot(Box<SnapshotRecord>, Fingerprint),
-    /// The same, for a child whose state its parent has put in the storage. The snapshot holds only metadata.
+    /// Like `Snapshot`, for a child whose parent has put the child's state in the storage. The snapshot holds only
+    /// metadata.
     InPlace(Box<SnapshotRecord>, Fingerprint),
     /// Like [`Start::Bootstrap`], with an encoded command as the first entry. It must be the same on every host too.
     Create(Arc<Membership>, Bytes),
 }
 
-/// One replica to start.
+/// A replica to start.
 pub struct StartSpec {
     /// The start mode.
     pub start: Start,
     /// Settings.
     pub config: ReplicaConfig,
-    /// Its state machine, empty.
+    /// The replica's empty state machine.
     pub machine: Box<dyn DynMachine>,
     /// The state machine's type.
     pub machine_type: TypeId,
@@ -473,9 +474,9 @@ impl Starter {
 
     /// Returns the number that identifies this incarnation of a replica in its proposals.
     ///
-    /// It must be unique, or an earlier incarnation's entry could complete a new proposal that was in fact lost. It
-    /// combines the host's seed, which changes on every host start, with a counter. A clock could give two starts the
-    /// same value.
+    /// The number must be unique, or an earlier incarnation's entry could complete a new proposal that was in fact
+    /// lost. The number combines the host's seed, which changes on every host start, with a counter. A clock could give
+    /// two starts the same value.
     fn new_incarnation(&self, seed: u64) -> u64 {
         let count = self.incarnations.fetch_add(1, Ordering::Relaxed);
         mix(seed, count, 1) | 1

@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 pub enum ThreadLayout {
     /// A thread for each worker and one for the sockets.
     Separate,
-    /// One thread polls, steps and applies in turn; the log writer has its own. For few cores.
+    /// One thread polls, steps and applies in turn. The log writer has its own thread. This layout suits few cores.
     Compact,
 }
 
@@ -195,7 +195,7 @@ impl Threads {
         self.stop_writer.store(true, Ordering::SeqCst);
         if let Some(writer) = self.writer.take() {
             let name = writer.handle.thread().name().unwrap_or("longboat").to_owned();
-            // One that has panicked has not sealed the log.
+            // A log writer that has panicked has not sealed the log.
             let has_closed = join(writer, deadline) && self.closed.lock().is_some();
             hung = hung.or((!has_closed).then_some(CloseError::Hung(name)));
         }

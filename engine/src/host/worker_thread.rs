@@ -52,7 +52,7 @@ pub(crate) struct WorkerThread {
     workers: Mutex<Vec<Box<dyn Worker>>>,
     /// Set once nothing reads the sockets, or waiting for them has panicked.
     is_broken: AtomicBool,
-    /// Its apply workers, by index.
+    /// The indexes of the thread's apply workers.
     applies: Range<usize>,
     /// Set if it has both kinds of workers.
     phase: Option<Mutex<Phase>>,
@@ -62,15 +62,15 @@ pub(crate) struct WorkerThread {
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// Where the apply workers are, in relation to the thread of the poller and step workers.
+/// Where the apply workers are, in relation to the step thread, which runs the poller and the step workers.
 enum Phase {
-    /// That thread has them, but is not running them.
+    /// The step thread has the apply workers, but is not running them.
     Stepping,
-    /// That thread is running them. Holds the time at which the watchdog first saw this round.
+    /// The step thread is running the apply workers. Holds the time at which the watchdog first saw this round.
     Applying(Option<Time>),
-    /// They have a thread of their own.
+    /// The apply workers have a thread of their own.
     Detached,
-    /// They wait for that thread to take them back.
+    /// The apply workers wait for the step thread to take them back.
     Returning(Vec<ApplyWorker>),
 }
 
@@ -242,7 +242,7 @@ impl WorkerThread {
         };
         for ended in self.workers.lock().extract_if(.., has_ended) {
             self.is_broken.store(true, Ordering::Relaxed);
-            // These fail the commands of a step worker, and the calls of a poller.
+            // Closing the mailboxes fails a step worker's commands. Dropping a poller fails its calls.
             self.shared.mailboxes.close();
             self.shared.fail_on_panic(|| drop(ended));
         }

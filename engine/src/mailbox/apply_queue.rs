@@ -108,7 +108,7 @@ pub(crate) struct Call {
     pub(crate) begun: u64,
     pub(crate) who: ReplicaKey,
     pub(crate) has_lookup: bool,
-    /// It is in a concurrent lookup, which would become a side lookup.
+    /// The call is a concurrent lookup that can become a side lookup.
     pub(crate) can_step_aside: bool,
 }
 
@@ -117,7 +117,7 @@ pub(crate) struct Call {
 pub(crate) struct Backlog {
     /// Changes whenever the worker finishes a task.
     pub(crate) progress: u64,
-    /// One of its threads is in a state machine.
+    /// One of the worker's threads is in a call to a state machine.
     pub(crate) is_in_call: bool,
     /// The calls that have stalled since it last finished a task.
     pub(crate) stalled_calls: u64,

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// A replica at the moment of its stop.
 #[derive(Debug)]
 pub struct StoppedForDeletion {
-    /// Its last membership.
+    /// The replica's last membership.
     pub state: LastState,
     /// The last index that it handed to apply, and the last in its log.
     pub progress: (Index, Index),
@@ -19,10 +19,10 @@ pub struct StoppedForDeletion {
 pub struct LastState {
     /// The replica.
     pub replica: ReplicaId,
-    /// Its effective membership.
+    /// The replica's effective membership.
     pub membership: Membership,
     /// The members that may have forgotten entries.
     pub fenced: Vec<ReplicaId>,
-    /// Its log may have had a later membership change.
+    /// Whether the replica's log may hold a later membership change.
     pub may_change: bool,
 }

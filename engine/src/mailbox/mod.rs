@@ -47,7 +47,7 @@ pub enum Command {
         shared: Arc<GroupShared>,
         /// Whether it may answer `Busy`, to finish a split or a membership change.
         may_defer: bool,
-        /// Its state at the stop.
+        /// Receives the replica's state at the stop.
         reply: Reply<deletion::StoppedForDeletion>,
     },
     /// Remove the group's data once it is unloaded.
@@ -299,9 +299,9 @@ impl ApplyItem {
 pub enum MachineJob {
     /// Exclusively: a recovery, or a save under its lock.
     Alone,
-    /// It saved a view of it.
+    /// The job saved a view of the state machine.
     SavedView,
-    /// It sent a view of it to a follower.
+    /// The job sent a view of the state machine to a follower.
     Streamed,
 }
 

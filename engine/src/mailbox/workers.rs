@@ -6,7 +6,8 @@ use crate::mailbox::step::WorkerInbox;
 use crate::util::Notifier;
 use std::sync::Arc;
 
-/// One inbox per step worker and per apply worker. Their numbers never change, since groups are assigned by them.
+/// One inbox per step worker and per apply worker. The numbers of workers never change, since they determine each
+/// group's workers.
 pub struct Mailboxes {
     step: Box<[WorkerInbox]>,
     apply: Box<[ApplyInbox]>,

@@ -87,7 +87,7 @@ impl Outbound {
         self.early.expedite(now, host);
     }
 
-    /// The same for one group, until its commit index has reached `through`.
+    /// Like `expedite`, but for one group, until the group's commit index has reached `through`.
     pub(crate) fn expedite_group(&mut self, host: HostId, group: GroupId, through: Index) {
         self.early.expedite_group(host, group, through);
     }

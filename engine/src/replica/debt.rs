@@ -8,8 +8,8 @@ use crate::state::peers::Peer;
 use longboat_raft::{Core, Index, ReplicaId, Time};
 use std::sync::Arc;
 
-/// One voter's part of the debt. It exists from when the voter has committed entries that are not even sent, until it
-/// has been sent them all and writes are not slowed, or until it stops responding or advancing.
+/// One voter's part of the debt. The part begins when committed entries have not even been sent to the voter. It ends
+/// once the voter has been sent all of them and writes are not slowed, or once the voter stops responding or advancing.
 pub(super) struct Debt {
     host: Arc<HostShared>,
     peer: Arc<Peer>,

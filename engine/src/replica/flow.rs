@@ -9,28 +9,28 @@ use longboat_raft::Time;
 pub(crate) struct FlowState {
     /// The log bytes in memory that are charged to the host's budget.
     charged_bytes: usize,
-    /// Its proposals are paused until the disk catches up.
+    /// The replica's proposals are paused until the disk catches up.
     paused: bool,
-    /// It is in the eviction queue.
+    /// The replica is in the eviction queue.
     evictable: bool,
-    /// Its backlog is under review.
+    /// The replica's backlog is under review.
     watched: bool,
-    /// Its core refuses appends.
+    /// The replica's core refuses appends.
     overloaded: bool,
     campaign: Campaign,
-    /// Its campaigns since it last knew a leader.
+    /// The replica's campaigns since it last knew a leader.
     campaigns: u8,
-    /// Its timer is in the queue of idle (true) or of probing (false) replicas.
+    /// The queue that holds the replica's timer: that of idle replicas (true), or of probing replicas (false).
     timer: Option<bool>,
-    /// It is counted as quiesced.
+    /// The replica is counted as quiesced.
     quiesced: bool,
-    /// It is counted as a leader.
+    /// The replica is counted as a leader.
     leads: bool,
-    /// It has published the index through which it must apply to be caught up.
+    /// The replica has published the index through which it must apply to be caught up.
     knows_catch_up: bool,
-    /// Its proposals wait for a turn, because a voter is catching up.
+    /// The replica's proposals wait for a turn, because a voter is catching up.
     pub(super) awaits_turn: bool,
-    /// That turn has come, and the client queue has not used it yet.
+    /// The replica's turn has come, and the client queue has not used it yet.
     pub(super) has_turn: bool,
     pub(super) spill: Option<Box<Spill>>,
 }
@@ -40,7 +40,7 @@ pub(crate) struct FlowState {
 pub(crate) enum Campaign {
     #[default]
     None,
-    /// Its campaign will probably fail.
+    /// The replica's campaign will probably fail.
     Deferred,
     Queued,
     /// A request waits for its leader.

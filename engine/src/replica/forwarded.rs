@@ -1,9 +1,9 @@
 //! Detects and fails forwarded proposals that were lost.
 //!
-//! A proposal is forwarded once per term. If it is lost while the leader stays in office, no entry of a later term reveals that.
-//! One that the transport rejects fails immediately. For the others, the replica asks whether they are in the leader's
-//! log, once per election timeout after forwarding the oldest. The Raft crate's `forwards` module explains why the
-//! answer is exact. Nothing is sent while proposals complete in time.
+//! A proposal is forwarded once per term. If it is lost while the leader stays in office, no entry of a later term
+//! reveals the loss. A proposal that the transport rejects fails immediately. For the other proposals, the replica asks
+//! whether they are in the leader's log, once per election timeout after forwarding the oldest. The Raft crate's
+//! `forwards` module explains why the answer is exact. Nothing is sent while proposals complete in time.
 //!
 //! Invariants: a proposal reported as lost is never applied. An answer is used only after the log through its end index
 //! has been handed to apply.

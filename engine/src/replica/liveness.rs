@@ -147,19 +147,19 @@ pub(crate) struct LivenessEntry {
     pub(crate) roles: PeerRoles,
 }
 
-/// Such a replica's relation to one peer.
+/// The relation of a delegated or quiesced replica to one peer host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerRole {
-    /// It leads this member, which is `lagging` if it was omitted without being known to have stopped.
+    /// The replica leads this member. The member is `lagging` if it was omitted without being known to have stopped.
     Leads { member: ReplicaId, lagging: bool },
-    /// It leads, and the member there has stopped.
+    /// The replica leads, and the member on the peer has stopped.
     Misses,
-    /// It follows the leader there.
+    /// The replica follows the leader on the peer.
     Follows,
 }
 
 impl LivenessEntry {
-    /// Its contribution to the sums for `host`.
+    /// The replica's contribution to the heartbeat sums for `host`.
     pub(crate) fn summary_for(&self, host: HostId) -> Option<(Side, QuiescedGroup)> {
         self.roles.iter().find(|t| t.0 == host).and_then(|t| self.told(t.1))
     }

@@ -87,10 +87,10 @@ pub struct Replica {
     retention: LogRetention,
     pub(crate) flow: FlowState,
     paced: Option<Box<PacedMembers>>,
-    /// Its slot in the worker's table, set when it is loaded.
+    /// The replica's slot in the worker's table, set when the replica is loaded.
     at: SlotRef,
     sending: OutgoingSnapshots,
-    /// Its entry in the liveness index.
+    /// The replica's entry in the liveness index.
     pub(crate) liveness: Option<Box<LivenessEntry>>,
     /// The version of the peer suspicions that the core knows.
     suspicions: u64,
@@ -131,7 +131,7 @@ impl Replica {
     /// Gives the replica its slot, and queues the recovery that must precede its first apply.
     pub(crate) fn load(&mut self, cx: &mut StepContext, at: SlotRef) {
         self.at = at;
-        // Its followers expect a commit index within two heartbeat intervals.
+        // The replica's followers expect a commit index within two heartbeat intervals.
         cx.outbound.limit_commit_delay(self.heartbeat_nanos() / 2);
         if let Some(meta) = self.cold.get_mut().and_then(|s| s.recover_first.take()) {
             self.core.recover_first();

@@ -25,7 +25,7 @@ struct Holds {
     last_number: u64,
     /// The target of a compaction that a hold has postponed.
     postponed: Option<Index>,
-    /// That hold was for a follower that is behind.
+    /// The hold that postponed the compaction was for a lagging follower.
     awaits_follower: bool,
 }
 

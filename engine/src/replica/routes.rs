@@ -12,7 +12,7 @@ const ROUTES_MAX: usize = 256;
 
 /// Why a message must not reach the core.
 pub(crate) enum Rejection {
-    /// It is for another replica, or its sender is known on another host.
+    /// The message is for another replica, or its sender is known to be on another host.
     Misdirected,
     Fenced,
 }

@@ -272,7 +272,7 @@ impl Replica {
         let peer = view.peer(host);
         let host_stands_for_it = match outage {
             None => progress.is_delegated() || self.core.is_quiesced(),
-            // Its delegation may have ended since its host's last heartbeat.
+            // The member's delegation may have ended since its host's last heartbeat.
             Some(FollowerState::Unreachable | FollowerState::NoAddress) => {
                 peer.is_suspected && !self.core.is_gone(replica)
             }

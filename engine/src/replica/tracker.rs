@@ -89,7 +89,7 @@ struct Forwarded {
     kept: Option<Kept>,
     /// The kept bytes of all chunks forwarded before this one, counted from an arbitrary start.
     kept_before: usize,
-    /// It was also forwarded in an earlier term.
+    /// The chunk was also forwarded in an earlier term.
     is_repeat: bool,
 }
 

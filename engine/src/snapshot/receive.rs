@@ -52,7 +52,7 @@ impl From<ChunkOutcome> for Reply {
     }
 }
 
-/// One stream that this host receives.
+/// A snapshot stream that this host receives.
 #[derive(Debug)]
 struct Receive {
     /// The sender. Chunks from other hosts do not belong to the stream, whatever their stream ID.

@@ -36,7 +36,8 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
 /// The time without progress after which a transfer is abandoned.
 pub(crate) const STALL_NANOS: u64 = 30_000_000_000;
-/// The same for a receiver that reports a stalled disk, while other followers wait. A brief stall costs no transfer.
+/// The time without progress after which a transfer is abandoned if its receiver reports a stalled disk and other
+/// followers wait. A brief stall ends no transfer.
 const HUNG_DISK_NANOS: u64 = 5_000_000_000;
 /// The minimum and maximum time without progress before chunks in flight are resent.
 const RESEND_NANOS: u64 = 1_000_000_000;

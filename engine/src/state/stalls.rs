@@ -49,16 +49,17 @@ impl Stalled {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StalledMachine {
-    /// Its group.
+    /// The state machine's group.
     pub group: GroupId,
-    /// Its replica.
+    /// The state machine's replica.
     pub replica: ReplicaId,
     /// When the call was first observed.
     pub since: Time,
     /// Whether the stall is isolated: the worker's other groups continue on a spare thread. If no spare is left, they
     /// wait.
     pub isolated: bool,
-    /// It stalled while saving, recovering or streaming, which affects only other snapshot jobs.
+    /// Whether the state machine stalled while saving, recovering or streaming. Such a stall affects only other
+    /// snapshot jobs.
     pub in_snapshot: bool,
 }
 

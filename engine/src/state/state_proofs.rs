@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 /// An application that sets `snapshot_entries` to this or more means that it wants no snapshots.
 const NEVER_ENTRIES: u64 = 1_000_000_000;
 
-/// One proof per factory. A type proves nothing, since it may wrap several state machines.
+/// The proof of each factory. Proofs are not kept by type, since one type may wrap several state machines.
 #[derive(Debug, Default)]
 pub(crate) struct StateProofs(Mutex<AHashMap<String, StateProof>>);
 

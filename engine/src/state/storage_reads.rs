@@ -1,8 +1,8 @@
 //! The reads that lookups have in progress in their storage, for the stores that report them.
 //!
-//! They tell a lookup that waits for a hung disk from a lookup that is merely long. `net::health` samples them, so a read
-//! takes no lock and reads no clock. One read can step over millions of deleted rows, so its thread's CPU time counts as
-//! progress too.
+//! The reports distinguish a lookup that waits for a stalled disk from a lookup that is merely long. `net::health`
+//! samples the reads, so a read takes no lock and reads no clock. A single read can step over millions of deleted rows,
+//! so its thread's CPU time counts as progress too.
 
 use longboat_io::platform::{cpu_nanos, thread_cpu_clock};
 use longboat_raft::GroupId;

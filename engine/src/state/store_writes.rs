@@ -1,6 +1,7 @@
 //! The writes of a store that the host's state machines share, for the stores that report them.
 //!
-//! Such a store may buffer commands, so no single state machine shows that it has stalled. `net::health` samples the writes.
+//! A shared store may buffer commands, so no single state machine shows that the store has stalled. `net::health`
+//! samples the writes.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;

@@ -8,7 +8,7 @@ use std::fmt;
 
 /// How well a host can serve.
 ///
-/// It serializes as `{"state": "degraded", "cause": "slow_disk"}`. A fit host has no cause.
+/// The health serializes as `{"state": "degraded", "cause": "slow_disk"}`. A fit host has no cause.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(into = "Fields", try_from = "Fields")]
 #[non_exhaustive]
@@ -16,30 +16,30 @@ pub enum HostHealth {
     /// Nothing is known to be wrong.
     #[default]
     Fit,
-    /// It replicates and answers, but should not lead.
+    /// The host replicates and answers, but should not lead.
     Degraded(HealthCause),
-    /// It cannot be relied on to replicate.
+    /// The host cannot be relied on to replicate.
     Unfit(HealthCause),
 }
 
 named_enum! {
     /// Why a host is not fit.
     HealthCause {
-        /// It is being drained.
+        /// The host is being drained.
         Draining = "draining",
-        /// Its free disk space is below the reserve. Below half of the reserve it is unfit.
+        /// The host's free disk space is below the reserve. Below half of the reserve, the host is unfit.
         LowDiskSpace = "low_disk_space",
-        /// Its log syncs take much longer than those of its peers.
+        /// The host's log syncs take much longer than its peers' syncs.
         SlowDisk = "slow_disk",
         /// A log write does not complete. The host stays degraded for a while afterwards.
         DiskStalled = "disk_stalled",
         /// A worker thread makes no progress. The host stays degraded for a while afterwards.
         WorkerStalled = "worker_stalled",
-        /// The observing host hears nothing from it.
+        /// The observing host hears nothing from the host.
         Unreachable = "unreachable",
-        /// It does not keep up with the observing host's leaders.
+        /// The host does not keep up with the observing host's leaders.
         Lagging = "lagging",
-        /// It has stopped serving.
+        /// The host has stopped serving.
         Failed = "failed",
         /// A call in its snapshot directory does not return, or did not a moment ago. Its log may still work.
         SnapshotsStalled = "snapshots_stalled",

@@ -14,7 +14,7 @@ use longboat_raft::{GroupId, HostId, Index, ReplicaId, ReplicaKind, Term};
 use serde::{Serialize, Serializer};
 use std::time::Duration;
 
-/// One row about a local replica. IDs, terms and indexes serialize as numbers.
+/// A one-row summary of a local replica. IDs, terms and indexes serialize as numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct GroupSummary {
@@ -143,19 +143,19 @@ pub(crate) use named_enum;
 named_enum! {
     /// What a local replica is doing.
     ReplicaRole {
-        /// It leads its group.
+        /// The replica leads its group.
         Leader = "leader",
-        /// It is a voter that follows a leader or waits for one.
+        /// The replica is a voter that follows a leader or waits for a leader.
         Follower = "follower",
-        /// It asks for votes or pre-votes.
+        /// The replica asks for votes or pre-votes.
         Candidate = "candidate",
-        /// It is a non-voting member.
+        /// The replica is a non-voting member.
         NonVoting = "non_voting",
-        /// It is a witness.
+        /// The replica is a witness.
         Witness = "witness",
-        /// It was started to join, and is not a member as far as it knows.
+        /// The replica was started to join, and is not a member as far as it knows.
         Joining = "joining",
-        /// It is not running. If it did not stop on request, it has a problem that says why.
+        /// The replica is not running. Unless it stopped on request, it reports a problem that says why.
         Stopped = "stopped",
     }
 }
@@ -163,21 +163,21 @@ named_enum! {
 named_enum! {
     /// How replication to a member is going.
     FollowerState {
-        /// It receives entries as they are appended, or has all of them.
+        /// The member receives entries as they are appended, or has all entries.
         Replicating = "replicating",
         /// The leader is looking for the last entry that their logs share.
         Probing = "probing",
-        /// It is being sent a snapshot.
+        /// The member is being sent a snapshot.
         Snapshot = "snapshot",
-        /// Its host is reachable, but it has never answered this leader.
+        /// The member's host is reachable, but the member has never answered this leader.
         NotStarted = "not_started",
-        /// Its host is reachable, but does not run it.
+        /// The member's host is reachable, but does not run the member.
         Stopped = "stopped",
-        /// It or its host does not respond.
+        /// The member or its host does not respond.
         Unreachable = "unreachable",
         /// No address is known for its host.
         NoAddress = "no_address",
-        /// Its host has lost the data directory that held it, so its messages are ignored.
+        /// The member's host has lost the data directory that held the member, so the member's messages are ignored.
         Fenced = "fenced",
     }
 }

@@ -156,7 +156,7 @@ pub struct Diagnosis {
     /// The other member that it concerns, if it concerns one.
     #[serde(serialize_with = "optional_number")]
     pub member: Option<ReplicaId>,
-    /// That member's host.
+    /// The host of `member`.
     #[serde(serialize_with = "optional_number")]
     pub host: Option<HostId>,
     /// What is wrong, with the IDs and values. It may quote a state machine's or a peer's error.

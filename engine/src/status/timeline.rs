@@ -44,11 +44,11 @@ impl TryFrom<String> for TimelineId {
 named_enum! {
     /// Whether a host's timeline lets it serve.
     TimelineState {
-        /// It serves with the hosts of its timeline.
+        /// The host serves together with the other hosts of its timeline.
         Serving = "serving",
-        /// An earlier release has restored it offline, and has not finished that. It does not serve.
+        /// An earlier release has begun to restore the host offline, and has not finished. The host does not serve.
         Waiting = "waiting",
-        /// It has missed a restore, and has stopped serving.
+        /// The host has missed a restore, and has stopped serving.
         Replaced = "replaced",
     }
 }

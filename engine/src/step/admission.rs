@@ -44,7 +44,7 @@ struct Watch {
     since: Time,
     /// The replica's finished requests at `since`.
     finished: u32,
-    /// Its unfinished requests at the last review, or zero.
+    /// The replica's unfinished requests at the last review, or zero.
     unfinished: usize,
     /// The moving average of the requests that it finishes per `backlog_nanos_max`.
     capacity: Option<f32>,

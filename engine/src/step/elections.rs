@@ -23,7 +23,7 @@ use std::collections::VecDeque;
 const ELECTIONS_MAX: usize = 512;
 /// A permit lasts for the election timeout divided by this.
 const PERMITS_PER_TIMEOUT: u64 = 4;
-/// One in this many permits goes to a replica without a waiting request, if there is one.
+/// One in this many permits goes to a replica without a waiting request, if such a replica is queued.
 const TURNS: u32 = 4;
 /// The campaigns in a row after which a replica is deferred. Split votes rarely take as many.
 const CAMPAIGNS_MAX: u8 = 3;
@@ -45,7 +45,7 @@ pub(super) struct Elections {
 }
 
 impl Elections {
-    /// One of `workers` equal shares of the host's bound.
+    /// Creates a step worker's queues. Each of the `workers` gets an equal share of the host's permits.
     pub(super) fn new(workers: usize) -> Self {
         let (urgent, waiting, deferred, running) = Default::default();
         let permits = ELECTIONS_MAX.div_ceil(workers);
@@ -71,7 +71,7 @@ impl Elections {
         }
         let has_quorum = may_reach_quorum(peers, replica);
         if !has_quorum {
-            // These failures will say nothing once its quorum is back.
+            // The replica's failed campaigns will mean nothing once its quorum is back.
             replica.flow.forget_campaigns();
         }
         let (wanted, queue) = if !has_quorum || replica.flow.campaigns() >= CAMPAIGNS_MAX {
@@ -179,7 +179,7 @@ impl Elections {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Step {
     Start,
-    /// Its quorum's hosts may have become suspected while it waited.
+    /// Start only if a quorum may be reachable. Its hosts may have become suspected while the replica waited.
     StartIfReachable,
     Requeue,
 }

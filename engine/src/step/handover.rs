@@ -61,7 +61,7 @@ struct Attempt {
 /// The peers to which a host in its current health gives leaders.
 struct Targets {
     fit: Vec<HostId>,
-    /// Those that take a leader only if its group has no fit host.
+    /// The peers that take a leader only if its group has no fit host.
     reluctant: Vec<HostId>,
 }
 

@@ -27,8 +27,8 @@ const MILLI: u64 = 1_000_000;
 /// Why a replica is woken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WakeReason {
-    /// Its leader's host is suspected. If that is reachable again before this replica's turn, it stays quiesced; the
-    /// next heartbeat sums find any that differ.
+    /// The leader's host is suspected. If that host is reachable again before this replica's turn, the replica stays
+    /// quiesced. The next heartbeat sums find any replicas whose state differs.
     Suspected(HostId),
     /// The leader's host has restarted, so that replica no longer leads.
     Restarted(HostId),

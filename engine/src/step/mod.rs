@@ -69,7 +69,7 @@ const COMMANDS_PER_ROUND: usize = 512;
 const DRAINS_PER_ROUND: usize = 1024;
 const DRAINS_PER_ROUND_BEHIND: usize = 64;
 
-/// One step worker.
+/// A step worker.
 pub struct StepWorker {
     index: usize,
     host: Arc<HostShared>,

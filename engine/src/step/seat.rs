@@ -9,7 +9,7 @@ impl StepWorker {
     /// Does what the start of a new replica has left out.
     pub(super) fn seat(&mut self, slot: u32, snapshot: Option<SnapshotRecord>) {
         self.table.seat(slot);
-        // Its peers may have been told that it does not run.
+        // The replica's peers may have been told that it is not running.
         self.host.peers.count_start();
         let replica = self.table.replica(slot);
         let recover = snapshot.as_ref().map(|record| record.meta.clone());

@@ -35,7 +35,7 @@ const STUCK_NANOS: u64 = 10_000_000_000;
 pub(super) struct Checked {
     /// The replica was active since the last check.
     pub(super) is_stale: bool,
-    /// Its most serious problem in the last check, and the number of checks before that had the same.
+    /// The replica's most serious problem in the last check, and the number of earlier checks that found it too.
     problem: Option<Problem>,
     repeats: u8,
 }
@@ -47,7 +47,7 @@ pub(super) struct HealthCheck {
     /// The next slot of the check in progress.
     cursor: u32,
     examined: u64,
-    /// Some replica has a problem, whether it has lasted or not.
+    /// At least one replica has a problem, whether or not the problem has lasted.
     found_any: bool,
     counts: ProblemCounts,
     /// For each problem, the repeats and slot of the replica that has had it for the shortest time.

@@ -27,7 +27,7 @@ pub(super) struct ReplicaTable {
     /// The replicas that wait for their seat. They are not in `by_group`, so no message reaches them.
     unseated: AHashMap<GroupId, u32>,
     active: Vec<u32>,
-    /// Some replica was active since [`ReplicaTable::take_stale`].
+    /// At least one replica was active since [`ReplicaTable::take_stale`].
     has_stale: bool,
 }
 

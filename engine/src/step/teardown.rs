@@ -67,7 +67,7 @@ impl Teardown {
             }
         }
         cx.io.host.events.emit(HostEvent::Replica { group, replica, what: ReplicaEvent::Stopped });
-        // Its deletion was refused if its state machine was stalled.
+        // The replica's deletion was refused if its state machine was stalled.
         let host = &cx.io.host;
         let is_deleted =
             host.factories.record_of(group, replica).is_some_and(|managed| managed.deleting == Some(epoch));

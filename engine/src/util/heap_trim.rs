@@ -41,7 +41,7 @@ pub(crate) struct HeapTrim {
     seen: u64,
     /// How many of them an earlier trim has covered.
     done_for: u64,
-    /// The same two counts for removals.
+    /// Like `seen` and `done_for`, but for removals.
     removals_seen: u64,
     removals_done: u64,
     /// The least resident memory since the last trim for the memory limit.

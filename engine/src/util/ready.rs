@@ -16,7 +16,7 @@ use std::hash::Hash;
 pub struct SlotRef {
     /// The slot.
     pub slot: u32,
-    /// Its generation when the replica was loaded.
+    /// The slot's generation when the replica was loaded.
     pub generation: u32,
 }
 

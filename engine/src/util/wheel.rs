@@ -14,7 +14,7 @@ const TICK_NANOS: u64 = 1_000_000;
 const BUCKETS: usize = 4096;
 /// The capacity that an emptied bucket keeps. With more, the wheel would stay at its peak size after groups quiesce.
 const CAPACITY_KEPT: usize = 4;
-/// The same for the list of due entries.
+/// The capacity that the emptied list of due entries keeps.
 const DUE_KEPT: usize = 1024;
 
 #[derive(Clone, Copy, Debug)]

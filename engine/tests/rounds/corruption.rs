@@ -124,7 +124,7 @@ fn a_host_failure_is_reported_before_the_quarantine_that_preceded_it() {
     }
 }
 
-/// Its vote and its possibly uncommitted entries are rewritten, so that their segment can be reused.
+/// The replica's vote and its possibly uncommitted entries are rewritten, so that their segment can be reused.
 #[test]
 fn replica_stopped_by_a_protocol_violation_does_not_pin_the_journal() {
     let dir = TempDir::new().unwrap();

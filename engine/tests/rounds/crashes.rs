@@ -125,7 +125,7 @@ fn two_kept_snapshots_survive_a_crash_at_every_step() {
     crash_at_every_step(2);
 }
 
-/// The same test with the production store on the real file system, which is stopped between any two changes.
+/// Uses the production store on the real file system, which is stopped between any two changes.
 #[test]
 fn snapshot_survives_a_crash_at_every_step_on_a_real_disk_with_rocksdb() {
     let mut changes = 0;

@@ -58,7 +58,7 @@ impl StateMachine for List {
     }
 }
 
-/// The same list as a concurrent state machine, which can be read and saved during applies.
+/// A list as a concurrent state machine, which can be read and saved during applies.
 #[derive(Debug, Default)]
 pub struct Open(Vec<u64>);
 

@@ -135,7 +135,7 @@ impl Transport for Wire {
     fn close(&self) {}
 }
 
-/// One of the hosts.
+/// One of the three hosts.
 pub struct One {
     pub host: Host<SharedLog>,
     pub jobs: Arc<Jobs>,

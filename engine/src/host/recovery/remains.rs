@@ -47,7 +47,8 @@ impl StoppedState<'_> {
         }
     }
 
-    /// Its log from the first run with an entry after `index`, in batches. It ends at a run that cannot be read.
+    /// Returns the replica's log in batches, from the first run with an entry after `index`. The iterator ends at a run
+    /// that cannot be read.
     pub fn log_after(&self, index: Index) -> impl Iterator<Item = Vec<Run>> {
         let (state, mut read) = (&self.state, index.max(self.state.start.index));
         std::iter::from_fn(move || {

@@ -106,7 +106,7 @@ impl Replay<'_> {
         }
         let mut machine = self.machine.lock();
         let (kind, storage) = (machine.kind(), machine.storage());
-        // One past the log, so that the file replaces no other.
+        // The snapshot's index is one past the log, so that its file replaces no other file.
         let index = storage.map_or(applied, |storage| storage.applied.max(applied)).next();
         let content = if kind == MachineKind::OnDisk { Content::Metadata } else { Content::Full };
         if kind == MachineKind::OnDisk {

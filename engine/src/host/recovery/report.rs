@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 /// What a surviving replica has of its group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaLog {
-    /// Its host.
+    /// The replica's host.
     pub host: HostId,
-    /// Its ID.
+    /// The replica's ID.
     pub replica: ReplicaId,
-    /// Its epoch.
+    /// The replica's epoch.
     pub epoch: GroupEpoch,
     /// The fingerprint of its origin, or zero.
     pub origin: u64,
@@ -24,7 +24,7 @@ pub struct ReplicaLog {
     pub last: (Term, Index),
     /// The start of its log, and the first entry of each later term. Empty if the log cannot be read.
     pub terms: Vec<(Term, Index)>,
-    /// Its commit index.
+    /// The replica's commit index.
     pub commit: Index,
     /// The membership of its snapshot, then the one after each later change, committed or not. Empty if it is joining.
     pub memberships: Vec<Membership>,
@@ -80,7 +80,8 @@ impl Starter {
         }
     }
 
-    /// The lineage of a running replica that has its state. Otherwise that in its snapshot, if it is readable. Blocks.
+    /// The lineage of a running replica that has its state. Otherwise the lineage in the replica's snapshot, if the
+    /// snapshot is readable. Blocks.
     pub fn known_lineage(&self, group: GroupId) -> Lineage {
         let read = |replica, index| self.snapshots.store().open(group, replica, index).ok()?.lineage().ok();
         let Some(running) = self.host.group(group) else {
@@ -88,7 +89,7 @@ impl Starter {
             let lineage = stored.and_then(|state| read(state.bootstrap.replica, state.snapshot?.meta.pos.index));
             return lineage.unwrap_or_default();
         };
-        // It may be loading that snapshot, or waiting for another group's keys.
+        // The replica may still be loading its newest snapshot, or waiting for another group's keys.
         let unapplied = Some(running.published.snapshot()).filter(|index| *index > running.published.applied());
         unapplied.and_then(|index| read(running.replica, index)).unwrap_or_else(|| running.lineage())
     }

@@ -1,7 +1,8 @@
 //! Fences a restarted peer until it confirms that its store was not rolled back (see `state::peers::incarnations`).
 //!
-//! Its frames are held meanwhile instead of dropped. The confirmation is imminent, and unlike a vote or an
-//! acknowledgement, a forwarded proposal is never resent, so its client would time out. Raft tolerates the delay.
+//! Meanwhile the peer's frames are held instead of dropped. The confirmation is imminent, and Raft tolerates the delay.
+//! Unlike a vote or an acknowledgement, a forwarded proposal is never resent, so dropping it would make its client time
+//! out.
 //!
 //! Invariants: held frames are delivered in order, and only after the incarnation that sent them has passed the check.
 //! They are bounded per host; the excess is dropped.

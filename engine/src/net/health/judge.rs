@@ -184,11 +184,11 @@ impl Judge {
         if self.disk.nanos >= DISK_STALL_NANOS_MIN.max(timeout / 4 * DISK_STALL_QUARTERS).max(usual_nanos) {
             return Some(HealthCause::DiskStalled);
         }
-        // One stalled call concerns only its group, since a spare thread takes over within this time.
+        // A single stalled call affects only its group, since a spare thread takes over within this time.
         let call_limit = worker_limit.max(2 * sample.apply_stall_nanos);
         let apply_has_stalled = |(worker, backlog): (&Waiting, &Option<Backlog>)| {
             backlog.is_some_and(|backlog| {
-                // Those calls count in full, even if the samples have missed some of that time.
+                // Stalled calls count in full, even if the samples have missed some of their time.
                 let nanos = worker.nanos.max(backlog.stalled_calls * sample.apply_stall_nanos);
                 nanos >= if backlog.is_in_call { call_limit } else { worker_limit }
             })

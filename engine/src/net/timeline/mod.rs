@@ -310,7 +310,7 @@ impl Gatekeeper {
             return Some(Change::Record(precedence::adopt(host, store, theirs)));
         }
         let (peer, said) = precedence::successor(host, &self.statement(), &self.rivals())?;
-        // It stops at once, also with a full disk. The peers tell it again after a restart.
+        // The host stops at once, even if its disk is full. After a restart, its peers tell it again.
         self.host.halt(&problems::replaced(host, (peer, said)).to_string());
         self.successor = Some((peer, said.clone()));
         self.recording_until = Some(now.plus_nanos(RECORDING_NANOS));

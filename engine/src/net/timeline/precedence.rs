@@ -59,8 +59,9 @@ pub(super) fn serve_together(own: &Notice, theirs: &Notice) -> bool {
 
 /// Whether a settled host gives way to another timeline, whose plan names it.
 ///
-/// It does if a majority of its own plan's hosts are there. Otherwise a majority of the other plan's must be. Then the
-/// timeline that hosts have moved to prevails, or else one whose plan names all hosts of the other, or else neither.
+/// The host gives way if a majority of its own plan's hosts are on the other timeline. Otherwise a majority of the
+/// other plan's hosts must be on the other timeline. In that case the timeline that hosts have moved to prevails.
+/// Failing that, a timeline prevails if its plan names all hosts of the other plan. Failing that, neither prevails.
 fn gives_way(host: HostId, own: &Record, theirs: &Record, heard: &Heard<'_>) -> bool {
     let on = |timeline: Option<TimelineId>| {
         let alike = heard.iter().filter(move |(_, said)| said.timeline() == timeline);

@@ -83,7 +83,7 @@ impl ChangeState {
                 true => ChangeOutcome::InEffect,
                 // Log matching: another term at its index means that it can never commit.
                 false if run.first() <= index => ChangeOutcome::Dropped,
-                // Its index was skipped without being handed to apply.
+                // The change's index was skipped without being handed to apply.
                 false => ChangeOutcome::Unknown,
             },
             // Terms never decrease along the log, so it cannot follow a later term.

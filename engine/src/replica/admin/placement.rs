@@ -22,7 +22,7 @@ impl Replica {
         if let Some((&replica, member)) = placed().find(|(id, member)| will_vote(*id) && !knows(member.host)) {
             return Err(ChangeError::UnknownHost { replica, host: member.host });
         }
-        // Such a replica may be unable to join, and removing its data retires its ID.
+        // A replica with another origin may be unable to join, and removing its data retires its ID.
         if let Some((&replica, member)) = placed().find(|(id, member)| self.has_other_origin(**id, member.host)) {
             return Err(ChangeError::HostOccupied { replica, host: member.host });
         }

@@ -23,7 +23,7 @@ enum Step {
     Asked(u64, Time),
     /// Inspect the membership once this index is handed to apply.
     Look(Index),
-    /// Its change is proposed.
+    /// The membership change has been proposed.
     Proposed(ChangeState),
     /// The leader refused the change for a transient reason. The next attempt follows a pause.
     Refused,
@@ -72,7 +72,7 @@ fn judge(what: &Replacement, m: &Membership) -> Decision {
             (false, _) if m.removed.contains(&old) => Decision::Done,
             // The old one votes in the outgoing half only: the joint configuration is about to be left.
             (true, false) if m.outgoing.contains(&old) => Decision::UnderWay,
-            // It was demoted to a non-voting member, and no removal is pending.
+            // The old replica was demoted to a non-voting member, and no removal is pending.
             (true, false) => Decision::Refused(ChangeError::NotAVoter(old)),
             _ => Decision::Refused(ChangeError::Exists(new)),
         };
@@ -141,8 +141,9 @@ impl Replace {
         if is_done(&self.what, current) {
             return self.reply.resolve(Ok(replica.changed()));
         }
-        // It has missed the last changes, so its host asks the group. Should that fail, a joint configuration implies
-        // the result. The ID of the leaving change is unknown, and the older one only fails a conditional change.
+        // This replica has missed the last changes, so its host asks the group. If the host gets no result, a joint
+        // configuration implies the result. The ID of the change that left the joint configuration is unknown.
+        // Reporting the older ID can only make a conditional change fail.
         let left = current.is_joint().then(|| current.after(&ConfigChange::leave_joint(), current.change_id));
         let known = left.filter(|left| is_done(&self.what, left));
         let known = known.map(|left| Changed { change_id: left.change_id, membership: Arc::new(left) });

@@ -145,7 +145,7 @@ impl Replica {
         let start = self.core.start().index.max(cheap);
         let mut others = members.replicas().filter(|id| *id != self.config.replica);
         if self.core.role() != Role::Leader {
-            // It may lead by the time that the member returns.
+            // This replica may lead by the time that the member returns.
             return others
                 .any(|id| members.host_of(id).is_some_and(|on| host.health_of(on).is_unfit()))
                 .then_some(start);

@@ -78,7 +78,7 @@ impl SnapshotState {
         self.recorded
     }
 
-    /// That index, if the snapshot is still the newest and has an intact file. Otherwise zero.
+    /// The `recorded` index, if that snapshot is still the newest and has an intact file. Otherwise zero.
     pub(super) fn recorded_file(&self) -> Index {
         let has_file = self.intact().is_some_and(|s| s.bytes > 0 && s.meta.pos.index == self.recorded);
         if has_file { self.recorded } else { Index::ZERO }
@@ -183,7 +183,7 @@ impl SnapshotState {
     /// Makes the replica's own snapshot the newest.
     pub(super) fn saved(&mut self, record: SnapshotRecord, log_bytes: u64) {
         if self.is_idle() {
-            // It may be older than its request.
+            // The snapshot may be older than its request.
             self.last_request = self.last_request.min(record.meta.pos.index);
         }
         self.set_newest(record);

@@ -15,7 +15,8 @@ use longboat_rsm::snapshot::SavedSnapshot;
 use longboat_rsm::{Pending, RequestError};
 use std::sync::Arc;
 
-/// One of this many waiting snapshots has an awaited sync. That bounds their files, and the log that they hold.
+/// After this many waiting snapshots in a row with unawaited syncs, the next sync is awaited. This bounds the files of
+/// waiting snapshots, and the log that they retain.
 const UNAWAITED_MAX: usize = 64;
 
 /// A snapshot that waits for a sync.

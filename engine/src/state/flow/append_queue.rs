@@ -71,7 +71,7 @@ impl AppendQueue {
     /// Whether the group, which has `unsent` entries, may read some. It stays queued until it sends them or leaves.
     pub(crate) fn admit_read(&mut self, position: &mut Position, unsent: u64) -> bool {
         if position.sender.is_some() {
-            // Its entries were evicted while it waited.
+            // The group's entries were evicted while the group waited.
             self.leave(position);
         }
         let key = position.reader.unwrap_or_else(|| {

@@ -3,10 +3,11 @@
 //!
 //! As in BBR, the window is the measured delivery rate times a *horizon*: twice the latency plus `QUEUE_NANOS`. While
 //! acknowledgements return within the horizon the rate can only rise, so the window at least doubles per round trip.
-//! Both estimates come from Raft's own acknowledgements, so they include the peer's disk and need nothing on the wire.
+//! The estimates of rate and latency come from Raft's own acknowledgements, so they include the peer's disk and need
+//! nothing on the wire.
 //!
-//! A full window hides the latency behind its own queue. So one that stays full is drained now and then, and the next
-//! append measures the latency again.
+//! A full window hides the latency behind its own queue. So a window that stays full is drained now and then, and the
+//! next append measures the latency again.
 //!
 //! Invariant: an empty window has room. Since the bulk lane delivers in order, an acknowledgement also frees all
 //! earlier appends, whatever their group.
@@ -39,7 +40,7 @@ struct InFlight {
     sent_at: Time,
     /// The window's `delivered` when it was sent.
     delivered: Delivered,
-    /// It was the first append after a drain.
+    /// This append was the first after a drain.
     measures_latency: bool,
 }
 
@@ -166,7 +167,7 @@ impl AppendWindow {
     fn measure_latency(&mut self, now: Time, append: &InFlight) {
         let transmission = scale(append.bytes, NANOS_PER_S, self.rate());
         let latency = now.nanos_since(append.sent_at).saturating_sub(transmission);
-        // One measurement may be far off, so the change is bounded.
+        // A single measurement may be far off, so the change of the estimate is bounded.
         self.latency_nanos = Some(latency.clamp(self.latency_nanos.unwrap_or(0) / 2, 2 * self.horizon_nanos()));
         self.drained_at = append.sent_at;
     }

@@ -18,10 +18,10 @@ const NANOS_PER_MILLI: u64 = 1_000_000;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PeerHealth {
     reported: HostHealth,
-    /// Its stalled step workers. The duration is rounded down to an election timeout of a replica here.
+    /// The peer's stalled step workers. The duration is rounded down to the election timeout of a local replica.
     stalled: StalledWorkers,
     is_lagging: bool,
-    /// Its sync latency, or 0 if that is unknown, and the age of its oldest pending write, as of its last heartbeat.
+    /// The peer's sync latency (0 if unknown) and the age of its oldest pending write, as of its last heartbeat.
     sync_nanos: u64,
     writing_nanos: u64,
     /// As of its last heartbeat, it hears nothing from this host.

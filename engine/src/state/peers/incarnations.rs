@@ -1,6 +1,6 @@
 //! The incarnations of this host's store, which reveal a data directory restored from an older copy.
 //!
-//! Such a copy has the right store ID but has lost votes and acknowledgements. Peers detect that as follows:
+//! An older copy has the right store ID but has lost votes and acknowledgements. Peers detect the copy as follows:
 //!
 //! - Each open of the directory gets an increasing number, the *incarnation*. Before any peer sees it, it is persisted
 //!   in the file `openings` with the journal's position (`place`).

@@ -31,7 +31,7 @@ const BANNED: &str = "`longboat cluster recover` has declared this host lost, an
 pub struct EpochOrder {
     /// The group.
     pub group: GroupId,
-    /// Its new epoch.
+    /// The group's new epoch.
     pub epoch: GroupEpoch,
     /// The host of the replica.
     pub host: HostId,
@@ -80,7 +80,7 @@ impl EpochOrder {
 pub(crate) struct NewEpoch {
     pub(crate) epoch: GroupEpoch,
     pub(crate) replica: ReplicaId,
-    /// Its first snapshot is written by its parent, unless that refuses the split.
+    /// The replica is the child of a split. Its parent writes its first snapshot, unless the parent refuses the split.
     pub(crate) is_child: bool,
 }
 
@@ -226,7 +226,7 @@ impl Recoveries {
             let Some(snapshot) = (state.bootstrap.epoch <= new.epoch).then_some(&state.snapshot) else { return false };
             // A crash may separate the epoch's bootstrap record from that of its snapshot.
             let has_begun = state.bootstrap.epoch == new.epoch && snapshot.is_some();
-            // It has joined under the ID of the chosen replica, whose data is lost.
+            // The local replica has joined under the ID of the chosen replica, whose data is lost.
             let is_empty = !new.is_child
                 && state.bootstrap.epoch < new.epoch
                 && snapshot.is_none()

@@ -74,7 +74,7 @@ pub trait MachineFactory: Send + Sync {
 pub struct BuiltReplica {
     /// Settings.
     pub config: ReplicaConfig,
-    /// Its state machine, empty.
+    /// The replica's empty state machine.
     pub machine: Box<dyn DynMachine>,
     /// The state machine's type.
     pub machine_type: TypeId,
@@ -108,7 +108,7 @@ pub struct Factories {
     refuses: AtomicBool,
     /// The finalized versions above the first, by the name of their factory.
     finalized: RwLock<BTreeMap<String, u32>>,
-    /// Some factory has a later version than that.
+    /// At least one factory has a later version than its finalized version.
     has_unfinalized: AtomicBool,
     /// The groups that the host's cluster record has named since it opened.
     cluster_catalogs: Mutex<BTreeSet<GroupId>>,

@@ -15,11 +15,11 @@ const PAGE_REPLICAS: usize = 256;
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum HostedState {
-    /// It is running.
+    /// The replica is running.
     Running,
-    /// It was stopped, has failed, or has not been started since its host opened.
+    /// The replica was stopped, has failed, or has not been started since its host opened.
     Stopped,
-    /// Its durable state is corrupt, or it violated an invariant.
+    /// The replica's durable state is corrupt, or the replica violated an invariant.
     Quarantined,
 }
 

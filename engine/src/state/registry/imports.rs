@@ -4,7 +4,7 @@ use longboat_raft::GroupId;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 
-/// Such a group may have no replica for a moment, although it exists.
+/// The groups that are being imported. During its import, a group may briefly have no replica although it exists.
 #[derive(Default)]
 pub struct Imports(Mutex<BTreeSet<GroupId>>);
 

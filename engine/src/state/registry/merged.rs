@@ -33,7 +33,7 @@ impl MergedGroups {
         factory.is_some_and(|factory| self.factories.contains(factory))
     }
 
-    /// Its IDs, ascending.
+    /// The intervals of the groups' IDs, in ascending order.
     pub fn intervals(&self) -> impl Iterator<Item = RangeInclusive<GroupId>> {
         let valid = self.intervals.iter().filter(|(first, last)| first <= last);
         valid.map(|(first, last)| GroupId(*first)..=GroupId(*last))
@@ -51,7 +51,7 @@ impl MergedGroups {
         other.intervals().for_each(|ids| self.add(ids));
     }
 
-    /// Those of `groups` that it has.
+    /// Returns the intersection of this set and `groups`.
     #[must_use]
     pub fn among(&self, groups: impl IntoIterator<Item = GroupId>) -> Self {
         self.with(groups.into_iter().filter(|group| self.contains(*group)).map(|group| group..=group))

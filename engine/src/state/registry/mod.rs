@@ -380,7 +380,7 @@ impl ReplicaRegistry {
         let Some(bootstrap) =
             stopped.remove(&group).map(|state| state.bootstrap).or_else(|| self.removable_quarantine(group))
         else {
-            // It was restarted or removed since the request was validated.
+            // The replica was restarted or removed since the request was validated.
             let is_running = self.running.read().contains_key(&group);
             reply.resolve(Err(if is_running {
                 RequestError::StillRunning(group)

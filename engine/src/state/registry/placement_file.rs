@@ -137,7 +137,7 @@ struct Merged {
     /// The cluster whose catalog has named them.
     cluster: u128,
     groups: MergedGroups,
-    /// Those that an import has brought back. Their first epoch is still over.
+    /// The merged groups that an import has brought back. Their first epoch is still over.
     revived: BTreeSet<GroupId>,
 }
 
@@ -340,7 +340,7 @@ impl PlacementFile {
         self.state.lock().merge_deletion(group, deleted, remains);
     }
 
-    /// The same, but only while the record is of that history.
+    /// Merges a deletion into the group's record, but only if a record of the same history exists.
     pub fn update_deletion(&self, group: GroupId, deleted: DeletedGroup, remains: Remains) {
         let mut state = self.state.lock();
         if state.records.deleted.get(&group).is_some_and(|own| own.history == deleted.history) {

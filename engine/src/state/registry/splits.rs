@@ -164,6 +164,7 @@ pub enum SplitOutcome {
     Accepted,
     /// The state machine refused.
     Refused(SplitRefusal),
-    /// Its storage was already past the split. Says whether the split was accepted, if the host's replicas show that.
+    /// The state machine's storage was already past the split. Says whether the split was accepted, if the host's
+    /// replicas show it.
     Stored(Option<bool>),
 }

@@ -30,7 +30,7 @@ impl DiskCalls {
         self.0.lock().open.iter().find(|(_, path)| path.is_none()).map(|(number, _)| *number)
     }
 
-    /// The same for another directory, and for its ancestors.
+    /// Like `oldest`, but for calls in another directory, `dir`, and in its ancestors.
     pub(crate) fn oldest_at(&self, dir: &Path) -> Option<u64> {
         let is_at = |path: &PathBuf| path.starts_with(dir) || dir.starts_with(path);
         self.0.lock().open.iter().find(|(_, path)| path.as_ref().is_some_and(is_at)).map(|(number, _)| *number)

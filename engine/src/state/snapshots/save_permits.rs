@@ -182,7 +182,7 @@ impl SavePermits {
                     if state.competitors(None).len() >= self.max.max(REQUESTED_MAX) {
                         break;
                     }
-                    // It waits for its own directory.
+                    // The request waits only for its own directory.
                     continue;
                 }
             }

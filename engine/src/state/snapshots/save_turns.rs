@@ -1,7 +1,7 @@
 //! Lets a host's exclusive state machines write their snapshots and exports one at a time.
 //!
-//! Such a state machine applies nothing while it is saved. Saves that run together share the rate limit and the CPU,
-//! so each of their groups would pause until all were written. A request waits here instead, while its group applies.
+//! An exclusive state machine applies nothing while it is saved. Concurrent saves share the rate limit and the CPU, so
+//! each group would pause until all saves were written. A request waits here instead, while its group applies.
 //!
 //! Invariant: a turn ends once its state is written, its request has ended in any way, or its save has written nothing
 //! for `snapshot_stall`.
@@ -22,7 +22,7 @@ pub(crate) struct SaveTurns(Mutex<State>);
 struct State {
     /// The number of the last turn.
     granted: u64,
-    /// That turn, unless it has ended.
+    /// The last turn, unless it has ended.
     current: Option<Current>,
     /// The requests that wait, in the order of their turns, though urgent requests go first. Each has a permit.
     queue: Vec<(Weak<GroupShared>, SnapshotRequest)>,

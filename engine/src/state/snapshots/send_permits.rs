@@ -146,6 +146,6 @@ pub(crate) enum Failed {
     Stopped,
     /// Without progress for too long.
     Stalled,
-    /// It could not be read.
+    /// The snapshot could not be read.
     Unreadable,
 }

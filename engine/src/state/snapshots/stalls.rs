@@ -29,7 +29,7 @@ pub(crate) enum HeldPermit {
 /// The last observation of a call.
 #[derive(Default)]
 struct Seen {
-    /// Its progress mark in user code, and when that was first seen.
+    /// The call's progress mark in user code, and when that mark was first seen.
     at: Option<(u64, Time)>,
     /// Set once a stall is reported, to whether it is isolated.
     told: Option<bool>,

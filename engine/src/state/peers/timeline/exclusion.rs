@@ -52,7 +52,7 @@ enum Standing {
     Included,
     /// The store has missed this catalog.
     Excluded(CatalogId),
-    /// The same, and an operator lets it take that catalog.
+    /// The store has missed this catalog, and an operator has allowed the store to adopt it.
     Rejoining(CatalogId),
 }
 

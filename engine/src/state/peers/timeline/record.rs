@@ -101,9 +101,9 @@ impl Record {
 pub(crate) struct Statement {
     /// The cluster that it belongs to, if any.
     pub(crate) cluster: Option<u128>,
-    /// Its durable record. A store that no restore has touched has none.
+    /// The host's durable record. A store that no restore has touched has no record.
     pub(crate) record: Option<Record>,
-    /// It has stopped serving: it is replaced or lost, or its restore is unfinished.
+    /// The host has stopped serving: it is replaced or lost, or its restore is unfinished.
     pub(crate) is_replaced: bool,
 }
 
@@ -128,7 +128,7 @@ pub(crate) struct Notice {
     pub(crate) decided_at: u64,
     /// What its recoveries have declared of the receiver.
     pub(crate) ban: Ban,
-    /// Its catalog, unless that is the cluster's first.
+    /// The sender's catalog, unless it is the cluster's first catalog.
     pub(crate) catalog: Option<CatalogId>,
 }
 
