@@ -35,7 +35,7 @@ pub enum Violation {
         from: ReplicaId,
         /// The first index that it overwrites.
         index: Index,
-        /// Its term.
+        /// The leader's term.
         term: Term,
     },
     /// A leader committed entries that this replica acknowledged but no longer has.

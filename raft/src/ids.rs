@@ -36,7 +36,7 @@ macro_rules! id {
 }
 
 id! {
-    /// One Raft group (dragonboat: shard; TiKV: region; CockroachDB: range).
+    /// The ID of a Raft group (dragonboat: shard; TiKV: region; CockroachDB: range).
     GroupId(u64)
 }
 id! {

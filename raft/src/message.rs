@@ -252,9 +252,9 @@ pub enum TransferRefused {
 /// A leader's response to a follower's leader transfer request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum TransferAnswer {
-    /// It was not begun.
+    /// The transfer was not begun.
     Refused(TransferRefused),
-    /// It has ended.
+    /// The transfer has ended.
     Ended(TransferOutcome),
 }
 
@@ -298,9 +298,9 @@ impl TransferAnswer {
 pub enum CheckAnswer {
     /// The hash of the state there.
     Hash(u64),
-    /// Its state machine has no hash.
+    /// The replica's state machine has no hash.
     NoHash,
-    /// It has applied through this index only.
+    /// The replica has applied only through this index.
     Behind(Index),
     /// No hash is or will be available: a snapshot or its on-disk state skipped the entry, or the check is too old.
     Skipped,

@@ -51,7 +51,7 @@ impl Rng {
         self.below(1000) < u64::from(permille)
     }
 
-    /// One of `items`, which is not empty.
+    /// Returns a random element of `items`, which must not be empty.
     pub fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
         &items[self.below(items.len() as u64) as usize]
     }

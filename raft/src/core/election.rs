@@ -85,7 +85,8 @@ impl Core {
         if std::mem::take(&mut self.campaign_due) {
             self.election_base = self.now;
             self.back_off_election();
-            // Its vote, or its vote requests, still wait for the disk. A further term would depose whoever wins this one.
+            // The replica's vote, or its vote requests, may still wait for the disk. A further term would then depose
+            // the winner of the current term.
             if self.vote.is_zero() || self.durability.is_durable(Ballot { term: self.term, vote: self.vote }) {
                 self.hup(false);
             }
@@ -299,7 +300,7 @@ impl Core {
         let waiting = self.waits_for_a_change();
         // A state machine that is ahead of the log was given committed entries that the log lacks.
         let behind = self.log.last().index < self.catch_up_to;
-        // Its own vote would not become durable, and meanwhile others would wait for it.
+        // With a stalled disk, the replica's own vote would not become durable, while other replicas waited for it.
         let ready = !waiting && !behind && !self.disk_stalled();
         sometimes!(waiting, "campaign-waits-for-a-change");
         !self.removal.notified
@@ -435,7 +436,7 @@ impl Core {
         if later {
             self.term = term;
             self.vote = ReplicaId::ZERO;
-            // These applied only to the previous term's leader.
+            // `verified` and `leader_commit` applied only to the previous term's leader.
             self.verified = crate::Index::ZERO;
             self.leader_commit = crate::Index::ZERO;
         }
@@ -649,7 +650,7 @@ impl Core {
             // Declining keeps leadership from circling between such hosts. The reply spares the leader its timeout.
             let body = Body::HeartbeatResponse { read_round: 0, overloaded: true, delegated: self.is_delegated() };
             self.send_early(from, self.term, body);
-            // That reply also pauses replication, and this one resumes it.
+            // The reply above also pauses replication, so a second reply resumes it.
             return self.respond_to_heartbeat(from, 0);
         }
         // Only its leader, or one of a later term, can ask it to.

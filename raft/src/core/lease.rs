@@ -21,7 +21,7 @@ pub const LEASE_NANOS_MAX: u64 = 2_000_000_000;
 pub(super) struct Lease {
     /// The setting as of the last entry that was handed out; zero for no leases.
     nanos: u64,
-    /// That setting is in a snapshot which has not been read yet.
+    /// The lease setting is in a snapshot that has not been read yet.
     is_unknown: bool,
     /// Candidate: the term in which it need not wait.
     waived: Term,

@@ -130,12 +130,12 @@ pub enum Role {
 /// Whether a replica should lead, given the health of its host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Willingness {
-    /// It should.
+    /// The replica may lead.
     #[default]
     Willing,
-    /// It campaigns late, and gets no transfer just because it is preferred.
+    /// The replica campaigns late. Being the preferred leader does not get it a leader transfer.
     Reluctant,
-    /// It campaigns late, and declines transfers.
+    /// The replica campaigns late, and declines leader transfers.
     Unwilling,
 }
 

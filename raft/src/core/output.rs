@@ -222,16 +222,16 @@ impl Default for ProposeOptions {
 /// The status of an accepted proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Proposed {
-    /// It is in this leader's log.
+    /// The proposal is in this leader's log.
     Appended {
-        /// The leader's term: another term applied at these indexes means that it was not.
+        /// The leader's term. If entries of another term are applied at these indexes, the proposal was lost.
         term: Term,
         /// The index of its first entry.
         first: Index,
         /// The number of its entries.
         count: u32,
     },
-    /// It is on its way to the leader.
+    /// The proposal is on its way to the leader.
     Forwarded {
         /// The leader.
         to: ReplicaId,

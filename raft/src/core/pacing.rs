@@ -28,9 +28,9 @@ const BACKOFF_TIMEOUTS_MAX: u64 = 2;
 /// What a paced member needs next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Demand {
-    /// Its next entries are not in memory: see [`Core::read_paced`].
+    /// The member's next entries are not in memory: see [`Core::read_paced`].
     Read,
-    /// Its next entries are ready: see [`Core::send_paced`].
+    /// The member's next entries are ready: see [`Core::send_paced`].
     Send,
 }
 

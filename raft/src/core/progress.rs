@@ -20,7 +20,7 @@ const SENT_INLINE: usize = 2;
 /// How entries are sent to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ProgressState {
-    /// One append at a time, to find where the logs agree.
+    /// The leader sends one append at a time, to find where the logs agree.
     Probe,
     /// Appends are pipelined.
     Replicate,
@@ -123,13 +123,13 @@ pub struct Progress {
     pub(super) incoming: bool,
     /// A voter of the outgoing configuration.
     pub(super) outgoing: bool,
-    /// It gets stripped runs, and no snapshots but the membership.
+    /// The member is a witness. It gets stripped runs, and its snapshots hold only the membership.
     pub(super) witness: bool,
-    /// Its host has no capacity, so it gets no entries until it reports otherwise.
+    /// The member's host has no capacity, so the member gets no entries until it reports otherwise.
     pub(super) overloaded: bool,
     /// The lowest useful snapshot index: requested by the member, or that of an entry the leader cannot read.
     pub(super) snapshot_floor: Index,
-    /// It lost its state but not its log, so replication continues while it awaits and receives a snapshot.
+    /// The member lost its state but not its log, so replication continues while it awaits and receives a snapshot.
     pub(super) keeps_log: bool,
     /// A snapshot is being sent to it.
     pub(super) is_sent_snapshot: bool,
@@ -139,9 +139,9 @@ pub struct Progress {
     pub(super) failures: u8,
     /// The heartbeat intervals until the next attempt.
     pub(super) backoff: u8,
-    /// It has left failure detection to its host, as far as the leader knows.
+    /// The member has left failure detection to its host, as far as the leader knows.
     pub(super) delegated: bool,
-    /// It has answered a heartbeat of this leader.
+    /// The member has answered a heartbeat of this leader.
     pub(super) has_answered: bool,
     pub(super) last_contact: LastContact,
     pacing: Pacing,

@@ -31,7 +31,7 @@ impl Core {
     /// Like [`Core::propose`], but empties the chunk instead of moving it.
     ///
     /// # Errors
-    /// The same, and the chunk is unchanged.
+    /// Fails in the same cases as `propose`, and leaves the chunk unchanged.
     pub fn propose_from(
         &mut self,
         now: Time,

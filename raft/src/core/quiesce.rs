@@ -244,7 +244,7 @@ impl Core {
         match self.role {
             Role::Leader => {
                 if self.progress(replica).is_some_and(|p| p.delegated) {
-                    // Its host's heartbeats stood for it until now.
+                    // Until now, the heartbeats of the member's host counted as contact with the member.
                     self.note_contact(replica);
                 }
                 self.peers.iter_mut().for_each(|p| p.delegated &= p.id != replica);
@@ -319,7 +319,7 @@ impl Core {
         match body {
             // Late responses need no action: their sender is either quiesced too or will send something else.
             Body::QuiesceResponse { .. } | Body::HeartbeatResponse { .. } | Body::AppendAccepted { .. } => {}
-            // Their handlers decide.
+            // The handlers of these messages decide whether to wake the replica.
             Body::Quiesce { .. } | Body::Heartbeat { delegate: true, .. } => {}
             Body::ReadIndex { .. } | Body::ReadIndexResponse { .. } => self.wake_for_read(),
             // The sender doubts the leader, which must prove itself by a heartbeat.

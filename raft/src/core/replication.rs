@@ -76,16 +76,16 @@ impl Core {
         match (peer.state, ok) {
             (ProgressState::Snapshot { .. }, true) => peer.become_probe(),
             (ProgressState::Snapshot { .. }, false) => peer.snapshot_failed(),
-            // It was asked for and never begun: it may be asked for again.
-            // That is not the member's failure, so it causes no backoff.
+            // The snapshot was requested but never begun, so it may be requested again. The member did not fail, so
+            // there is no backoff.
             _ if peer.snapshot_wanted => (peer.snapshot_wanted, peer.failures) = (false, 0),
             _ => return,
         }
         peer.paused = true;
     }
 
-    /// Reports that the append after `prev` and all later ones to the member were dropped before they left this host.
-    /// They are sent again after its next response. Earlier appends stay in flight.
+    /// Reports that the append after `prev` and all later appends to the member were dropped before they left this
+    /// host. The dropped appends are sent again after the member's next response. Earlier appends stay in flight.
     pub fn report_unsent(&mut self, to: ReplicaId, prev: Index) {
         if let Some(at) = self.peer(to) {
             self.peers[at].unsent(prev);
@@ -224,8 +224,8 @@ impl Core {
     /// Sends a member all that it may be sent now.
     fn send_due(&mut self, at: usize) {
         let (last, commit, bounds) = (self.last_for(at), self.commit, self.bounds());
-        // One append may exceed the byte limits. A member that gets nothing because others used up the round's budget
-        // goes first in the next round.
+        // A single append may exceed the byte limits. A member that gets nothing because other members used up the
+        // round's budget goes first in the next round.
         let before = self.round_bytes;
         loop {
             let spent = self.round_bytes >= self.config.round_bytes_max

@@ -1,13 +1,15 @@
 //! Lets a replica that has lost its state supply its log.
 //!
-//! Its acknowledgements count, so it may be the only live replica with a committed entry. It then refuses its vote to
-//! every other, and no leader could be elected to send it a snapshot. So it *helps out*, as a removed replica does: it
-//! campaigns after it has refused a vote for an older log, takes no proposals, and steps down once the others have its log.
+//! The acknowledgements of a replica without state count, so it may be the only live replica with a committed entry. It
+//! then refuses its vote to every other replica, and no leader could be elected to send it a snapshot. So the replica
+//! *helps out*, as a removed replica does. It campaigns after it has refused a vote for an older log, takes no
+//! proposals, and steps down once the other replicas have its log.
 //!
 //! The only replica with the state may be a non-voting member, or a removed one whose removal is not confirmed. It gets
 //! the log in the same way, and then helps out in turn until a voter has recovered from its snapshot.
 //!
-//! Invariant: a replica without state hands out no entry. Before it campaigns, it scans the committed ones for membership changes.
+//! Invariant: a replica without state hands out no entry. Before it campaigns, it scans the committed entries for
+//! membership changes.
 
 use super::progress::Progress;
 use super::{Core, Guard};

@@ -37,9 +37,9 @@ pub(super) struct TransferState {
     pub(super) awaited: Option<ReplicaId>,
     /// No attempt to hand over by preference before this moment.
     not_before: Time,
-    /// Such attempts in a row, each soon after the one before.
+    /// The number of consecutive attempts to hand over by preference, each soon after the previous attempt.
     attempts: u32,
-    /// When the last one began.
+    /// When the last attempt began.
     last_attempt: Time,
     /// The last target chosen because this replica was unfit to lead.
     last_successor: ReplicaId,
@@ -236,7 +236,7 @@ impl Core {
 
     /// Whether this leader has committed in its term, and has no membership change in progress.
     pub(super) fn is_settled_leader(&self) -> bool {
-        // One that was elected while it spills would otherwise stay until it has replayed its whole log.
+        // A leader that was elected while spilling would otherwise lead until it has replayed its whole log.
         let is_changing = if self.spilling { self.has_pending_config() } else { self.has_pending_change() };
         !is_changing && !self.membership.is_joint() && self.log.term_at(self.commit) == Some(self.term)
     }

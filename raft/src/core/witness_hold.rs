@@ -44,8 +44,8 @@ impl Core {
         }
     }
 
-    /// If this leader has committed entries that none of its other full voters stores, the last index that one does.
-    /// That is zero if none has acknowledged anything in this term.
+    /// If this leader has committed entries that no other full voter stores, returns the last index that another full
+    /// voter does store. The index is zero if no such voter has acknowledged anything in this term.
     pub fn single_copy_after(&self) -> Option<Index> {
         let stored = self.peers.iter().filter(|p| self.is_other_full_voter(p)).map(|p| p.matched).max()?;
         (self.has_witness_peer() && stored < self.group_commit()?).then_some(stored)

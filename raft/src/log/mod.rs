@@ -45,7 +45,7 @@ pub(crate) struct Log {
     bytes: usize,
     /// No entry after this index that is only on disk is a config entry. Zero if none at all is.
     cold_config_to: Index,
-    /// The same for lease settings.
+    /// Like `cold_config_to`, but for entries with lease settings.
     cold_lease_to: Index,
 }
 

@@ -7,9 +7,9 @@ pub enum PayloadCodec {
     /// Uncompressed.
     #[default]
     Plain = 0,
-    /// Its length (4 bytes, little-endian), and then an LZ4 block.
+    /// The uncompressed length (4 bytes, little-endian), and then an LZ4 block.
     Lz4 = 1,
-    /// Its length (4 bytes, little-endian), and then a Zstandard frame.
+    /// The uncompressed length (4 bytes, little-endian), and then a Zstandard frame.
     Zstd = 2,
 }
 

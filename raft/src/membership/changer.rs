@@ -39,7 +39,7 @@ pub struct Change {
     pub kind: ChangeKind,
     /// The replica.
     pub replica: ReplicaId,
-    /// Its host and store. Ignored for a removal.
+    /// The replica's host and store. Ignored for a removal.
     pub member: Member,
     /// Whether to promote it later. Used only with [`ChangeKind::AddLearner`].
     pub promotion: Promotion,
@@ -48,7 +48,7 @@ pub struct Change {
 /// Whether to promote a non-voting member. Stored in the membership, so that it survives leader changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Promotion {
-    /// It stays non-voting.
+    /// The member stays non-voting.
     #[default]
     Never,
     /// The leader makes it a voter as soon as it has caught up.
@@ -140,7 +140,7 @@ pub enum ChangeError {
     UnknownHost {
         /// The replica to add or promote.
         replica: ReplicaId,
-        /// Its host.
+        /// The replica's host.
         host: HostId,
     },
     /// Two members would be on one host, which runs at most one replica of a group.
@@ -174,7 +174,7 @@ impl ChangeError {
             Self::NotAVoter(r) => (12, r.0, 0),
             Self::Malformed => (13, 0, 0),
             Self::ManyWitnesses => (14, 0, 0),
-            // These share the codes of the errors above, and differ in the second argument.
+            // The following errors reuse codes from above, and differ in the second argument.
             Self::HostOccupied { replica, host } => (8, replica.0, host.0),
             Self::UnknownHost { replica, host } => (9, replica.0, host.0),
             Self::Fenced(r) => (12, r.0, 1),

@@ -48,11 +48,11 @@ pub fn joint_index(incoming: impl IntoIterator<Item = Index>, outgoing: impl Int
 /// A member's part in a decision.
 #[derive(Clone, Copy, Debug)]
 pub struct Stance {
-    /// It is a voter of the incoming configuration.
+    /// Whether the member is a voter of the incoming configuration.
     pub incoming: bool,
-    /// It is a voter of the outgoing configuration.
+    /// Whether the member is a voter of the outgoing configuration.
     pub outgoing: bool,
-    /// It is for the decision.
+    /// Whether the member agrees to the decision.
     pub agrees: bool,
 }
 

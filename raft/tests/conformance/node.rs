@@ -239,7 +239,7 @@ pub fn describe(message: &Message) -> Option<Sent> {
         Body::CloseForwards { .. } | Body::ForwardsClosed { .. } => return None,
         // The scripts' groups never quiesce.
         Body::Quiesce { .. } | Body::QuiesceResponse { .. } => return None,
-        // They also have no witnesses, overloaded hosts, or replicas that lost data.
+        // The scripts also have no witnesses, overloaded hosts, or replicas that lost data.
         Body::AppendPaused { .. } | Body::SnapshotNeeded { .. } | Body::WitnessSnapshot(_) => return None,
         Body::Removed { .. } | Body::Transfer { .. } | Body::TransferAnswer { .. } => return None,
         Body::Check { .. } | Body::CheckAnswer { .. } => return None,

@@ -190,7 +190,7 @@ impl Cluster {
         Self::elected_among(&[1, 2, 3], tune)
     }
 
-    /// These voters, of which 1 leads.
+    /// Creates a cluster of these voters, and elects replica 1.
     pub fn elected_among(members: &[u64], tune: impl Fn(&mut CoreConfig)) -> Self {
         let mut cluster = Self::with(members, tune);
         cluster.elect(1);

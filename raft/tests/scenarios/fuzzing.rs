@@ -93,7 +93,7 @@ fn tune(config: &mut CoreConfig, flags: u8) {
     config.quiesce_after_nanos = if flags & 2 != 0 { 3 * HEARTBEAT } else { 0 };
 }
 
-/// One core under arbitrary messages and requests.
+/// Feeds arbitrary messages and requests to one Raft core.
 pub fn one_core(data: &[u8]) {
     let mut b = Input(data);
     let (flags, members, witness) = (b.byte(), b.pick(&[1, 2, 3, 3, 5]), b.pick(&[0, 0, 1, 2]));

@@ -19,7 +19,7 @@ fn a_replica_without_a_snapshot_does_not_campaign() {
     c.isolate_each(&[1, 3]);
     c.pass(10 * ELECTION);
     assert_eq!((c.core(2).role(), c.core(2).term()), (Role::Follower, Term(1)));
-    // It still votes and acknowledges appends.
+    // The replica still votes and acknowledges appends.
     c.heal();
     let ask = Body::RequestVote { pre: false, transfer: true, last: pos(1, 9) };
     c.give(message(3, 2, 2, ask));

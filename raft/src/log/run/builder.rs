@@ -57,7 +57,7 @@ thread_local! {
 /// The payloads of a chunk.
 #[derive(Debug)]
 enum Payloads {
-    /// That of one entry, or of none.
+    /// The payload of at most one entry, stored inline.
     Few { len: u8, bytes: [u8; FEW_BYTES] },
     /// Any.
     Many(BytesMut),
@@ -291,7 +291,7 @@ impl RunBuilder {
     /// The payload of a first entry. Nothing of it is kept if `write` panics.
     fn write_first(&mut self, bytes_max: usize, write: impl FnOnce(&mut BytesMut)) -> Result<usize, usize> {
         FIRST.with(|first| {
-            // It is in use only if `write` fills another chunk meanwhile.
+            // The shared buffer is already in use only if a `write` callback fills another chunk.
             let (mut shared, mut own) = (first.try_borrow_mut(), BytesMut::new());
             let written = shared.as_deref_mut().unwrap_or(&mut own);
             written.clear();

@@ -59,7 +59,7 @@ impl Kinds {
     const CONFIG: u8 = 0x80;
     const SEVERAL: u8 = 0x7f;
 
-    /// Those of the run that begins with `head`, whose kinds are valid.
+    /// The kinds of the run that begins with `head`. The kinds in `head` must be valid.
     #[inline]
     fn of(head: &[u8], has_config: bool) -> Self {
         let sole = if le32(head, 4) == 1 { head[RUN_HEADER_BYTES] } else { Self::SEVERAL };
@@ -186,7 +186,7 @@ impl Memory {
         }
     }
 
-    /// The same, shared where it can be.
+    /// Like `parts`, but shares the memory where possible.
     pub(super) fn shared_parts(&self) -> [Bytes; 2] {
         match self {
             Self::Small(small) => [Bytes::copy_from_slice(&small.bytes[..usize::from(small.len)]), Bytes::new()],

@@ -1,8 +1,8 @@
 //! Runs: contiguous spans of log entries of one term, encoded once.
 //!
-//! The same bytes are sent on the wire, written to the journal, cached by followers and given to the state machine. A
+//! A run's bytes are sent on the wire, written to the journal, cached by followers and given to the state machine. A
 //! run has two parts: the *head* (header, one fixed-size descriptor per entry, session side array) and the *payload
-//! area*. Each has its own CRC, so that a witness can be sent heads without payloads.
+//! area*. Each part has its own CRC, so that a witness can be sent heads without payloads.
 //!
 //! Layout of the head, little-endian:
 //!
@@ -278,7 +278,7 @@ impl Run {
         self.memory.parts()
     }
 
-    /// The same, sharing the run's memory if it is not a small one.
+    /// Like `parts`, but the parts share the run's memory. A small run is copied.
     pub fn shared_parts(&self) -> [Bytes; 2] {
         self.memory.shared_parts()
     }
@@ -350,7 +350,7 @@ impl Run {
     /// Checks the run at the front of `input` as [`Run::decode`] does, without taking it. Returns its length in bytes.
     ///
     /// # Errors
-    /// Those of [`Run::decode`].
+    /// Fails in the same cases as [`Run::decode`].
     pub fn verify(input: &[u8]) -> Result<usize, RunError> {
         let (head_len, payload_len) = Self::measure(input)?;
         let needed = head_len + payload_len;
