@@ -125,7 +125,7 @@ pub(crate) struct CheckpointJob {
     segments: Vec<Source>,
     /// The groups with a frame in those segments, ascending.
     groups: Vec<GroupId>,
-    /// One item for each of the groups that are merged.
+    /// An item for each merged group.
     merged: Vec<Merged>,
     /// The rows of those groups, which are written with the checkpoint.
     states: KvBatch,
@@ -148,7 +148,7 @@ pub(crate) struct WrittenPass {
 /// A group when its log rows were written.
 #[derive(Clone, Copy, Debug)]
 struct Merged {
-    /// Its compaction point.
+    /// The group's compaction point.
     start: Index,
     /// The last entry of its rows; zero if it has none.
     rows_to: Index,
@@ -387,7 +387,7 @@ impl CheckpointJob {
         let mut written = |key| self.undo.delete(Table::Log, key);
         let mut row = LogRow::default();
         let mut spans = spans.iter().peekable();
-        // Both ascend, and no span is older than the journal's oldest segment.
+        // The segments and the spans both ascend, and no span is older than the journal's oldest segment.
         for source in &mut self.segments {
             let Some(span) = spans.next_if(|span| span.segment == source.segment.use_number) else { continue };
             let mut next = span.lo;

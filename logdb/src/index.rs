@@ -1,7 +1,7 @@
 //! The in-memory index: which segments hold each group's entries.
 //!
-//! It has one item per group for each sealed segment, whose footer lists the frames, and one item per frame for the
-//! active segment. It tracks only durable records, so readers never see entries that are merely submitted.
+//! The index has one item per group for each sealed segment, whose footer lists the frames, and one item per frame for
+//! the active segment. The index tracks only durable records, so readers never see entries that are merely submitted.
 //!
 //! A removed group keeps its slot until the end of the segment, whose footer lists it. Then only its replica ID remains,
 //! until the host lets the store forget it.

@@ -1,8 +1,8 @@
 //! The key-value store behind the journal: its trait and schema, with RocksDB, in-memory and custom
 //! implementations.
 //!
-//! It holds the journal's state up to a checkpoint and is never ahead of the journal. A crash may lose writes since the
-//! last flush, but what survives is a prefix of whole batches, across both tables.
+//! The store holds the journal's state up to a checkpoint and is never ahead of the journal. A crash may lose writes
+//! since the last flush, but what survives is a prefix of whole batches, across both tables.
 
 use crate::codec::Rows;
 use crate::{OpenError, ReadError};

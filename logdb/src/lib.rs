@@ -87,8 +87,8 @@ pub enum Record {
         /// The replica that was removed.
         replica: ReplicaId,
     },
-    /// Some of the group's durable state is unreadable. Only this tombstone remains. Written by the store during
-    /// recovery, and by the host when it cannot rewrite a quarantined replica's log tail.
+    /// Part of the group's durable state is unreadable. Only this tombstone remains. The store writes it during
+    /// recovery. The host writes it when it cannot rewrite a quarantined replica's log tail.
     Quarantined {
         /// The affected replica, or [`REPLICA_NOT_KNOWN`] if the corrupt frame may have changed it.
         replica: ReplicaId,

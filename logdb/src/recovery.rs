@@ -119,7 +119,7 @@ fn names(disk: &SharedDisk, dir: &Path) -> Result<Vec<(PathBuf, u64)>, OpenError
 pub(crate) fn is_system_file(name: &Path) -> bool {
     const NAMES: [&str; 4] = [LOST_AND_FOUND, "Thumbs.db", "desktop.ini", "System Volume Information"];
     let name = name.to_string_lossy();
-    // Such as `.nfs0001`, `.DS_Store`, `@eaDir`, `#recycle`, `$RECYCLE.BIN` and `~snapshot`.
+    // Examples are `.nfs0001`, `.DS_Store`, `@eaDir`, `#recycle`, `$RECYCLE.BIN` and `~snapshot`.
     name.starts_with(['.', '@', '#', '$', '~']) || NAMES.contains(&&*name)
 }
 

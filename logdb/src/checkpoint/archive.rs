@@ -38,7 +38,7 @@ pub(crate) struct Archive {
 struct Archived {
     segment: Arc<Segment>,
     live_bytes: u64,
-    /// Some entries are unreadable. The segment is kept for the others, and garbage collection skips it.
+    /// The segment has unreadable entries. It is kept for its other entries, and garbage collection skips it.
     damaged: bool,
 }
 
@@ -130,10 +130,10 @@ impl Archive {
 
     /// Returns a segment whose live entries are worth copying into rows.
     ///
-    /// It must be `worth` copying, which normally means that less than a quarter of it is live. The archive must
-    /// also have more than `dead_bytes_max` of garbage: logs are compacted oldest first, so most segments empty
+    /// The segment must be `worth` copying, which normally means that less than a quarter of it is live. The archive
+    /// must also have more than `dead_bytes_max` of garbage: logs are compacted oldest first, so most segments empty
     /// themselves in time. The archive is thus bounded by `dead_bytes_max` plus four times its live bytes, plus corrupt
-    /// segments. Those are not counted here, so they do not force others to be copied.
+    /// segments. Corrupt segments are not counted here, so they do not force other segments to be copied.
     pub(crate) fn gc_candidate(
         &self,
         dead_bytes_max: u64,

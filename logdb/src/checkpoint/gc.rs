@@ -282,7 +282,7 @@ fn reference(
     Ok(found)
 }
 
-/// Some items of a footer's list of frames.
+/// Returns `count` items of a footer's list of frames, starting at item `at`.
 pub(crate) fn items<'a>(
     segment: &Segment,
     footer: &'a Bytes,

@@ -106,7 +106,7 @@ mod tests {
             bytes
         };
         for number in 0..3 {
-            // Some have fewer.
+            // The chains get different numbers of items.
             for (at, chain) in chains.iter_mut().enumerate().filter(|(at, _)| at % 3 >= number) {
                 arena.push(chain, |out| out.extend(item(at, number)));
             }

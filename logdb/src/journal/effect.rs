@@ -165,7 +165,7 @@ fn append(spans: &mut SmallVec<TermSpan, 1>, span: TermSpan) {
 }
 
 fn joined(mut spans: impl Iterator<Item = TermSpan>) -> SmallVec<TermSpan, 1> {
-    // One is the usual number.
+    // There is usually one span.
     let Some(first) = spans.next() else { return SmallVec::new() };
     let mut all = SmallVec::inline([first]);
     spans.for_each(|span| append(&mut all, span));
@@ -225,7 +225,7 @@ impl Open {
         }
     }
 
-    /// Its hard state and last span, if an append can be joined to them.
+    /// The effect's hard state and last span, if an append can be joined to them.
     #[inline]
     fn end(&mut self) -> Option<(&mut HardState, &mut TermSpan)> {
         match self {

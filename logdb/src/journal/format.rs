@@ -42,8 +42,7 @@ pub(crate) fn crc(seed: u32, bytes: &[u8]) -> u32 {
 
 /// The checksum seed for the body of a record or footer. `seed` is the segment's header seed.
 ///
-/// The same bytes have a different CRC forevery seed, so two incarnations can be confused only if their seeds are
-/// equal.
+/// Equal bytes have a different CRC for every seed, so two incarnations can be confused only if their seeds are equal.
 pub(crate) fn body_seed(seed: u32, incarnation: u64) -> u32 {
     crc(seed, &incarnation.to_le_bytes())
 }

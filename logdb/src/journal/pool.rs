@@ -175,7 +175,8 @@ impl FilePool {
         self.wants_one(&self.files.lock())
     }
 
-    /// One free file is kept even above the limit, or the writer would have to create it.
+    /// Whether the pool needs another free file. It keeps one even above the limit, or the writer would have to create
+    /// a file.
     fn wants_one(&self, files: &Files) -> bool {
         let is_within = files.bytes + self.segment_bytes <= self.journal_bytes_max;
         let wanted = if is_within { self.ready_count() } else { 1 };

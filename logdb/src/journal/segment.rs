@@ -140,7 +140,7 @@ impl SegmentFile {
         let file = self.filling.insert(handle);
         file.write_zeros(position, until - position)?;
         if until == self.capacity {
-            // One file system commit for the whole file, instead of one per record.
+            // This sync costs one file system commit for the whole file, instead of one per record.
             file.sync_data()?;
             self.filling = None;
         }

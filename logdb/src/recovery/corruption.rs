@@ -22,7 +22,8 @@
 //! # Footers
 //!
 //! The footers of the corrupt segment and later ones may have been written before or after the corruption was detected.
-//! They may therefore disagree with the records about groups quarantined in this journal, but about no others.
+//! These footers may therefore disagree with the records about groups quarantined in this journal, but about no other
+//! groups.
 
 use crate::index::{FooterBody, LogIndex};
 use crate::journal::effect::Effect;

@@ -210,7 +210,8 @@ fn of_a_long_archive_few_files_stay_open() {
         for i in (1..=110).chain([1, 50, 1]) {
             assert_eq!(read(&*log.reader(), 1, i, i, 1).expect("kept"), [(1, i, payload(i))]);
         }
-        // Those of the journal, its free ones, the rows', the lock's, and sixty-four.
+        // The limit covers the journal's segments, its free files, the rows' file, the lock file and 64 archived
+        // segments.
         let (stats, handles) = (log.stats(), host.disk.handles() as u64);
         assert!(handles <= 64 + stats.segments + stats.free_segments + 4, "{handles} handles: {stats:?}");
         drop(log);

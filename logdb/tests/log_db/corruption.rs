@@ -406,7 +406,7 @@ fn the_data_of_a_quarantined_group_is_removed_and_another_replica_begun() {
     let batches = vec![vec![bootstrap(1, 4)], vec![append(1, hard(1, 0, 0), 1, &[b"old"])]];
     let mut host = one_group(batches, &[1]);
     let (mut log, _, _) = host.open().expect("opens");
-    // Its late frames mean nothing.
+    // Late frames of the quarantined group are ignored.
     write(&mut host, &mut *log, vec![append(1, hard(9, 9, 0), 2, &[b"late"])]);
     write(&mut host, &mut *log, vec![removal(1, 4)]);
     let (_, found) = host.reopen_after_power_loss(log);

@@ -72,14 +72,14 @@ fn goes_on(mut host: SimHost, i: u64, writes: u64) {
     assert!(groups.iter().all(|g| g.last.index.0 == last + 3));
 }
 
-/// Of a footer only the front gets to the disk. Of the next one in its place, which has the same list and goes on in another use, all but
-/// the front does.
+/// Only the front of a footer reaches the disk. The next footer at that offset has the same list, but continues in
+/// another segment use. All of that footer except its front reaches the disk.
 #[test]
 fn start_of_a_torn_footer_is_never_combined_with_a_later_list() {
     const SECTOR: usize = 512;
     let (mut host, mut log) = SimHost::new(1).start();
     let (disk, path) = (host.disk.clone(), Path::new("/host/journal/00000001.seg"));
-    // Their tallies reach beyond the first sector.
+    // With this many groups, the footer's list reaches beyond the first sector.
     write(&mut host, &mut *log, (1..=50).map(|g| append(g, hard(1, 0, 0), 1, &[b"payload"])).collect());
     write(&mut host, &mut *log, vec![append(1, hard(1, 0, 0), 2, &[&[1; 20_000]])]);
     let bytes = disk.contents(path).expect("in use");

@@ -304,7 +304,7 @@ fn a_last_record_that_is_whole_and_not_understood_is_refused_and_not_dropped() {
             let frame = 3 * 4096 + 64 + 16;
             bytes[frame + byte] ^= 1;
             if byte == 52 {
-                // One entry less is told by a payload that is longer by its descriptor.
+                // The count now has one entry less, so lengthen the payload by the size of that entry's descriptor.
                 bytes[frame + 48 + 40] += 16;
             }
             seal_frame(bytes, 3 * 4096);

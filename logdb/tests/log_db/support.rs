@@ -94,7 +94,7 @@ impl SimHost {
         (self, log)
     }
 
-    /// The same host on a copy of its disk.
+    /// Returns this host with a copy of its disk.
     pub(crate) fn fork(&self) -> Self {
         Self { disk: self.disk.fork(), config: self.config.clone() }
     }
