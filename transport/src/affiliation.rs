@@ -22,7 +22,7 @@ pub struct Affiliation {
 
 /// What a transport needs to know of its host in order to refuse strangers. No method may block.
 pub trait Admission: Send + Sync + 'static {
-    /// That of the host's store, once it has one. Its cluster never changes afterwards.
+    /// The affiliation of the host's store, once the store has one. The store's cluster never changes afterwards.
     fn affiliation(&self) -> Option<Affiliation>;
 
     /// Whether the store has met this host, or its restore has named it.

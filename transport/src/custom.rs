@@ -91,7 +91,7 @@ pub struct Identity {
     pub deployment_id: u64,
     /// The host.
     pub host: HostId,
-    /// Its store.
+    /// The host's store.
     pub store: StoreId,
     /// Increases with every start from that store.
     pub incarnation: u64,

@@ -155,7 +155,7 @@ pub enum BindError {
     Config {
         /// The field.
         field: &'static str,
-        /// Its value.
+        /// The field's value.
         value: u64,
         /// A description of the valid range.
         limit: &'static str,

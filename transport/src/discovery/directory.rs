@@ -19,7 +19,7 @@ use std::sync::Arc;
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum AddressSource {
-    /// It is the local host's advertised address.
+    /// The local host's advertised address.
     Local,
     /// The configuration, or a call that sets a peer's address.
     Static,

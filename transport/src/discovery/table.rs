@@ -28,11 +28,11 @@ pub struct Table {
 pub struct Record {
     /// The host.
     pub host: HostId,
-    /// Its store.
+    /// The host's store.
     pub store: StoreId,
-    /// Its advertised address, which is constant within an incarnation.
+    /// The host's advertised address, which is constant within an incarnation.
     pub address: Address,
-    /// Its zone and metadata.
+    /// The host's zone and metadata.
     pub labels: Labels,
     /// How often an operator has approved a store for this host ID.
     pub(crate) approvals: u64,

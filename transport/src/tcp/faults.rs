@@ -22,7 +22,7 @@ const DIAL_BACK: Duration = Duration::from_secs(2);
 pub enum LinkFault {
     /// TLS fails, for this reason.
     Tls(String),
-    /// One of the two refuses the other's handshake, for this reason. The peer has presented this store.
+    /// This host or the peer refuses the other's handshake, for this reason. The peer has presented this store.
     Refused(String, StoreId),
     /// The peer dials this host, but dialling its address fails for this reason. It has presented this store.
     WrongAddress(String, StoreId),
@@ -104,7 +104,8 @@ impl Failure {
 /// What a peer's inbound connections have shown.
 #[derive(Debug, Default)]
 pub(super) struct Contact {
-    /// Its last handshake that led to no open connection, with its store or why TLS refused it.
+    /// The peer's last handshake that led to no open connection, with the peer's store or the reason why TLS refused
+    /// it.
     unverified: Option<(Instant, Result<StoreId, String>)>,
     /// Since when it has accepted this host's connection without making one.
     one_way_since: Option<Instant>,

@@ -31,9 +31,9 @@ const WAKE: Token = Token(usize::MAX);
 /// A connection whose handshake has ended.
 #[derive(Debug)]
 pub struct Established {
-    /// Its socket.
+    /// The connection's socket.
     pub stream: TcpStream,
-    /// Its TLS session, if it has one.
+    /// The connection's TLS session, if any.
     pub tls: Option<EndpointSession>,
     /// The feature level of the peer's build.
     pub level: u32,
@@ -213,7 +213,7 @@ impl Transport for Links {
     }
 
     fn wake(&self) {
-        // It fails only if a wakeup is pending already.
+        // Waking fails only if a wakeup is already pending.
         let _ = self.waker.wake();
     }
 

@@ -42,7 +42,8 @@ const DRAIN: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(super) struct Peer {
     pub(super) host: HostId,
-    /// One per lane, and then the probe: a connection that ends with its handshake and is not retried.
+    /// A connection per lane, and then the probe. The probe is a connection that ends with its handshake and is not
+    /// retried.
     pub(super) links: [Mutex<Outbound>; Self::LINKS],
     pub(super) contact: Mutex<Contact>,
 }

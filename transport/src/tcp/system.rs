@@ -108,7 +108,7 @@ impl Drop for SystemSocket {
     /// Closing the descriptor is not enough, because a child process holds a copy between `fork` and `exec`. Meanwhile
     /// the port would stay bound, and the peer would see no close.
     fn drop(&mut self) {
-        // It fails where there is nothing to undo: the socket is not connected.
+        // The shutdown fails if the socket is not connected, and then there is nothing to undo.
         let _ = self.socket.shutdown(Shutdown::Both);
     }
 }

@@ -59,7 +59,7 @@ type Persist = Box<dyn Fn(u32) -> io::Result<()> + Send>;
 /// Which thread finalizes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Finalizer {
-    /// One that may block for as long as the disk takes.
+    /// The caller's thread, which may block for as long as the disk takes.
     Caller,
     /// The polling thread.
     Poller,

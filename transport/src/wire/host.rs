@@ -57,9 +57,9 @@ pub struct Digest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Side {
-    /// Those that lead, with a member at the other host.
+    /// The leaders that have a member on the other host.
     Led = 0,
-    /// Those that follow a leader at the other host.
+    /// The followers whose leader is on the other host.
     Followed = 1,
 }
 
@@ -122,7 +122,7 @@ pub struct OriginNotice {
 pub struct ReadCheck {
     /// The incarnation of the host that asks.
     pub incarnation: u64,
-    /// Its step worker.
+    /// The step worker that asks.
     pub worker: u64,
     /// Increases with each exchange of that worker.
     pub number: u64,

@@ -47,7 +47,7 @@ pub fn messages(frame: Bytes) -> Messages {
     messages_for(frame, |_| true)
 }
 
-/// Those messages of a frame that are for wanted groups. The others' runs are skipped unread.
+/// Returns the messages of a frame that are for wanted groups. The runs of other groups are skipped unread.
 pub fn messages_for<F: FnMut(GroupId) -> bool>(frame: Bytes, wanted: F) -> Messages<F> {
     Messages { frame, at: 0, records_end: 0, tail_at: 0, commits_left: 0, state: State::Unopened, wanted }
 }
@@ -221,7 +221,7 @@ impl<F: FnMut(GroupId) -> bool> Messages<F> {
         Ok(())
     }
 
-    /// The same for the next record.
+    /// Decodes the next record if it is wanted.
     fn record(&mut self, place: &mut Option<Incoming>) -> Result<(), WireError> {
         let mut fields = Fields(&self.frame[self.at..self.records_end]);
         let header = Header::read(&mut fields)?;

@@ -223,7 +223,7 @@ proptest! {
         kind in 0u8..5, version in 0u8..3, records in 0u8..255, bytes in vec(any::<u8>(), 0..400), fitting in any::<bool>()
     ) {
         decode_all(&Bytes::from(bytes.clone()));
-        // The same behind a header that leads further in.
+        // Repeat with the bytes behind a header, so that decoding gets further.
         let mut frame = vec![kind, version, 0, 0, records, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
         if fitting {
             frame[4..8].copy_from_slice(&(bytes.len() as u32).to_le_bytes());

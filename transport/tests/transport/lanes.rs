@@ -182,7 +182,7 @@ fn connecting_ahead_spares_the_first_frame() {
     let (_registry, mut one, mut two) = pair();
     one.transport.connect(HostId(2));
     until("connections", &mut [&mut one, &mut two], |hosts| {
-        // Both lanes in both directions.
+        // The count covers both lanes in both directions.
         hosts[0].transport.stats().connected == 4
     });
     assert_eq!(one.send(2, Lane::Control, b"now"), Sent::Queued);

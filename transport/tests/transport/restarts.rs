@@ -170,7 +170,7 @@ fn a_second_connection_of_a_lane_replaces_the_first() {
 fn connections_move_when_an_address_changes() {
     let (registry, mut one, mut two) = pair();
     deliver(&mut one, &mut two, Lane::Bulk, b"at the old place");
-    // The same host, somewhere else, while the old place still listens.
+    // Host 2 starts at another address, while its old address still listens.
     let mut moved = Host::start_with(TcpConfig { incarnation: 2, ..config(2) }, &registry);
     until("the loss is reported", &mut [&mut one, &mut two, &mut moved], |hosts| {
         hosts[0].seen.disconnected == [HostId(2)]

@@ -1,6 +1,6 @@
 //! The gossip thread: exchanges tables with peers, queries seeds and writes the `hosts` file.
 //!
-//! It only ever blocks on its own sockets and on that file, so a seed that does not answer delays nothing.
+//! The thread blocks only on its own sockets and on that file, so a seed that does not answer delays nothing.
 
 use super::Gossip;
 use super::seed::{Progress, Query};
@@ -168,7 +168,7 @@ impl Rounds<'_> {
         known.push(self.transport.local_address);
         self.find_own_seeds();
         let mut seeds: Vec<_> = self.seeds.iter().flat_map(|seed| seed.all()).filter(|a| !known.contains(a)).collect();
-        // They may exceed the limit of queries.
+        // The seeds may outnumber the limit of queries, so start at a random seed.
         let first = self.rng.below(seeds.len() as u64 + 1);
         seeds.rotate_left(first as usize);
         seeds.into_iter().for_each(|address| self.query(address));

@@ -18,9 +18,9 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Default)]
 struct Census {
     plaintext: usize,
-    /// Some outdated connection waits for its turn.
+    /// At least one outdated connection waits for its turn.
     has_waiting: bool,
-    /// Some connection is being replaced.
+    /// At least one connection is being replaced.
     has_renewing: bool,
     expires: Option<SystemTime>,
 }

@@ -18,7 +18,7 @@ const PUBLIC_KEY: Tag = Tag::ContextSpecific { constructed: true, number: TagNum
 pub(super) fn with_public_key(key: &PrivateKeyDer<'_>, certificate: &[u8]) -> Option<PrivateKeyDer<'static>> {
     let (curve, secret) = curve_and_secret(key)?;
     let (_, secret_bytes) = CURVES.into_iter().find(|(known, _)| *known == curve)?;
-    // Some writers omit leading zeros.
+    // Some tools omit the secret's leading zeros.
     let secret = [&vec![0; secret_bytes.checked_sub(secret.len())?], secret].concat();
     let certificate = Certificate::from_der(certificate).ok()?;
     let public = certificate.tbs_certificate().subject_public_key_info().subject_public_key.to_der().ok()?;

@@ -58,7 +58,7 @@ fn split_name(name: &str) -> Option<(&str, u64)> {
 
 /// The validated TLS settings of a role's holder.
 pub struct RoleCredentials {
-    /// Those in which the certificate has the role.
+    /// The deployments in which the certificate has the role.
     deployment_ids: Vec<u64>,
     loaded: Loaded,
     client: Arc<ClientConfig>,
