@@ -69,7 +69,8 @@ pub trait FileHandle: Send + Sync {
 
     /// Fills `buf` from `offset`. Fails with [`io::ErrorKind::UnexpectedEof`] if the file ends first.
     ///
-    /// That error and the system's `EIO` mean that the data is lost for good. Use any other for a transient failure.
+    /// `UnexpectedEof` and the system's `EIO` mean that the data is permanently lost. Use any other error for a
+    /// transient failure.
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
 
     /// Writes all of `buf` at `offset`, extending the file if necessary.

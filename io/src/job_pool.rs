@@ -44,7 +44,7 @@ struct Inner {
     lingering: Condvar,
     /// Jobs that were spawned and are not done.
     running: AtomicUsize,
-    /// The same for detached jobs, which `running` omits.
+    /// Detached jobs that were spawned and are not done. `running` omits them.
     detached: AtomicUsize,
     /// The progress IDs of the jobs that have threads of their own.
     apart: Mutex<Vec<usize>>,
@@ -147,7 +147,7 @@ impl RayonSpawner {
         }
         let begun = self.0.line.begin(|job| job.progress().map(id_of));
         let Some((mut job, id)) = begun else { return };
-        // Its address is the step's ID, so it must not be reused before the step ends.
+        // The address of the job's progress is the step's ID, so the address must not be reused before the step ends.
         let _progress = job.progress().cloned();
         // A job that panics ends like one that is dropped: it tells its owner in its `drop`, and the pool goes on.
         let state = std::panic::catch_unwind(AssertUnwindSafe(|| job.step(STEP_BYTES)));
@@ -236,7 +236,7 @@ impl RayonSpawner {
 
 impl Inner {
     fn run_apart(&self, mut job: Box<dyn Job>) {
-        // Its address is the job's ID.
+        // The address of the job's progress is the job's ID.
         let progress = job.progress().cloned();
         let id = progress.as_ref().map(id_of);
         self.apart.lock().extend(id);

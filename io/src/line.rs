@@ -21,7 +21,7 @@ pub enum Replaced {
     Yes,
     /// No spare thread is left, so the step keeps its slot.
     NoSpare,
-    /// It has ended.
+    /// The step has ended.
     Ended,
 }
 
@@ -29,7 +29,7 @@ pub enum Replaced {
 struct Step {
     id: usize,
     replaced: bool,
-    /// It was to be replaced, and there was no spare.
+    /// The step was due to be replaced, but no spare thread was left.
     stuck: bool,
 }
 

@@ -129,7 +129,7 @@ impl<I: Interceptor> DiskFile for InterceptedFile<I> {
     }
 
     fn will_sync(&self, offset: u64, len: u64) {
-        // It blocks while the device takes no requests.
+        // `will_sync` blocks while the device takes no requests.
         let _ = self.interceptor.call("sync", &self.path, || {
             self.file.will_sync(offset, len);
             Ok(())

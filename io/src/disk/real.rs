@@ -147,7 +147,8 @@ impl Drop for RealLock {
 struct RealFile {
     file: Arc<File>,
     path: PathBuf,
-    /// The same file once more, for direct writes. Opened at the first one: most files see none.
+    /// A second handle of the file, for direct writes. It is opened at the first direct write, since most files have
+    /// none.
     direct: Direct,
     /// The result of the last submitted write, until it is polled.
     outcome: Option<io::Result<()>>,

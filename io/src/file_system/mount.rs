@@ -90,7 +90,7 @@ impl Disk for Mount {
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
         if !self.covers(path) && self.is_above_root(path) {
-            // It may exist on either side, or on both.
+            // The directory may exist in the custom file system, in the real file system, or in both.
             ignore_missing(catch_panic(|| self.custom.sync_dir(path)))?;
             return ignore_missing(RealDisk.sync_dir(path));
         }

@@ -111,7 +111,7 @@ fn set_nocow(file: &File) -> io::Result<bool> {
     const NOT_COMPRESSED: IFlags = IFlags::from_bits_retain(0x400);
     let flags = ioctl_getflags(file)?;
     if !flags.contains(IFlags::NOCOW) {
-        // It is refused as long as a compression attribute is set.
+        // `NOCOW` is refused while a compression attribute is set.
         let flags = flags - IFlags::COMPRESSED - NOT_COMPRESSED;
         ioctl_setflags(file, flags)?;
         ioctl_setflags(file, flags | IFlags::NOCOW)?;
