@@ -1,4 +1,5 @@
-//! One core under arbitrary messages and requests. It may report an invariant violation but must not panic.
+//! Feeds arbitrary messages and requests to one Raft core. The core may report an invariant violation but must not
+//! panic.
 #![no_main]
 
 use longboat_fuzz::{GROUP_BYTES_MAX, bounded, fuzzing};
