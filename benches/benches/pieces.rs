@@ -104,7 +104,7 @@ fn completions(c: &mut Criterion) {
     }
 }
 
-/// One round's frame to one host: an append for each of many groups, and the answers to it.
+/// Measures the frame that one round sends to one host: an append for each of many groups, and the responses.
 fn frames(c: &mut Criterion) {
     let message = |body| Message { from: ReplicaId(1), to: ReplicaId(2), term: Term(3), body };
     for (groups, entries) in [(1u64, 512), (48, 64), (1000, 16)] {
@@ -142,8 +142,8 @@ fn frames(c: &mut Criterion) {
     }
 }
 
-/// One batch of many groups made durable by the store, in a directory without a disk behind it where there is one: what is left
-/// is the processor's part. Settling is not in it.
+/// Measures the CPU cost of making one batch of many groups durable. The store is in `/dev/shm` if that exists, so no
+/// disk is involved. Checkpoints are not included.
 fn records(c: &mut Criterion) {
     const KEPT: u64 = 10_000;
     let shared_memory = Path::new("/dev/shm");

@@ -1,7 +1,7 @@
 //! Longboat's load generator: clusters, clients and reports.
 //!
-//! It uses the public API like any other program; the engine has no benchmark-only path. The one exception is
-//! [`scenarios::journal`], which measures the log store directly.
+//! The load generator uses the public API like any other program; the engine has no benchmark-only path. The one
+//! exception is [`scenarios::journal`], which measures the log store directly.
 
 #![forbid(unsafe_code)]
 

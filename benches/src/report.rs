@@ -13,7 +13,7 @@ use std::io::Write as _;
 pub struct Quantiles {
     /// Half are faster.
     pub p50: f64,
-    /// One in a hundred is slower.
+    /// The 99th percentile.
     pub p99: f64,
 }
 
@@ -57,7 +57,7 @@ impl Latencies {
     }
 }
 
-/// One run of load.
+/// The results of one run of load.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     /// Groups, each with three replicas.

@@ -82,7 +82,7 @@ impl<S: Machine<Command = Load, Output = u64, Query = (), Answer = u64>> Loadabl
 pub enum Entry<S> {
     /// At the group's leader.
     Leader,
-    /// The same, with `read_inline` for reads.
+    /// At the group's leader, with `read_inline` for reads.
     LeaderInline,
     /// At any of its replicas.
     AnyReplica,

@@ -29,13 +29,13 @@ const MESSAGE_BYTES: usize = 64;
 pub struct Probe {
     /// A 4 KiB write and `fdatasync` into blocks that were written before.
     pub fdatasync_us: Quantiles,
-    /// The same while the file grows.
+    /// A 4 KiB write and `fdatasync` that extend the file.
     pub fdatasync_extending_us: Quantiles,
     /// A message of 64 bytes and its answer over loopback TCP.
     pub loopback_round_trip_us: Quantiles,
     /// Writes of 4 MiB over blocks that were written before, synced at the end.
     pub overwrite_mb_per_s: f64,
-    /// The same into a new file.
+    /// Writes of 4 MiB into a new file, synced at the end.
     pub extend_mb_per_s: f64,
 }
 

@@ -24,7 +24,7 @@ pub enum BulkCommand {
     Resize(u64),
     /// Nothing but bytes in the log.
     Noise(&'static [u8]),
-    /// The same as it is applied.
+    /// A decoded `Noise` command, without its bytes.
     Heard,
 }
 

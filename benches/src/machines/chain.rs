@@ -8,7 +8,7 @@ use std::io;
 pub struct Link {
     /// Commands so far.
     pub count: u64,
-    /// Their hash.
+    /// The hash of the commands so far.
     pub hash: u64,
 }
 

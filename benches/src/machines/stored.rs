@@ -9,7 +9,8 @@ use std::sync::Arc;
 /// The keys that each group cycles through.
 const KEYS: u64 = 1 << 10;
 
-/// It keeps its index in memory too, and is never restarted or sent a snapshot: the load has no faults.
+/// The state machine. It keeps its applied index in memory too. The load has no faults, so the state machine is never
+/// restarted or sent a snapshot.
 #[derive(Debug)]
 pub struct Stored {
     db: Option<Arc<DB>>,

@@ -21,7 +21,7 @@ struct Figure {
 enum Lines {
     /// The line of this name. The runs of a line differ only in the field on the axis.
     Named(fn(&Value) -> Option<String>),
-    /// One for each of [`YCSB_PHASES`].
+    /// A line for each of [`YCSB_PHASES`].
     Ycsb,
 }
 

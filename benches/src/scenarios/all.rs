@@ -174,7 +174,7 @@ pub fn run(options: &Options, dir: &Path, is_json: bool) -> Result<String, BoxEr
     Ok(if is_json { json } else { table })
 }
 
-/// One line that is written over on a terminal, and one after the other elsewhere.
+/// Prints progress. On a terminal, `text` overwrites the previous line. Elsewhere it gets a new line.
 fn progress(text: &str) {
     if std::io::stderr().is_terminal() {
         eprint!("\r\x1b[K{text}");

@@ -38,7 +38,7 @@ pub struct BusyNeighbourReport {
     pub batch_s: f64,
     /// The median latency of the light groups' writes.
     pub p50_us: f64,
-    /// Their longest latency.
+    /// The longest latency of the light groups' writes.
     pub max_us: f64,
     /// The terms by which all groups together advanced.
     pub elections: u64,

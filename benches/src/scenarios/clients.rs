@@ -105,7 +105,7 @@ pub struct Options {
 pub enum At {
     /// The group's leader.
     Leader,
-    /// The same, with `read_inline` for reads.
+    /// The group's leader, with `read_inline` for reads.
     LeaderInline,
     /// A random replica of the group.
     Replica,
@@ -233,7 +233,7 @@ impl<'a, S: Loadable> Loaded<'a, S> {
     }
 
     fn measure(&self, report: &mut ClientsReport) {
-        // These two visit every group, so they stay outside the interval whose CPU time is measured.
+        // `terms` and `log_figures` visit every group, so they stay outside the interval whose CPU time is measured.
         let (terms, log) = (self.cluster.terms(), self.cluster.log_figures());
         let (threads, cpu, syncs) = (ThreadTimes::read(), process::cpu_time(), self.cluster.sync_times());
         self.generator.take();

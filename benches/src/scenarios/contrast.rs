@@ -69,13 +69,14 @@ pub struct ContrastReport {
     pub inflight: u32,
     /// Completed proposals per second before, of all groups.
     pub before_per_s: f64,
-    /// The same with one thing made worse; for `skewed` the hot group's too.
+    /// Completed proposals per second with one thing made worse. For `skewed`, this includes the hot group.
     pub worse_per_s: f64,
     /// The latter over the former.
     pub throughput_ratio: f64,
     /// 99th percentile of latency before, in microseconds.
     pub before_p99_us: f64,
-    /// The same with one thing made worse; for `skewed` that of the other groups.
+    /// 99th percentile of latency with one thing made worse, in microseconds. For `skewed`, this excludes the hot
+    /// group.
     pub worse_p99_us: f64,
     /// The latter over the former.
     pub p99_ratio: f64,
@@ -127,7 +128,7 @@ pub fn run(scenario: Scenario, options: &Options, dir: &Path) -> Result<Contrast
     let before_rss = process::memory().resident_kb;
     let mut link = None;
     let classes = match scenario {
-        // The same number under way: every other group gives half of its own to one.
+        // The total in flight is unchanged: each of the other groups gives half of its proposals to the hot group.
         Scenario::Skewed => {
             let half = options.inflight / 2;
             vec![class(1..config.groups, half), class(0..1, half * (options.groups - 1))]

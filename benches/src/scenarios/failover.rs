@@ -43,7 +43,7 @@ pub struct Options {
     pub child: Option<u64>,
 }
 
-/// One run. `longboat-bench failover --help` describes the fields.
+/// The results of one run. `longboat-bench failover --help` describes the fields.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct FailoverReport {
     groups: u32,

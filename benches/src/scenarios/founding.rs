@@ -29,7 +29,7 @@ pub struct FoundingReport {
     pub founding_s: f64,
     /// The start of the groups in that cluster.
     pub with_catalog: StartTimes,
-    /// Their start on hosts that ask no catalog, as in release 0.1.4.
+    /// The start of the groups on hosts that ask no catalog, as in release 0.1.4.
     pub without_catalog: StartTimes,
 }
 

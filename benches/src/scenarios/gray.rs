@@ -76,7 +76,7 @@ pub struct Options {
     pub duration: f64,
 }
 
-/// One case. `longboat-bench gray --help` describes the fields.
+/// The results of one case. `longboat-bench gray --help` describes the fields.
 #[derive(Clone, Debug, Serialize)]
 pub struct GrayReport {
     case: Case,

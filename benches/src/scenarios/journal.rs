@@ -1,6 +1,7 @@
 //! Measures the log store alone: writes multi-group batches with one sync each, then reopens the store.
 //!
-//! It calls `longboat-logdb` directly and encodes runs as the engine does, for comparison with other log stores.
+//! The benchmark calls `longboat-logdb` directly and encodes runs as the engine does, for comparison with other log
+//! stores.
 
 use crate::BoxError;
 use crate::harness::process;
@@ -70,9 +71,9 @@ pub struct JournalReport {
     pub writer_cpu_us_per_entry: f64,
     /// From a batch's submission until it is durable.
     pub write_p50_us: f64,
-    /// The same, 99th percentile.
+    /// The 99th percentile of the time from a batch's submission until it is durable.
     pub write_p99_us: f64,
-    /// The same, the longest.
+    /// The longest time from a batch's submission until it is durable.
     pub write_max_us: f64,
     /// The most memory that the process had while writing, in MB.
     pub peak_rss_mb: f64,

@@ -88,7 +88,7 @@ pub enum Load {
     Shrink,
     /// A queue that is appended to at one end, and deleted at the other.
     Queue,
-    /// The same while one host is down, and that host's return.
+    /// The queue load while one host is down, and that host's return.
     QueueWithoutHost,
 }
 
@@ -117,7 +117,7 @@ impl RangeStoreReport {
 struct Bench<'a> {
     options: &'a Options,
     hosts: Hosts,
-    /// One for each host with replicas.
+    /// A handle for each host with replicas.
     handles: Vec<Ranges<Kv>>,
     report: RangeStoreReport,
 }

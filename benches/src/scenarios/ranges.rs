@@ -31,12 +31,12 @@ pub struct Options {
     pub mib: u32,
 }
 
-/// One operation, beside a writer to each of three places.
+/// The results of one operation. Meanwhile, clients write to both halves of the range and to another group.
 #[derive(Clone, Debug, Serialize)]
 pub struct Step {
     /// The operation.
     pub name: &'static str,
-    /// Its duration.
+    /// The operation's duration.
     pub took_ms: f64,
     /// The slowest write to the other group.
     pub other_ms: f64,

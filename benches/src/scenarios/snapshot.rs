@@ -61,19 +61,19 @@ pub struct SnapshotReport {
     pub bytes: u64,
     /// From the first request until every snapshot's record was durable.
     pub save_mb_s: f64,
-    /// The same bytes written to a new file and synced.
+    /// The baseline for saves: as many bytes are written to a new file and synced.
     pub save_probe_mb_s: f64,
     /// The former over the latter.
     pub save_ratio: f64,
     /// From the start of the second host's replicas until every snapshot was installed there.
     pub transfer_mb_s: f64,
-    /// The same bytes over loopback TCP into a new file, synced.
+    /// The baseline for transfers: as many bytes are sent over loopback TCP into a new file and synced.
     pub transfer_probe_mb_s: f64,
     /// The former over the latter.
     pub transfer_ratio: f64,
     /// From the start of the second host's replicas, opened again, until every one had recovered from cached files.
     pub recover_mb_s: f64,
-    /// The same bytes read from a file, checked with CRC32C, and copied.
+    /// The baseline for recoveries: as many bytes are read from a file, checked with CRC32C, and copied.
     pub recover_probe_mb_s: f64,
     /// The former over the latter.
     pub recover_ratio: f64,

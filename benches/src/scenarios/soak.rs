@@ -47,7 +47,7 @@ pub struct Options {
     /// Run the host with this ID.
     #[arg(long, hide = true, requires_all = ["listen", "seed"])]
     pub host: Option<u64>,
-    /// That host's address.
+    /// The address of the host that `--host` names.
     #[arg(long, hide = true)]
     pub listen: Option<SocketAddr>,
     /// The address of the process that sends the requests.
@@ -58,7 +58,7 @@ pub struct Options {
 /// One interval of the run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Sample {
-    /// Its end, since the data was loaded.
+    /// The end of the interval, counted from when the data was loaded.
     pub seconds: f64,
     /// The requests of all kinds.
     pub per_s: f64,

@@ -50,7 +50,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// The same with so many reads among a hundred operations, unless it has some.
+    /// Returns these options with `reads` percent of reads, unless the options have reads already.
     #[must_use]
     pub fn with_reads(self, reads: u32) -> Self {
         let reads = if self.reads == 0 { reads } else { self.reads };

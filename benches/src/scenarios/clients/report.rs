@@ -8,7 +8,7 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// One run. `longboat-bench clients --help` describes the fields.
+/// The results of one run. `longboat-bench clients --help` describes the fields.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ClientsReport {
     groups: u32,
@@ -63,7 +63,7 @@ pub(super) struct SerialThread {
 }
 
 impl SerialThread {
-    /// Those of a host that have used any CPU time. Its writes and syncs took `synced`.
+    /// The serial threads of a host that have used any CPU time. The host's writes and syncs took `synced`.
     pub(super) fn of_host(
         host: u32,
         roles: &BTreeMap<String, RoleUse>,

@@ -125,7 +125,7 @@ impl Run {
     }
 }
 
-/// One client for each of the groups from 1.
+/// Returns a write for each of the groups `1..=groups`.
 pub(super) fn writes(client: &Client<Counter>, groups: u64) -> Vec<Write<'_>> {
     let write = |group| Box::new(move || client.propose(GroupId(group), &SMALL, TIMEOUT).wait().is_ok()) as Write<'_>;
     (1..=groups).map(write).collect()

@@ -18,7 +18,7 @@ use testkit::process::{Process, free_addresses};
 const SPACE: &str = "soak";
 /// The ID of the host that sends the requests.
 const CLIENT: u64 = 1_000_000;
-/// It only turns a hang into a failure.
+/// This timeout only turns a hang into a failure.
 const TIMEOUT: Duration = Duration::from_secs(600);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
@@ -27,9 +27,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 pub struct Usage {
     /// The host.
     pub id: u64,
-    /// Its resident memory.
+    /// The host's resident memory.
     pub memory_mib: u64,
-    /// Its data directory.
+    /// The size of the host's data directory.
     pub disk_mib: u64,
 }
 

@@ -46,7 +46,7 @@ impl Database {
         Ok(Self::Ranges { hosts: Box::new(hosts), root: dir.to_owned() })
     }
 
-    /// One for each host.
+    /// Returns a connection for each host.
     pub(super) fn connections(&self) -> Result<Vec<Connection>, BoxError> {
         match self {
             Self::Ranges { hosts, .. } => HOSTS.iter().map(|id| Ok(Connection::Ranges(handle(hosts, *id)?))).collect(),
