@@ -34,7 +34,7 @@ pub(crate) struct HostCopy {
 
 impl HostCopy {
     pub(crate) fn new(data: &PathBuf, journal: Option<&PathBuf>, store: Option<&PathBuf>) -> Result<Self> {
-        // It fails if the host runs, and keeps the host from starting during the copy.
+        // Opening the reader fails if the host runs. The open reader keeps the host from starting during the copy.
         let reader = StoreReader::open(data, journal.map(PathBuf::as_path))?;
         let dir = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?;
         for (name, from) in [("data", Some(data)), ("journal", journal), ("store", store)] {

@@ -29,7 +29,7 @@ const SHOWN_BYTES: usize = 60;
 
 /// Write the keys of a stopped cluster of sharded_kv or range_kv to a file that `redis-cli --pipe` loads.
 ///
-/// It works on copies of the directories, in TMPDIR.
+/// The program works on copies of the directories, in TMPDIR.
 #[derive(Parser)]
 struct Options {
     /// The data directory of each host.

@@ -36,15 +36,15 @@ const SET_ABSENT: u8 = 2;
 const SET_PRESENT: u8 = 3;
 const DEL: u8 = 4;
 const INCR: u8 = 5;
-/// Its value is the amount in 8 bytes.
+/// The command's value is the amount, in 8 bytes.
 const INCR_BY: u8 = 6;
-/// Its value is a sequence of commands, each preceded by its length in 4 bytes.
+/// The command's value is a sequence of commands, each preceded by its length in 4 bytes.
 const TRANSACTION: u8 = 7;
 const GET: u8 = 8;
 const EXISTS: u8 = 9;
 /// A step of a transaction that reads all keys.
 const COUNT: u8 = 10;
-/// Its value is the operation's ID and a [`Reshard`], as postcard.
+/// The command's value is the operation's ID and a [`Reshard`], encoded with postcard.
 const RESHARD: u8 = 11;
 
 const MARKER: [u8; 8] = *b"KVS2\xff\xff\xff\xff";
