@@ -54,7 +54,7 @@ pub fn flip_a_bit(file: &Path) {
 }
 
 /// Listens on a free port, and calls `serve` on a new thread with each accepted connection and a new one to `target`.
-/// It ends at the first connection that `target` refuses.
+/// The tunnel stops listening at the first connection that `target` refuses.
 pub fn tunnel(
     target: SocketAddr,
     serve: impl Fn(TcpStream, TcpStream) -> io::Result<()> + Clone + Send + 'static,
