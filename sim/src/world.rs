@@ -35,7 +35,7 @@ const NOTIFICATION_CHECK_EVERY: u64 = 512;
 /// The timeout of some writes, in nanoseconds. It exceeds the rest of the run, so the convergence check fails unless
 /// the engine detects a lost proposal without a timeout.
 const LONG_TIMEOUT_NANOS: u64 = 600_000_000_000;
-/// One in this many write requests uses that timeout.
+/// One in this many write requests uses `LONG_TIMEOUT_NANOS`.
 const LONG_TIMEOUT_SHARE: u64 = 4;
 
 /// Derives the seed of the session clients. Each feature has its own generator, so that it does not affect the other

@@ -1,6 +1,6 @@
 //! What must hold under gray faults: which groups must serve, and how their leaders may move.
 //!
-//! It judges by the injected faults, never by what the hosts believe.
+//! The checker judges by the injected faults, never by what the hosts believe.
 
 use crate::faults::gray::GrayFault;
 use longboat_raft::{HostId, ReplicaId};

@@ -26,7 +26,7 @@ struct Life {
     floor: u64,
     /// The length of the list if every write was applied.
     ceiling: u64,
-    /// Those of the acknowledged writes.
+    /// The list positions of the acknowledged writes.
     positions: BTreeSet<u64>,
 }
 

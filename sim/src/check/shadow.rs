@@ -1,8 +1,8 @@
 //! A reference model of a host's journal: the fold of the updates that its store accepted, and of those reported
 //! durable.
 //!
-//! It shares no code with the store. It is compared with the state recovered after a crash and with every outgoing
-//! message.
+//! The model shares no code with the store. The checker compares the model with the state recovered after a crash, and
+//! with every outgoing message.
 
 use crate::hash::{chain, entry_hash};
 use longboat_logdb::{Bootstrap, GroupState, Record, Seq, SnapshotRecord, Update};

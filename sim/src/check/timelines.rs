@@ -1,7 +1,7 @@
 //! Checks that a cluster exchanges nothing with the hosts that have started without their volumes: its *outsiders*.
 //!
-//! It judges by what the workload has done to each directory, never by what the hosts believe. An outsider may send; any
-//! effect on the others shows in a reply, or to the other checkers.
+//! The checker judges by what the workload has done to each directory, never by what the hosts believe. An outsider may
+//! send messages. Any effect on the other hosts shows in a reply, or is found by the other checkers.
 
 use longboat_raft::HostId;
 use parking_lot::Mutex;

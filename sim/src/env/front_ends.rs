@@ -1,7 +1,7 @@
 //! Front ends: processes that run the product's external client against the hosts' endpoints, and their faults.
 //!
-//! They run whenever the workload's tasks are polled. The faults of the hosts' network do not affect their connections,
-//! so a host that is cut off from its peers still answers them.
+//! The front ends run whenever the workload's tasks are polled. Faults of the hosts' network do not affect the
+//! connections of front ends, so a host that is cut off from its peers still answers a front end.
 
 mod endpoint;
 mod links;
@@ -23,7 +23,7 @@ pub(crate) const COUNT: usize = 2;
 const MILLI: u64 = 1_000_000;
 /// The mean time between two faults.
 const FAULT_NANOS: u64 = 400 * MILLI;
-/// It exceeds the time after which a client gives up on a silent host.
+/// The longest stall. The limit exceeds the time after which a client gives up on an unreachable host.
 const STALL_MILLIS_MAX: u64 = 4_000;
 
 /// The front ends of a run, and the endpoints of its hosts.

@@ -66,7 +66,7 @@ pub struct Incarnation {
     notifiers: Notifiers,
     spawner: Arc<SimSpawner>,
     transport: Arc<dyn Transport>,
-    /// The same transport as its concrete type, in runs with simulated connections.
+    /// `transport` as its concrete type, in runs with simulated connections.
     shipped: Option<Arc<ShippedTransport>>,
     /// The production transport's next timer deadline.
     shipped_due: Time,
@@ -107,14 +107,14 @@ pub struct SimHost {
     pub id: HostId,
     /// The host whose registered address it listens at: itself, unless the operator made a mistake.
     pub(crate) address: HostId,
-    /// Its disk.
+    /// The host's disk.
     pub disk: SimDisk,
-    /// Its clock, which keeps running while its process is down.
+    /// The host's clock, which keeps running while the process is down.
     pub clock: Arc<HostClock>,
     pub(crate) around: Surroundings,
-    /// Its replicas, whether its process runs or not.
+    /// The host's replicas, whether or not its process runs.
     pub replicas: BTreeMap<GroupId, Placed>,
-    /// Its state machine factories, from its next start on.
+    /// The host's state machine factories, from its next start on.
     pub factories: Vec<Arc<dyn MachineFactory>>,
     /// A layer that adds factories and services, from its next start on.
     pub(crate) extension: Option<ExtensionSource>,
@@ -136,7 +136,7 @@ pub struct SimHost {
     pub(crate) disk_fails: bool,
     /// A permanent read error is armed, or has occurred in this incarnation.
     pub(crate) is_worn: bool,
-    /// Its disk has a space limit, and may fill up.
+    /// The disk has a space limit, and may fill up.
     pub(crate) tight: bool,
     /// Set under a descriptor limit or a read-only disk: the time from which the process may have abandoned an
     /// operation.
@@ -145,27 +145,27 @@ pub struct SimHost {
     pub(crate) dies: Option<Midway>,
     /// The planned crash of the next process during startup.
     pub(crate) dies_starting: Option<Midway>,
-    /// Its store failed, and its process will be stopped.
+    /// The host's store failed, and its process will be stopped.
     pub is_failing: bool,
     /// A copy of its disk, and the store's position at that time.
     pub(crate) copy: Option<(SimDisk, StorePosition)>,
     /// The ID of its store when that was last opened.
     pub(crate) store: StoreId,
-    /// Its directory was rolled back to an earlier copy.
+    /// The host's directory was rolled back to an earlier copy.
     pub(crate) is_put_back: bool,
     /// The corruption state of its journal.
     pub(crate) corrupt: Corruption,
     /// Groups whose entries were found damaged when their replicas started.
     pub(crate) unreadable: BTreeSet<GroupId>,
-    /// Its store refuses to open.
+    /// The host's store refuses to open.
     pub(crate) is_refused: bool,
-    /// Its operator lets it rejoin whenever it has been excluded.
+    /// The operator lets the host rejoin whenever the host has been excluded.
     pub(crate) may_rejoin: bool,
-    /// Its own disk and seed, while it runs on an empty one.
+    /// The host's own disk and seed, kept here while the host runs on an empty disk.
     volume: Option<(SimDisk, u64)>,
-    /// It was wiped, and runs with its former replica IDs.
+    /// The host was wiped, and runs with its former replica IDs.
     as_before: bool,
-    /// Its process, while it runs.
+    /// The host's process, while it runs.
     pub incarnation: Option<Box<Incarnation>>,
     /// The state of past incarnations, released when the run ends: groups and jobs form reference cycles within a host.
     lived: Vec<(Arc<HostShared>, Arc<SimSpawner>)>,

@@ -10,17 +10,17 @@ use longboat_rsm::{Pending, RequestError};
 pub struct Placed {
     /// The replica's ID.
     pub replica: ReplicaId,
-    /// It joins an existing group, and does not know the initial members.
+    /// The replica joins an existing group, and does not know the initial members.
     pub joins: bool,
-    /// It is a witness.
+    /// The replica is a witness.
     pub witness: bool,
-    /// It should be running.
+    /// The replica should be running.
     pub wanted: bool,
-    /// It was notified of its removal.
+    /// The replica was notified of its removal.
     pub told: bool,
-    /// It will never be a member.
+    /// The replica will never be a member.
     pub useless: bool,
-    /// It is quarantined because of corruption, and never runs again.
+    /// The replica is quarantined because of corruption, and never runs again.
     pub corrupted: bool,
 }
 

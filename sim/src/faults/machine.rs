@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 /// How a state machine fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// It returns an error.
+    /// The state machine returns an error.
     Error,
-    /// It panics.
+    /// The state machine panics.
     Panic,
 }
 

@@ -1,6 +1,6 @@
 //! A state machine that can split, in all three kinds: a range of keys, each with a list of serial numbers.
 //!
-//! It reports every change to the [`SplitOracle`]. The on-disk kind loses unsynced changes on power loss.
+//! The machine reports every change to the [`SplitOracle`]. The on-disk kind loses unsynced changes on power loss.
 
 use crate::check::splits::SplitOracle;
 use crate::hash::Hash64;
@@ -166,7 +166,7 @@ impl Storage {
 #[derive(Debug)]
 pub(crate) struct ShardMachine {
     storage: SharedStorage,
-    /// That of all on-disk machines of the host.
+    /// The storage of all on-disk machines of the host.
     store: Store,
     replica: ReplicaId,
     oracle: Arc<SplitOracle>,
@@ -445,7 +445,7 @@ impl MachineFactory for ShardFactory {
 
     fn build(&self, group: GroupId, replica: ReplicaId, witness: bool) -> Result<BuiltReplica, String> {
         let oracle = match self.oracle.timelines().is_outsider(self.host) {
-            // Its history is not the reference.
+            // An outsider's history is not the reference history, so the outsider gets its own oracle.
             true => Arc::new(SplitOracle::new(Arc::default())),
             false => Arc::clone(&self.oracle),
         };

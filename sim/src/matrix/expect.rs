@@ -80,7 +80,7 @@ impl Fault {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Woken {
     None,
-    /// Those that the faulty host led.
+    /// The groups that the faulty host led.
     Leaders,
     Any,
 }

@@ -7,7 +7,7 @@ use longboat_raft::{ConfigChange, CoreConfig, HostId, Member, Membership, Replic
 /// A small group, and the bounds on the actions applied to it.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Its name on the command line.
+    /// The configuration's name on the command line.
     pub name: &'static str,
     /// A one-line description.
     pub about: &'static str,

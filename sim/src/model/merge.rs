@@ -151,7 +151,7 @@ pub enum Rule {
     ReserveChecksGeneration,
     /// Freeze is conditional on the source's generation.
     FreezeChecksGeneration,
-    /// Both are conditional on the epoch too: a recovery repeats generations.
+    /// Reserve and Freeze are conditional on the epoch too, because a recovery repeats generations.
     CommandsCheckEpoch,
     /// Commit is conditional on the merge's ID.
     CommitChecksId,
@@ -167,13 +167,13 @@ pub enum Rule {
     OnlyIdleRangeSplits,
     /// A frozen range does not serve after a timeout.
     NoThawOnTimeout,
-    /// It begins to check instead.
+    /// A frozen range begins a check after a timeout, instead of serving.
     FrozenRangeChecks,
     /// A frozen range whose target is lost retires: the target may have served newer rows.
     SourceOfLostTargetRetires,
-    /// It checks instead if another range has taken the target's place.
+    /// A frozen range checks, instead of retiring, if another range has taken the place of its target.
     SucceededTargetIsNotLost,
-    /// That range may be frozen or checking.
+    /// The range that has taken the target's place may be frozen or checking.
     SuccessorNeedNotServe,
     /// A range checks in each new epoch.
     NewEpochChecks,
@@ -200,7 +200,7 @@ pub enum Rule {
     /// A range that has reverted to an earlier state waits until its retired right neighbour has revived, or is
     /// superseded.
     WaitForRetiredNeighbour,
-    /// It waits for a frozen right neighbour too: a Retire may be on its way.
+    /// A reverted range waits for a frozen right neighbour too, because a Retire may be on its way.
     WaitForFrozenNeighbour,
     /// A retired range does not revive for a left neighbour that has passed its check.
     RevivalNeedsCheck,
@@ -224,7 +224,7 @@ pub enum Rule {
     RevivalNeedsRollback,
     /// A retired range does not revive if its target has split the keys off again, and that child is gone.
     RevivalChecksGeneration,
-    /// It checks before it serves.
+    /// A revived range checks before it serves.
     RevivedRangeChecks,
     /// A range is sealed only if others serve all its keys.
     SealOnlyIfServed,
@@ -234,21 +234,24 @@ pub enum Rule {
     DeletionChecksEpoch,
     /// An online restore admits a range only if it begins in a gap, and meets no other.
     RestoreNeedsGap,
-    /// It refuses if an owner of the export's keys has begun a new epoch, and has no higher generation.
+    /// An online restore is refused if an owner of the export's keys has begun a new epoch, and has no higher
+    /// generation.
     RestoreRefusesOlderOwner,
-    /// Or if that owner, or an ancestor, has begun a new epoch and had merged by the time of the backup.
+    /// An online restore is refused if an owner of the export's keys, or an ancestor of that owner, has begun a new
+    /// epoch and had merged by the time of the backup.
     RestoreRefusesMergedOwner,
-    /// Or if the range is lost, and that owner is or descends from another export, with a new epoch since the backup.
+    /// An online restore is refused if the range is lost, and an owner of the export's keys is or descends from another
+    /// export, with a new epoch since the backup.
     RestoreRefusesOtherExport,
     /// The exports of a complete backup cover the key space exactly once.
     BackupChecksCover,
-    /// None of them is in a merge or a check.
+    /// No export of a complete backup is in a merge or a check.
     BackupHasOnlyIdleRanges,
     /// A frozen range refuses writes.
     FrozenRefusesWrites,
-    /// It refuses reads.
+    /// A frozen range refuses reads.
     FrozenRefusesReads,
-    /// It does not confirm a new cursor.
+    /// A frozen range does not confirm a new cursor.
     FrozenRefusesDescribe,
     /// A lease read waits until its leader has applied what is committed.
     LeaseReadWaitsForCommit,
@@ -266,7 +269,7 @@ pub enum Rule {
     CheckCursorsWhenFrozen,
     /// The source's cursors have acknowledged every change, not just read it.
     CursorIsAcknowledged,
-    /// They exist on the target.
+    /// The source's cursors exist on the target.
     CursorIsOnTarget,
     /// Change streams omit Commit.
     StreamsOmitSteps,

@@ -76,13 +76,13 @@ pub enum Rule {
     CheckOwnerInLookup,
     /// A split in place creates the child's state only if the host neither has nor had the child.
     CreateOnlyAbsentChild,
-    /// That state is durable before the child's first record.
+    /// The child's state from a split in place is durable before the child's first record.
     SyncBeforeChildRecord,
     /// Replaying the storage's last command, if that is a split, records the child.
     ReplayRecordsChild,
     /// A child does not recover while its parent still has the keys.
     DeferOverlappingSnapshot,
-    /// It acknowledges the snapshot meanwhile.
+    /// A child acknowledges a snapshot while the recovery from that snapshot is deferred.
     AcknowledgeBeforeRecovery,
     /// A parent does not recover from a snapshot that has the keys of a local child.
     RefuseObsoleteSnapshot,
@@ -134,7 +134,7 @@ pub const RULES: [(Rule, &str); 35] = [
 /// A configuration of one of the models.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
-    /// Its name on the command line.
+    /// The configuration's name on the command line.
     pub name: &'static str,
     /// A one-line description.
     pub about: &'static str,

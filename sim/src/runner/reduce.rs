@@ -148,7 +148,7 @@ impl Reduction {
             Self::NoRequestedSnapshots => swarm.snapshot_permille = 0,
             Self::OneWorker => (swarm.step_workers, swarm.apply_workers) = (1, 1),
             Self::NeverSilent => swarm.quiesce_after_nanos = 0,
-            // These affect the random draws, and are handled by the caller.
+            // These reductions affect the random draws, so the caller handles them.
             Self::Schedule(_) | Self::Narrow => {}
         }
     }

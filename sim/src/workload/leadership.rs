@@ -1,7 +1,7 @@
 //! The operator drains and undrains hosts, and enables leader balancing.
 //!
-//! Some runs end with hosts still draining, even all of them. Their groups must make progress and quiesce like any
-//! others, and so must those of a run with balancing.
+//! Some runs end while some or all hosts are still draining. The groups of those hosts must make progress and quiesce
+//! like any other group. So must the groups of a run with balancing.
 //!
 //! Invariant: this draws only from its own generator, and only for seeds from [`FIRST_SEED`] on, so that regression
 //! seeds keep their behaviour.

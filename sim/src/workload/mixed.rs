@@ -147,7 +147,7 @@ impl Swarm {
         Self::draw_mixed_with(Features::default(), rng)
     }
 
-    /// The same, with these features beside the drawn ones.
+    /// Like `draw_mixed`, with the `required` features in addition to the drawn features.
     pub(crate) fn draw_mixed_with(required: Features, rng: &mut Rng) -> Self {
         let features = Features(Features::draw(rng).0 | required.0);
         let mut swarm = Self::draw(rng);

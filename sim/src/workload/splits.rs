@@ -1,6 +1,7 @@
 //! A sharded store beside the ordinary groups of a run: clients, and an operator who splits groups and moves replicas.
 //!
-//! Both are async tasks, which the driver polls at a fixed interval of simulated time. They outlive crashes of hosts.
+//! The clients and the operator are async tasks, which the driver polls at a fixed interval of simulated time. The
+//! tasks outlive crashes of hosts.
 //!
 //! Invariant: this draws only from its own generator, and only for seeds from [`FIRST_SEED`] on, so that regression
 //! seeds keep their behaviour.
@@ -153,7 +154,7 @@ impl Swarm {
         self.fault_every_nanos = rng.magnitude(200, 1_500) * MILLI;
         self.fault_lasts_nanos = rng.magnitude(200, 2_000) * MILLI;
         if deletes || has_catalog {
-            // These bring their own faults, and several steps must succeed in a row.
+            // Runs with deletions or a catalog bring their own faults, and several steps must succeed in a row.
             (self.fault_nanos, self.fault_every_nanos) = (2 * self.fault_nanos, 3 * self.fault_every_nanos);
         }
         if has_catalog && turn.is_some() {

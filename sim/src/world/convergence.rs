@@ -6,7 +6,7 @@ use longboat_raft::{GroupId, HostId, Time};
 
 /// After all faults healed, every group acknowledges a write within this time, in nanoseconds.
 const PROGRESS_NANOS: u64 = 10_000_000_000;
-/// The same limit in election timeouts. The longer of the two applies.
+/// The limit `PROGRESS_NANOS`, in election timeouts. The longer of the two limits applies.
 const PROGRESS_ELECTIONS: u64 = 25;
 /// After all faults healed, all replicas are equal within this time, in nanoseconds. It allows for the 30 s after which
 /// a sender abandons a snapshot transfer whose last messages were lost.

@@ -16,7 +16,7 @@ impl Group {
         } else if let Some(led) = self.leading.remove(&host)
             && core.term_at(commit) == Some(led)
         {
-            // It may have committed, and then stepped down, within one round.
+            // The leader may have committed, and then stepped down, within one round.
             let known = self.commits.entry(led).or_default();
             *known = (*known).max(LogPos::new(led, commit));
         }

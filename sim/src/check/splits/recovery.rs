@@ -18,7 +18,7 @@ pub(super) struct Recovery {
 /// What a key must keep if its group is reported as `Whole`.
 #[derive(Clone, Debug)]
 struct Promised {
-    /// Its owner when the recovery began.
+    /// The key's owner when the recovery began.
     owner: GroupId,
     /// The position and serial number of each write that was acknowledged or read.
     writes: Vec<(u64, u64)>,

@@ -1,4 +1,5 @@
-//! One front end, from its start to its end. Only its dialling and its schedule of listings are not the product's.
+//! One front end, from its start to its end. All its code is the product's, except its dialling and its schedule of
+//! listings.
 
 use super::endpoint::Endpoint;
 use super::links::SimLinks;
@@ -19,7 +20,7 @@ const DRIFT_PPM_MAX: u64 = 50_000;
 const DIAL_NANOS: u64 = 100 * MILLI;
 const LIST_NANOS: u64 = 1_000 * MILLI;
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Its operator restarts it after this many handshakes with hosts of another history, as the guide says.
+/// The operator restarts a front end after this many handshakes with hosts of another history, as the guide says.
 const REFUSALS_MAX: u32 = 30;
 
 struct SimRoster {
@@ -48,7 +49,7 @@ impl Process {
         Self { client, roster, calls, dial_at: Time::ZERO, list_at: Time::ZERO, refusals: 0 }
     }
 
-    /// Its client, once opening the connection would have returned.
+    /// The front end's client, once opening the connection would have returned.
     pub(super) fn client(&self) -> Option<Arc<ExternalClient>> {
         self.roster.view.has_listing().then(|| Arc::clone(&self.client))
     }

@@ -47,7 +47,7 @@ pub(super) struct Wake {
     pending: bool,
     /// The worker's next deadline, on the host's clock.
     next: Option<Time>,
-    /// That deadline in global time, or `NEVER`.
+    /// The deadline `next` in global time, or `NEVER`.
     due: Time,
     /// The worker's thread is not scheduled before this time.
     paused_until: Time,
@@ -66,7 +66,7 @@ pub(crate) struct RunningJob {
     not_before: Time,
     /// The backoff if the job blocks again.
     blocked_nanos: u64,
-    /// It waits for a thread of a busy pool.
+    /// The job waits for a thread of a busy pool.
     is_queued: bool,
 }
 
@@ -78,8 +78,9 @@ fn due(clock: &HostClock, next: Option<Time>) -> Time {
 impl Incarnation {
     /// The workers that are runnable now.
     ///
-    /// They are rescanned only when that may have changed. Invariant: every notification comes from a round of this
-    /// host, an arrival or a driver action, each of which calls [`Self::rescan`]. [`Self::is_surprised`] checks this.
+    /// The workers are rescanned only when the runnable set may have changed. Invariant: every notification comes from
+    /// a round of this host, an arrival or a driver action, each of which calls [`Self::rescan`].
+    /// [`Self::is_surprised`] checks this invariant.
     pub fn runnable(&mut self, now: Time, job_step_nanos: u64) -> &[Role] {
         if self.stirred || self.next <= now || self.shipped.as_ref().is_some_and(|shipped| shipped.is_pending()) {
             self.scan_workers(now, job_step_nanos);

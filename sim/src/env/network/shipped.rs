@@ -123,7 +123,7 @@ pub struct ShippedTransport {
     host: HostId,
     at: HostId,
     pending: Arc<AtomicBool>,
-    /// Its host claims the ID of another cluster.
+    /// The host claims the ID of another cluster.
     is_foreign: bool,
 }
 

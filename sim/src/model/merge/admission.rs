@@ -35,7 +35,7 @@ pub(super) enum Admission {
 }
 
 impl Manifest {
-    /// That of a backup at this moment, if it is complete.
+    /// The manifest of a backup taken at this moment, if that backup is complete.
     pub(super) fn of(ranges: &[Option<Range>], groups: u8, epoch: u8) -> Option<Self> {
         let exports = || ranges.iter().flatten().filter(|range| range.claims());
         let is_cover = (0..KEYS as u8).all(|key| exports().any(|range| range.has(key)));
@@ -49,7 +49,7 @@ impl Census<'_> {
     pub(super) fn decide(&self, restored: usize, export: &Range, manifest: Manifest) -> Admission {
         let ranges = || self.ranges.iter().enumerate().filter_map(|(group, range)| Some((group, range.as_ref()?)));
         let is_free = |key: u8| !ranges().any(|(_, range)| range.claims() && range.has(key));
-        // It yields all keys from the first that has an owner.
+        // The restored range yields all keys from the first key that has an owner.
         let end = export.keys().find(|key| !is_free(*key)).unwrap_or(export.end);
         let is_in_one_gap = end > export.start && !(end..export.end).any(is_free);
         let is_later = |other: &Range| other.version.generation > export.version.generation;

@@ -27,7 +27,7 @@ pub(super) struct State {
     has_checked_cursors: bool,
     /// The increment that the writer works on.
     increment: u8,
-    /// Its command that has no answer yet.
+    /// The writer's command that has no answer yet.
     pending: Option<Command>,
     /// A copy of a command, in the network.
     delayed: Option<Command>,

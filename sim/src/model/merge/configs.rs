@@ -11,7 +11,7 @@ use crate::model::search::{Outcome, exhaust};
 /// A configuration of one of the models.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
-    /// Its name on the command line.
+    /// The configuration's name on the command line.
     pub name: &'static str,
     /// A one-line description.
     pub about: &'static str,
@@ -102,7 +102,7 @@ const MISSED_RESPLIT: &[Action] = &[
     Apply(0, FinishCommit),
     Split(0, 1),
 ];
-/// The same, and then a second merge.
+/// Like `MISSED_RESPLIT`, followed by a second merge.
 const MISSED_REMERGE: &[Action] = &[
     Lag(0),
     Plan(0),

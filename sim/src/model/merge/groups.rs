@@ -125,7 +125,7 @@ struct Backup {
     required: Rows,
 }
 
-/// Its first number is a group, except that a step names its merge.
+/// An action of the model. The first number is a group, except in `Apply`, where it names the step's merge.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Action {
     /// A driver reads the descriptors of a target and its right neighbour.

@@ -39,7 +39,7 @@ struct Store {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Child {
     Absent,
-    /// It has a leader's snapshot, and has yet to recover from it.
+    /// The child has a leader's snapshot, and has yet to recover from it.
     Received,
     Running,
     Removed,

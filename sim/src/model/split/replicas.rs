@@ -120,15 +120,15 @@ struct Child {
     /// Bit t is the entry of term t, so the greater number is the more up-to-date log.
     log: u8,
     role: Role,
-    /// It knows of a commit past i.
+    /// The replica knows of a commit past index i.
     committed: bool,
-    /// It knows that it is no longer a member.
+    /// The replica knows that it is no longer a member.
     removed: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Host {
-    /// It is a member of the parent, and not lost.
+    /// The host has a member of the parent, and is not lost.
     live: bool,
     parent: Parent,
     child: Child,

@@ -31,7 +31,7 @@ struct Group {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Client {
-    /// Its session ID in the parent and in the child.
+    /// The client's session IDs in the parent and in the child.
     sessions: [Option<u8>; 2],
     /// The parent may have applied its command, and has not answered.
     uncertain: bool,

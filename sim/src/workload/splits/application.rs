@@ -31,7 +31,7 @@ pub(super) struct HandGroup {
     pub(super) hosts: BTreeSet<HostId>,
     pub(super) oracle: RefCell<HandOracle>,
     pub(super) stage: Cell<Stage>,
-    /// Its latest export.
+    /// The group's latest export.
     pub(super) export: RefCell<Option<Rc<Export>>>,
     /// The stores that have got an answer to their request for a seat.
     pub(super) answered: RefCell<BTreeSet<StoreId>>,
@@ -41,7 +41,7 @@ pub(super) struct HandGroup {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
     Runs,
-    /// It removes their data, which a deletion leaves to the application.
+    /// The application removes the replicas' data, because a deletion leaves that to the application.
     Removes,
     /// The group is no longer in its list.
     Dropped,

@@ -39,7 +39,7 @@ use std::time::Duration;
 
 /// The factory of the groups that are created and deleted.
 pub(super) const LEDGER: &str = "ledger";
-/// Their IDs. There are few, so that requests collide.
+/// The IDs of the groups that are created and deleted. There are few IDs, so that requests collide.
 pub(super) const CONTESTED: [GroupId; 4] = [GroupId(501), GroupId(502), GroupId(503), GroupId(504)];
 /// The group that a mishap or an episode creates. It has the same factory.
 pub(super) const SUBJECT: GroupId = GroupId(505);
@@ -54,21 +54,21 @@ pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(10);
 /// What happens to [`VICTIM`], or to it and the two hosts after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mishap {
-    /// It stays down for about the repair delay, and so returns before, during or after its repair.
+    /// The victim stays down for about the repair delay, and so returns before, during or after its repair.
     Absence,
-    /// It stays down until the controller has replaced it.
+    /// The victim stays down until the controller has replaced it.
     Loss,
-    /// It restarts with an empty directory.
+    /// The victim restarts with an empty directory.
     Wipe,
-    /// It initializes the cluster, and is wiped before any group exists.
+    /// The victim initializes the cluster, and is wiped before any group exists.
     WipedInitiator,
-    /// It and the fourth of four hosts are decommissioned at once.
+    /// The victim and the fourth of four hosts are decommissioned at once.
     TwoDecommissions,
     /// The three are down several times, so that the catalog loses its quorum in the middle of operations.
     Outages,
     /// The catalog is rebuilt while the three are down, one of them with the only copy of a group. They then rejoin.
     Rebuild,
-    /// It is down during a deletion, and the deleted group is restored.
+    /// The victim is down during a deletion, and the deleted group is restored.
     Reimport,
     /// Two or all of the three are lost for good, and the cluster is recovered.
     LostQuorum,
@@ -121,7 +121,7 @@ pub(crate) struct Facts {
     pub(super) finished_episodes: Cell<u64>,
     /// The hosts that a recovery declares lost, until they are wiped. The application does not run there.
     pub(super) lost: RefCell<BTreeSet<HostId>>,
-    /// Those hosts run on empty directories before that recovery.
+    /// The hosts in `lost` run on empty directories before the recovery.
     pub(super) runs_wiped: Cell<bool>,
     /// All groups that the application has ever started by hand.
     pub(super) by_hand: RefCell<Vec<Rc<HandGroup>>>,
@@ -517,7 +517,7 @@ impl Context {
 
     fn check_all_voters(&self, groups: impl Iterator<Item = (GroupId, usize)>, catalog: GroupId) -> Result<(), String> {
         let usable = self.hosts().len() - usize::from(self.facts.retired.get().is_some());
-        // It keeps a voter that no host can replace.
+        // The catalog keeps a voter that no host can replace.
         let is_short = !self.facts.held.borrow().is_empty() && [3, 5].contains(&self.host_count);
         let mut wanted = groups.chain((!is_short).then_some((catalog, if usable >= 5 { 5 } else { 3 })));
         wanted.try_for_each(|(group, voters)| {

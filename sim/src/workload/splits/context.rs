@@ -74,9 +74,9 @@ pub struct Shared {
 /// One incarnation of a host.
 #[derive(Clone)]
 pub struct RunningHost {
-    /// Its engine.
+    /// The host's engine.
     pub shared: Arc<HostShared>,
-    /// Its cluster layer.
+    /// The host's cluster layer.
     pub node: Arc<Node>,
     /// Has no owner once the process has ended.
     pub(super) life: Weak<()>,
@@ -299,7 +299,7 @@ impl Context {
         self.front_ends.as_ref()?.borrow().client(number)
     }
 
-    /// The same for a random front end.
+    /// Like `front_end`, for a random front end.
     pub fn any_front_end(&self) -> Option<Arc<ExternalClient>> {
         let number = self.rng().below(front_ends::COUNT as u64);
         self.front_end(number as usize)

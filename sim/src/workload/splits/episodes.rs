@@ -52,7 +52,7 @@ enum Flaw {
 
 impl Context {
     pub(super) async fn run_episodes(self) {
-        // Its hosts ask for their seats even before the cluster is founded.
+        // The hosts of a group that is started by hand ask for their seats even before the cluster is founded.
         if self.starts_by_hand() {
             self.add_hand_group();
         }

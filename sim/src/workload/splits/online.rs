@@ -97,7 +97,7 @@ impl Context {
         self.restore_files(&backup.files, options).await
     }
 
-    /// The same, from a backup or from exports.
+    /// Like `restore_at_any_host`, from the files of a backup or of exports.
     pub(super) async fn restore_files(
         &self,
         files: &Files,
@@ -106,7 +106,7 @@ impl Context {
         self.restore_at(&self.any_host()?, files, options).await
     }
 
-    /// The same, at this host.
+    /// Like `restore_files`, at `host`.
     pub(super) async fn restore_at(
         &self,
         host: &RunningHost,

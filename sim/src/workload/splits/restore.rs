@@ -32,7 +32,7 @@ impl Context {
         let roll_back = || {
             self.oracle.begin_founding(&saved.history);
             self.expect_founding(&saved.backup);
-            // They are those of the old cluster.
+            // The recorded backups belong to the old cluster.
             self.facts.backups.take();
         };
         self.found_anew(&saved.backup, roll_back).await;

@@ -49,7 +49,7 @@ impl Context {
         }
         self.resume_after_recovery().await;
         if self.has(Feature::Catalog) && self.has(Feature::Restore) {
-            // Its groups have yet to regain their voters.
+            // The backup is taken while the recovered groups have yet to regain their voters.
             self.take_complete_backup().await;
         }
         self.restart_empty(&lost).await;
@@ -93,8 +93,8 @@ impl Context {
             self.awaits(format!("host {host} returns, and is to learn that it is lost"));
             self.facts.held.borrow_mut().remove(&host);
             self.wait_until(|| self.facts.refused.borrow().contains(&host) || self.is_like_new(host, lost)).await;
-            // Its groups have no quorum, and are to be given up like those of the other lost hosts. An empty host would
-            // get voters, and lose them when it is wiped again.
+            // The groups of the returned host have no quorum, and are to be given up like the groups of the other lost
+            // hosts. An empty host would get voters, and lose them when it is wiped again.
             if self.host(host).is_some_and(|host| self.is_mixed || !host.shared.registry.groups().is_empty()) {
                 self.hold(lost.clone()).await;
             }
