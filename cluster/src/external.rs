@@ -25,12 +25,13 @@ impl ExternalClient {
         &self.rpc
     }
 
-    /// Its clients.
+    /// The layer's clients.
     pub fn clients(&self) -> &Clients {
         &self.clients
     }
 
-    /// Its one value of type `T`, for a layer above this crate. That must not own it.
+    /// The only value of type `T` in this layer, for use by a layer above this crate. The value must not own this
+    /// layer.
     pub fn extension_state<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
         self.extension_states.get()
     }

@@ -24,9 +24,9 @@ pub struct StoreStats {
     pub cache_bytes: u64,
     /// The size of its memtables.
     pub memtable_bytes: u64,
-    /// The lookups in that cache that have found their block.
+    /// The lookups in the block cache that have found their block.
     pub cache_hits: u64,
-    /// Those that have not.
+    /// The lookups in the block cache that have not found their block.
     pub cache_misses: u64,
     /// How long writes were stopped or throttled.
     pub stall_micros: u64,

@@ -7,7 +7,7 @@ macro_rules! pending_task {
     ($(#[$doc:meta])* $name:ident, $error:ident) => {
         $(#[$doc])*
         ///
-        /// It runs without being polled, and dropping it cancels nothing.
+        /// The operation runs without being polled, and dropping this handle cancels nothing.
         #[derive(Debug)]
         #[must_use = "the operation may fail; use `.await` or `.wait()` to get its result"]
         pub struct $name<T>(longboat_rsm::Pending<std::result::Result<T, $error>>);

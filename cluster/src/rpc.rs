@@ -22,9 +22,9 @@ use std::time::Duration;
 
 /// A request, and how it and its reply are encoded.
 pub trait Call {
-    /// The service that answers it.
+    /// The service that answers the request.
     const SERVICE: Service;
-    /// Its reply.
+    /// The type of the reply.
     type Reply;
 
     /// Encodes the request.
@@ -36,12 +36,12 @@ pub trait Call {
 
 /// A request that is sent as its ID and then postcard. [`Node::serve`](crate::Node::serve) sets its handler.
 pub trait Method: Serialize + DeserializeOwned + Send + 'static {
-    /// Its number on the wire. A request or reply that changes needs a new one. Never reuse a number: earlier
+    /// The method's number on the wire. A changed request or reply needs a new number. Never reuse a number: earlier
     /// releases had 40, 64, 80, 81, 103, 120 and 143.
     const ID: u8;
-    /// Whether external clients may send it. Its handler must not rely on [`Context::from`] then.
+    /// Whether external clients may send the request. If so, the handler must not rely on [`Context::from`].
     const IS_FOR_CLIENTS: bool = false;
-    /// Its reply.
+    /// The type of the reply.
     type Reply: Serialize + DeserializeOwned + Send + 'static;
 }
 
@@ -75,11 +75,11 @@ pub struct Context {
 /// A host that discovery knows.
 #[derive(Clone, Debug)]
 pub struct HostEntry {
-    /// Its ID.
+    /// The host's ID.
     pub host: HostId,
-    /// Its zone, if gossip has reported one.
+    /// The host's zone, if gossip has reported one.
     pub zone: Option<String>,
-    /// Whether it has left the cluster for good.
+    /// Whether the host has left the cluster for good.
     pub retired: bool,
     /// The address of another machine that claims its ID.
     pub claimed_at: Option<String>,
@@ -95,7 +95,8 @@ impl From<HostId> for HostEntry {
     }
 }
 
-/// One host's means to call others. Cheap to clone. It has the methods of a [`Requester`] too.
+/// The handle with which a host calls other hosts. The handle is cheap to clone, and also has the methods of a
+/// [`Requester`].
 #[derive(Clone)]
 pub struct Rpc {
     host: Arc<HostShared>,

@@ -157,7 +157,7 @@ impl Versions {
         let recorded = node.on_pool(move || this.record(news)).await?;
         let finalized = recorded.map_err(|reason| ClusterError::Failed { host, reason })?;
         if let Some(reason) = too_late {
-            // Its replicas could stop at any command, and would count for their quorums until then.
+            // The host's replicas could stop at any command, and would count for their quorums until then.
             node.host().fail_as_outdated(&reason);
             return Err(ClusterError::OlderBuild(host));
         }
@@ -211,10 +211,12 @@ impl Versions {
 }
 
 impl Cluster {
-    /// Finalizes the version of each factory, so that the commands of that version are accepted. **Afterwards no host opens with
-    /// a lower one.** Resolves to the versions above 1, by the names of their factories. Repeating the call is harmless.
+    /// Finalizes the version of each factory, so that the commands of that version are accepted. **Afterwards no host
+    /// opens with a lower version.** Resolves to the versions above 1, by the names of their factories. Repeating the
+    /// call is harmless.
     ///
-    /// Every known host must answer. All that have a factory, or a replica of one of its groups, must have the same version of it.
+    /// Every known host must answer. All hosts that have a factory, or a replica of one of its groups, must have the
+    /// same version of that factory.
     pub fn finalize_factories(&self, timeout: Duration) -> PendingCluster<BTreeMap<String, u32>> {
         let finalized = finalize(Arc::clone(&self.node), None, timeout);
         self.node.run(async move {
@@ -223,8 +225,8 @@ impl Cluster {
         })
     }
 
-    /// Like [`finalize_factories`](Self::finalize_factories), for the factory `name` alone. Once a version above 1 is finalized, a
-    /// repeat needs only one host that has it.
+    /// Like [`finalize_factories`](Self::finalize_factories), for the factory `name` alone. Once a version above 1 is
+    /// finalized, a repeated call needs only one host that has that version.
     pub fn finalize_factory(&self, name: &str, timeout: Duration) -> PendingCluster<BTreeMap<String, u32>> {
         let finalized = finalize(Arc::clone(&self.node), Some(name.to_owned()), timeout);
         self.node.run(async move {

@@ -77,7 +77,7 @@ pub struct BackupReport {
     pub manifest: BackupManifest,
     /// The number of exports that were kept from earlier attempts, because their groups have not changed since.
     pub groups_reused: usize,
-    /// The hosts that did not list their groups. They make the backup incomplete only if they
+    /// The hosts that did not list their groups. These hosts make the backup incomplete only if they
     /// [could hide a group](BackupManifest::unreachable).
     pub unreachable: Vec<HostId>,
 }

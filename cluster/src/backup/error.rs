@@ -72,7 +72,8 @@ pub enum BackupError {
         list(.0.iter())
     )]
     Unreachable(Vec<HostId>),
-    /// By the exports' descriptors, these keys would have two owners. Or they would have none, and `allow_partial` is not set.
+    /// According to the exports' descriptors, these keys would have two owners. The error also occurs if the keys would
+    /// have no owner and `allow_partial` is not set.
     #[error(
         "in the backup, {0}; restore other groups or another backup, or allow a partial restore if no group owns them"
     )]
@@ -83,7 +84,7 @@ pub enum BackupError {
     /// The catalog is missing or unavailable, or an operation holds its lock or took it during the backup.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
-    /// The backup to resume or to restore is one of another cluster.
+    /// The backup to resume or to restore belongs to another cluster.
     #[error(
         "the backup is of cluster {backup}, but this host belongs to cluster {found}; use another backup directory, or restore that cluster on hosts of its own"
     )]

@@ -18,10 +18,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 impl Cluster {
     /// Backs up every group of the cluster, and its catalog, to `dir` on this host. Writes, splits and moves continue.
     ///
-    /// Each group passes a read barrier on one of its replicas, whose export is fetched and read back. So a complete
-    /// backup holds every write that was acknowledged before it began, in exactly one export. A group that cannot be
-    /// backed up does not fail the call: check [`is_complete`](super::BackupManifest::is_complete). To back up only
-    /// some groups, set [`BackupOptions::groups`]. The groups need no factory.
+    /// Each group passes a read barrier on one of its replicas. That replica's export is then fetched and read back. So
+    /// a complete backup holds every write that was acknowledged before the backup began, in exactly one export. A
+    /// group that cannot be backed up does not fail the call: check
+    /// [`is_complete`](super::BackupManifest::is_complete). To back up only some groups, set [`BackupOptions::groups`].
+    /// The groups need no factory.
     ///
     /// `dir` must be new or empty, and its parent must exist. If it holds an interrupted or incomplete backup of this
     /// cluster, that backup is resumed, whichever host began it.
@@ -56,7 +57,7 @@ impl Cluster {
 
 /// A running [cluster backup](Cluster::backup). `.await` it on any executor, or [`wait`](Self::wait).
 ///
-/// It runs without being polled. Dropping it cancels the backup, which can be resumed.
+/// The backup runs without being polled. Dropping this handle cancels the backup, which can be resumed.
 #[derive(Debug)]
 #[must_use = "dropping it cancels the backup"]
 pub struct PendingBackup {

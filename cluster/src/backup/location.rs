@@ -29,7 +29,7 @@ impl BackupLocation {
     /// Returns what `path` names. Touches neither the disk nor the network.
     ///
     /// # Errors
-    /// [`InvalidInput`](io::ErrorKind::InvalidInput) if it is a URL, but not a valid one of a bucket.
+    /// [`InvalidInput`](io::ErrorKind::InvalidInput) if `path` is a URL, but not a valid bucket URL.
     pub fn of(path: &Path) -> io::Result<Self> {
         Ok(if split_url(path)?.is_some() { Self::Bucket } else { Self::Directory })
     }

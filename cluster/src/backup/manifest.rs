@@ -23,7 +23,7 @@ pub struct BackupManifest {
     /// The host that began the backup.
     #[serde(with = "host")]
     pub host: HostId,
-    /// That host's store ID.
+    /// The store ID of the host that began the backup.
     #[serde(with = "store")]
     pub store: StoreId,
     /// When the last attempt began, in seconds since 1970. Every group that is not stale holds all writes that were
@@ -35,11 +35,11 @@ pub struct BackupManifest {
     pub groups: Vec<BackupGroup>,
     /// The other groups of the cluster, sorted by ID.
     pub skipped: Vec<SkippedGroup>,
-    /// The hosts that did not list their groups, if they could have some that no other host knows. Sorted.
+    /// The hosts that did not list their groups, if they could have a group that no other host knows. Sorted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreachable: Vec<HostId>,
-    /// Descriptions of the keys that no export of a cluster's backup holds, that two hold, or that were
-    /// exported in the middle of a merge. A host's backup lists only the overlaps that lineages show.
+    /// In a cluster backup, descriptions of the keys that no export holds, that two exports hold, or that were exported
+    /// in the middle of a merge. A host's backup lists only the overlaps that the groups' lineages show.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ownership_faults: Vec<String>,
     /// Whether snapshots name the child of every split after the backup began. False below feature level 2.
@@ -63,13 +63,13 @@ pub struct ClusterManifest {
     pub generation: u64,
     /// The catalog's group.
     pub catalog: GroupId,
-    /// That group's epoch.
+    /// The epoch of the catalog's group.
     pub catalog_epoch: GroupEpoch,
     /// How often an operation has taken the catalog's lock, counted from the ID of the timeline.
     pub(crate) operations: u64,
     /// The hosts that were neither retired nor declared lost.
     pub hosts: Vec<HostId>,
-    /// The zones of those that had one.
+    /// The zone of each host in `hosts` that had a zone.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub zones: BTreeMap<HostId, String>,
     /// The next group ID to allocate.
@@ -113,14 +113,15 @@ impl ClusterManifest {
 pub struct ClusterGroup {
     /// The group's ID.
     pub group: GroupId,
-    /// The factory that manages it, if any does.
+    /// The factory that manages the group, if any does.
     pub factory: Option<String>,
-    /// The group that it split off.
+    /// The group from which this group was split.
     pub parent: Option<GroupId>,
-    /// The hosts of its members in the export.
+    /// The hosts of the group's members in the export.
     pub hosts: Vec<HostId>,
-    /// The number of voters that it is to regain, if the export has fewer, as after a recovery. If the export has a
-    /// member that awaits its promotion, this is at least the number of its voters, and a restore drops that member.
+    /// The number of voters that the group is to regain, if the export has fewer, as after a recovery. If the export
+    /// has a member that awaits its promotion, this number is at least the export's number of voters, and a restore
+    /// drops that member.
     #[serde(skip)]
     pub regrows_to: Option<usize>,
 }
@@ -192,7 +193,7 @@ pub enum SkipCause {
     Elsewhere,
     /// The group was found on no host.
     Missing,
-    /// The group appeared during the backup, and may have been split off a group after that one's export.
+    /// The group appeared during the backup, and may have been split off a parent after the parent's export.
     Added,
 }
 

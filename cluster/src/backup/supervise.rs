@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 /// A call on the backup directory that has taken this long is reported.
 const STALL: Duration = Duration::from_secs(2);
-/// The same for a bucket, where one call may send several megabytes.
+/// Like `STALL`, for a bucket, where one call may send several megabytes.
 const BUCKET_STALL: Duration = Duration::from_secs(10);
 
 /// A progress callback.
@@ -21,8 +21,8 @@ type Callback<'a> = &'a mut dyn FnMut(BackupProgress) -> ControlFlow<()>;
 /// Runs `backup`, whose disk must be [watched](HostShared::watch_disk), and calls `progress` on this thread.
 ///
 /// # Errors
-/// Those of `backup`. If it is cancelled or the host stops during a stall, this returns at once, and the backup ends
-/// when its directory responds.
+/// Returns the errors of `backup`. If the backup is cancelled or the host stops during a stall, this function returns
+/// at once. The backup then ends when its directory responds.
 pub(super) fn supervise(
     host: &HostShared,
     dir: &Path,

@@ -52,7 +52,7 @@ impl<'a> Waiter<'a> {
             let mut outcomes = Vec::new();
             requests.retain_mut(|request| request.as_mut().poll(cx).map(|outcome| outcomes.push(outcome)).is_pending());
             if outcomes.is_empty() {
-                // It fails only on a host that has stopped.
+                // The timer fails only on a host that has stopped.
                 let _ = std::task::ready!(Pin::new(&mut self.tick).poll(cx));
                 self.tick = self.host.calls.sleep(TICK);
             }

@@ -36,17 +36,17 @@ impl Catalog {
         Self { node: Arc::clone(node), record }
     }
 
-    /// Its identity.
+    /// The catalog's identity.
     pub fn record(&self) -> ClusterRecord {
         self.record
     }
 
-    /// Its group.
+    /// The catalog's group.
     pub fn id(&self) -> GroupId {
         self.record.group
     }
 
-    /// The term in which this host leads it, if it does.
+    /// The term in which this host leads the catalog, if it does.
     pub fn leader_term(&self) -> Option<Term> {
         let shared = self.node.host().group(self.id())?;
         shared.leader().filter(|(_, leader)| *leader == shared.replica).map(|(term, _)| term)
@@ -75,7 +75,7 @@ impl Catalog {
         self.read_locally(&Query::Groups(after)).await
     }
 
-    /// The same for [`Self::summary`].
+    /// Like [`Self::summary`], from what this host's replica has applied. The call needs no quorum.
     pub(crate) async fn local_summary(&self) -> Result<Summary> {
         self.read_locally(&Query::Summary).await
     }

@@ -10,7 +10,8 @@ use std::time::Duration;
 /// These calls resolve to [`NoCatalog`](crate::ClusterError::NoCatalog) if the cluster was not
 /// initialized, and to [`CatalogUnavailable`](crate::ClusterError::CatalogUnavailable) if the catalog has no quorum.
 impl Cluster {
-    /// The cluster's identity, or `None` if this host has not heard of a catalog. A new host does within seconds.
+    /// The cluster's identity, or `None` if this host has not heard of a catalog. A new host hears of the catalog
+    /// within seconds.
     pub fn record(&self) -> Option<ClusterRecord> {
         self.node.catalog_record()
     }
@@ -30,15 +31,16 @@ impl Cluster {
         self.with_catalog(timeout, |catalog, left| async move { Ok(catalog.summary(left).await?.policy) })
     }
 
-    /// Changes the policy, and resolves to the result.
+    /// Changes the policy, and resolves to the new policy.
     pub fn set_policy(&self, change: PolicyChange, timeout: Duration) -> PendingCluster<Policy> {
         self.with_catalog(timeout, move |catalog, left| async move { catalog.set_policy(change, left).await })
     }
 
-    /// Waits until no cluster backup runs, and keeps new ones waiting. Hold the lock while you move data between groups.
+    /// Waits until no cluster backup runs, and takes a lock that makes new backups wait. Hold the lock while you move
+    /// data between groups.
     ///
-    /// Several callers can hold it at once. `holder` has 1 to 256 bytes, and tells a waiting backup what it waits for.
-    /// Resolves to [`Locked`](crate::ClusterError::Locked) if a backup outlasts `timeout`.
+    /// Several callers can hold the lock at once. `holder` has 1 to 256 bytes, and tells a waiting backup what it waits
+    /// for. Resolves to [`Locked`](crate::ClusterError::Locked) if a backup outlasts `timeout`.
     ///
     /// Releasing the lock fails if it has expired meanwhile.
     pub fn exclude_backups(&self, holder: &str, timeout: Duration) -> PendingCluster<CatalogLock> {

@@ -13,7 +13,8 @@ use std::time::Duration;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const HOLDER_BYTES_MAX: usize = 256;
 
-/// A hold on the catalog's lock, which its host renews. Dropping it releases the lock in the background.
+/// A hold on the catalog's lock. The holder's host renews the lock. Dropping this value releases the lock in the
+/// background.
 ///
 /// The lock is lost if the host cannot reach the catalog's leader for 15 seconds.
 #[derive(Debug)]

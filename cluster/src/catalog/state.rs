@@ -160,9 +160,9 @@ pub(crate) struct Unfinished {
 /// How what a host has of a group relates to the catalog's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Comparison {
-    /// It adds nothing.
+    /// The host's report adds nothing.
     Known,
-    /// It would change the record.
+    /// The host's report would change the record.
     New,
     /// The group has a later epoch.
     Superseded,
@@ -320,7 +320,7 @@ impl State {
 
     fn compare(&self, group: GroupId, report: &GroupRecord) -> Result<GroupRecord, Comparison> {
         match merge(self.known(group), report) {
-            // Its host would delete it.
+            // If the answer were `Deleted`, the reporting host would delete its replica.
             Err(Comparison::Deleted)
                 if !(self.groups.contains_key(&group) || self.merged.has_factory(report.factory.as_deref())) =>
             {
@@ -562,7 +562,7 @@ fn merge(known: Option<&GroupRecord>, report: &GroupRecord) -> Result<GroupRecor
             merged.factory = merged.factory.or_else(|| known.factory.clone());
         }
     }
-    // One member does not show that the others have started.
+    // The report of one member does not show that the other members have started.
     if merged.state != GroupState::Creating || report.is_deleted() || !report.change_id.is_zero() {
         merged.state = report.state;
     }

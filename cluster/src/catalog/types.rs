@@ -13,17 +13,17 @@ use std::time::Duration;
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum GroupState {
-    /// Its creation has begun. The catalog's leader finishes it if the caller does not.
+    /// The group's creation has begun. The catalog's leader finishes the creation if the caller does not.
     Creating,
-    /// It is the child of a split that is under way.
+    /// The group is the child of a split that is under way.
     Splitting,
     /// A split into this ID ended without a known outcome, and no child was found. Only that split may use the ID.
     Reserved,
-    /// It exists.
+    /// The group exists.
     Live,
-    /// Its deletion has begun, and some host may still have a replica.
+    /// The group's deletion has begun, and some host may still have a replica.
     Deleting,
-    /// It was deleted. Only a restore, which starts a later epoch, brings it back.
+    /// The group was deleted. Only a restore, which starts a later epoch, brings the group back.
     Deleted,
 }
 
@@ -31,21 +31,23 @@ pub enum GroupState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct GroupRecord {
-    /// Its state.
+    /// The group's state.
     pub state: GroupState,
-    /// The factory that manages it, if any does.
+    /// The factory that manages the group, if any does.
     pub factory: Option<String>,
-    /// Its latest epoch.
+    /// The group's latest epoch.
     pub epoch: GroupEpoch,
-    /// The fingerprint of that epoch's origin, or 0 if it is unknown.
+    /// The fingerprint of the latest epoch's origin, or 0 if the origin is unknown.
     pub origin: u64,
-    /// The group that it split off.
+    /// The group from which this group was split.
     pub parent: Option<GroupId>,
-    /// The hosts of its members. The group's own log decides them, and this copy follows within seconds.
+    /// The hosts of the group's members. The group's own log decides the membership, and this copy follows within
+    /// seconds.
     pub hosts: Vec<HostId>,
-    /// The change ID of that membership.
+    /// The change ID of the membership that `hosts` shows.
     pub change_id: Index,
-    /// Its number of voters. While a new epoch has fewer than the one before, it is the earlier number.
+    /// The group's number of voters. While a new epoch has fewer voters than the previous epoch, this field keeps the
+    /// previous number.
     pub voters: u8,
     /// `voters` is that of an earlier epoch. In a host's report: the replica is all that is left of one, or has
     /// split off a group that has regained voters since.
@@ -118,12 +120,12 @@ impl GroupRecord {
         GroupIdentity::new(group, self.history())
     }
 
-    /// Its voters or, until a host has reported them, its first members.
+    /// The number of the group's voters or, until a host has reported that number, of its initial members.
     pub(crate) fn former_voters(&self) -> Option<u8> {
         [self.voters, u8::try_from(self.hosts.len()).unwrap_or(u8::MAX)].into_iter().find(|count| *count > 0)
     }
 
-    /// Whether its deletion has begun or finished.
+    /// Whether the group's deletion has begun or finished.
     pub fn is_deleted(&self) -> bool {
         matches!(self.state, GroupState::Deleting | GroupState::Deleted)
     }
@@ -134,12 +136,12 @@ impl GroupRecord {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum HostState {
-    /// It stays. This does not say that it is reachable.
+    /// The host stays in the cluster. This state does not say that the host is reachable.
     #[default]
     Active,
-    /// It is being decommissioned.
+    /// The host is being decommissioned.
     Leaving,
-    /// It has left.
+    /// The host has left the cluster.
     Retired,
 }
 
@@ -147,12 +149,12 @@ pub enum HostState {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct HostRecord {
-    /// The store ID that it last reported, or zero if it never has. It is a placeholder while the host has yet to
-    /// report a group that was started by hand.
+    /// The store ID that the host last reported, or zero if it has never reported one. The ID is a placeholder while
+    /// the host has yet to report a group that was started by hand.
     pub store: StoreId,
-    /// Its zone.
+    /// The host's zone.
     pub zone: Option<String>,
-    /// Whether it stays.
+    /// Whether the host stays in the cluster.
     pub state: HostState,
 }
 
@@ -160,11 +162,11 @@ pub struct HostRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Policy {
-    /// The voters of each group. With `None`, the default, each group keeps its number.
+    /// The number of voters of each group. With `None`, the default, each group keeps its current number.
     pub replicas: Option<usize>,
     /// How long a host may be absent before its replicas are rebuilt elsewhere. The default is 10 minutes; `None` is never.
     pub repair_after: Option<Duration>,
-    /// Whether replicas move to even out the hosts. A new cluster begins with it on, and a rebuilt catalog with it off.
+    /// Whether replicas move to even out the hosts. Balancing is on in a new cluster, and off in a rebuilt catalog.
     pub balance: bool,
 }
 
@@ -174,7 +176,7 @@ impl Default for Policy {
     }
 }
 
-/// A change of some fields of the [`Policy`]. The others keep their values.
+/// A change of some fields of the [`Policy`]. The other fields keep their values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[must_use = "pass it to `Cluster::set_policy`"]
 pub struct PolicyChange {
@@ -225,13 +227,13 @@ pub enum LockKind {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LockInfo {
-    /// Its side.
+    /// The kind of lock that the caller holds or waits for.
     pub kind: LockKind,
-    /// Its description of itself.
+    /// The caller's description of itself.
     pub holder: String,
-    /// Its host.
+    /// The caller's host.
     pub host: HostId,
-    /// Whether it holds the lock.
+    /// Whether the caller holds the lock.
     pub granted: bool,
     pub(crate) token: u64,
     /// The entry that last renewed it.
@@ -248,13 +250,13 @@ pub struct Summary {
     pub policy: Policy,
     /// The hosts, including retired ones.
     pub hosts: BTreeMap<HostId, HostRecord>,
-    /// No lower group ID will be allocated.
+    /// The lowest group ID that may still be allocated.
     pub next_id: GroupId,
     /// The number of live groups.
     pub groups: u64,
     /// The number of creations, splits and deletions that have not finished.
     pub unfinished: u64,
-    /// The holders of the lock, then those that wait for it.
+    /// The holders of the lock, followed by the callers that wait for it.
     pub locks: Vec<LockInfo>,
     /// How often the lock was granted to an [operation](LockKind::Operation).
     pub operations: u64,
@@ -283,7 +285,8 @@ pub struct GroupPage {
     pub next: Option<GroupId>,
 }
 
-/// All of the catalog. It is read in pages, so it may include some of the changes that were made meanwhile.
+/// The whole catalog. The catalog is read in pages, so the result may include some changes that were made during the
+/// read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Contents {

@@ -107,7 +107,8 @@ fn outage(layout: &Layout, Inputs { catalog, downtimes, unseen, .. }: &Inputs<'_
 /// Marks the members of the hosts that are given up as lost, one host or zone at a time, and plans.
 fn plan_groups(layout: &mut Layout, inputs: &Inputs<'_>, waiting: &mut Vec<ControllerWait>) -> Result<Plan, PlanError> {
     let (Inputs { policy, downtimes, .. }, holders) = (inputs, hosts_with(layout, None, |_| true));
-    // Such a group may need the host's former directory back, which would cost the quorums of groups that moved to it meanwhile.
+    // A leaderless group with a member on an emptied host may need that host's former directory back. Putting the
+    // directory back would cost the quorums of groups that have moved to the host meanwhile.
     let is_emptied = |member: &MemberLayout| member.state == MemberState::Lost && layout.hosts[&member.host].up;
     let awaits_directory = layout.groups.values().any(|it| it.is_leaderless && it.members.iter().any(is_emptied));
     if policy.repair_after.is_none() {

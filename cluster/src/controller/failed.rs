@@ -123,10 +123,12 @@ fn unreliable_for(group: &GroupLayout, hosts: &BTreeMap<HostId, HostLayout>) -> 
     hosts.iter().filter(|(_, host)| host.is_unreliable(machine)).map(|(id, _)| *id).collect()
 }
 
-/// Marks the failed replicas that could be deleted, and then repaired in place like any that its host has lost.
+/// Marks the failed replicas that could be deleted, and then repaired in place like a replica that its host has lost.
 ///
-/// That needs the host's factory, which may be what has failed. So none is marked while others are being rebuilt. If it
-/// could not start, or another's rebuild fails or hangs, the factory must run a replica there. If both, it is kept.
+/// A rebuild needs the host's factory, which may be what has failed. So no replica is marked while the same factory is
+/// rebuilding other replicas on that host. Two more signs point to the factory: the replica could not start, or the
+/// rebuild of another replica fails or stalls. With one sign, a replica is marked only if the factory runs some replica
+/// on that host. With both signs, the replica is kept.
 pub(super) fn mark_rebuildable(
     layout: &mut Layout,
     differences: &BTreeMap<GroupId, Vec<Difference>>,

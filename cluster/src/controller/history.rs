@@ -1,8 +1,8 @@
 //! What one host's controller has seen over time: how long each host has been down or stable, and each replica has been
 //! failed.
 //!
-//! Its clock runs only while the controller can act. So hosts that go down with an outage get the whole delay after it,
-//! and outages that recur put off no repair for ever.
+//! The history's clock runs only while the controller can act. So hosts that go down in an outage get the whole repair
+//! delay after the outage, and recurring outages do not postpone a repair for ever.
 
 use crate::identity::Departures;
 use crate::planner::{Hindrance, Layout};
@@ -39,14 +39,15 @@ pub(super) struct History {
 struct Host {
     /// When it was first missed, unless it answers.
     down_since: Option<Duration>,
-    /// Its earlier absences, up to the delay, less the times in between. So brief returns do not put off its repair.
+    /// The host's earlier absences, up to the repair delay, less the times in between. So brief returns do not postpone
+    /// the host's repair.
     missed: Duration,
     /// When it last returned.
     returned_at: Duration,
     /// When it was last missed or restarted, or else first seen.
     stable_since: Duration,
     incarnation: Option<Incarnation>,
-    /// Its last restarts after a crash.
+    /// The times of the host's last restarts after a crash.
     restarts: VecDeque<Duration>,
     /// The first of the restarts that have followed each other within the window.
     crashing_since: Duration,

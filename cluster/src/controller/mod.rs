@@ -1,6 +1,6 @@
 //! The controller, which keeps every group at its number of replicas without an operator.
 //!
-//! It runs on the catalog's leader, and works off the differences that a survey lists. It stores nothing.
+//! The controller runs on the catalog's leader, and resolves the differences that a survey lists. It stores nothing.
 //!
 //! Invariants:
 //! - Each step is conditional on an epoch and a change ID, so a controller that has lost the leadership does no harm.
@@ -34,7 +34,7 @@ use std::sync::{Arc, OnceLock};
 pub(crate) struct Published {
     admitter: OnceLock<Arc<replace::Admitter>>,
     status: Mutex<ControllerStatus>,
-    /// That of this host's last term.
+    /// The history from this host's last term as the controller.
     history: Mutex<history::History>,
 }
 

@@ -60,20 +60,21 @@ impl Drop for Trial {
 
 impl Cluster {
     /// Makes the other hosts accept a new machine under the ID `host`. **This fences the old machine's replicas.** The
-    /// controller, or a repair, then rebuilds them on the new one.
+    /// controller, or a repair, then rebuilds those replicas on the new machine.
     ///
-    /// Start the new machine first. With gossip it needs a seed, and no `address`. With static peers pass its `address`,
-    /// and also update the hosts' configuration, since they do not store it. Repeating the call is harmless.
+    /// Start the new machine first. With gossip, the new machine needs a seed, and the call needs no `address`. With
+    /// static peers, pass the machine's `address`. Also update the hosts' configuration, because the hosts do not store
+    /// that address. Repeating the call is harmless.
     ///
-    /// Fails with [`ClusterError::Invalid`] if `host` is this host, unknown or retired, or the old machine is still
-    /// connected, and with [`ClusterError::Timeout`] if the new one does not answer. The old address then stays.
+    /// Fails with [`ClusterError::Invalid`] if `host` is this host, unknown or retired, or if the old machine is still
+    /// connected. Fails with [`ClusterError::Timeout`] if the new machine does not answer. The old address then stays.
     pub fn replace_host(&self, host: HostId, address: Option<Address>, timeout: Duration) -> PendingCluster<()> {
         let accepted = self.accept_replacement(host, address, timeout);
         self.node.run(async move { accepted.await.map(drop) })
     }
 
-    /// Does the same as [`Cluster::replace_host`], and returns the other hosts that it could not tell the `address`. They
-    /// cannot reach the new machine until they restart with the new configuration, or the call is repeated.
+    /// Like [`Cluster::replace_host`], and also returns the other hosts that could not be told the `address`. Those
+    /// hosts cannot reach the new machine until they restart with the new configuration, or the call is repeated.
     pub fn accept_replacement(
         &self,
         host: HostId,

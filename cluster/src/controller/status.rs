@@ -19,19 +19,20 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ControllerStatus {
-    /// The host that runs it: the catalog's leader.
+    /// The host that runs the controller, which is the host of the catalog's leader.
     pub host: HostId,
-    /// Whether it has surveyed the cluster since it started there. Until then, the other fields are empty.
+    /// Whether the controller has surveyed the cluster since it started on that host. Until then, the other fields are
+    /// empty.
     pub surveyed: bool,
-    /// The hosts whose replicas it is rebuilding.
+    /// The hosts whose replicas the controller is rebuilding.
     pub replacing: Vec<HostId>,
-    /// The number of steps that it has finished since it started there.
+    /// The number of steps that the controller has finished since it started on that host.
     pub done: usize,
     /// The number of steps under way.
     pub running: usize,
     /// The number of planned steps that have not started.
     pub remaining: usize,
-    /// What it leaves undone for now, and why.
+    /// What the controller leaves undone for now, and why.
     pub waiting: Vec<ControllerWait>,
     /// The last failure since a step finished. Failed steps are planned again.
     pub problem: Option<String>,
@@ -79,14 +80,14 @@ pub enum ControllerWait {
         /// The host.
         host: HostId,
     },
-    /// Groups need a step that they cannot have.
+    /// Groups need a step, but an obstacle prevents it.
     #[non_exhaustive]
     Skipped {
         /// The obstacle.
         reason: SkipReason,
         /// The number of groups.
         count: usize,
-        /// The first ten of them.
+        /// The first ten of these groups.
         groups: Vec<GroupId>,
     },
     /// A decommission is unfinished, and no host runs it.
@@ -94,26 +95,27 @@ pub enum ControllerWait {
     Decommission {
         /// The leaving host.
         host: HostId,
-        /// The seconds until the controller finishes or undoes it, unless the policy forbids repairs.
+        /// The seconds until the controller finishes or undoes the decommission, unless the policy forbids repairs.
         remaining_s: Option<u64>,
     },
     /// Replicas have failed or are stuck on hosts that are up.
     #[non_exhaustive]
     FailedReplicas {
-        /// The number of their groups.
+        /// The number of groups with such a replica.
         count: usize,
-        /// The first ten of them.
+        /// The first ten of these groups.
         groups: Vec<GroupId>,
-        /// The seconds until the first is rebuilt. `None` if they are kept: the policy forbids repairs, two replicas of
-        /// a group have failed alike, or one has found an invariant violation.
+        /// The seconds until the first replica is rebuilt. `None` if the replicas are kept. They are kept if the policy
+        /// forbids repairs, two replicas of a group have failed alike, or a replica has found an invariant violation.
         remaining_s: Option<u64>,
     },
-    /// Groups have lost their spread over the zones, and no host that could restore it has been up for the repair delay.
+    /// Groups have lost their spread over the zones. No host that could restore the spread has been up for the repair
+    /// delay.
     #[non_exhaustive]
     Spread {
         /// The number of groups.
         count: usize,
-        /// The first ten of them.
+        /// The first ten of these groups.
         groups: Vec<GroupId>,
     },
 }

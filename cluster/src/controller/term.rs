@@ -247,7 +247,8 @@ impl Controller {
             host.zone = host.zone.take().or_else(|| survey.zone(*id).filter(|_| is_unprobed).map(str::to_owned));
         }
         let progress_timeout = self.node.timing().progress_timeout;
-        // Such a member can start and vote without a quorum, and its replacement could not. Its host may never start it, though.
+        // A late member can start and vote without a quorum, and its replacement could not. However, the member's host
+        // may never start it.
         let patience = delay_of(policy).max(progress_timeout);
         for (id, replica) in &found.late {
             let members = layout.groups.get_mut(id).into_iter().flat_map(|group| &mut group.members);

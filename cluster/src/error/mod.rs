@@ -55,7 +55,7 @@ pub enum ClusterError {
         /// Why the last request failed.
         reason: String,
     },
-    /// The operation needs an answer from every host, and these gave none.
+    /// The operation needs an answer from every host, and these hosts did not answer.
     #[error(
         "every host must answer, and hosts {hosts:?} do not; start them, or give them up with \
          `longboat decommission`, or with `longboat cluster recover` if groups have lost their quorum"
@@ -67,9 +67,9 @@ pub enum ClusterError {
     /// Two hosts were initialized as parts of different clusters.
     #[error("hosts {host} and {other} belong to different clusters; check their peers and data directories")]
     ClusterMismatch {
-        /// One host.
+        /// One of the two hosts.
         host: HostId,
-        /// The other.
+        /// The other host.
         other: HostId,
     },
     /// The catalog's lock did not become free in time.
@@ -77,16 +77,16 @@ pub enum ClusterError {
     Locked {
         /// The holder's description of itself.
         holder: String,
-        /// Its host.
+        /// The holder's host.
         host: HostId,
     },
-    /// The catalog's lock was lost, so what it excluded may have run.
+    /// The catalog's lock was lost, so an operation that the lock excluded may have run.
     #[error("the catalog's lock expired, because this host could not renew it in time")]
     LockLost,
-    /// A host that a recovery was told is lost still runs.
+    /// A host that was named as lost in a recovery is still running.
     #[error("host {0} is named as lost but still answers; stop it, or leave it out of `--lost`")]
     LostHostAnswers(HostId),
-    /// A range no longer has the version that its deletion was given.
+    /// The range to delete no longer has the version that the caller passed.
     #[error(
         "range {0} has changed since that version or is deleted already, so this call has changed nothing; see \
          `longboat cluster ranges`, or repeat the check that named the version"
@@ -98,7 +98,7 @@ pub enum ClusterError {
          other hosts run; only if the cluster is new, run `longboat cluster init --new`, with `--from` to restore a backup"
     )]
     NotFounded,
-    /// A new cluster was requested, but this host belongs to one.
+    /// A new cluster was requested, but this host already belongs to a cluster.
     #[error(
         "host {0} belongs to a cluster already, so nothing was changed; see `longboat cluster hosts`; if new hosts have \
          joined an old cluster through their seeds or peers, they may hold its replicas, so do not stop or empty them \
@@ -113,7 +113,7 @@ pub enum ClusterError {
          `longboat cluster init` without --new"
     )]
     NotEmpty(HostId),
-    /// A host responds, but one of the two refuses the other.
+    /// Another host responds, but it refuses the calling host, or the calling host refuses it.
     #[error("this host and host {host} refuse to connect: {reason}; correct that, and give up no host because of it")]
     Refused {
         /// The other host.

@@ -22,10 +22,11 @@ pub enum PlacementError {
     GroupExists {
         /// The group.
         group: GroupId,
-        /// A host that has a replica of it.
+        /// A host that has a replica of the group.
         host: HostId,
     },
-    /// The group was deleted. From a creation, it can also mean that only removed replicas or descendants are left of it.
+    /// The group was deleted. A creation also returns this error if only removed replicas or descendants of the group
+    /// remain.
     #[error("group {0} was deleted, and its ID cannot be reused")]
     GroupDeleted(GroupId),
     /// The calling host has no address for this host.
@@ -42,7 +43,7 @@ pub enum PlacementError {
     NoFactory {
         /// The host.
         host: HostId,
-        /// The name that it lacks, or `None` if the group was started by hand.
+        /// The name of the factory that the host lacks, or `None` if the group was started by hand.
         machine: Option<String>,
     },
     /// The host refuses new replicas.
@@ -89,7 +90,7 @@ pub enum PlacementError {
     MoveInProgress {
         /// The new member.
         replica: ReplicaId,
-        /// Its host.
+        /// The new member's host.
         host: HostId,
     },
     /// Another request removed the new member.
@@ -127,7 +128,7 @@ pub enum PlacementError {
     /// The cluster's catalog, which decides creations and deletions, has no quorum. Nothing was changed.
     #[error("the cluster's catalog is unavailable: {0}; see `longboat cluster health`")]
     CatalogUnavailable(String),
-    /// A restore or a recovery has started another epoch of the group than the request is for.
+    /// The request is for one epoch of the group, but a restore or a recovery has started another epoch.
     #[error("the group's leader is in epoch {found}, not {expected}; read the membership again")]
     EpochMismatch {
         /// The epoch that the request was derived from, or began in.

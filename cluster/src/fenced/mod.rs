@@ -23,8 +23,8 @@ const START_PATIENCE: Duration = Duration::from_secs(60);
 /// The most groups that a report names.
 const NAMED_MAX: usize = 10;
 
-/// This host's members that other hosts ignore, because it has been started on another data directory than theirs.
-/// Returned by [`Cluster::fenced`].
+/// The members on this host that other hosts ignore, because this host was started on a data directory other than the
+/// one that held those members. Returned by [`Cluster::fenced`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Fenced {
@@ -32,9 +32,9 @@ pub struct Fenced {
     pub host: HostId,
     /// The number of groups whose member on this host is fenced.
     pub count: usize,
-    /// The first ten of them.
+    /// The first ten of these groups.
     pub groups: Vec<GroupId>,
-    /// The hosts that say so.
+    /// The hosts that report the fences.
     pub reported_by: Vec<HostId>,
 }
 
@@ -51,11 +51,11 @@ impl fmt::Display for Fenced {
 }
 
 impl Cluster {
-    /// Returns what the other hosts have fenced on this one, if anything. Does not block.
+    /// Returns the members on this host that other hosts have fenced, if there are any. Does not block.
     ///
-    /// A host learns this within seconds of connecting, also without a catalog. It ends once any host knows that the
-    /// members are removed or their groups deleted. It also ends once the hosts that have reported it no longer have
-    /// those groups, or are retired or declared lost.
+    /// A host learns of a fence within seconds of connecting, even without a catalog. The report ends once any host
+    /// knows that the members are removed or their groups deleted. The report also ends once the reporting hosts no
+    /// longer have those groups, or are retired or declared lost.
     pub fn fenced(&self) -> Option<Fenced> {
         FenceReports::of(&self.node).fenced
     }
@@ -70,7 +70,7 @@ pub struct FenceReports {
     is_settled: bool,
     is_patient: bool,
     answered: BTreeSet<HostId>,
-    /// It has had peers, and all of them had answered. Those that join later cannot have fenced it before.
+    /// The host has had peers, and all of them had answered. Peers that join later cannot have fenced the host earlier.
     is_complete: bool,
 }
 

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 /// Operates on the whole cluster, from any host. `NodeHost::cluster` returns it.
 ///
-/// It is cheap to clone, and does not keep its host open.
+/// The handle is cheap to clone, and does not keep its host open.
 #[derive(Clone, Debug)]
 pub struct Cluster {
     pub(crate) node: Arc<Node>,

@@ -20,8 +20,9 @@ impl Cluster {
     /// Resolves to [`Unreachable`](crate::error::PlacementError::Unreachable) if the hosts that do not answer are enough to
     /// hide a group with this ID: see [`NewGroup::unreachable_hosts_max`].
     ///
-    /// The [catalog](Self::init) decides the ID and finishes an interrupted creation. Without a catalog, a new group is refused
-    /// with [`Invalid`](crate::error::PlacementError::Invalid), unless this host may found a cluster: see `ClusterOptions::strict`.
+    /// The [catalog](Self::init) decides whether the ID is free, and finishes an interrupted creation. Without a
+    /// catalog, a new group is refused with [`Invalid`](crate::error::PlacementError::Invalid), unless this host may
+    /// found a cluster: see `ClusterOptions::strict`.
     ///
     /// If a factory or a host fails during the creation, repeat the call or delete the group. A group
     /// that loses its disks before the creation has finished is reported as missing, and not created again.
@@ -37,14 +38,15 @@ impl Cluster {
         self.node.placement().locate_group(group, timeout)
     }
 
-    /// Replaces the member `old` by a new one of the same kind on the host `to`, and deletes the old one's data.
+    /// Replaces the member `old` by a new member of the same kind on the host `to`, and deletes the old member's data.
     ///
     /// The new member is added before the old member is removed. The old member may lead, and its host may be down.
     /// With `after`, the move begins only if the membership's [change ID](longboat_raft::Membership::change_id) still
     /// equals `after`.
     ///
-    /// Repeating the call on any host resumes the move, or reports that it is complete. The move of a voter or witness
-    /// also completes without a caller. If `to` cannot run a new non-voting or catching-up member, that is removed again.
+    /// Repeating the call on any host resumes the move, or reports that the move is complete. The move of a voter or
+    /// witness also completes without a caller. If `to` cannot run a new non-voting or catching-up member, that member
+    /// is removed again.
     ///
     /// The old replica's data is deleted once the other members have stored its removal. If its host is down, the
     /// result has `data_left`, and the host deletes the data when it returns.
@@ -66,11 +68,11 @@ impl Cluster {
         self.node.placement().move_replica(group, old, to, after, timeout)
     }
 
-    /// Replaces the member that `host` has lost by a new one on the same host.
+    /// Replaces the member that `host` has lost by a new member on the same host.
     ///
-    /// Use it once a host runs again on an empty data directory, or after `NodeHost::remove_data`. The new
-    /// member is recorded with the store ID that the host itself reports. If the member is intact, nothing changes.
-    /// It fails if the host keeps a replica that may have the only copy of some writes: see [`repair`](Self::repair).
+    /// Call this method once a host runs again on an empty data directory, or after `NodeHost::remove_data`. The new
+    /// member is recorded with the store ID that the host itself reports. If the member is intact, nothing changes. The
+    /// call fails if the host keeps a replica that may have the only copy of some writes: see [`repair`](Self::repair).
     ///
     /// The other members must be a quorum.
     pub fn repair_replica(&self, group: GroupId, host: HostId, timeout: Duration) -> PendingPlacement<ReplicaChange> {
@@ -109,9 +111,10 @@ impl Cluster {
 
     /// Deletes all replicas of a group, with their state machines' storage. **The data and the group ID are lost for good.**
     ///
-    /// It needs no quorum but the catalog's, and is refused if a reachable host has an unmanaged replica. Resolves to
-    /// [`Incomplete`](crate::error::PlacementError::Incomplete) if an unreachable host may have a member. Such hosts can serve
-    /// requests until they are reachable again, and then delete their replicas. Repeating the call is harmless.
+    /// The deletion needs only the catalog's quorum. The call is refused if a reachable host has an unmanaged replica.
+    /// Resolves to [`Incomplete`](crate::error::PlacementError::Incomplete) if an unreachable host may have a member.
+    /// Such hosts can serve requests until they are reachable again, and then delete their replicas. Repeating the call
+    /// is harmless.
     ///
     /// A range is deleted with any keys that it has taken over since you saw it, so prefer [`delete_range`](Self::delete_range).
     ///
@@ -143,8 +146,8 @@ impl Cluster {
         self.node.placement().list_replicas(host, after, timeout)
     }
 
-    /// Like `Replica::split`, on any host. Without a local replica of `parent`, it asks a host that has such a replica.
-    /// The catalog decides the child's ID.
+    /// Like `Replica::split`, but works on any host. Without a local replica of `parent`, the call asks a host that has
+    /// such a replica. The catalog decides whether the child's ID is free.
     ///
     /// Resolves to the errors of `Replica::split`, and to [`GroupNotFound`](longboat_rsm::RequestError::GroupNotFound) if all hosts
     /// answer and none runs a replica of `parent`.

@@ -19,14 +19,14 @@ impl Cluster {
     /// Moves replicas until the hosts are even and each group is spread over the zones. Also replaces lost replicas,
     /// and continues to empty the hosts that are being decommissioned. Resolves when nothing is left to do.
     ///
-    /// Only groups that have a factory move. Any host can make this call, also while another does. Repeat it to resume
-    /// after an error or a crash. Check [`RebalanceReport::complete`] for groups that were left out.
+    /// Only groups that have a factory move. Any host can make this call, even while another host does. Repeat the call
+    /// to resume after an error or a crash. Check [`RebalanceReport::complete`] for groups that were left out.
     ///
     /// `progress` is called on another thread, about ten times per second. Returning `Break` cancels the operation, and
     /// so does dropping the result. Steps that have started still finish.
     ///
-    /// It fails without a change if `options` are invalid, or ask for more hosts or zones than there are. It also fails if
-    /// the work stalls or is cancelled, or this host closes.
+    /// The call fails without a change if `options` are invalid, or ask for more hosts or zones than there are. The
+    /// call also fails if the work stalls or is cancelled, or if this host closes.
     pub fn rebalance(
         &self,
         options: &RebalanceOptions,
@@ -35,15 +35,17 @@ impl Cluster {
         self.start(Goal::Rebalance, options.clone(), progress)
     }
 
-    /// Moves all replicas off another host, which may be down, and then retires it. **With gossip, its ID can never be
-    /// used again.** Without gossip, the other hosts remove it from their peers.
+    /// Moves all replicas off another host, which may be down, and then retires that host. **With gossip, the host's ID
+    /// can never be used again.** Without gossip, the other hosts remove the retired host from their peers.
     ///
     /// From the start, the host refuses new replicas. Unless [`PlanOptions::balance`](crate::planner::PlanOptions) is
-    /// off, this also does what [`rebalance`](Self::rebalance) does. It reports, is cancelled and resumes in the same way.
+    /// off, the call also does what [`rebalance`](Self::rebalance) does. Progress, cancellation and resumption work as
+    /// in a rebalance.
     ///
-    /// It fails without a change if `host` is this host or unknown, or if one of its groups has no quorum, has no factory,
-    /// or would have too few hosts or zones. It fails before the retirement if another host is down, or if a group may
-    /// exist only on leaving hosts that are down: see [`RebalanceOptions::accept_data_loss`].
+    /// The call fails without a change if `host` is this host or unknown. It also does so if a group on `host` has no
+    /// quorum, has no factory, or would have too few hosts or zones. The call fails before the retirement if another
+    /// host is down, or if a group may exist only on leaving hosts that are down: see
+    /// [`RebalanceOptions::accept_data_loss`].
     pub fn decommission(
         &self,
         host: HostId,
@@ -56,7 +58,7 @@ impl Cluster {
     /// Undoes a [`decommission`](Self::decommission), so that the host takes replicas again. Resolves once the hosts
     /// that are up have stored the cancellation. Replicas that have moved stay where they are.
     ///
-    /// It fails if `host` is unknown, or gossip has retired it. Dropping the result cancels nothing.
+    /// The call fails if `host` is unknown, or if gossip has retired `host`. Dropping the result cancels nothing.
     pub fn cancel_decommission(&self, host: HostId) -> PendingRebalance<()> {
         self.on_thread(move |cluster, _| block_on(Surveyor::new(&cluster.node).undo(host)))
     }
@@ -64,11 +66,12 @@ impl Cluster {
     /// Replaces the replicas that `host` has lost with its data directory by new replicas on the same host. Start the
     /// host first, with an empty directory, its old ID and its factories.
     ///
-    /// It reports, is cancelled and resumes like [`rebalance`](Self::rebalance). Groups without a quorum are
-    /// [skipped](RebalanceReport::skipped). It fails without a change if `host` is unknown, down or being decommissioned.
+    /// Progress, cancellation and resumption work as in [`rebalance`](Self::rebalance). Groups without a quorum are
+    /// [skipped](RebalanceReport::skipped). The call fails without a change if `host` is unknown, down or being
+    /// decommissioned.
     ///
-    /// It keeps a replica whose group the other members may have begun anew, repairs the rest, and then fails with
-    /// [`RebalanceError::OnlyCopy`]. See [`RebalanceOptions::accept_data_loss`].
+    /// The call keeps a replica if the other members may have started its group again from scratch. It repairs the
+    /// other replicas, and then fails with [`RebalanceError::OnlyCopy`]. See [`RebalanceOptions::accept_data_loss`].
     pub fn repair(
         &self,
         host: HostId,
@@ -78,8 +81,8 @@ impl Cluster {
         self.start(Goal::Repair(host), options.clone(), progress)
     }
 
-    /// Asks all known hosts for their replicas, and resolves to the [planner](crate::planner)'s input. This wakes no
-    /// quiesced group. It takes 3 seconds if a host is down, and 10 if one hangs.
+    /// Asks all known hosts for their replicas, and resolves to the [planner](crate::planner)'s input. The call wakes
+    /// no quiesced group. It takes 3 seconds if a host is down, and 10 seconds if a host has stalled.
     pub fn layout(&self) -> PendingRebalance<Layout> {
         self.on_thread(|cluster, _| block_on(Surveyor::new(&cluster.node).layout()))
     }
@@ -130,7 +133,8 @@ impl Cluster {
 /// A running [rebalance](Cluster::rebalance), or a related operation. `.await` it on any executor, or
 /// [`wait`](Self::wait).
 ///
-/// It runs without being polled. Dropping it cancels a rebalance, decommission or repair, which can be resumed.
+/// The operation runs without being polled. Dropping this handle cancels a rebalance, decommission or repair, which can
+/// be resumed.
 #[derive(Debug)]
 #[must_use = "dropping it cancels the operation"]
 pub struct PendingRebalance<T> {

@@ -34,16 +34,17 @@ pub struct ShardsReport {
 }
 
 impl Cluster {
-    /// Creates those of up to a million `groups` that have never existed, each with this many `voters`. The planner chooses
-    /// their hosts by zone and load, among the hosts that have the `factory`.
+    /// Creates each of the `groups` that has never existed, with `voters` voters. One call takes up to a million
+    /// groups. The planner chooses their hosts by zone and load, among the hosts that have the `factory`.
     ///
-    /// Every host may call this at every start. It leaves a shard alone that has moved, has lost its replicas or was
-    /// deleted. It waits until the cluster is founded and has enough hosts, and resolves once every shard has begun. A shard
-    /// begins while a majority of its hosts run, even if the host that was creating it has died.
+    /// Every host may make this call at every start. The call does not touch a shard that has moved, has lost its
+    /// replicas or was deleted. The call waits until the cluster is founded and has enough hosts, and resolves once
+    /// every shard has started. A shard starts while a majority of its hosts run, even if the host that was creating it
+    /// has died.
     ///
-    /// It resolves to [`Invalid`](ClusterError::Invalid) if one of the IDs belongs to another factory, and to
-    /// [`NoCatalog`](ClusterError::NoCatalog) in an upgraded cluster that has no catalog yet. After any other error, repeat
-    /// the call.
+    /// The call resolves to [`Invalid`](ClusterError::Invalid) if one of the IDs belongs to another factory, and to
+    /// [`NoCatalog`](ClusterError::NoCatalog) in an upgraded cluster that has no catalog yet. After any other error,
+    /// repeat the call.
     pub fn create_shards(
         &self,
         factory: &str,
@@ -151,7 +152,7 @@ impl Creation {
                 self.factory
             )));
         }
-        // Its caller or the catalog's leader finishes it.
+        // The caller that began an unfinished creation finishes it, or else the catalog's leader does.
         let Some((group, record)) = unfinished else { return Ok(()) };
         let hosts = Vec::from_iter(record.hosts.iter().map(|host| host.0));
         let cause = self.failure.as_deref().unwrap_or("the log of the catalog's leader names any failure");

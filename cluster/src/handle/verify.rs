@@ -16,7 +16,8 @@ use std::time::Duration;
 
 /// The checks in flight. Each hashes a whole state on every replica.
 const CHECKS_MAX: usize = 16;
-/// Their number doubles after each quick check. It is one after a check of this length, which has delayed its group's writes.
+/// The number of checks in flight doubles after each quick check. The number drops to one after a check of this length,
+/// which has delayed its group's writes.
 const SLOW_CHECK: Duration = Duration::from_millis(250);
 /// The time limit of a check that a member cannot answer, and which therefore lasts until its limit.
 const DEGRADED_TIMEOUT: Duration = Duration::from_secs(2);
@@ -50,7 +51,7 @@ impl VerifyOptions {
     }
 }
 
-/// How far a [`Cluster::verify_with_progress`] is.
+/// The progress of [`Cluster::verify_with_progress`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct VerifyProgress {
@@ -65,7 +66,7 @@ pub struct VerifyProgress {
 #[non_exhaustive]
 #[must_use = "replicas may differ; check the report"]
 pub struct VerifyReport {
-    /// Whether no group is listed below, and no group can have been missed.
+    /// Whether `groups` is empty, and no group can have been missed.
     pub verified: bool,
     /// What the list of groups is based on.
     pub coverage: Coverage,
@@ -87,10 +88,11 @@ pub struct UnverifiedGroup {
     pub outcome: VerifyOutcome,
     /// The index at which replicas were compared, if any were.
     pub index: Option<Index>,
-    /// The hosts whose replicas differ from a majority of the group's. Empty if there is no such majority.
+    /// The hosts whose replicas differ from a majority of the group's replicas. Empty if there is no such majority.
     pub differing: Vec<HostId>,
-    /// Whether there are such hosts, and the equal voters are a quorum. Only then may their replicas be deleted and repaired.
-    /// The equal voters may be copies of one wrong replica, so back up the others first.
+    /// Whether `differing` has hosts, and the equal voters are a quorum. Only then may the differing replicas be
+    /// deleted and repaired. The equal voters may be copies of one wrong replica, so back up the differing replicas
+    /// first.
     pub repairable: bool,
     /// The details, for people.
     pub cause: String,
@@ -99,11 +101,11 @@ pub struct UnverifiedGroup {
 named_enum! {
     /// Why a group is not verified.
     VerifyOutcome {
-        /// Its replicas have different states.
+        /// The group's replicas have different states.
         Differs = "differs",
-        /// Its state machine provides no `state_hash`.
+        /// The group's state machine provides no `state_hash`.
         NoHash = "no_hash",
-        /// Some or all of its replicas were not compared. The others are equal.
+        /// Some or all of the group's replicas were not compared. The compared replicas are equal.
         Incomplete = "incomplete",
     }
 }

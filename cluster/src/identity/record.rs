@@ -58,7 +58,7 @@ impl<'de> Deserialize<'de> for ClusterId {
 pub struct ClusterRecord {
     /// The cluster.
     pub cluster: ClusterId,
-    /// Orders the cluster's catalogs. A rebuild or a restore raises it.
+    /// Orders the cluster's catalogs. A rebuild or a restore raises the generation.
     pub generation: u64,
     /// The catalog's group.
     pub group: GroupId,

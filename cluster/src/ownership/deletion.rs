@@ -18,9 +18,10 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// One state of a range's descriptor. It changes with each split, each step of a merge, and each recovery or restore.
+/// The version of a range's descriptor. The version changes with each split, each step of a merge, and each recovery or
+/// restore.
 ///
-/// Its text is the epoch and the generation, such as `1.7`. It is serialized as that.
+/// The text form is the epoch and the generation, such as `1.7`. The version is serialized as that text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 #[non_exhaustive]
@@ -74,7 +75,7 @@ struct ReadRange {
 #[derive(Serialize, Deserialize)]
 struct Reading {
     history: u64,
-    /// Its descriptor's generation and state, if a factory manages it.
+    /// The generation and state of the replica's descriptor, if a factory manages the replica.
     keys: Option<(u64, RangeState)>,
 }
 
@@ -95,17 +96,18 @@ pub(crate) fn serve(node: &Node) {
 }
 
 impl Cluster {
-    /// Deletes a range like [`delete_group`](Self::delete_group), but only if it still has the [version](RangeView::version)
-    /// that the caller saw. So it deletes no keys that the range has taken over in a merge since.
+    /// Deletes a range like [`delete_group`](Self::delete_group), but only if the range still has the
+    /// [version](RangeView::version) that the caller saw. So the call deletes no keys that the range has since taken
+    /// over in a merge.
     ///
-    /// It needs the quorums of the catalog and of the range, and is refused while the range takes
-    /// over its neighbour. It resolves to [`ClusterError::RangeChanged`] if the version differs, or if the range is
-    /// deleted already. A repeat waits for a deletion that has begun.
+    /// The call needs the quorums of the catalog and of the range, and is refused while the range takes over its
+    /// neighbour. It resolves to [`ClusterError::RangeChanged`] if the version differs, or if the range is deleted
+    /// already. A repeated call waits for a deletion that has begun.
     pub fn delete_range(&self, group: GroupId, version: RangeVersion, timeout: Duration) -> PendingCluster<()> {
         self.with_catalog(timeout, move |catalog, left| async move { delete(&catalog, group, version, left).await })
     }
 
-    /// Finds out whether the group's deletion needs a version. It waits a part of `timeout` for each host.
+    /// Finds out whether the group's deletion needs a version. The call waits a part of `timeout` for each host.
     #[doc(hidden)]
     pub fn find_range(&self, group: GroupId, timeout: Duration) -> PendingCluster<FoundRange> {
         self.node.run(find(Arc::clone(&self.node), group, timeout))
@@ -121,7 +123,7 @@ pub enum FoundRange {
     None,
     /// A replica has reported its keys.
     Seen(RangeView),
-    /// It may have replicas that are stopped or do not answer.
+    /// The group may have replicas that are stopped or do not answer.
     Hidden,
 }
 
@@ -194,7 +196,7 @@ async fn check(
         Some((generation, _)) if (life.epoch(), generation) != (expected.epoch, expected.generation) => {
             Err(ClusterError::RangeChanged(group))
         }
-        // Its Commit may be on the way.
+        // The merge's Commit may be on the way.
         Some((_, RangeState::Merging)) => Err(ClusterError::Invalid(format!(
             "range {group} is taking over its right neighbour, so nothing was deleted; that ends once both have a \
              quorum, and gives it another version"

@@ -19,7 +19,7 @@ pub struct OwnershipFault {
     pub start: Vec<u8>,
     /// The first key after the span, or `None` if it has no end.
     pub end: Option<Vec<u8>>,
-    /// Two groups that both own the span. Empty if none does.
+    /// Two groups that both own the span. Empty if no group owns the span.
     pub owners: Vec<GroupId>,
 }
 

@@ -48,12 +48,13 @@ pub(crate) struct Problems {
 pub struct RangeMap {
     /// The groups that report a descriptor, by key space and key.
     pub ranges: Vec<RangeView>,
-    /// The first 100 spans without exactly one owner. None is reported while hosts that do not answer may hide a group.
+    /// The first 100 spans without exactly one owner. No span is reported while hosts that do not answer may hide a
+    /// group.
     pub faults: Vec<OwnershipFault>,
-    /// The hosts that did not answer. Ranges that only they have are not listed.
+    /// The hosts that did not answer. Ranges that exist only on these hosts are not listed.
     pub unreachable: Vec<HostId>,
     /// The range store's groups that are not listed because their replicas are stopped, or have no state. No gap is
-    /// reported while there is one.
+    /// reported while there is such a group.
     pub stopped: Vec<GroupId>,
 }
 
@@ -61,13 +62,13 @@ pub struct RangeMap {
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct RangeView {
-    /// Its group.
+    /// The range's group.
     pub group: GroupId,
-    /// Its keys.
+    /// The range's keys.
     pub descriptor: RangeDescriptor,
-    /// What [`Cluster::delete_range`] takes to delete these keys and no others.
+    /// The version to pass to [`Cluster::delete_range`], so that it deletes these keys and no others.
     pub version: RangeVersion,
-    /// The host of its leader, if one answered.
+    /// The host of the range's leader, if a leader answered.
     pub leader: Option<HostId>,
     /// The hosts that run a replica with state.
     pub hosts: Vec<HostId>,
@@ -81,8 +82,9 @@ struct Ranges<'a>(BTreeMap<GroupId, Vec<Owner<'a>>>);
 type Owner<'a> = (Sighting<'a>, &'a Range);
 
 impl Cluster {
-    /// Lists the groups whose state machines report a [`RangeDescriptor`], and checks that each key has exactly one owner.
-    /// It needs no quorum, and wakes no group except the catalog's. `timeout` is how long each host may take for a reply.
+    /// Lists the groups whose state machines report a [`RangeDescriptor`], and checks that each key has exactly one
+    /// owner. The call needs no quorum, and wakes no group except the catalog's. `timeout` is how long each host may
+    /// take for a reply.
     pub fn ranges(&self, timeout: Duration) -> PendingCluster<RangeMap> {
         let node = Arc::clone(&self.node);
         self.node.run(async move {
@@ -118,7 +120,7 @@ pub(crate) async fn faults(node: &Arc<Node>, first: &Survey, timeout: Duration) 
     Ok(Problems { faults: confirmed_faults(node, first, &BTreeSet::new(), timeout).await?, paused })
 }
 
-/// Those of the `paused` ranges that stay so for [`PAUSE_MAX`].
+/// The ranges in `paused` that stay paused for [`PAUSE_MAX`].
 async fn lasting(
     node: &Arc<Node>,
     mut paused: BTreeMap<GroupId, RangeDescriptor>,

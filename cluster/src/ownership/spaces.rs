@@ -12,7 +12,7 @@ use std::time::Duration;
 /// A key space for which a host has a factory.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct KeySpace {
-    /// Its name in descriptors.
+    /// The key space's name in descriptors.
     pub name: String,
     /// The factory of its ranges, and of no other groups.
     pub factory: String,

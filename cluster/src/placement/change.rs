@@ -25,7 +25,7 @@ const REPLACEMENT_SEARCH: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ReplicaChange {
-    /// The new member or, after a removal, the removed one.
+    /// The new member or, after a removal, the removed member.
     pub replica: ReplicaId,
     /// The resulting membership.
     pub membership: Membership,

@@ -87,8 +87,9 @@ impl NewGroup {
         self
     }
 
-    /// Sets a command of the state machine `S` that every replica applies before any other, for example to give the group its
-    /// range of keys. Its output is discarded. It may have 64 KiB, and a repeated call must pass the same one.
+    /// Sets a command of the state machine `S` that every replica applies before any other, for example to give the
+    /// group its range of keys. The command's output is discarded. The command may have up to 64 KiB, and a repeated
+    /// call must pass the same command.
     #[must_use]
     pub fn first_command<S: longboat_rsm::Machine>(mut self, command: &S::Command) -> Self {
         let mut encoded = bytes::BytesMut::new();
@@ -97,8 +98,9 @@ impl NewGroup {
         self
     }
 
-    /// Sets the voters that the group is meant to have, for one that is created while hosts are lacking. The controller then
-    /// adds voters as after a recovery, and health reports the group until it has them. This needs a catalog.
+    /// Sets the number of voters that the group is meant to have. Use this for a group that is created while there are
+    /// too few hosts. The controller then adds voters as after a recovery, and the health check reports the group until
+    /// it has them. This option needs a catalog.
     #[must_use]
     pub fn grow_to(mut self, voters: u8) -> Self {
         self.voters_wanted = voters;
@@ -107,8 +109,8 @@ impl NewGroup {
 
     /// Sets how many other hosts may fail to answer whether they have a group with this ID.
     ///
-    /// The default is one fewer than this group has members, so that they cannot hide a group of the same size. Pass 0
-    /// if groups differ in size, and `usize::MAX` if the ID is certain to be new.
+    /// The default is one fewer than this group has members, so that the unreachable hosts cannot hide a group of the
+    /// same size. Pass 0 if groups differ in size, and `usize::MAX` if the ID is certain to be new.
     #[must_use]
     pub fn unreachable_hosts_max(mut self, hosts: usize) -> Self {
         self.unreachable_hosts_max = Some(hosts);
@@ -166,7 +168,7 @@ impl NewGroup {
             Some((_, r)) if !r.membership.change_id.is_zero() => return Ok((r.membership.clone(), Vec::new())),
             Some((_, r)) => r.membership.clone(),
             None if found.inspections().any(|(_, answer)| !answer.tombstones.is_empty()) => {
-                // It may have moved to the hosts that did not answer.
+                // The group may have moved to the hosts that did not answer.
                 return Err(found.failures().next().unwrap_or(PlacementError::GroupDeleted(group)));
             }
             None => {
@@ -193,7 +195,7 @@ impl NewGroup {
             let answer = found.inspection(host)?;
             match &answer.refusal {
                 _ if answer.replica.is_some() => {}
-                // It was bootstrapped by hand.
+                // The group was bootstrapped by hand.
                 _ if store.is_zero() => return Err(PlacementError::GroupExists { group, host }),
                 _ if store != answer.store => return Err(PlacementError::StoreChanged(host)),
                 _ if answer.tombstones.contains(&replica) => return Err(PlacementError::Tombstone { host, replica }),

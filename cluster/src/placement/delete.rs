@@ -310,9 +310,10 @@ impl Deletion {
         }
     }
 
-    /// Makes one attempt at the awaited hosts, except the `silent` ones, to which it adds.
+    /// Makes one attempt at the awaited hosts, except the hosts in `silent`. The attempt may add hosts to `silent`.
     ///
-    /// It never concludes from all known hosts, because a host that has just opened may know only some.
+    /// The attempt never draws a conclusion from all known hosts, because a host that has just opened may know only
+    /// some hosts.
     async fn spread(&mut self, op: &Operation, silent: &mut BTreeSet<HostId>) {
         let (before, hosts) = (self.notice.clone(), &self.awaited(op) - silent);
         if hosts.is_empty() {

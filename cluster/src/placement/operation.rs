@@ -168,7 +168,7 @@ impl Operation {
         Survey::of_group(&self.placement.rpc, Inspect { group, machine }, hosts, timeout).await
     }
 
-    /// Those of the `leader`'s `voters` that run and take part.
+    /// The members among the `leader`'s `voters` that run and take part.
     pub(super) async fn serving(&self, leader: &HostedReplica, voters: &BTreeSet<ReplicaId>) -> Vec<HostedReplica> {
         let hosts = voters.iter().filter_map(|id| leader.membership.host_of(*id)).collect();
         let mut serving = self.survey(leader.group, None, hosts).await.serving(leader);

@@ -81,15 +81,15 @@ impl SenderCatalog {
 /// A host's answer to a [`Notice`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Receipt {
-    /// It has no replica of the deleted group, and will start none.
+    /// The host has no replica of the deleted group, and will start none.
     Done {
-        /// Its replica's, if that was running.
+        /// The last state of the host's replica, if the replica was running.
         last_state: Option<Box<LastState>>,
         remains: Remains,
-        /// The hosts that it knows.
+        /// The hosts that the answering host knows.
         known: BTreeSet<HostId>,
     },
-    /// It has recorded the deletion, and its replica is finishing a split or a membership change.
+    /// The host has recorded the deletion, and its replica is finishing a split or a membership change.
     Deferred,
 }
 
@@ -117,9 +117,9 @@ impl Invitation {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Role {
     Leader(Box<View>),
-    /// It has a replica in this epoch, which is not a leader with a quorum.
+    /// The host has a replica in this epoch, and the replica is not a leader with a quorum.
     Member(GroupEpoch),
-    /// It has deleted the group with this history.
+    /// The host has deleted the group with this history.
     Deleted(u64),
     Absent,
 }

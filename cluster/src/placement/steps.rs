@@ -88,7 +88,7 @@ pub(super) fn next(group: &HostedReplica, wanted: Wanted, to: HostId, target: &I
             match new {
                 None => {}
                 Some(_) if m.is_joint() => return Ok(Step::AwaitOther),
-                // It was started after its replacement was added, which therefore cannot start.
+                // The old replica was started after its replacement was added, so the replacement cannot start.
                 Some(new) => return Ok(Step::Remove(new)),
             }
         } else if Some(hosted.replica) != new || !hosted.may_share(group.history()) {

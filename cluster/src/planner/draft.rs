@@ -18,7 +18,7 @@ pub(super) enum Outcome<'a> {
     Draft(Draft<'a>),
     /// A change is under way.
     Pending,
-    /// It needs nothing, and cannot be changed.
+    /// The group needs nothing, and cannot be changed.
     Unchanged,
 }
 
@@ -29,15 +29,17 @@ pub(super) struct Draft<'a> {
     strays: &'a [HostId],
     ailing: &'a [HostId],
     failed_on: &'a [HostId],
-    /// It needs more hosts than it can get.
+    /// The group needs more hosts than it can get.
     is_short: bool,
-    /// It is not moved for balance. The controller learns how many voters a group lacks only once it has a leader.
+    /// The group is not moved for balance. The controller learns how many voters a group lacks only once the group has
+    /// a leader.
     awaits_leader: bool,
-    /// Its further moves go only to hosts that have been stable.
+    /// The group's further moves go only to hosts that have been stable.
     is_cautious: bool,
-    /// It crowds a zone rather than take a host that is unsound or has failed it. The controller spreads it again later.
+    /// The group crowds a zone rather than take a host that is unsound or on which the group has failed. The controller
+    /// spreads the group again later.
     may_crowd: bool,
-    /// It takes hosts that cannot reach each other, as a new group does if there are no others.
+    /// The group accepts hosts that cannot reach each other, as a new group does if there are no other hosts.
     ignores_links: bool,
     seats: Vec<Seat>,
     removals: Vec<(ReplicaId, HostIndex, Reason)>,

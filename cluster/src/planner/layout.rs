@@ -7,7 +7,7 @@ use longboat_engine::{HealthCause, HostHealth};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, ReplicaId, ReplicaKind};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The hosts and groups of a cluster. [`Cluster::layout`](crate::Cluster::layout) returns the live one.
+/// The hosts and groups of a cluster. [`Cluster::layout`](crate::Cluster::layout) returns the current layout.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Layout {
@@ -21,20 +21,22 @@ pub struct Layout {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HostLayout {
-    /// Its failure domain. All hosts without one form a single zone.
+    /// The host's failure domain. All hosts without a zone form a single zone.
     pub zone: Option<String>,
-    /// Whether it answers. A host that is down keeps its replicas and gets no more.
+    /// Whether the host answers. A host that is down keeps its replicas and gets no more.
     pub up: bool,
-    /// Whether it is being decommissioned, so that all its replicas must move.
+    /// Whether the host is being decommissioned, so that all its replicas must move.
     pub leaving: bool,
-    /// The machine types for which it has a factory.
+    /// The machine types for which the host has a factory.
     pub machine_types: BTreeSet<String>,
-    /// Its health, as it reports it. Unless it is fit or merely draining, it gets only the replicas that must move and that
-    /// no other host can take without crowding a zone. A draining host is chosen last. It keeps those that it has.
+    /// The health that the host reports. A host that is neither fit nor merely draining gets a replica only if the
+    /// replica must move, and no other host can take it without crowding a zone. A draining host is chosen last. In
+    /// each case, the host keeps the replicas that it has.
     pub health: HostHealth,
-    /// It gets no replica of the catalog either, but keeps the one that it has.
+    /// The host gets no new replica, not even of the catalog, but keeps a catalog replica that it has.
     pub(crate) refuses_new_replicas: bool,
-    /// It has no factory, and enough others have one, so the catalog's voters belong there.
+    /// The host has no factory, and enough other hosts have a factory. The catalog's voters belong on those other
+    /// hosts.
     pub(crate) is_front_end: bool,
     /// The hosts to which its link is broken.
     pub(crate) cut_off: BTreeSet<HostId>,
@@ -50,18 +52,18 @@ pub(crate) struct TrackRecord {
     pub(crate) avoided: BTreeSet<String>,
     /// The machine types of which it gets no replica.
     pub(crate) barred: BTreeSet<String>,
-    /// It has been up too briefly for a group to regain its zone there.
+    /// The host has been up too briefly for a group to regain its zone there.
     pub(crate) is_unsettled: bool,
-    /// It keeps restarting, and so is a last resort.
+    /// The host keeps restarting, and so is a last resort.
     pub(crate) is_crashing: bool,
 }
 
 /// What the controller wants of a group, besides the replacement of its lost members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Wanted {
-    /// Its number of voters, if that is to change.
+    /// The group's number of voters, if the number is to change.
     pub(crate) voters: Option<usize>,
-    /// The policy's number of voters, even if it has them.
+    /// The policy's number of voters, even if the group has that many.
     pub(crate) by_policy: Option<usize>,
     /// Whether it is to regain its spread over the zones.
     pub(crate) spread: bool,
@@ -71,13 +73,14 @@ pub(crate) struct Wanted {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupLayout {
-    /// Its machine type. `None` for a group that was started by hand, which counts as load but is never changed.
+    /// The group's machine type. `None` for a group that was started by hand, which counts as load but is never
+    /// changed.
     pub machine_type: Option<String>,
-    /// The change ID of its membership.
+    /// The change ID of the group's membership.
     pub change_id: Index,
-    /// Its members.
+    /// The group's members.
     pub members: Vec<MemberLayout>,
-    /// The size that the application has reported, in any unit. A group without one counts as average.
+    /// The size that the application has reported, in any unit. A group without a reported size counts as average.
     pub size: Option<u64>,
     pub(crate) wanted: Wanted,
     /// The epoch of its membership.
@@ -101,7 +104,7 @@ pub struct GroupLayout {
     pub(crate) ailing: Vec<HostId>,
     /// The hosts on which its state machine has hung or failed. It returns there only if it must.
     pub(crate) failed_on: Vec<HostId>,
-    /// Its last step has failed.
+    /// The group's last step has failed.
     pub(crate) is_failing: bool,
     /// The survey has found no leader with a quorum.
     pub(crate) is_leaderless: bool,
@@ -124,7 +127,7 @@ pub(crate) struct Joiner {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Source {
     pub(crate) host: HostId,
-    /// Its state machine has stalled.
+    /// The leader's state machine has stalled.
     pub(crate) is_stalled: bool,
     /// While it has yet to save that snapshot, the number of saves that have failed on its host.
     pub(crate) failed_saves: Option<u64>,
@@ -133,11 +136,12 @@ pub(crate) struct Source {
 /// A known reason why a [`Joiner`] may make no progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Hindrance {
-    /// It waits for a leader, for a snapshot to be saved or loaded, or for other transfers. Another host would too.
+    /// The joiner waits for a leader, for a snapshot to be saved or loaded, or for other snapshot transfers. A joiner
+    /// on another host would wait too.
     Waiting,
-    /// Its state machine has stalled, or has lost its state.
+    /// The joiner's state machine has stalled, or has lost its state.
     Machine,
-    /// Its link to the leader is broken.
+    /// The joiner's link to the leader is broken.
     Link,
 }
 
@@ -145,15 +149,15 @@ pub(crate) enum Hindrance {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemberLayout {
-    /// Its replica ID.
+    /// The member's replica ID.
     pub replica: ReplicaId,
-    /// Its host.
+    /// The member's host.
     pub host: HostId,
-    /// Its role.
+    /// The member's role.
     pub kind: ReplicaKind,
-    /// Whether it runs. A member on a host that is down never counts as running.
+    /// Whether the member runs. A member on a host that is down never counts as running.
     pub state: MemberState,
-    /// The membership change that is under way for it, if any.
+    /// The membership change that is under way for the member, if any.
     pub change: Option<MemberChange>,
 }
 
@@ -161,11 +165,11 @@ pub struct MemberLayout {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum MemberState {
-    /// It runs.
+    /// The member runs.
     Running,
-    /// It does not run, but may return.
+    /// The member does not run, but may return.
     Unavailable,
-    /// It can never run again, because it is fenced or its data was deleted.
+    /// The member can never run again, because it is fenced or its data was deleted.
     Lost,
 }
 

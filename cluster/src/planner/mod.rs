@@ -22,7 +22,7 @@ impl Layout {
     /// Plans the steps that empty leaving hosts, replace lost replicas, give each group its number of replicas, spread
     /// it over the zones and even out the hosts, in this order of priority.
     ///
-    /// A group that has no quorum, or needs a step but cannot have it, is listed in [`Plan::skipped`].
+    /// A group that has no quorum, or needs a step that is not possible, is listed in [`Plan::skipped`].
     ///
     /// # Errors
     /// Fails if `options` are invalid, or ask for more hosts or zones than there are.
@@ -30,7 +30,7 @@ impl Layout {
         self.plan_for(Goal::Rebalance, options)
     }
 
-    /// Like [`Layout::plan`], with `host` leaving. Without [`PlanOptions::balance`], only its groups change.
+    /// Like [`Layout::plan`], with `host` leaving. Without [`PlanOptions::balance`], only the groups on `host` change.
     ///
     /// # Errors
     /// Also fails if `host` is unknown, or if any of its replicas cannot be moved.
@@ -46,9 +46,11 @@ impl Layout {
         self.plan_for(Goal::Repair(host), &PlanOptions::default())
     }
 
-    /// Chooses the hosts of a new group: in as many zones as possible, then those with the least load.
+    /// Chooses the hosts of a new group. The choice spans as many zones as possible, and then prefers the hosts with
+    /// the least load.
     ///
-    /// The group is added to the layout. If it is already there, this returns its members' hosts.
+    /// The group is added to the layout. If the layout already has the group, the call returns the hosts of its
+    /// members.
     ///
     /// # Errors
     /// Fails if `replicas` is out of range, or too few hosts or zones can run `machine_type`.

@@ -21,7 +21,7 @@ pub enum Goal {
     /// The controller's goal. Unlike a rebalance, it leaves leaving hosts to their decommission, moves replicas between
     /// zones only if it balances or a group has lost its spread, and does what it can for a group that has too few hosts.
     Maintain,
-    /// The same for the catalog's group, which also moves off leaving hosts, and is always spread.
+    /// Like `Maintain`, for the catalog's group. That group also moves off leaving hosts, and is always spread.
     Catalog,
 }
 
@@ -29,10 +29,11 @@ pub enum Goal {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PlanOptions {
-    /// The number of voters of each group, from 1 to 15. By default, and if it has a witness, a group keeps its size.
+    /// The number of voters of each group, from 1 to 15. By default, each group keeps its size. A group with a witness
+    /// always keeps its size.
     pub replicas: Option<usize>,
-    /// The fewest zones that a group's voters must span, from 1 to 15, unless it has fewer voters. By default, as many
-    /// as they span now. Groups are always spread over as many zones as possible.
+    /// The fewest zones that a group's voters must span, from 1 to 15, unless the group has fewer voters. The default
+    /// is the number of zones that the voters span now. Groups are always spread over as many zones as possible.
     pub min_zones: Option<usize>,
     /// Whether to move replicas only to even out the hosts. Default: true.
     pub balance: bool,
@@ -42,14 +43,14 @@ pub struct PlanOptions {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Plan {
-    /// The steps, those of the most urgent groups first. The steps of one group must run in this order.
+    /// The steps, with the most urgent groups first. The steps of one group must run in this order.
     pub steps: Vec<Step>,
-    /// Groups with a membership change under way. They are counted as if it had finished, and get no step.
+    /// Groups with a membership change under way. They are counted as if the change had finished, and get no step.
     pub pending: Vec<GroupId>,
-    /// Groups that have no quorum, or need a step but cannot have it.
+    /// Groups that have no quorum, or need a step that is not possible.
     pub skipped: Vec<Skipped>,
     /// Groups that are not moved for zones or balance, because one of their members does not run. In a repair, the
-    /// groups whose member on that host does not run but is not known to be lost.
+    /// groups whose member on the repaired host does not run but is not known to be lost.
     pub unhealthy: Vec<GroupId>,
 }
 
@@ -62,7 +63,7 @@ pub struct Step {
     /// The change.
     #[serde(flatten)]
     pub action: Action,
-    /// Why it is needed.
+    /// Why the change is needed.
     pub reason: Reason,
 }
 
@@ -71,25 +72,25 @@ pub struct Step {
 #[serde(tag = "action", rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Action {
-    /// Adds a member in the same role under a new ID, then removes the old one.
+    /// Adds a member in the same role under a new ID, then removes the old member.
     Move {
         /// The old member.
         replica: ReplicaId,
-        /// Its host.
+        /// The old member's host.
         from: HostId,
         /// The new member's host. It may be `from` if the old member is lost.
         to: HostId,
     },
     /// Adds a voter.
     Add {
-        /// Its host.
+        /// The new voter's host.
         to: HostId,
     },
     /// Removes a member.
     Remove {
         /// The member.
         replica: ReplicaId,
-        /// Its host.
+        /// The member's host.
         from: HostId,
     },
 }
@@ -110,11 +111,11 @@ pub enum Reason {
     Replicas,
     /// The group can be spread over the zones more evenly.
     Zones,
-    /// The member's host has more load than the target would have with it.
+    /// The member's host has more load than the target host would have after the move.
     Balance,
 }
 
-/// A group that has no quorum, or needs a step but cannot have it.
+/// A group that has no quorum, or needs a step that is not possible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Skipped {
@@ -144,7 +145,7 @@ pub enum SkipReason {
     /// No factory can start a new replica of the group.
     #[error("it was not started by a factory; replace its replica by hand")]
     Unmanaged,
-    /// A host could take a replica, but keeps one of the group that is not a member.
+    /// A host could take a replica, but keeps a replica of the group that is not a member.
     #[error(
         "a host that could take it keeps a stray replica of it; run `longboat cluster cleanup` or `longboat remove-data`"
     )]
@@ -161,9 +162,9 @@ pub enum PlanError {
     InvalidOption {
         /// The option.
         name: &'static str,
-        /// Its value.
+        /// The option's value.
         value: usize,
-        /// Its limit.
+        /// The option's upper limit.
         max: usize,
     },
     /// The host is not in the layout.
@@ -184,7 +185,7 @@ pub enum PlanError {
         /// The number of hosts that are up, are not leaving and have the factory.
         available: usize,
     },
-    /// A group would need more zones than those hosts are in.
+    /// A group would need more zones than the available hosts are in.
     #[error("too few zones: {needed} are needed, and the hosts that can take replicas are in {available}")]
     #[non_exhaustive]
     TooFewZones {

@@ -22,7 +22,7 @@ pub enum RebalanceError {
     /// The decommission was undone while it ran.
     #[error("the decommission of host {0} was undone")]
     Undone(HostId),
-    /// The host has no known replica left, but hosts that are down may have groups that name it.
+    /// The host has no known replica left, but hosts that are down may have groups with a member on that host.
     #[error("cannot retire host {host} while hosts {down:?} are down; start or decommission them, then repeat this")]
     #[non_exhaustive]
     HostsDown {
@@ -58,7 +58,7 @@ pub enum RebalanceError {
     HostFailed {
         /// The host.
         host: HostId,
-        /// Its error.
+        /// The host's error.
         reason: String,
     },
     /// The progress callback cancelled the call.
@@ -67,7 +67,7 @@ pub enum RebalanceError {
     /// The local host is closing or has failed.
     #[error("the host is closed")]
     Closed,
-    /// The cluster's policy sets another number of replicas, to which the controller would return.
+    /// The cluster's policy sets another number of replicas, so the controller would undo the change.
     #[error(
         "the cluster's policy keeps {policy} replicas of each group; change that with `longboat cluster set --replicas {asked}`"
     )]
@@ -81,8 +81,8 @@ pub enum RebalanceError {
     /// The cluster's catalog, which decides decommissions, has no quorum or could not move off the host.
     #[error(transparent)]
     Catalog(ClusterError),
-    /// The host to decommission or repair may have writes that no other has: their group is missing, has begun anew,
-    /// shares its ID with another, or lacks a leader or its state.
+    /// The host to decommission or repair may have writes that no other host has. The group of those writes is missing,
+    /// has started again from scratch, shares its ID with another group, or lacks a leader or its state.
     #[error(
         "host {host} may have the only copy of some writes of group {group}; see `longboat cluster health`, or repeat this with accept_data_loss (--accept-data-loss)"
     )]
@@ -90,7 +90,7 @@ pub enum RebalanceError {
     OnlyCopy {
         /// The host.
         host: HostId,
-        /// One such group.
+        /// One of the groups that may have such writes.
         group: GroupId,
     },
 }

@@ -373,7 +373,7 @@ impl Executor {
             catalog.vacate(host, timeout).await?;
             self.check_recorded(host, catalog).await?;
         }
-        // Its groups may have been given up, and may be restored or replaced.
+        // The host's groups may have been given up, and may be restored or replaced.
         if self.options.accept_data_loss && layout.hosts.get(&host).is_none_or(|own| !own.up) {
             let survivors = layout.hosts.iter().filter(|(_, other)| other.up).map(|(id, _)| *id).collect();
             crate::recovery::declare_lost(Arc::clone(&self.surveyor.node), host, survivors).await?;

@@ -12,21 +12,22 @@ const STALL_MS_MAX: usize = 604_800_000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RebalanceOptions {
-    /// What the planner aims for. A repair does not use it.
+    /// What the planner aims for. A repair ignores this field.
     pub plan: PlanOptions,
     /// Whether to report the plan and change nothing. Default: false.
     pub dry_run: bool,
-    /// The most moves under way, including those of other executors. Default: 32; from 1 to 1,024.
+    /// The maximum number of moves under way, including the moves of other executors. Default: 32; from 1 to 1,024.
     pub concurrent_moves: usize,
-    /// The most moves under way to one host. Default: 8; from 1 to 1,024.
+    /// The maximum number of moves under way to one host. Default: 8; from 1 to 1,024.
     pub concurrent_moves_per_host: usize,
-    /// The most steps started per second. Default: 50; from 1 to 1,024.
+    /// The maximum number of steps started per second. Default: 50; from 1 to 1,024.
     pub moves_per_second: u32,
-    /// How long to wait for any step to finish. It must cover the transfer of the largest snapshot. Default: 10
+    /// How long to wait for any step to finish. The time must cover the transfer of the largest snapshot. Default: 10
     /// minutes; from 1 ms to a week.
     pub stall_timeout: Duration,
-    /// Whether a decommission retires a host even if a group may exist only there, or on other hosts that are down,
-    /// and whether a repair deletes a replica that may have the only copy of some writes. Default: false.
+    /// Whether the call may lose data. A decommission then retires a host even if a group may exist only there, or on
+    /// other hosts that are down. A repair then deletes a replica that may have the only copy of some writes. Default:
+    /// false.
     pub accept_data_loss: bool,
 }
 

@@ -14,10 +14,10 @@ pub struct RebalanceProgress {
     pub done: usize,
     /// The number of steps under way, including those that another call started.
     pub running: usize,
-    /// The number of planned steps that have not started. It changes as the plan does.
+    /// The number of planned steps that have not started. The number changes with the plan.
     pub remaining: usize,
-    /// The last failure since a step finished. Failed steps are planned again. Without one, the host that the plan
-    /// avoids because of its health.
+    /// The last failure since a step finished. Failed steps are planned again. If there is no failure, the text names
+    /// the host that the plan avoids because of its health.
     pub problem: Option<String>,
 }
 
@@ -36,16 +36,18 @@ pub struct RebalanceReport {
     pub steps: Vec<Step>,
     /// The hosts, sorted by ID.
     pub hosts: Vec<HostReport>,
-    /// Groups that have no quorum, or need a step but cannot have it.
+    /// Groups that have no quorum, or need a step that is not possible.
     pub skipped: Vec<Skipped>,
     /// See [`Plan::unhealthy`](crate::planner::Plan::unhealthy).
     pub unhealthy: Vec<GroupId>,
     /// The hosts that did not answer, if they are enough to hold all replicas of a group. While the catalog does not
-    /// answer, also those that may have lost a whole group. Such a group is not listed.
+    /// answer, the list also has the hosts that may have lost a whole group. The report does not list such a group.
     pub unsurveyed: Vec<HostId>,
-    /// In the dry run of a decommission, why the host could not be retired. In that of a repair, why it would fail.
-    /// Also set if a repair finds no replica on any host, as does a rebalance on a host that has reached no seed,
-    /// and if a replica ignores the members that serve a group of the repaired host.
+    /// In the dry run of a decommission, why the host could not be retired. In the dry run of a repair, why the repair
+    /// would fail.
+    ///
+    /// The field is also set if a repair finds no replica on any host, or if a rebalance finds none from a host that
+    /// has reached no seed. It is set too if a replica ignores the members that serve a group of the repaired host.
     pub obstacle: Option<String>,
 }
 
@@ -53,18 +55,18 @@ pub struct RebalanceReport {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct HostReport {
-    /// Its ID.
+    /// The host's ID.
     pub host: HostId,
-    /// Its zone.
+    /// The host's zone.
     pub zone: Option<String>,
-    /// Its state.
+    /// The host's state.
     pub state: HostState,
-    /// Its [health](crate::planner::HostLayout::health), which is serialized unless it is fit.
+    /// The host's [health](crate::planner::HostLayout::health). The field is serialized only if the host is not fit.
     #[serde(skip_serializing_if = "is_fit")]
     pub health: HostHealth,
-    /// The number of its replicas at the start.
+    /// The number of the host's replicas at the start.
     pub before: usize,
-    /// The number of its replicas at the end.
+    /// The number of the host's replicas at the end.
     pub after: usize,
 }
 
@@ -77,13 +79,13 @@ fn is_fit(health: &HostHealth) -> bool {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum HostState {
-    /// It answers.
+    /// The host answers.
     Up,
-    /// It does not answer.
+    /// The host does not answer.
     Down,
-    /// It is being decommissioned.
+    /// The host is being decommissioned.
     Leaving,
-    /// This call retired it.
+    /// This call retired the host.
     Retired,
 }
 

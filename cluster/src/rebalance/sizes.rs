@@ -26,10 +26,11 @@ impl Sizes {
 impl Cluster {
     /// Tells the [planner](crate::planner) how large a group is, so that it evens out sizes instead of replica counts.
     ///
-    /// Use any unit, but the same for all groups. Call this on each host that runs the group, whenever the size has
-    /// changed much. It does not block. The largest report counts, and a group without one counts as average.
+    /// Use any unit, but the same unit for all groups. Call this method on each host that runs the group, whenever the
+    /// size has changed much. The call does not block. The largest report counts, and a group without a report counts
+    /// as average.
     ///
-    /// A report lasts until the replica or its host stops. One for a group that does not run here is ignored.
+    /// A report lasts until the replica or its host stops. A report for a group that does not run here is ignored.
     pub fn report_size(&self, group: GroupId, size: u64) {
         let (is_running, mut sizes) = (self.node.host().group(group).is_some(), self.node.sizes.0.lock());
         let _ = if is_running { sizes.insert(group, size) } else { sizes.remove(&group) };

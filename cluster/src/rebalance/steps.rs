@@ -48,10 +48,10 @@ pub(crate) struct Steps {
 
 struct Planned {
     step: Step,
-    /// What it was planned from.
+    /// What the step was planned from.
     basis: Basis,
     machine: String,
-    /// It replaces a member that need not wait for the new one.
+    /// The step replaces a member whose removal need not wait for the new member.
     is_swap: bool,
 }
 

@@ -245,7 +245,8 @@ impl Surveyor {
                 Ok(Err(reason)) if to == self.node.rpc().id() => {
                     return Err(RebalanceError::HostFailed { host: to, reason });
                 }
-                // It may be unable to store the table, as on a full disk. Then it should get no replica either.
+                // The host may be unable to store the table, as on a full disk. Such a host should get no replica
+                // either.
                 Ok(Err(reason)) => tracing::warn!(host = %to, reason, "host failed a survey, and counts as down"),
                 Err(_) => self.give_up(to)?,
             }

@@ -8,7 +8,7 @@ use std::time::Duration;
 /// How long a host gets no replica after a failed move: from the controller, and from a command, whose operator waits.
 const BACKOFF: Duration = Duration::from_secs(10);
 const COMMAND_BACKOFF: Duration = Duration::from_secs(1);
-/// That time doubles with each further failure, up to this many times its first length.
+/// The backoff doubles with each further failure, up to this many times its first length.
 const BACKOFF_GROWTH_MAX: u32 = 60;
 /// How long a host stays a last resort, unless a move to it succeeds or it restarts.
 const MEMORY: Duration = Duration::from_secs(3600);

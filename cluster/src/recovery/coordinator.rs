@@ -74,8 +74,8 @@ pub(crate) async fn declare_lost(node: Arc<Node>, host: HostId, survivors: BTree
     coordinator.ban(&Ban { stores: stores.into_iter().collect() }).await
 }
 
-/// Records the children, ancestors and key spaces that none of these hosts has, and that a rebuilt catalog therefore lacks.
-/// They are then missing until they return, or are restored or deleted.
+/// Records the children, ancestors and key spaces that none of the `survivors` has, and that a rebuilt catalog
+/// therefore lacks. The recorded groups then count as missing until they return, or are restored or deleted.
 pub(crate) async fn record_absent_relatives(
     catalog: &Catalog,
     survivors: BTreeSet<HostId>,
@@ -276,7 +276,7 @@ impl Coordinator {
         let (request, mut clusters) = (Exchange::default(), BTreeMap::<_, Vec<_>>::new());
         for (host, reply) in FanOut::new(self.survivors.clone(), |host| self.ask(host, &request)).all().await {
             match reply {
-                // It runs without the catalog's services.
+                // The host runs without the catalog's services.
                 Err(ClusterError::OlderBuild(_)) => {}
                 reply => {
                     if let Some(record) = reply?.stored.established {
@@ -429,7 +429,7 @@ impl Coordinator {
         Ok(found)
     }
 
-    /// Those of `groups` that the catalog or any survivor knows to be deleted.
+    /// The groups among `groups` that the catalog or any survivor knows to be deleted.
     async fn deleted(&self, listing: &Listing, groups: Vec<GroupId>) -> Result<BTreeSet<GroupId>> {
         let mut deleted = BTreeSet::new();
         for page in groups.chunks(PAGE_GROUPS) {

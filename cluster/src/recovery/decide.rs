@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 /// What is left of one group.
 #[derive(Clone, Copy, Debug)]
 pub struct Survivors<'a> {
-    /// Its replicas on all hosts that are not lost, except corrupt ones.
+    /// The group's replicas on all hosts that are not lost, except corrupt replicas.
     pub logs: &'a [ReplicaLog],
     /// The lost hosts.
     pub lost: &'a BTreeSet<HostId>,
@@ -21,7 +21,7 @@ pub struct Survivors<'a> {
 /// The replica that continues a group.
 #[derive(Clone, Copy, Debug)]
 pub struct Choice<'a> {
-    /// Its log.
+    /// The replica's log.
     pub log: &'a ReplicaLog,
     /// Whether the log has every committed entry.
     pub is_whole: bool,

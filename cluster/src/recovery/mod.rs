@@ -71,15 +71,16 @@ impl RecoverOptions {
     }
 
     /// Also recovers a group that may be the ancestor of a surviving group. Such a group is refused by default if
-    /// neither the catalog nor a survivor knows the groups between them. The same applies to a group whose keys have
-    /// returned to an ancestor that has since been deleted or is gone, so that a relative may own the keys now. **If
-    /// the risk is real, both groups will own the same keys.**
+    /// neither the catalog nor a survivor knows the groups between the two.
+    ///
+    /// The option also covers a group whose keys have returned to an ancestor, if that ancestor has since been deleted
+    /// or is gone. A relative may then own the keys. **If the risk is real, both groups will own the same keys.**
     #[must_use]
     pub fn accept_overlap(self, accepts_overlap: bool) -> Self {
         Self { accepts_overlap, ..self }
     }
 
-    /// Limits the whole call. The default is ten minutes.
+    /// Sets the time limit of the whole call. The default is ten minutes.
     #[must_use]
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
@@ -90,9 +91,9 @@ impl Cluster {
     /// Brings back every group that has lost its quorum for good and has an intact replica. **Acknowledged writes may be
     /// lost**: the report says in which groups. Other groups keep serving, and no catalog is needed.
     ///
-    /// The lost hosts must be off, and all others must answer. Their data directories can never rejoin the cluster. Each
-    /// recovered group continues in a new epoch with one voter, so its `Group` handles must be fetched again.
-    /// If the call fails or is interrupted, repeat it at any surviving host.
+    /// The lost hosts must be off, and all other hosts must answer. The data directories of the lost hosts can never
+    /// rejoin the cluster. Each recovered group continues in a new epoch with one voter, so its `Group` handles must be
+    /// fetched again. If the call fails or is interrupted, repeat it at any surviving host.
     pub fn recover(&self, options: RecoverOptions) -> PendingCluster<RecoveryReport> {
         self.recover_with_progress(options, |_| {})
     }

@@ -18,7 +18,7 @@ use std::ops::RangeInclusive;
 /// What a group needs.
 #[derive(Debug)]
 pub(super) enum Step {
-    /// It has a quorum, or was deleted.
+    /// The group has a quorum, or was deleted.
     Nothing,
     /// An order that no survivor has seen.
     Propose(EpochOrder),
@@ -49,7 +49,7 @@ pub(super) struct Listing {
     /// The catalog's records, if it has answered.
     records: Option<BTreeMap<GroupId, GroupRecord>>,
     claims: Claims,
-    /// Those of the displaced groups that a survivor has.
+    /// The branches that lead to the displaced groups that a survivor has.
     returned: Branches,
     /// The ancestors that the survivors' lineages name, each with its own parent. Nothing records those of ranges.
     ancestors: BTreeMap<GroupId, Option<GroupId>>,
@@ -494,7 +494,7 @@ pub(super) struct Planner<'a> {
     pub(super) listing: &'a Listing,
     /// The hosts that the operator has named.
     pub(super) named: &'a BTreeSet<HostId>,
-    /// Those, and the hosts that were banned earlier.
+    /// The hosts in `named`, and the hosts that were banned earlier.
     pub(super) lost: &'a BTreeSet<HostId>,
     pub(super) accepts_overlap: bool,
 }
@@ -653,7 +653,7 @@ impl Planner<'_> {
         // A group that is created again from its parent's log has none of its own splits.
         let recreated = |group| order_of(*listing.parents.get(&group)?)?.children.get(&group).copied();
         let (child, owner) = links.find(|(_, parent)| listing.has_state(*parent) || recreated(*parent).is_some())?;
-        // Its check may make it yield those keys.
+        // An owner that merges checks its keys, and the check may make it yield the keys of the gone group.
         if listing.merges(owner) {
             return None;
         }
@@ -731,7 +731,7 @@ impl Planner<'_> {
     /// incarnation may have passed the index without the split, and only a catalog that has lost no writes knows that
     /// the incarnation is superseded.
     fn missing_split(&self, group: GroupId, log: &ReplicaLog) -> Option<String> {
-        // It checks its keys in the new epoch, and yields those of the descendant.
+        // A group that merges checks its keys in the new epoch, and yields the descendant's keys.
         if self.listing.trace(group, log.host).is_some_and(|own| own.merges) {
             return None;
         }

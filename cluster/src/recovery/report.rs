@@ -21,11 +21,12 @@ pub struct RecoveryReport {
     pub catalog: Option<GroupId>,
     /// The groups that lost their quorum, sorted. Includes those that an earlier call for these hosts has recovered.
     pub groups: Vec<GroupRecovery>,
-    /// Whether `groups` may lack one that was only on lost hosts: no catalog answered, or it was rebuilt or restored, or
-    /// may have lost writes.
+    /// Whether `groups` may lack a group that was only on lost hosts. That can happen if no catalog answered, or if the
+    /// catalog was rebuilt, was restored or may have lost writes.
     #[serde(default)]
     pub may_omit_groups: bool,
-    /// The first 100 spans of keys that no range owns. They are looked for only once every group in the report serves.
+    /// The first 100 spans of keys that no range owns. The recovery looks for gaps only once every group in the report
+    /// serves.
     #[serde(default)]
     pub gaps: Vec<OwnershipFault>,
     /// Likewise, the first 100 spans that two ranges of the range store serve.
@@ -34,22 +35,23 @@ pub struct RecoveryReport {
 }
 
 impl RecoveryReport {
-    /// Whether every group in the report serves again, with or without all its writes, and no keys lack a range or have two.
+    /// Whether every group in the report serves again, and no key lacks a range or has two ranges. A group may still
+    /// have lost writes.
     pub fn is_complete(&self) -> bool {
         let serves = |outcome| matches!(outcome, RecoveryOutcome::Whole | RecoveryOutcome::MayHaveLostWrites);
         self.groups.iter().all(|group| serves(group.outcome)) && self.gaps.is_empty() && self.overlaps.is_empty()
     }
 }
 
-/// How far a recovery is in its current phase. Phases repeat.
+/// The progress of a recovery in its current phase. Phases repeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RecoveryProgress {
     /// The phase.
     pub phase: RecoveryPhase,
-    /// The hosts or groups that it has finished.
+    /// The number of hosts or groups that the phase has finished.
     pub done: usize,
-    /// The hosts or groups that it has in all.
+    /// The total number of hosts or groups in the phase.
     pub total: usize,
 }
 
@@ -57,7 +59,7 @@ pub struct RecoveryProgress {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RecoveryPhase {
-    /// The surviving hosts check that the lost ones do not answer.
+    /// The surviving hosts check that the lost hosts do not answer.
     Check,
     /// The logs of groups are compared.
     Inspect,
@@ -71,11 +73,11 @@ pub enum RecoveryPhase {
 pub struct GroupRecovery {
     /// The group.
     pub group: GroupId,
-    /// Whether it is back, and with what.
+    /// Whether the group serves again, and whether it has all its writes.
     pub outcome: RecoveryOutcome,
-    /// The host of the replica that continues it.
+    /// The host of the replica from which the group continues.
     pub host: Option<HostId>,
-    /// Its new epoch.
+    /// The group's new epoch.
     pub epoch: Option<GroupEpoch>,
     /// Why the group is gone or was not recovered, and the remedy.
     pub reason: Option<String>,

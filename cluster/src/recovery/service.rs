@@ -101,7 +101,7 @@ pub(super) struct Inspected {
     pub(super) destroyed: BTreeSet<ReplicaId>,
     /// Some incarnation of the group was deleted.
     pub(super) is_deleted: bool,
-    /// Its latest order, or one that only says that the replica has been superseded.
+    /// The group's latest epoch order, or an order that only says that the replica has been superseded.
     pub(super) order: Option<EpochOrder>,
 }
 
@@ -216,7 +216,7 @@ async fn responds(node: &Node, peer: HostId) -> Result<bool> {
 async fn ban(node: Arc<Node>, Ban { stores }: Ban, _: Context) -> Result<()> {
     let host = Arc::clone(node.host());
     on_pool(&node, move |_| host.ban(&stores)).await?;
-    // One may have connected since the check.
+    // A banned host may have connected since the check.
     node.host().banned_hosts().into_iter().for_each(|host| notify(Arc::clone(&node), host));
     Ok(())
 }

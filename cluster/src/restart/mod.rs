@@ -1,6 +1,8 @@
-//! What only its peers can tell a host that restarts: which groups need it before, and which replicas it lacks after.
+//! What a restarting host can learn only from its peers: which groups need the host before the restart, and which
+//! replicas the host lacks afterwards.
 //!
-//! Both follow from its *counterparts*: the running replicas on other hosts whose membership names it.
+//! Both answers follow from the host's *counterparts*: the running replicas on other hosts whose membership names the
+//! host.
 
 mod missing;
 mod quorum;

@@ -76,7 +76,8 @@ async fn poll_voters(node: &Node, ballots: &mut BTreeMap<GroupId, Ballot>) -> bo
         && let Some((host, reply)) = replies.next().await
     {
         match reply {
-            // Its notice may still be on the way. Each host drains before it asks, so one of two sees the other.
+            // The peer's drain notice may still be on the way. Each host drains before it asks, so of two draining
+            // hosts, one sees the other.
             Ok(report) if report.facts.is_draining || !will_vote(report.facts.health) => {}
             Ok(report) => {
                 for other in report.sightings(host).filter(Sighting::runs) {
@@ -98,7 +99,7 @@ fn will_vote(health: HostHealth) -> bool {
 impl Ballot {
     fn of(host: &HostShared, own: &GroupShared) -> Option<Self> {
         let (mut membership, fenced) = (own.membership(), host.hosted_replica(own.group)?.fenced);
-        // Its promotion can follow at any moment.
+        // This replica's promotion can follow at any moment.
         if let Some(replaced) = membership.promotions.get(&own.replica).copied() {
             let voters = &mut Arc::make_mut(&mut membership).voters;
             voters.retain(|voter| Some(*voter) != replaced);

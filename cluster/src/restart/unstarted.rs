@@ -1,7 +1,7 @@
 //! Finds the stored replicas that a restart has left stopped, although their managed groups count on them.
 //!
-//! Such a replica lacks its factory, or the record of it. It looks like one that is unmanaged or obsolete, so the peers are
-//! asked for as long as it stays stopped.
+//! Such a replica lacks its factory, or the record of its factory. The replica looks like an unmanaged or obsolete
+//! replica, so the host keeps asking its peers while the replica stays stopped.
 
 use super::pause_after;
 use crate::Node;

@@ -104,7 +104,7 @@ impl Coordinator {
         self.report(OnlineRestorePhase::Check, 0, manifest.groups.len());
         let catalog = self.node.find_catalog(REQUEST_TIMEOUT).await?;
         let Some(replaced) = self.finish_rollback(&catalog).await? else { return self.restore(catalog).await };
-        // Its groups now count as restored earlier.
+        // The groups of the finished rollback now count as restored by an earlier call.
         self.options.is_rollback = false;
         let mut report = OnlineRestoreReport { replaced, ..self.restore(catalog).await? };
         report.groups.iter_mut().for_each(|group| group.outcome = RestoreOutcome::Restored);
@@ -232,7 +232,7 @@ impl Coordinator {
         );
         match &work {
             _ if is_verified => {}
-            // Its remedy deletes the owner, whose keys this export must then bring back.
+            // The remedy for this error deletes the owner, whose keys this export must then bring back.
             Err(OnlineRestoreError::KeysOwned { group, .. }) => self.verify(|export| export.group == *group).await?,
             Err(_) => {}
             Ok(work) => {

@@ -6,9 +6,9 @@ use crate::error::PlacementError;
 use crate::ownership::OwnershipFault;
 use longboat_raft::{GroupId, HostId};
 
-/// The error of [`Cluster::restore`](crate::Cluster::restore). Only [`Interrupted`](Self::Interrupted),
-/// [`RollbackUnfinished`](Self::RollbackUnfinished) and [`Closed`](Self::Closed) can follow a change, and so can
-/// an error that says that a rollback has replaced its groups.
+/// The error of [`Cluster::restore`](crate::Cluster::restore). Most errors mean that nothing was changed. The
+/// exceptions are [`Interrupted`](Self::Interrupted), [`RollbackUnfinished`](Self::RollbackUnfinished),
+/// [`Closed`](Self::Closed), and any error that says that a rollback has replaced its groups.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OnlineRestoreError {
@@ -21,7 +21,7 @@ pub enum OnlineRestoreError {
     /// The calling host has closed or failed.
     #[error("this host is closed; repeat the restore at any host")]
     Closed,
-    /// No groups were named, and all of the backup's exist, or are ranges whose keys others own.
+    /// No groups were named, and each group of the backup exists, or is a range whose keys other ranges own.
     #[error(
         "every group of the backup exists, or other ranges own its keys, so there is nothing to restore; if some have \
          lost their quorum, run `longboat cluster recover`; if a merged range is gone, delete it; if health \
@@ -44,17 +44,19 @@ pub enum OnlineRestoreError {
     GroupExists {
         /// The group.
         group: GroupId,
-        /// A host that has it.
+        /// A host that has such a replica.
         host: HostId,
     },
-    /// A group that a rollback replaces has only its ID in common with the export: another split has created it, or none.
+    /// A group that a rollback replaces has only its ID in common with the export. The two groups do not come from the
+    /// same split.
     #[error(
         "group {0} comes from another split than the backup's group with that ID, so it may have other keys, which a \
          rollback would lose; use a backup that has it as it is now, or copy all of its keys that you need, delete \
          it, and repeat this"
     )]
     LineageMismatch(GroupId),
-    /// A group that a rollback replaces has keys which its export had given to a descendant that is not named.
+    /// A group that a rollback replaces has keys that belonged, in the backup, to a descendant that the call does not
+    /// name.
     #[error(
         "group {group} or its children have keys that group {child} had in the backup, as after an earlier rollback, so \
          this one would leave those without an owner; name group {child} too, or use another backup if this one lacks it"
@@ -62,10 +64,10 @@ pub enum OnlineRestoreError {
     ChildNotNamed {
         /// The group to roll back.
         group: GroupId,
-        /// The descendant of its export.
+        /// The descendant that had the keys in the backup.
         child: GroupId,
     },
-    /// A range that a rollback replaces has no replica that can tell its keys.
+    /// A range that a rollback replaces has no replica that can report the range's keys.
     #[error(
         "range {0} still exists and may have taken over other keys since the backup, but cannot tell while it does not \
          run; start it, and repeat this; if it cannot start, copy `ranges.directory` of a stopped host and add \
@@ -90,7 +92,7 @@ pub enum OnlineRestoreError {
         /// The first span that would have no owner.
         gap: Box<OwnershipFault>,
     },
-    /// No groups were named, and the backup has keys without an owner only in a range that still exists.
+    /// No groups were named, and some keys have no owner. The backup has those keys only in a range that still exists.
     #[error(
         "{gap}, and the backup has them in range {group}, which still exists but does not serve them; if `longboat \
          cluster ranges` keeps showing that gap, only a rollback of that range brings them back, and its later writes \
@@ -99,7 +101,7 @@ pub enum OnlineRestoreError {
     RangeHasShrunk {
         /// The range.
         group: GroupId,
-        /// The first span without an owner that its export meets.
+        /// The first span without an owner that overlaps the range's export.
         gap: Box<OwnershipFault>,
     },
     /// Some keys of a group to restore belong, or may belong, to another group.
@@ -124,7 +126,7 @@ pub enum OnlineRestoreError {
     RelativeUnavailable {
         /// The group to restore.
         group: GroupId,
-        /// A group of its family, or another range.
+        /// The group that does not serve: a relative of the group to restore, or another range.
         relative: GroupId,
     },
     /// A host that is needed for a voter lacks the group's factory.
@@ -132,7 +134,7 @@ pub enum OnlineRestoreError {
     MissingFactory {
         /// The group.
         group: GroupId,
-        /// The name of its factory.
+        /// The name of the group's factory.
         factory: String,
         /// The host.
         host: HostId,
@@ -155,7 +157,8 @@ pub enum OnlineRestoreError {
          health`, and wait until that no longer reports `rolling_back`"
     )]
     RollbackInProgress(GroupId),
-    /// A rollback has begun to stop its groups, and has not finished on every host. The cluster goes on with it.
+    /// A rollback has begun to stop its groups, and has not finished on every host. The cluster continues the rollback
+    /// by itself.
     #[error(
         "a rollback has begun, and the cluster finishes it by itself, so do not repeat it unless this says so: {0}"
     )]
@@ -169,14 +172,15 @@ pub enum OnlineRestoreError {
          to go back to the backup, found another cluster on empty directories"
     )]
     AlreadyRestored,
-    /// The cluster was founded from this backup. The catalog has recorded the import of this group, but no host has it.
+    /// The cluster was founded from this backup. The catalog has recorded the import of this group, but no host has the
+    /// group.
     #[error(
         "no host has group {0}, although its import was recorded; check that all volumes are mounted; if they are, run \
          `longboat cluster restore` with the newest backup, which restores all missing groups"
     )]
     MissingSinceImport(GroupId),
-    /// The backup lacks groups or keys, and [that was not allowed](super::OnlineRestoreOptions::allow_partial). The text has
-    /// the first thing that it lacks.
+    /// The backup lacks groups or keys, and [that was not allowed](super::OnlineRestoreOptions::allow_partial). The
+    /// text names the first thing that the backup lacks.
     #[error("the backup is incomplete: {0}; use a complete backup, or add --allow-partial")]
     IncompleteBackup(String),
 }

@@ -53,7 +53,7 @@ impl Owners {
     }
 
     /// The first retired ranges that may serve again after the restore of these `exports`, unless they are `deleted` first.
-    /// Such a range has no successor, and overlaps or follows an export, or another that returns.
+    /// Such a range has no successor. It overlaps or follows an export, or another returning range.
     pub(super) fn returning(&self, deleted: &[GroupId], exports: &[(GroupId, RangeDescriptor)]) -> Vec<GroupId> {
         let gaps = self.clone().without(deleted).gaps();
         let is_replaced = |group| deleted.contains(&group) || exports.iter().any(|it| it.0 == group);

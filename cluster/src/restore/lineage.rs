@@ -50,13 +50,13 @@ pub(crate) struct Family<'a> {
     nonces: BTreeMap<GroupId, u32>,
     /// For a parent and a child, the nonces of the splits between those IDs from which owners descend, each with such an owner.
     splits: BTreeMap<(GroupId, GroupId), BTreeMap<u32, GroupId>>,
-    /// Those of the owners.
+    /// The branches that lead to the owners.
     branches: Branches,
     forks: Forks<'a>,
     claims: Claims,
     /// The groups that exist, and their ancestors.
     inhabited: BTreeSet<GroupId>,
-    /// Those of them that [vouch](Self::vouches) for their splits, and their ancestors.
+    /// The existing groups that [vouch](Self::vouches) for their splits, and their ancestors.
     vouched: BTreeSet<GroupId>,
     /// The groups that a lineage shows to have had no parent.
     roots: BTreeSet<GroupId>,
@@ -320,7 +320,7 @@ impl<'a> Family<'a> {
     /// Checks that an existing ancestor of `group` has split off `child`. One replica proves it, since splits are committed.
     fn check_ancestor(&self, group: GroupId, ancestor: GroupId, child: GroupId) -> Result<(), OnlineRestoreError> {
         let holders = self.census.current_holders(ancestor);
-        // Its unfinished recovery may create the child again, or continue from before the split.
+        // The ancestor's unfinished recovery may create the child again, or continue from before the split.
         if holders.iter().any(|holder| Some(holder.replica.epoch) < self.census.ordered_epoch(ancestor)) {
             return Err(conflict(group, ancestor, false));
         }

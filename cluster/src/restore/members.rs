@@ -12,9 +12,9 @@ pub(super) struct Shape<'a> {
     pub(super) group: GroupId,
     pub(super) factory: Option<&'a str>,
     pub(super) voters: usize,
-    /// The members in its export.
+    /// The members in the group's export.
     pub(super) exported: &'a Membership,
-    /// Those of the life that a rollback replaces. The group keeps their hosts and roles.
+    /// The members of the epoch that a rollback replaces. The group keeps their hosts and roles.
     pub(super) current: Option<&'a Membership>,
 }
 

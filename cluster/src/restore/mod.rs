@@ -128,36 +128,39 @@ impl OnlineRestoreOptions {
     /// in [a copy](OnlineRestoreReport::replaced) that their hosts keep. A range is rolled back with all keys that it had
     /// in the backup, whichever ranges have those keys now.
     ///
-    /// The groups serve until the backup is staged on their hosts. A failure before that leaves them as they are, and
-    /// after that the catalog's leader finishes the rollback. It needs a finalized upgrade, and replaces at most 10,000 groups.
+    /// The groups serve until the backup is staged on their hosts. A failure before that point leaves the groups as
+    /// they are. After that point, the catalog's leader finishes the rollback. A rollback needs a finalized upgrade,
+    /// and replaces at most 10,000 groups.
     pub fn rollback(self, is_rollback: bool) -> Self {
         Self { is_rollback, ..self }
     }
 
-    /// Lets a rollback go on where it cannot keep the old state, so **copy the groups' storage first**. It then replaces an
-    /// on-disk state machine or a range that runs on no host, and it lets the repeat of a rollback finish without a copy that fails.
+    /// Lets a rollback continue where it cannot keep the old state, so **copy the groups' storage first**. The rollback
+    /// then replaces an on-disk state machine or a range that runs on no host. A repeated rollback also finishes if
+    /// copying the old state fails.
     pub fn overwrite_storage(self, overwrites_storage: bool) -> Self {
         Self { overwrites_storage, ..self }
     }
 
-    /// Places the replicas only on these hosts. By default any host may get one. A group stays on its former hosts as far
-    /// as the zones allow.
+    /// Places the replicas only on these hosts. By default any host may get a replica. A group stays on its former
+    /// hosts as far as the zones allow.
     pub fn hosts(self, hosts: impl IntoIterator<Item = HostId>) -> Self {
         Self { hosts: Some(hosts.into_iter().collect()), ..self }
     }
 
-    /// Has this factory manage the groups for which neither the backup nor the catalog names one. Exports and host
-    /// backups name none.
+    /// Sets the factory of the groups for which neither the backup nor the catalog names a factory. Exports and host
+    /// backups name no factory.
     pub fn factory(self, name: impl Into<String>) -> Self {
         Self { factory: Some(name.into()), ..self }
     }
 
-    /// Accepts a backup that lacks groups. They stay missing, until you restore them from exports or delete them.
+    /// Accepts a backup that lacks groups. Those groups stay missing until you restore them from exports or delete
+    /// them.
     pub fn allow_partial(self, allows_partial: bool) -> Self {
         Self { allows_partial, ..self }
     }
 
-    /// Limits the whole call. The default is one hour.
+    /// Sets the time limit of the whole call. The default is one hour.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
@@ -172,8 +175,9 @@ impl Cluster {
     /// Brings back lost or deleted groups, or [rolls groups back](OnlineRestoreOptions::rollback), while all other groups
     /// keep serving. **The restored groups lack the writes that were acknowledged after the backup.**
     ///
-    /// `dir` is on this host. It has a [backup](Self::backup) of any release, an export, or one export for each of several
-    /// groups. This host sends each export to the hosts of the group's new members, so it needs no space for them.
+    /// `dir` is on this host. It holds a [backup](Self::backup) of any release, an export, or one export for each of
+    /// several groups. This host sends each export to the hosts of the group's new members, so this host needs no extra
+    /// disk space for the exports.
     ///
     /// Every host must answer, unless it is retired or was declared lost. Each group starts in a new epoch, and keeps its
     /// witnesses and non-voting members. If there are too few hosts for its voters, the report is not

@@ -31,7 +31,7 @@ pub(super) struct Planned {
     is_range: bool,
     /// The catalog's record of the new incarnation. `None` if an earlier call has imported it.
     pub(super) record: Option<GroupRecord>,
-    /// It is to be imported, and neither the catalog nor a host knows its ID.
+    /// The group is to be imported, and neither the catalog nor a host knows its ID.
     pub(super) is_unrecorded: bool,
     /// The position of its export, and its members.
     meta: SnapshotMeta,
@@ -66,7 +66,7 @@ impl Planned {
         self.record.iter().map(|record| (self.life.group, record.clone())).chain(self.displaced.iter().cloned())
     }
 
-    /// The same plan, with the groups that it displaces by a later census.
+    /// Returns this plan with `displaced`: the groups that the restored group displaces according to a later census.
     pub(super) fn displacing(self, displaced: Vec<(GroupId, GroupRecord)>) -> Self {
         Self { displaced, ..self }
     }

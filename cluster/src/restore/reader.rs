@@ -32,7 +32,7 @@ struct Opened {
 #[derive(Default)]
 struct BucketJobs(AtomicUsize);
 
-/// One of them.
+/// One of the jobs that `BucketJobs` counts.
 struct Turn(Arc<BucketJobs>);
 
 impl BackupReader {
@@ -46,7 +46,7 @@ impl BackupReader {
         Ok(Self { dir, manifest })
     }
 
-    /// That of the backup, or a description of the plain exports.
+    /// The backup's manifest, or a description of the plain exports.
     pub(crate) fn manifest(&self) -> &Arc<BackupManifest> {
         &self.manifest
     }

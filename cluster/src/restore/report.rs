@@ -16,42 +16,45 @@ pub struct OnlineRestoreReport {
     pub groups: Vec<RestoredGroup>,
     /// The number of the backup's groups that were left alone because they exist. Zero if the groups were named.
     pub existing: usize,
-    /// The other groups that were left alone, sorted. They do not serve: their replicas are superseded, stopped or
-    /// without their state. Start or [recover](crate::Cluster::recover) them, or delete them and repeat the restore.
+    /// The other groups that were left alone, sorted. These groups do not serve, because their replicas are superseded,
+    /// stopped or without their state. Start or [recover](crate::Cluster::recover) these groups, or delete them and
+    /// repeat the restore.
     #[serde(default)]
     pub unavailable: Vec<GroupId>,
     /// The groups that were left out because they were deleted, sorted. Name them to bring them back.
     #[serde(default)]
     pub deleted: Vec<GroupId>,
-    /// The first 100 spans that still have no owner, in the key spaces of the restored ranges, or of the whole backup if no
-    /// groups were named. A retired range may yet take one back, so compare them with
+    /// The first 100 spans that still have no owner. The list covers the key spaces of the restored ranges, or of the
+    /// whole backup if no groups were named. A retired range may yet take a span back, so compare the list with
     /// [`Cluster::ranges`](crate::Cluster::ranges).
     #[serde(default)]
     pub gaps: Vec<OwnershipFault>,
-    /// The first 100 retired ranges that may serve again after this restore, with the rows that they had when they merged.
-    /// If another backup has later rows of their keys, restore those first.
+    /// The first 100 retired ranges that may serve again after this restore, with the rows that they had when they
+    /// merged. If another backup has later rows for their keys, restore those rows first.
     #[serde(default)]
     pub returning: Vec<GroupId>,
     /// In a [rollback](crate::restore::OnlineRestoreOptions::rollback): the named groups that existed, and all other
     /// ranges that had keys of their exports. Those other ranges are deleted.
     #[serde(default)]
     pub replaced: Vec<ReplacedGroup>,
-    /// Whether the backup is of another timeline: it precedes a restore of this cluster, or was taken from a copy of it.
+    /// Whether the backup is of another timeline: the backup precedes a restore of this cluster, or was taken from a
+    /// copy of this cluster.
     #[serde(default)]
     pub other_timeline: bool,
 }
 
-/// A group whose writes since the backup a rollback gives up.
+/// A group that a rollback replaces. The group loses its writes since the backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ReplacedGroup {
     /// The group.
     pub group: GroupId,
-    /// The latest copy of its old state. Each of its hosts has a copy. `None` in a dry run, or if it had no state.
+    /// The latest copy of the group's old state. Each of the group's hosts has a copy. `None` in a dry run, or if the
+    /// group had no state.
     pub kept: Option<KeptState>,
 }
 
-/// A copy of a group's state from before a rollback. It is in a host's data directory, until you delete it.
+/// A copy of a group's state from before a rollback. The copy stays in a host's data directory until you delete it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct KeptState {
@@ -61,14 +64,14 @@ pub struct KeptState {
     pub export: Option<PathBuf>,
     /// The last index that the export covers, or zero.
     pub index: Index,
-    /// The file with the commands that the replica's log had after that index, if there were any. Each line is a JSON
-    /// object with `index`, `term` and the `command` in hexadecimal. They may not have been committed.
+    /// The file with the commands that the replica's log had after `index`, if there were any. Each line is a JSON
+    /// object with `index`, `term` and the `command` in hexadecimal. The commands may not have been committed.
     pub log: Option<PathBuf>,
 }
 
 impl OnlineRestoreReport {
-    /// Whether no group is [unavailable](Self::unavailable), no [gap](Self::gaps) remains, and each group has its voters.
-    /// The controller adds those that are lacking once there are more hosts.
+    /// Whether no group is [unavailable](Self::unavailable), no [gap](Self::gaps) remains, and each group has its
+    /// voters. The controller adds the missing voters once there are more hosts.
     pub fn is_complete(&self) -> bool {
         self.unavailable.is_empty()
             && self.gaps.is_empty()
@@ -76,32 +79,33 @@ impl OnlineRestoreReport {
     }
 }
 
-/// A group that is back.
+/// A group that was restored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RestoredGroup {
     /// The group.
     pub group: GroupId,
-    /// Which call imported it.
+    /// Which call imported the group.
     pub outcome: RestoreOutcome,
-    /// Its new epoch.
+    /// The group's new epoch.
     pub epoch: GroupEpoch,
-    /// The last index that its export covers.
+    /// The last index that the group's export covers.
     pub index: Index,
-    /// Whether its export had no read barrier, and so may lack writes from before the backup.
+    /// Whether the export had no read barrier, and so may lack writes from before the backup.
     pub stale: bool,
-    /// The hosts of its voters, sorted.
+    /// The hosts of the group's voters, sorted.
     pub voters: Vec<HostId>,
-    /// Those of them that have a witness.
+    /// The hosts in `voters` whose member is a witness.
     #[serde(default)]
     pub witnesses: Vec<HostId>,
-    /// The hosts on which its replica is stored but does not run, because no factory manages it. The application starts
-    /// those replicas, as with `resume_all`.
+    /// The hosts on which the group's replica is stored but does not run, because no factory manages it. The
+    /// application starts those replicas, as with `resume_all`.
     #[serde(default)]
     pub stored: Vec<HostId>,
-    /// The number of voters that it should have: the policy's, or else its former one.
+    /// The number of voters that the group should have: the policy's number, or else the group's former number.
     pub voters_wanted: usize,
-    /// Whether its export has a range descriptor. Of other groups, only the splits are checked, and not the keys.
+    /// Whether the export has a range descriptor. For a group without a descriptor, the restore checks only the splits,
+    /// and not the keys.
     #[serde(default)]
     pub is_range: bool,
 }
@@ -111,21 +115,21 @@ pub struct RestoredGroup {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum RestoreOutcome {
-    /// This one.
+    /// This call imported the group.
     Restored,
-    /// An earlier one, from the same backup. The group keeps the writes that it has taken since.
+    /// An earlier call imported the group from the same backup. The group keeps the writes that it has taken since.
     Resumed,
 }
 
-/// How far an online restore is in its current phase.
+/// The progress of an online restore in its current phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OnlineRestoreProgress {
     /// The phase.
     pub phase: OnlineRestorePhase,
-    /// The groups that it has finished.
+    /// The number of groups that the phase has finished.
     pub done: usize,
-    /// The groups that it has in all.
+    /// The total number of groups in the phase.
     pub total: usize,
 }
 

@@ -46,9 +46,9 @@ pub(super) struct Retire {
 /// What a host has found of one group.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Retired {
-    /// Its replica ran until this request.
+    /// The host's replica ran until this request.
     pub(super) was_running: bool,
-    /// Its replica was left alone, since it does not run and no export has its state up to this index.
+    /// The host's replica was left alone, because it does not run and no export has its state up to this index.
     pub(super) spared_at: Option<Index>,
     /// A recovery has chosen the rollback's epoch, or a later epoch.
     pub(super) is_overtaken: bool,

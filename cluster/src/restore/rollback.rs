@@ -97,7 +97,7 @@ pub(super) async fn switch(
     catalog.propose::<()>(&end, REQUEST_TIMEOUT).await.map(|()| kept)
 }
 
-/// Those of `hosts` that are neither retired nor declared lost.
+/// The hosts among `hosts` that are neither retired nor declared lost.
 async fn staying(catalog: &Catalog, mut hosts: BTreeSet<HostId>) -> Result<BTreeSet<HostId>> {
     let mut departures = Departures::known_to(catalog.node.rpc());
     departures.add_recorded(&catalog.summary(REQUEST_TIMEOUT).await?.hosts);

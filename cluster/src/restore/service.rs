@@ -71,7 +71,7 @@ async fn awaits_restore(node: Arc<Node>, AwaitsRestore(group): AwaitsRestore, ca
     }
     Some(match catalog.group(group, timeout).await.ok()? {
         Some(record) if record.is_unimported() => true,
-        // Its life is recorded just before its hosts install it.
+        // The group's new epoch is recorded just before its hosts install the group.
         Some(record) if !record.is_deleted() => is_restoring(&catalog.summary(timeout).await.ok()?),
         _ => false,
     })

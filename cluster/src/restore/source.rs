@@ -69,7 +69,7 @@ impl SourceBackup {
 /// The groups that descend from another incarnation of an ancestor than the one in `lineages`, each with that ancestor.
 /// A host's backup can have both.
 pub fn disowned(manifest: &BackupManifest, lineages: &BTreeMap<GroupId, Lineage>) -> BTreeMap<GroupId, GroupId> {
-    // These may merely lag.
+    // Stale exports may merely lag behind a split.
     let stale = BTreeSet::from_iter(manifest.groups.iter().filter(|export| export.stale).map(|export| export.group));
     let is_undone = |&(link, child): &(SplitParent, GroupId)| {
         !stale.contains(&link.parent) && lineages.get(&link.parent).is_some_and(|parent| !parent.has_split(link, child))

@@ -171,7 +171,8 @@ fn has_gone_back(
             // Only a merge takes keys from one range of the backup to another.
             return has_new_epoch && group != restored && census.record(restored).is_some_and(is_lost);
         } else if (is_renewed(group) || (!is_later && census.merges(owner))) && existed(group, split) {
-            // It had merged into another by the time of the backup, and has been recovered, or has returned from retirement.
+            // The range had merged into another range by the time of the backup. It has since been recovered, or has
+            // returned from retirement.
             return true;
         }
     }

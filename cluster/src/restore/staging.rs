@@ -79,7 +79,7 @@ struct Activity(Mutex<Counts>);
 struct Counts {
     /// The parts and seals since the host opened.
     writes: u64,
-    /// Their number when nothing was staged.
+    /// The value of `writes` when nothing was staged.
     empty_at: Option<u64>,
 }
 

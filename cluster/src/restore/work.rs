@@ -30,15 +30,15 @@ pub(super) struct Work {
     pub(super) returning: Vec<GroupId>,
 }
 
-/// The lives that a rollback replaces.
+/// The group incarnations that a rollback replaces.
 #[derive(Default)]
 pub(super) struct Replaced {
     pub(super) groups: Vec<GroupId>,
-    /// One of them that is a range, and cannot tell its keys.
+    /// A replaced group that is a range, and cannot report its keys.
     pub(super) unknown: Option<GroupId>,
-    /// One of them whose state is only in the storage of replicas that cannot export it.
+    /// A replaced group whose state is only in the storage of replicas that cannot export it.
     pub(super) at_risk: Option<GroupId>,
-    /// Their replicas that factories manage.
+    /// The replicas of the replaced groups that factories manage.
     pub(super) leftovers: Vec<(HostId, GroupId, ReplicaId, GroupEpoch)>,
     members: BTreeMap<GroupId, Membership>,
     /// The epoch after the last that each has used.

@@ -74,12 +74,12 @@ impl Requester {
         if let Side::External(roster) = &self.side { Some(&**roster) } else { None }
     }
 
-    /// Its calls, tasks and timers.
+    /// The requester's calls, tasks and timers.
     pub fn calls(&self) -> &Arc<Calls> {
         &self.calls
     }
 
-    /// Whether it takes no more requests.
+    /// Whether the requester takes no more requests.
     pub fn is_closing(&self) -> bool {
         match &self.side {
             Side::Host(host, _) => host.lifecycle.is_closing(),

@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Backlogs {
     /// The size of the changes in memory. The cursors of one group share theirs.
     pub bytes: u64,
-    /// Those with the most lag first.
+    /// The cursors, with the most lag first.
     cursors: Vec<(GroupId, CursorInfo)>,
 }
 

@@ -43,8 +43,9 @@ impl<C: Codec> Change<C> {
 
 /// The commands that a group has applied, in order, from [`Cursor::changes`].
 ///
-/// It is both a blocking [`Iterator`] and a [`futures_core::Stream`], and needs no runtime. It yields each change once.
-/// A new stream starts after the last [acknowledged](ChangeStream::ack) change, so delivery is at least once.
+/// The stream is both a blocking [`Iterator`] and a [`futures_core::Stream`], and needs no runtime. One stream yields
+/// each change once. A new stream starts after the last [acknowledged](ChangeStream::ack) change, so delivery is at
+/// least once.
 ///
 /// The stream continues after [`StreamError::Timeout`], and after a [`Gap`] that has a position to resume at. Any other
 /// error is the last item of its group. The stream ends when no group is left.
@@ -159,8 +160,9 @@ impl<C: Codec> ChangeStream<C> {
     /// A child's changes come after its [`ChangeKind::Split`]; otherwise groups interleave in no particular order. The
     /// cursor remembers its children, so a new stream on the first group resumes all of them.
     ///
-    /// The descendants of a deleted child are followed too. The stream yields [`StreamError::UnknownGroup`] for that
-    /// child, unless the cursor had acknowledged all its changes and it was deleted before the stream got to it.
+    /// The descendants of a deleted child are followed too. The stream yields [`StreamError::UnknownGroup`] for the
+    /// deleted child. The error is left out if the cursor had acknowledged all the child's changes, and the child was
+    /// deleted before the stream reached it.
     #[must_use]
     pub fn follow_splits(mut self) -> Self {
         self.follows_splits = true;
@@ -203,7 +205,7 @@ impl<C: Codec> ChangeStream<C> {
 
     /// Acknowledges every change that this stream has yielded. Call it once their effects are durable.
     ///
-    /// It costs one log entry for each group that has advanced, so acknowledge batches instead of single changes.
+    /// The call costs one log entry for each group that has advanced, so acknowledge batches instead of single changes.
     pub fn ack(&mut self) -> CursorCall<()> {
         let (mut splits, mut others) = (Vec::new(), Vec::new());
         for feed in &self.feeds {

@@ -52,8 +52,9 @@ impl Seen {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CursorOptions {
-    /// The most bytes of unacknowledged changes, each counted as its encoded command plus 96 bytes. Every replica keeps
-    /// them in memory and in its snapshots. Beyond this bound the cursor expires, and reports a [`Gap`].
+    /// The maximum size of the unacknowledged changes, in bytes. Each change counts as its encoded command plus 96
+    /// bytes. Every replica keeps these changes in memory and in its snapshots. Beyond this bound the cursor expires,
+    /// and reports a [`Gap`].
     ///
     /// The default is 32 MiB, and the limit is 128 MiB.
     pub lag_bytes_max: u64,
@@ -110,11 +111,11 @@ impl Cursor {
         &self.name
     }
 
-    /// Creates the cursor at the current end of the stream. It receives every command that is proposed after this call
-    /// has resolved.
+    /// Creates the cursor at the current end of the stream. The cursor receives every command that is proposed after
+    /// this call has resolved.
     ///
     /// An existing cursor keeps its position and takes the new options, so a consumer can call this at every start. An
-    /// expired one stays expired until it is deleted.
+    /// expired cursor stays expired until it is deleted.
     pub fn create(&self, options: CursorOptions, timeout: Duration) -> CursorCall<CursorInfo> {
         let CursorOptions { lag_bytes_max } = options;
         if !(1..=LAG_BYTES_LIMIT).contains(&lag_bytes_max) {
@@ -153,8 +154,8 @@ impl Cursor {
 
     /// Reads one page of changes after `after`, or after the acknowledged position. It does not wait for new changes.
     ///
-    /// A page has at most `changes_max` changes, never more than 4,096, and about 1 MiB. It ends before a command that
-    /// cannot be decoded; the next call then fails with [`StreamError::Decode`].
+    /// A page has at most `changes_max` changes, never more than 4,096, and at most about 1 MiB. A page ends before a
+    /// command that cannot be decoded. The next call then fails with [`StreamError::Decode`].
     pub fn read<C: Codec>(
         &self,
         after: Option<StreamPosition>,

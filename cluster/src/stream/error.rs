@@ -37,7 +37,7 @@ pub enum StreamError {
     /// The position is beyond the end of the group's stream.
     #[error("the position is beyond the end of the change stream of group {0}")]
     PositionAhead(GroupId),
-    /// The command's codec rejected it. To skip the command, acknowledge its position with
+    /// The codec could not decode a command. To skip the command, acknowledge its position with
     /// [`Cursor::ack`](super::Cursor::ack).
     #[error("change {position} of group {group}: {source}")]
     Decode {
@@ -48,7 +48,8 @@ pub enum StreamError {
         /// The codec's error.
         source: CodecError,
     },
-    /// An external client has asked hosts of release 0.1.4 that have not finalized their upgrade to it.
+    /// An external client has called hosts that run release 0.1.4, but have not finalized their upgrade to that
+    /// release.
     #[error("cursors need a finalized upgrade; upgrade every host, then run `longboat upgrade finalize`")]
     NotFinalized,
     /// No replica served the request in time. An update may still take effect, and is safe to repeat.
@@ -73,8 +74,8 @@ pub struct Gap {
     pub group: GroupId,
     /// The last position before the gap.
     pub after: StreamPosition,
-    /// The position after which changes are available again: another consumer has acknowledged it, or the cursor was
-    /// deleted and created there. `None` if the cursor has exceeded its lag bound.
+    /// The position after which changes are available again. Another consumer has acknowledged that position, or the
+    /// cursor was deleted and created again there. `None` if the cursor has exceeded its lag bound.
     pub resume: Option<StreamPosition>,
 }
 

@@ -17,11 +17,11 @@ const REPLICATED_QUORUM_MIN: usize = 2;
 named_enum! {
     /// Whether a view could use the catalog.
     CatalogAccess {
-        /// It answered, so the view also has the groups whose hosts are all down.
+        /// The catalog answered, so the view also has the groups whose hosts are all down.
         Available = "available",
-        /// It did not answer in time.
+        /// The catalog did not answer in time.
         Unavailable = "unavailable",
-        /// This host knows of none.
+        /// This host knows of no catalog.
         Absent = "absent",
     }
 }
@@ -94,9 +94,9 @@ impl Survey {
         records.filter(|(_, record)| record.has_begun).map(|(id, record)| (id, &record.hosts[..])).collect()
     }
 
-    /// Those of `hosts` whose groups the catalog may not all list.
+    /// The hosts among `hosts` that may have a group that the catalog does not list.
     pub(crate) fn unlisted(&self, hosts: &BTreeSet<HostId>) -> BTreeSet<HostId> {
-        // Such a host may have started another group while it could not reach the catalog.
+        // A host that starts groups by hand may have started another group while it could not reach the catalog.
         let unmanaged = self.listing.groups.iter().filter(|(_, record)| !record.is_managed);
         let starting_by_hand = BTreeSet::from_iter(unmanaged.flat_map(|(_, record)| &record.hosts));
         let is_registered = |host: &HostId| {

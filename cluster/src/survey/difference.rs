@@ -5,14 +5,14 @@ use longboat_engine::Problem;
 use longboat_raft::HostId;
 use longboat_transport::LinkFault;
 
-/// It names no group, so that groups with the same differences are reported together.
+/// A difference names no group, so that groups with the same differences are reported together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Difference {
     Unanswered(HostId),
     DeclaredLost(HostId),
     Retired(HostId),
     Lost(HostId),
-    /// Its replica has fenced the quorum that serves.
+    /// The host's replica has fenced the quorum that serves.
     Dissenting(HostId),
     /// The first host reports that its link to the second is broken.
     Cut(HostId, HostId),
@@ -25,36 +25,36 @@ pub(crate) enum Difference {
         has: usize,
         needs: usize,
     },
-    /// A recovery or a restore has cost it voters, and no catalog says how many it needs.
+    /// A recovery or a restore has cost the group voters, and no catalog says how many voters the group needs.
     Reduced {
         has: usize,
     },
-    /// It has voters to spare, or is a catalog that can have five.
+    /// The group has voters to spare, or is a catalog that can have five voters.
     Resize {
         has: usize,
         needs: usize,
     },
-    /// A voter could move to a zone with fewer.
+    /// A voter could move to a zone with fewer voters.
     Crowded {
-        /// It may have had that spread, so that regaining it is a repair.
+        /// The group may have had the better spread before, so that regaining the spread is a repair.
         is_lost: bool,
-        /// The failure of one zone would stop it.
+        /// The failure of one zone would stop the group.
         is_fatal: bool,
     },
-    /// One zone has half of its voters, although it spans three or has lost one. No other zone has a free host, except
-    /// one that does not take it.
+    /// One zone has half of the group's voters, although the group spans three zones or has lost a zone. No other zone
+    /// has a free host, except a host that does not take the group.
     Lopsided(Option<HostId>),
     Electing,
-    /// A restore or a recovery of an ancestor has ended it.
+    /// A restore or a recovery of an ancestor has ended the group.
     Displaced,
-    /// The catalog expects it, but has no record of its hosts.
+    /// The catalog expects the group, but has no record of its hosts.
     Unplaced,
-    /// The catalog records that it is being created, and it has not served yet.
+    /// The catalog records that the group is being created, and the group has not served yet.
     Creating,
     Deleting,
     /// The member on this host awaits its promotion.
     Joining(HostId),
-    /// It is in a joint configuration that only the application ends.
+    /// The group is in a joint configuration that only the application ends.
     Joint,
     /// The host has another group with the same ID.
     Twin(HostId),
@@ -62,14 +62,14 @@ pub(crate) enum Difference {
     Outsider(HostId),
     /// The host has a replica that is not a member, and the catalog has confirmed that the replica is stray.
     Stray(HostId),
-    /// The same, and the host will delete it, because it was removed and a factory manages it.
+    /// Like `Stray`, but the host will delete the replica, because the replica was removed and a factory manages it.
     Leftover(HostId),
-    /// Any of these, while the members may lack the state that it has.
+    /// Like `Outsider`, `Stray` or `Leftover`, but the members may lack the state that the replica has.
     Reserve(HostId),
     /// The host has a former member that has fenced every quorum of the voters that it knows.
     OnlyCopy {
         host: HostId,
-        /// One of them is still a member, so they were not repaired one by one.
+        /// One of the fenced voters is still a member, so those voters were not repaired one by one.
         is_contested: bool,
     },
 }

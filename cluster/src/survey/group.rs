@@ -19,21 +19,21 @@ const IMPAIRMENTS: &[Problem] =
     &[Problem::WorkerStalled, Problem::MachineStalled, Problem::StateLost, Problem::DiskFull, Problem::SingleCopy];
 
 named_enum! {
-    /// The condition of a group. The more serious of two compares as less.
+    /// The condition of a group. A more serious condition sorts first.
     Condition {
-        /// The catalog lists it, but no host that answered has a replica that may serve.
+        /// The catalog lists the group, but no host that answered has a replica that may serve.
         Missing = "missing",
-        /// Too few of its voters run, or they cannot reach each other.
+        /// Too few of the group's voters run, or they cannot reach each other.
         NoQuorum = "no_quorum",
         /// A quorum runs, but no host that answered has the leader.
         NoLeader = "no_leader",
-        /// It serves, but lacks a member.
+        /// The group serves, but lacks a member.
         UnderReplicated = "under_replicated",
-        /// All its members run, but one has a problem that delays or refuses requests, or it has lost a zone.
+        /// All members run, but a member has a problem that delays or refuses requests, or the group has lost a zone.
         Impaired = "impaired",
-        /// It is being deleted, or is being created and has not served yet, so it may lack members.
+        /// The group may lack members, because it is being deleted, or is being created and has not served yet.
         Changing = "changing",
-        /// It has a leader and all its members.
+        /// The group has a leader and all its members.
         Healthy = "healthy",
     }
 }
@@ -48,15 +48,15 @@ impl Condition {
 named_enum! {
     /// Whether a member runs, as its own host reports.
     MemberCondition {
-        /// It runs.
+        /// The member runs.
         Running = "running",
-        /// Its host has its data, but does not run it.
+        /// The host has the member's data, but does not run the member.
         Stopped = "stopped",
-        /// Its host does not have it.
+        /// The host does not have the member.
         Absent = "absent",
-        /// Its host has lost the data directory that held it.
+        /// The host has lost the data directory that held the member.
         Lost = "lost",
-        /// Its host did not answer.
+        /// The member's host did not answer.
         Unanswered = "unanswered",
     }
 }
@@ -67,13 +67,13 @@ named_enum! {
 pub struct GroupView {
     /// The group's ID.
     pub group: GroupId,
-    /// Whether it is the catalog's own group.
+    /// Whether this is the catalog's own group.
     pub is_catalog: bool,
-    /// Its newest epoch, unless it is missing.
+    /// The group's newest epoch, unless the group is missing.
     pub epoch: Option<GroupEpoch>,
-    /// Its condition.
+    /// The group's condition.
     pub condition: Condition,
-    /// Why it is not healthy. The texts are for people, and may change between releases.
+    /// Why the group is not healthy. The texts are for people, and may change between releases.
     pub causes: Vec<String>,
     /// The leader's host.
     pub leader: Option<HostId>,
@@ -81,7 +81,7 @@ pub struct GroupView {
     pub term: Option<Term>,
     /// The entries that the slowest follower lacks, if there is a leader.
     pub lag: Option<u64>,
-    /// Its members, sorted by replica ID.
+    /// The group's members, sorted by replica ID.
     pub members: Vec<MemberView>,
 }
 
@@ -89,17 +89,17 @@ pub struct GroupView {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct MemberView {
-    /// Its replica ID.
+    /// The member's replica ID.
     pub replica: ReplicaId,
-    /// Its host.
+    /// The member's host.
     pub host: HostId,
-    /// Whether it is a voter, a non-voting member or a witness.
+    /// Whether the member is a voter, a non-voting member or a witness.
     pub kind: ReplicaKind,
-    /// Whether it runs.
+    /// Whether the member runs.
     pub condition: MemberCondition,
-    /// Its applied index, if its host reported it.
+    /// The member's applied index, if its host reported it.
     pub applied: Option<Index>,
-    /// The most serious problem that it reports.
+    /// The most serious problem that the member reports.
     pub problem: Option<Problem>,
 }
 
@@ -308,11 +308,13 @@ impl<'a> Judged<'a> {
         self.arbiter.is_some_and(ignores) || self.is_outvoted(replica)
     }
 
-    /// Whether a quorum runs that may have begun the group anew without the member. It may have fenced the member too.
+    /// Whether a quorum runs that may have begun the group anew without the member. The quorum may have fenced the
+    /// member too.
     pub(super) fn is_outvoted(&self, replica: ReplicaId) -> bool {
         let Some(members) = self.membership() else { return false };
         let runs = |id| self.members.iter().any(|m| m.replica == id && m.condition == MemberCondition::Running);
-        // They may all have moved since. A member that merely lags behind those moves still takes part.
+        // The members of that quorum may all have moved since. A member that merely lags behind those moves still takes
+        // part.
         let is_apart = |s: &Sighting<'_>| {
             s.is_displaced(members) || self.has_diverged(s) || (s.may_be_only_copy() && !runs(replica))
         };

@@ -52,7 +52,8 @@ impl crate::rpc::Call for Inspect {
 pub(crate) struct Inspection {
     pub(crate) store: StoreId,
     pub(crate) replica: Option<HostedReplica>,
-    /// Its removed replicas. Zero is among them if another group descends from this one, which also uses up the ID.
+    /// The group's removed replicas on the host. The set includes zero if another group descends from this group, which
+    /// also uses up the ID.
     pub(crate) tombstones: BTreeSet<ReplicaId>,
     pub(crate) deleted: Option<DeletedGroup>,
     /// A split is about to create a group with this ID.

@@ -120,7 +120,7 @@ impl Survey {
                         all.only_copies.insert(host, id);
                     } else if judged.has_removed(sighting) {
                         all.leftovers.push((id, row.replica));
-                        // It may have to supply its state, until a voter has applied the removal.
+                        // The removed replica may have to supply its state, until a voter has applied the removal.
                         let has_state = |member: &MemberView| {
                             member.kind == ReplicaKind::Voter && member.applied >= Some(newest.row.change_id)
                         };
@@ -194,7 +194,7 @@ impl Survey {
                 && (leader.row.problem == Some(Problem::MachineStalled) || is_busy(leader.host) || is_busy(host))
         };
         let leader = judged.sightings.iter().find(|it| it.leads() && judged.is_member(it));
-        // It learns the members from its snapshot. A recovery that takes too long is reported as stalled.
+        // The joiner learns the members from its snapshot. A recovery that takes too long is reported as stalled.
         let is_loading = |it: &Sighting<'_>| it.host == host && !it.is_blank() && it.row.applied.is_zero();
         let is_cut = |cut: &Difference| matches!(*cut, Difference::Cut(a, b) if [a, b].contains(&host));
         let received_bytes = own.map_or(0, |(.., bytes)| *bytes);
@@ -300,10 +300,10 @@ fn is_accounted_for(judged: &Judged<'_>, sighting: &Sighting<'_>) -> bool {
         return true;
     }
     match judged.outsider_difference(sighting) {
-        // One that runs has yet to join. Any other may be corrupt.
+        // A blank replica that runs has yet to join. A blank replica that does not run may be corrupt.
         _ if sighting.is_blank() => sighting.runs() || !judged.is_fragile(),
         Difference::Outsider(_) | Difference::Leftover(_) => true,
-        // The members decide when a removed one is deleted, and its host waits for that.
+        // The members decide when a removed replica is deleted, and its host waits for that decision.
         Difference::Reserve(_) => judged.has_removed(sighting) || !judged.is_fragile(),
         _ => false,
     }

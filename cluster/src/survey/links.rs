@@ -18,9 +18,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 #[derive(Default, Serialize, Deserialize)]
 struct Reach {
     hosts: BTreeSet<HostId>,
-    /// How long it may keep trying.
+    /// How long the host may keep trying.
     patience: Duration,
-    /// It also tries the links that seem to work.
+    /// The host also tries the links that seem to work.
     tries_all: bool,
 }
 

@@ -25,7 +25,7 @@ pub(super) struct Expected {
     pub(super) hosts: Vec<HostId>,
     pub(super) parent: Option<GroupId>,
     pub(super) is_managed: bool,
-    /// It is being created or deleted.
+    /// The group is being created or deleted.
     pub(super) is_changing: bool,
     /// See [`GroupRecord::has_begun`].
     pub(super) has_begun: bool,

@@ -133,7 +133,7 @@ pub(crate) struct Survey {
     smallest_group: Option<usize>,
     /// The groups that exist according to the catalog, and of which no host that answered has a current replica.
     unseen: BTreeSet<GroupId>,
-    /// Those of the absent members and of the former members of crowded groups that have a tombstone.
+    /// The replicas that have a tombstone, among the absent members and the former members of crowded groups.
     tombstones: BTreeSet<(GroupId, ReplicaId)>,
     /// The groups whose tombstones are not all known.
     untraced: BTreeSet<GroupId>,

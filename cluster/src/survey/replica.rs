@@ -11,15 +11,16 @@ use std::fmt;
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum StrayReason {
-    /// A restore or a recovery has started a later epoch of its group.
+    /// A restore or a recovery has started a later epoch of the replica's group.
     Superseded,
-    /// Its group was deleted, and no factory manages it.
+    /// The replica's group was deleted, and no factory manages the replica.
     Deleted,
-    /// It was removed from its group, and no factory manages it.
+    /// The replica was removed from its group, and no factory manages the replica.
     Removed,
-    /// Its group has the ID of another, which the catalog recorded first. It keeps running, and is never removed.
+    /// The replica's group has the ID of another group, which the catalog recorded first. The replica keeps running,
+    /// and is never removed.
     Clash,
-    /// A host of release 0.1.4 keeps it from an unfinished offline restore. That release has two such reasons.
+    /// A host of release 0.1.4 keeps the replica from an unfinished offline restore. That release has two such reasons.
     #[doc(hidden)]
     #[serde(other)]
     Unfinished,

@@ -114,7 +114,7 @@ pub(crate) struct Facts {
 /// What a host can take, and whom it knows.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Setup {
-    /// It serves, and has restarted its replicas.
+    /// The host serves, and has restarted its replicas.
     pub(crate) is_ready: bool,
     pub(crate) has_catalog: bool,
     pub(crate) zone: Option<String>,
@@ -146,18 +146,18 @@ pub(crate) struct Row {
     pub(crate) group: GroupId,
     pub(crate) replica: ReplicaId,
     pub(crate) history: u64,
-    /// Its position in the report's shapes.
+    /// The position of the replica's shape in the report's shapes.
     pub(crate) shape: usize,
     pub(crate) change_id: Index,
     pub(crate) role: ReplicaRole,
     pub(crate) applied: Index,
-    /// A host of release 0.1.4 has it from an unfinished offline restore. A survey ignores such a row.
+    /// A host of release 0.1.4 has the replica from an unfinished offline restore. A survey ignores such a row.
     pub(crate) is_unchecked: bool,
-    /// It descends from a split by a restored or recovered group. Needs [`Detail::Ranges`].
+    /// The group descends from a split by a restored or recovered group. Needs [`Detail::Ranges`].
     pub(crate) may_be_forked: bool,
     /// See [`seems_reduced`].
     pub(crate) seems_reduced: bool,
-    /// It has state, so it is no range unless it has a `range`. Both need [`Detail::Ranges`].
+    /// The replica has state, so it is a range only if `range` is set. This field and `range` need [`Detail::Ranges`].
     pub(crate) is_loaded: bool,
     pub(crate) range: Option<Box<Range>>,
     /// The remaining fields need an examination.
@@ -176,7 +176,7 @@ pub(crate) struct Row {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Range {
     pub(crate) descriptor: RangeDescriptor,
-    /// Its term, if it leads.
+    /// The replica's term, if the replica leads.
     pub(crate) leads_in: Option<Term>,
     pub(crate) last: Index,
     /// The index of the split that created the group, or zero.
@@ -187,13 +187,13 @@ pub(crate) struct Range {
 /// Why a replica has stopped without being asked to, on a host that serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Fault {
-    /// Its state machine returned an error or panicked.
+    /// The replica's state machine returned an error or panicked.
     Machine,
-    /// It could not be restarted with its host.
+    /// The replica could not be restarted with its host.
     Start,
-    /// Its durable state is corrupt.
+    /// The replica's durable state is corrupt.
     Corrupt,
-    /// It found an invariant violation.
+    /// The replica found an invariant violation.
     Violation,
 }
 
@@ -356,12 +356,12 @@ impl Report {
         Self { facts, setup, ..Self::default() }
     }
 
-    /// Its replicas, as those of `host`.
+    /// The replicas in the report, as sightings on `host`.
     pub(crate) fn sightings(&self, host: HostId) -> impl Iterator<Item = Sighting<'_>> {
         self.rows.iter().filter_map(move |row| Some(Sighting { host, row, shape: self.shapes.get(row.shape)? }))
     }
 
-    /// Its replica of one group.
+    /// The report's replica of `group`, as a sighting on `host`.
     pub(crate) fn sighting(&self, host: HostId, group: GroupId) -> Option<Sighting<'_>> {
         let row = &self.rows[self.rows.binary_search_by_key(&group, |row| row.group).ok()?];
         Some(Sighting { host, row, shape: self.shapes.get(row.shape)? })

@@ -20,7 +20,7 @@ const FILE: &str = "decommissions";
 const CALL_BYTES_MAX: usize = 4 << 20;
 /// How long a host has to answer. A healthy but busy host must not count as down.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same for a host whose disk has stalled, which may be stuck in a write of the table.
+/// Like `CALL_TIMEOUT`, for a host whose disk has stalled. Such a host may be stuck in a write of the table.
 const STALLED_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A call, sent as JSON. The reply is a `Result<Answer, String>`.

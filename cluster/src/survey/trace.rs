@@ -30,7 +30,7 @@ pub(crate) struct Trace {
     pub(crate) is_deferred: bool,
     /// The replica has had no leader since some host started, and so may have missed a later epoch.
     pub(crate) is_unled: bool,
-    /// Its group [merges](longboat_rsm::DiskMachine::MERGES). Only a survivor's trace says so.
+    /// The replica's group [merges](longboat_rsm::DiskMachine::MERGES). Only a survivor's trace says so.
     pub(crate) merges: bool,
     /// The replica's splits, if they are readable.
     pub(crate) links: Option<Links>,
@@ -61,7 +61,7 @@ pub(crate) struct Links {
     pub(crate) keys: Option<RangeDescriptor>,
     /// The nonce of the split that created the group, or zero.
     pub(crate) nonce: u32,
-    /// Those of the children that have one.
+    /// The nonce of each child's split, for the children that have a nonce.
     pub(crate) nonces: BTreeMap<GroupId, u32>,
     /// The parent's own ancestors, nearest first, with the index and the nonce of each one's split.
     pub(crate) earlier: Vec<(GroupId, Index, u32)>,

@@ -23,9 +23,9 @@ struct AskFounder;
 
 #[derive(Default, Serialize, Deserialize)]
 struct Founder {
-    /// It is empty, and founds a cluster with other hosts only on request.
+    /// The host is empty, and founds a cluster with other hosts only on request.
     is_strict: bool,
-    /// Those of a catalog do not count.
+    /// Whether the host has replicas. Replicas of a catalog do not count.
     has_replicas: bool,
     /// The version of each of its factories.
     factories: BTreeMap<String, u32>,

@@ -34,14 +34,14 @@ const INIT_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct InitFromBackupReport {
     /// The new cluster.
     pub init: InitReport,
-    /// Its groups. Check [`is_complete`](OnlineRestoreReport::is_complete).
+    /// The restored groups. Check [`is_complete`](OnlineRestoreReport::is_complete).
     pub restore: OnlineRestoreReport,
 }
 
 impl Cluster {
-    /// Founds a new cluster on this host and all that it knows, from `dir` on this host. That has whatever
-    /// [`restore`](Self::restore) takes. The hosts must be empty, and have the backup's factories. The cluster gets a new ID,
-    /// so it never talks to the hosts of the old cluster.
+    /// Founds a new cluster on this host and all hosts that it knows, from `dir` on this host. `dir` may hold anything
+    /// that [`restore`](Self::restore) accepts. The hosts must be empty, and have the backup's factories. The cluster
+    /// gets a new ID, so it never talks to the hosts of the old cluster.
     ///
     /// Nothing changes unless the backup is complete and intact. If the call fails later, repeat it at any host that has the
     /// backup.
@@ -58,8 +58,8 @@ impl Cluster {
         self.init_from_backup_with(dir, OnlineRestoreOptions::default().timeout(timeout), progress)
     }
 
-    /// Like [`init_from_backup`](Self::init_from_backup), with the hosts, the factory and the timeout in `options`. They can
-    /// also allow a backup that lacks groups. A list of groups, a dry run and a rollback are refused.
+    /// Like [`init_from_backup`](Self::init_from_backup), with the hosts, the factory and the timeout in `options`. The
+    /// options can also allow a backup that lacks groups. A list of groups, a dry run and a rollback are refused.
     pub fn init_from_backup_with(
         &self,
         dir: impl AsRef<Path>,

@@ -1,8 +1,8 @@
 //! Allocates group IDs that no other incarnation of the catalog has allocated.
 //!
-//! A restored, recovered or rebuilt catalog cannot know what the one before it went on to allocate. So it first moves its
-//! counter far ahead, to a random ID, by recording a deleted group there. That record, the *mark*, has the catalog's epoch.
-//! It needs no new command, so replicas of every release apply it alike.
+//! A restored, recovered or rebuilt catalog cannot know which IDs the previous catalog went on to allocate. So the new
+//! catalog first moves its counter far ahead, to a random ID, by recording a deleted group there. That record, the
+//! *mark*, has the catalog's epoch. The mark needs no new command, so replicas of every release apply it alike.
 //!
 //! Invariant: such a catalog hands out only IDs that closely follow one of its marks. A host's report of a forgotten
 //! group can move the counter among the IDs of an earlier incarnation.

@@ -50,16 +50,17 @@ impl InitOptions {
 
     /// Replaces a catalog that has no quorum by a new one, built from what the hosts have. The policy is reset.
     ///
-    /// The `lost` hosts need not answer, and must not. A data directory that misses the rebuild stops serving when it
-    /// returns, and keeps its data. Its groups are taken in if an operator lets it rejoin.
+    /// The `lost` hosts must not answer. A data directory that misses the rebuild stops serving when it returns, and
+    /// keeps its data. If an operator lets that directory rejoin, the catalog records its groups.
     pub fn rebuild(self, lost: impl IntoIterator<Item = HostId>) -> Self {
         Self { rebuild: true, lost: lost.into_iter().collect(), ..self }
     }
 
-    /// Founds a new, empty cluster on this host and all that it knows.
+    /// Founds a new, empty cluster on this host and all hosts that it knows.
     ///
-    /// **Call it once, when you set up the cluster:** hosts whose volumes are not mounted look new too. It fails with
-    /// [`AlreadyFounded`](ClusterError::AlreadyFounded) or [`NotEmpty`](ClusterError::NotEmpty) if a host has data.
+    /// **Use this option once, when you set up the cluster:** hosts whose volumes are not mounted look new too. The
+    /// call fails with [`AlreadyFounded`](ClusterError::AlreadyFounded) or [`NotEmpty`](ClusterError::NotEmpty) if a
+    /// host has data.
     pub fn new_cluster(self) -> Self {
         self.origin(Origin::Empty)
     }
@@ -75,7 +76,7 @@ impl InitOptions {
 pub struct InitReport {
     /// The cluster and its catalog.
     pub record: ClusterRecord,
-    /// Whether this call built the catalog, or helped to. If not, the cluster had it already.
+    /// Whether this call built the catalog, or helped to build it. If not, the cluster already had a catalog.
     pub created: bool,
     /// The hosts that reported their groups.
     pub hosts: Vec<HostId>,

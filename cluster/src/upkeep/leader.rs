@@ -1,7 +1,7 @@
 //! The duties of the catalog's leader: it finishes the intents that their callers have left, and expires locks.
 //!
-//! It cannot tell a dead caller from a slow one, and need not: every operation may run twice. A new leader starts all
-//! delays again.
+//! The leader cannot tell a dead caller from a slow caller, and need not: every operation may run twice. A new leader
+//! starts all delays again.
 
 use crate::Node;
 use crate::catalog::state::{Command, Intent, Unfinished};
@@ -27,7 +27,7 @@ struct Duties {
     locks: BTreeMap<(u64, Index), Time>,
     /// Each running attempt holds a clone.
     attempts: Arc<()>,
-    /// The same for a rollback, of which one attempt runs at a time.
+    /// Like `attempts`, for a rollback. Only one attempt at a rollback runs at a time.
     rollbacks: Arc<()>,
 }
 
@@ -125,7 +125,7 @@ async fn finish_creation(
         created = placement.create_group(new.on_survivors_of(stores), ATTEMPT_TIMEOUT).await;
     }
     match created {
-        // It may have served, so it is missing until it is restored or deleted.
+        // The group may have served, so it counts as missing until it is restored or deleted.
         Err(PlacementError::WouldLoseQuorum) if cannot_begin(catalog, group, &record.hosts).await => {
             tracing::warn!(%group, "giving up a creation whose majority has left the cluster");
         }

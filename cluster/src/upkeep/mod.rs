@@ -64,8 +64,8 @@ fn start_tasks(node: &Arc<Node>) {
 impl Cluster {
     /// Creates the catalog, and records the existing groups in it. Any number of hosts may call this, any number of times.
     ///
-    /// The first call needs an answer from every known host, and otherwise changes nothing. If no
-    /// host has a replica, it resolves to [`NotFounded`](ClusterError::NotFounded), unless it asks for a
+    /// The first call needs an answer from every known host, and otherwise changes nothing. If no host has a replica,
+    /// the call resolves to [`NotFounded`](ClusterError::NotFounded), unless `options` ask for a
     /// [new cluster](InitOptions::new_cluster).
     pub fn init(&self, options: InitOptions) -> PendingCluster<InitReport> {
         self.node.run(init::run(Arc::clone(&self.node), options))
@@ -88,14 +88,15 @@ impl Cluster {
 
     /// Deletes the data of the stray replicas. **This cannot be undone.**
     ///
-    /// It keeps a clash, and a superseded or removed replica while its group has no leader.
+    /// The call keeps a replica whose reason is `Clash`. It also keeps a superseded or removed replica while the
+    /// replica's group has no leader.
     pub fn remove_stray_replicas(&self, timeout: Duration) -> PendingCluster<StrayReport> {
         self.with_catalog(timeout, |catalog, left| async move { catalog.strays(true, left).await })
     }
 }
 
 impl Catalog {
-    /// Finds its leader.
+    /// Finds the catalog's leader.
     async fn locate(&self, timeout: Duration) -> Result<GroupLocation> {
         self.node.placement().locate_group(self.id(), timeout).await.map_err(|error| match error {
             PlacementError::Closed => ClusterError::Closed,

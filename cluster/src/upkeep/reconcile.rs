@@ -36,13 +36,13 @@ const LISTED_MAX: usize = 100_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct StrayReplica {
-    /// Its host.
+    /// The replica's host.
     pub host: HostId,
-    /// Its group.
+    /// The replica's group.
     pub group: GroupId,
-    /// Its ID.
+    /// The replica's ID.
     pub replica: ReplicaId,
-    /// Its epoch.
+    /// The replica's epoch.
     pub epoch: GroupEpoch,
     /// Why the replica does not belong to the cluster.
     pub reason: StrayReason,
@@ -52,11 +52,11 @@ pub struct StrayReplica {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct StrayReport {
-    /// Those that still have their data.
+    /// The stray replicas that still have their data.
     pub remaining: Vec<StrayReplica>,
-    /// Those whose data this call removed.
+    /// The stray replicas whose data this call removed.
     pub removed: Vec<StrayReplica>,
-    /// The hosts that did not answer, and may have more.
+    /// The hosts that did not answer, and may have more stray replicas.
     pub unreachable: Vec<HostId>,
 }
 
@@ -174,7 +174,7 @@ impl Node {
     pub fn stray_replicas(&self) -> Vec<StrayReplica> {
         let is_here = |stray: &StrayReplica| {
             let Some(own) = self.host().hosted_replica(stray.group) else { return false };
-            // It may have fenced the others only after it was set aside.
+            // The replica may have fenced the other voters only after it was set aside.
             let is_needed =
                 stray.reason == StrayReason::Removed && may_be_only_copy(own.replica, &own.membership, &own.fenced);
             (own.replica, own.epoch) == (stray.replica, stray.epoch) && !is_needed
@@ -418,7 +418,7 @@ async fn end_lives(catalog: &Catalog, groups: Vec<GroupId>) -> Result<()> {
         return Ok(());
     }
     let host = Arc::clone(node.host());
-    // They must stop also with a full disk.
+    // The superseded replicas must stop even if the disk is full.
     if let Err(error) = node.on_pool(move || host.stores.recoveries.accept(orders)).await? {
         tracing::warn!(%error, "cannot record that replicas have been superseded");
     }

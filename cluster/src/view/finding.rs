@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 named_enum! {
     /// Whether a finding makes the cluster unhealthy.
     Severity {
-        /// It does.
+        /// The finding makes the cluster unhealthy.
         Error = "error",
-        /// It does not.
+        /// The finding does not make the cluster unhealthy.
         Warning = "warning",
     }
 }
@@ -168,15 +168,15 @@ impl FindingKind {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Finding {
-    /// Its kind.
+    /// The kind of finding.
     pub kind: FindingKind,
     /// The severity of that kind.
     pub severity: Severity,
-    /// The hosts that cause it.
+    /// The hosts that cause the finding.
     pub hosts: Vec<HostId>,
-    /// The number of groups that it concerns.
+    /// The number of groups that the finding concerns.
     pub group_count: u64,
-    /// The first 100 of them. [`Cluster::groups`](crate::Cluster::groups) lists all that are unhealthy.
+    /// The first 100 of these groups. [`Cluster::groups`](crate::Cluster::groups) lists all unhealthy groups.
     pub groups: Vec<GroupId>,
     /// What is wrong.
     pub cause: String,

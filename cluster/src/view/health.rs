@@ -31,10 +31,11 @@ impl Finding {
             let hosts = causes.iter().filter(is_it).filter_map(|cause| Some(format!("host {}", cause.host()?)));
             Vec::from_iter(hosts).join(" and ")
         };
-        // These answer, so a recovery refuses their names. It counts their former replicas as lost anyway.
+        // Emptied hosts answer, so a recovery refuses to have them named as lost. The recovery counts their former
+        // replicas as lost anyway.
         let emptied = named(|cause| matches!(cause, Difference::Lost(_)));
         let lacking = named(|cause| matches!(cause, Difference::Absent(_)));
-        // The usual remedies for these delete data or need a leader.
+        // The usual remedies for absent or quarantined replicas delete data or need a leader.
         let needs_repair = !lacking.is_empty() || causes.iter().any(|cause| cause.is_quarantine());
         // A stray replica is in the way of a new one.
         let has_strays = |host| survey.report(host).is_some_and(|it| !it.strays.is_empty());
@@ -68,7 +69,7 @@ impl Finding {
             FindingKind::Missing => {
                 "start the missing hosts; if the data is lost, run `longboat cluster restore` with a backup".to_owned()
             }
-            // Those replicas may complete a quorum, or know other members.
+            // The replicas to restart may complete a quorum, or know other members.
             FindingKind::NoQuorum if !restarts.is_empty() && has_gaps => match may_return {
                 true => format!("{restarts}; start or reconnect the missing hosts"),
                 false => restarts,

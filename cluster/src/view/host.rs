@@ -9,19 +9,19 @@ use serde::Serialize;
 named_enum! {
     /// The condition of a host.
     HostCondition {
-        /// It answers, and takes replicas and leaders.
+        /// The host answers, and takes replicas and leaders.
         Up = "up",
-        /// It takes no leaders, because it is being drained.
+        /// The host takes no leaders, because it is being drained.
         Draining = "draining",
-        /// It takes no replicas, because it is being decommissioned.
+        /// The host takes no replicas, because it is being decommissioned.
         Leaving = "leaving",
-        /// It answers, but has stopped serving.
+        /// The host answers, but has stopped serving.
         Failed = "failed",
-        /// It did not answer in time.
+        /// The host did not answer in time.
         Down = "down",
-        /// It has left the cluster for good.
+        /// The host has left the cluster for good.
         Retired = "retired",
-        /// A recovery has declared it lost, and it has not returned with an empty data directory.
+        /// A recovery has declared the host lost, and the host has not returned with an empty data directory.
         Lost = "lost",
     }
 }
@@ -32,23 +32,24 @@ named_enum! {
 pub struct HostView {
     /// The host's ID.
     pub host: HostId,
-    /// Its condition.
+    /// The host's condition.
     pub condition: HostCondition,
-    /// Its own judgement of its health, if it answered.
+    /// The health that the host reports, if it answered.
     pub health: Option<HostHealth>,
-    /// Why it did not answer.
+    /// Why the host did not answer.
     pub error: Option<String>,
-    /// Its zone, if that is known.
+    /// The host's zone, if it is known.
     pub zone: Option<String>,
-    /// Its Longboat version, if it answered.
+    /// The host's Longboat version, if the host answered.
     pub version: Option<String>,
-    /// The groups that have a member on it. Other hosts tell this, so it is also known for a host that is down.
+    /// The number of groups that have a member on the host. Other hosts report these members, so the number is also
+    /// known for a host that is down.
     pub members: u64,
-    /// The replicas that it runs, if it answered.
+    /// The number of replicas that the host runs, if it answered.
     pub running: Option<u64>,
-    /// The replicas that lead, if it answered.
+    /// The number of the host's replicas that lead, if the host answered.
     pub leaders: Option<u64>,
-    /// The free space on its log's file system, if that is known.
+    /// The free space on the file system of the host's log, if it is known.
     pub disk_free_bytes: Option<u64>,
 }
 

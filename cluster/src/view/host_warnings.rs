@@ -13,37 +13,37 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// A warning of a host about itself. The more urgent of two of a kind compares as less.
+/// A host's warning about itself. Of two warnings of one kind, the more urgent sorts first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum HostWarning {
-    /// The TLS files on its disk do not load, for this reason.
+    /// The TLS files on the host's disk do not load, for this reason.
     TlsFiles(String),
-    /// Its certificate has expired at this time.
+    /// The host's certificate expired at this time.
     CertificateExpired(String),
-    /// Its certificate expires soon, at this time.
+    /// The host's certificate expires soon, at this time.
     CertificateExpiring(String),
-    /// This part of its store is missing.
+    /// This part of the host's store is missing.
     FilesMissing(String),
-    /// A check of its files has not finished in time.
+    /// A check of the host's files has not finished in time.
     Unchecked,
-    /// The store of its ranges in this directory has returned this error.
+    /// The host's range store in this directory has returned this error.
     RangesCorrupt(String, String),
     /// The snapshot from which this group would restart gives this error.
     SnapshotCorrupt(GroupId, String),
-    /// The changes that it keeps for cursors exceed their share of its memory.
+    /// The changes that the host keeps for cursors exceed their share of the host's memory.
     BacklogsLarge {
-        /// Their size.
+        /// The size of those changes.
         bytes: u64,
         /// The group of the cursor with the most lag.
         group: GroupId,
-        /// Its name.
+        /// The name of the cursor with the most lag.
         cursor: String,
     },
     /// This cursor has more than half of the lag at which it expires.
     CursorExpiring(GroupId, String),
     /// This cursor has expired.
     CursorExpired(GroupId, String),
-    /// It has taken the place of another store, as this file records.
+    /// The host's store has taken the place of another store, as this file records.
     Rebuilt(String),
     /// This range has one partition of this size, far above the size at which ranges split.
     PartitionLarge(GroupId, u64),

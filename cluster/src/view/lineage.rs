@@ -17,9 +17,9 @@ use std::time::Duration;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Overlap {
     group: GroupId,
-    /// It has continued from before the split towards `group`.
+    /// The ancestor of `group` that has continued from before the split towards `group`.
     ancestor: GroupId,
-    /// That ancestor, or a descendant from its other history.
+    /// Either `ancestor` itself, or a descendant from the ancestor's other history.
     other: GroupId,
 }
 

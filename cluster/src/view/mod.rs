@@ -53,7 +53,7 @@ pub struct GroupFilter {
     pub unhealthy: bool,
     /// Only groups with a member on this host.
     pub host: Option<HostId>,
-    /// The most groups to list, from 1 to [`Self::LIMIT_MAX`].
+    /// The maximum number of groups to list, from 1 to [`Self::LIMIT_MAX`].
     pub limit: usize,
 }
 
@@ -78,7 +78,7 @@ pub struct Groups {
     pub groups: Vec<GroupView>,
     /// The number of further groups that the limit has left out.
     pub remaining: u64,
-    /// The group after which they begin, if there are any.
+    /// The group after which the remaining groups begin, if there are any.
     pub next: Option<GroupId>,
 }
 
@@ -134,7 +134,8 @@ impl Cluster {
     /// that do not answer is not listed.
     ///
     /// # Errors
-    /// Fails if the filter's limit is out of range. See also [`health`](Self::health), and there for `timeout`.
+    /// Fails if the filter's limit is out of range. See [`health`](Self::health) for the other errors, and for
+    /// `timeout`.
     pub fn groups(&self, filter: GroupFilter, timeout: Duration) -> PendingCluster<Groups> {
         let node = Arc::clone(&self.node);
         self.node.run(async move {

@@ -1,6 +1,6 @@
 //! The findings about hosts that are not on the local host's timeline, or that have none.
 //!
-//! Such hosts look as if they were down, and the usual remedies for that would fail or do harm.
+//! Such hosts look as if they were down, and the usual remedies for a host that is down would fail or do harm.
 
 use super::finding::{Finding, FindingKind};
 use super::health::Health;
@@ -9,10 +9,10 @@ use crate::survey::Survey;
 use longboat_engine::{TimelineProblem, TimelineStatus};
 
 impl Health {
-    /// Puts these findings first, and refers to them from those that they cause.
+    /// Puts the timeline findings first. The findings that a timeline problem causes get a remedy that refers to them.
     pub(super) fn with_timeline(mut self, own: TimelineStatus, survey: &Survey) -> Self {
         let TimelineStatus { problem, mut refused, .. } = own;
-        // Only some hosts may have met one that is on another timeline.
+        // Only some hosts may have met a peer that is on another timeline, so collect the refused peers of every host.
         refused.extend(survey.answers().flat_map(|(_, report)| report.setup.refused.clone()));
         refused.sort_by_key(|peer| peer.host);
         refused.dedup_by_key(|peer| peer.host);
@@ -32,7 +32,7 @@ impl Health {
             _ => true,
         });
         for finding in &mut self.findings {
-            // A host that does not serve sees only the consequences of that.
+            // A host with its own timeline problem does not serve, so its other findings are only consequences.
             if problem.is_some() || finding.hosts.iter().any(is_refused) {
                 finding.remedy = format!("first resolve the findings of kind `{}`", FindingKind::Timeline);
             }
@@ -40,7 +40,7 @@ impl Health {
         let finding = |problem: TimelineProblem| {
             Finding::new(FindingKind::Timeline, [problem.host], problem.cause, problem.remedy)
         };
-        // The host's own problem has the remedy for all that it refuses.
+        // The remedy for the host's own problem also covers all peers that the host refuses.
         let own: Vec<_> = if problem.is_some() { Vec::from_iter(problem) } else { refused };
         self.healthy &= own.is_empty();
         self.findings.splice(..0, own.into_iter().map(finding));

@@ -13,7 +13,7 @@ use std::{fmt, io};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinHandle;
 
-/// They hash and encrypt the parts in flight.
+/// The number of threads that hash and encrypt the parts in flight.
 const THREADS: usize = 2;
 /// How long a request may take whose failure harms nothing.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);

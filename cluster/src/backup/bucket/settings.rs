@@ -95,7 +95,7 @@ fn http_client(options: &ClientOptions) -> Result<reqwest::Client, Box<dyn Error
         )
         .https_only(!is_true(options.get_config_value(&ClientConfigKey::AllowHttp)))
         .http1_only()
-        // It would take the session token to another host.
+        // A redirect would take the session token to another host.
         .redirect(reqwest::redirect::Policy::none())
         .connect_timeout(CONNECT_TIMEOUT)
         .timeout(humantime::parse_duration(&timeout).map_err(|error| format!("AWS_TIMEOUT: {error}"))?);
