@@ -81,7 +81,7 @@
 //! | --- | --- |
 //! | Concurrent and on-disk state machines | [`ConcurrentMachine`], [`DiskMachine`] |
 //! | Creating, moving and deleting groups from any host | [`Factory`], [`Cluster::create_group`], [`Cluster::move_replica`] |
-//! | Using a cluster from a process that is no host | [`Connection`], [`EndpointOptions`] |
+//! | Using a cluster from a process that is not a host | [`Connection`], [`EndpointOptions`] |
 //! | Membership and leadership | [`Replica::change_membership`], [`Replica::replace_replica`], [`Replica::transfer_leader`] |
 //! | Commands and snapshots from serde or prost types | `Postcard` and `StateFormat` (feature `postcard`), `Prost` (feature `prost`) |
 //! | Testing your state machine | the `testing` module (feature `testing`) |

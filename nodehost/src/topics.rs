@@ -124,16 +124,16 @@ pub mod clients {
 ///
 /// # Origin mismatches
 ///
-/// A group's *origin* is its initial members and the export that it began from, if any. Every message and snapshot
-/// chunk carries a fingerprint of it, and a joining replica learns and stores it. Replicas with different origins
-/// ignore each other.
+/// A group's *origin* consists of its initial members and the export that it began from, if any. Every message and
+/// snapshot chunk carries a fingerprint of the origin. A joining replica learns and stores that fingerprint. Replicas
+/// with different origins ignore each other.
 ///
 /// | Situation | Result |
 /// | --- | --- |
-/// | Two replicas with different origins meet | Both report `ReplicaEvent::OriginMismatch`. One that has never had a leader refuses stale and local reads until it has one. |
-/// | Too few voters share a replica's origin for a quorum | It stops with `ReplicaEvent::OriginRejected` and keeps its data. Requests fail with `RequestError::OriginMismatch`. A replica that has logged a write or a membership change does not stop for peers without data. |
-/// | An empty replica finds that a member's host has the group with data | It stops in the same way, even if it is part of a majority or the only member. A majority with data never stops. |
-/// | A restart passes a `bootstrap` list that the group never had | `StartError::MembersMismatch` if the replica is in every quorum. Otherwise it may have missed a change, so it starts with `ReplicaEvent::BootstrapIgnored`. |
+/// | Two replicas with different origins meet | Both report `ReplicaEvent::OriginMismatch`. A replica that has never had a leader refuses stale and local reads until it has a leader. |
+/// | Too few voters share a replica's origin for a quorum | The replica stops with `ReplicaEvent::OriginRejected` and keeps its data. Requests fail with `RequestError::OriginMismatch`. Peers without data cannot stop a replica that has logged a write or a membership change. |
+/// | An empty replica finds that a member's host has the group with data | The empty replica stops in the same way, even if it is part of a majority or the only member. A majority with data never stops. |
+/// | A restart passes a `bootstrap` list that the group never had | `StartError::MembersMismatch` if the replica is in every quorum. Otherwise the replica may have missed a change, so it starts with `ReplicaEvent::BootstrapIgnored`. |
 ///
 /// If you added a replica and then started it with `bootstrap` instead of `Join`, stop it and start it with `Join`
 /// under the **same** ID. Do not call `remove_data`: that retires the ID, which the group may need for its quorum.
@@ -148,11 +148,12 @@ pub mod clients {
 ///
 /// ## Limits of the check
 ///
-/// - A replica learns of a mismatch from its peers, after each start. Until then it serves stale reads, and a majority
-///   serves everything. If both origins have a quorum and have accepted writes by then, both continue separately.
+/// - A replica learns of a mismatch from its peers, after each start. Until then the replica serves stale reads, and a
+///   majority serves all requests. If both origins have a quorum and have accepted writes by then, both continue
+///   separately.
 /// - Exports are compared by group, epoch, log position and the frequency of each byte value, so that replicas may
-///   write equal state in any order. Exports of unrelated clusters that differ only in the order of their bytes look
-///   the same. Equal state in different bytes looks different.
+///   write equal state in any order. Exports of unrelated clusters therefore match if they differ only in the order of
+///   their bytes. Exports that encode equal state in different bytes do not match.
 /// - A replica that was imported or joined without a fingerprint, under release 0.1.0, accepts any origin until the
 ///   group's next import.
 pub mod replicas {
@@ -201,8 +202,8 @@ pub mod replicas {
 ///
 /// A group keeps at most `sessions_max` sessions and 64 MiB of results. Beyond either limit, all replicas evict the
 /// least recently used session. A session whose own results exceed 64 MiB is evicted too. With an on-disk state
-/// machine, results evict no session: the oldest results are dropped instead, and a retry of their commands fails with
-/// `OutputUnavailable`.
+/// machine, the limit on results evicts no session. The oldest results are dropped instead, and a retry of their
+/// commands fails with `OutputUnavailable`.
 ///
 /// An attempt in an evicted session fails with `SessionExpired` and is not applied, but an earlier attempt may have
 /// been. **Do not resend that command in a new session**, where it would count as a first attempt. Set `sessions_max`
@@ -260,7 +261,7 @@ pub mod clusters {
 /// | Property | In the child |
 /// | --- | --- |
 /// | Members | The parent's replica IDs, roles and hosts. The child starts in epoch 1, and its log continues from the split's index. |
-/// | Settings | None. They come from the factory. |
+/// | Settings | Not inherited. The child's settings come from the factory. |
 /// | Change stream cursors | All, positioned at the split. |
 /// | Client sessions | None. Retry a command at the parent, which keeps its sessions, until it answers. If the answer is that the key has moved, send a new command to the child. |
 ///
@@ -271,7 +272,8 @@ pub mod clusters {
 /// - Until the child has committed, the parent's snapshots wait and its membership changes fail with
 ///   `ChangeError::InFlight`.
 /// - Without `pre_vote`, the child's first election may take an election timeout.
-/// - A group can have 65,536 children. A split waits for an earlier split of its parent for half of its timeout.
+/// - A group can have 65,536 children. If an earlier split of the same parent is unfinished, a split waits for it for
+///   up to half of its own timeout.
 ///
 /// # Lineage
 ///
@@ -280,11 +282,11 @@ pub mod clusters {
 /// range of the range store lists only its last 64 children, and any list may lack the splits that a cluster made
 /// below feature level 2.
 ///
-/// A restored group keeps its lineage. A witness has none, nor has a group that starts with
+/// A restored group keeps its lineage. A witness has no lineage, and neither has a group that starts with
 /// `ReplicaStart::from_snapshot`.
 ///
 /// The lineage also identifies up to 32 earlier ancestors and 256 of their splits. Restores and `cluster health` use
-/// it to tell whether two groups' keys differ.
+/// the lineage to tell whether two groups own different keys.
 ///
 /// # Limits
 ///
@@ -324,8 +326,8 @@ pub mod sharding {
 ///
 /// # Idle streams
 ///
-/// An idle stream means that the group has no new changes: a replica confirms that every 2 seconds, without waking a
-/// quiesced group.
+/// An idle stream means that the group has no new changes. A replica confirms every 2 seconds that there are none,
+/// without waking a quiesced group.
 ///
 /// # Restores
 ///
@@ -345,8 +347,8 @@ pub mod sharding {
 /// A group with an on-disk state machine loses its cursors if only one member has the state, and that member's newest
 /// snapshot is unreadable.
 ///
-/// With `streams.backlog_bytes_max`, health warns at half of that limit. Cursors of one name count together, and their
-/// expiry needs the group's quorum.
+/// If `streams.backlog_bytes_max` is set, the health check warns when the backlog reaches half of that limit. Cursors
+/// with the same name count together. A cursor can expire only while its group has a quorum.
 pub mod streams {
     pub use longboat_cluster::stream::{
         Change, ChangePage, ChangeStream, Cursor, CursorCall, CursorOptions, Gap, StreamError,
@@ -368,16 +370,18 @@ pub mod streams {
 /// # Slow volumes
 ///
 /// A running host first writes an export to its data directory and then copies it, so a slow or frozen volume delays
-/// neither commands nor snapshots. There are two exceptions: an export that would leave less than twice
-/// `disk_reserve_bytes` free, and one of an on-disk state machine that exceeds 256 MiB. These go straight to their
-/// destination, so that replica's snapshots wait for the volume, and so do the commands of a plain `StateMachine`. The
-/// snapshots of other plain state machines wait for such an export for `snapshot_stall_ms`.
+/// neither commands nor snapshots. Two kinds of export go straight to their destination instead: an export that would
+/// leave less than twice `disk_reserve_bytes` free, and an export of an on-disk state machine that exceeds 256 MiB.
+/// During such a direct export, the replica's snapshots wait for the volume. If the replica has a plain `StateMachine`,
+/// its commands wait too. The snapshots of other plain state machines wait up to `snapshot_stall_ms` for a direct
+/// export.
 ///
 /// An aborted export stays unfinished until the volume responds. A host allows 256 unfinished exports, or eight times
 /// `snapshot_saves_max` if that is more, and refuses further ones with `ExportsStalled`.
 ///
-/// A process cannot end while one of its threads is blocked on a frozen volume, and keeps its open files and sockets
-/// until then. To restart meanwhile, close the host and then your own listeners and storage before you exit.
+/// A process cannot end while one of its threads is blocked on a frozen volume. The process keeps its open files and
+/// sockets until the volume responds. So that a new process can start meanwhile, close the host and then your own
+/// listeners and storage before you exit.
 pub mod snapshots {
     pub use crate::ops::export::{ExportError, Exported, export_latest_snapshot, export_snapshot};
     pub use crate::ops::export_reader::{ExportReader, ExportedFile};

@@ -26,14 +26,15 @@ const SEEDS_MAX: usize = 64;
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct DiscoveryOptions {
-    /// Static peers like [`NodeHostConfig::peers`], but also by DNS name. A host must not be in both. Default: empty.
-    /// Host IDs and ports must not be 0.
+    /// Static peers, like [`NodeHostConfig::peers`], whose addresses may also be DNS names. A host must not be in both
+    /// maps. Default: empty. Host IDs and ports must not be 0.
     #[serde(with = "crate::config::ids_serde::peers")]
     pub peers: BTreeMap<HostId, Address>,
     /// Whether to exchange addresses, zones and metadata with other hosts. Needs TLS or `insecure`. Default: `false`.
     pub gossip: bool,
-    /// The addresses of some hosts that gossip, which may include this one. Every address of a name is asked. Needs
-    /// `gossip`. Default: empty. At most 64, none with port 0 or a wildcard address.
+    /// The addresses of some hosts that gossip, which may include this host. If a name resolves to several addresses,
+    /// all of them are contacted. Needs `gossip`. Default: empty. At most 64 seeds, none with port 0 or a wildcard
+    /// address.
     pub seeds: Vec<Address>,
     /// The address at which peers reach this host. Default: `None`, which means the address that it listens on. With
     /// `gossip`, it must be set if the host listens on `0.0.0.0` or `[::]`. Must not have port 0 or a wildcard address.

@@ -28,9 +28,10 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The contents of a configuration file.
 ///
-/// The file has the tables `[host]`, `[group]` and one for each field of [`HostOptions`]. Fields in milliseconds also
-/// take text such as `"10s"`, and fields in bytes text such as `"64MiB"`. The entries of `[host.peers]` that are DNS names
-/// end up in [`DiscoveryOptions::peers`], because [`NodeHostConfig::peers`] holds only IP addresses.
+/// The file has the tables `[host]` and `[group]`, and a table for each field of [`HostOptions`]. Fields in
+/// milliseconds also accept text such as `"10s"`. Fields in bytes also accept text such as `"64MiB"`. The entries of
+/// `[host.peers]` that are DNS names end up in [`DiscoveryOptions::peers`], because [`NodeHostConfig::peers`] holds
+/// only IP addresses.
 ///
 /// # Examples
 /// ```
@@ -127,7 +128,7 @@ struct Fields {
 }
 
 impl ConfigFile {
-    /// Reads and validates a file in UTF-8. Relative paths in it start at the file's directory.
+    /// Reads and validates a UTF-8 file. Relative paths in the file are resolved against the file's directory.
     ///
     /// The mistakes that [`check`](Self::check) refuses are only logged as warnings.
     ///
@@ -142,8 +143,10 @@ impl ConfigFile {
     }
 
     /// Like [`load`](Self::load), but also refuses likely mistakes: two hosts or two listeners at one address, a path
-    /// that needs a shell's expansion of `~` or `$`, and a journal directory that is the data directory. It also
-    /// refuses a Raft port beyond loopback without `[tls]` or `insecure`, as the host does unless the program adds TLS.
+    /// that needs a shell's expansion of `~` or `$`, and a journal directory that is the data directory.
+    ///
+    /// The check also refuses a Raft listen address beyond loopback that has neither `[tls]` nor `insecure`. The host
+    /// refuses such an address too, unless the program adds TLS.
     ///
     /// # Errors
     /// Fails like [`load`](Self::load), or for the first such mistake.

@@ -35,7 +35,7 @@ pub(super) fn validate() -> Result<(), ConfigError> {
     CHOSEN.clone().map(drop)
 }
 
-/// Returns the memory limit divided by `divisor`, within `bytes`. Without a limit, that is the end of `bytes`.
+/// Returns the memory limit divided by `divisor`, clamped to `bytes`. Without a limit, returns the end of `bytes`.
 pub fn share(divisor: u64, bytes: RangeInclusive<u64>) -> u64 {
     share_of(*LIMIT, divisor, bytes)
 }

@@ -86,7 +86,7 @@ fn peers(host: &NodeHostConfig, options: &HostOptions) -> Vec<Mistake> {
     all.filter_map(mistake).collect()
 }
 
-/// One spelling for the addresses that lead to the same socket.
+/// Normalizes an address, so that addresses which lead to the same socket compare equal.
 fn canonical(address: &Address) -> Address {
     let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, address.port()));
     match (address.socket_addr(), address.to_string().replace(".:", ":")) {

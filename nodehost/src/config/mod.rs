@@ -125,23 +125,23 @@ pub struct NodeHostConfig {
     /// The memory limit for the log entries of all replicas on the host. Above it, proposals fail with
     /// [`Busy`](crate::RequestError::Busy). Above twice the limit, remote leaders are told to stop sending entries.
     ///
-    /// Queued proposals count too, but make only the groups without a leader or with a long queue refuse more, until
-    /// they alone take twice the limit.
+    /// Queued proposals count towards the limit too. At first they cause refusals only in groups that have no leader or
+    /// a long queue. Once queued proposals alone take twice the limit, all groups refuse proposals.
     ///
     /// Default: 1 GiB, or an eighth of the process's memory limit if that is less, but at least 16 MiB. Range: 1 MiB to
     /// 1 TiB.
     pub log_memory_bytes_max: u64,
-    /// The space to keep free on the log's disk. Below it, proposals fail with
-    /// [`DiskFull`](crate::RequestError::DiskFull). Below half of it, entries from remote leaders are rejected too.
-    /// Reads, snapshots and membership changes continue, leaders move to other hosts, and
-    /// [`propose_deletion`](crate::Group::propose_deletion) may use the upper half.
+    /// The space to keep free on the log's disk. With less free space, proposals fail with
+    /// [`DiskFull`](crate::RequestError::DiskFull), and leaders move to other hosts. With less than half of the reserve
+    /// free, entries from remote leaders are rejected too. Reads, snapshots and membership changes continue.
+    /// [`propose_deletion`](crate::Group::propose_deletion) may use the upper half of the reserve.
     ///
     /// Default: 256 MiB. Maximum: 1 PiB. A nonzero value is raised to at least four journal segments. 0 disables the
     /// reserve, so a full disk fails the host.
     pub disk_reserve_bytes: u64,
-    /// The maximum number of concurrent automatic snapshots. Those that free the most log run first. Requested
-    /// snapshots, and exports to one directory, queue separately, for 32 groups at a time or this number if it is
-    /// larger. Default: 4. Range: 1 to 1,024.
+    /// The maximum number of concurrent automatic snapshots. The snapshots that free the most log run first. Requested
+    /// snapshots have a separate queue, and so do the exports to each directory. Each of those queues runs 32 groups at
+    /// a time, or this number if it is larger. Default: 4. Range: 1 to 1,024.
     pub snapshot_saves_max: usize,
     /// The maximum number of concurrent outgoing snapshot transfers. Default: 8. Range: 1 to 1,024.
     pub snapshot_sends_max: usize,
@@ -150,8 +150,8 @@ pub struct NodeHostConfig {
     /// The combined rate limit for saving and exporting snapshots. Default: 128 MiB/s. 0 means unlimited.
     ///
     /// Each snapshot is charged 256 KiB for its syncs, which also limits the rate of small snapshots. A
-    /// [`StateMachine`](crate::StateMachine) applies no entries while it is being saved, so those are saved one at a
-    /// time, and ahead of other state machines.
+    /// [`StateMachine`](crate::StateMachine) applies no entries while it is being saved. State machines of that kind
+    /// are therefore saved one at a time, and ahead of the other kinds.
     pub snapshot_save_bytes_per_s: u64,
     /// The combined rate limit for outgoing snapshot transfers. Default: 128 MiB/s. 0 means unlimited.
     pub snapshot_send_bytes_per_s: u64,
@@ -159,7 +159,7 @@ pub struct NodeHostConfig {
     pub snapshot_receive_bytes_per_s: u64,
     /// How long a peer may be unreachable before it is suspected to have failed and the groups it led hold elections.
     /// Default: 0, meaning that the peer is reported after the smallest election timeout on this host, and each group
-    /// waits for its own. Maximum: 600,000 ms.
+    /// waits for its own election timeout. Maximum: 600,000 ms.
     pub suspect_after_ms: u64,
     /// How long a state machine call may run before it is reported as stalled. The worker's other groups then move to
     /// one of the host's four spare threads. Default: 1,000 ms. Range: 10 to 600,000 ms.
@@ -341,19 +341,20 @@ pub struct GroupConfig {
     pub election_timeout_ms: u64,
     /// The interval between a leader's heartbeats. Default: 250 ms. Range: 1 to 60,000 ms.
     ///
-    /// Heartbeats detect lost messages. A follower that is up to date gets none, because heartbeats between the hosts
-    /// stand for them. That needs `pre_vote`, `check_quorum`, a `quiesce_after_ms` above 0, and a
-    /// [`suspect_after_ms`](NodeHostConfig::suspect_after_ms) of at most the election timeout. A quarter of the election
-    /// timeout tolerates three lost or late heartbeats.
+    /// Heartbeats detect lost messages. A follower that is up to date gets no group heartbeats, because host heartbeats
+    /// replace them. This optimization needs `pre_vote`, `check_quorum`, a `quiesce_after_ms` above 0, and a
+    /// [`suspect_after_ms`](NodeHostConfig::suspect_after_ms) of at most the election timeout. An interval of a quarter
+    /// of the election timeout tolerates three lost or late heartbeats.
     pub heartbeat_interval_ms: u64,
     /// The maximum size of unapplied entries in memory. Above it, the group's proposals fail with
     /// [`Busy`](crate::RequestError::Busy). Default: 64 MiB. Range: 64 KiB to 1 GiB.
     pub unapplied_bytes_max: usize,
     /// The number of applied entries between automatic snapshots. No maximum.
-    /// Default: 0, which saves a snapshot once the log outweighs both the last snapshot and the replica's share of 1 GiB.
+    /// Default: 0, which saves a snapshot once the log is larger than both the last snapshot and the replica's share of
+    /// 1 GiB.
     ///
-    /// That share is between 256 KiB and 16 MiB, and each entry weighs 128 bytes more than its size. Such a default
-    /// snapshot fails if the state machine writes no state. To save only on request, use `i64::MAX as u64`.
+    /// A replica's share is between 256 KiB and 16 MiB. Each entry counts as its size plus 128 bytes. With 0, an
+    /// automatic snapshot fails if the state machine writes no state. To save only on request, use `i64::MAX as u64`.
     pub snapshot_entries: u64,
     /// The compression of snapshots, on disk and in transit: `none`, `lz4` or `zstd`.
     /// Default: [`none`](Compression::None).
@@ -367,7 +368,8 @@ pub struct GroupConfig {
     #[serde(with = "crate::config::ids_serde::compression")]
     pub entry_compression: Compression,
     /// The number of entries to retain before a snapshot's index, so that slow followers can catch up from the log.
-    /// Unless you raise it, a default snapshot retains no entry that the previous snapshot covers.
+    /// Unless you raise this value, a snapshot that `snapshot_entries = 0` triggers retains no entry that the previous
+    /// snapshot covers.
     /// Default: 1,000. No maximum.
     pub compaction_overhead: u64,
     /// Whether to compact the log only on request, through [`request_compaction`](crate::Replica::request_compaction)
@@ -382,8 +384,9 @@ pub struct GroupConfig {
     /// Whether a leader steps down when it loses contact with a quorum (Raft thesis, section 6.2). Default: `true`.
     pub check_quorum: bool,
     /// How long a group must be idle before it quiesces. A quiesced replica makes its commit index durable, sends no
-    /// messages and frees its buffers. Use the same value for all members: one that never quiesces keeps the others
-    /// active. Default: 5,000 ms. Range: `heartbeat_interval_ms` to 86,400,000 ms (one day), or 0 to never quiesce.
+    /// messages and frees its buffers. Use the same value for all members, because a member that never quiesces keeps
+    /// the others active. Default: 5,000 ms. Range: `heartbeat_interval_ms` to 86,400,000 ms (one day), or 0 to never
+    /// quiesce.
     pub quiesce_after_ms: u64,
     /// The replica that should lead whenever it is caught up; see
     /// [`set_preferred_leader`](crate::Replica::set_preferred_leader). Use the same value for all members. Default: 0,

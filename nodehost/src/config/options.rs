@@ -24,7 +24,7 @@ pub struct HostOptions {
     pub admin: AdminOptions,
     /// Admission control under overload.
     pub admission: AdmissionOptions,
-    /// How the host comes to belong to a cluster.
+    /// How the host joins or founds a cluster.
     pub cluster: ClusterOptions,
     /// DNS names, seeds and gossip.
     pub discovery: DiscoveryOptions,
@@ -38,8 +38,8 @@ pub struct HostOptions {
     pub journal: JournalOptions,
     /// The resources of the log store's RocksDB.
     pub rocksdb: RocksDbOptions,
-    /// Mutual TLS between hosts. Default: `None`, which means plaintext, on loopback or if the host is
-    /// [`insecure`](crate::NodeHostConfig::insecure).
+    /// Mutual TLS between hosts. Default: `None`, which means plaintext. Plaintext is allowed only on loopback, or if
+    /// the host is [`insecure`](crate::NodeHostConfig::insecure).
     pub tls: Option<TlsOptions>,
     /// The recording of metrics, and the HTTP listener for scrapes and probes.
     pub metrics: MetricsOptions,
@@ -118,17 +118,17 @@ pub struct EndpointOptions {
     /// Whether to accept plaintext too, and to allow an endpoint without TLS. Anyone who reaches the endpoint can
     /// then destroy the cluster. Default: `false`.
     pub insecure: bool,
-    /// The address at which external clients reach this endpoint. Default: `None`, which means the address that it
-    /// listens on. If that has no IP address of its own, clients use its port at the name or IP address by which peers
-    /// know the host. Must not have port 0 or a wildcard address.
+    /// The address at which external clients reach this endpoint. Default: `None`, which means the address that the
+    /// endpoint listens on. If the endpoint listens on a wildcard address, clients combine its port with the name or IP
+    /// address by which peers know the host. Must not have port 0 or a wildcard address.
     pub advertised_address: Option<Address>,
-    /// The most connections of external clients. Further ones are refused, as are those beyond a quarter of the process's
-    /// limit on open files. Default: 4,096. Range: 0 to 1,000,000.
+    /// The maximum number of connections from external clients. A quarter of the process's limit on open files is a
+    /// second maximum. Further connections are refused. Default: 4,096. Range: 0 to 1,000,000.
     pub clients_max: usize,
-    /// The memory for all external clients. Requests in progress get half, and further ones are retried by their clients.
-    /// Unread replies and partly received requests get the other half. Requests wait until their replies are likely to
-    /// fit, and a read whose reply does not fit is retried. If that is not enough, the connections with the most are
-    /// closed. Default: 256 MiB. Range: 64 MiB to 1 TiB.
+    /// The memory for all external clients. Requests in progress get half of it, and clients retry the requests that do
+    /// not fit. Unread replies and partly received requests get the other half. A request waits until its reply is
+    /// likely to fit, and a read whose reply does not fit is retried. If memory is still short, the connections that
+    /// hold the most memory are closed. Default: 256 MiB. Range: 64 MiB to 1 TiB.
     pub memory_bytes_max: u64,
 }
 
@@ -159,26 +159,28 @@ impl EndpointOptions {
     }
 }
 
-/// How a host comes to belong to a cluster, and how a new cluster begins.
+/// How a host joins or founds a cluster, and the initial settings of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct ClusterOptions {
-    /// Whether an empty host waits for its cluster, instead of founding a cluster when it begins a group. Default: `true`.
+    /// Whether an empty host waits for its cluster, instead of founding a cluster when it bootstraps a group. Default:
+    /// `true`.
     ///
-    /// [`InitOptions::new_cluster`](crate::InitOptions::new_cluster) or
-    /// [`Cluster::init_from_backup`](crate::Cluster::init_from_backup) then founds the cluster, once. The exception is a host
-    /// on loopback without peers, gossip, an advertised address, a registry or a custom transport, which founds alone
-    /// for a group of one member.
+    /// With `true`, you found the cluster once, with [`InitOptions::new_cluster`](crate::InitOptions::new_cluster) or
+    /// [`Cluster::init_from_backup`](crate::Cluster::init_from_backup). The exception is a host on loopback that has no
+    /// peers, gossip, advertised address, registry or custom transport. That host founds a cluster by itself when it
+    /// bootstraps a group of one member.
     ///
-    /// With `false` on all of them, a group's initial members and their peers found a cluster once all are up and empty.
+    /// With `false` on all hosts, a group's initial members and their peers found a cluster once all of them are up and
+    /// empty.
     /// **Use that only for tests and throwaway clusters:** hosts whose volumes are not mounted look empty too.
     pub strict: bool,
     /// Whether a new cluster balances the groups of its factories. Default: `true`.
     ///
-    /// This host then exchanges the leaders of those groups with its peers, and a cluster that it founds begins with
-    /// the [policy](crate::Policy::balance) of moving replicas. A cluster with a data directory of release 0.1.4 or
-    /// earlier is not new.
+    /// If so, this host balances the leaders of those groups with its peers. A cluster that this host founds also
+    /// starts with the [policy](crate::Policy::balance) that moves replicas. A cluster with a data directory of release
+    /// 0.1.4 or earlier does not count as new.
     pub balance: bool,
 }
 
@@ -194,8 +196,9 @@ impl Default for ClusterOptions {
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct AdmissionOptions {
-    /// The time that a replica may need for its unfinished requests, at its recent rate; 0 for no limit. Keep it well
-    /// above the normal latency and below the requests' timeout. Default: 1,000 ms. Range: 0 to 600,000 ms.
+    /// The longest time that a replica may need to finish its pending requests, estimated from its recent rate. 0 means
+    /// no limit. Keep the value well above the normal latency and below the requests' timeout. Default: 1,000 ms.
+    /// Range: 0 to 600,000 ms.
     pub backlog_ms_max: u64,
 }
 
@@ -224,8 +227,9 @@ pub struct TlsOptions {
     /// Default: [`require`](TlsMode::Require).
     #[serde(default)]
     pub mode: TlsMode,
-    /// How often the host reads the files. It loads changed ones once two reads agree and they are valid together. With
-    /// 0, only [`reload_tls`](crate::NodeHost::reload_tls) loads them. Default: 1,000 ms. Range: 0 to 86,400,000 ms.
+    /// How often the host reads the TLS files. The host loads changed files once two reads agree and the files are
+    /// valid together. With 0, only [`reload_tls`](crate::NodeHost::reload_tls) loads them. Default: 1,000 ms. Range: 0
+    /// to 86,400,000 ms.
     #[serde(default = "tls_reload_interval_ms")]
     pub reload_interval_ms: u64,
 }
@@ -274,10 +278,12 @@ pub struct MetricsOptions {
     /// Whether to record latencies, applied entries and request failures. With `false`, their metrics are not listed.
     /// The other metrics cost nothing per request, and are always available. Default: `true`.
     pub record_requests: bool,
-    /// The latency from which a recorded request is logged as slow, with the time of each stage. Default: 250 ms.
+    /// The latency at or above which a recorded request is logged as slow, with the time of each stage. Default:
+    /// 250 ms.
     /// Maximum: 3,600,000 ms. 0 disables it.
     pub slow_request_ms: u64,
-    /// The listener's open connections. One more replaces the oldest. Default: 32. Range: 4 to 1,024.
+    /// The maximum number of open connections to the listener. A further connection replaces the oldest. Default: 32.
+    /// Range: 4 to 1,024.
     pub connections_max: usize,
     /// The time from accepting a connection to closing it, in which the client must send its request and read the
     /// response. Default: 10,000 ms. Range: 10 to 600,000 ms.
@@ -336,13 +342,13 @@ impl Default for TransportOptions {
     }
 }
 
-/// How the journal is written. Its place and size are in [`NodeHostConfig`](crate::NodeHostConfig).
+/// How the journal is written. The journal's location and size are in [`NodeHostConfig`](crate::NodeHostConfig).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct JournalOptions {
-    /// Whether to space out small syncs by up to 2 ms while they stall more than once a second, as they do under a CPU
-    /// or I/O quota. Default: `true`.
+    /// Whether to space small syncs up to 2 ms apart while syncs stall more than once a second. A CPU or I/O quota
+    /// causes such stalls. Default: `true`.
     pub sync_pacing: bool,
 }
 
@@ -386,19 +392,21 @@ impl RocksDbOptions {
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct LeadershipOptions {
-    /// Whether this host exchanges the leaders of all its groups with its peers, until they lead about equally many.
-    /// Without it, only [`cluster.balance`](ClusterOptions::balance) does that, for the groups of factories. Groups with
-    /// a [preferred leader](crate::GroupConfig::preferred_leader) are counted but not moved. The range store turns it
-    /// on. Default: `false`.
+    /// Whether this host balances the leaders of all its groups with its peers, until each host leads about equally
+    /// many groups. With `false`, only the groups of factories are balanced, and only under
+    /// [`cluster.balance`](ClusterOptions::balance). Groups with a
+    /// [preferred leader](crate::GroupConfig::preferred_leader) are counted but not moved. The range store turns this
+    /// setting on. Default: `false`.
     ///
     /// In each round, a host gives some of its leaders to every fit peer that leads fewer groups. Balancing moves
     /// neither replicas nor the catalog's leader, and may undo a `transfer_leader`. A group does not quiesce while the
     /// host of its preferred leader drains.
     pub balance: bool,
-    /// The cooldown between two rounds of balancing. Each pause is random, up to twice this.
+    /// The cooldown between two rounds of balancing. Each actual pause is random, up to twice this value.
     /// Default: 1,000 ms. Range: 100 to 3,600,000 ms.
     pub balance_interval_ms: u64,
-    /// How many percent more leaders than a peer this host may keep. A difference of one is always kept.
+    /// The percentage by which this host's number of leaders may exceed a peer's. A difference of one leader is always
+    /// tolerated.
     /// Default: 5. Range: 0 to 1,000.
     pub balance_tolerance_percent: u32,
     /// The longest that [`NodeHost::close`](crate::NodeHost::close) spends moving leaders away; 0 to move none.

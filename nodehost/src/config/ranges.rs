@@ -4,27 +4,30 @@ use crate::config::{ConfigError, memory_limit, within};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
-/// The settings of a `RangeStore` of `longboat-ranges`. One that is set here replaces the value from the program. The
-/// defaults below are the store's, and apply if neither sets a value. A host without that store ignores them.
+/// The settings of a `RangeStore` of `longboat-ranges`. A value that is set here overrides the value that the program
+/// has set. The defaults below are the store's, and apply if neither place sets a value. A host without a range store
+/// ignores these settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct RangeOptions {
-    /// A range splits near its middle once its keys and values exceed this size, by at most about an eighth.
+    /// A range splits near its middle once its keys and values exceed this size. A range may overshoot the size by
+    /// about an eighth before it splits.
     /// Default: 256 MiB. Range: 1 KiB to 1 PiB.
     pub split_bytes: Option<u64>,
     /// The requests per second above which a range of `Kv`, or of a machine with `SPLITS_BY_LOAD`, may split. 0
     /// means no such limit. Default: 2,500. Maximum: 1,000,000,000.
     pub split_requests_per_second: Option<u64>,
-    /// The size up to which two ranges merge automatically, limited to a quarter of `split_bytes`. 0 leaves merges to
-    /// `merge_at`. Default: 2 MiB. Maximum: 2 MiB.
+    /// The combined size up to which two ranges merge automatically, limited to a quarter of `split_bytes`. With 0,
+    /// ranges merge only through `merge_at`. Default: 2 MiB. Maximum: 2 MiB.
     pub merge_bytes: Option<u64>,
-    /// How long a range must be nearly idle before it merges, and how long it then stays retired. Choose more than the
-    /// timeout of writes. Default: 30,000 ms. Range: 10 to 86,400,000 ms (one day).
+    /// How long a range must be nearly idle before it merges, and how long the merged range then stays retired. Choose
+    /// a value above the timeout of writes. Default: 30,000 ms. Range: 10 to 86,400,000 ms (one day).
     pub merge_delay_ms: Option<u64>,
-    /// A range keeps between half and all of this much log, including the commands' outputs. For a replica that is
-    /// absent or behind, the other replicas keep up to the size of the range, while four times the disk reserve is
-    /// free. Beyond that, the replica is sent the range. Default: 8 MiB. Range: 1 KiB to 1 PiB.
+    /// The size of the log that a range keeps, including the commands' outputs. The log stays between half and all of
+    /// this size. If a replica is absent or behind, the other replicas keep more log, up to the size of the range, as
+    /// long as four times the disk reserve is free. A replica that falls further behind gets a snapshot. Default:
+    /// 8 MiB. Range: 1 KiB to 1 PiB.
     pub log_bytes: Option<u64>,
     /// The size of RocksDB's block cache, which also holds its indexes and filters. Default: 256 MiB, or a sixth of the
     /// process's memory limit if that is less, but at least 16 MiB. Range: 1 MiB to 1 TiB.
@@ -34,7 +37,7 @@ pub struct RangeOptions {
     pub compression: Option<bool>,
     /// An option string for RocksDB, such as `write_buffer_size=128M;max_background_jobs=4`. Only options for memory,
     /// files, compaction and compression are accepted. Validation checks the names and sizes, and RocksDB checks the
-    /// other values when the host opens. It needs version 0.25 of the `rocksdb` crate. Default: `None`.
+    /// other values when the host opens. The setting needs version 0.25 of the `rocksdb` crate. Default: `None`.
     pub rocksdb_options: Option<String>,
     /// The directory of RocksDB. Must not be empty. Default: `ranges` in the data directory.
     pub directory: Option<PathBuf>,
@@ -70,7 +73,8 @@ impl RangeOptions {
 #[non_exhaustive]
 pub struct StreamOptions {
     /// The maximum size of the changes that watches and cursors have not acknowledged, over all replicas on the host.
-    /// Beyond it, **the cursors with the most lag expire** on all hosts. It is checked four times a second.
+    /// Beyond this size, **the cursors with the most lag expire** on all hosts. The host checks the size four times a
+    /// second.
     /// Default: 0, for no limit. Range: 1 MiB to 1 TiB.
     pub backlog_bytes_max: u64,
 }

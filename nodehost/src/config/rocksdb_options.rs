@@ -1,7 +1,7 @@
 //! Checks an option string for the range store's RocksDB, as far as that needs no RocksDB.
 
-/// These change only speed and space. Others can hide rows from scans, as `prefix_extractor` does, or delete them, as
-/// `compaction_style` does. A star stands for any ending.
+/// The options that change only speed and space. Other options can hide rows from scans, as `prefix_extractor` does, or
+/// delete rows, as `compaction_style` does. A star matches any suffix.
 const ACCEPTED: &[&str] = &[
     "allow_concurrent_memtable_write",
     "allow_fallocate",

@@ -29,16 +29,19 @@ const OTHERS_WAIT: Duration = Duration::from_millis(500);
 /// How long dropping waits for requests and sessions.
 const DROP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The connection of an *external client*: a process that uses a cluster and is no host of it, such as a stateless front end.
+/// The connection of an *external client*: a process that uses a cluster but is not one of its hosts, such as a
+/// stateless front end.
 ///
-/// It has no host ID, data directory or listener, and the cluster keeps no record of it. It gives the same handles as a
-/// [`NodeHost`](crate::NodeHost), with the same guarantees, and calls each group's leader directly. It stays connected to the
-/// [endpoint](crate::EndpointOptions) of every host, while hosts restart, join and leave.
+/// An external client has no host ID, data directory or listener, and the cluster keeps no record of it. The connection
+/// provides the same handles as a [`NodeHost`](crate::NodeHost), with the same guarantees, and calls each group's
+/// leader directly. The client stays connected to the [endpoint](crate::EndpointOptions) of every host, while hosts
+/// restart, join and leave.
 ///
-/// It uses only the cluster that it has met first. Open a new connection to a cluster that was founded from a backup.
+/// A connection uses only the first cluster that it reaches. A cluster that was founded from a backup needs a new
+/// connection.
 ///
-/// The handle is cheap to clone, and one is enough for a process. It has two threads, and needs no runtime. Dropping the last
-/// clone closes it, so keep one for as long as you use its clients.
+/// A `Connection` is cheap to clone, and a process needs only one. The connection runs two threads, and needs no async
+/// runtime. Dropping the last clone closes the connection, so keep a clone for as long as you use its clients.
 ///
 /// # Examples
 /// ```no_run
@@ -69,10 +72,10 @@ struct Inner {
 pub struct HostConnection {
     /// The host's ID.
     pub host: HostId,
-    /// Its endpoint, if that is known.
+    /// The host's endpoint, if known.
     pub endpoint: Option<Address>,
-    /// Why it is not reached, or `None` if it is connected and answers. The groups that it leads are reached through
-    /// their other replicas.
+    /// Why the host is unreachable, or `None` if the host is connected and answers. The groups that an unreachable host
+    /// leads are reached through their other replicas.
     pub problem: Option<String>,
 }
 
@@ -109,7 +112,8 @@ impl Connection {
     /// [serve](crate::NodeHost::serve_clients) under `name`.
     ///
     /// # Errors
-    /// Fails if `name` is empty or longer than 64 bytes, or if this connection has paired the name or the type differently.
+    /// Fails if `name` is empty or longer than 64 bytes. Also fails if this connection already uses `name` for another
+    /// type, or `S` under another name.
     pub fn client<S: RemoteMachine>(&self, name: &str) -> Result<Client<S>, ConfigError> {
         let invalid = |limit| ConfigError { field: "state machine type name", value: format!("{name:?}"), limit };
         self.0.client.clients().client::<S, S>(name).map_err(invalid)
@@ -133,7 +137,8 @@ impl Connection {
         self.0.roster.connections()
     }
 
-    /// Whether it reaches enough hosts to serve: more than half, or one of two. For a readiness probe. Does not block.
+    /// Returns whether the connection reaches enough hosts to serve requests: more than half of the hosts, or one of
+    /// two. The call does not block, so it suits a readiness probe.
     ///
     /// A host that is paused or cut off from the client stops counting within a few seconds, even without requests.
     pub fn is_ready(&self) -> bool {
@@ -145,11 +150,11 @@ impl Connection {
         self.0.roster.cluster()
     }
 
-    /// Waits until no request is in flight, so stop sending first. It does not wait for the next change of a stream or a watch.
-    /// Then it closes the sessions, and refuses further requests.
+    /// Waits until no request is in flight, then closes the sessions and refuses further requests. Stop sending
+    /// requests before you call this. The call does not wait for the next change of a stream or a watch.
     ///
-    /// It blocks for at most `timeout`, and then fails the remaining requests. A further call waits for the first call, up
-    /// to its own `timeout`.
+    /// The call blocks for at most `timeout`, and then fails the remaining requests. A second call waits for the first
+    /// call, up to its own `timeout`.
     pub fn close(&self, timeout: Duration) {
         self.0.close(timeout);
     }

@@ -49,12 +49,12 @@ impl Method for AskEndpoint {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Advertised {
     Address(Address),
-    /// It listens on all interfaces.
+    /// The endpoint listens on this port on all interfaces.
     Port(u16),
 }
 
 impl Advertised {
-    /// `peer_address` is where hosts reach its host.
+    /// `peer_address` is the address at which peers reach the endpoint's host.
     fn resolve(&self, peer_address: Option<&Address>) -> Option<Address> {
         match self {
             Self::Address(address) => Some(address.clone()),

@@ -18,11 +18,13 @@ pub struct ConnectOptions {
 }
 
 impl ConnectOptions {
-    /// Begins with the [endpoints](crate::EndpointOptions) of 1 to 64 hosts, each a DNS name or an IP address, and a port.
+    /// Creates settings with the [endpoints](crate::EndpointOptions) of 1 to 64 hosts. Each endpoint is a DNS name or
+    /// an IP address, with a port.
     ///
-    /// One that answers is enough, since it lists the others. An address is dialled again, every second or two,
-    /// while it has led to no connected host, the connection is not [ready](super::Connection::is_ready), or the
-    /// endpoint of a host is unknown. So a name that outlives the hosts is best. It may belong to a load balancer.
+    /// One reachable endpoint is enough, because its host lists the other hosts. The client dials a given address again
+    /// every second or two in any of these cases: the address has led to no connected host, the connection is not
+    /// [ready](super::Connection::is_ready), or the endpoint of some host is unknown. So prefer a name that outlives
+    /// the hosts, such as the name of a load balancer.
     pub fn new(endpoints: impl IntoIterator<Item = impl ToString>) -> Self {
         let endpoints = endpoints.into_iter().map(|endpoint| endpoint.to_string()).collect();
         Self { endpoints, tls: None, cluster: None, timeout: Duration::from_secs(10) }
@@ -36,7 +38,8 @@ impl ConnectOptions {
         Self { tls: Some(tls), ..self }
     }
 
-    /// Accepts only the hosts of this cluster. By default it is the cluster of the first host that answers.
+    /// Accepts only the hosts of this cluster. By default, the connection uses the cluster of the first host that
+    /// answers.
     pub fn cluster(self, cluster: ClusterId) -> Self {
         Self { cluster: Some(cluster), ..self }
     }
@@ -66,7 +69,7 @@ pub enum ConnectError {
     /// A TLS file is unreadable, or the certificate has expired, lacks the role or is not from the CA.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// Every endpoint has refused the client, or was refused by it. The text has each reason.
+    /// Every endpoint has refused the client, or the client has refused the endpoint. The text gives each reason.
     #[error("every endpoint has refused the connection, or was refused: {0}")]
     Refused(String),
     /// No host was ready in time. The text has the last reason for each endpoint.

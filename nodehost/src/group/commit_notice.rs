@@ -27,7 +27,7 @@ impl<S: Machine> Group<S> {
     /// covers both results.
     ///
     /// If `committed` succeeds, do not retry, even if `applied` then fails. `committed` waits for the state machine
-    /// only if that lags so far that the entry has left the log cache.
+    /// only if the state machine lags so far that the entry has left the log cache.
     ///
     /// # Examples
     /// ```

@@ -36,14 +36,14 @@ pub enum ReplicaStart {
     /// On a restart, pass the initial or the current members. A longer list does not grow the group: see
     /// [`StartError::MembersMismatch`](crate::StartError::MembersMismatch).
     ///
-    /// A host that has lost its data directory is refused with [`StartError::SeatTaken`](crate::StartError::SeatTaken),
-    /// since its replica may have voted. [`Join`](Self::Join) there under a new replica ID, and call
-    /// [`replace_replica`](crate::Replica::replace_replica).
+    /// On a host that has lost its data directory, the start fails with
+    /// [`StartError::SeatTaken`](crate::StartError::SeatTaken), because the lost replica may have voted. On that host,
+    /// [`Join`](Self::Join) under a new replica ID, and call [`replace_replica`](crate::Replica::replace_replica).
     Bootstrap(InitialMembers),
     /// Joins an existing group, which must add the replica through a membership change.
     ///
-    /// Restarts the replica if it exists. If it was bootstrapped but never had a log entry or snapshot, it forgets its
-    /// initial members, keeps its term and vote, and waits for the group to contact it.
+    /// Restarts the replica if it exists. A replica that was bootstrapped but never had a log entry or snapshot forgets
+    /// its initial members, keeps its term and vote, and waits for the group to contact it.
     Join,
     /// Restarts a replica that is stored on this host.
     Restart,
@@ -108,9 +108,9 @@ impl ReplicaStart {
 
     /// Creates a group with a *new* group ID from another group's exported snapshot, for example to split a shard.
     ///
-    /// Start every member from the same export. The new group inherits its log position and client sessions, but not
-    /// its cursors or children. Starting the replica blocks while the export is copied and verified. If the replica
-    /// already exists, it is restarted.
+    /// Start every member from the same export. The new group inherits the export's log position and client sessions,
+    /// but not the old group's cursors or children. Starting the replica blocks while the export is copied and
+    /// verified. If the replica already exists, it is restarted.
     pub fn from_snapshot(dir: impl Into<PathBuf>, members: InitialMembers) -> Self {
         Self::FromSnapshot { dir: dir.into(), members }
     }

@@ -150,10 +150,10 @@ impl<S: Machine> Group<S> {
         Ok(Pending::new(completion, slots.start))
     }
 
-    /// Like [`Group::read`], but may run the lookup on the calling thread. Use it for queries that are quick enough for that.
+    /// Like [`Group::read`], but may run the lookup on the calling thread. Use this method only for quick queries.
     ///
     /// The result is ready on return if this replica holds a [lease](crate::NodeHostBuilder::read_leases) and has applied
-    /// all that is committed. Otherwise the read is queued: the call never waits for an apply, a save or another host.
+    /// every committed entry. Otherwise the read is queued: the call never waits for an apply, a save or another host.
     ///
     /// # Errors
     /// See [`Group::read`].
@@ -178,8 +178,9 @@ impl<S: Machine> Group<S> {
 
     /// Performs a read whose answer reflects every proposal that completed `staleness_max` or longer before this call.
     ///
-    /// It needs no other host if this replica has confirmed its state with a quorum within the bound, which such reads
-    /// renew in the background. Otherwise it is a [`Group::read`]. The bound is measured on this host's monotonic clock.
+    /// The read needs no other host if this replica has confirmed its state with a quorum within `staleness_max`.
+    /// Bounded reads renew that confirmation in the background. Without a recent confirmation, the call works like
+    /// [`Group::read`]. The staleness is measured on this host's monotonic clock.
     ///
     /// # Errors
     /// See [`Group::read`].
@@ -196,7 +197,8 @@ impl<S: Machine> Group<S> {
 
     /// Queries the local state machine, provided that it has applied the log through `at`.
     ///
-    /// Pass an index from [`Replica::read_index`], or that of a write that has completed on this replica. The query
+    /// Pass an index from [`Replica::read_index`], or the index of a write that has completed on this replica. The
+    /// query
     /// runs on the calling thread and may block like [`Group::stale_read`].
     ///
     /// # Errors
@@ -219,8 +221,9 @@ impl<S: Machine> Group<S> {
     /// [`OnDisk`](crate::OnDisk) state machines answer concurrently.
     ///
     /// # Errors
-    /// Fails if the lookup fails or the replica is not accepting requests. Returns [`RequestError::NoLeader`] between
-    /// an [`OriginMismatch`](crate::ReplicaEvent::OriginMismatch) of a new replica and its first leader.
+    /// Fails if the lookup fails or the replica is not accepting requests. A new replica that has reported an
+    /// [`OriginMismatch`](crate::ReplicaEvent::OriginMismatch) returns [`RequestError::NoLeader`] until it has its
+    /// first leader.
     pub fn stale_read(&self, query: S::Query) -> Result<S::Answer, RequestError> {
         self.local_read(Index::ZERO, query)
     }

@@ -89,8 +89,9 @@ impl Replica {
 
     /// Resolves to the applied index once it has reached `index`, which may be beyond the current end of the log.
     ///
-    /// A follower learns of a commit up to 2 ms late, or 50 ms when many groups are busy, unless its own `read` or
-    /// `propose` waits for it. That delays `wait_applied`, `stale_read` and change streams there.
+    /// A follower learns of a commit up to 2 ms late, or up to 50 ms late when many groups are busy. The delay affects
+    /// `wait_applied`, `stale_read` and change streams on that follower. There is no such delay while a `read` or
+    /// `propose` of the follower waits for the commit.
     ///
     /// # Errors
     /// See [`Group::read`](crate::Group::read).
@@ -124,17 +125,18 @@ impl Replica {
 
     /// Aborts this replica's queued and running snapshots, and returns `true` if there were any.
     ///
-    /// This includes exports and automatic snapshots. Unless it finishes first, each stops at its next block, deletes
-    /// its files and fails with [`RequestError::SnapshotAborted`].
+    /// This includes exports and automatic snapshots. A snapshot that does not finish first stops at its next block,
+    /// deletes its files and fails with [`RequestError::SnapshotAborted`].
     pub fn abort_snapshots(&self) -> bool {
         self.shared.abort_snapshots()
     }
 
     /// Checks that all replicas have the same state at one log index. Writes can continue during the check.
     ///
-    /// This appends an entry at which each replica calls its state machine's `state_hash`, and does so again if it
-    /// replays the entry after a restart. Resolves when all members have reported, or at the timeout with a partial
-    /// report whose [`not_compared`](ConsistencyReport::not_compared) lists the remaining members and the reasons.
+    /// The call appends an entry at which each replica calls its state machine's `state_hash`. A replica that replays
+    /// the entry after a restart calls `state_hash` again. The call resolves when all members have reported. At the
+    /// timeout it resolves to a partial report, whose [`not_compared`](ConsistencyReport::not_compared) lists the
+    /// remaining members and the reasons.
     ///
     /// # Errors
     /// Returns [`RequestError::Busy`] if the queue is full, or [`RequestError::LookupFailed`] on a witness. Also fails
@@ -176,7 +178,7 @@ impl Replica {
     ///
     /// | Request | Error |
     /// | --- | --- |
-    /// | It has `forward: false` or an `expected_term` | `NotLeader`, `TermChanged` or `Dropped` |
+    /// | The request has `forward: false` or an `expected_term` | `NotLeader`, `TermChanged` or `Dropped` |
     /// | Its replica has more than 16 MiB of forwarded proposals in flight, or 32 KiB while the host is over its memory limit | `Dropped` |
     /// | The leader already holds 16 MiB of forwarded proposals for the group | `Busy` |
     ///
@@ -230,7 +232,8 @@ impl Replica {
     /// change can be in progress at a time.
     ///
     /// The host of a new or future voter must be a [peer](crate::NodeHost::set_peer_address) of this host and of the
-    /// leader's. No host may get a second member of the group, unless the first is fenced or is being replaced.
+    /// leader's host. No host may get a second member of the group, unless its first member is fenced or is being
+    /// replaced.
     ///
     /// A new voter counts towards the quorum at once, so prefer `ConfigChange::add_and_promote`, which lets it catch up
     /// first. The new member's host need not be running. A member on a host that has lost its data directory cannot be
@@ -272,10 +275,11 @@ impl Replica {
 
     /// Adds a witness. Start it on `host` with [`NodeHost::start_witness`](crate::NodeHost::start_witness).
     ///
-    /// In a group of two voters and a witness, the witness gets an entry only once both voters have it. So the group
-    /// fails over as one with three voters does, and writes at the speed of the second voter. If that voter is down, or
-    /// stores nothing for an election timeout, the leader commits with the witness alone and reports `single_copy`. If
-    /// the leader then fails before the voter has caught up, the group is unavailable until the leader returns.
+    /// In a group of two voters and a witness, the witness gets an entry only once both voters have the entry. So the
+    /// group fails over like a group of three voters, and writes at the speed of the following voter. If that voter is
+    /// down, or stores nothing for an election timeout, the leader commits with the witness alone and reports
+    /// `single_copy`. If the leader then fails before the voter has caught up, the group is unavailable until the
+    /// leader returns.
     ///
     /// # Errors
     /// See [`Replica::change_membership`].
@@ -302,19 +306,20 @@ impl Replica {
 
     /// Removes a member permanently. The removed replica is notified and stops.
     ///
-    /// It resolves when the change takes effect locally, which can be before the other members have stored its commit.
-    /// The removed replica keeps running until a leader that has the state confirms the removal. **Do not stop it while
-    /// its group has no leader:** it may have the only copy of the state, and then leads until it has sent the voters a
-    /// snapshot.
+    /// The call resolves when the change takes effect locally. The other members may not yet have stored that the
+    /// change is committed. The removed replica keeps running until a leader that has the group's state confirms the
+    /// removal. **Do not stop the removed replica while its group has no leader.** That replica may have the only copy
+    /// of the state, in which case it leads until it has sent the voters a snapshot.
     ///
-    /// After the confirmation the replica stops. A managed one then deletes its data; for any other, call
+    /// After the confirmation, the replica stops. A managed replica then deletes its data. For any other replica, call
     /// `remove_data`. To retire a host, decommission it, or replace all its replicas and call `remove_peer` on the
-    /// others.
+    /// other hosts.
     ///
-    /// A command that reaches the leader after the removal is not applied. An earlier one gets its result, unless the
-    /// leaving replica misses its last entries, as after a change of leader, or its state machine is more than 20 s
-    /// behind. The command then fails with `Removed`, and may have been applied. A `Client` avoids this by sending
-    /// commands to the leader while the local follower is being replaced.
+    /// A command from the removed replica is not applied if it reaches the leader after the removal. An earlier command
+    /// normally gets its result. But that command fails with `Removed`, and may have been applied, in two cases: the
+    /// removed replica misses its last entries, as after a change of leader, or its state machine is more than 20 s
+    /// behind. A `Client` avoids both cases by sending commands to the leader while the local follower is being
+    /// replaced.
     ///
     /// # Errors
     /// See [`Replica::change_membership`].
@@ -331,11 +336,12 @@ impl Replica {
     /// Resolves when the remaining members durably know that `new` is a voter and `old` is removed. The group then
     /// tolerates the loss of any minority without `old`, so a host can be retired once all its replicas are replaced.
     ///
-    /// It may be called at `old` itself, which then stops.
+    /// You may call this method on `old` itself, which then stops.
     ///
-    /// If `host` has lost its data directory, prefer [`repair_replica`](crate::Cluster::repair_replica), or first check that [`peer_store`](crate::NodeHost::peer_store) returns its
-    /// new [store ID](crate::HostInfo::store). Otherwise `new` is recorded with the lost store ID and is fenced; you
-    /// must then remove it and repeat the replacement with another replica ID.
+    /// If `host` has lost its data directory, prefer [`repair_replica`](crate::Cluster::repair_replica), or first check
+    /// that [`peer_store`](crate::NodeHost::peer_store) returns the host's new [store ID](crate::HostInfo::store).
+    /// Otherwise `new` is recorded with the lost store ID and is fenced. You must then remove `new`, and repeat the
+    /// replacement with another replica ID.
     ///
     /// # Errors
     /// See [`Replica::change_membership`].

@@ -9,9 +9,10 @@ use std::time::Duration;
 impl Replica {
     /// Splits a new group, `child`, off this one at one log index. A follower forwards the request to the leader.
     ///
-    /// The child has the same members on the same hosts. Each host builds its state machine with the factory named
-    /// `machine_type`, from what [`StateMachine::save_split`](crate::StateMachine::save_split) writes there. `argument`
-    /// tells the state machine which part moves, and has at most 64 KiB. Resolves once the child has committed an entry.
+    /// The child has the same members on the same hosts. Each host builds the child's state machine with the factory
+    /// named `machine_type`. The child's state is what [`StateMachine::save_split`](crate::StateMachine::save_split)
+    /// writes on that host. `argument` tells the state machine which part moves, and has at most 64 KiB. Resolves once
+    /// the child has committed an entry.
     ///
     /// The catalog first reserves the child's ID, as for [`Cluster::split_group`](crate::Cluster::split_group). In an upgraded
     /// cluster that has no catalog yet, the call resolves to [`RequestError::NotFinalized`].
@@ -36,8 +37,8 @@ impl Replica {
         cluster.split_recorded((self.shared.group, child), (machine_type, argument), timeout)
     }
 
-    /// The groups that have split off this one, oldest first, as far as this replica has applied the log. Deleted ones
-    /// stay listed.
+    /// Returns the groups that have split off this group, oldest first, as far as this replica has applied the log.
+    /// Deleted children stay listed.
     ///
     /// Splits that a cluster made below feature level 2 may be missing. A witness knows no children.
     pub fn children(&self) -> Vec<SplitChild> {

@@ -25,7 +25,7 @@ pub(super) struct Export {
     dir: PathBuf,
     group: GroupId,
     replica: ReplicaId,
-    /// Its position, with the new group's members.
+    /// The export's log position, with the new group's members.
     meta: SnapshotMeta,
 }
 

@@ -97,24 +97,25 @@ impl NodeHostBuilder {
     }
 
     /// Adds a layer that brings its own factories and services, such as the `RangeStore` of `longboat-ranges`.
-    /// It replaces an earlier one of its type.
+    /// The extension replaces any earlier extension of the same type.
     pub fn extension<E: Extension>(mut self, extension: E) -> Self {
         self.extensions.retain(|earlier| !(&**earlier as &dyn Any).is::<E>());
         self.extensions.push(Arc::new(extension));
         self
     }
 
-    /// Lets the leaders of the groups for which `covers` is true serve linearizable reads without asking a quorum, for
-    /// seven eighths of `duration` after a quorum has confirmed a read. Pass the same arguments on all hosts.
-    /// Range: 1 ms to 2 s; 500 ms is typical.
+    /// Enables leader leases in the groups for which `covers` is true. After a quorum has confirmed a read, the leader
+    /// serves linearizable reads without asking a quorum for seven eighths of `duration`. Pass the same arguments on
+    /// all hosts. Range: 1 ms to 2 s; 500 ms is typical.
     ///
-    /// Such reads rely on the hosts' clocks: their rates must differ by less than an eighth, and none may stop, as that of a
-    /// paused virtual machine can. After a failure, a new leader waits for `duration` before it serves any request.
+    /// Lease reads rely on the hosts' clocks. The clock rates must differ by less than an eighth, and no clock may
+    /// stop, as the clock of a paused virtual machine can. After a failure, a new leader waits for `duration` before it
+    /// serves any request.
     ///
     /// `covers` is called when a replica starts, and must not block. Leases begin once the upgrade is finalized.
     ///
-    /// A follower still asks its leader, a leader transfer does not wait for `duration`, and the catalog takes no
-    /// leases. It is safe to add or remove the setting in an existing cluster.
+    /// A read on a follower still asks the leader. A leader transfer does not wait for `duration`. The catalog takes no
+    /// leases. You can safely add or remove the setting in an existing cluster.
     pub fn read_leases(self, duration: Duration, covers: impl Fn(GroupId) -> bool + Send + Sync + 'static) -> Self {
         let nanos = longboat_engine::calls::nanos(duration);
         Self { leases: Some(LeasePolicy { nanos, covers: Arc::new(covers) }), ..self }
@@ -128,7 +129,7 @@ impl NodeHostBuilder {
     ///
     /// The journal overwrites files in place, so a layer that encrypts or compresses blocks must replace each block
     /// atomically. If a write or a sync of the journal fails, the host stops serving until it is reopened.
-    /// `OsFileSystem` is a base for wrappers. Unlike the default, it does not use direct I/O.
+    /// `OsFileSystem` is a base for wrappers. Unlike the default file system, `OsFileSystem` does not use direct I/O.
     ///
     /// `nodehost/tests/hosts/own_storage/memory_fs.rs` in the repository is a complete file system in memory that
     /// simulates a power loss.
@@ -139,9 +140,9 @@ impl NodeHostBuilder {
 
     /// Keeps the log store's checkpoints in `backend` instead of RocksDB. The journal stays on the file system.
     ///
-    /// A new host needs an empty back end, and must be opened with the same data from then on. Otherwise `open` fails
-    /// with [`StoreError::StorageMismatch`](crate::StoreError::StorageMismatch). The back end's own files belong outside
-    /// the data directory, or in its subdirectory `backend`.
+    /// A new host needs an empty back end. Each later open needs a back end with the data that the host has stored.
+    /// Otherwise `open` fails with [`StoreError::StorageMismatch`](crate::StoreError::StorageMismatch). The back end's
+    /// own files belong outside the data directory, or in its subdirectory `backend`.
     ///
     /// Segments with much live data stay on the file system, and the back end gets references to them.
     ///

@@ -60,22 +60,27 @@ impl Drop for Starting<'_> {
 impl NodeHost {
     /// Returns whether every running replica has applied all that its group had committed when the replica started.
     ///
-    /// This does not block, and is cheap enough for a readiness probe. It is `false` while replicas are being started,
-    /// until the first replica is started on a host that has stored replicas, while a replica has failed, is
-    /// quarantined or could not be restarted by its factory, and once the host has failed or is closing. It is also
-    /// `false` on an empty host without a cluster. A replica that has caught up counts as caught up even if it later
-    /// lags or loses its leader.
+    /// The call does not block, and is cheap enough for a readiness probe. The result is also `false` in these cases:
     ///
-    /// After a restart it also waits for the [managed](crate::Factory) replicas that the host gained while it was down,
-    /// such as the children of splits. A member whose factory is missing counts only while the peers show that it is needed.
+    /// - Replicas are being started.
+    /// - The host has stored replicas, but has not started any yet.
+    /// - A replica has failed, is quarantined or could not be restarted by its factory.
+    /// - The host has failed or is closing.
+    /// - The host is empty and has no cluster.
     ///
-    /// Poll it: a replica of an idle group may have to ask its leader, and a later call sees the answer.
+    /// A replica that has caught up counts as caught up even if it later lags or loses its leader.
     ///
-    /// Each call asks for at most 1,024 groups, so poll often if a host has many more. Start unmanaged replicas in one
-    /// call, because the host can count as caught up between two calls.
+    /// After a restart, the result stays `false` until the host has the [managed](crate::Factory) replicas that it
+    /// gained while it was down, such as the children of splits. If the factory of such a member is missing, the member
+    /// counts only while the peers show that it is needed.
     ///
-    /// A member whose data is lost does not count, because its host must run to be repaired. So only `drain` and the
-    /// cluster's health show whether the groups can spare another host.
+    /// Poll this method: a replica of an idle group may have to ask its leader, and only a later call sees the answer.
+    ///
+    /// Each call asks about at most 1,024 groups, so poll often if a host has many more. Start all unmanaged replicas
+    /// in one call, because the host can count as caught up between two starts.
+    ///
+    /// A member whose data is lost does not count, because its host must run before the member can be repaired. So only
+    /// `drain` and the cluster's health show whether the groups can spare another host.
     pub fn is_caught_up(&self) -> bool {
         let (catch_up, counters) = (&self.inner.catch_up, &self.inner.shared.counters);
         let starts = catch_up.starts_ended.load(Ordering::SeqCst);

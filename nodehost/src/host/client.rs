@@ -7,8 +7,8 @@ use longboat_cluster::client::{Client, RemoteMachine};
 impl NodeHost {
     /// Returns a client for all groups whose state machine is `S`, whether or not this host has a replica of them.
     ///
-    /// This also calls [`NodeHost::serve_clients`]. Every host with such replicas must call one of the two, with the
-    /// same `name`.
+    /// This also calls [`NodeHost::serve_clients`]. Every host with replicas of type `S` must call one of the two
+    /// methods, with the same `name`.
     ///
     /// # Errors
     /// See [`NodeHost::serve_clients`].
@@ -34,7 +34,8 @@ impl NodeHost {
     /// `name` identifies the type across hosts and builds. Repeating the call has no effect.
     ///
     /// # Errors
-    /// Fails if `name` is empty or longer than 64 bytes, or if this host has paired the name or the type differently.
+    /// Fails if `name` is empty or longer than 64 bytes. Also fails if this host already uses `name` for another type,
+    /// or `S` under another name.
     pub fn serve_clients<S: RemoteMachine>(&self, name: &str) -> Result<(), ConfigError> {
         self.client::<S>(name).map(drop)
     }

@@ -33,14 +33,14 @@ pub struct KnownHost {
     pub address: Option<Address>,
     /// Where that address comes from.
     pub source: Option<AddressSource>,
-    /// The host's zone. Like the metadata, it arrives by gossip, shortly after the address of a new host.
+    /// The host's zone. The zone and the metadata arrive by gossip, shortly after the address of a new host.
     pub zone: Option<String>,
     /// The application's data about the host.
     pub metadata: BTreeMap<String, String>,
     /// The store that owns the host ID, if known. It is serialized as a decimal string.
     #[serde(serialize_with = "optional_store")]
     pub store: Option<StoreId>,
-    /// Whether the local host has a working connection to it. Always true for the local host.
+    /// Whether the local host has a working connection to this host. Always true for the local host.
     pub connected: bool,
     /// Whether the host is [retired](NodeHost::retire_host).
     pub retired: bool,
@@ -52,10 +52,10 @@ pub struct KnownHost {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct HostConflict {
-    /// Its store. It is serialized as a decimal string.
+    /// The store ID of the process, serialized as a decimal string.
     #[serde(serialize_with = "store")]
     pub store: StoreId,
-    /// The address that it advertises.
+    /// The address that the process advertises.
     pub address: Address,
 }
 
@@ -282,8 +282,9 @@ impl NodeHost {
 
     /// Removes a host from the cluster. **No host that gossips accepts its ID again**, even at a static address.
     ///
-    /// First remove its replicas from all groups; this call can check only the groups that run here. Call it on any one
-    /// other host. It blocks until the change is durable there, and gossip then spreads it. Repeating it is harmless.
+    /// First remove the host's replicas from all groups, because this call can check only the groups that run here.
+    /// Make the call on any one other host. The call blocks until the change is durable on that host, and gossip then
+    /// spreads the change. Repeating the call is harmless.
     ///
     /// # Errors
     /// Fails if gossip is off, or `host` is unknown, is this host, or is a member of a group that runs here. Also fails
@@ -298,8 +299,9 @@ impl NodeHost {
 
     /// Gives a host ID to a new store at a new address. **This fences the replicas of its previous store for good.**
     ///
-    /// Use it after a host has lost its data directory and also moved. Start that host, and call this on any one host
-    /// that lists it as a [`KnownHost::conflict`]. It blocks until the change is durable there, and gossip then spreads it.
+    /// Use this method after a host has lost its data directory and also moved. Start that host, and make the call on
+    /// any one host that lists it as a [`KnownHost::conflict`]. The call blocks until the change is durable on the
+    /// called host, and gossip then spreads the change.
     ///
     /// # Errors
     /// Fails if gossip is off, `host` is retired, `store` has not claimed its ID, or the table cannot be written.

@@ -40,8 +40,8 @@ pub struct DrainReport {
     /// the other voters.
     #[serde(serialize_with = "group_ids")]
     pub quorum_at_risk: Vec<GroupId>,
-    /// What would keep the host from starting again, now or soon, with the remedies: missing files, TLS files that do
-    /// not load, a certificate that expires soon, or a watch that lags. The texts are for people.
+    /// The problems that would keep the host from starting again, now or soon, with their remedies: missing files, TLS
+    /// files that do not load, a certificate that expires soon, or a watch that lags. The texts are for people.
     pub warnings: Vec<String>,
     /// Whether a restart may lose the host or its data, because of one of the `warnings`.
     pub restart_at_risk: bool,
@@ -69,17 +69,18 @@ impl NodeHost {
     /// The host keeps voting, replicating and serving requests. It refuses transfers, even as a group's preferred leader,
     /// and campaigns only if no other replica wins an election.
     ///
-    /// Blocks until every leader that has a possible successor has moved and the voters that must stand in for this host
-    /// have caught up or stopped advancing, or until `timeout` elapses. Those voters get at least a second. Leaders that
-    /// remain are moved in the background when a successor is ready. Check [`DrainReport::is_safe`] before you stop the host.
+    /// The call blocks until two conditions hold, or until `timeout` elapses. First, every leader that has a possible
+    /// successor has moved. Second, the voters that a quorum needs without this host have caught up or stopped
+    /// advancing. Those voters get at least a second. Leaders that remain are moved in the background when a successor
+    /// is ready. Check [`DrainReport::is_safe`] before you stop the host.
     ///
     /// Leaders go evenly to the other voters, or to a group's preferred leader. Each step worker starts at most 3,200
     /// transfers per second, and has at most 64 in flight. The call waits for a successor that is catching up, but not
-    /// for a successor whose host is down or draining. It gives up on the voters once none has advanced for 3 seconds.
-    /// If all hosts drain, the leaders stay where they are.
+    /// for a successor whose host is down or draining. The call stops waiting for lagging voters once none has advanced
+    /// for 3 seconds. If all hosts drain, the leaders stay where they are.
     ///
-    /// A draining host campaigns two election timeouts late, unless a candidate has an older log or its leader is no
-    /// longer a voter. If it wins, it hands over again.
+    /// A replica on a draining host campaigns two election timeouts late, unless a candidate has an older log or the
+    /// replica's leader is no longer a voter. If the replica wins, it transfers the leadership again.
     ///
     /// # Errors
     /// Fails if the host is closing or has failed, or if a step worker is blocked for 10 seconds beyond `timeout`.
@@ -118,7 +119,7 @@ impl NodeHost {
         self.warnings().iter().map(with_remedy).collect()
     }
 
-    /// Ends a drain, so that the host takes leaders again. They return only through balancing, preferred leaders,
+    /// Ends a drain, so that the host takes leaders again. Leaders return only through balancing, preferred leaders,
     /// transfers or elections. Has no effect on a host that is closing.
     pub fn undrain(&self) {
         if !self.inner.shared.lifecycle.is_closing() {

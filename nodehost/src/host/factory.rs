@@ -18,14 +18,14 @@ type PerReplica<T> = Arc<dyn Fn(GroupId, ReplicaId) -> Result<T, MachineError> +
 /// Builds one type of state machine, so that a host can start replicas by itself. Register it on every host with
 /// [`NodeHostBuilder::factory`](crate::NodeHostBuilder::factory).
 ///
-/// The host restarts the factory's replicas when it opens, and deletes their data when they are removed. The closures
-/// run on the host's snapshot threads, or during `open`, which restarts up to 16 on-disk replicas at once. They must
-/// not wait for a placement operation. A panic counts as an error. Closing the host drops them, after its state
-/// machines.
+/// The host restarts the factory's replicas when it opens, and deletes their data when they are removed. The factory's
+/// closures run on the host's snapshot threads, or during `open`, which restarts up to 16 on-disk replicas at once. The
+/// closures must not wait for a placement operation. A panic in a closure counts as an error. Closing the host drops
+/// the closures, after the state machines.
 ///
-/// A replica that a factory started or adopts is *managed*. If one fails to restart, the failure is logged, and
-/// `resume_managed` retries and returns it. A member that you add with `add_voter` or `replace_replica` starts by
-/// itself, if the requesting host has ever been connected to the new member's host.
+/// A replica that a factory started or adopts is *managed*. If a managed replica fails to restart, the host logs the
+/// failure. `resume_managed` retries the start, and returns any failure. A member that you add with `add_voter` or
+/// `replace_replica` starts by itself, if the requesting host has ever been connected to the new member's host.
 ///
 /// # Examples
 /// ```
@@ -64,8 +64,9 @@ type CommandVersion = dyn Fn(&[u8]) -> u32 + Send + Sync;
 impl Factory {
     /// Creates a factory. `name` has 1 to 64 bytes, is stored with each replica, and must be the same on all hosts.
     ///
-    /// `build` returns an empty state machine of any of the three kinds. It is not called for witnesses. An on-disk one
-    /// needs [`on_delete`](Self::on_delete). Its groups may have separate storage, or share one store.
+    /// `build` returns an empty state machine of any of the three kinds, and is not called for witnesses. An on-disk
+    /// state machine needs [`on_delete`](Self::on_delete). The factory's groups may have separate storage, or share one
+    /// store.
     pub fn new<S: Machine>(
         name: &str,
         build: impl Fn(GroupId, ReplicaId) -> Result<S, MachineError> + Send + Sync + 'static,
@@ -91,36 +92,37 @@ impl Factory {
 
     /// Also manages the groups for which `covers` is true, if they were started by hand, imported or restored.
     ///
-    /// They can then be moved and deleted, and restart when the host opens. `covers` must not block. If several
-    /// factories adopt a group, the first one counts.
+    /// Adopted groups can be moved and deleted, and restart when the host opens. `covers` must not block. If several
+    /// factories adopt a group, the first factory manages it.
     ///
     /// Adoption writes nothing. `start_replica` returns `AlreadyStarted` for an adopted replica that has restarted.
     /// Code that bootstraps such replicas should first check `has_replica`, and accept `StartError::Removed` for a
     /// replica that has moved away. A replica that is still joining restarts when its group contacts it.
     ///
-    /// `covers` must not select the groups of other factories, or their commands and the finalization of versions can
-    /// be refused.
+    /// `covers` must not select the groups of other factories. Otherwise the commands of those groups, and the
+    /// finalization of versions, can be refused.
     pub fn adopts(self, covers: impl Fn(GroupId) -> bool + Send + Sync + 'static) -> Self {
         Self { adopts: Arc::new(covers), ..self }
     }
 
-    /// Sets the version of the state machine, which is 1 by default. Raise it in each build that adds commands.
+    /// Sets the version of the state machine, which is 1 by default. Raise the version in each build that adds
+    /// commands.
     ///
-    /// `needs` returns the version that has introduced a command, which is at most `version`. It must not block. The command
-    /// fails with [`NotFinalized`](crate::RequestError::NotFinalized) until
-    /// [`Cluster::finalize_factories`](crate::Cluster::finalize_factories) has found that version on every host that has
-    /// this factory or one of its groups. From then on, a host with a lower one does not open.
+    /// `needs` returns the version that introduced a command, which is at most `version`. `needs` must not block. The
+    /// command fails with [`NotFinalized`](crate::RequestError::NotFinalized) until
+    /// [`Cluster::finalize_factories`](crate::Cluster::finalize_factories) has found that version on every host that
+    /// has this factory or one of its groups. From then on, a host with a lower version does not open.
     ///
     /// Commands are not checked once `version` is finalized. A host without the factory must call
-    /// `Client::declare_version`, which also covers the first commands of the groups that it creates.
+    /// `Client::declare_version`. That declaration also covers the first commands of the groups that the host creates.
     ///
     /// Versions cover only the groups that a factory manages. For other groups, deploy the decoder to every host before
     /// you use a new encoding. Do not change a group's factory in a build that also adds commands, because a host
     /// without factories cannot see that change.
     ///
-    /// A host with a lower version that starts on an empty data directory fails when it meets another host. A build
-    /// without the factory still opens, so do not roll back to a build that starts the groups by hand, or by another
-    /// factory.
+    /// A host that has a lower version and starts on an empty data directory fails when it meets another host. A build
+    /// without the factory still opens. So do not roll back to a build that starts the groups by hand or through
+    /// another factory.
     pub fn version<C: Codec>(self, version: u32, needs: impl Fn(&C) -> u32 + Send + Sync + 'static) -> Self {
         let of_command =
             move |payload: &[u8]| C::decode(Payload::borrowed(payload)).map_or(FIRST_VERSION, |it| needs(&it));
@@ -130,10 +132,11 @@ impl Factory {
 
     /// Sets how a state machine's own storage is deleted. An on-disk state machine requires this.
     ///
-    /// It is called after the state machine has closed and the replica's tombstone is durable, and before the group
-    /// can start here again. It may be called again after a crash or an error, so it must succeed if there is no storage.
+    /// `delete` is called after the state machine has closed and the replica's tombstone is durable, and before the
+    /// group can start here again. `delete` may be called again after a crash or an error, so it must succeed if there
+    /// is no storage.
     ///
-    /// It also runs for `remove_data`, and when a restore replaces the replica.
+    /// `delete` also runs for `remove_data`, and when a restore replaces the replica.
     pub fn on_delete(
         self,
         delete: impl Fn(GroupId, ReplicaId) -> Result<(), MachineError> + Send + Sync + 'static,

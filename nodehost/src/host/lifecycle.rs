@@ -151,9 +151,9 @@ impl NodeHost {
 
     /// Blocks until every running replica is ready.
     ///
-    /// A replica is ready when it knows a leader and has applied the commit index it had at that moment. A joining
-    /// replica must also have learned the membership. After a restart that index may be far behind the group's: use
-    /// [`wait_caught_up`](Self::wait_caught_up) to wait for the rest.
+    /// A replica is ready when it knows a leader and has applied the commit index that it had when this call first saw
+    /// it with a leader. A joining replica must also have learned the membership. After a restart, that commit index
+    /// may be far behind the group's. Use [`wait_caught_up`](Self::wait_caught_up) to wait for the remaining entries.
     ///
     /// # Errors
     /// Returns the groups that are not ready when `timeout` elapses, sorted. A replica that was stopped by a failure

@@ -10,7 +10,7 @@ use std::sync::Arc;
 impl NodeHost {
     /// Returns the host's metrics in the Prometheus text format, version 0.0.4. `docs/reference/metrics.md` lists them.
     ///
-    /// At most thirty series name a group, and no group but the catalog's is woken. Blocks like
+    /// At most thirty series name a group. The call wakes no quiesced group except the catalog. It blocks like
     /// [`group_summaries`](Self::group_summaries), so an async server should call it on a blocking thread.
     pub fn metrics(&self) -> String {
         let groups = self.group_summaries();

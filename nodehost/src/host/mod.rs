@@ -114,7 +114,8 @@ pub enum OpenError {
         /// The cause.
         source: std::io::Error,
     },
-    /// A factory has a lower [version](crate::Factory::version) than the cluster has finalized. The text names it.
+    /// A factory has a lower [version](crate::Factory::version) than the cluster has finalized. The text names the
+    /// factory.
     #[error("{0}")]
     OlderFactory(String),
     /// An [extension](NodeHostBuilder::extension) could not start.
@@ -194,7 +195,8 @@ pub struct HostInfo {
     pub events_dropped: u64,
     /// The reason the host stopped serving, if its log store failed.
     pub failed: Option<String>,
-    /// The history that the last offline restore of the cluster has started, and the peers that are refused for having another.
+    /// The cluster's timeline, which is the history that its last offline restore started. Also lists the peers that
+    /// are refused because they have another timeline.
     #[serde(default)]
     pub timeline: TimelineStatus,
 }
@@ -250,11 +252,12 @@ impl NodeHost {
     /// No replica runs yet: call [`start_replica`](Self::start_replica) or [`resume_all`](Self::resume_all) next. A host
     /// that is opened with a [`factory`](NodeHostBuilder::factory) restarts that factory's replicas by itself.
     ///
-    /// This raises the process's open file limit to the system's maximum, because the journal and connections need many
-    /// file descriptors. It also sets 24 aside, so that the journal can grow while the process has no others.
+    /// The call raises the process's open file limit to the system's maximum, because the journal and connections need
+    /// many file descriptors. The host also reserves 24 descriptors, so that the journal can grow when the process has
+    /// run out of descriptors.
     ///
-    /// A directory with an unfinished offline restore of an earlier release opens, but does not serve:
-    /// [`HostInfo::failed`] has the remedy.
+    /// If an earlier release left an offline restore unfinished in the directory, the host opens but does not serve.
+    /// [`HostInfo::failed`] then gives the remedy.
     ///
     /// # Errors
     /// Fails if the configuration is invalid, the address cannot be bound, or the data directory belongs to another
@@ -394,18 +397,19 @@ impl NodeHost {
 
     /// Starts a replica with the empty state machine that `machine` returns. Blocks while the replica's log is read.
     ///
-    /// A host that lacks the replica begins it only if the cluster's catalog agrees, for which it waits up to 30 seconds.
-    /// So the call is safe at every start: it fails with [`StartError::NotFounded`] on a host without a cluster, and with
-    /// [`StartError::SeatTaken`] on a host that has lost its data directory. Keep such a host running, so that it can be
-    /// repaired. A stored replica restarts without the catalog, and so does [`ReplicaStart::Join`].
+    /// A host that lacks the replica creates it only if the cluster's catalog agrees. The call waits up to 30 seconds
+    /// for the catalog. The call is therefore safe at every start: it fails with [`StartError::NotFounded`] on a host
+    /// without a cluster, and with [`StartError::SeatTaken`] on a host that has lost its data directory. Keep such a
+    /// host running, so that it can be repaired. Restarting a stored replica does not need the catalog, and neither
+    /// does [`ReplicaStart::Join`].
     ///
     /// The call does not wait for the catalog inside a state machine, or on an empty host that is not
     /// [strict](crate::ClusterOptions::strict). The new replica then stores nothing until the catalog has agreed, and its
     /// requests wait as they do for a leader. If the catalog refuses, the replica stops, the host logs an error, and
     /// requests fail with [`RequestError::NotBegun`].
     ///
-    /// If the group's replica is stopping, this and the other calls that start replicas first wait up to 30 seconds for
-    /// it. A call from a state machine's `apply` cannot wait, and returns [`StartError::AlreadyStarted`] instead.
+    /// If the group's replica is stopping, every call that starts replicas first waits up to 30 seconds for it to stop.
+    /// A call from a state machine's `apply` cannot wait, and returns [`StartError::AlreadyStarted`] instead.
     ///
     /// # Errors
     /// Fails if `config` is invalid, the replica is already running, or the arguments do not match its stored state.
@@ -428,9 +432,10 @@ impl NodeHost {
     /// others start. If that replica is the only replica in the call, or its group is new, the call fails with
     /// [`StartError::Machine`].
     ///
-    /// So if the catalog refuses one new group, no replica starts. After [`StartError::SeatTaken`], keep the host running,
-    /// and repeat the call with only the groups for which [`has_replica`](Self::has_replica) holds. Start each of the others
-    /// with [`start_replica`](Self::start_replica), which begins a group that is new and refuses a group that needs a repair.
+    /// If the catalog refuses one new group, no replica starts. After [`StartError::SeatTaken`], keep the host running,
+    /// and repeat the call with only the groups for which [`has_replica`](Self::has_replica) is true. Then start each
+    /// remaining group with [`start_replica`](Self::start_replica), which creates a new group and refuses a group that
+    /// needs a repair.
     ///
     /// # Errors
     /// Returns the error of the first replica that cannot be started.
@@ -438,7 +443,8 @@ impl NodeHost {
         &self,
         replicas: impl IntoIterator<Item = ReplicaSpec<S>>,
     ) -> Result<Vec<Group<S>>, StartError> {
-        // One at a time, since each has its own copy of the members until those are interned.
+        // Replicas are consumed one at a time, because each has its own copy of the members until the members are
+        // interned.
         let mut await_stop = self.stop_waiter();
         self.start_now(replicas.into_iter().inspect(|(_, config, _)| await_stop(config.group)))
     }
@@ -553,9 +559,10 @@ impl NodeHost {
     /// cannot be used on this host again, but the group can return under a new replica ID. If a
     /// [`Factory`](crate::Factory) manages the replica, its state machine's storage is deleted too.
     ///
-    /// A replica learns of its removal shortly after [`Replica::remove`] resolves. So if it is still running and knows
-    /// a leader, this call blocks for a read round trip (at most 5 seconds) to check its membership and, if it was
-    /// removed, for up to 30 seconds until it stops. A call from a state machine's `apply` does not wait.
+    /// A replica learns of its removal shortly after [`Replica::remove`] resolves. So if the replica is still running
+    /// and knows a leader, this call first checks the membership, which blocks for a read round trip of at most 5
+    /// seconds. If the replica was removed, the call then blocks for up to 30 seconds until the replica stops. A call
+    /// from a state machine's `apply` does not wait.
     ///
     /// # Errors
     /// Returns [`RequestError::StillRunning`] if the replica is neither stopping nor removed, or [`RequestError::GroupNotFound`]
@@ -673,17 +680,19 @@ impl NodeHost {
     /// Shuts the host down, blocking until it has stopped.
     ///
     /// New requests are rejected. Leaders move to replicas that can take over at once, for at most
-    /// [`close_drain_ms`](crate::LeadershipOptions::close_drain_ms). In-flight requests have until `deadline` to complete and then fail. A
-    /// client's request that still needs a search, a session or a retry fails at once. The host
-    /// then seals its log and joins its threads. Only the first call does this. Other calls wait for it until their own
-    /// `deadline`, except in a state machine, a factory or a listener.
+    /// [`close_drain_ms`](crate::LeadershipOptions::close_drain_ms). In-flight requests have until `deadline` to
+    /// complete, and then fail. A client's request fails at once if it still has to find its group, register a session
+    /// or retry. The host then seals its log and joins its threads.
+    ///
+    /// Only the first call shuts the host down. Later calls wait for the first call until their own `deadline`. A later
+    /// call from a state machine, a factory or a listener does not wait.
     ///
     /// After a clean shutdown, the data directory and listen address can be reused immediately, and the state machines
     /// and [factories](crate::Factory) have been dropped, whichever handles remain.
     ///
-    /// It does not wait for a successor that is down or draining, and gives up on a successor that lags after about 70
-    /// ms. With more than about 3,000 leaders per step worker, call `drain` first or raise `close_drain_ms`. Replies to
-    /// other hosts get a second to arrive, and a write that needs longer fails with `may_have_applied`.
+    /// The host does not wait for a successor that is down or draining, and waits only about 70 ms for a successor that
+    /// lags. With more than about 3,000 leaders per step worker, call `drain` first or raise `close_drain_ms`. Replies
+    /// to other hosts get a second to arrive, and a write that needs longer fails with `may_have_applied`.
     ///
     /// # Errors
     /// Fails if the log cannot be sealed, or if a host thread or a concurrent call does not finish in time. The host is
@@ -698,7 +707,7 @@ impl NodeHost {
     /// The connections close first, so no leader moves and no peer is notified. In-flight requests fail. The threads are
     /// then joined as in [`close`](Self::close), and the data directory can be reopened.
     ///
-    /// It still seals the log, so it does not imitate a power loss.
+    /// The host still seals its log, so an abort does not imitate a power loss.
     ///
     /// # Errors
     /// See [`close`](Self::close).

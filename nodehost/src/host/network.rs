@@ -27,13 +27,14 @@ impl NodeHostBuilder {
         self
     }
 
-    /// Takes the addresses of peers from `registry`. Static peers win over it, and it wins over gossip.
+    /// Takes the addresses of peers from `registry`. Static peers override the registry, and the registry overrides
+    /// gossip.
     ///
-    /// Hosts that no source knows are refused. The registry is trusted like a static address: if it points a host ID at
-    /// a process with an empty data directory, that host's replicas are fenced.
+    /// A host is refused if no source has an address for it. The registry is trusted like a static address: if the
+    /// registry points a host ID at a process with an empty data directory, that host's replicas are fenced.
     ///
-    /// Call the watcher when a host moves or is removed, without holding the lock of the addresses. Otherwise a change
-    /// applies only to new connections.
+    /// The registry should call its watcher when a host moves or is removed. Otherwise the change applies only to new
+    /// connections. Do not hold the lock that guards the addresses during that call.
     ///
     /// # Examples
     ///

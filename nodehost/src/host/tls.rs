@@ -174,8 +174,8 @@ impl Tls {
 }
 
 impl TlsOptions {
-    /// Reads the files and validates them for a host, as opening that host would. Returns when the certificate, or a CA
-    /// certificate that it depends on, expires.
+    /// Reads the files and validates them for a host, as opening that host would. Returns the earliest expiry time of
+    /// the certificate and the CA certificates that it depends on.
     ///
     /// # Errors
     /// Fails if a file is unreadable or malformed, the key does not belong to the certificate, or the certificate is
@@ -231,8 +231,8 @@ impl NodeHost {
         self.inner.tls.replace(&mut state, Some(options), self.inner.transport.tcp())
     }
 
-    /// Returns why the host cannot load the TLS files that are on disk now, and keeps using the previously loaded
-    /// files.
+    /// Returns why the host cannot load the TLS files that are on disk now. Meanwhile the host keeps using the files
+    /// that it loaded before.
     pub fn tls_reload_error(&self) -> Option<String> {
         self.inner.tls.state.lock().reload_error.clone()
     }

@@ -4,7 +4,8 @@ use super::NodeHost;
 use crate::{ClusterError, InitOptions, RequestError, UpgradeError};
 use longboat_transport::Finalizer;
 
-/// The feature level of this build. Formats of a level are stored only once the cluster has finalized it.
+/// The feature level of this build. A host stores the formats of a level only after the cluster has finalized that
+/// level.
 pub const FEATURE_LEVEL: u32 = longboat_transport::FEATURE_LEVEL;
 
 /// The version and the feature level of this build, as `--version` prints them.
@@ -19,8 +20,9 @@ impl NodeHost {
     /// Repeating the call is harmless. A cluster whose data directories were all created by this build finalizes by
     /// itself.
     ///
-    /// A cluster that has replicas but no catalog also gets its catalog, as from [`Cluster::init`](crate::Cluster::init).
-    /// That blocks for up to a minute. The hosts that a recovery has declared lost are not waited for.
+    /// If the cluster has replicas but no catalog, the call also creates the catalog, as
+    /// [`Cluster::init`](crate::Cluster::init) does. Creating the catalog blocks for up to a minute. The call does not
+    /// wait for hosts that a recovery has declared lost.
     ///
     /// # Errors
     /// Fails if a peer, or the host of a member of a running group, is not connected or runs an older build. Also fails
@@ -41,7 +43,7 @@ impl NodeHost {
         }
     }
 
-    /// Returns the feature level below which this host refuses other builds. It never falls.
+    /// Returns the feature level below which this host refuses other builds. The level never decreases.
     pub fn finalized_level(&self) -> u32 {
         self.inner.transport.finalized_level()
     }

@@ -22,11 +22,11 @@ const WRITES_MAX: usize = 1 << 20;
 pub struct DiskReport {
     /// The number of synced 4 KiB writes that were timed.
     pub syncs: u64,
-    /// Their median latency.
+    /// The median latency of the synced writes.
     pub sync_p50: Duration,
-    /// Their 99th percentile.
+    /// The 99th percentile of the latency of the synced writes.
     pub sync_p99: Duration,
-    /// The slowest.
+    /// The latency of the slowest synced write.
     pub sync_max: Duration,
     /// The throughput of synced 4 MiB writes.
     pub bytes_per_s: u64,
@@ -36,7 +36,7 @@ pub struct DiskReport {
 
 /// Measures the sync latency and throughput of the disk that holds `dir`, each for half of `duration`. Blocks.
 ///
-/// It uses a 64 MiB scratch file, which is unlinked before it grows. A host on the same disk is slowed meanwhile.
+/// The check uses a 64 MiB scratch file, which is unlinked before it grows. The check slows any host on the same disk.
 ///
 /// # Errors
 /// Fails if `dir` does not exist, is not writable or has less than 256 MiB free, or if a write fails.

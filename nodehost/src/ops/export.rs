@@ -63,8 +63,9 @@ pub struct Exported {
     pub index: Index,
     /// The last index in the replica's log. The export lacks the entries after `index`, which may be acknowledged writes.
     pub last_index: Index,
-    /// The splits among those entries. The export still has these children's parts, so do not restore it beside them.
-    /// To export both halves, start the host and export each with [`allow_stale`](crate::SnapshotOptions::allow_stale()).
+    /// The splits among the entries after `index`. The export still contains the data of these children, so do not
+    /// restore it alongside them. To export both halves of a split, start the host and export each group with
+    /// [`allow_stale`](crate::SnapshotOptions::allow_stale()).
     pub later_splits: Vec<SplitChild>,
 }
 

@@ -7,10 +7,11 @@ use std::io::{self, Cursor, Read};
 use std::path::Path;
 use std::sync::Arc;
 
-/// Reads the bytes that a state machine's `save` has written to an export, and then the files that it has attached.
+/// Reads the bytes that a state machine's `save` wrote to an export, and then the files that the state machine
+/// attached.
 ///
-/// The export may be one of a backup. The reader blocks, and holds one block in memory. It decompresses and verifies each
-/// block before it returns any of its bytes.
+/// The export may be part of a backup. Reads are blocking, and the reader holds one block in memory. The reader
+/// decompresses and verifies each block before it returns any bytes of that block.
 ///
 /// # Examples
 /// ```no_run

@@ -30,9 +30,9 @@ pub struct SnapshotInfo {
     pub sessions: usize,
     /// The ID and size in bytes of each file that the state machine attached.
     pub files: Vec<(u64, u64)>,
-    /// The group that this one split off.
+    /// The group from which this group split off.
     pub parent: Option<SplitParent>,
-    /// The groups that had split off this one, and whose parts the snapshot lacks.
+    /// The groups that had split off this group. The snapshot lacks their data.
     pub children: Vec<SplitChild>,
 }
 

@@ -25,8 +25,8 @@ const READ_BYTES: usize = 1 << 20;
 
 /// A stopped host's data directory, open for reading. All methods block.
 ///
-/// It shows the state that the host would recover, and never changes or repairs a file. The host cannot start until the
-/// reader is dropped. Several readers can share a directory.
+/// The reader shows the state that the host would recover, and never changes or repairs a file. The host cannot start
+/// until the reader is dropped. Several readers can share a directory.
 pub struct StoreReader {
     log: ReadOnlyLog,
     snapshots: SnapshotStore,
@@ -198,17 +198,22 @@ impl StoreReader {
         Ok(lineage.map_err(|error| StoreReaderError::Store(OpenError::Io(error)))?.children().to_vec())
     }
 
-    /// The kind of state machine that wrote the replica's latest snapshot, if that has a readable file.
+    /// Returns the kind of state machine that wrote the replica's latest snapshot, if the snapshot has a readable file.
     pub fn snapshot_kind(&self, group: GroupId) -> Option<MachineKind> {
         let state = self.state(group).ok()?;
         let file = self.snapshots.open(group, state.bootstrap.replica, state.snapshot.as_ref()?.meta.pos.index);
         Some(file.ok()?.header().kind)
     }
 
-    /// Whether the replica may depend on storage that its state machine keeps by itself.
+    /// Returns whether the replica may depend on storage that its state machine keeps by itself.
     ///
-    /// It does not if it is absent or removed, if its snapshot is that of a witness or of a state machine in memory, or if an
-    /// import or a restore is yet to replace that storage. In doubt, as after a read error, it does.
+    /// The result is `false` in these cases:
+    ///
+    /// - The replica is absent or removed.
+    /// - The replica's snapshot comes from a witness or an in-memory state machine.
+    /// - An import or a restore has yet to replace the storage.
+    ///
+    /// When in doubt, as after a read error, the result is `true`.
     pub fn needs_own_storage(&self, group: GroupId) -> bool {
         let Some(state) = self.state(group).ok().filter(|state| !state.removed) else { return false };
         let Some(snapshot) = &state.snapshot else { return true };
@@ -218,11 +223,13 @@ impl StoreReader {
         !(snapshot.meta.membership.is_witness(replica) || is_in_memory || is_replaced)
     }
 
-    /// The indexes that [`DiskMachine::open`](crate::DiskMachine::open) can return if the replica's storage is intact: from
-    /// the last command that its snapshot cannot restore to the end of its log.
+    /// Returns the indexes that [`DiskMachine::open`](crate::DiskMachine::open) can return if the replica's storage is
+    /// intact. The range starts at the last command that the replica's snapshot cannot restore, and ends at the end of
+    /// the replica's log.
     ///
-    /// Returns `None` if the replica is quarantined, does not [need its storage](Self::needs_own_storage), or awaits a snapshot
-    /// that replaces it. A split in place creates a child's storage before the child has a log.
+    /// Returns `None` if the replica is quarantined, does not [need its storage](Self::needs_own_storage), or awaits a
+    /// snapshot that replaces the storage. Note that a split in place creates a child's storage before the child has a
+    /// log.
     pub fn storage_bounds(&self, group: GroupId) -> Option<RangeInclusive<Index>> {
         let state = self.state(group).ok().filter(|state| state.quarantined.is_none())?;
         let replica = state.bootstrap.replica;

@@ -155,10 +155,11 @@ impl<S: Machine> ClusterBuilder<S> {
         self.start_with(Replicas::Started(Box::new(machine)))
     }
 
-    /// Starts the hosts without any group. At each start of a host, `configure` adds factories or extensions to it. The host's
-    /// groups share the [`Storage`].
+    /// Starts the hosts without any group. At each start of a host, `configure` adds factories or extensions to the
+    /// host. The host's groups share the [`Storage`].
     ///
-    /// Create, split and move groups through [`Cluster::host`]. The other calls work for those whose state machine is `S`.
+    /// Create, split and move groups through [`Cluster::host`]. The other methods work for the groups whose state
+    /// machine is `S`.
     ///
     /// # Errors
     /// Fails if a setting is out of range, or a host cannot start.
@@ -306,8 +307,8 @@ impl<S: Machine> Cluster<S> {
 
     /// Stops a host without warning its peers or completing its requests.
     ///
-    /// Its state machines' [simulated file systems](Storage::file_system) lose power. Real files, including the log,
-    /// keep all that was written.
+    /// The [simulated file systems](Storage::file_system) of the host's state machines lose power. Real files,
+    /// including the log, keep all that was written.
     ///
     /// # Errors
     /// Fails if the host is unknown or down, or its threads do not stop.

@@ -81,8 +81,8 @@ where
 {
     /// Creates a simulation from functions that create an empty state machine, a command and a query.
     ///
-    /// The generators must depend only on their argument. Draw keys from a small range, so that commands and queries
-    /// meet. An encoded command may have at most 256 KiB.
+    /// The generators must depend only on their argument. Draw keys from a small range, so that queries read the keys
+    /// that commands write. An encoded command may have at most 256 KiB.
     pub fn new(
         machine: impl Fn(&Storage) -> S + 'static,
         command: impl Fn(&mut Random) -> S::Command + 'static,
@@ -261,7 +261,8 @@ pub enum FailureKind {
     Error,
     /// The group made no progress for a minute of simulated time.
     Stalled,
-    /// No command of any seed changed `state_hash` or, without one, any output or answer.
+    /// No command of any seed changed `state_hash`. If the state machine has no hash, no command changed any output or
+    /// answer.
     NothingApplied,
 }
 

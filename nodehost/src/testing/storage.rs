@@ -41,12 +41,13 @@ impl Storage {
         self.host
     }
 
-    /// Returns the replica's group. A storage that the groups of a host share names the first.
+    /// Returns the replica's group. If the groups of a host share the storage, returns the first group.
     pub fn group(&self) -> GroupId {
         self.group
     }
 
-    /// Returns the replica's simulated file system. From the next crash on, all its calls fail, as do those of its files.
+    /// Returns the replica's simulated file system. After the next crash, all calls on this file system and its files
+    /// fail.
     pub fn file_system(&self) -> Arc<dyn FileSystem> {
         Arc::new(SimulatedFileSystem(self.disk.process()))
     }

@@ -176,7 +176,7 @@ fn a_wrong_or_unserved_type_is_reported_and_nothing_is_applied() {
 fn bad_requests_fail_alone_and_the_group_continues() {
     let cluster = unserved(Bag::default, |config| config);
     let client = cluster.host(1).client::<Bag>("bag").unwrap();
-    // The same name for a type with other commands.
+    // This client uses the same name for a type with other commands.
     let skewed = cluster.host(OUTSIDE).client::<Texts>("bag").unwrap();
     assert_eq!(failure(skewed.propose(GROUP, &"short".into(), TIMEOUT)), (ClientErrorKind::Codec, false));
     assert_eq!(failure(skewed.read(GROUP, &(), TIMEOUT)), (ClientErrorKind::Codec, false));

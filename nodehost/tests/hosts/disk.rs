@@ -106,7 +106,7 @@ fn a_replica_whose_storage_was_lost_gets_a_full_snapshot() {
     assert_eq!(disks.read(3, 1), (0..200).collect::<Vec<_>>());
     disks.put_all(3, 1, 200..210);
     assert_eq!(disks.read(3, 1), (0..210).collect::<Vec<_>>());
-    // It goes on from what it was sent.
+    // After a restart, host 3 continues from the snapshot that it was sent.
     disks.close(3);
     disks.open(3);
     assert_eq!(disks.read(3, 1), (0..210).collect::<Vec<_>>());

@@ -134,7 +134,7 @@ fn a_group_splits_off_another_by_its_snapshot() {
     (1..=3).for_each(|i| assert_eq!(cluster.read(i, 9), expected));
     cluster.put(2, 9, 77);
     assert!(cluster.read(3, 1).ends_with(&[99]), "the old group is its own");
-    // It goes on after a restart, started the same way.
+    // The new group continues after a restart with the same start arguments.
     cluster.reopen_all();
     (1..=3).for_each(|i| drop(start(&cluster, i).expect("continues")));
     expected.push(77);

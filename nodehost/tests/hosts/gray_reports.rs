@@ -134,7 +134,7 @@ fn replication_to_a_follower_resumes_after_its_disk_stalled() {
     gray.disk(3).hang();
     (0..50).for_each(|_| write(&gray.group(1, 1), 1));
     gray.disk(3).recover();
-    // Its acknowledgement is now needed.
+    // The quorum now needs the acknowledgement of host 3.
     gray.keep_links(&[(1, 3)]);
     write(&gray.group(1, 1), 1);
     assert!(read(&gray.group(3, 1)) > 50);

@@ -11,7 +11,7 @@ use testkit::{Hosts, TIMEOUT, group_config, temp_dir, wait_for};
 /// The entries between periodic snapshots.
 const PERIOD: u64 = 10;
 
-/// It stores nothing, and leaves its syncs to the test.
+/// A state machine that stores nothing, and leaves its syncs to the test.
 struct Later(Sender<SyncRequest>);
 
 impl DiskMachine for Later {

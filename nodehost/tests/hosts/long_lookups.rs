@@ -46,7 +46,7 @@ impl StateMachine for Gated {
     }
 }
 
-/// The same with concurrent lookups. A query says whether it waits.
+/// A `Gated` state machine with concurrent lookups. Each query says whether its lookup waits.
 struct Shared(Gated);
 
 impl ConcurrentMachine for Shared {

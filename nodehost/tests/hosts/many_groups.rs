@@ -15,7 +15,7 @@ impl<M: TestMachine<Query = (), Answer = u64>> Summing for M {}
 pub(crate) struct ManyGroups<M> {
     pub(crate) hosts: Hosts,
     pub(crate) host: NodeHost,
-    /// By group. Those beyond the last group are for groups that a test starts.
+    /// The probe of each group. The probes beyond the last group are for groups that a test starts.
     probes: Vec<Probe>,
     kind: std::marker::PhantomData<fn() -> M>,
 }

@@ -65,7 +65,7 @@ fn a_member_lives_from_its_addition_to_the_deletion_of_its_data() {
 
     let gone = changed(cluster.group(1, 1).remove(ReplicaId(4), TIMEOUT));
     assert!(gone.membership.removed.contains(&ReplicaId(4)));
-    // It is told, stops, and says so.
+    // The removed replica is notified, stops, and reports its removal.
     until("the removed replica to stop", || cluster.host(new).group::<List>(GroupId(1)).err());
     wait_for("an error that says why", || matches!(joined.propose(1, TIMEOUT), Err(RequestError::Removed)));
     assert!(cluster.host(new).stopped_groups().contains(&GroupId(1)));
@@ -75,7 +75,7 @@ fn a_member_lives_from_its_addition_to_the_deletion_of_its_data() {
     let again = cluster.host(new).remove_data(GroupId(1)).map(drop);
     assert_eq!(again, Err(RequestError::GroupNotFound(GroupId(1))));
 
-    // Its id is refused for ever: by the group, and here, over a restart of the host.
+    // The group refuses the removed replica's ID for ever. So does the replica's host, even after a restart.
     assert_eq!(refused(follower.add_voter(ReplicaId(4), HostId(4), TIMEOUT)), ChangeError::Removed(ReplicaId(4)));
     for _ in 0..2 {
         let error = cluster.join(new, 1, 4).map(drop).expect_err("removed");

@@ -97,7 +97,7 @@ fn only_the_third_stops(odd: &[u64], members: &InitialMembers) {
     connect([&one, &two, &three]);
     write(&a, 9);
     three.expect_rejected(&c);
-    // It stops as soon as the remaining voters are no quorum.
+    // The third replica stops as soon as the voters that may share its origin are too few for a quorum.
     let needed = c.membership().voters.len().div_ceil(2);
     assert_eq!(three.count(|event| matches!(event, ReplicaEvent::OriginMismatch { .. })), needed);
     for (node, group) in [(&one, &a), (&two, &b)] {

@@ -12,7 +12,7 @@ fn register(cluster: &Groups, i: u64) -> ClientSession {
     })
 }
 
-/// One attempt after the other at host `i`, until one is answered.
+/// Repeats the proposal at host `i` until an attempt is answered.
 fn send(cluster: &Groups, i: u64, session: &ClientSession, series: Series, value: u64) -> u64 {
     until("an answer", || {
         cluster.group(i, 1).propose_in(session, series, value, Duration::from_secs(2)).ok()?.wait().ok()

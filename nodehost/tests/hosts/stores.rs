@@ -29,10 +29,10 @@ fn a_host_whose_directory_is_an_older_copy_serves_no_more() {
     copy_dir(older.path(), cluster.dir(2));
     cluster.hosts.open(2);
     let started = cluster.start_replica(2, 1).map(drop);
-    // It marks the directory: the first byte after what every such file begins with.
+    // Host 2 marks its directory as an older copy. The mark is the first byte after the file's header.
     let file = cluster.dir(2).join("openings");
     wait_for("host 2 to find out", || std::fs::read(&file).is_ok_and(|bytes| bytes[12] == 1));
-    // It may find out before the replica starts.
+    // Host 2 may find out before the replica starts.
     let cause = match started {
         Ok(()) => crate::status::await_problem(cluster.host(2), GroupId(1), Problem::HostFailed).cause,
         Err(error) => error.to_string(),
@@ -85,7 +85,7 @@ fn wiped_host_cannot_vote_and_returns_under_new_replica_ids() {
     cluster.wipe(2);
     cluster.open(1);
     cluster.open(2);
-    // It would vote for anybody, and acknowledge anything. Nobody listens.
+    // The wiped replica would vote for any candidate and acknowledge any entry, so its peers drop its messages.
     wait_for("word of the wiped host", || cluster.host(1).info().dropped_fenced > 0);
     let error = cluster.group(1, 1).propose(99, Duration::from_secs(1)).unwrap().wait().expect_err("no quorum");
     assert!(matches!(error, RequestError::Timeout { .. } | RequestError::Dropped), "{error}");
@@ -102,12 +102,12 @@ fn wiped_host_cannot_vote_and_returns_under_new_replica_ids() {
     done.expect("taken").wait().expect("replaced");
     let there = testkit::read(&joined);
     assert_eq!(there[..40], (0..40).collect::<Vec<_>>());
-    // It counts: with host 3 down again, writes need it.
+    // The new replica counts towards the quorum: with host 3 down again, writes need it.
     cluster.close(3);
     assert!(cluster.put(1, 1, 100) > 40);
 }
 
-/// Nobody tells it that a store was replaced: it never saw the one that was lost.
+/// The requesting host never saw the lost store, so nothing tells it that the store was replaced.
 #[test]
 fn replacement_can_be_requested_at_a_host_that_never_met_the_lost_store() {
     let mut cluster = Groups::start(1, 0);

@@ -26,12 +26,13 @@ fn writes_go_on_when_one_of_two_voters_dies() {
     let leader = until("a leader", || witness.leader()).replica.0;
     cluster.abort(3 - leader);
     assert_eq!(cluster.put(leader, GROUP.0, 20), 21);
-    // The same with the leader down: the witness votes for the other full member, which has every entry.
+    // Now the leader goes down. The witness votes for the other full member, which has every entry.
     let (mut cluster, witness) = with_witness(0);
     (0..20).for_each(|v| assert!(cluster.put(v % 2 + 1, GROUP.0, v) > 0));
     let leader = until("a leader", || witness.leader()).replica.0;
     let other = 3 - leader;
-    // Before its leader dies the other one may lag: what the quorum had with the witness's help it must have itself.
+    // The other full member may lag. Before the leader dies, that member must have every entry that was committed with
+    // the witness's help.
     let applied = cluster.host(leader).replica(GROUP).unwrap().info().applied;
     cluster.host(other).replica(GROUP).unwrap().wait_applied(applied, TIMEOUT).unwrap().wait().expect("applied");
     cluster.abort(leader);

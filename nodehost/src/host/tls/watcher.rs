@@ -1,9 +1,10 @@
 //! Loads a host's TLS files when they change.
 //!
-//! It compares contents, so it depends neither on timestamps nor on how a file or a link to it is replaced.
+//! The watcher compares contents, so it depends neither on timestamps nor on how a file or a link is replaced.
 //!
 //! Invariants:
-//! - Files are loaded only if two consecutive polls found the same, because a half-written list of CAs can be valid.
+//! - Files are loaded only if two consecutive polls read the same contents, because a half-written list of CAs can be
+//!   valid.
 //! - Files that are invalid together, such as a new certificate beside the old key, change nothing.
 //! - No lock is held while files are read, and nothing waits for the thread, so a hung volume blocks nothing else.
 

@@ -151,7 +151,7 @@ impl Handshakes {
         if sockets.len() > HANDSHAKES_MAX
             && let Some(oldest) = sockets.pop_front().and_then(|oldest| oldest.upgrade())
         {
-            // It fails if the caller has closed the connection first.
+            // The shutdown fails if the caller has closed the connection first.
             let _ = oldest.shutdown(Shutdown::Both);
         }
     }

@@ -77,7 +77,7 @@ pub(crate) struct Reply {
     permit: Permit,
 }
 
-/// One of the allowed connections.
+/// A permit for one connection, which counts towards the connection limit.
 struct Permit(Arc<Shared>);
 
 impl Endpoint {

@@ -18,13 +18,13 @@ pub struct Activity {
     /// Whether [`record_requests`](crate::MetricsOptions::record_requests) is set. If not, all fields below except
     /// `elections` stay zero.
     pub recording: bool,
-    /// The proposals that were submitted to this host and applied, from submission to result.
+    /// The latencies of the proposals that were submitted to this host and applied, from submission to result.
     pub proposals: Latencies,
-    /// The linearizable reads that this host answered, from submission to answer.
+    /// The latencies of the linearizable reads that this host answered, from submission to answer.
     pub reads: Latencies,
-    /// The writes and syncs of the log.
+    /// The latencies of the log's writes and syncs.
     pub fsyncs: Latencies,
-    /// The state machine calls that applied entries.
+    /// The durations of the state machine calls that applied entries.
     pub applies: Latencies,
     /// The entries that were applied, on whichever host they were proposed.
     pub applied_entries: u64,

@@ -29,7 +29,7 @@ const BATCH_QUERIES: usize = 4;
 const EVENTS_MAX: usize = 12;
 /// The chance that a host crashes during a batch, in thousandths.
 const APPLY_CRASH_PERMILLE: u32 = 15;
-/// The same for `open`, `sync` and `recover`, which are much rarer.
+/// The chance of a crash during `open`, `sync` or `recover`, in thousandths. These calls are much rarer than batches.
 const OTHER_CRASH_PERMILLE: u32 = 100;
 
 /// What one seed has done and found.

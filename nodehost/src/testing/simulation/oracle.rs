@@ -129,7 +129,7 @@ impl<S: Checkable> Oracle<S> {
     ) -> Result<Self, MachineError> {
         let (index, is_on_disk) = (split.index(), self.reference.kind() == MachineKind::OnDisk);
         if is_on_disk && self.reference.split_in_place(split)? == SplitMethod::InPlace {
-            // Its storage was opened before it had a state.
+            // The child's storage was opened before the split gave it a state, so it must be opened again.
             child.reference = Box::new(WitnessMachine);
             child.reference = rebuild()?;
             let stored = child.reference.open(&StopSignal::default())?;

@@ -288,7 +288,7 @@ impl<'a, S: Checkable> World<'a, S> {
         Some((host, host.replica(group).filter(|replica| replica.leader().is_some())?))
     }
 
-    /// Its outcome is checked where it is applied.
+    /// Proposes a split, whose outcome is checked when a replica applies it.
     fn propose_split(&mut self) {
         let is_due = self.references.lock().applied().len() < GROUPS_MAX;
         let Some(argument) = self.simulation.split.as_ref().filter(|_| is_due) else { return };

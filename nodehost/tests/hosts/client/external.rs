@@ -134,7 +134,7 @@ fn closing_waits_for_requests_and_ends_the_sessions_and_the_connections() {
     for _ in 0..16 {
         let connection = hosts.external(1);
         let client = bag(&connection);
-        // It has yet to find the group, and to register a session.
+        // The client has yet to find the group, and to register a session.
         let submitted = client.propose(GROUP, &7, TIMEOUT);
         connection.close(TIMEOUT);
         submitted.wait().unwrap();
@@ -246,7 +246,7 @@ fn commands_that_are_resumed_after_an_outage_apply_once() {
     let pending = Vec::from_iter((2..34).map(|value| (value, client.propose(GROUP, &value, BRIEF))));
     let errors = Vec::from_iter(pending.into_iter().map(|(value, pending)| (value, pending.wait().unwrap_err())));
     (1..=3).for_each(|id| hosts.probe(id).release());
-    // These would let a shared session forget the outputs.
+    // In a shared session, these later proposals would let the group forget the earlier outputs.
     (0..100).for_each(|_| _ = client.propose(GROUP, &1, TIMEOUT).wait().unwrap());
     for (value, error) in errors {
         assert_eq!(client.resume(&error, TIMEOUT).is_some(), error.may_have_applied);

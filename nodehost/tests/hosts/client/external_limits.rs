@@ -122,7 +122,7 @@ fn clients_that_hold_too_much_memory_are_closed_and_others_are_served() {
 static ANSWERS: AtomicUsize = AtomicUsize::new(0);
 static ANSWERS_MAX: AtomicUsize = AtomicUsize::new(0);
 
-/// It takes longer to encode than to look up, and has 1 MiB then.
+/// An answer that encodes to 1 MiB, and takes longer to encode than to look up.
 struct Large;
 
 impl Codec for Large {
@@ -150,7 +150,7 @@ impl StateMachine for LargeAnswers {
     }
 
     fn lookup(&self, (): ()) -> Result<Large, MachineError> {
-        // It fills a time slice.
+        // The lookup fills a time slice.
         std::thread::sleep(Duration::from_millis(3));
         ANSWERS_MAX.fetch_max(ANSWERS.fetch_add(1, Relaxed) + 1, Relaxed);
         Ok(Large)

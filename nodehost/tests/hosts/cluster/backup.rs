@@ -123,7 +123,7 @@ fn every_key_is_in_one_export_although_groups_split_and_move_under_load() {
     }
 }
 
-/// Its snapshot takes more chunks than are fetched at once.
+/// A state machine whose snapshot has more chunks than are fetched at once.
 struct Large;
 
 impl StateMachine for Large {

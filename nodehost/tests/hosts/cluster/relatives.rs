@@ -111,7 +111,8 @@ fn a_displaced_child_is_not_recovered_while_the_parent_that_has_its_keys_is_gone
     assert_not_recovered(&hosts, CHILD, "group 1 may own them too");
 }
 
-/// These hosts finish a recorded split while they are cut off from the catalog, and then start on empty directories.
+/// The hosts in `on` finish a recorded split while they are cut off from the catalog, and then start on empty
+/// directories.
 fn split_unreported(hosts: &mut Hosts, on: &[u64]) -> Vec<TempDir> {
     on.iter().for_each(|id| hosts.probe(*id).hold(Call::SaveSplit));
     wait_for("the split to begin", || {

@@ -137,7 +137,7 @@ fn a_failed_replica_with_the_only_copy_of_a_write_is_kept() {
     hosts.open_with(1, failing_for([GROUP, later]));
     hosts.open(2);
     repair(&hosts);
-    // Both replicas are due at once, and the later group can spare its own.
+    // Both failed replicas are due for repair at once, and the later group can spare its replica.
     wait_for("the deletion", || !hosts[1].has_replica(later));
     set(&hosts, PolicyChange::default().repair_after(None));
     assert!(hosts[1].has_replica(GROUP));

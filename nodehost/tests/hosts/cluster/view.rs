@@ -249,7 +249,7 @@ fn a_new_machine_is_not_ready_until_it_may_take_over_its_host_id() {
     let old = gossiping(dirs[1].path(), 2, Some(first.local_address()));
     let is_connected = || first.hosts().iter().any(|known| known.host == HostId(2) && known.connected);
     wait_for("the old machine", is_connected);
-    // It is opened first, so that it cannot get the old one's port.
+    // The new host opens before the old host stops, so that it cannot get the old host's port.
     let new = gossiping(dirs[2].path(), 2, Some(first.local_address()));
     old.abort().unwrap();
     wait_for("the refusal", || !is_connected() && first.hosts()[1].conflict.is_some());

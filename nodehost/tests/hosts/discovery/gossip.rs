@@ -99,7 +99,7 @@ fn a_static_address_wins(mut hosts: Deployment) {
     hosts.expect(1, 2, |host| host.address.as_ref() == Some(&advertised) && !host.connected);
 }
 
-/// Such a peer's handshake lacks the advertised address.
+/// The handshake of a peer without gossip lacks the advertised address.
 fn a_peer_that_does_not_offer_gossip_receives_none(mut hosts: Deployment) {
     hosts.open(3, |host| host.options.discovery.gossip = false);
     hosts.join(1, 3);

@@ -44,7 +44,8 @@ fn create(hosts: &Hosts) {
 }
 
 impl Scene {
-    /// Both followers fall behind in turn, and get a snapshot while `occupied` keys are in its way.
+    /// Both followers fall behind in turn. Each gets a snapshot that it cannot recover while the `occupied` keys are
+    /// taken.
     fn new(occupied: Range<u8>) -> Self {
         let (hosts, stores) = start();
         create(&hosts);
@@ -149,7 +150,7 @@ fn a_demoted_replica_gets_the_log_and_supplies_the_state() {
     });
 }
 
-/// One change swaps the only voter for a new one, whose snapshot is obsolete for a while.
+/// Swaps the only voter for a new voter in one change. The new voter's snapshot is obsolete for a while.
 fn swap(leave: impl FnOnce(ConfigChange) -> ConfigChange) {
     let (hosts, stores) = (Hosts::in_memory(2, |_| {}), [0; 3].map(|_| Store::default()));
     hosts.finalized();

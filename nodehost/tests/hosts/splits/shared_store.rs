@@ -88,7 +88,7 @@ impl Store {
     }
 }
 
-/// One replica.
+/// The state machine of one replica in the shared store.
 #[derive(Clone)]
 pub(super) struct Member {
     store: Store,

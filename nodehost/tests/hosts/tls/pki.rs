@@ -46,7 +46,7 @@ impl Authority {
         Self { pem: params.self_signed(&key).unwrap().pem(), intermediates: String::new(), params, key }
     }
 
-    /// The same CA, with a certificate that expires at `at`.
+    /// Returns this CA with a certificate that expires at `at`.
     pub(super) fn until(&self, at: SystemTime) -> Self {
         let (params, key) = (expiring(self.params.clone(), at), KeyPair::from_pem(&self.key.serialize_pem()).unwrap());
         Self { pem: params.self_signed(&key).unwrap().pem(), intermediates: String::new(), params, key }
