@@ -65,7 +65,7 @@ fn run(mut job: impl Job) {
     while job.step(1 << 20) != JobState::Done {}
 }
 
-/// The same bytes, by the shortest way: written to a new file and synced.
+/// The baseline for a save: writes the same bytes straight to a new file, and syncs it.
 fn plain_write(path: &Path, pieces: u64) -> std::io::Result<()> {
     let mut file = std::fs::File::create(path)?;
     let mut buffer = vec![0xa7; PIECE];
@@ -76,7 +76,7 @@ fn plain_write(path: &Path, pieces: u64) -> std::io::Result<()> {
     file.sync_all()
 }
 
-/// The same bytes, read, summed and copied once.
+/// The baseline for a recovery: reads, checksums and copies the same bytes once.
 fn plain_read(path: &Path, pieces: u64) -> std::io::Result<u32> {
     let mut file = std::fs::File::open(path)?;
     let (mut buffer, mut copy) = (vec![0; PIECE], vec![0; PIECE]);

@@ -200,7 +200,8 @@ impl<T> Completion<T> {
             Slot::Waiting(waker) => Some(waker.take()),
             Slot::Ready(_) | Slot::Taken => None,
         });
-        // It may own a task that holds another handle to this completion.
+        // The waker is dropped outside the lock, because it may own a task that holds another handle to this
+        // completion.
         drop(waker);
     }
 }

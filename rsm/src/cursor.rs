@@ -1,7 +1,7 @@
 //! Change stream cursors, and the backlog of changes that they have not acknowledged.
 //!
-//! Both are replicated state, like the session table: only log entries change them, and snapshots include them. Every
-//! replica can therefore serve every cursor, whatever its log still holds.
+//! Cursors and the backlog are replicated state, like the session table: only log entries change them, and snapshots
+//! include them. Every replica can therefore serve every cursor, whatever its log still holds.
 //!
 //! Invariants: the backlog has exactly the commands that the state machine accepted after the oldest live cursor. A
 //! cursor whose lag exceeds its bound expires at the same index on every replica. A group without cursors has no table,

@@ -35,16 +35,16 @@ pub struct RangeDescriptor {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum RangeState {
-    /// It serves them.
+    /// The group serves its keys.
     #[default]
     Serving = 0,
-    /// It serves them, and is taking over those of its right neighbour.
+    /// The group serves its keys, and is taking over the keys of its right neighbour.
     Merging = 1,
-    /// It refuses requests while its left neighbour takes them over.
+    /// The group refuses requests while its left neighbour takes over its keys.
     Frozen = 2,
-    /// It refuses requests until it knows that no other group has them.
+    /// The group refuses requests until it knows that no other group has its keys.
     Checking = 3,
-    /// Another group has taken them over. It owns nothing, and is about to be deleted.
+    /// Another group has taken over the keys. This group owns nothing, and is about to be deleted.
     Retired = 4,
 }
 

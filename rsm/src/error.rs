@@ -131,7 +131,7 @@ pub enum SnapshotRefusal {
         /// The snapshot's index.
         index: Index,
     },
-    /// The host has too many unfinished exports. The oldest one waits for this directory.
+    /// The host has too many unfinished exports. The oldest export is waiting for this directory.
     #[error("too many exports are unfinished, and the oldest waits for {0}; repair that volume or restart the host")]
     ExportsStalled(PathBuf),
 }
@@ -241,22 +241,22 @@ pub enum RequestError {
     /// A leader transfer failed.
     #[error("leadership was not transferred: {0}")]
     TransferFailed(#[source] TransferError),
-    /// The replica was removed from its group; use another one. A pending request may have been applied.
+    /// The replica was removed from its group; use another replica. A pending request may have been applied.
     #[error("the replica was removed from its group; use another replica")]
     Removed,
     /// The group was imported from a snapshot elsewhere and continues in a later epoch without this replica; use one of
     /// its new members. A pending request may have been applied in the abandoned epoch.
     #[error("the replica was superseded by a snapshot import; use one of the group's new members")]
     Superseded,
-    /// The replica has stopped because it was created from other members or another export than its peers. Its data is
-    /// kept. A proposal that was in flight may be in its log.
+    /// The replica has stopped because its initial members or its initial export differ from those of its peers. The
+    /// replica's data is kept. A proposal that was in flight may be in the replica's log.
     #[error(
         "the replica was created from other members or another export than its peers; if the group has added it \
          and it is empty, start it with Join; otherwise remove its data and join under a new replica ID"
     )]
     OriginMismatch,
     /// The group is quarantined on this host and its replica ID is lost. The group cannot return to this host until the
-    /// data directory is deleted. The other members can replace the replica with one on another host.
+    /// data directory is deleted. The other members can replace the replica with a new replica on another host.
     #[error("group {0} is quarantined and its replica ID on this host is lost; replace the replica on another host")]
     ReplicaNotKnown(GroupId),
     /// The replica has stopped, but a stalled state machine call still holds its storage. Retry once the host's
@@ -295,12 +295,14 @@ pub enum RequestError {
     /// An earlier attempt applied the command, but its cached result cannot be decoded.
     #[error("the command was already applied, but its cached result cannot be decoded: {0}")]
     ResultUnreadable(String),
-    /// An earlier attempt applied the command to an on-disk state machine, but this replica does not have its output:
-    /// it has restarted since, or the group's cached outputs were at their limit. Do not send the command again.
+    /// An earlier attempt applied the command to an on-disk state machine, but this replica does not have the output.
+    /// Either the replica has restarted since, or the group's cached outputs were at their limit. Do not send the
+    /// command again.
     #[error("the command was already applied, but its output is no longer available")]
     OutputUnavailable,
     /// An on-disk state machine [refused](crate::DiskMachine::is_refused) an earlier attempt, and this replica does not
-    /// have the output. No attempt with this sequence number takes effect. Send the command again under a new one.
+    /// have the output. No attempt with this sequence number takes effect. Send the command again under a new sequence
+    /// number.
     #[error("the state machine refused the command, and its output is no longer available; send it as a new command")]
     CommandRefused,
     /// The requested entries are outside the range that this replica's log holds.
@@ -322,8 +324,8 @@ pub enum RequestError {
     /// The lease of a log pin expired. The pinned entries may have been compacted.
     #[error("the log pin expired; its entries may have been compacted")]
     PinExpired,
-    /// The replica could not recover from its snapshot and is waiting for an older one or the leader's; use another
-    /// replica. A proposal may have been applied.
+    /// The replica could not recover from its snapshot, and is waiting for an older snapshot or for the leader's
+    /// snapshot. Use another replica. A proposal may have been applied.
     #[error("this replica lost its state and is waiting for a snapshot; use another replica")]
     StateLost,
     /// A snapshot request failed.
@@ -342,10 +344,12 @@ pub enum RequestError {
     /// changed.
     #[error("the request needs a finalized upgrade; {}", finalization_remedy(*.waiting_for))]
     NotFinalized {
-        /// Set in a new cluster, which finalizes by itself once this host is connected.
+        /// The unreachable host that keeps a new cluster from finalizing. The cluster finalizes by itself once that
+        /// host is connected.
         waiting_for: Option<HostId>,
     },
-    /// The replica was started before the catalog could be asked, and has stopped for this reason. It has stored nothing.
+    /// The replica was started before the catalog could be asked, and has since stopped. The text gives the reason. The
+    /// replica has stored nothing.
     #[error("the replica was not begun: {0}")]
     NotBegun(String),
 }

@@ -28,11 +28,12 @@ pub const PRIOR_SPLITS_MAX: usize = 256;
 pub const MERGING_CHILDREN_MAX: usize = 64;
 /// The first bytes of a session section that starts with a lineage.
 const VERSION: [u8; 4] = 3u32.to_le_bytes();
-/// The same, if a lease setting precedes the links.
+/// Replaces `VERSION` if a lease setting precedes the links.
 const LEASE_VERSION: [u8; 4] = 4u32.to_le_bytes();
-/// The same, if the lease setting may be zero, earlier ancestors follow it, and each link ends with a nonce.
+/// Replaces `VERSION` if the lease setting may be zero, earlier ancestors follow that setting, and each link ends with
+/// a nonce.
 const NONCE_VERSION: [u8; 4] = 8u32.to_le_bytes();
-/// The same, if the prior splits follow the lease setting.
+/// Replaces `NONCE_VERSION` if the prior splits follow the lease setting.
 const PRIOR_VERSION: [u8; 4] = 9u32.to_le_bytes();
 /// The size of an encoded group ID and index, and that of a nonce.
 const LINK_BYTES: usize = 16;

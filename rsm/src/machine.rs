@@ -66,13 +66,15 @@ pub enum MachineError {
     /// A snapshot's session table is invalid, or a state machine without session support was given session data.
     #[error("session table: {0}")]
     Sessions(String),
-    /// For [`DiskMachine::recover`]: another group on this host still holds the snapshot's keys, because it has yet to
-    /// apply the split that gave them away. The recovery is repeated until it succeeds, and so is a first command for which
-    /// [`DiskMachine::apply_batch`] returns it. The text names that group.
+    /// For [`DiskMachine::recover`]: another group on this host still holds the snapshot's keys, because that group has
+    /// yet to apply the split that gave them away. The engine repeats the recovery until it succeeds.
+    /// [`DiskMachine::apply_batch`] may also return this error for a group's first command, which the engine then
+    /// repeats too. The text names the other group.
     #[error("the recovery is deferred: {0}")]
     RecoveryDeferred(String),
-    /// For [`DiskMachine::recover`]: the snapshot precedes a split whose child is on this host. The replica requests a newer
-    /// one. [`DiskMachine::apply_batch`] may return it likewise for a first command that claims keys. The text names the child.
+    /// For [`DiskMachine::recover`]: the snapshot precedes a split whose child is on this host. The replica requests a
+    /// newer snapshot. [`DiskMachine::apply_batch`] may also return this error for a first command that claims keys.
+    /// The text names the child.
     #[error("the state is obsolete: {0}")]
     StateObsolete(String),
     /// Reading or writing a snapshot failed.

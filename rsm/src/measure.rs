@@ -20,11 +20,11 @@ pub struct Measured {
 /// When a chunk of requests entered each stage. The times never decrease.
 #[derive(Clone, Copy, Debug)]
 pub struct StageTimes {
-    /// Its first request was submitted.
+    /// When the chunk's first request was submitted.
     pub submitted: Time,
-    /// Its replication, or the confirmation of its reads, began.
+    /// When the replication of the chunk, or the confirmation of its reads, began.
     pub started: Time,
-    /// It was queued for the state machine.
+    /// When the chunk was queued for the state machine.
     pub handed: Time,
 }
 

@@ -43,13 +43,13 @@ pub enum SessionAnswer {
 /// The table's decision on a session's command.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Apply it, and keep its result.
+    /// Apply the command, and keep its result.
     Apply,
-    /// It was applied: this was its result.
+    /// The command was already applied, with this result.
     Answered(Bytes),
-    /// It was applied, and its result is no longer known.
+    /// The command was already applied, and its result is no longer known.
     Unavailable,
-    /// The state machine refused it, and its result is no longer known.
+    /// The state machine refused the command, and its result is no longer known.
     Refused,
     /// The session is not known.
     Expired,
@@ -99,13 +99,13 @@ impl Kept {
 
 #[derive(Clone, Debug, Default)]
 struct Session {
-    /// The index of its last entry.
+    /// The index of the session's last entry.
     used: Index,
-    /// Its key in [`SessionTable::by_use`]: the index of that entry or of an earlier one.
+    /// The session's key in [`SessionTable::by_use`]: the index of its last entry or of an earlier entry.
     listed: Index,
     /// The client has the results through this number; they are not kept.
     responded_to: u64,
-    /// The commands after that which were applied, in ascending order.
+    /// The applied commands after `responded_to`, in ascending order.
     results: SmallVec<(u64, Kept), 1>,
 }
 
@@ -145,8 +145,8 @@ impl Session {
 #[derive(Clone, Debug, Default)]
 pub struct SessionTable {
     sessions: SessionMap,
-    /// The same sessions by some entry of theirs. An entry uses one session, so indexes differ. Only evictions bring it up to
-    /// date, so it differs between replicas.
+    /// The sessions, each under the index of one of its entries. An entry uses only one session, so the indexes are
+    /// unique. Only evictions bring this map up to date, so the map differs between replicas.
     by_use: BTreeMap<Index, SessionId>,
     result_bytes: u64,
 }

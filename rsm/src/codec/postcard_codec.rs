@@ -11,16 +11,16 @@ use std::any::type_name;
 /// The encoding is [postcard](https://docs.rs/postcard), which stores no field or variant names. To keep old log entries
 /// readable, change the type only by appending enum variants.
 ///
-/// It does not support `#[serde(tag = "...")]`, `skip_serializing_if` or dynamic values such as `serde_json::Value`.
-/// Nor does it limit nesting, so bound the depth of recursive types yourself.
+/// The encoding does not support `#[serde(tag = "...")]`, `skip_serializing_if` or dynamic values such as
+/// `serde_json::Value`. The encoding does not limit nesting either, so bound the depth of recursive types yourself.
 ///
 /// An output that a session caches must encode to the same bytes on every replica, so use `BTreeMap` in it, not
 /// `HashMap`. An output that cannot be read back stops the replica.
 ///
 /// # Panics
-/// Encoding panics if the value cannot be serialized and read back, as with `#[serde(untagged)]`, `#[serde(flatten)]` or
-/// a skipped field. The proposer panics and nothing is proposed; in the log, the command would stop every replica. Use
-/// [`validate`](Self::validate) to get an error instead.
+/// Encoding panics if the value cannot be serialized and read back, as with `#[serde(untagged)]`, `#[serde(flatten)]`
+/// or a skipped field. The proposer panics and nothing is proposed, because such a command in the log would stop every
+/// replica. Use [`validate`](Self::validate) to get an error instead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Postcard<T>(pub T);
 

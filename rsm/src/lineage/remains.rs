@@ -76,7 +76,7 @@ impl Remains {
         self.children.extend(other.children);
         self.children.sort_unstable();
         self.children.dedup();
-        // One replica's splits begin with those of any that lags behind it.
+        // The splits of a lagging replica are a prefix of the splits of any replica that is ahead.
         if other.nonces.len() > self.nonces.len() {
             self.nonces = other.nonces;
         }
@@ -88,10 +88,10 @@ impl Remains {
     }
 }
 
-/// The stores on which the members of a deleted group were placed. They tell it from a group that was created alike on
-/// other data directories, and so has the same history.
+/// The stores on which the members of a deleted group were placed. The stores distinguish the group from a group that
+/// was created in the same way on other data directories, and so has the same history.
 ///
-/// Its encoding may follow that of [`Remains`]. Each ignores the fields of the other.
+/// The encoding of this message may follow the encoding of [`Remains`]. Each message ignores the fields of the other.
 #[derive(Clone, PartialEq, Message)]
 pub struct MemberStores {
     #[prost(fixed64, tag = "5")]

@@ -24,7 +24,8 @@ use std::sync::Arc;
 /// After each batch, the engine takes an immutable [`View`](Self::View) for lookups and saves to read. The view is
 /// published before the batch's outputs are delivered, so a client that has an output can read its effect.
 ///
-/// It must be deterministic, like a [`StateMachine`](super::StateMachine). Wrap it in [`Concurrent`] to start it.
+/// The state machine must be deterministic, like a [`StateMachine`](super::StateMachine). Wrap it in [`Concurrent`] to
+/// start it.
 pub trait ConcurrentMachine: Send + 'static {
     /// A write operation, replicated through the log.
     type Command: Codec;

@@ -24,14 +24,14 @@ use std::time::Duration;
 
 /// A replicated state machine that persists its own state, for example in a key-value store shared by many groups.
 ///
-/// It must be deterministic, like a [`StateMachine`](super::StateMachine), and must **store the index of the last
-/// applied command in the same atomic write as the state**. After a restart, [`open`](Self::open) returns that index
-/// and only later commands are applied.
+/// The state machine must be deterministic, like a [`StateMachine`](super::StateMachine). It must also **store the
+/// index of the last applied command in the same atomic write as the state**. After a restart, [`open`](Self::open)
+/// returns that index and only later commands are applied.
 ///
-/// Its local snapshots hold only metadata. The full state is written for exports and for followers that need a
-/// snapshot. `examples/src/range.rs` shows groups that share one RocksDB.
+/// Local snapshots hold only metadata. The full state is written for exports and for followers that need a snapshot.
+/// `examples/src/range.rs` shows groups that share one RocksDB.
 ///
-/// Wrap it in [`OnDisk`] to start it.
+/// Wrap the state machine in [`OnDisk`] to start it.
 ///
 /// # Groups that share one store
 ///
@@ -50,10 +50,10 @@ use std::time::Duration;
 ///
 /// ## Overlapping ranges
 ///
-/// A host that lags can get a child's snapshot while its parent still has the child's keys, or an old snapshot of the
-/// parent when the host already has the child. So before `recover`, or a first command, changes anything, compare the
-/// new range with the rows of the other groups. Check and claim the range under one lock. Ranges only shrink, so the
-/// wider of two overlapping ranges is the older.
+/// A host that lags can get a child's snapshot while the parent on that host still has the child's keys. A host can
+/// also get an old snapshot of the parent when it already has the child. So before `recover` or a first command changes
+/// anything, compare the new range with the stored ranges of the other groups. Check and claim the range under one
+/// lock. Ranges only shrink, so the wider of two overlapping ranges is the older.
 ///
 /// | The new range | Return | Longboat then |
 /// | --- | --- | --- |
@@ -61,31 +61,32 @@ use std::time::Duration;
 /// | lies inside another | `MachineError::RecoveryDeferred` | repeats the call until the parent has split or was removed. The replica reports `machine_stalled` meanwhile |
 /// | covers another | `MachineError::StateObsolete` | asks the leader for a newer snapshot |
 ///
-/// While it waits for its state, the replica votes and acknowledges writes, but with these limits:
+/// While a replica waits for its state, it votes and acknowledges writes, but with these limits:
 ///
-/// - It is not promoted automatically, replaces no voter in a move, and does not count towards the quorum that a drain
-///   needs.
-/// - It cannot apply a split of its group, so the child needs a quorum on the other hosts.
-/// - If the leader fails and only this replica has a write, it leads just to pass its log to the other members.
+/// - The replica is not promoted automatically, replaces no voter in a move, and does not count towards the quorum that
+///   a drain needs.
+/// - The replica cannot apply a split of its group, so the child needs a quorum on the other hosts.
+/// - If the leader fails and only this replica has a write, the replica leads just to pass its log to the other
+///   members.
 ///
 /// Create a wider range only after `delete_group` has succeeded for the narrower ranges. Otherwise every replica finds
 /// the first command obsolete: `create_group` times out, and the replicas report `state_lost`. Once the keys are free,
 /// restart one of their hosts, which repeats the command.
 ///
-/// **Do not merge such ranges.** These rules hold only because ranges never grow. After a merge, a lagging host
-/// would take the newer range for the older, or delete the merged keys with the group that they came from, and lose
-/// them silently.
+/// **Do not merge such ranges.** These rules hold only because ranges never grow. After a merge, a lagging host would
+/// mistake the newer range for the older, or delete the merged keys together with the group that they came from. The
+/// host would then lose those keys without an error.
 ///
 /// `on_delete` is also called for a child that was split off in place on this host but never started there. Delete only
 /// the range that is stored for the group, because keys that a parent once had may now be its child's.
 ///
 /// ## Looking after the store
 ///
-/// - **Keep it with the data directory.** If only one of the two is replaced, the host serves ranges that lack keys, or
-///   keeps ranges that no replica owns. If the store is elsewhere, check before the host opens that the two belong
-///   together, for example by a token in both that changes at each start. `StoreReader::needs_own_storage` tells a
-///   restored replica from a replica that has lost its state, and `storage_bounds` gives the applied indexes that an
-///   intact range can have.
+/// - **Keep the store with the data directory.** If only one of the two is replaced, the host serves ranges that lack
+///   keys, or keeps ranges that no replica owns. If the store is elsewhere, check before the host opens that the two
+///   belong together. For example, write a token to both that changes at each start. `StoreReader::needs_own_storage`
+///   distinguishes a restored replica from a replica that has lost its state. `storage_bounds` gives the applied
+///   indexes that an intact range can have.
 /// - **Delete refusals row by row.** If each `forget_refusals` deletes a range from index 0, those deletions overlap,
 ///   and RocksDB needs quadratic memory for them.
 /// - **Use a specified hash** in `state_hash`. `DefaultHasher` may change with the toolchain, so replicas would seem to
@@ -107,9 +108,10 @@ pub trait DiskMachine: Send + 'static {
     /// Whether this machine's groups take over each other's keys, as the groups of `longboat-ranges` do. The value must
     /// never change.
     ///
-    /// Descent then says nothing about who has a key. A group and its cursors remember only its last 64 children, and a
-    /// recovery follows no split through a group whose state no surviving replica has. So each group must check its
-    /// keys against the other groups [in a new epoch](Self::enter_epoch), before it serves them.
+    /// With merges, a group's lineage does not show which group owns a key. A group and its cursors remember only the
+    /// group's last 64 children. A recovery does not follow the splits of a group if no surviving replica has that
+    /// group's state. So [in a new epoch](Self::enter_epoch), each group must check its keys against the other groups
+    /// before it serves them.
     const MERGES: bool = false;
 
     /// Opens or creates the storage and returns the index of its last command, or zero if it has none. Called once,
@@ -156,18 +158,19 @@ pub trait DiskMachine: Send + 'static {
 
     /// Asks for a [`DiskMachine::sync`] that may end later. Snapshots use this method, and the default calls `sync`.
     ///
-    /// Override it if many groups share a store: keep the requests, and complete them all after the store's next sync or
-    /// flush. The group applies commands meanwhile, and only the snapshot and the compaction of the log wait. So a store
-    /// needs no write-ahead log of its own. Begin that sync soon if a request [is awaited](SyncRequest::is_awaited), and
-    /// otherwise within the time for which a restart may replay the log.
+    /// Override this method if many groups share a store: keep the requests, and complete them all after the store's
+    /// next sync or flush. The group applies commands meanwhile, and only the snapshot and the compaction of the log
+    /// wait. So a store needs no write-ahead log of its own. If a request [is awaited](SyncRequest::is_awaited), begin
+    /// the sync soon. Otherwise the sync may wait, but no longer than you can accept: a restart replays the log since
+    /// the last sync.
     fn request_sync(&mut self, request: SyncRequest) {
         request.complete(self.sync());
     }
 
     /// Returns the index of the last command that would survive a power loss, if the storage tracks it.
     ///
-    /// A periodic snapshot is then taken at this index without a sync, if the index has advanced since the last
-    /// snapshot, only commands follow it, and the group has no session or change stream.
+    /// A periodic snapshot is then taken at this index without a sync, under three conditions: the index has advanced
+    /// since the last snapshot, only commands follow the index, and the group has no session or change stream.
     /// [`DiskMachine::request_sync`] has none of these limits.
     fn durable_applied(&self) -> Option<Index> {
         None
@@ -219,8 +222,9 @@ pub trait DiskMachine: Send + 'static {
     /// zero. If the snapshot proves corrupt, this is called again with another one before any command is applied.
     ///
     /// # Errors
-    /// Groups that share keys must not recover over each other. Return [`MachineError::RecoveryDeferred`] or
-    /// [`MachineError::StateObsolete`] then, before changing anything. Any other error stops this replica.
+    /// A group must not overwrite keys that another group in the same store holds. If the snapshot has such keys,
+    /// return [`MachineError::RecoveryDeferred`] or [`MachineError::StateObsolete`] before changing anything. Any other
+    /// error stops this replica.
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError>;
 
     /// See [`StateMachine::recover_with_stop_signal`](super::StateMachine::recover_with_stop_signal). An early return
@@ -235,7 +239,8 @@ pub trait DiskMachine: Send + 'static {
     /// Receives the files of [`DiskMachine::save_files`], verified and synced, after [`DiskMachine::recover`]. Ingest, link
     /// or rename them: they are deleted when this returns.
     ///
-    /// A state that has files is complete only now, so this call must store its index and make it durable, not `recover`.
+    /// A state that has files is complete only after this call. So this call, not `recover`, must store the state's
+    /// index and make the state durable.
     ///
     /// # Errors
     /// An error stops this replica. The default implementation fails if the snapshot has any files.
@@ -243,8 +248,8 @@ pub trait DiskMachine: Send + 'static {
         files.none_expected()
     }
 
-    /// Tells the state machine the epoch of the entries that follow. Called whenever it continues from a snapshot, before
-    /// any command or lookup. A group without a snapshot is in its first epoch.
+    /// Tells the state machine the epoch of the entries that follow. Called whenever the state machine continues from a
+    /// snapshot, before any command or lookup. A group without a snapshot is in its first epoch.
     ///
     /// An epoch that differs from the machine's stored epoch means an import, a restore or a recovery, which may have
     /// undone commands, or applied commands that were never committed. The machine may change its state in response,
@@ -266,11 +271,13 @@ pub trait DiskMachine: Send + 'static {
 
     /// Splits without copying, for groups that share a store. The default declines with [`SplitMethod::Copy`].
     ///
-    /// One atomic write must shrink this state and create the child's, both with [`Split::index`] as the index of their
-    /// last command. The engine then calls [`DiskMachine::sync`], which must make both durable, and opens the child.
+    /// One atomic write must shrink this state and create the child's state. Both states must have [`Split::index`] as
+    /// the index of their last command. The engine then calls [`DiskMachine::sync`], which must make both states
+    /// durable, and opens the child.
     ///
-    /// It is called only if this host needs the child's state. Otherwise [`DiskMachine::apply_split`] drops that part, so
-    /// implement it too. Parent and child now share keys: see the errors of [`DiskMachine::recover`].
+    /// This method is called only if this host needs the child's state. Otherwise [`DiskMachine::apply_split`] drops
+    /// the child's part, so implement that method too. After a split in place, the ranges of the parent and the child
+    /// can overlap on a lagging host: see the errors of [`DiskMachine::recover`].
     ///
     /// # Errors
     /// An error stops this replica.
@@ -308,9 +315,9 @@ pub trait DiskMachine: Send + 'static {
 
     /// See [`StateMachine::session_results`](super::StateMachine::session_results). The engine stores the session table.
     ///
-    /// A restart loses the outputs since the last snapshot. A retry of such a command is not applied again, and fails with
-    /// [`RequestError::OutputUnavailable`], or with [`RequestError::CommandRefused`] if [`DiskMachine::was_refused`] says so.
-    /// Implement [`DiskMachine::stored_output`] to avoid that.
+    /// A restart loses the outputs of the commands since the last snapshot. A retry of such a command is not applied
+    /// again. The retry fails with [`RequestError::OutputUnavailable`], or with [`RequestError::CommandRefused`] if
+    /// [`DiskMachine::was_refused`] returns `true`. Implement [`DiskMachine::stored_output`] to avoid these errors.
     fn session_results() -> Option<OutputCodec<Self::Output>> {
         None
     }
@@ -330,7 +337,7 @@ pub trait DiskMachine: Send + 'static {
     }
 
     /// Returns the output of the stored command at `index`, if [`DiskMachine::apply_batch`] keeps outputs in its atomic
-    /// write. A restart then answers retries in sessions with it.
+    /// write. After a restart, the engine uses that output to answer a retry in a session.
     ///
     /// # Errors
     /// An error stops this replica.
@@ -338,7 +345,8 @@ pub trait DiskMachine: Send + 'static {
         Ok(None)
     }
 
-    /// Deletes the stored refusals and outputs through this index, which have left the log. Called before each snapshot.
+    /// Deletes the stored refusals and outputs through this index, because their entries have left the log. Called
+    /// before each snapshot.
     ///
     /// # Errors
     /// An error fails only that snapshot.

@@ -27,20 +27,20 @@ use std::io;
 ///
 /// # Slow calls
 ///
-/// Groups take turns on a thread in slices of 2 ms. A turn can end only between two commands or queries, so other
-/// groups wait for one slow command, or for up to 16 slow commands if they follow cheap commands in a batch. An
-/// `apply_batch` that collects all its commands first cannot end early, so Longboat sizes its batches to take about 8
-/// ms plus twice its fixed cost.
+/// Groups take turns on a thread in slices of 2 ms. A turn can end only between two commands or queries, so one slow
+/// command delays the other groups. If slow commands follow cheap commands in a batch, the other groups can wait for up
+/// to 16 slow commands. An `apply_batch` that collects all its commands first cannot end early. Longboat sizes the
+/// batches of such a state machine to take about 8 ms plus twice the fixed cost of a call.
 ///
 /// When a call exceeds `apply_stall_ms`, the other groups move to one of four spare threads. If the next call stalls
 /// too, the host gives up its leaders. One slow call causes no election in another group.
 ///
-/// The lookup of a `read`, and `state_hash`, pause the group's writes. After 6 ms the other groups continue on another
-/// thread, for up to 16 such calls at once. To scan a `ConcurrentMachine` or a `DiskMachine` without pausing its
-/// writes, call `read_index` and then `local_read`, which runs on the caller's thread.
+/// The lookup of a `read` pauses the group's writes, and so does `state_hash`. After 6 ms, the other groups continue on
+/// another thread. The host does that for up to 16 such calls at once. To scan a `ConcurrentMachine` or a `DiskMachine`
+/// without pausing its writes, call `read_index` and then `local_read`, which runs on the caller's thread.
 ///
-/// Do not wait for the host in `apply`. Calls that would have to wait fail there: a start right after `stop_replica`,
-/// and `remove_data` right after a removal.
+/// Do not wait for the host in `apply`. Host calls that would have to wait fail inside `apply`. Examples are a start
+/// right after `stop_replica`, and `remove_data` right after a removal.
 pub trait StateMachine: Send + 'static {
     /// A write operation, replicated through the log.
     type Command: Codec;
@@ -59,8 +59,8 @@ pub trait StateMachine: Send + 'static {
 
     /// Applies a batch of committed commands. Override this if batching is cheaper than [`StateMachine::apply`].
     ///
-    /// It must consume every command and push one output for each, in order. Batch boundaries differ between replicas,
-    /// so they must not affect the result.
+    /// The method must consume every command and push one output for each, in order. Batch boundaries differ between
+    /// replicas, so they must not affect the result.
     ///
     /// # Errors
     /// An error stops this replica. Commands whose outputs were already pushed count as applied.
@@ -164,10 +164,12 @@ pub trait StateMachine: Send + 'static {
         Err(not_implemented("apply_split"))
     }
 
-    /// Returns the keys that the group owns, if it is one range of an ordered key space. It is replicated state.
+    /// Returns the keys that the group owns, if the group is one range of an ordered key space. The descriptor is
+    /// replicated state.
     ///
-    /// `longboat cluster ranges` lists it, and health and backups check that each key has exactly one owner. It is called
-    /// after each batch, so keep it in a field, and raise its generation whenever it changes.
+    /// `longboat cluster ranges` lists the descriptors. Health checks and backups use them to verify that each key has
+    /// exactly one owner. This method is called after each batch, so keep the descriptor in a field. Raise the
+    /// descriptor's generation whenever the descriptor changes.
     fn range_descriptor(&self) -> Option<&RangeDescriptor> {
         None
     }
@@ -192,7 +194,7 @@ pub trait StateMachine: Send + 'static {
         false
     }
 
-    /// Releases the state machine's resources, where a destructor could not report a failure.
+    /// Releases the state machine's resources. Unlike a destructor, this method can report a failure.
     ///
     /// Called exactly once when the replica has stopped for any reason, after every other call has returned. The state
     /// may be partial, after a failed call or an interrupted recovery.

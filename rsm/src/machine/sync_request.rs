@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 /// A request to make a group's applied commands durable. See [`DiskMachine::request_sync`](super::DiskMachine::request_sync).
 ///
-/// Complete it on any thread. Dropping it fails it.
+/// You can complete the request on any thread. A request that is dropped fails.
 #[derive(Debug)]
 #[must_use = "dropping the request stops its replica"]
 pub struct SyncRequest {
@@ -24,8 +24,8 @@ impl SyncRequest {
         (Self { outcome, is_awaited }, pending)
     }
 
-    /// Whether the sync should begin now: a caller or a follower waits for it, the disk is short of space, or the group
-    /// has many waiting snapshots. Otherwise only the compaction of the log waits.
+    /// Whether the sync should begin now. This is the case if a caller or a follower waits for the sync, the disk is
+    /// short of space, or the group has many waiting snapshots. Otherwise only the compaction of the log waits.
     pub fn is_awaited(&self) -> bool {
         self.is_awaited
     }

@@ -321,7 +321,7 @@ impl Model {
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// These entries, in one run.
+    /// Applies these entries in one run.
     Apply(Vec<Entry>),
     /// The replica starts again from a snapshot of another that is at the same place.
     Restore,

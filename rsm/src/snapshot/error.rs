@@ -56,7 +56,7 @@ pub enum SnapshotError {
     /// The state machine cannot recover yet, because another group holds the snapshot's keys.
     #[error("the recovery is deferred: {0}")]
     Deferred(String),
-    /// The state machine needs a newer snapshot, because another group has taken over some of this one's keys.
+    /// The state machine needs a newer snapshot, because another group has taken over some of this snapshot's keys.
     #[error("the snapshot is obsolete: {0}")]
     Obsolete(String),
     /// The user's state machine returned an error.
@@ -69,7 +69,8 @@ pub enum SnapshotError {
     /// machine.
     #[error("the snapshot holds no state (witness or on-disk state machine); export from a running full replica")]
     Stateless,
-    /// The state machine has failed to write its state for a snapshot that it did not ask for, or has written nothing.
+    /// For a snapshot that the application did not ask for, the state machine has failed to write its state or has
+    /// written nothing.
     #[error("the state machine cannot save its state: {0}")]
     NoState(String),
     /// The disk is nearly full. The remaining space is reserved for the log, which the host needs to make progress.

@@ -20,7 +20,7 @@ const PART_BYTES_MAX: usize = 32 << 20;
 
 /// A snapshot being streamed. It buffers one chunk and the rest of the current part.
 ///
-/// It cannot rewind: a transfer that lost a chunk restarts with a new view.
+/// The stream cannot rewind: a transfer that lost a chunk restarts with a new view.
 pub struct LiveSnapshot {
     view: Box<dyn SaveView>,
     encoder: Encoder,

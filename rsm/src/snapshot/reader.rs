@@ -49,11 +49,11 @@ pub struct SnapshotReader {
 /// An external file in a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileEntry {
-    /// Its id.
+    /// The file's ID.
     pub id: u64,
-    /// Its length.
+    /// The file's length.
     pub bytes: u64,
-    /// Its user-supplied metadata.
+    /// The file's user-supplied metadata.
     pub metadata: Vec<u8>,
 }
 

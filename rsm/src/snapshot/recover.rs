@@ -194,7 +194,8 @@ impl RecoverJob {
         let mut counted = reader.take(u64::MAX);
         let mut watched = Watched { inner: &mut counted, progress: &self.progress };
         let recovered = run_user_code(&self.progress, || {
-            // Such a snapshot names no last command, so empty storage would later pass for its state.
+            // The snapshot of an in-memory state machine names no last command, so empty storage would later be
+            // mistaken for the snapshot's state.
             if is_from_memory && machine.kind() == MachineKind::OnDisk {
                 return Err(MachineError::user(
                     "an on-disk state machine cannot load the snapshot of one in memory; start the kind that wrote it",

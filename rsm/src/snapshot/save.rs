@@ -30,9 +30,9 @@ use std::sync::mpsc::Sender;
 /// A snapshot that is durable under its final name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SavedSnapshot {
-    /// Its log position and membership.
+    /// The snapshot's log position and membership.
     pub meta: SnapshotMeta,
-    /// The size of its file, or 0 if it has none.
+    /// The size of the snapshot's file, or 0 if the snapshot has no file.
     pub bytes: u64,
 }
 
@@ -250,7 +250,7 @@ impl SaveJob {
         let SaveTask { prepared, mut header, replica, mut store, export_to, stop, on_done } = task;
         prepared.fill_in(&mut header);
         if let Source::Locked(_) = prepared.source {
-            // Its group is paused, unlike the group of a view.
+            // Saving a locked state machine pauses its group, whereas saving a view does not.
             store.throttle = store.throttle.map(Throttle::with_priority);
         }
         let outcome = Outcome::new(on_done);

@@ -25,11 +25,11 @@ pub struct TransferKey {
 /// A part of a snapshot file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chunk {
-    /// Where it starts in the file.
+    /// The chunk's offset in the file.
     pub offset: u64,
-    /// Its bytes.
+    /// The chunk's bytes.
     pub data: Bytes,
-    /// Whether it ends the file.
+    /// Whether the chunk ends the file.
     pub last: bool,
 }
 

@@ -75,7 +75,7 @@ fn a_packed_payload_takes_no_more_memory_than_a_proposal() {
         for bad in [says(4999), says(5001), says(0), sound[..3].to_vec(), sound[..5].to_vec(), noise(300), vec![]] {
             assert!(unpacked(codec, &bad).is_err(), "{bad:?}");
         }
-        // It stops the replica, with the entry's index, as any command does that can't be read.
+        // A command that cannot be unpacked stops the replica with the entry's index, like any unreadable command.
         let machine = shared(List::default());
         let error = machine.lock().apply_run(&coded(codec, &says(4999)), None).expect_err("not a command");
         assert!(matches!(error, MachineError::Decode { index: Index(1), .. }), "{error}");
@@ -294,7 +294,7 @@ fn a_stop_ends_a_save_at_the_next_block() {
     assert_eq!(store(&dir).list(GROUP, REPLICA).unwrap(), []);
 }
 
-/// It may open the storage again that the view has open.
+/// The receiver of the report may reopen the storage that the view holds open.
 #[test]
 fn view_is_dropped_before_the_save_is_reported() {
     let dir = TempDir::new().unwrap();

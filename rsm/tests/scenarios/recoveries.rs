@@ -70,7 +70,7 @@ fn storage_whose_recovery_failed_resumes_only_from_a_full_snapshot() {
     save(&store(&dir), &empty, 1, Content::Metadata);
     let refused = recover(&store(&dir), &machine, 1);
     assert!(matches!(refused, Err(SnapshotError::Behind(_))), "{refused:?}");
-    // It had all of this one, and is given it all the same.
+    // The storage had all of this full snapshot's commands, but is still recovered from it.
     recover(&store(&dir), &machine, 3).unwrap();
     machine.lock().apply_run(&commands(4, &[53]), None).unwrap();
     assert_eq!(listed::<OnDisk<DiskList>>(&**machine.lock()).unwrap(), [50, 51, 52, 53]);

@@ -70,7 +70,7 @@ impl StateMachine for List {
     }
 }
 
-/// The same list, whose views are handles on versions of it.
+/// A concurrent list, whose views are handles on versions of the list.
 #[derive(Debug, Default)]
 pub struct Versions {
     list: Arc<Vec<u64>>,
@@ -118,11 +118,11 @@ pub struct Stored {
     pub durable: (Vec<u64>, u64),
     pub syncs: usize,
     pub batches: usize,
-    /// Every view has a handle on it.
+    /// Every view holds a clone of this handle.
     pub viewed: Arc<()>,
 }
 
-/// The same list on such a disk.
+/// An on-disk list that keeps its state in a `Stored`.
 #[derive(Debug, Default)]
 pub struct ListOnDisk<const HAS_SESSIONS: bool> {
     pub disk: Arc<Mutex<Stored>>,

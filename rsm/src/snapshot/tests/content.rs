@@ -227,9 +227,9 @@ fn decompressed_block_size_is_capped() {
     let state = format::Section::State;
     let cases: [(&SnapshotHeader, u32, &[u8], bool); 5] = [
         (&zipped, BLOCK_BYTES as u32, &small, true),
-        // It says that it is larger than any block, and it is.
+        // The block's header truthfully states a size above the limit of a block.
         (&zipped, 64 * BLOCK_BYTES as u32, &large, false),
-        // It says that it is a block, and is larger.
+        // The block's header states a valid size, but the data is larger.
         (&zipped, BLOCK_BYTES as u32, &large, false),
         (&zipped, BLOCK_BYTES as u32 - 1, &small, false),
         (&header(5), BLOCK_BYTES as u32, &small, false),
