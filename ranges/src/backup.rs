@@ -16,8 +16,9 @@ use std::path::Path;
 
 /// The rows that a span had in a [cluster backup](longboat::Cluster::backup), in the order of their keys.
 ///
-/// Use it to get back rows that were deleted by mistake, while their ranges keep serving. It blocks, and holds a few
-/// blocks of one export in memory. Each block is verified before its rows are returned. Nothing follows an error.
+/// Use this iterator to get back rows that were deleted by mistake, while their ranges keep serving. Reads are
+/// blocking, and the iterator holds a few blocks of one export in memory. Each block is verified before its rows are
+/// returned. The iterator ends after an error.
 ///
 /// # Examples
 /// ```no_run
@@ -48,10 +49,11 @@ struct Part {
 }
 
 impl BackupRows {
-    /// Finds the exports that hold `span` of the key space `space`, for which it reads the header of each of its ranges.
+    /// Finds the exports that hold `span` of the key space `space`. The call reads the export header of each range of
+    /// the key space.
     ///
-    /// `backup` is a directory, or the URL of a [bucket](longboat::BackupLocation::Bucket). It must be finished, but may lack
-    /// ranges outside the span.
+    /// `backup` is a directory, or the URL of a [bucket](longboat::BackupLocation::Bucket). The backup must be
+    /// finished, but may lack ranges outside the span.
     ///
     /// # Errors
     /// [`ErrorKind::UnknownKeySpace`] if a complete backup has no such key space. [`ErrorKind::Failed`] if the backup

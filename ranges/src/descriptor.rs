@@ -53,13 +53,13 @@ pub(crate) enum State {
     Aborted(Box<Merge>),
     /// The source of a merge.
     Frozen(Box<Merge>),
-    /// Another range may have its keys.
+    /// Another range may have this range's keys.
     Checking,
-    /// Another range has taken its keys. It keeps its rows and sessions.
+    /// Another range has taken this range's keys. This range keeps its rows and sessions.
     Retired,
-    /// It will never serve again, and may be deleted.
+    /// The range will never serve again, and may be deleted.
     Sealed,
-    /// It is retired, and a check has found that another range has later rows of its first key.
+    /// The range is retired, and a check has found that another range has newer rows for this range's first key.
     Superseded,
 }
 
@@ -149,12 +149,12 @@ impl Descriptor {
         Version { epoch: self.standing.epoch, generation: self.generation }
     }
 
-    /// Its parent, and the position of their split in the parent's change stream.
+    /// The range's parent, and the position of their split in the parent's change stream.
     pub(crate) fn origin(&self) -> Option<(GroupId, StreamPosition)> {
         self.parent.map(|(parent, index)| (parent, StreamPosition::new(self.standing.parent_epoch, index)))
     }
 
-    /// Whether it has come back by a restore, a recovery or a revival, which no split announces.
+    /// Whether a restore, a recovery or a revival has brought the range back. No split announces such a range.
     pub(crate) fn has_returned(&self) -> bool {
         self.standing.epoch > FIRST_EPOCH || self.standing.parent_epoch == NO_EPOCH
     }
@@ -208,13 +208,14 @@ mod unless_first {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RangeInfo {
-    /// The Raft group that replicates it.
+    /// The Raft group that replicates the range.
     pub group: GroupId,
-    /// Its keys.
+    /// The range's keys.
     pub span: Span,
-    /// Whether its start is a fixed boundary. See [`Ranges::split_at`](crate::Ranges::split_at).
+    /// Whether the range starts at a fixed boundary. See [`Ranges::split_at`](crate::Ranges::split_at).
     pub is_fixed: bool,
-    /// The size of its keys and values when it was last measured, unless it has split since.
+    /// The last measured size of the range's keys and values. `None` if the range has not been measured since its last
+    /// split.
     pub bytes: Option<u64>,
 }
 

@@ -42,7 +42,8 @@ pub enum ErrorKind {
     Closed,
     /// Any other failure.
     Failed,
-    /// The catalog has no key space of this name. A call waits for most of its timeout first, in case it is being created.
+    /// The catalog has no key space of this name. A call first waits for most of its timeout, in case the key space is
+    /// being created.
     UnknownKeySpace,
 }
 
@@ -56,7 +57,7 @@ impl Error {
         Self::new(ErrorKind::Closed, "the host or connection is closed")
     }
 
-    /// The same error of a call whose earlier steps may have had an effect.
+    /// Marks the error as possibly applied if earlier steps of the call may have had an effect.
     pub(crate) fn after_effects(self, has_effects: bool) -> Self {
         let has_effects = has_effects && self.kind != ErrorKind::UnknownKeySpace;
         Self { may_have_applied: self.may_have_applied || has_effects, ..self }

@@ -45,8 +45,9 @@ type Slot = Arc<OnceLock<Arc<Space>>>;
 /// The ranges on a host: its key spaces, and the RocksDB that they share. Pass it to
 /// [`NodeHostBuilder::extension`](longboat::NodeHostBuilder::extension), once.
 ///
-/// Give every host that is to have replicas the same key spaces. The other settings may differ, and may change at a restart.
-/// [`RangeOptions`], the `[ranges]` table of a configuration file, replace the values that are set here.
+/// Give the same key spaces to every host that will have replicas. The other settings may differ between hosts, and may
+/// change at a restart. [`RangeOptions`], the `[ranges]` table of a configuration file, overrides the values that are
+/// set here.
 ///
 /// # Examples
 /// ```
@@ -127,10 +128,14 @@ impl RangeStore {
         self
     }
 
-    /// Sets the rate of requests above which a range splits, if its machine [allows that](RangeMachine::SPLITS_BY_LOAD) and
-    /// its requests have divided at some key for ten seconds. Each item of a batch counts. Default: 2,500. Zero turns it off.
+    /// Sets the requests per second above which a range splits. Each item of a batch counts as a request. Default:
+    /// 2,500. Zero turns splits by load off.
     ///
-    /// A range with a tenth of this rate does not merge by itself, and its leader is chosen by the hosts' loads.
+    /// A range splits by load only if its machine [allows that](RangeMachine::SPLITS_BY_LOAD), and if some key has
+    /// divided the range's requests for ten seconds.
+    ///
+    /// A range with at least a tenth of this rate does not merge automatically, and its leader is placed according to
+    /// the hosts' loads.
     pub fn split_requests_per_second(mut self, rate: u64) -> Self {
         self.load.split_rate = rate;
         self
@@ -143,16 +148,17 @@ impl RangeStore {
         self
     }
 
-    /// Sets the size up to which two neighbouring ranges together merge by themselves. A quarter of
-    /// [`split_bytes`](Self::split_bytes) also limits it. Default and maximum: 2 MiB. Zero leaves merges to
+    /// Sets the combined size up to which two neighbouring ranges merge automatically. The size is also limited to a
+    /// quarter of [`split_bytes`](Self::split_bytes). Default and maximum: 2 MiB. With zero, ranges merge only through
     /// [`Ranges::merge_at`].
     pub fn merge_bytes(mut self, bytes: u64) -> Self {
         self.limits.merge_bytes = bytes;
         self
     }
 
-    /// Sets how long a range must have neither split nor been busy before it merges by itself. A merged range also keeps its
-    /// sessions this long, so choose more than the timeout of writes. Default: 30 seconds. From 10 ms to a day.
+    /// Sets how long a range must go without splitting or being busy before it merges automatically. A merged range
+    /// also keeps its sessions this long, so choose a delay above the timeout of writes. Default: 30 seconds. From
+    /// 10 ms to a day.
     pub fn merge_delay(mut self, delay: Duration) -> Self {
         self.limits.merge_delay = delay;
         self
@@ -180,14 +186,16 @@ impl RangeStore {
         self
     }
 
-    /// Changes RocksDB's options by an option string, such as `write_buffer_size=128M;max_background_jobs=8`. Only options for
-    /// memory, files, compaction and compression are accepted, since others could lose or hide rows. It needs `rocksdb` 0.25 or later.
+    /// Changes RocksDB's options with an option string, such as `write_buffer_size=128M;max_background_jobs=8`. Only
+    /// options for memory, files, compaction and compression are accepted, because other options could lose or hide
+    /// rows. This method needs `rocksdb` 0.25 or later.
     pub fn rocksdb_options(mut self, options: &str) -> Self {
         options.clone_into(&mut self.tuning.overrides);
         self
     }
 
-    /// Keeps the store in `dir`, instead of `ranges` in the data directory. The host opens only if the two belong together.
+    /// Keeps the store in `dir`, instead of `ranges` in the data directory. The host opens only if the store and the
+    /// data directory belong together.
     pub fn directory(self, dir: impl Into<PathBuf>) -> Self {
         Self { location: Location::Directory(dir.into()), ..self }
     }

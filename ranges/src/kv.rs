@@ -18,7 +18,7 @@ pub enum KvCommand {
         /// The key.
         #[serde(with = "blob")]
         key: Vec<u8>,
-        /// Its new value.
+        /// The key's new value.
         #[serde(with = "blob")]
         value: Vec<u8>,
     },
@@ -46,7 +46,7 @@ pub enum KvCommand {
 pub enum KvOutput {
     /// The command took effect.
     Done,
-    /// There was nothing to delete, or the key had another value than expected.
+    /// There was nothing to delete, or the key did not have the expected value.
     Skipped,
 }
 
@@ -55,7 +55,7 @@ impl RangeMachine for Kv {
     type Output = KvOutput;
     /// A key.
     type Query = Vec<u8>;
-    /// Its value.
+    /// The key's value.
     type Answer = Option<Vec<u8>>;
     const NAME: &str = "";
     const SPLITS_BY_LOAD: bool = true;
@@ -149,7 +149,7 @@ impl Ranges<Kv> {
         self.write_then(KvCommand::CompareAndSet { key, expected, value }, |output| output == KvOutput::Done)
     }
 
-    /// Deletes the keys of `span`. It is atomic in each range, but not across them.
+    /// Deletes the keys of `span`. The deletion is atomic in each range, but not across ranges.
     pub fn delete_span(&self, span: impl Into<Span>) -> Call<()> {
         self.write_across_then(span.into(), KvCommand::DeleteSpan, drop)
     }

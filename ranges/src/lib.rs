@@ -1,6 +1,6 @@
-//! A sharded, ordered store on [Longboat](longboat). You write what a command does to rows. This crate stores them in
-//! RocksDB, routes each request to its range, applies it exactly once, splits ranges as they grow, and merges
-//! them once they are nearly empty.
+//! A sharded, ordered store on [Longboat](longboat). You write what a command does to rows. This crate stores the rows
+//! in RocksDB, routes each request to its range, and applies each command exactly once. The crate also splits ranges as
+//! they grow, and merges ranges that are nearly empty.
 //!
 //! A *key space* is a named, ordered set of rows. It is divided into *ranges*, each a Raft group that owns a [`Span`] of keys.
 //!
@@ -85,8 +85,8 @@ pub mod testing;
 mod watch;
 
 pub use backup::BackupRows;
-/// For the byte strings in your commands, queries and results. It has the encoding of `Vec<u8>`, which serde handles byte by
-/// byte, but is copied at once.
+/// The type to use for byte strings in your commands, queries and results. `Bytes` has the same encoding as `Vec<u8>`,
+/// but serde copies it in one step instead of byte by byte.
 pub use bytes::Bytes;
 pub use call::Call;
 pub use descriptor::RangeInfo;

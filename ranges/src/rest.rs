@@ -33,7 +33,7 @@ pub(crate) fn start(node: &Arc<Node>, space: Arc<Space>) {
             }
             let mut snapshots = 0;
             active.retain(|group, earlier| {
-                // Its storage opens before it runs.
+                // A replica's storage opens before the replica runs.
                 let Some(replica) = own.host().group(*group) else { return space.local(*group).is_some() };
                 let applied = replica.published.applied();
                 if std::mem::replace(earlier, applied) != applied || snapshots == SNAPSHOTS_MAX {

@@ -13,9 +13,9 @@ const SHOWN_BYTES_MAX: usize = 64;
 /// A short key is inline, so that it costs neither an allocation nor a cache miss.
 pub(crate) type Key = SmallVec<u8, 24>;
 
-/// The keys from a start to before an end, in the order of byte strings.
+/// The keys from an inclusive start to an exclusive end, in the order of byte strings.
 ///
-/// Methods that take a span also take a Rust range of anything that is bytes: `"a".."m"`, `key..` or `..`.
+/// Methods that take a span also take a Rust range of any type of byte string: `"a".."m"`, `key..` or `..`.
 ///
 /// # Examples
 /// ```
@@ -41,7 +41,8 @@ impl Span {
     /// All keys.
     pub const ALL: Self = Self { start: Key::new(), end: None };
 
-    /// The keys from `start` to before `end`, or all from `start` on. It is empty unless `start` precedes `end`.
+    /// The keys from `start` (inclusive) to `end` (exclusive), or all keys from `start` on if `end` is `None`. The span
+    /// is empty unless `start` precedes `end`.
     pub fn new(start: Vec<u8>, end: Option<Vec<u8>>) -> Self {
         Self::between(&start, end.as_deref())
     }
@@ -50,7 +51,7 @@ impl Span {
         Self { start: Key::from(start), end: end.map(|end| Key::from(end.max(start))) }
     }
 
-    /// One key.
+    /// The span that contains only `key`.
     pub fn key(key: impl AsRef<[u8]>) -> Self {
         Self { start: Key::from(key.as_ref()), end: Some(successor(key.as_ref())) }
     }
@@ -73,17 +74,17 @@ impl Span {
         self.end.as_deref()
     }
 
-    /// Whether it has no key.
+    /// Whether the span has no key.
     pub fn is_empty(&self) -> bool {
         self.end() == Some(self.start())
     }
 
-    /// Whether it has `key`.
+    /// Whether the span contains `key`.
     pub fn contains(&self, key: impl AsRef<[u8]>) -> bool {
         self.start() <= key.as_ref() && self.end().is_none_or(|end| key.as_ref() < end)
     }
 
-    /// Whether it has every key of `other`, and reaches its bounds.
+    /// Whether both bounds of `other` lie within this span, so that this span has every key of `other`.
     pub fn covers(&self, other: &Self) -> bool {
         self.start <= other.start && self.end().is_none_or(|end| other.end().is_some_and(|other| other <= end))
     }
@@ -100,27 +101,27 @@ impl Span {
         Self::between(self.start().min(other.start()), self.end().zip(other.end()).map(|(own, other)| own.max(other)))
     }
 
-    /// Its keys from `key` on.
+    /// The span's keys from `key` on.
     pub(crate) fn starting_at(&self, key: &[u8]) -> Self {
         Self::between(self.start().max(key), self.end())
     }
 
-    /// Its keys before `key`.
+    /// The span's keys before `key`.
     pub(crate) fn before(&self, key: &[u8]) -> Self {
         Self::between(self.start(), Some(self.end().map_or(key, |end| end.min(key))))
     }
 
-    /// Its keys after `key`.
+    /// The span's keys after `key`.
     pub(crate) fn after(&self, key: &[u8]) -> Self {
         self.starting_at(&successor(key))
     }
 
-    /// Its keys that follow all of `other`, if there are any.
+    /// The span's keys that follow all of `other`, if there are any.
     pub(crate) fn beyond(&self, other: &Self) -> Option<Self> {
         Some(self.starting_at(other.end()?)).filter(|rest| !rest.is_empty())
     }
 
-    /// What a walk has left of it, if the `last` part that it has visited is this one.
+    /// The part of the span that a walk has yet to visit, given the `last` part that the walk has visited.
     pub(crate) fn rest_after(&self, last: Option<&Self>) -> Option<Self> {
         last.map_or_else(|| Some(self.clone()).filter(|all| !all.is_empty()), |last| self.beyond(last))
     }

@@ -1,6 +1,7 @@
 //! Runs a [`RangeMachine`] in the tools of [`longboat::testing`]. Requires the `testing` feature.
 //!
-//! Both keep the rows on a simulated disk, which loses or tears unsynced writes when its host crashes.
+//! The simulation and the cluster both keep the rows on a simulated disk, which loses or tears unsynced writes when its
+//! host crashes.
 
 use crate::codec::{Blob, try_encode};
 use crate::host::{RangeStore, factory};
@@ -24,8 +25,8 @@ pub use crate::merge::manual::{ManualMerge, MergeStep};
 
 const SPACE: &str = "simulated";
 
-/// Returns a simulation of `M`, through crashes, power losses, partitions, snapshots and splits. It finds a machine that
-/// is not deterministic, that panics, that leaves its span, or whose commands never change a row.
+/// Returns a simulation that runs `M` through crashes, power losses, partitions, snapshots and splits. The simulation
+/// fails if the machine is not deterministic, panics, uses a key outside its span, or never changes a row.
 ///
 /// Ranges split at the keys of generated commands, so draw the keys from a small set.
 ///

@@ -17,10 +17,11 @@ use crate::split::split;
 use longboat::GroupId;
 
 impl<M: RangeMachine> Ranges<M> {
-    /// Makes `key` a *fixed boundary*: a range starts there, whatever its size. Repeating the call is harmless.
+    /// Makes `key` a *fixed boundary*: a range starts at `key`, however small the ranges are. Repeating the call is
+    /// harmless.
     ///
-    /// Use it to spread a load before the data has grown. It fails with [`ErrorKind::Invalid`] inside a
-    /// [partition](RangeMachine::partition).
+    /// Use fixed boundaries to spread a load before the data has grown. The call fails with [`ErrorKind::Invalid`] if
+    /// `key` is inside a [partition](RangeMachine::partition).
     pub fn split_at(&self, key: impl Into<Vec<u8>>) -> Call<()> {
         let (key, this) = (key.into(), self.clone());
         if may_have_old_hosts(&self.router) {
@@ -59,12 +60,14 @@ impl<M: RangeMachine> Ranges<M> {
         })
     }
 
-    /// Merges the range that starts at `key` into its left neighbour, however busy they are. It does nothing if no range
-    /// starts there. Requests for the right one's keys wait for a few round trips.
+    /// Merges the range that starts at `key` into its left neighbour, however busy the two ranges are. The call does
+    /// nothing if no range starts at `key`. Requests for the right range's keys wait for a few round trips.
     ///
-    /// It fails with [`ErrorKind::TooLarge`] if the two ranges together exceed [`MERGE_BYTES_MAX`], and with
-    /// [`ErrorKind::Invalid`] at a [fixed](Ranges::release_boundary) boundary, at the end of a watch, or if the left
-    /// range has fewer replicas. It waits for a backup, and until every watch has acknowledged the right range's
+    /// The call fails with [`ErrorKind::TooLarge`] if the two ranges together exceed [`MERGE_BYTES_MAX`]. It fails with
+    /// [`ErrorKind::Invalid`] if `key` is a [fixed](Ranges::release_boundary) boundary or an end of a watch's span, or
+    /// if the left range has fewer replicas than the right range.
+    ///
+    /// The merge waits for a running backup. It also waits until every watch has acknowledged the right range's
     /// changes, which requires a pause in the writes to that range.
     pub fn merge_at(&self, key: impl Into<Vec<u8>>) -> Call<()> {
         let (key, this) = (key.into(), self.clone());
@@ -98,7 +101,8 @@ impl<M: RangeMachine> Ranges<M> {
         }
     }
 
-    /// Lists the ranges that have keys of `span`, in order. Each range confirms its own entry, so all need a quorum.
+    /// Lists the ranges that overlap `span`, in order. Each range confirms its own entry, so each of them needs a
+    /// quorum.
     pub fn list(&self, span: impl Into<Span>) -> Call<Vec<RangeInfo>> {
         let (span, this) = (span.into(), self.clone());
         self.call(Access::Read, async move {

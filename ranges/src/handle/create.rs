@@ -19,14 +19,15 @@ use std::sync::Arc;
 const FIRST_GROUPS: Range<u64> = 1_000_000_000_000_000..2_000_000_000_000_000;
 
 impl<M: RangeMachine> Ranges<M> {
-    /// Creates the key space as one range, with a replica on each of `hosts`. Its later ranges have as many replicas.
+    /// Creates the key space as one range, with a replica on each of `hosts`. Later ranges have the same number of
+    /// replicas.
     ///
-    /// It succeeds without a change if the key space exists, so several hosts may call it, and repeat it.
-    /// The first time, `hosts` and all other known hosts must answer.
-    /// It fails if all ranges of the key space were deleted or lost, or it has another machine.
+    /// If the key space exists, the call succeeds without a change. So several hosts may make the call, and may repeat
+    /// it. To create the key space, the call needs an answer from `hosts` and from all other known hosts. The call
+    /// fails if all ranges of the key space were deleted or lost, or if the key space has another machine.
     ///
-    /// The call is safe at every start, and times out until the cluster is founded. It founds the cluster itself only on a
-    /// lone host on loopback, and on hosts that are not [strict](longboat::ClusterOptions::strict).
+    /// The call is safe at every start, and times out until the cluster is founded. The call founds the cluster itself
+    /// only on a lone host on loopback, and on hosts that are not [strict](longboat::ClusterOptions::strict).
     pub fn create(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
         let (hosts, this) = (Vec::from_iter(hosts), self.clone());
         if self.router.is_external() {
@@ -45,9 +46,10 @@ impl<M: RangeMachine> Ranges<M> {
 
     async fn try_create(&self, hosts: &[HostId], deadline: &mut Deadline<'_>) -> Result<()> {
         let (router, cluster) = (&self.router, Cluster::new(Arc::clone(self.router.node())));
-        // Any range proves that it exists. A new first range would overlap the others, even if its own predecessor is lost.
+        // Any range proves that the key space exists. A new first range would overlap the other ranges, even if the
+        // original first range is lost.
         if let Some(route) = router.ask_hosts(&Target::Before(None), |_| true, deadline.attempt_timeout()).await {
-            // That needs no quorum, so only a refusal of the machine counts.
+            // The proof needs no quorum, so the status query matters only if the range refuses this machine.
             let status = self.query::<Descriptor>(route.group, Query::Status, deadline.attempt_timeout()).await;
             return status.err().filter(|error| error.kind == ErrorKind::Invalid).map_or(Ok(()), Err);
         }

@@ -44,21 +44,24 @@ pub struct Ranges<M: RangeMachine> {
 impl<M: RangeMachine> Ranges<M> {
     /// Returns a handle to the key space `name`, which need not exist yet.
     ///
-    /// Its requests fail with [`ErrorKind::Invalid`] if the key space has a machine with another [name](RangeMachine::NAME).
+    /// The handle's requests fail with [`ErrorKind::Invalid`] if the key space has a machine with another
+    /// [name](RangeMachine::NAME).
     ///
     /// # Errors
-    /// Fails if the name is invalid, or this host uses it with another type of the same machine.
+    /// Fails if `name` is invalid, or if this host already uses `name` with another Rust type of the same machine name.
     pub fn new(host: &NodeHost, name: &str) -> Result<Self> {
         Self::on(host.cluster().node(), name)
     }
 
-    /// Like [`Ranges::new`], in a process that is no host. The handle does not keep the connection open.
+    /// Like [`Ranges::new`], for a process that is not a host. The handle does not keep the connection open.
     ///
-    /// Writes, reads, batches, scans and watches go straight to the ranges. The creation of the key space, splits and
-    /// merges run on a host that has it and reaches the catalog. Only [`Ranges::fill_gaps`] is refused.
+    /// Writes, reads, batches, scans and watches go straight to the ranges. The handle delegates splits, merges and the
+    /// creation of the key space to a host that has the key space and reaches the catalog. Only [`Ranges::fill_gaps`]
+    /// is refused.
     ///
     /// # Errors
-    /// Fails if the name is invalid, or this connection uses it with another type of the same machine.
+    /// Fails if `name` is invalid, or if this connection already uses `name` with another Rust type of the same machine
+    /// name.
     ///
     /// # Examples
     /// ```no_run
@@ -109,19 +112,20 @@ impl<M: RangeMachine> Ranges<M> {
         Self { timeout, ..self.clone() }
     }
 
-    /// Returns a handle whose reads and scans may miss the writes that completed within `staleness_max` before them. A
-    /// local replica can then often answer alone. Otherwise reads are linearizable.
+    /// Returns a handle whose reads and scans may miss the writes that completed up to `staleness_max` earlier. A local
+    /// replica can then often answer alone. By default, reads are linearizable.
     #[must_use]
     pub fn with_staleness(&self, staleness_max: Duration) -> Self {
         Self { staleness_max: Some(staleness_max), ..self.clone() }
     }
 
-    /// Applies a command in the range that has its span: exactly once if the call succeeds, and otherwise at most once.
+    /// Applies a command in the range that contains the command's span. The command is applied exactly once if the call
+    /// succeeds, and otherwise at most once.
     pub fn write(&self, command: M::Command) -> Call<M::Output> {
         self.write_then(command, |output| output)
     }
 
-    /// Answers a query in the range that has its span.
+    /// Answers a query in the range that contains the query's span.
     pub fn read(&self, query: M::Query) -> Call<M::Answer> {
         let (target, this) = (Target::of(&M::query_span(&query), false), self.clone());
         let group = self.router.cached_group(&target);
@@ -129,8 +133,9 @@ impl<M: RangeMachine> Ranges<M> {
         Call::spawn(&self.router.rpc, group, Access::Read, task)
     }
 
-    /// Applies one command in each range of `span`, in ascending order. `command` gets the part that is in that range, and
-    /// must stay within it. It runs on the host's threads, and must not block.
+    /// Applies one command in each range of `span`, in ascending order. The closure `command` receives the part of
+    /// `span` that is in the range, and must return a command that stays within that part. The closure runs on the
+    /// host's threads, and must not block.
     ///
     /// The commands are not atomic together. After an error, the first commands may have been applied.
     pub fn write_across(
@@ -155,7 +160,7 @@ impl<M: RangeMachine> Ranges<M> {
         self.call(Access::Read, self.clone().across(span.into(), Access::Read, read))
     }
 
-    /// Returns the rows of `span`, page by page and across ranges. It sends nothing until it is used.
+    /// Returns the rows of `span`, page by page and across ranges. The scan sends no request until it is used.
     pub fn scan(&self, span: impl Into<Span>) -> Scan<M> {
         Scan::new(self.clone(), span.into())
     }

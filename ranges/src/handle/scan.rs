@@ -18,8 +18,8 @@ const DEFAULT_PAGE_ROWS: u32 = 1_000;
 
 /// The rows of a span, from [`Ranges::scan`]. It is a blocking [`Iterator`]; async code calls [`Scan::next_page`].
 ///
-/// Each page is read from one range at one moment. A scan therefore has every row that existed throughout, once and in
-/// order, but is no snapshot of its span.
+/// Each page is read from one range at one moment. A scan therefore returns every row that existed during the whole
+/// scan, once and in order. But a scan is not a snapshot of its span.
 #[must_use = "a scan does nothing until it is used"]
 pub struct Scan<M: RangeMachine> {
     ranges: Ranges<M>,
@@ -46,7 +46,8 @@ impl<M: RangeMachine> Scan<M> {
         Self { is_reverse: true, page_rows: self.page_rows, ..Self::new(self.ranges, span) }
     }
 
-    /// Sets the most rows in a page, at least 1. The default is 1,000. A page also ends after 1 MiB, and with its range.
+    /// Sets the maximum number of rows in a page, at least 1. The default is 1,000. A page also ends after 1 MiB, and
+    /// at the end of a range.
     pub fn page_rows(self, rows: u32) -> Self {
         Self { page_rows: rows.max(1), ..self }
     }
@@ -64,7 +65,7 @@ impl<M: RangeMachine> Scan<M> {
     /// Returns the next rows, at least one, or `None` at the end.
     ///
     /// # Errors
-    /// The scan keeps its place, so the call can be repeated.
+    /// Fails if the page cannot be read. The scan keeps its position, so you can repeat the call.
     pub async fn next_page(&mut self) -> Result<Option<Vec<Row>>> {
         self.fetch().await?;
         Ok(Some(Vec::from(std::mem::take(&mut self.fetched))).filter(|rows| !rows.is_empty()))

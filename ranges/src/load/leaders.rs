@@ -8,7 +8,7 @@ use longboat_engine::{AdminRequest, GroupShared, HostShared};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// That margin, in percent of the source's load.
+/// The percentage by which the target's load after a move must be below the source's load before the move.
 const MARGIN_PERCENT: u64 = 10;
 /// The most moves in a tick.
 const MOVES_MAX: usize = 8;

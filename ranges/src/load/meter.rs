@@ -19,7 +19,7 @@ const REPORTS_MAX: usize = 64;
 /// The meters of a host.
 #[derive(Default)]
 pub(crate) struct Meters {
-    /// Those that have counted something in this tick.
+    /// The meters that have counted a request in this tick.
     active: Mutex<Vec<Weak<Meter>>>,
     reported: Mutex<BTreeMap<GroupId, Vec<Usage>>>,
     has_news: Notes<()>,

@@ -18,11 +18,12 @@ pub(crate) enum Operation<C> {
     Create,
     /// Fixes the boundary at the range's start, which is this key. As a group's first command, it begins a range in a gap.
     FixStart(Vec<u8>),
-    /// Undoes that.
+    /// Undoes `FixStart`.
     ReleaseStart(Vec<u8>),
-    /// Its result is the descriptor after it.
+    /// A step of a merge, or a verdict. The result is the descriptor after the step.
     Step(Box<Step>),
-    /// Commands of the application, of which the range applies the first ones. Its result is their [`ItemResult`]s.
+    /// Commands of the application. The range applies a prefix of the list, and returns the [`ItemResult`]s of that
+    /// prefix.
     WriteMany(Vec<C>),
 }
 
@@ -68,7 +69,7 @@ impl<M: RangeMachine> Entry<M> {
 pub(crate) enum Proposal<M: RangeMachine> {
     /// The encoded entry.
     Ordinary(Bytes),
-    /// It may use the disk reserve.
+    /// An entry that may use the disk reserve.
     FreesSpace(Box<Entry<M>>),
 }
 
@@ -189,7 +190,7 @@ impl std::fmt::Display for Redundancy {
 pub(crate) struct Description {
     pub(crate) descriptor: Descriptor,
     pub(crate) bytes: Option<u64>,
-    /// It has neither split nor written much of late.
+    /// The range has neither split nor written much recently.
     pub(crate) is_calm: bool,
 }
 

@@ -26,30 +26,33 @@ use serde::de::DeserializeOwned;
 /// A machine has no state but its rows, and **every function must be deterministic**: no clocks, randomness or hash map
 /// iteration order. A panic in [`apply`](Self::apply) stops the replica.
 ///
-/// The four types are encoded with [postcard](https://docs.rs/postcard). Logs keep commands, so change them only by
-/// appending enum variants.
+/// The four associated types are encoded with [postcard](https://docs.rs/postcard). Logs keep old commands, so change
+/// the types only by appending enum variants.
 pub trait RangeMachine: 'static {
     /// A write, replicated through the log of one range.
     type Command: Serialize + DeserializeOwned + Send + 'static;
-    /// The result of a command. It is part of what the command does, so every build must return the same. Only the message
-    /// of an [`Abort`] may differ.
+    /// The result of a command. The output is replicated, so every build must return the same output for a command.
+    /// Only the message of an [`Abort`] may differ.
     type Output: Serialize + DeserializeOwned + Send + 'static;
     /// A read.
     type Query: Serialize + DeserializeOwned + Send + 'static;
     /// The result of a query.
     type Answer: Serialize + DeserializeOwned + Send + 'static;
 
-    /// Ties a key space to this machine, so that a host or a handle with another name is refused. **Never change it.**
+    /// The machine's name, which ties a key space to this machine. A host or a handle whose machine has another name is
+    /// refused. **Never change the name.**
     ///
-    /// With the key space's name it may have 56 bytes. The empty name is that of [`Kv`](crate::Kv).
+    /// This name and the key space's name may have 56 bytes together. [`Kv`](crate::Kv) has the empty name.
     const NAME: &str;
 
-    /// Raise it in each build that adds commands, and name it for them in [`command_version`](Self::command_version).
+    /// The machine's version. Raise it in each build that adds commands, and return the new version for those commands
+    /// from [`command_version`](Self::command_version).
     const VERSION: u32 = 1;
 
-    /// Whether a busy range splits although it is small. Set it if no request has keys of several
+    /// Whether a busy range splits even if it is small. Set this to `true` only if no request has keys of several
     /// [partitions](Self::partition), except through [`write_across`](crate::Ranges::write_across) and
-    /// [`read_across`](crate::Ranges::read_across). Any other such request fails once a boundary divides its span.
+    /// [`read_across`](crate::Ranges::read_across). Any other request across partitions fails once a boundary divides
+    /// its span.
     const SPLITS_BY_LOAD: bool = false;
 
     /// The version that has introduced a command. The command is refused until every host has that version, and
@@ -59,18 +62,19 @@ pub trait RangeMachine: 'static {
     }
 
     /// Whether a command deletes more than it writes. Only such commands are accepted while the hosts are below their
-    /// `disk_reserve_bytes`. They then have no session, so they are not retried once they may have been applied.
+    /// `disk_reserve_bytes`. In that state the commands use no session, so a command that may have been applied is not
+    /// retried.
     fn frees_space(_command: &Self::Command) -> bool {
         false
     }
 
-    /// The keys that a command may read and write. It goes to the range that has all of them.
+    /// The keys that a command may read and write. The command goes to the range that has all of these keys.
     fn command_span(command: &Self::Command) -> Span;
 
     /// The keys that a query may read.
     fn query_span(query: &Self::Query) -> Span;
 
-    /// Applies a command atomically. It reads its own writes.
+    /// Applies a command atomically. The command's reads see its own writes.
     ///
     /// # Errors
     /// An [`Abort`] discards the command's writes, and fails the call with [`ErrorKind::Aborted`](crate::ErrorKind::Aborted).
@@ -82,11 +86,12 @@ pub trait RangeMachine: 'static {
     /// An [`Abort`] fails the call.
     fn lookup(rows: &Rows<'_>, query: Self::Query) -> Result<Self::Answer, Abort>;
 
-    /// The prefix of `key` that names its *partition*. No split parts the rows of a partition, so one request can always
-    /// use [all of them](Span::prefix). By default each row is a partition of its own.
+    /// The prefix of `key` that names its *partition*. A split never separates the rows of a partition, so one request
+    /// can always use [all of them](Span::prefix). By default each row is a partition of its own.
     ///
-    /// It must accept any bytes, and never change. If it returns less than the key, it must return the same for every key
-    /// that begins with that prefix. A range does not split while the function panics at one of its keys.
+    /// The function must accept any bytes, and must never change. If it returns a prefix that is shorter than the key,
+    /// it must return the same prefix for every key that begins with that prefix. A range does not split while the
+    /// function panics at one of the range's keys.
     ///
     /// # Examples
     /// ```

@@ -19,7 +19,7 @@ pub(crate) struct Page {
 
 /// Encodes a [`Page`] from borrowed rows, so that each is copied once.
 pub(super) struct PageWriter {
-    /// It begins with `rows_max`, which a page that is not full replaces.
+    /// The encoded page. It begins with `rows_max` as the row count, which `finish` replaces with the actual count.
     encoded: Vec<u8>,
     rows: usize,
     rows_max: usize,

@@ -169,7 +169,7 @@ impl<M: RangeMachine> Replica<M> {
                 tracing::info!(%group, source = %merge.source, span = %next.span, "a merge has finished");
             }
             Step::FinishAbort(merge) => tracing::info!(%group, source = %merge.source, "a merge was aborted"),
-            // Its rows may be older than those that a watch has followed.
+            // The revived range's rows may be older than the rows that a watch has followed.
             Step::Obey(_, Verdict::Revive) => {
                 return self.amend(next.clone(), None, Reply::Changed(Blob(encode(&next))));
             }
@@ -232,7 +232,7 @@ impl<M: RangeMachine> Replica<M> {
 
 /// Describes why no range may start at `key`, if so.
 pub(crate) fn check_boundary<M: RangeMachine>(key: &[u8]) -> Result<(), String> {
-    // One more, for the end of the longest key's span.
+    // A boundary may be one byte longer than a key, because the span of the longest key ends at such a boundary.
     if key.len() > KEY_BYTES_MAX + 1 {
         return Err(format!("the boundary has {} bytes, and a key at most {KEY_BYTES_MAX}", key.len()));
     }

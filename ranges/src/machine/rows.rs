@@ -10,9 +10,9 @@ use crate::store::{Batch, Order, Prefix, ReadStore, Row, overlay};
 use std::cell::OnceCell;
 use std::{fmt, io};
 
-/// The longest key.
+/// The maximum size of a key, in bytes.
 pub const KEY_BYTES_MAX: usize = 8 << 10;
-/// The longest value.
+/// The maximum size of a value, in bytes.
 pub const VALUE_BYTES_MAX: usize = 4 << 20;
 /// The most bytes that one command writes.
 const WRITTEN_BYTES_MAX: usize = 32 << 20;
@@ -52,13 +52,13 @@ impl fmt::Display for Abort {
 
 /// The rows in the span of one command or query.
 ///
-/// Each method fails for a key outside that span, or if the host's store does. The request then has no effect, whatever
-/// the machine goes on to do, so just pass the error on with `?`.
+/// Each method fails if a key is outside that span, or if the host's store fails. The request then has no effect,
+/// whatever the machine does next, so just pass the error on with `?`.
 pub struct Rows<'a> {
     store: &'a dyn ReadStore,
     prefix: Prefix,
     span: Span,
-    /// They hide stored rows, but none of `writes`.
+    /// The deleted spans. They hide stored rows, but no row in `writes`.
     deleted: Vec<Span>,
     writes: Writes,
     written: usize,
@@ -80,9 +80,9 @@ enum Fault {
 #[derive(Default)]
 pub(super) struct Effects {
     pub(super) batch: Batch,
-    /// Their size, without that of the rows which they replace or delete.
+    /// The size of the writes, without the size of the rows that they replace or delete.
     pub(super) bytes: u64,
-    /// Whether they delete a span with more than [`COUNTED_DELETIONS_MAX`] rows, which `bytes` does not count.
+    /// Whether the writes delete a span with more than [`COUNTED_DELETIONS_MAX`] rows, which `bytes` does not count.
     pub(super) deletes_many: bool,
 }
 
@@ -126,7 +126,8 @@ impl<'a> Rows<'a> {
         self.rows(span.into(), Order::Descending)
     }
 
-    /// Sets a key's value. Also fails beyond [`KEY_BYTES_MAX`], [`VALUE_BYTES_MAX`], or 32 MiB in one command.
+    /// Sets a key's value. Also fails if the key exceeds [`KEY_BYTES_MAX`], the value exceeds [`VALUE_BYTES_MAX`], or
+    /// the command writes more than 32 MiB.
     pub fn put(&mut self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Result<(), Abort> {
         let (key, value) = (key.into(), value.into());
         self.check_size("a key", key.len(), KEY_BYTES_MAX)?;
@@ -139,7 +140,8 @@ impl<'a> Rows<'a> {
         self.write(key.into(), None)
     }
 
-    /// Deletes the rows of `span`, in a bounded time however many they are. Returns whether there were any.
+    /// Deletes the rows of `span`, in a bounded time however many rows there are. Returns whether the span had any
+    /// rows.
     pub fn delete_span(&mut self, span: impl Into<Span>) -> Result<bool, Abort> {
         let span = span.into();
         let mut keys = Vec::new();

@@ -52,11 +52,11 @@ pub(crate) struct Space {
     held_until: Mutex<Duration>,
     /// The replicas whose size may have changed.
     pub(crate) resized: Notes<GroupId>,
-    /// Those that may have become small enough to merge.
+    /// The replicas that may have become small enough to merge.
     pub(crate) shrunk: Notes<GroupId>,
-    /// Those that have started, or have applied entries that a snapshot would save them from replaying.
+    /// The replicas that have started, or have applied entries that a snapshot would save them from replaying.
     pub(crate) written: Notes<GroupId>,
-    /// Those that have left [`State::Serving`].
+    /// The replicas that have left [`State::Serving`].
     pub(crate) unsettled: Notes<GroupId>,
 }
 

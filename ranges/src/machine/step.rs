@@ -7,7 +7,8 @@ use crate::descriptor::{Descriptor, Merge, State, Version};
 use crate::span::Span;
 use serde::{Deserialize, Serialize};
 
-/// The most bytes of keys and values in a merged range. Replicas decide by it, so it must never change.
+/// The maximum size of the keys and values in a merged range. Replicas use this limit when they apply a merge, so it
+/// must never change.
 pub const MERGE_BYTES_MAX: u64 = 2 << 20;
 
 /// Logs keep it, so new variants go at the end.
@@ -15,31 +16,31 @@ pub const MERGE_BYTES_MAX: u64 = 2 << 20;
 pub(crate) enum Step {
     Reserve(Merge),
     Freeze(Merge),
-    /// It has the source's rows.
+    /// Commits the merge, and carries the source's rows.
     Commit(Merge, Vec<(Blob, Blob)>),
     Abort(Merge),
     Retire(Merge),
     Thaw(Merge),
     FinishCommit(Merge),
     FinishAbort(Merge),
-    /// It holds only for this version.
+    /// Applies the verdict, but only if the range still has this version.
     Obey(Version, Verdict),
 }
 
 /// What becomes of a range that does not serve.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Verdict {
-    /// Its target has forgotten the merge.
+    /// The target of the range's merge has forgotten the merge.
     Doubt,
-    /// The same as `ResumeAbove(0)`.
+    /// Equivalent to `ResumeAbove(0)`.
     Resume,
-    /// It gives up the keys from this one on.
+    /// The range gives up its keys from this key on.
     Yield(Vec<u8>),
     Revive,
     Seal,
     /// The range serves again, with a tenure above this value.
     ResumeAbove(u64),
-    /// Its target is lost, and may have had newer rows of its keys.
+    /// The target of the range's merge is lost, and may have had newer rows for the range's keys.
     Retire,
 }
 

@@ -42,12 +42,12 @@ pub(crate) enum Obstacle {
         target: Redundancy,
         source: Redundancy,
     },
-    /// Only one of them has this cursor.
+    /// Only one of the two ranges has this cursor.
     WatchEnds(String),
     /// This cursor has not acknowledged all changes of the source.
     WatchLags(String),
     Busy,
-    /// One of them has changed meanwhile, or is in another merge.
+    /// One of the two ranges has changed meanwhile, or is in another merge.
     Conflict,
     /// A request has failed within the time for a step.
     Step(Error),

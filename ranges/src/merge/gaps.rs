@@ -21,16 +21,17 @@ use std::sync::Arc;
 const VOTERS_NEEDED_MAX: usize = 3;
 
 impl<M: RangeMachine> Ranges<M> {
-    /// Gives up the rows of lost ranges, so that every key has an owner again. Restore what a backup has first, and never
-    /// call this during a restore, or as a matter of routine.
+    /// Gives up the rows of lost ranges, so that every key has an owner again. First restore whatever a backup has.
+    /// Never call this during a restore, or as a matter of routine.
     ///
-    /// A retired range that begins in a gap serves again, with the rows that it had at its merge. The other keys get an
-    /// empty range on `hosts`, which begins at a fixed boundary. Existing ranges keep their keys, and need a quorum. A
-    /// group that a recovery has reported as gone must be deleted first. After an error, repeat the call. Then remove
-    /// and create the watches of those keys.
+    /// A *gap* is a span of keys that no range owns. A retired range that begins in a gap serves again, with the rows
+    /// that it had at its merge. The other keys of a gap get an empty range on `hosts`, which begins at a fixed
+    /// boundary. Existing ranges keep their keys, and each needs a quorum. If a recovery has reported a group as gone,
+    /// delete that group first. After an error, repeat the call. When the call has succeeded, remove the watches of the
+    /// affected keys and create them again.
     ///
-    /// The call is refused if `hosts` would give the new range fewer voters than the other ranges have,
-    /// up to three, although enough hosts are reachable.
+    /// The new range should have as many voters as the other ranges, up to three. The call is refused if `hosts` would
+    /// give it fewer voters although enough hosts are reachable.
     pub fn fill_gaps(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
         let (hosts, this) = (Vec::from_iter(hosts), self.clone());
         self.call(Access::Write, async move {

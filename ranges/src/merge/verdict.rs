@@ -120,13 +120,14 @@ impl<'a> View<'a> {
         edges.into_iter().filter(|key| own.range.span.contains(key) && self.loses(own, key)).min()
     }
 
-    /// A target that is lost may have committed, and served newer rows. One whose keys another range serves had forgotten the
-    /// merge.
+    /// A target that is lost may have committed the merge, and served newer rows. But if another range serves the
+    /// target's keys, the target had forgotten the merge.
     fn without_target(&self, own: &Member<'_>, merge: &Merge) -> Verdict {
         let before = Target::Before(Some(own.range.span.start().to_vec()));
         let succeeds = |other: &Member<'_>| {
             let (range, state) = (other.range, other.range.state());
-            // One that has absorbed the target is past its Reserve and its decision, whether or not it serves now.
+            // A range that has absorbed the target has a generation past the target's Reserve and decision, whether or
+            // not that range serves now.
             let is_later = state.claims() && range.generation > merge.target_version.generation + 2;
             (is_later || state.published().serves()) && before.is_in(&range.span)
         };

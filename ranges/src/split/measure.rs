@@ -25,11 +25,11 @@ const POSTPONEMENTS_MAX: u32 = 30;
 pub(super) type Partition = fn(&[u8]) -> &[u8];
 
 pub(super) enum Measured {
-    /// The replica has no state, or another one by now.
+    /// The replica has no state, or its state has been replaced meanwhile.
     Gone,
     /// Too little was written for another scan.
     Unchanged { bytes: u64 },
-    /// It is worth a scan if the writes pause.
+    /// The range is worth a scan if its writes pause.
     Postponed { bytes: u64, postponement: Postponement },
     /// There is no middle in a range with one partition.
     Scanned { bytes: u64, generation: u64, middle: Option<Vec<u8>> },
@@ -37,9 +37,9 @@ pub(super) enum Measured {
 
 #[derive(Clone, Copy)]
 pub(super) struct Postponement {
-    /// [`Progress::written`] when it began.
+    /// [`Progress::written`] when the postponement began.
     written: u64,
-    /// Its number among those in a row, from 1.
+    /// The number of consecutive postponements, including this postponement.
     number: u32,
 }
 
@@ -48,7 +48,7 @@ pub(super) struct Postponement {
 pub(super) struct Earlier {
     /// The generation in which a scan has found the range too large.
     pub(super) oversized: Option<u64>,
-    /// It is in a pause, after a scan or a postponement.
+    /// The replica's measurements are paused, after a scan or a postponement.
     pub(super) is_paced: bool,
     /// The pause that has just ended, if that was a postponement.
     pub(super) postponement: Option<Postponement>,

@@ -139,11 +139,11 @@ impl Splitter {
                 if self.node.host().group(group).is_some() {
                     self.examine(group).await;
                 } else if self.space.local(group).is_some() {
-                    // Its storage opens before it runs.
+                    // A replica's storage opens before the replica runs.
                     self.space.resized.add(group);
                 } else {
                     self.state.lock().postponed.remove(&group);
-                    // This forgets its size.
+                    // Reporting zero makes the host forget the range's size.
                     Cluster::new(Arc::clone(&self.node)).report_size(group, 0);
                 }
             }

@@ -18,9 +18,9 @@ pub(super) struct Feed<M: RangeMachine> {
     stream: ChangeStream<Entry<M>>,
     /// An error that a merge would explain, and the call that finds out.
     doubt: Option<(StreamError, Call<bool>)>,
-    /// Its position before the last poll. A stream that fails forgets its own.
+    /// The stream's position before the last poll. A stream that fails forgets its position.
     reached: Option<StreamPosition>,
-    /// The position at which it last let a child's feed begin.
+    /// The position at which this feed last let a child's feed begin.
     pub(super) last_split: StreamPosition,
 }
 
@@ -74,12 +74,12 @@ impl<M: RangeMachine> Feed<M> {
         self.last_split > *self.source.acked.lock()
     }
 
-    /// Its position, unless that is acknowledged.
+    /// The feed's position, unless that position is acknowledged.
     pub(super) fn unacked(&self) -> Option<StreamPosition> {
         self.position().filter(|position| *position > *self.source.acked.lock())
     }
 
-    /// Acknowledges what it has yielded so far, once the future is polled.
+    /// Acknowledges what the feed has yielded so far, once the future is polled.
     pub(super) fn ack(&self, ranges: &Ranges<M>) -> Option<impl Future<Output = Result<()>> + Send + use<M>> {
         let through = self.unacked()?;
         let (source, ranges) = (Arc::clone(&self.source), ranges.clone());
@@ -139,7 +139,7 @@ impl Source {
         while owner != self.cursor.group() {
             let cursor = Cursor::at(&ranges.router.rpc, owner, self.cursor.name()).map_err(Error::of_stream)?;
             let Err(error) = cursor.info(ranges.timeout).await else { return Ok(true) };
-            // That range may have merged too.
+            // The owner may have merged too.
             if std::mem::replace(&mut owner, ranges.describe(&self.start).await?.0) == owner {
                 let error = Error::of_stream(error);
                 return Err(if error.kind == ErrorKind::Failed {

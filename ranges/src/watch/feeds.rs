@@ -20,7 +20,7 @@ pub(super) struct Feeds<M: RangeMachine> {
     newest: FeedId,
     awake: Arc<Notes<FeedId>>,
     last_polled: FeedId,
-    /// Those that were polled since they last had nothing to acknowledge.
+    /// The feeds that were polled since they last had nothing to acknowledge.
     polled: BTreeSet<FeedId>,
     ended: BTreeSet<FeedId>,
 }
@@ -49,7 +49,7 @@ impl<M: RangeMachine> Feeds<M> {
         self.all.values().map(|(feed, _)| feed)
     }
 
-    /// Those that have yielded more than they have acknowledged, parents first.
+    /// The feeds that have yielded more than they have acknowledged, parents first.
     pub(super) fn unacked(&mut self) -> impl Iterator<Item = &Feed<M>> {
         self.polled.retain(|id| self.all[id].0.unacked().is_some());
         self.polled.iter().map(|id| &self.all[id].0)

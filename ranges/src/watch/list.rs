@@ -12,19 +12,20 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WatchInfo {
-    /// Its name.
+    /// The watch's name.
     pub name: String,
     /// The keys from the first to the last range that has the watch. This is the span with which the watch was created,
     /// unless its creation or removal has failed half way, or a range at its end was lost.
     pub span: Span,
-    /// The size of the commands that it has not acknowledged, over all ranges.
+    /// The size of the commands that the watch has not acknowledged, over all ranges.
     pub lag_bytes: u64,
-    /// Whether a range has discarded such commands, so that the watch fails with [`ErrorKind::Gap`](crate::ErrorKind::Gap).
+    /// Whether a range has discarded unacknowledged commands, so that the watch fails with
+    /// [`ErrorKind::Gap`](crate::ErrorKind::Gap).
     pub is_expired: bool,
 }
 
 impl<M: RangeMachine> Ranges<M> {
-    /// Lists the watches of the key space, ordered by name. It asks every range, so all need a quorum.
+    /// Lists the watches of the key space, ordered by name. The call asks every range, so each range needs a quorum.
     pub fn watches(&self) -> Call<Vec<WatchInfo>> {
         let this = self.clone();
         self.call(Access::Read, async move {

@@ -31,15 +31,15 @@ use std::time::{Duration, Instant};
 /// A watch is both a blocking [`Iterator`] and a [`futures_core::Stream`]. It yields each command once, and the
 /// commands of one key in order. A watch that is opened again starts after the last [acknowledged](Watch::ack) change.
 ///
-/// It continues after [`ErrorKind::Timeout`](crate::ErrorKind::Timeout). After any other error it no longer follows that
-/// range, so open it again.
+/// A watch continues after [`ErrorKind::Timeout`](crate::ErrorKind::Timeout). After any other error, the watch no
+/// longer follows the range that failed, so open the watch again.
 pub struct Watch<M: RangeMachine> {
     ranges: Ranges<M>,
     span: Span,
     feeds: Feeds<M>,
-    /// By parent: the feeds that begin once it has passed these positions.
+    /// The feeds that wait for each parent. A feed begins once its parent has passed the given position.
     waiting: BTreeMap<GroupId, Vec<(StreamPosition, Feed<M>)>>,
-    /// Its first item, if a restore may have removed an earlier watch of this name.
+    /// The watch's first item, if a restore may have removed an earlier watch of this name.
     notice: Option<(GroupId, StreamPosition)>,
 }
 
@@ -49,11 +49,12 @@ pub struct Watch<M: RangeMachine> {
 pub struct Change<C> {
     /// The group of the range that changed.
     pub group: GroupId,
-    /// The position in that group's stream. It rises, and is the same in every delivery.
+    /// The change's position in that group's stream. Positions increase, and a change has the same position in every
+    /// delivery.
     pub position: StreamPosition,
-    /// The command, which has written rows. `None` says that the range was restored, recovered or brought back from
-    /// retirement, which may have undone commands that were delivered before, and merges. Each such range yields one
-    /// change with `None`. Acknowledge these changes, and open the watch again.
+    /// The command that wrote rows. `None` means that the range was restored, recovered or brought back from
+    /// retirement. Such an event may have undone merges, and commands that the watch has already delivered. Each
+    /// affected range yields one change with `None`. Acknowledge these changes, and open the watch again.
     pub command: Option<C>,
 }
 
@@ -78,10 +79,10 @@ impl<M: RangeMachine> Watch<M> {
         }
     }
 
-    /// Acknowledges every change that was yielded. Call it once their effects are durable.
+    /// Acknowledges every change that the watch has yielded. Call this once the effects of those changes are durable.
     ///
-    /// It costs a log entry in each range that has advanced, so acknowledge batches. Call it also when the watch is
-    /// idle: a range that has split merges only once the split is acknowledged.
+    /// Each call costs a log entry in every range that has advanced, so acknowledge in batches. Also call this when the
+    /// watch is idle, because a range that has split can merge only after the split is acknowledged.
     pub fn ack(&mut self) -> Call<()> {
         let (mut splits, mut others, ranges) = (Vec::new(), Vec::new(), self.ranges.clone());
         for feed in self.feeds.unacked() {

@@ -26,18 +26,20 @@ enum Ends {
 }
 
 impl<M: RangeMachine> Ranges<M> {
-    /// Opens a watch of the commands that write rows in `span`. The name and the span together identify it.
+    /// Opens a watch of the commands that write rows in `span`. The name and the span together identify the watch.
     ///
     /// The first call creates the watch, which yields every command that starts after that call. Until the watch is
     /// [removed](Ranges::unwatch), each range keeps up to 32 MiB of unacknowledged commands. Beyond that limit, the
     /// watch fails with [`ErrorKind::Gap`]. Run one consumer at a time.
     ///
-    /// A restore, a recovery, [`Ranges::fill_gaps`] or a failed removal can leave ranges without the watch. The call fails
-    /// with [`ErrorKind::Gap`] if others still have it. If none has, it creates the watch. Its first change has no command
-    /// if keys of the span may have been restored, recovered or given up at any time.
+    /// A restore, a recovery, [`Ranges::fill_gaps`] or a failed removal can leave some ranges without the watch. If
+    /// other ranges still have the watch, the call fails with [`ErrorKind::Gap`]. If no range has the watch, the call
+    /// creates it. If keys of the span may ever have been restored, recovered or given up, the new watch first yields a
+    /// change whose `command` is `None`.
     ///
-    /// Both ends of the span become boundaries of ranges, so they must not be inside a [partition](RangeMachine::partition).
-    /// A range inside merges into its neighbour only once its changes are acknowledged.
+    /// Both ends of the span become boundaries of ranges, so they must not be inside a
+    /// [partition](RangeMachine::partition). A range inside the span merges into its neighbour only after its changes
+    /// are acknowledged.
     pub fn watch(&self, name: &str, span: impl Into<Span>) -> Call<Watch<M>> {
         let (span, this) = (span.into(), self.clone());
         let name = cursor_name::<M>(name, &span);
@@ -94,7 +96,7 @@ impl<M: RangeMachine> Ranges<M> {
         let mut found = self.cursors_from(name, start).await;
         while let Some((cursor, span)) = found.pop() {
             self.delete_cursor(cursor).await.map_err(Error::of_stream)?;
-            // It may have split before that.
+            // The range may have split before its cursor was deleted.
             let (_, range) = self.describe(span.start()).await?;
             if let Some(child) = range.descriptor.span.end().filter(|end| span.contains(end)) {
                 found.extend(self.cursors_from(name, child).await);

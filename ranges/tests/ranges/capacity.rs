@@ -70,7 +70,7 @@ fn a_host_below_its_reserve_sheds_only_what_it_must() {
     hosts[1].cluster().rebalance(&RebalanceOptions::default(), |_| ControlFlow::Continue(())).wait().unwrap();
     assert_eq!(planned_replicas(&hosts), 9);
 
-    // It gives up what it lacks, and a tenth of its 9 MB.
+    // Host 4 gives up the space that it lacks, plus a tenth of its 9 MB.
     set_free_bytes(&hosts, &disk, RESERVE_BYTES - RANGE_BYTES / 2);
     wait_for("the shortage", || hosts[4].health_of(HostId(4)).cause() == Some(HealthCause::LowDiskSpace));
     wait_for("the sizes of its replicas", || planned_replicas(&hosts) == 7);

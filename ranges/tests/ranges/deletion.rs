@@ -110,7 +110,7 @@ fn a_rollback_is_refused_if_any_range_reaches_beyond_it_or_cannot_tell() {
     wait_for("the stop", || hosts[1].stopped_groups().contains(&first));
     let stopped = check(&hosts, backup.path(), &[first]).unwrap_err();
     assert!(matches!(stopped, OnlineRestoreError::KeysUnknown(group) if group == first), "{stopped}");
-    // Its remedy gives up the range, so a backup that cannot replace it is refused first.
+    // The remedy for `KeysUnknown` gives up the range, so a backup that cannot replace the range is refused first.
     let unusable = check(&hosts, backup.path(), &[first, child]).unwrap_err();
     assert!(matches!(unusable, OnlineRestoreError::Backup(_)), "{unusable}");
     let options = OnlineRestoreOptions::default().groups([first]).rollback(true).overwrite_storage(true);
@@ -198,7 +198,7 @@ fn a_deletion_that_loses_its_lock_spares_the_keys_of_a_later_merge() {
     });
     let deletion = hosts[deleter].cluster().delete_range(target, seen, 3 * TIMEOUT);
     wait_for("the intent", || is_cut.load(SeqCst));
-    // It waits for the lock to expire, and an election begins that wait anew.
+    // The merge waits for the deletion's lock to expire, and an election restarts that wait.
     until("the merge", || kv.with_timeout(5 * TIMEOUT).merge_at("m").wait().ok());
     until("the write", || kv.put("x", "kept").wait().ok());
     hosts.network().intercept(|_, _, _| false);

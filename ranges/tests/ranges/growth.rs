@@ -48,7 +48,7 @@ fn overwrites_grow_neither_a_range_nor_its_log_nor_its_store() {
     for _ in 0..300 {
         kv.put("a", vec![0; 1_000]).wait().unwrap();
         kv.put("b", "").wait().unwrap();
-        // Its reply is stored.
+        // This deletion writes no row, but its reply is stored.
         assert!(!kv.delete("missing").wait().unwrap());
     }
     wait_for("a short log", || {
@@ -65,7 +65,7 @@ fn the_leaders_of_ranges_spread_over_the_hosts() {
     let first = create::<Kv>(&hosts, "kv", 3);
     (1..9).for_each(|boundary| first.split_at(key(boundary)).wait().unwrap());
     verify(&hosts, &first);
-    // It returns as a follower of every range.
+    // Host 3 returns as a follower of every range.
     hosts.close(3);
     fill(&first, 0..9, 1);
     hosts.open(3);

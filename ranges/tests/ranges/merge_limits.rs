@@ -54,7 +54,7 @@ fn the_halves_of_a_split_merge_only_far_below_its_size() {
 fn rows_that_exceed_a_command_never_freeze_their_range() {
     let hosts = start(1, |_| store().merge_delay(SOON / 10));
     let kv = create::<Kv>(&hosts, "kv", 1);
-    // Their keys and values alone would fit.
+    // The keys and values of these rows alone would fit into a command.
     fill(&kv, 1..5, hosts.config(1).payload_bytes_max / 4 - key(1).len());
     kv.put(key(0), "").wait().unwrap();
     // Only now, since empty halves could begin to merge before their boundary is fixed.

@@ -29,7 +29,7 @@ fn the_first_decision_wins_and_late_steps_change_nothing() {
     send(&aborted, &kv, &[Thaw, FinishAbort]);
     kv.put("x", "new").wait().unwrap();
 
-    // Their steps reach a later merge.
+    // The steps of the aborted merge arrive during a later merge.
     let merge = plan(&kv, "m");
     send(&merge, &kv, &[Reserve, Freeze]);
     send(&aborted, &kv, &[Commit, Abort]);

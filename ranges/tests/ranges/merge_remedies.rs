@@ -357,7 +357,7 @@ fn a_restore_does_not_skip_a_lost_range_whose_keys_a_survivor_has_from_before_th
     lose_hosts_2_and_3(&mut hosts);
     recover(&hosts);
 
-    // Its generation passes that of the backup.
+    // These splits raise the recovered range's generation above the generation in the backup.
     ["v", "t", "r", "p"].into_iter().for_each(|boundary| divide(&kv(&hosts[1]), boundary));
     let outcome = restore_with_deleted(&hosts[1], dir.path());
     assert!(matches!(outcome, Err(OnlineRestoreError::KeysOwned { group, .. }) if group == lost), "{outcome:?}");

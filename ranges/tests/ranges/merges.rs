@@ -45,7 +45,7 @@ fn a_merge_that_cannot_happen_says_why_and_changes_nothing() {
     assert_eq!([refusal(key(4)), refusal(String::new())], [ErrorKind::Invalid; 2]);
     kv.release_boundary(key(4)).wait().unwrap();
     assert_eq!(refusal(key(4)), ErrorKind::TooLarge);
-    // These fit into a range, but not into a command of these hosts.
+    // The rows of the next two ranges fit into one range, but not into a command of these hosts.
     divide(&kv, &key(1));
     assert_eq!(refusal(key(1)), ErrorKind::TooLarge);
     assert_eq!((starts(&kv).len(), collect(kv.scan(..)) == rows), (3, true));

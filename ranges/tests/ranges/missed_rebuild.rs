@@ -194,7 +194,7 @@ fn a_host_of_the_old_catalog_cannot_pass_a_deletion_on_to_one_of_the_new() {
     await_no_ranges_on_host_1(&hosts);
     hosts.wipe(3);
     add_member(&mut hosts);
-    // It cannot finish without host 3, so hosts 1 and 4 keep repeating it.
+    // The deletion cannot finish without host 3, so hosts 1 and 4 keep repeating it.
     begin_deletion(&hosts[1], last);
     [1, 4].into_iter().for_each(|id| hosts.close(id));
     hosts.open(2);

@@ -55,7 +55,7 @@ pub(crate) fn store() -> RangeStore {
     store.group_config(|config| (config.election_timeout_ms, config.heartbeat_interval_ms) = (500, 40))
 }
 
-/// The same, with merges only on request. A merged range is deleted after `delay`.
+/// Like `store`, but ranges merge only on request. A merged range is deleted after `delay`.
 pub(crate) fn manual_store(delay: Duration) -> RangeStore {
     store().merge_bytes(0).merge_delay(delay)
 }

@@ -249,7 +249,7 @@ fn recv_and_the_stream_are_woken_by_changes_and_lose_none_when_they_are_dropped(
         for round in 0..4 {
             assert!(tokio::time::timeout(Duration::from_millis(1), watch.recv()).await.is_err());
             let (writer, written) = (kv.clone(), key(round));
-            // It runs only once the consumer waits.
+            // The writer task runs only once the consumer waits.
             let write = tokio::spawn(async move {
                 writer.split_at(written.clone()).await.unwrap();
                 writer.put(written, "1").await.unwrap();
@@ -284,7 +284,7 @@ fn an_open_watch_notices_when_an_earlier_range_of_its_keys_is_restored() {
     let report = restore_with_deleted(&hosts[1], dir.path()).unwrap();
     assert!(report.is_complete(), "{report:?}");
     kv.put("x", "later").wait().unwrap();
-    // It yields the notice if it has not yet seen the merge, and so still follows the restored range.
+    // The watch yields the notice if it has not yet seen the merge, and so still follows the restored range.
     wait_for("an error or the notice", || match watch.next_timeout(BRIEF) {
         Some(Ok(change)) => change.command.is_none(),
         Some(Err(error)) => error.kind != ErrorKind::Timeout,

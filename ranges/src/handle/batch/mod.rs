@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-/// The most items of one call of [`Ranges::write_many`] or [`Ranges::read_many`].
+/// The maximum number of items in one call of [`Ranges::write_many`] or [`Ranges::read_many`].
 pub const BATCH_ITEMS_MAX: usize = 10_000;
 /// The most ranges that a call uses at a time.
 const SHARES_MAX: usize = 64;
@@ -36,14 +36,16 @@ const LATER_SEARCH_DIVISOR: u32 = 20;
 impl<M: RangeMachine> Ranges<M> {
     /// Applies up to [`BATCH_ITEMS_MAX`] commands, at a fraction of the cost of single calls. Ranges work in parallel.
     ///
-    /// **The commands are not atomic together, so check the [`Outcomes`].** Each is applied like a [`Ranges::write`]:
-    /// exactly once if it succeeds, and otherwise at most once. Commands that succeed and whose spans overlap take
-    /// effect in their order. After a timeout, the later commands for that range fail without being sent. So do all
-    /// remaining commands once the outputs exceed 256 MiB.
+    /// **The commands are not atomic together, so check the [`Outcomes`].** Each command is applied like a
+    /// [`Ranges::write`]: exactly once if it succeeds, and otherwise at most once. Successful commands whose spans
+    /// overlap take effect in the given order. After a command times out, the later commands for its range fail without
+    /// being sent. Once the outputs exceed 256 MiB, all remaining commands fail without being sent.
     ///
-    /// The call uses 64 ranges at a time, so it can take the handle's timeout for every 64 that do not answer.
+    /// The call works on 64 ranges at a time. So it can take the handle's timeout once for every 64 ranges that do not
+    /// answer.
     ///
-    /// A range with a [watch](Ranges::watch) logs each command in an entry of its own, since each change needs a position.
+    /// A range with a [watch](Ranges::watch) logs each command in a separate entry, because each change needs its own
+    /// position.
     pub fn write_many(&self, commands: impl IntoIterator<Item = M::Command>) -> Call<Outcomes<M::Output>> {
         self.write_many_then(commands, |output| output)
     }

@@ -4,7 +4,7 @@ use crate::call::Access;
 use crate::error::{Error, Result};
 use std::ops::Deref;
 
-/// The result of each item of a batch, in their order. It dereferences to a slice of them.
+/// The result of each item of a batch, in the order of the items. `Outcomes` dereferences to a slice of the results.
 ///
 /// # Examples
 /// ```
@@ -32,8 +32,9 @@ impl<T> Outcomes<T> {
     /// Returns the values of all items.
     ///
     /// # Errors
-    /// The error of the first item that has failed. Its [`may_have_applied`](Error::may_have_applied) is set if that
-    /// of any item is, or if any write has succeeded. If it is not set, it is safe to repeat the whole batch.
+    /// Returns the error of the first item that failed. The error's [`may_have_applied`](Error::may_have_applied) is
+    /// set if any item may have been applied, or if any write succeeded. If the flag is not set, you can safely repeat
+    /// the whole batch.
     pub fn all(self) -> Result<Vec<T>, Error> {
         let has_effect = |result: &Result<T>| result.as_ref().err().is_none_or(|error| error.may_have_applied);
         let may_have_applied = self.access == Access::Write && self.results.iter().any(has_effect);

@@ -39,7 +39,7 @@ const READS_MAX: usize = 8;
 const ANSWERED_BYTES_MAX: usize = 256 << 20;
 
 pub(super) struct Item<M: RangeMachine> {
-    /// Its place in the batch.
+    /// The item's position in the batch.
     pub(super) place: usize,
     pub(super) span: Span,
     /// Items of a share that overlap, directly or through other items, have the same number.

@@ -12,7 +12,7 @@ use std::time::Duration;
 const PAUSE_NANOS: u64 = 50 * MILLI;
 const BATCH_ITEMS: usize = 4;
 const STALENESS_NANOS: u64 = 200 * MILLI;
-/// The same on the global clock, since that of a host may run slow.
+/// The staleness bound on the global clock. It is larger, because a host's clock may run slow.
 const GLOBAL_STALENESS_NANOS: u64 = STALENESS_NANOS + STALENESS_NANOS / 8;
 
 impl Workload {

@@ -78,7 +78,8 @@ impl Workload {
             match watch.next_timeout(Duration::ZERO) {
                 Some(Ok(change)) => record(&|watched| watched.saw(change.clone())),
                 Some(Err(error)) if error.kind == ErrorKind::Timeout => {}
-                // Such as after a late acknowledgement of an earlier consumer. A lost change fails the final check.
+                // A late acknowledgement of an earlier consumer can cause such an error. A lost change fails the final
+                // check.
                 Some(Err(error)) => {
                     self.sim.say(format!("{name} gave {error:?}"));
                     break;

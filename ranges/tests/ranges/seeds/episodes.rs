@@ -60,7 +60,7 @@ impl Workload {
                 self.checker.borrow_mut().restart(key, (now, now), Start::Exactly(contents.clone())).unwrap();
             }
             self.owners.replace(Owners::default());
-            // They are those of the old cluster.
+            // The backups belong to the old cluster.
             self.backups.take();
         };
         self.sim.found_cluster_from(&saved.backup, roll_back).await;

@@ -16,11 +16,12 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Copy)]
 pub(super) struct Loss {
     at: u64,
-    /// That of the key's range in the backup, at that time.
+    /// The epoch, at the time of the loss, of the range that has the key in the backup.
     epoch: Option<GroupEpoch>,
 }
 
-/// What a key would lose with the hosts, and the ranges with a survivor that have claimed it. None, if one had no survivor.
+/// For each key: its possible loss with the hosts, and the ranges that claim the key. The list of ranges is empty if
+/// any of them has no surviving replica.
 pub(super) type Risks = [(Loss, Vec<GroupId>); KEYS];
 
 /// The losses of one episode.
