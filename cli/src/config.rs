@@ -10,7 +10,7 @@ use std::path::PathBuf;
 pub(crate) enum Config {
     /// Check a host's configuration file and the TLS files that it names, without opening the host.
     ///
-    /// It also fails for likely mistakes that a host only warns of, such as two peers at one address.
+    /// The check also fails for likely mistakes that a host only warns of, such as two peers at one address.
     Check {
         /// The TOML file.
         file: PathBuf,
@@ -39,7 +39,7 @@ pub(crate) fn run(Config::Check { file: path, json }: Config) -> Outcome<()> {
 }
 
 fn settings(ConfigFile { mut host, group, mut options, .. }: ConfigFile) -> serde_json::Result<serde_json::Value> {
-    // They start at the file's directory, whose name need not be UTF-8.
+    // Relative paths start at the file's directory, whose name need not be UTF-8.
     let tls = options.tls.iter_mut().flat_map(|tls| [&mut tls.ca_file, &mut tls.certificate_file, &mut tls.key_file]);
     for path in tls.chain([&mut host.data_dir]).chain(&mut host.journal_dir) {
         *path = path.to_string_lossy().into_owned().into();

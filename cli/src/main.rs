@@ -87,7 +87,7 @@ enum Tool {
 enum Snapshot {
     /// Export a group's latest snapshot from a stopped host.
     ///
-    /// It refuses if the log has writes after that snapshot. Then call `request_snapshot` with
+    /// The command refuses if the log has writes after that snapshot. In that case, call `request_snapshot` with
     /// `SnapshotOptions::export_to` on the running host. On-disk state machines can only be exported that way, because
     /// their local snapshots contain no state.
     Export {

@@ -225,7 +225,7 @@ pub(crate) fn groups(status: &Value) -> String {
 pub(crate) fn group_row(row: &Value) -> [String; 9] {
     let mut cells = ["group", "replica", "role", "leader", "term", "commit", "applied", "lag", "problem"]
         .map(|name| cell(&row[name]));
-    // These hold from the first moment, before they have lasted long enough to be a problem.
+    // These conditions are reported at once, before they have lasted long enough to count as a problem.
     let condition = ["leaderless", "under_replicated"].into_iter().find(|name| row[name] == true);
     if let (Some(condition), Value::Null) = (condition, &row["problem"]) {
         cells[8] = condition.to_owned();

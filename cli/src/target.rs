@@ -10,10 +10,10 @@ const HEADING: &str = "The running host";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RunningHost {
-    /// Its data directory on this machine, which contains its admin socket.
+    /// The host's data directory on this machine, which contains its admin socket.
     #[arg(long, value_name = "DIR", env = DATA_DIR_VARIABLE, help_heading = HEADING)]
     data_dir: Option<PathBuf>,
-    /// Its endpoint, in place of --data-dir.
+    /// The host's endpoint, in place of --data-dir.
     #[arg(long, value_name = "NAME:PORT", env = ENDPOINT_VARIABLE, help_heading = HEADING)]
     endpoint: Option<String>,
     /// For --endpoint: the certificate of the cluster's CA.

@@ -9,7 +9,7 @@ use std::time::Duration;
 #[derive(Debug, clap::Args)]
 pub(super) struct Backup {
     /// A new or empty directory, or an interrupted or incomplete backup to resume. The host's process writes it.
-    /// It may be s3://bucket/prefix, for which that process needs the credentials.
+    /// DIR may be s3://bucket/prefix, in which case the host's process needs the credentials.
     #[arg(long, value_name = "DIR")]
     to: PathBuf,
     /// Back up only these groups. Founding a cluster from such a backup needs --allow-partial [default: all]

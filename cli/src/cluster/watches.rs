@@ -20,7 +20,7 @@ pub(super) struct Watches {
 
 #[derive(Debug, Args)]
 pub(super) struct Unwatch {
-    /// Their IDs from `longboat cluster watches`, or names that only one watch has.
+    /// The watches' IDs from `longboat cluster watches`, or names that only one watch has.
     #[arg(value_name = "WATCH", required = true)]
     watches: Vec<String>,
     /// Do not ask for confirmation.

@@ -166,7 +166,7 @@ fn the_nearest_key_is_suggested_for_a_misspelt_or_misplaced_one() {
     }
 }
 
-/// Such files have always loaded, and a host may run on one, so only the check fails.
+/// Files with these mistakes have always loaded, and a host may be running on such a file, so only the check fails.
 #[test]
 fn check_refuses_clashing_addresses_and_shell_syntax_but_the_file_still_loads() {
     let (dir, top) = (TempDir::new().unwrap(), "# Host 1 of three.");

@@ -25,7 +25,7 @@ fn start(count: u64) -> Hosts {
     start_with(count, |_| {})
 }
 
-/// The same without a catalog, so that no controller follows a remedy first.
+/// Starts hosts without a catalog, so that no controller applies a remedy before the test does.
 fn start_unattended(count: u64, configure: impl Fn(&mut Setup) + Send + Sync + 'static) -> Hosts {
     let hosts = Hosts::with_default_timing(count, move |setup| {
         setup.options.admin.enabled = true;
@@ -286,7 +286,7 @@ fn a_lost_quorum_is_recovered_and_a_missing_group_is_deleted() {
     (2..=3).for_each(|id| hosts.abort(id));
     let dir = hosts.dir(1);
     let found = finding(dir, "no_quorum", "host 2 does not answer; host 3 does not answer");
-    // It reports the group that is gone as a failure.
+    // The recovery reports the group that is gone as a failure.
     let recover = format!("{} --yes", commands(found["remedy"].as_str().unwrap()).next().unwrap());
     wait_for("the recovery", || said(&on(dir, &recover)).contains("1 gone, 0 not"));
     let missing = finding(dir, "missing", "declared lost");

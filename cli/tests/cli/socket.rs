@@ -123,7 +123,7 @@ fn the_command_gives_up_on_a_host_that_does_not_answer() {
     let dir = temp_dir();
     let _mute = UnixListener::bind(dir.path().join("admin.sock")).unwrap();
     assert_has(&refusal(dir.path(), "status --timeout 50ms"), "timed out");
-    // These may be silent for up to an hour at a host that works.
+    // Even a working host may send nothing for up to an hour during these commands.
     let start = std::time::Instant::now();
     std::thread::scope(|scope| {
         let timed =

@@ -76,7 +76,7 @@ fn top_survives_a_restart_and_restores_the_terminal_on_every_exit() {
 
     let host = open(dir.path(), 1);
     assert_has(&refusal(dir.path(), "top"), "needs a terminal");
-    // Its sample is in progress when the host is dropped, and must not keep the host open.
+    // A sample of `top` is in progress when the host is dropped, and must not keep the host open.
     let mut terminal = top(dir.path(), "1m");
     terminal.wait_for(&["serving"]);
     drop(host);
