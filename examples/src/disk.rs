@@ -111,7 +111,7 @@ pub struct Storage {
     files: Files,
 }
 
-/// Its subdirectory.
+/// The subdirectory that holds the files of a `Storage`.
 struct Files {
     dir: PathBuf,
     /// A recovered snapshot has replaced this state.
@@ -341,7 +341,7 @@ impl DiskMachine for DiskKv {
             outputs.push(pending.apply(change)?);
             self.applied = index;
         }
-        // Both or neither: the storage never has a command's effect without its index, or the other way round.
+        // One batch holds the effects and the index, so the storage never has one without the other.
         pending.batch.put(APPLIED_KEY, self.applied.0.to_le_bytes());
         db.write_without_wal(pending.batch).map_err(failed)
     }

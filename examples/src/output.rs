@@ -12,7 +12,7 @@ use tracing_subscriber::EnvFilter;
 
 /// How long a caller waits for its line to be written. Less than an election timeout.
 const WRITE_WAIT: Duration = Duration::from_millis(100);
-/// The same for a line that may be the program's last.
+/// How long a caller waits for a line that may be the program's last.
 const LAST_WRITE_WAIT: Duration = Duration::from_secs(2);
 /// The most bytes that wait for a stream.
 const QUEUE_BYTES_MAX: usize = 1 << 20;

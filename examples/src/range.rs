@@ -201,13 +201,13 @@ pub struct View {
     files: Vec<PathBuf>,
 }
 
-/// One replica.
+/// The state machine of one replica.
 #[derive(Debug)]
 pub struct RangeKv {
     store: Arc<Store>,
     group: GroupId,
     meta: Meta,
-    /// No refusal below this index is stored. It saves skipping the deleted ones again.
+    /// No refusal below this index is stored. Starting here avoids skipping over the deleted refusals again.
     refusals_from: u64,
 }
 

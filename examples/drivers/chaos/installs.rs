@@ -53,7 +53,7 @@ pub(crate) fn run(dir: &Path, lasts: Duration, seed: u64, tls: bool) -> Result<u
     Ok(overlapped)
 }
 
-/// One follower misses a write, and catches up.
+/// A round in which one follower misses a write, and catches up.
 struct Round<'a> {
     hosts: &'a Hosts,
     epoch: Instant,

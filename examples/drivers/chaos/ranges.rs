@@ -40,7 +40,7 @@ fn register(number: u64) -> String {
 
 /// The clients' shared state.
 struct Load {
-    /// Those of the hosts, and then those of the front ends.
+    /// The addresses of the hosts, followed by the addresses of the front ends.
     addresses: Vec<SocketAddr>,
     epoch: Instant,
     /// The reads and writes of registers that front ends have completed.

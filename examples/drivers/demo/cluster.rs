@@ -66,7 +66,7 @@ pub(crate) struct Cluster {
     servers: Servers,
 }
 
-/// One more process, outside of a cluster. Dropping it kills it.
+/// An extra process outside a cluster. Dropping this value kills the process.
 #[derive(Debug)]
 pub(crate) struct Alone {
     resp: SocketAddr,

@@ -1,10 +1,10 @@
 //! `test_host`: the key-value server that the demo, the chaos run and the rolling upgrade start and kill.
 //!
-//! It is no model for a service. It has no authentication, it trusts its flags to be the same on every host, and
-//! with `--members` it founds a cluster whenever all hosts are empty.
+//! Do not use this server as a model for a service. It has no authentication, it trusts its flags to be the same on
+//! every host, and with `--members` it founds a cluster whenever all hosts are empty.
 //!
-//! `make compat` also compiles this directory against the last release. So it must not use `longboat_examples`, or any
-//! name or dependency that the release lacks.
+//! `make compat` also compiles this directory against the last release. So the code must not use `longboat_examples`,
+//! or any name or dependency that the release lacks.
 
 #![forbid(unsafe_code)]
 

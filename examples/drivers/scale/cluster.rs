@@ -44,7 +44,7 @@ pub(crate) struct Cluster {
     /// The hosts that know each other's addresses. Others join through the first, at which `longboat` commands run.
     founders: Vec<u64>,
     hosts: BTreeMap<u64, Host>,
-    /// Their addresses for clients.
+    /// The addresses at which the front ends serve clients.
     front_ends: Vec<SocketAddr>,
     servers: Servers,
 }
@@ -95,7 +95,7 @@ impl Cluster {
         format!("--tls-ca {dir}/ca.pem --tls-cert {dir}/{role}-demo.pem --tls-key {dir}/{role}-demo.key")
     }
 
-    /// It is given only the first founder, and learns of the other hosts.
+    /// Starts a front end that is given only the first founder's endpoint, and discovers the other hosts.
     fn start_front_end(&mut self, address: SocketAddr) -> Result {
         let (endpoint, tls) = (self.hosts[&self.founders[0]].endpoint, self.tls_flags("client"));
         let flags = format!("--endpoints {endpoint} {tls} --listen {address} --timeout-ms {RANGE_TIMEOUT_MS}");

@@ -20,7 +20,7 @@ const DEAD: u64 = 5;
 const REPLACEMENT: u64 = 6;
 /// The prefix of the rows that are deleted later. No client writes there, since a busy range does not merge by itself.
 const TABLE: &str = "table/";
-/// One in this many of them is kept, so that merges have rows to move.
+/// One in this many rows of the table is kept, so that merges have rows to move.
 const KEPT_ONE_IN: usize = 32;
 /// The number of merges of ranges that the clients use.
 const BUSY_MERGES: usize = 4;
@@ -75,7 +75,7 @@ impl Life<'_> {
     /// Writes rows until the first range has split into many.
     fn fill(&mut self) -> Result {
         (self.say)("3 hosts serve the range store; clients are running");
-        // Those between the keys with histories put these into different ranges.
+        // These rows lie between the register keys, so that the registers end up in different ranges.
         let between =
             (0..self.groups() * rows::PER_RANGE).map(|n| format!("{}/{n}", registers::key(n % registers::KEYS)));
         let keys: Vec<_> = between.chain(self.table()).collect();

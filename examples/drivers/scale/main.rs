@@ -48,7 +48,7 @@ impl Options {
 
 /// The hosts on which the backup is restored.
 const RESTORED: [u64; 4] = [11, 12, 13, 14];
-/// Those of them that are lost. They have the majority of the catalog, and of many groups.
+/// The restored hosts that are then lost. They hold a majority of the catalog, and of many groups.
 const LOST: [u64; 2] = [12, 13];
 /// The hosts that join after the recovery.
 const SPARES: [u64; 2] = [15, 16];

@@ -50,7 +50,7 @@ pub(crate) struct Record {
 }
 
 impl Clients {
-    /// They use each address whenever a host answers there. The unique keys start with `name`.
+    /// Starts clients that use each address whenever a host answers there. The unique keys start with `name`.
     pub(crate) fn start(name: &str, addresses: &[SocketAddr], clients: u64, epoch: Instant) -> Result<Self> {
         let registers = registers::Load::start(clients, addresses, std::process::id().into(), epoch)?;
         Ok(Self { registers, writes: writes::Load::start(name, WRITERS, addresses)? })

@@ -1,7 +1,7 @@
 //! A key-value store with an on-disk state machine backed by RocksDB: one host, one group.
 //!
-//! It can be killed at any time without losing an acknowledged command or applying one twice. Each command of `load`
-//! increments a new key, so a value of 2 would reveal a duplicate.
+//! The process can be killed at any time without losing an acknowledged command or applying a command twice. Each
+//! command of `load` increments a new key, so a value of 2 would reveal a duplicate.
 
 #![forbid(unsafe_code)]
 
@@ -40,7 +40,7 @@ enum Task {
     Set {
         /// The key.
         key: String,
-        /// Its value.
+        /// The key's new value.
         value: String,
     },
     /// Print a key's value.

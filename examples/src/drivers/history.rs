@@ -115,7 +115,7 @@ mod tests {
         let fine: &[&[Operation]] = &[
             &[],
             &[read(ABSENT, 1, 2), write(1, 3, 4), read(1, 5, 6)],
-            // One write is under way while both are read, and another is never known to have happened.
+            // The old and the new value are both read during one write. A second write is never known to have happened.
             &[write(1, 1, 10), read(ABSENT, 2, 3), read(1, 4, 5), write(2, 6, OPEN), read(1, 11, 12)],
             // An open write takes place long after its caller gave up.
             &[write(1, 1, OPEN), write(2, 2, 3), read(2, 4, 5), read(1, 6, 7)],

@@ -46,7 +46,7 @@ pub struct Counters {
 /// The running clients.
 #[derive(Debug)]
 pub struct Load {
-    /// Their statistics so far.
+    /// The clients' statistics so far.
     pub counters: Arc<Counters>,
     ends: Arc<AtomicBool>,
     /// Incremented to make the clients reconnect.
@@ -58,7 +58,7 @@ pub struct Load {
 enum Outcome {
     /// A write was acknowledged, or a read saw this value.
     Done(u64),
-    /// It had no effect.
+    /// The request had no effect.
     Refused,
     Unknown,
 }

@@ -89,7 +89,7 @@ impl Load {
     }
 }
 
-/// One client: writes until it is told to stop, at whichever host serves it.
+/// Runs one client, which writes at whichever host serves it until it is told to stop.
 fn write_until(stop: &AtomicBool, client: String, addresses: &[SocketAddr], total: &AtomicU64) -> Acknowledged {
     let mut all = Acknowledged { client, writes: Vec::new(), longest_pause: Duration::ZERO, failures: 0 };
     let (mut connection, mut turn, mut next) = (None, 0, 0);

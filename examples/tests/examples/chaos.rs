@@ -24,7 +24,7 @@ fn reads_at_a_follower_that_installs_snapshots_are_linearizable() {
     assert!(output.contains("installs with a read in progress"), "{output}");
 }
 
-/// One period, whose timing is not judged.
+/// The run lasts for one fault period, whose timing is not checked.
 #[test]
 fn a_gray_fault_leaves_every_key_linearizable() {
     let output = chaos(&["--minutes", "0.01", "--seed", "11", "--only", "gray"]);
@@ -38,7 +38,7 @@ fn the_runbooks_lose_no_write() {
     assert!(output.contains("restored on new hosts"), "{output}");
 }
 
-/// Its replicas are replaced under new IDs while the clients run.
+/// The wiped host's replicas are replaced under new IDs while the clients run.
 #[test]
 fn wiped_host_gets_all_its_replicas_back() {
     let said = chaos(&["--minutes", "0.1", "--seed", "11", "--only", "losses"]);

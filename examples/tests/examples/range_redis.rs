@@ -244,7 +244,7 @@ fn it_refuses_to_listen_beyond_loopback_without_a_usable_password() {
         ("--password-file absent", "password in absent"),
         ("--password-file empty", "one line"),
         ("--password-file long", "larger than 1024 bytes"),
-        // It fails later, and before it listens.
+        // With this flag the program fails later, but still before it listens.
         ("--insecure", "absent.toml"),
     ] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_range_redis"));

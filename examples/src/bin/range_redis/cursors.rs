@@ -33,7 +33,7 @@ impl Cursors {
         if self.0.len() == CURSORS_MAX {
             self.0.pop_front();
         }
-        // Some clients parse it as a signed number.
+        // The top bit stays clear, because some clients parse the cursor ID as a signed number.
         let id = (RandomState::new().hash_one(previous) >> 1) | 1;
         self.0.push_back(Cursor { id, next_key: next_key.to_vec(), previous });
         id

@@ -53,7 +53,7 @@ struct Options {
     /// The front end's certificate, with the role `client`.
     #[arg(long, requires = "tls_ca")]
     tls_cert: Option<PathBuf>,
-    /// Its key.
+    /// The private key of the front end's certificate.
     #[arg(long, requires = "tls_ca")]
     tls_key: Option<PathBuf>,
     /// The address for clients. Beyond loopback it needs --password-file or --insecure.

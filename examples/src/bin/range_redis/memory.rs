@@ -83,7 +83,7 @@ impl Account {
         }
     }
 
-    /// The same without the overdraft, for a buffer that has no limit of its own.
+    /// Reserves memory without using the overdraft, for a buffer that has no limit of its own.
     pub(crate) async fn reserve_within_total(&mut self, buffer: Buffer, bytes: usize) {
         self.bytes[buffer as usize] = bytes;
         let missing = self.bytes.iter().sum::<usize>().saturating_sub(self.granted.num_permits()) as u32;

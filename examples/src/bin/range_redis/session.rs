@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 /// The commands whose first argument is their only key, unless they take several.
 const WITH_ONE_KEY: [&str; 7] = ["GET", "SET", "SETNX", "INCR", "DECR", "INCRBY", "DECRBY"];
 const WITH_KEYS: [&str; 3] = ["DEL", "EXISTS", "MGET"];
-/// Those of them that read their key's value.
+/// The commands that read the values of their keys.
 const READS: [&str; 3] = ["GET", "EXISTS", "MGET"];
 /// The reads that start together are expected to return this much, so that a slow client holds little.
 const READ_AHEAD_BYTES: usize = 3 << 20;
