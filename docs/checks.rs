@@ -1,9 +1,14 @@
-//! Checks the links and samples of every Markdown file in the repository. External links are not fetched.
+//! Checks the links and samples of every Markdown file in the repository, and the width of prose and comments. External
+//! links are not fetched.
 
 use pulldown_cmark::{BrokenLink, CodeBlockKind, Event, Options, Parser, Tag, TagEnd};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+
+const COLUMNS_MAX: usize = 120;
+/// Programs write these files, with one line per paragraph.
+const GENERATED: [&str; 4] = ["bench/latest.md", "reference/commands.md", "reference/settings.md", "membership/pb.rs"];
 
 #[derive(Debug, Default)]
 struct Page {
@@ -99,6 +104,46 @@ fn broken_links(root: &Path) -> Vec<String> {
         broken.extend(dead.chain(&page.undefined).map(|link| format!("{name}: {link}")));
     }
     broken
+}
+
+/// The numbers of the lines of prose that are too wide. Code blocks, tables and headings cannot be wrapped.
+fn wide_lines(text: &str, prose_of: impl Fn(&str) -> Option<&str>) -> Vec<usize> {
+    let (mut wide, mut in_code) = (Vec::new(), false);
+    for (number, line) in (1..).zip(text.lines()) {
+        let Some(prose) = prose_of(line).map(str::trim_start) else { continue };
+        in_code ^= prose.starts_with("```");
+        let can_wrap = !in_code && !prose.starts_with(['|', '#', '!']) && prose.contains(' ');
+        if can_wrap && line.chars().count() > COLUMNS_MAX {
+            wide.push(number);
+        }
+    }
+    wide
+}
+
+fn comment_of(line: &str) -> Option<&str> {
+    Some(line.trim_start().strip_prefix("//")?.trim_start_matches(['/', '!']))
+}
+
+#[test]
+fn prose_and_comments_fit_120_columns() {
+    let mut wide = Vec::new();
+    for path in ["md", "rs"].into_iter().flat_map(|extension| files(&root(), extension)) {
+        if GENERATED.iter().any(|name| path.ends_with(name)) {
+            continue;
+        }
+        let text = fs::read_to_string(&path).expect("a text file");
+        let is_rust = path.extension().is_some_and(|extension| extension == "rs");
+        let lines = wide_lines(&text, |line| if is_rust { comment_of(line) } else { Some(line) });
+        wide.extend(lines.iter().map(|line| format!("{}:{line}", path.display())));
+    }
+    assert_eq!(wide, [""; 0]);
+}
+
+#[test]
+fn only_wide_prose_is_reported() {
+    let long = "word ".repeat(25);
+    let text = format!("/// {long}\n/// | {long}\n/// ```\n/// {long}\n/// ```\nlet {long}\n    // {long}\n// short");
+    assert_eq!(wide_lines(&text, comment_of), [1, 7]);
 }
 
 #[test]

@@ -48,8 +48,8 @@ fn end_visit(core: &mut Core, out: &mut Output) {
     core.trim_to(0);
 }
 
-/// A group's protocol alone: what a leader does for a chunk of proposals from its call to its commit, with itself for a majority, and
-/// what a follower does for an append from its arrival until it is durable.
+/// A group's protocol alone: what a leader does for a chunk of proposals from its call to its commit, with itself for a
+/// majority, and what a follower does for an append from its arrival until it is durable.
 fn protocol(c: &mut Criterion) {
     for entries in [1usize, 16, 512] {
         let mut group = c.benchmark_group(format!("core, {entries} x 16 B"));

@@ -45,8 +45,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Benchmarks for Longboat and for the machine that it runs on.
 ///
-/// Unless noted, three hosts run in this process and communicate over loopback TCP; every write is synced before it counts.
-/// Logs go to standard error; RUST_LOG sets the level.
+/// Unless noted, three hosts run in this process and communicate over loopback TCP; every write is synced before it
+/// counts. Logs go to standard error; RUST_LOG sets the level.
 #[derive(Parser)]
 #[command(version = longboat::BUILD_VERSION, propagate_version = true)]
 struct Arguments {
@@ -70,8 +70,8 @@ enum Command {
     Failover(Run<failover::Options>),
     /// Time the recovery from a host that is slow, stuck or partly connected.
     ///
-    /// In the failover cases, host 1 leads every group at first. Each group has one client on a healthy host, which waits 50 ms
-    /// between requests. Groups have the default election timeout of 1 s.
+    /// In the failover cases, host 1 leads every group at first. Each group has one client on a healthy host, which
+    /// waits 50 ms between requests. Groups have the default election timeout of 1 s.
     #[command(after_long_help = GRAY_FIELDS)]
     Gray(Run<gray::Options>),
     /// Measure batch calls: throughput and latency with a fixed number of operations in flight per group.
@@ -87,7 +87,8 @@ enum Command {
     Mixed(Run<throughput::Options>),
     /// Measure the log store alone: write multi-group batches with one sync each, then reopen it.
     ///
-    /// One thread encodes runs, submits a batch and waits until it is durable. Checkpoints to RocksDB run in the background.
+    /// One thread encodes runs, submits a batch and waits until it is durable. Checkpoints to RocksDB run in the
+    /// background.
     #[command(after_long_help = JOURNAL_FIELDS)]
     Journal(Run<journal::Options>),
     /// Time the creation of many groups on three hosts, until each has completed a write.
@@ -100,7 +101,8 @@ enum Command {
     Placement(Run<placement::Options>),
     /// Time a clean restart of three hosts with many groups, until each group has completed a write.
     Restart(Run<restart::Options>),
-    /// Drain and restart three hosts in turn under load, and measure the clients' pauses (three host processes and a client).
+    /// Drain and restart three hosts in turn under load, and measure the clients' pauses (three host processes and a
+    /// client).
     ///
     /// Requests go to any serving host and are not retried; one in four is a linearizable read. Leader balancing is on.
     /// The run fails if a request does. The balance of the leaders is only reported.
@@ -118,16 +120,18 @@ enum Command {
     /// Load rows into the range store or a bare RocksDB, and run YCSB's workloads on them.
     #[command(after_long_help = YCSB_FIELDS)]
     Ycsb(Run<ycsb::Options>),
-    /// Run the range store on more data than memory, while hosts restart, join and leave (three or four host processes).
+    /// Run the range store on more data than memory, while hosts restart, join and leave (three or four host
+    /// processes).
     ///
-    /// Clients send skewed reads and writes of mixed sizes, scans, a queue with a watch, and span deletions. The run fails if
-    /// any data is wrong, a request fails, a host exceeds its memory limit, or memory or disk keep growing in a run of at
-    /// least 15 minutes. The defaults need 25 GiB of disk.
+    /// Clients send skewed reads and writes of mixed sizes, scans, a queue with a watch, and span deletions. The run
+    /// fails if any data is wrong, a request fails, a host exceeds its memory limit, or memory or disk keep growing in
+    /// a run of at least 15 minutes. The defaults need 25 GiB of disk.
     Soak(Run<soak::Options>),
     /// Measure external clients of the range store: their rate, many at once, and many in turn (three host processes).
     ///
-    /// Half of the clients that come and go are killed. The run fails if a request of a long-lived client does, health has
-    /// a finding afterwards, or a host's memory keeps growing. The rate is compared with that of a host without replicas.
+    /// Half of the clients that come and go are killed. The run fails if a request of a long-lived client does, health
+    /// has a finding afterwards, or a host's memory keeps growing. The rate is compared with that of a host without
+    /// replicas.
     ExternalClients(Run<external::Options>),
     /// Split groups under load and measure the pause of their writes.
     Split(Run<split::Options>),
@@ -145,7 +149,8 @@ enum Command {
     /// Replace one replica of every group under load, killing the caller half-way and resuming from another host
     /// (four host processes and a client).
     Replace(Run<crashes::ReplaceOptions>),
-    /// Kill all hosts under load at random times, and check that no acknowledged write is lost (three host processes and a client).
+    /// Kill all hosts under load at random times, and check that no acknowledged write is lost (three host processes
+    /// and a client).
     Kill(Run<crashes::KillOptions>),
     /// Measure saving, sending and recovering snapshots, relative to this machine's raw speed.
     Snapshot(Run<snapshot::Options>),

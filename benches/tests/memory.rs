@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 /// Groups, each with three replicas: as many as make buffers that a burst has left behind worth giving back.
 const GROUPS: usize = 3_000;
 const REPLICAS: usize = 3 * GROUPS;
-/// Bytes that one takes, with its state machine, its share of what three hosts have in any case, and what tables of twice the room
-/// leave empty.
+/// Bytes that one takes, with its state machine, its share of what three hosts have in any case, and what tables of
+/// twice the room leave empty.
 const REPLICA_BYTES_MAX: usize = 2_700;
 /// How long the groups may take to quiesce, and their hosts to free their buffers.
 const TIMEOUT: Duration = Duration::from_secs(120);

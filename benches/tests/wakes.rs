@@ -10,9 +10,10 @@ use testkit::until;
 const WRITES: u64 = 20;
 /// The best turn counts, because heartbeats also wake threads, and a busy machine has more of them between two writes.
 const TURNS_MAX: usize = 500;
-/// Threads that are woken for one write, its client's among them: the leader's thread and its log writer, those of both followers,
-/// the leader's by each acknowledgement, and the client's. That is nine; the next append tells the followers of the commit. A tenth
-/// is the leader's by its own disk, if that was slower than a follower's: of the fewest it is not.
+/// Threads that are woken for one write, its client's among them: the leader's thread and its log writer, those of both
+/// followers, the leader's by each acknowledgement, and the client's. That is nine; the next append tells the followers
+/// of the commit. A tenth is the leader's by its own disk, if that was slower than a follower's: of the fewest it is
+/// not.
 const WAKES_MAX: f64 = 9.0;
 const TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -15,7 +15,8 @@ const OWNERSHIP_REMEDY: &str = "back up into a new directory once `longboat clus
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Backup {
-    /// Check every byte of a backup; fail if it is unfinished or corrupt, or is a cluster backup that lacks selected groups.
+    /// Check every byte of a backup; fail if it is unfinished or corrupt, or is a cluster backup that lacks selected
+    /// groups.
     Verify(Verify),
     /// List the groups of a backup from its manifest.
     Inspect(Target),

@@ -201,8 +201,8 @@ fn parse_options() -> Options {
     })
 }
 
-/// Treats an environment variable as unset if a flag overrides it, or if it is empty. clap would refuse an empty one as a flag
-/// without a value.
+/// Treats an environment variable as unset if a flag overrides it, or if it is empty. clap would refuse an empty one as
+/// a flag without a value.
 fn ignore_variables(command: clap::Command) -> clap::Command {
     let is_ignored =
         |name: &OsStr| target::is_overridden(name) || std::env::var_os(name).is_some_and(|value| value.is_empty());

@@ -18,8 +18,9 @@
 //! 8. [`epochs`]: what a group needs in order to begin a new epoch.
 //! 9. [`backup`], [`restore`], and [`recovery`], which brings back groups that have lost their quorum.
 //! 10. [`fenced`]: tells a host that its peers ignore its replicas. [`rebalance`]: carries out the planner's steps.
-//!     [`controller`]: does so without an operator. [`restart`]: whether a host can stop. [`upkeep`]: creates the catalog,
-//!     and keeps it and the hosts in agreement. [`view`]: the cluster's health. [`monitor`]: the sources of metrics.
+//!     [`controller`]: does so without an operator. [`restart`]: whether a host can stop. [`upkeep`]: creates the
+//!     catalog, and keeps it and the hosts in agreement. [`view`]: the cluster's health. [`monitor`]: the sources of
+//!     metrics.
 //! 11. [`Node`] and [`Cluster`] assemble these.
 #![forbid(unsafe_code)]
 

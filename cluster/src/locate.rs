@@ -1,8 +1,8 @@
 //! Finds a host that has a group, for the client, placement, splits and streams.
 //!
 //! Invariant: a group is absent only if every known host has denied having it, in several passes in a row. A host that
-//! gives no answer may have it, unless another one records its deletion. A lost host is known again once any host has met
-//! its new store.
+//! gives no answer may have it, unless another one records its deletion. A lost host is known again once any host has
+//! met its new store.
 
 use crate::Node;
 use crate::rpc::{FanOut, Method, Requester};

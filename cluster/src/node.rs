@@ -144,8 +144,8 @@ impl Node {
         &self.missing
     }
 
-    /// The groups whose managed replica its factory could not restart, and that is still stopped and needed. Without the
-    /// factory a replica stays even after its deletion, so nothing shows whether it is needed.
+    /// The groups whose managed replica its factory could not restart, and that is still stopped and needed. Without
+    /// the factory a replica stays even after its deletion, so nothing shows whether it is needed.
     pub fn unstarted_groups(&self) -> BTreeSet<GroupId> {
         let factories = self.host().factories.names();
         let is_stopped = |(group, replica): &(GroupId, ReplicaId)| {
@@ -189,7 +189,8 @@ impl Node {
         assert!(earlier.is_none(), "method {} has two handlers", M::ID);
     }
 
-    /// Polls `task` on this thread, and from then on the poller. It must not block, and is dropped when the host closes.
+    /// Polls `task` on this thread, and from then on the poller. It must not block, and is dropped when the host
+    /// closes.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.host().calls.spawn(task);
     }

@@ -55,6 +55,7 @@ macro_rules! pending_task {
 pub(crate) use pending_task;
 
 pending_task! {
-    /// The result of an operation on a [`Cluster`](crate::Cluster). `.await` it on any executor, or [`wait`](Self::wait).
+    /// The result of an operation on a [`Cluster`](crate::Cluster). `.await` it on any executor, or
+    /// [`wait`](Self::wait).
     PendingCluster, ClusterError
 }

@@ -1,8 +1,9 @@
-//! The retry policy of clients, change streams and the range store: a request is repeated on evidence, never by time alone.
+//! The retry policy of clients, change streams and the range store: a request is repeated on evidence, never by time
+//! alone.
 //!
-//! The evidence is a refusal, a broken connection, a host that answers no pings, or a probe which shows that the request or
-//! its reply is lost (`longboat_engine::calls`). An attempt's timeout tells the serving replica when to refuse a request that it is
-//! not working on, so that another replica can take it.
+//! The evidence is a refusal, a broken connection, a host that answers no pings, or a probe which shows that the
+//! request or its reply is lost (`longboat_engine::calls`). An attempt's timeout tells the serving replica when to
+//! refuse a request that it is not working on, so that another replica can take it.
 
 use std::time::Duration;
 

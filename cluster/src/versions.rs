@@ -1,7 +1,8 @@
 //! The versions of the application's factories, and their finalization. See `docs/operate/upgrades.md`.
 //!
-//! A version is first *required*: a host that has recorded it opens with no lower one. Once all known hosts have done that it is
-//! *finalized*, and its commands are accepted. Hosts pass that on to each other, and so to hosts that join later.
+//! A version is first *required*: a host that has recorded it opens with no lower one. Once all known hosts have done
+//! that it is *finalized*, and its commands are accepted. Hosts pass that on to each other, and so to hosts that join
+//! later.
 //!
 //! Invariant: both numbers only rise, and are durable on a host before it acts on them.
 
@@ -292,8 +293,8 @@ pub(crate) async fn raise_all(
     Ok(())
 }
 
-/// Fails if `host` has a replica of a group of one of the factories that it is `lacking`. An older build may start that by hand,
-/// or by another factory.
+/// Fails if `host` has a replica of a group of one of the factories that it is `lacking`. An older build may start that
+/// by hand, or by another factory.
 async fn check_replicas(node: &Node, host: HostId, lacking: &[&String], deadline: Time) -> Result<(), ClusterError> {
     let (rpc, mut after) = (node.rpc(), None);
     loop {

@@ -29,7 +29,8 @@ pub enum HostEvent {
     HostSuspected(HostId),
     /// A suspected peer is reachable again.
     HostReachable(HostId),
-    /// A connection to or from a peer was made. Not repeated for its further connections, unless one was lost or failed.
+    /// A connection to or from a peer was made. Not repeated for its further connections, unless one was lost or
+    /// failed.
     #[non_exhaustive]
     ConnectionEstablished {
         /// The peer.

@@ -1,10 +1,11 @@
 //! Unsynced writes to a shared RocksDB, of which a power cut keeps a prefix.
 //!
-//! RocksDB starts a new write-ahead log (WAL) with each memtable, and does not sync the old WAL. A power cut could therefore
-//! lose a batch and keep a later batch, whose applied index would stop Longboat from applying the lost commands again.
+//! RocksDB starts a new write-ahead log (WAL) with each memtable, and does not sync the old WAL. A power cut could
+//! therefore lose a batch and keep a later batch, whose applied index would stop Longboat from applying the lost
+//! commands again.
 //!
-//! Invariant: a memtable is replaced only here, right after a sync. RocksDB itself would do that at the write after the one
-//! that fills the memtable, so this module flushes at half of that size.
+//! Invariant: a memtable is replaced only here, right after a sync. RocksDB itself would do that at the write after the
+//! one that fills the memtable, so this module flushes at half of that size.
 
 use longboat::MachineError;
 use parking_lot::Mutex;

@@ -1,7 +1,7 @@
 //! A state machine whose groups each own a range of keys, and share one RocksDB per host.
 //!
-//! Keys are stored as they are, so a split moves no data. Invariants: the stored ranges never overlap, and every key lies
-//! in one of them. A range without an applied index is incomplete, and is not read.
+//! Keys are stored as they are, so a split moves no data. Invariants: the stored ranges never overlap, and every key
+//! lies in one of them. A range without an applied index is incomplete, and is not read.
 
 use crate::ordered::OrderedWriter;
 use longboat::{Commands, DiskMachine, GroupId, Index, MachineError, OutputCodec, Postcard, RecoveredFiles, SavePart};

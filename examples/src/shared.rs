@@ -1,8 +1,8 @@
-//! Many groups in one RocksDB without a write-ahead log. Each group stores one value, and one flush serves the snapshots of
-//! all groups.
+//! Many groups in one RocksDB without a write-ahead log. Each group stores one value, and one flush serves the
+//! snapshots of all groups.
 //!
-//! With one column family, flushes are atomic and ordered. So a crash leaves a prefix of the writes, and Longboat replays
-//! the rest from its log, which it compacts only after a [`SyncRequest`] has completed.
+//! With one column family, flushes are atomic and ordered. So a crash leaves a prefix of the writes, and Longboat
+//! replays the rest from its log, which it compacts only after a [`SyncRequest`] has completed.
 
 use bytes::Bytes;
 use longboat::{Commands, DiskMachine, GroupId, Index, MachineError, OutputCodec, SavePart, StopSignal, SyncRequest};

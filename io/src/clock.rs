@@ -14,7 +14,8 @@ pub trait Clock: Send + Sync + 'static {
     }
 }
 
-/// The machine's monotonic clock; its start is when it was made. It runs while the machine is suspended, as leases need.
+/// The machine's monotonic clock; its start is when it was made. It runs while the machine is suspended, as leases
+/// need.
 #[derive(Clone, Copy, Debug)]
 pub struct MonotonicClock {
     start_nanos: u64,

@@ -1,10 +1,10 @@
 //! The system calls that only Linux has, with fallbacks for other Unix systems.
 //!
-//! `linux` and `portable` define the same items. A fallback may be slower, but keeps every guarantee. The tests run both
-//! on Linux, and the `portable` feature makes a Linux build use the fallbacks.
+//! `linux` and `portable` define the same items. A fallback may be slower, but keeps every guarantee. The tests run
+//! both on Linux, and the `portable` feature makes a Linux build use the fallbacks.
 //!
-//! Syncs need no fallback: on Apple's systems, `File::sync_data` and `File::sync_all` issue `F_FULLFSYNC`, which flushes
-//! the drive's cache. Always sync through them, never through a raw `fsync`.
+//! Syncs need no fallback: on Apple's systems, `File::sync_data` and `File::sync_all` issue `F_FULLFSYNC`, which
+//! flushes the drive's cache. Always sync through them, never through a raw `fsync`.
 
 #[cfg(all(target_os = "linux", not(feature = "portable")))]
 mod linux;

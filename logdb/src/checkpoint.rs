@@ -4,8 +4,8 @@
 //! A checkpoint pass has five steps:
 //! 1. Choose the segments and read their footers (`plan`).
 //! 2. Merge the footers by group. Write rows or references for the live committed entries, in any number of batches.
-//! 3. Write, in one batch, the affected groups' rows, the archived segments' rows and the new checkpoint. It also deletes
-//!    the rows of forgotten groups.
+//! 3. Write, in one batch, the affected groups' rows, the archived segments' rows and the new checkpoint. It also
+//!    deletes the rows of forgotten groups.
 //! 4. Flush.
 //! 5. Free the files that were not archived.
 //!

@@ -3,8 +3,8 @@
 //! The index has one item per group for each sealed segment, whose footer lists the frames, and one item per frame for
 //! the active segment. The index tracks only durable records, so readers never see entries that are merely submitted.
 //!
-//! A removed group keeps its slot until the end of the segment, whose footer lists it. Then only its replica ID remains,
-//! until the host lets the store forget it.
+//! A removed group keeps its slot until the end of the segment, whose footer lists it. Then only its replica ID
+//! remains, until the host lets the store forget it.
 
 use crate::codec::Rows;
 use crate::fold::is_stale_removal;
@@ -337,8 +337,8 @@ impl LogIndex {
         g
     }
 
-    /// Brings the groups of these frames into the CPU cache. Here the misses overlap; in [`LogIndex::append`] each would
-    /// wait for the branches of the one before.
+    /// Brings the groups of these frames into the CPU cache. Here the misses overlap; in [`LogIndex::append`] each
+    /// would wait for the branches of the one before.
     pub(crate) fn prefetch(&self, frames: &[Append]) {
         std::hint::black_box(frames.iter().fold(0, |sum, frame| sum ^ self.groups[frame.slot as usize].touched));
     }

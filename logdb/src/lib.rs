@@ -363,8 +363,8 @@ pub struct KeptLog {
 
 /// Reads durable entries. May block on the disk.
 pub trait LogReader: Send + Sync + 'static {
-    /// Contiguous runs that start exactly at `lo` and end at or before `hi`, of about `bytes_max` bytes but at least one entry. They
-    /// end before an entry that can't be read, so an error is always about `lo`.
+    /// Contiguous runs that start exactly at `lo` and end at or before `hi`, of about `bytes_max` bytes but at least
+    /// one entry. They end before an entry that can't be read, so an error is always about `lo`.
     fn entries(&self, group: GroupId, lo: Index, hi: Index, bytes_max: usize) -> Result<Vec<Run>, ReadError>;
 
     /// Returns the durable range of a group's log, or `None` if it has no replica or the store does not track this.
@@ -372,8 +372,9 @@ pub trait LogReader: Send + Sync + 'static {
         None
     }
 
-    /// Lets a later checkpoint drop the group's tombstone, if the removal of `replica` is its last durable record. The group
-    /// must get no more updates, except from a bootstrap on. The request is not durable, and a bootstrap cancels it.
+    /// Lets a later checkpoint drop the group's tombstone, if the removal of `replica` is its last durable record. The
+    /// group must get no more updates, except from a bootstrap on. The request is not durable, and a bootstrap cancels
+    /// it.
     fn forget(&self, _group: GroupId, _replica: ReplicaId) {}
 
     /// Returns a job that gives the space of all durably compacted entries back to the file system, or `None` if the

@@ -1,8 +1,8 @@
 //! Keeps a store with the file system and back end that hold its data.
 //!
 //! With custom storage, the directory and the key-value store can be swapped or lost separately. Either one alone would
-//! look like a new store or an interrupted creation, and the host would forget its votes. So each records that the other
-//! exists: the directory by an empty marker file, and the key-value store by a row.
+//! look like a new store or an interrupted creation, and the host would forget its votes. So each records that the
+//! other exists: the directory by an empty marker file, and the key-value store by a row.
 
 use crate::kv::{KEY_CREATED, Kv, KvBatch, Table};
 use crate::{OpenError, SharedLogConfig, identity};

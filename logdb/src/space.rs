@@ -24,7 +24,8 @@ const FLUSH_BYTES_PER_GROUP: u64 = 256;
 /// How much work freeing space is worth.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Urgency {
-    /// Garbage is left to accumulate up to the journal's limit, since most entries are compacted before they are copied.
+    /// Garbage is left to accumulate up to the journal's limit, since most entries are compacted before they are
+    /// copied.
     Normal,
     /// The application has asked for the space.
     Requested,

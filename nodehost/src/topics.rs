@@ -443,8 +443,8 @@ pub mod networking {
 ///
 /// # Offline tools
 ///
-/// The `longboat` command and the functions that take only a `NodeHostConfig`, such as `export_snapshot`, use the default
-/// storage. They cannot open a store on custom storage. Export through the running host instead.
+/// The `longboat` command and the functions that take only a `NodeHostConfig`, such as `export_snapshot`, use the
+/// default storage. They cannot open a store on custom storage. Export through the running host instead.
 pub mod storage {
     pub use crate::ops::disk_check::{DiskReport, check_disk};
     pub use crate::ops::store_reader::{

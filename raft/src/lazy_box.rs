@@ -53,8 +53,8 @@ impl<T: Emptied> LazyBox<T> {
     }
 }
 
-/// Allocations that move between the boxes in use. With thousands of mostly empty boxes, that keeps few allocations, and
-/// those in the CPU cache.
+/// Allocations that move between the boxes in use. With thousands of mostly empty boxes, that keeps few allocations,
+/// and those in the CPU cache.
 #[derive(Debug, Default)]
 pub struct BoxPool<T>(Vec<Box<T>>);
 

@@ -44,7 +44,8 @@ pub enum Body {
     AppendRejected {
         /// The `prev` index that was refused.
         rejected: Index,
-        /// The largest position at or before `rejected` that can match, found by term: from it a diverged log is found in few round trips.
+        /// The largest position at or before `rejected` that can match, found by term: from it a diverged log is found
+        /// in few round trips.
         hint: LogPos,
     },
     /// The follower's host has no capacity for the entries. Its log durably matches through `matched`, and its
@@ -73,8 +74,8 @@ pub enum Body {
     },
     /// The commit index moved and nothing else did.
     Commit {
-        /// The leader's commit index. The follower takes it as far as it knows its log to be the leader's, and remembers
-        /// the rest for the appends that are on their way: this may overtake them.
+        /// The leader's commit index. The follower takes it as far as it knows its log to be the leader's, and
+        /// remembers the rest for the appends that are on their way: this may overtake them.
         commit: Index,
     },
     /// RequestVote (paper section 5.2), and pre-vote (thesis section 9.6).
@@ -112,10 +113,12 @@ pub enum Body {
     ReadIndexResponse {
         /// The number of the request.
         context: u64,
-        /// The index that a read must have applied; `None` when the addressee cannot serve reads: ask again, under a new number.
+        /// The index that a read must have applied; `None` when the addressee cannot serve reads: ask again, under a
+        /// new number.
         index: Option<Index>,
     },
-    /// Proposals made at a follower, for the leader of the run's term to append, and for no other. The run's index is zero.
+    /// Proposals made at a follower, for the leader of the run's term to append, and for no other. The run's index is
+    /// zero.
     Forward(Run),
     /// The leader did not append a forwarded run, and never will.
     ForwardRefused {
@@ -212,8 +215,8 @@ pub struct Forwards {
 pub enum TransferOutcome {
     /// The target leads.
     Done,
-    /// The target was asked to campaign, and nobody else was heard to lead within an election timeout. If this replica still
-    /// leads, it goes on; the target may win yet.
+    /// The target was asked to campaign, and nobody else was heard to lead within an election timeout. If this replica
+    /// still leads, it goes on; the target may win yet.
     TimedOut,
     /// The target's log was still not complete after an election timeout. This replica goes on leading.
     TooFarBehind {

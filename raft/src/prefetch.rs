@@ -1,7 +1,7 @@
 //! Hints that bring memory into the CPU cache.
 //!
-//! With many groups, a replica has left the cache between two of its messages, and its cache misses dominate the cost of a
-//! request. Prefetching a batch of replicas, one level of pointers at a time, lets those misses overlap.
+//! With many groups, a replica has left the cache between two of its messages, and its cache misses dominate the cost
+//! of a request. Prefetching a batch of replicas, one level of pointers at a time, lets those misses overlap.
 
 const LINE_BYTES: usize = 64;
 

@@ -66,7 +66,8 @@ impl BackupRows {
         Ok(Self { dir, space: space.to_owned(), parts: parts.into(), input: None, is_stale })
     }
 
-    /// Returns whether some of the rows come from a [stale](BackupGroup::stale) export, which may lack acknowledged writes.
+    /// Returns whether some of the rows come from a [stale](BackupGroup::stale) export, which may lack acknowledged
+    /// writes.
     pub fn is_stale(&self) -> bool {
         self.is_stale
     }

@@ -60,7 +60,8 @@ impl<T: Send + 'static> Future for Call<T> {
     }
 }
 
-/// A closing host drops its tasks at any step. So does a panic, as in the closure of [`Ranges::write_across`](crate::Ranges::write_across).
+/// A closing host drops its tasks at any step. So does a panic, as in the closure of
+/// [`Ranges::write_across`](crate::Ranges::write_across).
 fn flatten<T>(result: Result<Result<T>, RequestError>, access: Access) -> Result<T> {
     let dropped = || {
         Error::new(

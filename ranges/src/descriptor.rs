@@ -36,7 +36,8 @@ pub(crate) struct Standing {
     pub(crate) tenure: u64,
     /// The first key and the tenure of the span that a Commit has added, until the Commit is known to be final.
     pub(crate) annex: Option<(Vec<u8>, u64)>,
-    /// The parent's epoch at their split. It is [`NO_EPOCH`] after a revival, since that split leads no watch here any more.
+    /// The parent's epoch at their split. It is [`NO_EPOCH`] after a revival, since that split leads no watch here any
+    /// more.
     parent_epoch: GroupEpoch,
     /// The child of its latest split, which no other host may know of yet.
     pub(crate) last_child: Option<GroupId>,

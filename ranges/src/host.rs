@@ -109,7 +109,8 @@ impl RangeStore {
         }
     }
 
-    /// Adds a key space whose machine is `M`. Its name has 1 to 48 ASCII letters, digits, dots, hyphens and underscores.
+    /// Adds a key space whose machine is `M`. Its name has 1 to 48 ASCII letters, digits, dots, hyphens and
+    /// underscores.
     pub fn space<M: RangeMachine>(mut self, name: &str) -> Self {
         let (name, factory_name) = (name.to_owned(), factory_name::<M>(name));
         self.spaces.push(Registered {
@@ -172,8 +173,8 @@ impl RangeStore {
         self
     }
 
-    /// Sets the size of RocksDB's block cache, which also holds its indexes and filters. Default: 256 MiB, or a sixth of the
-    /// memory limit if that is less. `LONGBOAT_MEMORY_LIMIT` or the process's cgroup sets that limit.
+    /// Sets the size of RocksDB's block cache, which also holds its indexes and filters. Default: 256 MiB, or a sixth
+    /// of the memory limit if that is less. `LONGBOAT_MEMORY_LIMIT` or the process's cgroup sets that limit.
     pub fn cache_bytes(mut self, bytes: usize) -> Self {
         self.tuning.cache_bytes = bytes;
         self

@@ -2,7 +2,8 @@
 //! in RocksDB, routes each request to its range, and applies each command exactly once. The crate also splits ranges as
 //! they grow, and merges ranges that are nearly empty.
 //!
-//! A *key space* is a named, ordered set of rows. It is divided into *ranges*, each a Raft group that owns a [`Span`] of keys.
+//! A *key space* is a named, ordered set of rows. It is divided into *ranges*, each a Raft group that owns a [`Span`]
+//! of keys.
 //!
 //! | To | Use |
 //! | --- | --- |

@@ -1,4 +1,5 @@
-//! A host whose RocksDB stalls gives up its leaders. The test stops the compactions of its whole process, so it has its own.
+//! A host whose RocksDB stalls gives up its leaders. The test stops the compactions of its whole process, so it has its
+//! own.
 #![allow(clippy::unwrap_used)]
 
 use longboat::{HostId, ReplicaId};

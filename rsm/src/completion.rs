@@ -76,7 +76,8 @@ pub struct Completion<T> {
 }
 
 impl<T: Send + 'static> Completion<T> {
-    /// Creates a completion. Slots after the first are created on use, so adding a request to a chunk takes no lock here.
+    /// Creates a completion. Slots after the first are created on use, so adding a request to a chunk takes no lock
+    /// here.
     pub fn new() -> Arc<Self> {
         Self::measured(None)
     }

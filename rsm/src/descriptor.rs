@@ -1,7 +1,7 @@
 //! The keys that a group owns, as its state machine reports them.
 //!
-//! The state machine is the only source of a descriptor. The engine publishes it and copies it into full snapshots, ahead
-//! of their session section, but never gives it back.
+//! The state machine is the only source of a descriptor. The engine publishes it and copies it into full snapshots,
+//! ahead of their session section, but never gives it back.
 
 use crate::machine::MachineError;
 use bytes::{Buf, BufMut};
@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 /// The first bytes of a session section that starts with a descriptor.
 const VERSION: [u8; 4] = 7u32.to_le_bytes();
 
-/// The span of keys that a group owns in a key space. See [`StateMachine::range_descriptor`](crate::StateMachine::range_descriptor).
+/// The span of keys that a group owns in a key space. See
+/// [`StateMachine::range_descriptor`](crate::StateMachine::range_descriptor).
 ///
 /// The groups of a key space must cover it exactly once. Keys are ordered as byte strings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,10 +1,11 @@
-//! The splits that link a group to its parent and its children, and the group's lease setting, which is stored with them.
+//! The splits that link a group to its parent and its children, and the group's lease setting, which is stored with
+//! them.
 //!
 //! Like the cursors, the lineage is replicated state that snapshots include: it precedes their session section. It may
 //! lack the splits that a cluster made below feature level 2, which stored none.
 //!
-//! Invariant: children are sorted by the index of their split. A child stays listed after its deletion, unless the group
-//! merges and has split often since.
+//! Invariant: children are sorted by the index of their split. A child stays listed after its deletion, unless the
+//! group merges and has split often since.
 
 mod remains;
 #[cfg(test)]
@@ -63,7 +64,8 @@ pub struct SplitParent {
     pub nonce: u32,
 }
 
-/// Whether two records of a split into one ID may be of the same split. A restored parent can repeat the ID and the index.
+/// Whether two records of a split into one ID may be of the same split. A restored parent can repeat the ID and the
+/// index.
 pub fn nonces_agree(one: u32, other: u32) -> bool {
     one == other || one == 0 || other == 0
 }
@@ -101,8 +103,8 @@ impl Lineage {
         Self(Some(Arc::new(Links { parent, earlier, prior_splits, ..Links::default() })))
     }
 
-    /// The nonces of the splits that each ancestor had made up to and including the one towards this group, oldest first.
-    /// Only the last [`PRIOR_SPLITS_MAX`] are kept, and a group with a descriptor has none.
+    /// The nonces of the splits that each ancestor had made up to and including the one towards this group, oldest
+    /// first. Only the last [`PRIOR_SPLITS_MAX`] are kept, and a group with a descriptor has none.
     pub fn prior_splits(&self) -> &[u32] {
         self.0.as_ref().map_or(&[], |links| &links.prior_splits)
     }

@@ -331,8 +331,8 @@ pub trait DynMachine: Send {
         None
     }
 
-    /// The last durable command, if the storage reports it and only commands follow it. A metadata snapshot at that index
-    /// needs no sync, and has the current term, membership and tables.
+    /// The last durable command, if the storage reports it and only commands follow it. A metadata snapshot at that
+    /// index needs no sync, and has the current term, membership and tables.
     fn durable_command(&self) -> Option<Index> {
         None
     }

@@ -63,8 +63,8 @@ impl<S: Machine> Reads<S> {
         self.delivers_singly = true;
     }
 
-    /// Resolves queries by calling `answer` until `slice` ends, and skips those that have timed out. Returns the batch if
-    /// any are left.
+    /// Resolves queries by calling `answer` until `slice` ends, and skips those that have timed out. Returns the batch
+    /// if any are left.
     pub(crate) fn answer(
         mut batch: Box<dyn AnyReads>,
         mut slice: TimeSlice<'_>,

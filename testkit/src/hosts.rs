@@ -48,8 +48,8 @@ pub struct Setup {
     pub is_introduced: bool,
     /// Whether the host begins groups as release 0.1.4 did while it knows of no catalog. A strict host ignores this.
     ///
-    /// Until any of the hosts has had a catalog, the default is true, and the host is not strict. So a test of a group needs
-    /// no catalog, and a host that opens in a founded cluster has the settings of production.
+    /// Until any of the hosts has had a catalog, the default is true, and the host is not strict. So a test of a group
+    /// needs no catalog, and a host that opens in a founded cluster has the settings of production.
     pub waives_catalog: bool,
     steps: Vec<Box<dyn FnOnce(NodeHostBuilder) -> NodeHostBuilder>>,
 }
@@ -79,7 +79,8 @@ impl Setup {
         self.waives_catalog = false;
     }
 
-    /// Has the host begin groups as release 0.1.4 did while it knows of no catalog, even if other hosts have had a catalog.
+    /// Has the host begin groups as release 0.1.4 did while it knows of no catalog, even if other hosts have had a
+    /// catalog.
     pub fn older_release(&mut self) {
         self.options.cluster.strict = false;
         self.waives_catalog = true;
@@ -169,8 +170,8 @@ impl Hosts {
         self.try_open_with(id, change).unwrap();
     }
 
-    /// Opens an empty host, and calls `begin` before the host hears of its cluster. The groups that `begin` starts there
-    /// have no seat, like those of release 0.1.4. This ends any partition.
+    /// Opens an empty host, and calls `begin` before the host hears of its cluster. The groups that `begin` starts
+    /// there have no seat, like those of release 0.1.4. This ends any partition.
     #[track_caller]
     pub fn open_without_seats(&mut self, id: u64, begin: impl FnOnce(&Self)) {
         self.open_without_seats_with(id, |_| {}, begin);

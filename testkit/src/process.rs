@@ -244,7 +244,8 @@ pub fn is_serious(line: &str) -> bool {
     line.contains(" ERROR ") || line.contains("panicked at")
 }
 
-/// Fails if a log reports an error or a panic, other than the retirement of a host that was decommissioned while it ran.
+/// Fails if a log reports an error or a panic, other than the retirement of a host that was decommissioned while it
+/// ran.
 pub fn check_log(log: &Path) -> Result {
     let is_unexpected = |line: &&str| is_serious(line) && !line.contains("this host is retired;");
     match String::from_utf8_lossy(&std::fs::read(log)?).lines().find(is_unexpected) {

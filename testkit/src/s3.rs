@@ -47,8 +47,8 @@ pub struct S3 {
     faults: Arc<Faults>,
 }
 
-/// Runs the current test again in a child process, whose environment has the server's endpoint and static credentials, and
-/// calls `test` there. Fails if the child's log or output has a credential.
+/// Runs the current test again in a child process, whose environment has the server's endpoint and static credentials,
+/// and calls `test` there. Fails if the child's log or output has a credential.
 pub fn with_s3(test: impl FnOnce(&S3)) {
     if let Ok(relay) = std::env::var(RELAY_VARIABLE) {
         tracing_subscriber::fmt().with_env_filter("trace,longboat=info").with_ansi(false).init();
@@ -113,7 +113,8 @@ impl S3 {
         s3
     }
 
-    /// Has `choose` decide the fate of each later request from its first line, such as `PUT /backups/p/manifest HTTP/1.1`.
+    /// Has `choose` decide the fate of each later request from its first line, such as
+    /// `PUT /backups/p/manifest HTTP/1.1`.
     pub fn inject(&self, choose: impl FnMut(&str) -> Fault + Send + 'static) {
         *self.faults.lock().unwrap() = Box::new(choose);
     }

@@ -12,8 +12,8 @@ pub fn temp_dir() -> TempDir {
     TempDir::new().unwrap()
 }
 
-/// Waits until the store of a stopped host is closed, which a job that has hung does only once it is released. RocksDB aborts
-/// a process that exits meanwhile. Gives up after some seconds, because the job may hang for good.
+/// Waits until the store of a stopped host is closed, which a job that has hung does only once it is released. RocksDB
+/// aborts a process that exits meanwhile. Gives up after some seconds, because the job may hang for good.
 pub fn await_closed_store(data_dir: &Path) {
     let Ok(lock) = fs::File::open(data_dir.join("LOCK")) else { return };
     let began = Instant::now();

@@ -1,4 +1,5 @@
-//! The `tracing` crate, with event macros that escape control characters and never panic. The workspace depends on it as `tracing`.
+//! The `tracing` crate, with event macros that escape control characters and never panic. The workspace depends on it
+//! as `tracing`.
 //!
 //! Errors, panics and paths carry text from applications and peers, and subscribers print a `%` or `?` field as it is.
 //!

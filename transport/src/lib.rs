@@ -62,8 +62,8 @@ pub enum Sent {
 
 /// Moves frames between hosts.
 ///
-/// `send` may be called by any thread and never blocks; it writes the socket itself and leaves to the polling thread only what the socket did not take.
-/// `poll` and `wait` are for one polling thread.
+/// `send` may be called by any thread and never blocks; it writes the socket itself and leaves to the polling thread
+/// only what the socket did not take. `poll` and `wait` are for one polling thread.
 pub trait Transport: Send + Sync + 'static {
     /// Sends one frame: the concatenation of `parts`. The frame's checksum covers the first part; the others must carry
     /// checksums of their own, as runs and chunk data do, so that no payload byte is summed twice.
@@ -98,8 +98,8 @@ pub trait Transport: Send + Sync + 'static {
         None
     }
 
-    /// Has the transport refuse the hosts of other clusters. Call this once, before the first poll. The default is for a
-    /// transport that cannot reach another cluster.
+    /// Has the transport refuse the hosts of other clusters. Call this once, before the first poll. The default is for
+    /// a transport that cannot reach another cluster.
     fn set_admission(&self, _admission: Box<dyn Admission>) {}
 
     /// Connects to a host in advance, so that the first frame is not dropped. Optional.
@@ -127,8 +127,8 @@ pub trait Transport: Send + Sync + 'static {
     /// Frees empty buffers. The polling thread calls this after a long idle period. Optional.
     fn shrink(&self) {}
 
-    /// Finalizes `level` if `members` and all hosts in the registry are connected at that level or above. The `lost` hosts
-    /// do not count. Waits for the disk. A transport that cannot reach another build has nothing to do.
+    /// Finalizes `level` if `members` and all hosts in the registry are connected at that level or above. The `lost`
+    /// hosts do not count. Waits for the disk. A transport that cannot reach another build has nothing to do.
     ///
     /// # Errors
     /// Names the first host that is in the way, or the failed write.

@@ -116,7 +116,8 @@ const BODY_STATEMENT: u8 = 8;
 /// Bytes before the first record: kind, version, zero (2), length of the records (4), length of the tail (4), zero (4).
 const BODY_HEADER_BYTES: usize = 16;
 
-/// Bytes before a record's own fields: kind, flags, count (2), length after this header (4), group, history, from, to, term.
+/// Bytes before a record's own fields: kind, flags, count (2), length after this header (4), group, history, from, to,
+/// term.
 const RECORD_HEADER_BYTES: usize = 48;
 
 /// A record of packed commits: kind, zero (3), count of commits (4); then the commits.

@@ -1,8 +1,8 @@
 //! Runs a fixed load on three hosts and one thread, for `count.py` to count its instructions under callgrind.
 //!
-//! `longboat-instructions LOAD` warms up, prints `ready` and waits for the end of its input. It then prints the number of
-//! requests that completed within [`counted`]. Nothing depends on the real clock, so every run makes the same requests
-//! in the same rounds.
+//! `longboat-instructions LOAD` warms up, prints `ready` and waits for the end of its input. It then prints the number
+//! of requests that completed within [`counted`]. Nothing depends on the real clock, so every run makes the same
+//! requests in the same rounds.
 #![forbid(unsafe_code)]
 
 mod clients;

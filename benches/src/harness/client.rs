@@ -240,7 +240,8 @@ impl Client {
     }
 }
 
-/// The oldest batch, if it is completed. If not, the waker stays with it: batches complete in order, so no other needs it.
+/// The oldest batch, if it is completed. If not, the waker stays with it: batches complete in order, so no other needs
+/// it.
 fn next_completed(calls: &mut VecDeque<Call>, waker: &Waker) -> Option<(Vec<Result<u64, RequestError>>, Instant)> {
     let oldest = calls.front_mut()?;
     match Pin::new(&mut oldest.results).poll(&mut Context::from_waker(waker)) {

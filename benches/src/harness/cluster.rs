@@ -373,7 +373,8 @@ fn on_each<T: Send>(hosts: &[NodeHost], work: impl Fn(usize, &NodeHost) -> T + S
     })
 }
 
-/// Starts all groups, on all hosts at once, each host's replicas in one batch. Those that were there before are resumed.
+/// Starts all groups, on all hosts at once, each host's replicas in one batch. Those that were there before are
+/// resumed.
 fn start_groups<S: Machine>(
     config: &ClusterConfig,
     hosts: &[NodeHost],

@@ -177,7 +177,8 @@ impl Generator {
             });
             let mut builder = tokio::runtime::Builder::new_current_thread();
             if matches!(arrivals, Arrivals::Open { .. }) {
-                // Results arrive through the global queue. By default it gets one turn in 31, and new requests starve it.
+                // Results arrive through the global queue. By default it gets one turn in 31, and new requests starve
+                // it.
                 builder.global_queue_interval(1);
             }
             let runtime = builder.enable_time().build()?;

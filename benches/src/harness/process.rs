@@ -48,8 +48,8 @@ const LIMITED: &str = "LONGBOAT_BENCH_LIMITED";
 /// Bytes of the stack of each thread of a limited process: stacks count whether they are touched or not.
 const STACK_BYTES: u64 = 512 << 10;
 
-/// Begins this process anew with so many bytes of private memory and no more, whether it touches them or not. Returns in the
-/// process that has begun anew.
+/// Begins this process anew with so many bytes of private memory and no more, whether it touches them or not. Returns
+/// in the process that has begun anew.
 ///
 /// # Errors
 /// When the kernel refuses.

@@ -20,8 +20,8 @@ pub const fn chained(hash: u64, serial: u64) -> u64 {
 
 /// A client's acknowledged commands, as the links that a history must have to contain them all.
 ///
-/// A link proves all commands before it in its own history. So it replaces the previous link only if it directly follows
-/// that one. Otherwise the history may have lost commands in between.
+/// A link proves all commands before it in its own history. So it replaces the previous link only if it directly
+/// follows that one. Otherwise the history may have lost commands in between.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Acknowledged(Vec<Link>);
 

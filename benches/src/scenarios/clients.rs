@@ -193,7 +193,8 @@ impl Options {
         }
     }
 
-    /// A write passes through the hosts of all its replicas, and a read through one. All pass through the client's host.
+    /// A write passes through the hosts of all its replicas, and a read through one. All pass through the client's
+    /// host.
     fn operations_through(&self, host: u32, tally: &Tally) -> u64 {
         if host > self.hosts {
             return tally.completed();
@@ -260,7 +261,8 @@ impl<'a, S: Loadable> Loaded<'a, S> {
         report.record(sum, elapsed_s, cpu_s);
     }
 
-    /// Adds an open-loop load for `lasts_s`. It is tallied apart, so that draining its backlog does not count as recovery.
+    /// Adds an open-loop load for `lasts_s`. It is tallied apart, so that draining its backlog does not count as
+    /// recovery.
     fn surge(&self, lasts_s: f64, before_per_s: f64) -> Result<Surge, BoxError> {
         let options = self.options;
         let terms = self.cluster.terms();

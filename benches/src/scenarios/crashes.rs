@@ -1,7 +1,8 @@
 //! Kills hosts under load, and checks that every replica then has every acknowledged write. A hash
 //! chain reveals lost, duplicated and reordered writes. The hosts and the client each run in their own process.
 //!
-//! - `kill` repeatedly kills all three hosts at a random time. That preserves the page cache; the simulator covers power loss.
+//! - `kill` repeatedly kills all three hosts at a random time. That preserves the page cache; the simulator covers
+//!   power loss.
 //! - `replace` replaces the replicas on host 3 by new ones on host 4. Host 2 requests this, and is killed once all
 //!   replacements have started and some are unfinished. Host 1 then repeats the requests.
 
@@ -59,7 +60,8 @@ pub struct KillReport {
     pub rounds: u32,
     /// Proposals that were acknowledged.
     pub acknowledged: u64,
-    /// An estimate of the proposals that a host lacked after a reopening: 0 only if every acknowledged one was in its place.
+    /// An estimate of the proposals that a host lacked after a reopening: 0 only if every acknowledged one was in its
+    /// place.
     pub lost: u64,
     /// The longest that opening, electing and reading everything took, in seconds.
     pub reopen_s_max: f64,

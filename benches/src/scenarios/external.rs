@@ -21,7 +21,8 @@ const ROWS: u32 = 16_000;
 const VALUE_BYTES: usize = 128;
 /// The clients that come and go together. Half of them are in a process that is killed.
 const WAVE: u32 = 50;
-/// A host's memory has levelled off if its peak in the last third of the waves is at most this times that in the second.
+/// A host's memory has levelled off if its peak in the last third of the waves is at most this times that in the
+/// second.
 const GROWTH_MAX: f64 = 1.15;
 /// Fewer clients end before the hosts' caches are full.
 const LEVELLING_CLIENTS_MIN: u32 = 5_000;

@@ -1,6 +1,7 @@
 //! Times the recovery from a host that is alive but unwell.
 //!
-//! Host 1 leads every group at first, except in the cases of `operations`. Each group has one client, which writes through a healthy host.
+//! Host 1 leads every group at first, except in the cases of `operations`. Each group has one client, which writes
+//! through a healthy host.
 
 mod clients;
 mod operations;

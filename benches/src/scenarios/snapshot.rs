@@ -196,8 +196,8 @@ impl Probes<'_> {
     }
 }
 
-/// Reads all files under `path` into the page cache, where the probe's file is too. Some systems evict idle pages within
-/// seconds, even with memory to spare.
+/// Reads all files under `path` into the page cache, where the probe's file is too. Some systems evict idle pages
+/// within seconds, even with memory to spare.
 fn cache_files(path: &Path) -> io::Result<()> {
     if path.is_dir() {
         return fs::read_dir(path)?.try_for_each(|entry| cache_files(&entry?.path()));

@@ -1,6 +1,7 @@
 //! An ordinary day of the range store: mixed requests on more data than memory, while hosts restart, join and leave.
 //!
-//! The hosts are processes with default settings. This process is one more host, without replicas, and sends all requests.
+//! The hosts are processes with default settings. This process is one more host, without replicas, and sends all
+//! requests.
 
 mod hosts;
 mod load;
@@ -22,7 +23,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const PAUSES_PER_RUN: u32 = 20;
 /// A host's data as a multiple of its memory limit, with three hosts. With four, each has four times its limit.
 const DATA_PER_MEMORY: f64 = 4.0 * 4.0 / 3.0;
-/// Memory and disk have levelled off if their 90th percentile in the last third of the run is at most this times that before.
+/// Memory and disk have levelled off if their 90th percentile in the last third of the run is at most this times that
+/// before.
 const GROWTH_MAX: f64 = 1.15;
 /// A shorter run ends before the journal and the caches are full.
 const LEVELLING_MINUTES_MIN: u64 = 15;
@@ -182,7 +184,8 @@ pub fn run(options: &Options, dir: &Path) -> Result<Option<SoakReport>, BoxError
     Ok(Some(report))
 }
 
-/// Restarts a host, adds one, restarts another and retires it, again and again. Host 1 always runs, so that a leak shows.
+/// Restarts a host, adds one, restarts another and retires it, again and again. Host 1 always runs, so that a leak
+/// shows.
 fn operate(
     hosts: &Hosts,
     start: Instant,

@@ -21,8 +21,8 @@ pub struct Options {
     /// Operations kept in flight per group.
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub inflight: u32,
-    /// Submit this many operations per second on a fixed schedule (open loop); --inflight then only limits the batch size
-    /// [default: as fast as they complete]
+    /// Submit this many operations per second on a fixed schedule (open loop); --inflight then only limits the batch
+    /// size [default: as fast as they complete]
     #[arg(long, value_name = "N", value_parser = rate)]
     pub rate: Option<f64>,
     /// Percentage of operations that are linearizable reads; the rest are proposals.

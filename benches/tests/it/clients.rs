@@ -9,7 +9,8 @@ use std::time::Duration;
 /// Longer than any test, so that no request times out.
 const TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Puts load on five groups over four hosts until `is_done`. Returns the tally, and the commands that the groups applied.
+/// Puts load on five groups over four hosts until `is_done`. Returns the tally, and the commands that the groups
+/// applied.
 fn load(reads_percent: u32, arrivals: Arrivals, is_done: impl Fn(&Tally) -> bool) -> (Tally, u64) {
     let dir = tempfile::tempdir().expect("a directory");
     let config = ClusterConfig { dir: dir.path().into(), groups: 5, hosts: 4, ..ClusterConfig::default() };

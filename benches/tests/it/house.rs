@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 /// Columns of a line of code at most: the formatter breaks at 120 what it can break.
 const LINE_COLUMNS_MAX: usize = 180;
 
-/// What each crate of the house may depend on, of the house; its tests may reach further. A crate that is not here fails the test.
+/// What each crate of the house may depend on, of the house; its tests may reach further. A crate that is not here
+/// fails the test.
 const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("raft", &[]),
     ("tracing", &[]),

@@ -58,7 +58,8 @@ subcommands! {
     Health(health::Health),
     /// List the hosts of the cluster.
     Hosts(hosts::Hosts),
-    /// Found a new cluster with --new, once. Without that, create a catalog of the existing groups, or do nothing if it exists.
+    /// Found a new cluster with --new, once. Without that, create a catalog of the existing groups, or do nothing if it
+    /// exists.
     Init(init::Init),
     /// List the ranges of keys, with their sizes and leaders; fail if a key has no owner, or two.
     Ranges(ranges::Ranges),

@@ -169,8 +169,8 @@ impl Contents {
         }
     }
 
-    /// Leaves out the groups whose keys the export of an ancestor holds: it is stale, or a recovery has undone the split
-    /// since an earlier attempt exported a group that no longer `exists`. Returns each with that ancestor.
+    /// Leaves out the groups whose keys the export of an ancestor holds: it is stale, or a recovery has undone the
+    /// split since an earlier attempt exported a group that no longer `exists`. Returns each with that ancestor.
     pub(super) fn remove_overlapping(
         &mut self,
         recorded_parent: impl Fn(GroupId) -> Option<GroupId>,

@@ -164,8 +164,8 @@ impl BackupSource {
         Ok(BackupDir::new(&self.disk, &std::path::absolute(path).map_err(unnamed)?))
     }
 
-    /// Claims the directory with an unfinished manifest, or returns the manifest of the backup to resume. That one stays
-    /// in place, so that an incomplete backup remains usable if this attempt fails.
+    /// Claims the directory with an unfinished manifest, or returns the manifest of the backup to resume. That one
+    /// stays in place, so that an incomplete backup remains usable if this attempt fails.
     fn begin(&self, dir: &BackupDir, cluster: &ClusterScope) -> Result<BackupManifest, BackupError> {
         let own = cluster.manifest(Vec::new(), BTreeSet::new());
         let (host, id) = (self.node.host(), ClusterId(own.id));
@@ -579,7 +579,8 @@ impl Attempt<'_, '_> {
     }
 }
 
-/// Runs the task's barrier, and aims the task at the replica that has passed it. Returns the read index and the factory.
+/// Runs the task's barrier, and aims the task at the replica that has passed it. Returns the read index and the
+/// factory.
 async fn pass(mut task: Task<'_>) -> (Task<'_>, Result<(Index, Option<String>), SkippedGroup>) {
     let Task { spec, remote, sources } = &mut task;
     let outcome =

@@ -27,8 +27,8 @@ impl Cluster {
     /// `dir` must be new or empty, and its parent must exist. If it holds an interrupted or incomplete backup of this
     /// cluster, that backup is resumed, whichever host began it.
     ///
-    /// `dir` may also be the URL of a [bucket](super::BackupLocation::Bucket), to which this host alone writes. If the bucket
-    /// fails, so does the call.
+    /// `dir` may also be the URL of a [bucket](super::BackupLocation::Bucket), to which this host alone writes. If the
+    /// bucket fails, so does the call.
     ///
     /// `progress` is called on another thread, after each group and while waiting. Returning `Break` cancels the
     /// backup, and so does dropping the result.

@@ -162,8 +162,8 @@ impl Inventory {
         Ok(Self { groups, hosts: survey.reports.keys().copied().collect(), silent, hiding, is_conclusive, spaces })
     }
 
-    /// The faults of the key spaces of which no range is among the `exported` groups, and whose first group is deleted, so
-    /// that no record calls for an export. That may have happened since the survey.
+    /// The faults of the key spaces of which no range is among the `exported` groups, and whose first group is deleted,
+    /// so that no record calls for an export. That may have happened since the survey.
     pub(super) fn lacking_spaces(&self, cluster: &ClusterScope, exported: &[ClusterGroup]) -> Vec<OwnershipFault> {
         let factories = BTreeSet::from_iter(exported.iter().filter_map(|group| group.factory.as_ref()));
         let is_emptied = |space: &&KeySpace| cluster.record(space.first).is_some_and(GroupRecord::is_deleted);

@@ -95,7 +95,8 @@ impl ClusterManifest {
         Self::counts_on(self.operations, timeline)
     }
 
-    /// Whether an operation counter began at this timeline's ID. IDs are random, so they are much further apart than any count.
+    /// Whether an operation counter began at this timeline's ID. IDs are random, so they are much further apart than
+    /// any count.
     pub(crate) fn counts_on(operations: u64, timeline: longboat_engine::TimelineId) -> bool {
         u32::try_from(operations.wrapping_sub(timeline.bits())).is_ok()
     }
@@ -234,7 +235,8 @@ impl BackupManifest {
         self.has_all_selected() && self.skipped.is_empty()
     }
 
-    /// Like [`is_complete`](Self::is_complete), but ignores the groups that were [not selected](SkippedGroup::is_unselected).
+    /// Like [`is_complete`](Self::is_complete), but ignores the groups that were
+    /// [not selected](SkippedGroup::is_unselected).
     pub fn has_all_selected(&self) -> bool {
         self.is_final() && self.skipped.iter().all(SkippedGroup::is_unselected) && self.ownership_faults.is_empty()
     }

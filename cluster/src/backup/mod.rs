@@ -1,4 +1,5 @@
-//! Takes and verifies backups: directories, or prefixes in a bucket, with one export per group and a manifest. See `docs/reference/backup.md`.
+//! Takes and verifies backups: directories, or prefixes in a bucket, with one export per group and a manifest. See
+//! `docs/reference/backup.md`.
 //!
 //! Invariants:
 //! - A finished manifest lists every group that a host or an export names, as exported or as skipped. It lists only

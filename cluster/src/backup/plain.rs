@@ -1,4 +1,5 @@
-//! Describes an export, or a directory of exports, as a backup without a cluster, so that a restore reads all sources alike.
+//! Describes an export, or a directory of exports, as a backup without a cluster, so that a restore reads all sources
+//! alike.
 
 use super::service::FILES;
 use super::{BackupError, BackupGroup, BackupManifest};

@@ -60,7 +60,8 @@ impl Remote {
         first.iter().copied().chain(self.node.hosts().into_iter().filter(|host| !first.contains(host))).collect()
     }
 
-    /// Whether the host's replica may be the wanted group, and not another with its ID. An export does not tell them apart.
+    /// Whether the host's replica may be the wanted group, and not another with its ID. An export does not tell them
+    /// apart.
     async fn may_have(&self, host: HostId, sources: &Sources, timeout: Duration) -> bool {
         let Some(life) = sources.life.filter(|_| !sources.holders.contains(&host)) else { return true };
         let reply = self.node.rpc().call(host, &Inspect { group: life.group, machine: None }, timeout).await;

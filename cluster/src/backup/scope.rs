@@ -107,7 +107,8 @@ impl ClusterScope {
         self.contents.summary.record.generation
     }
 
-    /// Whether an operation may have held the lock since `earlier` was written. A rebuilt or recovered catalog cannot tell.
+    /// Whether an operation may have held the lock since `earlier` was written. A rebuilt or recovered catalog cannot
+    /// tell.
     pub(super) fn has_operated_since(&self, earlier: &ClusterManifest) -> bool {
         (self.generation(), self.epoch, self.operations())
             != (earlier.generation, earlier.catalog_epoch, earlier.operations)

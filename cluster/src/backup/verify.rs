@@ -33,8 +33,8 @@ pub fn inspect_backup(dir: impl AsRef<Path>) -> Result<BackupManifest, BackupErr
 /// `progress` is called after each group, and cancels the check by returning `Break`.
 ///
 /// # Errors
-/// Fails if the manifest is missing or invalid, the backup is unfinished, or its bucket fails. Bad exports are listed in
-/// the result.
+/// Fails if the manifest is missing or invalid, the backup is unfinished, or its bucket fails. Bad exports are listed
+/// in the result.
 pub fn verify_backup(
     dir: impl AsRef<Path>,
     mut progress: impl FnMut(BackupProgress) -> ControlFlow<()>,

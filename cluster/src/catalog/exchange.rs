@@ -9,8 +9,8 @@
 //! - A restore below feature level 3 started no timeline. A host that has missed one forgets its deletions, which the
 //!   restore may have undone, before it takes the new record. It tells another host of a deletion only after the two
 //!   have compared their records.
-//! - A host that joins a cluster after its initialization forgets its deletions too. The catalog has all of the cluster's
-//!   own, and another one may name a group that was created alike on other directories.
+//! - A host that joins a cluster after its initialization forgets its deletions too. The catalog has all of the
+//!   cluster's own, and another one may name a group that was created alike on other directories.
 
 use super::{BRIEF_TIMEOUT, Catalog, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
 use crate::identity::{ClusterRecord, Stored};
@@ -214,7 +214,8 @@ impl Node {
         Ok(is_complete)
     }
 
-    /// The known hosts that belong to another cluster. Only a host that has connected since its last comparison is asked.
+    /// The known hosts that belong to another cluster. Only a host that has connected since its last comparison is
+    /// asked.
     ///
     /// Two clusters can have groups with the same ID, history and replica IDs, so what one says of a group may be taken
     /// for news of the other's.
@@ -242,8 +243,8 @@ impl Node {
         Ok(())
     }
 
-    /// Whether no host's record names this catalog any more. An invitation can overtake the record of a later catalog, so
-    /// all hosts must answer unless this host's own record has moved past it.
+    /// Whether no host's record names this catalog any more. An invitation can overtake the record of a later catalog,
+    /// so all hosts must answer unless this host's own record has moved past it.
     pub(crate) async fn is_replaced(&self, catalog: GroupId) -> bool {
         let records = &self.local().records;
         if records.stored().names(catalog) {
@@ -272,7 +273,8 @@ impl Node {
     /// The catalog. A host that knows of none first asks the others.
     ///
     /// # Errors
-    /// [`ClusterError::NoCatalog`] if no host that answers knows of one, and [`ClusterError::Unreachable`] if none answers.
+    /// [`ClusterError::NoCatalog`] if no host that answers knows of one, and [`ClusterError::Unreachable`] if none
+    /// answers.
     pub async fn find_catalog(self: &Arc<Self>, timeout: Duration) -> Result<Catalog> {
         let (rpc, grace) = (self.rpc(), self.rpc().after(CONNECT_GRACE.min(timeout / 2)));
         while self.catalog.get().is_some() && self.catalog_record().is_none() {

@@ -1,6 +1,8 @@
-//! The catalog: one replicated group that records the cluster's groups, hosts and policy. See `docs/internals/catalog.md`.
+//! The catalog: one replicated group that records the cluster's groups, hosts and policy. See
+//! `docs/internals/catalog.md`.
 //!
-//! - `types`, `state`, `seats`, `rollback`, `machine`: its contents, the rules for changing them, and the state machine.
+//! - `types`, `state`, `seats`, `rollback`, `machine`: its contents, the rules for changing them, and the state
+//!   machine.
 //! - `exchange`: how a host knows which group is the catalog. `access` and `lock` send requests to it.
 //!
 //! Whatever also needs placement is in [`upkeep`](crate::upkeep).

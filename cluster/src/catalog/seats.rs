@@ -1,7 +1,7 @@
 //! The seats of the groups that were begun by hand. Pure and deterministic.
 //!
-//! Each initial member has one *seat*, which the first store of its host that asks takes. A store asks before it begins the
-//! member, or else once it has joined the group. A group that was recorded in any other way has no free seat.
+//! Each initial member has one *seat*, which the first store of its host that asks takes. A store asks before it begins
+//! the member, or else once it has joined the group. A group that was recorded in any other way has no free seat.
 //!
 //! Invariant: no two stores hold one seat, so no initial member forgets its votes and entries with its data directory.
 

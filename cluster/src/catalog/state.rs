@@ -107,8 +107,8 @@ pub(crate) enum Command {
     MirrorMerged(MergedGroups),
     /// Like `Mirror`, and has the small descendants of recovered groups regrow.
     MirrorLines(Vec<(GroupId, GroupRecord)>),
-    /// Begins the deletion of the group with this history, if `token` holds the lock. A `bool`: whether it has begun, now
-    /// or before.
+    /// Begins the deletion of the group with this history, if `token` holds the lock. A `bool`: whether it has begun,
+    /// now or before.
     DeleteLocked {
         group: GroupId,
         history: u64,
@@ -119,7 +119,8 @@ pub(crate) enum Command {
     /// Gives a store its seat in all of these groups or in none, and records the new groups. An
     /// `Option<(GroupId, SeatRefusal)>`.
     TakeSeats(Holder, Vec<(GroupId, GroupRecord)>),
-    /// Records a rollback, if it holds the lock and its groups have only these children. A `bool`: whether it is recorded.
+    /// Records a rollback, if it holds the lock and its groups have only these children. A `bool`: whether it is
+    /// recorded.
     BeginRollback(Rollback, Vec<GroupId>),
     /// Ends the rollback with this token. Its records take effect if the old replicas have `stopped`.
     EndRollback {
@@ -145,7 +146,8 @@ pub(crate) enum Query {
     Merged(Vec<GroupId>),
     /// An `Option<Rollback>`.
     Rollback,
-    /// A `Vec<(GroupId, GroupRecord)>`: those of these groups in which no store of the host has taken a seat, but could.
+    /// A `Vec<(GroupId, GroupRecord)>`: those of these groups in which no store of the host has taken a seat, but
+    /// could.
     FreeSeats(HostId, Vec<GroupId>),
 }
 

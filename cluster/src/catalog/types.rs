@@ -164,7 +164,8 @@ pub struct HostRecord {
 pub struct Policy {
     /// The number of voters of each group. With `None`, the default, each group keeps its current number.
     pub replicas: Option<usize>,
-    /// How long a host may be absent before its replicas are rebuilt elsewhere. The default is 10 minutes; `None` is never.
+    /// How long a host may be absent before its replicas are rebuilt elsewhere. The default is 10 minutes; `None` is
+    /// never.
     pub repair_after: Option<Duration>,
     /// Whether replicas move to even out the hosts. Balancing is on in a new cluster, and off in a rebuilt catalog.
     pub balance: bool,

@@ -1,8 +1,8 @@
 //! Makes a call's first attempt at the local replica without a task, and without a route if the group needs none. Most
 //! calls then never become an [`Operation`].
 //!
-//! Invariant: the attempt's completion owns the call, and not the reverse. So a replica that is dropped with the attempt
-//! unresolved ends the call too, which releases the host.
+//! Invariant: the attempt's completion owns the call, and not the reverse. So a replica that is dropped with the
+//! attempt unresolved ends the call too, which releases the host.
 
 use super::message::{Action, Condition, Failure, Items, Request};
 use super::operation::{Operation, Times};

@@ -1,8 +1,8 @@
 //! Keeps clients away from the replicas that an import has left behind.
 //!
 //! Those may share no host with the imported group, and then never hear of it. So a host with imported replicas tells
-//! their epochs to every host that connects, as `Locate` requests. A host that learns of a later epoch than its replica's,
-//! in this way or from a client's search, refuses all clients of that replica until it restarts.
+//! their epochs to every host that connects, as `Locate` requests. A host that learns of a later epoch than its
+//! replica's, in this way or from a client's search, refuses all clients of that replica until it restarts.
 
 use super::message::{Action, Request};
 use crate::timing::CALL_TIMEOUT;
@@ -48,7 +48,8 @@ impl LaterEpochs {
     }
 }
 
-/// The epoch in which the local replica supersedes earlier ones. One without members does not: its import was interrupted.
+/// The epoch in which the local replica supersedes earlier ones. One without members does not: its import was
+/// interrupted.
 pub(super) fn superseding(host: &HostShared, group: GroupId) -> Option<GroupEpoch> {
     let replica = host.hosted_replica(group)?;
     (!replica.is_blank()).then_some(replica.epoch)

@@ -45,8 +45,8 @@ pub enum ClientErrorKind {
     /// The group was deleted, or every known host has answered that it has no replica of it.
     ///
     /// Unless a deletion is on record, the request times out instead while a host is down, a replica is stopped, or the
-    /// client's host has reached no seed and is no seed itself. A catalog, if there is one, must confirm a deletion. It also times out
-    /// before the cluster is founded, and while the catalog shows that the group awaits its restore.
+    /// client's host has reached no seed and is no seed itself. A catalog, if there is one, must confirm a deletion. It
+    /// also times out before the cluster is founded, and while the catalog shows that the group awaits its restore.
     UnknownGroup,
     /// The group runs another type of state machine than the client's.
     WrongMachine,

@@ -116,8 +116,8 @@ impl Request {
         self.action != Action::Propose || self.session.is_some()
     }
 
-    /// Divides the `remaining` time into the timeout of an attempt, which it returns, and the request's extension. A request
-    /// that cannot be repeated gets all the time at once.
+    /// Divides the `remaining` time into the timeout of an attempt, which it returns, and the request's extension. A
+    /// request that cannot be repeated gets all the time at once.
     pub(super) fn plan_attempt(&mut self, timeout: Duration, remaining: Duration) -> Duration {
         let timeout = if self.is_repeatable() { timeout } else { remaining };
         self.extension_ms = u32::try_from(remaining.saturating_sub(timeout).as_millis()).unwrap_or(u32::MAX);

@@ -1,7 +1,8 @@
 //! A client for any group from any host, and the service that answers it. See `docs/guide/client.md`.
 //!
-//! A request that the local replica does not complete at once is a task of the host's [`Calls`](longboat_engine::calls::Calls),
-//! so it needs no thread or runtime and runs in the simulator. Its commands and results are bytes.
+//! A request that the local replica does not complete at once is a task of the host's
+//! [`Calls`](longboat_engine::calls::Calls), so it needs no thread or runtime and runs in the simulator. Its commands
+//! and results are bytes.
 
 mod conditions;
 mod direct;
@@ -137,8 +138,8 @@ impl<S: RemoteMachine> Client<S> {
     /// Continues a command in a session that has timed out with an unknown outcome. The command is applied once in all,
     /// however often you resume it, whereas another [`propose`](Self::propose) could apply it twice.
     ///
-    /// Returns `None` for any other `error`. The request fails with [`ClientErrorKind::SessionExpired`] if the group has
-    /// evicted the session or was restored meanwhile. Resume with any client of this type in the same cluster.
+    /// Returns `None` for any other `error`. The request fails with [`ClientErrorKind::SessionExpired`] if the group
+    /// has evicted the session or was restored meanwhile. Resume with any client of this type in the same cluster.
     pub fn resume(&self, error: &ClientError, timeout: Duration) -> Option<PendingRequest<S::Output>> {
         let (group, error::Resumable { command, condition, session }) = (error.group, *error.resumable.clone()?);
         let items = Items::inline([command]);
@@ -166,9 +167,9 @@ impl<S: RemoteMachine> Client<S> {
         PendingRequest::new(self.submit(request, self.uses_sessions, timeout))
     }
 
-    /// Like [`Client::propose`], for a range that may be deleted once it has retired: a command in its log would then end
-    /// with an unknown outcome. Fails with [`ClientErrorKind::UnknownGroup`] at such a range, unless an earlier attempt may
-    /// have been applied. The caller must check the local replica itself, and that the command decodes.
+    /// Like [`Client::propose`], for a range that may be deleted once it has retired: a command in its log would then
+    /// end with an unknown outcome. Fails with [`ClientErrorKind::UnknownGroup`] at such a range, unless an earlier
+    /// attempt may have been applied. The caller must check the local replica itself, and that the command decodes.
     #[doc(hidden)]
     pub fn propose_unless_retired(
         &self,
@@ -181,8 +182,8 @@ impl<S: RemoteMachine> Client<S> {
         PendingRequest::new(self.submit(request, self.uses_sessions, timeout))
     }
 
-    /// Like [`Client::propose_unless_retired`], for up to 64 commands of 128 KiB in all, which take effect in their order.
-    /// Only feature level 5 understands it.
+    /// Like [`Client::propose_unless_retired`], for up to 64 commands of 128 KiB in all, which take effect in their
+    /// order. Only feature level 5 understands it.
     #[doc(hidden)]
     pub fn propose_series(
         &self,
@@ -197,9 +198,9 @@ impl<S: RemoteMachine> Client<S> {
 
     /// Proposes a command that frees space, such as a deletion.
     ///
-    /// Unlike [`Client::propose`], it may use the upper half of the hosts' `disk_reserve_bytes`, so that an application can
-    /// shrink its state while other proposals are refused. A session could not be registered then, so it uses none: the
-    /// command is applied at most once, and retried only while no attempt can have been applied.
+    /// Unlike [`Client::propose`], it may use the upper half of the hosts' `disk_reserve_bytes`, so that an application
+    /// can shrink its state while other proposals are refused. A session could not be registered then, so it uses none:
+    /// the command is applied at most once, and retried only while no attempt can have been applied.
     pub fn propose_deletion(
         &self,
         group: GroupId,
@@ -243,8 +244,8 @@ impl<S: RemoteMachine> Client<S> {
         PendingRequest::new(self.submit(Request { condition, ..request(Action::Read, group, [query]) }, false, timeout))
     }
 
-    /// Like [`Client::read`] or [`Client::bounded_read`], but times out after `start_within` if no replica is working on the
-    /// query by then. Its caller can then try another group.
+    /// Like [`Client::read`] or [`Client::bounded_read`], but times out after `start_within` if no replica is working
+    /// on the query by then. Its caller can then try another group.
     #[doc(hidden)]
     pub fn read_unless_unserved(
         &self,
@@ -275,8 +276,8 @@ impl<S: RemoteMachine> Client<S> {
         Self { uses_sessions: false, ..self.clone() }
     }
 
-    /// Gives a host that lacks the groups' `factory` the arguments of its `Factory::version`. The host's clients of this
-    /// type then refuse the commands that are not finalized. Call it once for each such factory.
+    /// Gives a host that lacks the groups' `factory` the arguments of its `Factory::version`. The host's clients of
+    /// this type then refuse the commands that are not finalized. Call it once for each such factory.
     pub fn declare_version(
         &self,
         factory: &str,

@@ -260,8 +260,8 @@ impl Operation {
         if self.place.is_some() { Ok(()) } else { Err(failure) }
     }
 
-    /// Leaves a command to the queue if it has hardly more time left than the registration of its session took. A timeout
-    /// in flight would take that session out of use, and so make the next commands wait for a registration too.
+    /// Leaves a command to the queue if it has hardly more time left than the registration of its session took. A
+    /// timeout in flight would take that session out of use, and so make the next commands wait for a registration too.
     async fn queue_if_short_of_time(&mut self) -> Result<(), Failure> {
         let needed = self.path.route.lock().registration_nanos() / 4 * 5;
         if needed <= nanos(self.times.left(self.path.now())) {
@@ -392,7 +392,8 @@ impl Operation {
         if self.may_have_applied { all } else { 0 }
     }
 
-    /// Takes the session out of use if the outcome is unknown, since its later commands would let the group forget that outcome.
+    /// Takes the session out of use if the outcome is unknown, since its later commands would let the group forget that
+    /// outcome.
     fn suspend(&mut self) -> Option<Box<Resumable>> {
         // The range store, which limits its retries, does not resume commands.
         let session = self.session().filter(|_| self.may_have_applied && self.path.patience().is_none())?;

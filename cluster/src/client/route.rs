@@ -37,7 +37,8 @@ pub(super) struct Route {
     pub(super) registration: Flight,
 }
 
-/// Calls that a group tends to serve or refuse alike. With a full disk, for example, it serves only reads and deletions.
+/// Calls that a group tends to serve or refuse alike. With a full disk, for example, it serves only reads and
+/// deletions.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Read,
@@ -186,8 +187,8 @@ impl Route {
         self.troubles.iter().map(|trouble| Arc::clone(&trouble.retries)).collect()
     }
 
-    /// The queue of this kind of calls, if it is stalled, and the last cause. A new call must then join the queue, unless
-    /// it has a condition of its own, which the group may well meet.
+    /// The queue of this kind of calls, if it is stalled, and the last cause. A new call must then join the queue,
+    /// unless it has a condition of its own, which the group may well meet.
     pub(super) fn obstacle(&self, kind: Kind, now: Time) -> Option<(Arc<Retries>, Cause)> {
         if matches!(kind, Kind::BoundedRead(_) | Kind::ConditionalWrite) {
             return None;

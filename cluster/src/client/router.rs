@@ -149,8 +149,8 @@ impl Path {
         (self.rpc().local_id() != Some(target)).then(get)
     }
 
-    /// The host for the next attempt: this one if its replica is ready and relays, else the cached one. If there is none, searches
-    /// and returns `None`.
+    /// The host for the next attempt: this one if its replica is ready and relays, else the cached one. If there is
+    /// none, searches and returns `None`.
     pub(super) async fn target(&self, now: Time, timeout: Duration) -> Result<Option<HostId>, Failure> {
         let local = self.router.local_replica(self.group).map(|(it, _)| (it.host.config.host, it.epoch()));
         let (outcome, is_first) = {
@@ -385,8 +385,8 @@ impl Path {
         })
     }
 
-    /// Asks the local host, or else any that can be reached, what is on record about the group. Returns `None` without an
-    /// answer.
+    /// Asks the local host, or else any that can be reached, what is on record about the group. Returns `None` without
+    /// an answer.
     async fn ask_any<M: Method<Reply: From<bool>>>(&self, question: &M, timeout: Duration) -> Option<M::Reply> {
         let rpc = self.rpc();
         if rpc.local().is_some_and(|host| host.factories.is_catalog(self.group)) {

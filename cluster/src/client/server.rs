@@ -116,7 +116,8 @@ impl Server {
                     let remaining = call.remaining();
                     let margin = (remaining / 10).min(REPLY_MARGIN_MAX);
                     if request.action == Action::Read {
-                        // A running lookup must not end before its call, or the caller would start it on another replica.
+                        // A running lookup must not end before its call, or the caller would start it on another
+                        // replica.
                         request.extension_ms = request.extension_ms.saturating_add(margin.as_millis() as u32 + 1);
                     }
                     let reply = run(replica, machine, request, remaining - margin).await;

@@ -34,8 +34,8 @@ struct Declared {
 pub(super) struct Needs {
     group: GroupId,
     versions: Vec<(String, u32)>,
-    /// The factory that adopts the group here, unless the request is finalized by it. An older build may run that group by
-    /// hand, or by another factory.
+    /// The factory that adopts the group here, unless the request is finalized by it. An older build may run that group
+    /// by hand, or by another factory.
     adopter: Option<String>,
     /// A declared version is not finalized. Its factory may adopt a group that an older build runs by hand.
     is_declared: bool,
@@ -101,8 +101,8 @@ impl CommandVersions {
 }
 
 impl Needs {
-    /// Fails unless the group's replica on `host` may take the request. Only that knows its factory, and a host that has
-    /// just joined may not have been told of a finalization yet.
+    /// Fails unless the group's replica on `host` may take the request. Only that knows its factory, and a host that
+    /// has just joined may not have been told of a finalization yet.
     pub(super) async fn confirm(
         self,
         rpc: &Requester,

@@ -182,8 +182,8 @@ fn may_lack_factory(group: &GroupLayout, found: &[Difference], host: HostId) -> 
     group.machine_type.as_deref() != Some(FACTORY) && found.contains(&Difference::Failed(host, Fault::Start))
 }
 
-/// The rebuildable replicas that no other host can replace, in groups whose other voters all seem to have the state. Of a
-/// factory's replicas that could not start on a host, one is deleted at a time.
+/// The rebuildable replicas that no other host can replace, in groups whose other voters all seem to have the state. Of
+/// a factory's replicas that could not start on a host, one is deleted at a time.
 pub(super) fn to_discard(
     layout: &Layout,
     differences: &BTreeMap<GroupId, Vec<Difference>>,

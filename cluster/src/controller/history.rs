@@ -11,7 +11,8 @@ use longboat_raft::{GroupId, HostId, StoreId};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-/// A host keeps crashing while it has crashed this often within the repair delay, or within the window if that is longer.
+/// A host keeps crashing while it has crashed this often within the repair delay, or within the window if that is
+/// longer.
 const CRASHES: usize = 3;
 const CRASH_WINDOW_MIN: Duration = Duration::from_secs(30);
 
@@ -79,7 +80,8 @@ impl History {
         host.down_since = (!is_up).then(|| host.down_since.unwrap_or(now));
     }
 
-    /// Returns whether the host has restarted. That counts as a crash, unless it has `closed` in order since it was last seen.
+    /// Returns whether the host has restarted. That counts as a crash, unless it has `closed` in order since it was
+    /// last seen.
     pub(super) fn note_incarnation(
         &mut self,
         id: HostId,

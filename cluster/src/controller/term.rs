@@ -178,7 +178,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Steps need calls to the groups' hosts. So a controller with a broken link hands the catalog to a voter without any.
+    /// Steps need calls to the groups' hosts. So a controller with a broken link hands the catalog to a voter without
+    /// any.
     fn make_way(&self, Arrangement { layout, catalog, .. }: &Arrangement) {
         let is_linked = |host| layout.hosts.get(&host).is_some_and(|it| it.cut_off.is_empty());
         let can_lead = |member: &&MemberLayout| {

@@ -1,6 +1,6 @@
-//! Keeps the IDs of restored groups' ancestors in use on every host, since the cluster may have no other record of them.
-//! An online restore adds the groups themselves, so that none is bootstrapped before its import. The groups that an
-//! offline restore of an earlier release has left out count too.
+//! Keeps the IDs of restored groups' ancestors in use on every host, since the cluster may have no other record of
+//! them. An online restore adds the groups themselves, so that none is bootstrapped before its import. The groups that
+//! an offline restore of an earlier release has left out count too.
 
 use super::List;
 use super::census::Census;

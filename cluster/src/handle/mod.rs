@@ -1,4 +1,5 @@
-//! The public handle for operations on a whole cluster. Its subjects add their methods here or in their own directories.
+//! The public handle for operations on a whole cluster. Its subjects add their methods here or in their own
+//! directories.
 
 mod placement;
 mod rebalance;

@@ -15,10 +15,10 @@ impl Cluster {
     /// All hosts are checked before any replica starts. The call is idempotent: it starts the members that an earlier
     /// call left out, and succeeds if the group exists with this state machine on exactly these hosts.
     ///
-    /// Resolves to [`GroupExists`](crate::error::PlacementError::GroupExists) if a reachable host has the group with other
-    /// members, as it does after a move, and to [`GroupDeleted`](crate::error::PlacementError::GroupDeleted) for a used ID.
-    /// Resolves to [`Unreachable`](crate::error::PlacementError::Unreachable) if the hosts that do not answer are enough to
-    /// hide a group with this ID: see [`NewGroup::unreachable_hosts_max`].
+    /// Resolves to [`GroupExists`](crate::error::PlacementError::GroupExists) if a reachable host has the group with
+    /// other members, as it does after a move, and to [`GroupDeleted`](crate::error::PlacementError::GroupDeleted) for
+    /// a used ID. Resolves to [`Unreachable`](crate::error::PlacementError::Unreachable) if the hosts that do not
+    /// answer are enough to hide a group with this ID: see [`NewGroup::unreachable_hosts_max`].
     ///
     /// The [catalog](Self::init) decides whether the ID is free, and finishes an interrupted creation. Without a
     /// catalog, a new group is refused with [`Invalid`](crate::error::PlacementError::Invalid), unless this host may
@@ -81,7 +81,8 @@ impl Cluster {
 
     /// Adds a member on the host `to`, and resolves once it has caught up. A voter does not vote until then.
     ///
-    /// Succeeds without a change if `to` has a member of this kind. See [`move_replica`](Self::move_replica) for `after`.
+    /// Succeeds without a change if `to` has a member of this kind. See [`move_replica`](Self::move_replica) for
+    /// `after`.
     pub fn add_replica(
         &self,
         group: GroupId,
@@ -109,14 +110,16 @@ impl Cluster {
         self.node.placement().remove_replica(group, replica, after, timeout)
     }
 
-    /// Deletes all replicas of a group, with their state machines' storage. **The data and the group ID are lost for good.**
+    /// Deletes all replicas of a group, with their state machines' storage. **The data and the group ID are lost for
+    /// good.**
     ///
     /// The deletion needs only the catalog's quorum. The call is refused if a reachable host has an unmanaged replica.
     /// Resolves to [`Incomplete`](crate::error::PlacementError::Incomplete) if an unreachable host may have a member.
     /// Such hosts can serve requests until they are reachable again, and then delete their replicas. Repeating the call
     /// is harmless.
     ///
-    /// A range is deleted with any keys that it has taken over since you saw it, so prefer [`delete_range`](Self::delete_range).
+    /// A range is deleted with any keys that it has taken over since you saw it, so prefer
+    /// [`delete_range`](Self::delete_range).
     ///
     /// | Result | Meaning |
     /// | --- | --- |
@@ -149,8 +152,8 @@ impl Cluster {
     /// Like `Replica::split`, but works on any host. Without a local replica of `parent`, the call asks a host that has
     /// such a replica. The catalog decides whether the child's ID is free.
     ///
-    /// Resolves to the errors of `Replica::split`, and to [`GroupNotFound`](longboat_rsm::RequestError::GroupNotFound) if all hosts
-    /// answer and none runs a replica of `parent`.
+    /// Resolves to the errors of `Replica::split`, and to [`GroupNotFound`](longboat_rsm::RequestError::GroupNotFound)
+    /// if all hosts answer and none runs a replica of `parent`.
     pub fn split_group(
         &self,
         parent: GroupId,

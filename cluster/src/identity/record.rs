@@ -23,8 +23,8 @@ const EARLIER_EPOCHS_MAX: u64 = 30_000;
 pub struct ClusterId(pub u128);
 
 impl ClusterId {
-    /// The ID of a cluster that is founded on request, from the backup with this ID or else empty. Its low half is a hash
-    /// of the high half and the backup, so the cluster knows that backup even after its catalog is rebuilt.
+    /// The ID of a cluster that is founded on request, from the backup with this ID or else empty. Its low half is a
+    /// hash of the high half and the backup, so the cluster knows that backup even after its catalog is rebuilt.
     pub(crate) fn founded(random: u64, backup: Option<u64>) -> Self {
         Self(u128::from(random) << u64::BITS | u128::from(stable_hash([random].into_iter().chain(backup))))
     }

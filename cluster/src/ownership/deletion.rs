@@ -1,8 +1,10 @@
-//! Deletes a range only if it still has the keys that its caller saw. A small one can take over its neighbour at any time.
+//! Deletes a range only if it still has the keys that its caller saw. A small one can take over its neighbour at any
+//! time.
 //!
-//! The deletion holds the catalog's lock as a backup does, while it reads the range, and the catalog takes its intent only
-//! under that lock. The driver of a merge holds it as an operation, and goes on only if it has kept it until its target was
-//! reserved, and no deletion of either range is recorded. So one of the two sees the other, however slow either is.
+//! The deletion holds the catalog's lock as a backup does, while it reads the range, and the catalog takes its intent
+//! only under that lock. The driver of a merge holds it as an operation, and goes on only if it has kept it until its
+//! target was reserved, and no deletion of either range is recorded. So one of the two sees the other, however slow
+//! either is.
 
 use super::{KeySpace, RangeView, Ranges, view};
 use crate::catalog::state::{Query, Unfinished};

@@ -1,9 +1,9 @@
 //! Decides from the states of two groups whether they descend from one history of a common ancestor. Makes no calls.
 //!
 //! The later of two splits cannot take the keys of the earlier one, and its descendants list that among their
-//! [prior splits](longboat_rsm::lineage::Lineage::prior_splits). If they do not, a restore or a recovery has *forked* the
-//! ancestor's history between the two. Splits are compared by nonce, so this needs no record of the ancestor, and a reused
-//! ID cannot mislead it.
+//! [prior splits](longboat_rsm::lineage::Lineage::prior_splits). If they do not, a restore or a recovery has *forked*
+//! the ancestor's history between the two. Splits are compared by nonce, so this needs no record of the ancestor, and a
+//! reused ID cannot mislead it.
 
 use crate::nonce::is_of_later_life;
 use crate::survey::Links;

@@ -39,8 +39,8 @@ impl Node {
 }
 
 impl Catalog {
-    /// Adds to its listed `records` the deletions of those `ranges` of which it keeps only the ID. A host that has missed
-    /// such a deletion still has a replica, with old rows.
+    /// Adds to its listed `records` the deletions of those `ranges` of which it keeps only the ID. A host that has
+    /// missed such a deletion still has a replica, with old rows.
     pub(crate) async fn add_merged(
         &self,
         records: &mut BTreeMap<GroupId, GroupRecord>,

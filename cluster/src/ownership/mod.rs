@@ -244,7 +244,8 @@ impl<'a> Ranges<'a> {
         !left.state.serves() || !right.state.serves() || (has_silent && left.generation > right.generation)
     }
 
-    /// Whether a merge explains a gap: a retired range has its keys, or only silent hosts know that its neighbour has grown.
+    /// Whether a merge explains a gap: a retired range has its keys, or only silent hosts know that its neighbour has
+    /// grown.
     fn may_be_merged(&self, gap: &OwnershipFault, stranded: &BTreeSet<GroupId>, has_silent: bool) -> bool {
         self.descriptors().filter(|(_, range)| range.space == gap.space).any(|(group, range)| match range.state {
             RangeState::Retired => range.start == gap.start && !stranded.contains(&group),

@@ -67,7 +67,8 @@ impl Placement {
         self.purge(member.group, Some(own)).await
     }
 
-    /// Stops and deletes a fenced replica. It runs again if it is needed: a peer that has not fenced it may depend on it.
+    /// Stops and deletes a fenced replica. It runs again if it is needed: a peer that has not fenced it may depend on
+    /// it.
     pub(super) async fn abandon_fenced(
         self: &Arc<Self>,
         member: Abandoned,
@@ -112,7 +113,8 @@ impl Placement {
         Ok(())
     }
 
-    /// Returns the local replica if it is stopped, both before and after the others have confirmed that they can spare it.
+    /// Returns the local replica if it is stopped, both before and after the others have confirmed that they can spare
+    /// it.
     async fn confirm_stopped(
         self: &Arc<Self>,
         member: Abandoned,

@@ -104,7 +104,8 @@ impl Placement {
         })
     }
 
-    /// Replaces a non-voting member by one on another host in a single change, so that an interruption cannot leave both.
+    /// Replaces a non-voting member by one on another host in a single change, so that an interruption cannot leave
+    /// both.
     pub(crate) fn swap_replica(
         self: &Arc<Self>,
         group: GroupId,

@@ -2,7 +2,8 @@
 //!
 //! A replica normally learns of its removal from a member. It cannot if it was invited after its removal, or if all
 //! members that it knows moved away while its host was down or partitioned. So a replica is watched from its start, or
-//! from a message to a former member, until it is a member with a leader, and its host searches the cluster for its group meanwhile.
+//! from a message to a former member, until it is a member with a leader, and its host searches the cluster for its
+//! group meanwhile.
 //!
 //! Invariants:
 //! - The intent is durable before the tombstone, and the tombstone before the storage is deleted.
@@ -106,8 +107,8 @@ impl Placement {
         self.discard(group, replica, epoch, deadline).await
     }
 
-    /// Deletes the replica unless it is of a later epoch, since a restore or a recovery may reuse its ID meanwhile. Returns
-    /// whether data remains, because no factory manages the replica or it may be the only copy.
+    /// Deletes the replica unless it is of a later epoch, since a restore or a recovery may reuse its ID meanwhile.
+    /// Returns whether data remains, because no factory manages the replica or it may be the only copy.
     pub(crate) async fn discard(
         self: &Arc<Self>,
         group: GroupId,
@@ -185,7 +186,8 @@ impl Placement {
         self.delete_here(notice, under, deadline).await
     }
 
-    /// Whether the deletion that `teller` records may be that of another group than this replica's, with the same history.
+    /// Whether the deletion that `teller` records may be that of another group than this replica's, with the same
+    /// history.
     ///
     /// Unless its remains tell, one that is not final is still meant for the group's members: it has stopped no quorum.
     pub(super) fn may_be_of_twin(
@@ -261,7 +263,8 @@ impl Placement {
         Remains::new(progress, known)
     }
 
-    /// Forgets the deletions that may be of another group than one which a host still has, so that no catalog records them.
+    /// Forgets the deletions that may be of another group than one which a host still has, so that no catalog records
+    /// them.
     pub(crate) async fn forget_deletions_of_twins(self: &Arc<Self>) -> Result<()> {
         let has_deletions = !self.host.factories.deletions().is_empty();
         let Some(file) = self.host.factories.catalog().filter(|_| has_deletions) else { return Ok(()) };

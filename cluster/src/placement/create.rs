@@ -67,8 +67,8 @@ impl NewGroup {
         Self { members, first_command, ..Self::new(group, machine, []).unreachable_hosts_max(usize::MAX) }
     }
 
-    /// Starts only the members whose hosts answer with these stores. Unless those include a majority of the voters, the group
-    /// may have served on the others, and the creation fails with [`PlacementError::WouldLoseQuorum`].
+    /// Starts only the members whose hosts answer with these stores. Unless those include a majority of the voters, the
+    /// group may have served on the others, and the creation fails with [`PlacementError::WouldLoseQuorum`].
     pub(crate) fn on_survivors_of(self, stores: BTreeMap<HostId, StoreId>) -> Self {
         Self { recorded_stores: Some(stores), ..self }
     }
@@ -245,7 +245,8 @@ impl NewGroup {
             None => decision.intent = Some((catalog.clone(), history)),
             Some(other) if other.is_deleted() => return Err(PlacementError::GroupDeleted(group)),
             Some(same) if same.history() == history && has_replica => {}
-            // A concurrent call may have finished since the inspection. Otherwise its data is lost, and it must not start empty.
+            // A concurrent call may have finished since the inspection. Otherwise its data is lost, and it must not
+            // start empty.
             Some(same) if same.history() == history && !std::mem::replace(&mut decision.was_live, true) => {
                 return Err(PlacementError::Busy(first));
             }

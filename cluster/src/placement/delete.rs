@@ -7,9 +7,9 @@
 //! A membership is *final* once every quorum of it has a voter that was deleted with no later change in its log. No
 //! later change can then have been committed, and nothing more will be. This needs neither a leader nor a log entry.
 //!
-//! Invariant: a deletion succeeds only when all hosts of the final membership, or all known hosts, have done their part.
-//! A host that none of them knows is retired. That of a merged group does not wait for unreachable hosts: no quorum of it
-//! can serve again, and the catalog has them delete their replicas when they return.
+//! Invariant: a deletion succeeds only when all hosts of the final membership, or all known hosts, have done their
+//! part. A host that none of them knows is retired. That of a merged group does not wait for unreachable hosts: no
+//! quorum of it can serve again, and the catalog has them delete their replicas when they return.
 
 use super::cleanup::{are_of_twins, replicas_with_stores};
 use super::operation::{Operation, PendingPlacement, Search};
@@ -221,7 +221,8 @@ async fn find(op: &Operation, group: GroupId) -> Result<(DeletedGroup, Remains, 
     }
 }
 
-/// The remains of a deletion that this host has begun. A repeated call is meant for the same group, even if it finds a twin.
+/// The remains of a deletion that this host has begun. A repeated call is meant for the same group, even if it finds a
+/// twin.
 fn unfinished_remains(placement: &Placement, group: GroupId, history: History) -> Option<Remains> {
     let own = placement.host.factories.deleted(group).filter(|own| own.history() == history)?;
     let is_unfinished = !own.is_final() || !own.hosts.is_empty();

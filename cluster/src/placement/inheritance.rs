@@ -1,10 +1,10 @@
 //! Decides whether the member of a split's child belongs on this store.
 //!
-//! A split names no store for a host that its proposer has never met. The member then belongs with the parent's replica of
-//! the same ID. That one may have skipped the split by a snapshot, have been removed since, or never have started.
+//! A split names no store for a host that its proposer has never met. The member then belongs with the parent's replica
+//! of the same ID. That one may have skipped the split by a snapshot, have been removed since, or never have started.
 //!
-//! Ranges that merge forget their splits. But only the restore of a whole cluster leaves their members unnamed, so those
-//! belong on the store that it has written.
+//! Ranges that merge forget their splits. But only the restore of a whole cluster leaves their members unnamed, so
+//! those belong on the store that it has written.
 
 use super::Placement;
 use crate::survey::{Links, recorded_store};
@@ -63,8 +63,8 @@ impl Placement {
         }
     }
 
-    /// Notes a member of the group of `other`, whose `links` these are, if the same member of a further ancestor runs here
-    /// and has made the split towards it, or if it is a range's and this store was restored.
+    /// Notes a member of the group of `other`, whose `links` these are, if the same member of a further ancestor runs
+    /// here and has made the split towards it, or if it is a range's and this store was restored.
     pub(super) fn note_if_inherited(&self, other: &HostedReplica, replica: ReplicaId, links: &Links) {
         let is_inherited = links.ancestry().any(|(child, (parent, index), nonce)| {
             let Some(local) = self.host.group(parent).filter(|local| local.replica == replica) else { return false };
@@ -77,7 +77,8 @@ impl Placement {
         }
     }
 
-    /// Whether a range of this factory runs here as a restore has imported it. The first of a key space never merges away.
+    /// Whether a range of this factory runs here as a restore has imported it. The first of a key space never merges
+    /// away.
     fn has_restored_range(&self, machine: &str) -> bool {
         let factories = &self.host.factories;
         let is_restored = |local: &Arc<GroupShared>| {

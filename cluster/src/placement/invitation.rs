@@ -3,9 +3,9 @@
 //! The host that creates a group or adds a member sends the invitation. In case it dies first, a host that receives a
 //! message for a group that it lacks also fetches an invitation from the sender.
 //!
-//! Invariant: an invitation counts only on the store that its membership names, or else on the one that has or had the same
-//! replica of an ancestor (`inheritance`). That store has either never had the replica, or has it or its tombstone. So a stale or
-//! repeated invitation cannot make a replica forget a vote.
+//! Invariant: an invitation counts only on the store that its membership names, or else on the one that has or had the
+//! same replica of an ancestor (`inheritance`). That store has either never had the replica, or has it or its
+//! tombstone. So a stale or repeated invitation cannot make a replica forget a vote.
 
 use super::delete::send;
 use super::inheritance::is_unnamed;
@@ -239,7 +239,8 @@ impl Placement {
         if !is_own() {
             return Ok(());
         }
-        // An initial member must not join before the first commit: it would wait for a snapshot, which may need its log.
+        // An initial member must not join before the first commit: it would wait for a snapshot, which may need its
+        // log.
         let members = &sender.membership;
         let may_have_command = members.change_id.is_zero() && sender.history() != first_history(members, None);
         let first_command = match may_have_command && sender.applied.is_zero() {

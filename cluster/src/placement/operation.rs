@@ -202,7 +202,8 @@ impl Operation {
         Ok(self.find_leader(group).await?.1)
     }
 
-    /// Waits until the leader has finished its membership change, which adds `member`. Pauses if the leader cannot tell.
+    /// Waits until the leader has finished its membership change, which adds `member`. Pauses if the leader cannot
+    /// tell.
     pub(super) async fn await_change(&self, group: GroupId, member: Option<ReplicaId>, reason: &str) -> Result<()> {
         match self.leader.filter(|_| self.may_wait()) {
             Some(leader) if self.half().ask(leader, &Ask::Settle { group, member }).await == Ok(true) => Ok(()),

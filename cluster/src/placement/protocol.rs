@@ -72,7 +72,8 @@ pub(super) struct Notice {
 pub(super) struct SenderCatalog(pub(super) Option<ClusterRecord>);
 
 impl SenderCatalog {
-    /// Whether the receiver's catalog may have begun the deleted epoch again. A sender without one may have lost its record.
+    /// Whether the receiver's catalog may have begun the deleted epoch again. A sender without one may have lost its
+    /// record.
     pub(super) fn may_differ_from(self, own: ClusterRecord) -> bool {
         self.0.map_or(own.generation > 1, |theirs| own.is_rival_of(theirs))
     }

@@ -1,6 +1,7 @@
 //! Chooses the next step towards adding, moving or removing a member.
 //!
-//! The choice depends only on the membership and on the target host's answer, so concurrent and repeated requests agree.
+//! The choice depends only on the membership and on the target host's answer, so concurrent and repeated requests
+//! agree.
 //!
 //! | Kind | Steps of a move |
 //! | --- | --- |
@@ -151,7 +152,8 @@ fn begin(m: &Membership, wanted: Wanted, host: HostId, target: &Inspection) -> R
             change
         }
         Wanted::InPlaceOf(old) if m.is_witness(old) => swap(ConfigChange::add_witness(new, member), old),
-        // The fenced replica is in the way of the new one. It stays a voter, so that a failed repair cannot shrink the group.
+        // The fenced replica is in the way of the new one. It stays a voter, so that a failed repair cannot shrink the
+        // group.
         Wanted::InPlaceOf(old) if m.is_voter(old) && target.replica.is_some() => return Ok(Step::Abandon(old)),
         Wanted::InPlaceOf(old) if m.is_voter(old) => ConfigChange::replace(old, new, member),
         // The host has lost the old member's data, so there is nothing to keep meanwhile.

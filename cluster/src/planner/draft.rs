@@ -461,8 +461,8 @@ fn blocks_refill(group: &GroupLayout, new: &MemberLayout, goal: Goal, hosts: &Ho
     group.stalled == Some(new.host) && group.members.iter().any(awaits_refill)
 }
 
-/// Whether the next plan would do without the host of `new`, a member that awaits its promotion. The host is impaired, or
-/// the member has stalled, which bars the host once the move is aborted.
+/// Whether the next plan would do without the host of `new`, a member that awaits its promotion. The host is impaired,
+/// or the member has stalled, which bars the host once the move is aborted.
 fn can_spare(group: &GroupLayout, new: &MemberLayout, may_crowd: bool, options: &PlanOptions, hosts: &Hosts) -> bool {
     let Some(machine_type) = &group.machine_type else { return false };
     let old = group.members.iter().find(|old| new.change == Some(MemberChange::Promotion(Some(old.replica))));

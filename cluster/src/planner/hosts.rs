@@ -127,7 +127,8 @@ impl Hosts {
         if available < zones { Err(PlanError::TooFewZones { needed: zones, available }) } else { Ok(()) }
     }
 
-    /// Returns the free target whose zone has the fewest `voters`, and among those the least loaded that is no last resort.
+    /// Returns the free target whose zone has the fewest `voters`, and among those the least loaded that is no last
+    /// resort.
     pub(super) fn best(
         &self,
         machine_type: &str,

@@ -87,8 +87,8 @@ pub struct GroupLayout {
     pub(crate) epoch: GroupEpoch,
     /// The hosts that cannot take a new member, as while another replica of the group is there.
     pub(crate) strays: Vec<HostId>,
-    /// The hosts whose member has fenced the quorum that serves. Only the repair of such a host replaces it: that quorum
-    /// may have begun anew on empty directories, which only an operator can know.
+    /// The hosts whose member has fenced the quorum that serves. Only the repair of such a host replaces it: that
+    /// quorum may have begun anew on empty directories, which only an operator can know.
     pub(crate) dissenters: Vec<HostId>,
     /// The hosts whose member is to be replaced although it is not lost. It counts for the quorum while it runs.
     pub(crate) evicted: Vec<HostId>,

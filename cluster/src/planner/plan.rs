@@ -19,7 +19,8 @@ pub enum Goal {
     /// See [`Layout::plan_repair`](super::Layout::plan_repair).
     Repair(HostId),
     /// The controller's goal. Unlike a rebalance, it leaves leaving hosts to their decommission, moves replicas between
-    /// zones only if it balances or a group has lost its spread, and does what it can for a group that has too few hosts.
+    /// zones only if it balances or a group has lost its spread, and does what it can for a group that has too few
+    /// hosts.
     Maintain,
     /// Like `Maintain`, for the catalog's group. That group also moves off leaving hosts, and is always spread.
     Catalog,

@@ -27,8 +27,8 @@ pub struct RebalanceProgress {
 pub struct RebalanceReport {
     /// Whether this is only a plan.
     pub dry_run: bool,
-    /// Whether no group was left out: `skipped`, `unhealthy`, `unsurveyed` and `obstacle` are empty. A decommission fails
-    /// unless it empties its host, and is complete if there is no `obstacle` and no group lacks a quorum.
+    /// Whether no group was left out: `skipped`, `unhealthy`, `unsurveyed` and `obstacle` are empty. A decommission
+    /// fails unless it empties its host, and is complete if there is no `obstacle` and no group lacks a quorum.
     pub complete: bool,
     /// Whether a host was retired.
     pub retired: bool,

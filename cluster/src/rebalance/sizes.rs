@@ -87,8 +87,8 @@ async fn list_sizes(rpc: &Rpc, host: HostId) -> Option<Vec<(GroupId, u64)>> {
     }
 }
 
-/// Adds to `layout` the largest size that its hosts report for each group, and their free space if there are ranges. A host
-/// that fails to answer reports neither.
+/// Adds to `layout` the largest size that its hosts report for each group, and their free space if there are ranges. A
+/// host that fails to answer reports neither.
 pub(super) async fn collect(rpc: &Rpc, layout: &mut Layout) {
     let has_ranges = layout.groups.values().any(GroupLayout::is_range);
     let of_host = |host| async move {

@@ -180,8 +180,8 @@ impl Steps {
         self.others = others.map(target).collect();
     }
 
-    /// Returns steps that resume the moves which were given up before their new member started. A target that cannot start
-    /// it tells only the caller that invites it.
+    /// Returns steps that resume the moves which were given up before their new member started. A target that cannot
+    /// start it tells only the caller that invites it.
     fn take_over(&mut self, plan: &Plan, layout: &Layout, busy: &BTreeSet<GroupId>) -> BTreeMap<GroupId, Step> {
         let (earlier, mut resumed) = (std::mem::take(&mut self.abandoned), BTreeMap::new());
         for &group in plan.pending.iter().filter(|group| !busy.contains(group)) {
@@ -282,7 +282,8 @@ impl Steps {
         RebalanceProgress { done: self.done.len(), running, remaining: self.remaining, problem }
     }
 
-    /// Explains a lack of progress by the last failure, the oldest running step or else `awaited`, and by the hosts' health.
+    /// Explains a lack of progress by the last failure, the oldest running step or else `awaited`, and by the hosts'
+    /// health.
     pub(crate) fn explain_stall(&self, awaited: &str) -> String {
         let oldest = || self.running.first().map(|running| format!("still trying to {}", running.step));
         let failing = || self.targets.failing().next().map(|(host, _, error)| format!("host {host} failed: {error}"));

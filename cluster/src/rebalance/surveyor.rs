@@ -22,7 +22,8 @@ use std::time::Duration;
 
 /// The pause before asking such a host again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// How long a disk counts as slow after its host has said so. Without the moves to it, it may have too few writes to tell.
+/// How long a disk counts as slow after its host has said so. Without the moves to it, it may have too few writes to
+/// tell.
 const SLOW_DISK_MEMORY: Duration = Duration::from_secs(300);
 /// How long a host's step workers may take to examine its replicas.
 const EXAMINATION: Duration = Duration::from_millis(500);
@@ -68,8 +69,8 @@ impl Surveyed {
         missing.map(|(group, _)| Skipped { group: *group, reason: SkipReason::NoQuorum })
     }
 
-    /// The catalog's group, if a member that `goal` is about is in this state. No plan has it, since only the controller
-    /// changes its members.
+    /// The catalog's group, if a member that `goal` is about is in this state. No plan has it, since only the
+    /// controller changes its members.
     pub(super) fn catalog_with(&self, goal: Goal, state: MemberState) -> Option<GroupId> {
         let (group, catalog) = self.found.catalog.as_ref()?;
         let is_meant = |member: &MemberLayout| match goal {

@@ -147,8 +147,8 @@ impl Coordinator {
         unreachable!("the last round has no orders")
     }
 
-    /// Has the survivors report the ranges that the catalog lacks. A recovered range looks there for its rivals on the hosts
-    /// that are silent by then, and would otherwise serve their keys too.
+    /// Has the survivors report the ranges that the catalog lacks. A recovered range looks there for its rivals on the
+    /// hosts that are silent by then, and would otherwise serve their keys too.
     async fn complete_catalog(&self, listing: &Listing) -> Result<()> {
         let (catalog, rpc) = (self.node.catalog()?, self.node.rpc());
         for host in listing.hosts_of_unlisted_ranges() {
@@ -163,8 +163,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Lets the catalog's leader finish a rollback that has waited for the lost hosts, and returns whether it has. A rollback
-    /// that takes longer is overtaken: its groups continue with their old state.
+    /// Lets the catalog's leader finish a rollback that has waited for the lost hosts, and returns whether it has. A
+    /// rollback that takes longer is overtaken: its groups continue with their old state.
     async fn await_rollback(&self) -> Result<bool> {
         let (catalog, rpc) = (self.node.catalog()?, self.node.rpc());
         let until = rpc.after((4 * self.node.timing().lock_lease).min(rpc.until(self.deadline) / 4));
@@ -179,8 +179,8 @@ impl Coordinator {
         Ok(has_waited)
     }
 
-    /// Records as live the groups that were being created on stores which are lost now, so that they are missing until they
-    /// are restored or deleted. Returns whether there were any.
+    /// Records as live the groups that were being created on stores which are lost now, so that they are missing until
+    /// they are restored or deleted. Returns whether there were any.
     async fn end_lost_creations(&self, listing: &Listing) -> Result<bool> {
         if listing.records().into_iter().flatten().all(|(_, record)| record.state != GroupState::Creating) {
             return Ok(false);
@@ -441,8 +441,8 @@ impl Coordinator {
         Ok(deleted)
     }
 
-    /// Tells the hosts of these logs which of their children are `deleted`. One that replays an uncommitted split without
-    /// knowing that would give the keys to a child that nobody creates.
+    /// Tells the hosts of these logs which of their children are `deleted`. One that replays an uncommitted split
+    /// without knowing that would give the keys to a child that nobody creates.
     async fn share_deletions(
         &self,
         listing: &Listing,

@@ -94,8 +94,8 @@ impl<'a> Survivors<'a> {
         Some(Choice { log, is_whole: !is_behind && self.were_in_every_quorum(log) })
     }
 
-    /// A survivor whose committed members show that it has another history than `log`. One of the two has begun the group
-    /// anew, so the positions of their logs say nothing about each other.
+    /// A survivor whose committed members show that it has another history than `log`. One of the two has begun the
+    /// group anew, so the positions of their logs say nothing about each other.
     pub fn rival_of(self, log: &ReplicaLog) -> Option<&'a ReplicaLog> {
         let has_data = |other: &&ReplicaLog| !other.memberships.is_empty() && !other.last.1.is_zero();
         let mut others = self.logs.iter().filter(|other| other.epoch == log.epoch).filter(has_data);

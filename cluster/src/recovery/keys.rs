@@ -1,5 +1,5 @@
-//! Finds the keys that a recovery leaves without an owner, or with two. The outcomes of the groups cannot show them: the
-//! catalog may have forgotten a range, and a recovered range may have lost a merge or given up keys in its check.
+//! Finds the keys that a recovery leaves without an owner, or with two. The outcomes of the groups cannot show them:
+//! the catalog may have forgotten a range, and a recovered range may have lost a merge or given up keys in its check.
 
 use super::coordinator::{LIST_GRACE, SURVEY_PAUSE};
 use super::plan::Listing;

@@ -3,8 +3,8 @@
 //! The calling host coordinates and stores nothing of its own, so repeating the call resumes it.
 //!
 //! 1. Every survivor checks that the lost hosts do not answer, and bans their stores.
-//! 2. The catalog takes the following steps first, so that its whole log decides on the other groups. The replicas of each
-//!    group without a quorum stop, and report their logs. [`decide`] chooses one.
+//! 2. The catalog takes the following steps first, so that its whole log decides on the other groups. The replicas of
+//!    each group without a quorum stop, and report their logs. [`decide`] chooses one.
 //! 3. Every survivor accepts that order durably, in the order of their IDs.
 //! 4. The chosen replica applies its whole log and starts in the new epoch. The other replicas are deleted.
 //!
@@ -88,8 +88,8 @@ impl RecoverOptions {
 }
 
 impl Cluster {
-    /// Brings back every group that has lost its quorum for good and has an intact replica. **Acknowledged writes may be
-    /// lost**: the report says in which groups. Other groups keep serving, and no catalog is needed.
+    /// Brings back every group that has lost its quorum for good and has an intact replica. **Acknowledged writes may
+    /// be lost**: the report says in which groups. Other groups keep serving, and no catalog is needed.
     ///
     /// The lost hosts must be off, and all other hosts must answer. The data directories of the lost hosts can never
     /// rejoin the cluster. Each recovered group continues in a new epoch with one voter, so its `Group` handles must be

@@ -83,7 +83,8 @@ impl Listing {
         self.groups.get(&group)?.get(&host)
     }
 
-    /// Takes in the catalog's records. For each group whose parent no survivor has, finds the nearest ancestor that one has.
+    /// Takes in the catalog's records. For each group whose parent no survivor has, finds the nearest ancestor that one
+    /// has.
     pub(super) fn complete(&mut self, records: Option<BTreeMap<GroupId, GroupRecord>>) {
         self.records = records;
         let records = || self.records.iter().flatten();
@@ -116,8 +117,8 @@ impl Listing {
         (self.bypassed, self.untraced, self.claims, self.returned) = (bypassed, untraced, claims, returned);
     }
 
-    /// Whether fewer hosts have replicas than are lost or have lost theirs. The survivors may then have been the ones that
-    /// were cut off, while the cluster went on to a later epoch.
+    /// Whether fewer hosts have replicas than are lost or have lost theirs. The survivors may then have been the ones
+    /// that were cut off, while the cluster went on to a later epoch.
     pub(super) fn is_outnumbered_by(&self, lost: &BTreeSet<HostId>) -> bool {
         let (mut present, mut absent) = (BTreeSet::new(), lost.clone());
         for (host, replica) in self.groups().flat_map(|group| self.replicas(group)) {
@@ -258,7 +259,8 @@ impl Listing {
         self.groups.get(&group).is_some_and(|all| all.values().any(|trace| trace.merges))
     }
 
-    /// The parent of a group that may have been merged: only the lineage of that parent names it, and the parent merges.
+    /// The parent of a group that may have been merged: only the lineage of that parent names it, and the parent
+    /// merges.
     pub(super) fn parent_if_maybe_merged(&self, group: GroupId) -> Option<GroupId> {
         let is_known = self.groups.contains_key(&group) || self.record(group).is_some();
         self.parents.get(&group).copied().filter(|parent| !is_known && self.merges(*parent))
@@ -300,8 +302,8 @@ impl Listing {
         GroupRecord::displaced(order.epoch, self.parents.get(&order.group).copied())
     }
 
-    /// The members that will never start, although their hosts answer. No invitation starts one whose store is not named:
-    /// it comes from the import that its host has missed, or from a local replica of its parent.
+    /// The members that will never start, although their hosts answer. No invitation starts one whose store is not
+    /// named: it comes from the import that its host has missed, or from a local replica of its parent.
     fn unborn_members(&self, group: GroupId, found: &[(HostId, Inspected)]) -> Vec<(HostId, ReplicaId)> {
         let logs = || found.iter().filter_map(|(_, found)| found.log.as_ref());
         let Some(epoch) = logs().filter(|log| !log.memberships.is_empty()).map(|log| log.epoch).max() else {
@@ -358,8 +360,8 @@ impl Listing {
         self.groups.get(&group)?.iter().find(|(_, listed)| listed.order.is_some()).map(|(host, _)| *host)
     }
 
-    /// The groups that may lack a quorum, the children of splits that no survivor lists, and the ancestors and key spaces
-    /// that the catalog may have forgotten.
+    /// The groups that may lack a quorum, the children of splits that no survivor lists, and the ancestors and key
+    /// spaces that the catalog may have forgotten.
     pub(super) fn suspects(&self) -> BTreeSet<GroupId> {
         let serves = |group| {
             let Some(newest) = self.newest(group) else { return false };
@@ -440,7 +442,8 @@ impl Listing {
         })
     }
 
-    /// The epoch that the group has begun, and the last that it may have used. Each step of a recovery raises one of them.
+    /// The epoch that the group has begun, and the last that it may have used. Each step of a recovery raises one of
+    /// them.
     pub(super) fn epochs(&self, group: GroupId) -> (Option<GroupEpoch>, GroupEpoch) {
         let listed = self.groups.get(&group).into_iter().flatten().map(|(_, listed)| listed);
         let used =
@@ -464,7 +467,8 @@ fn is_current(life: GroupIdentity, recorded: GroupIdentity) -> bool {
     matches!(life.relation_to(recorded), Relation::Same | Relation::Supersedes)
 }
 
-/// Refuses a group that lacks a quorum while another group has its ID. Its next epoch would end that one, or continue it.
+/// Refuses a group that lacks a quorum while another group has its ID. Its next epoch would end that one, or continue
+/// it.
 fn refuse_beside_twin(recorded: GroupIdentity, survivors: Survivors<'_>) -> Option<Step> {
     let is_twin = |log: &&ReplicaLog| identity(recorded.group, log).relation_to(recorded) == Relation::Unrelated;
     let host = survivors.latest().find(is_twin)?.host;
@@ -616,8 +620,8 @@ impl Planner<'_> {
         })
     }
 
-    /// Whether a survivor would have heard if the group had begun a later epoch on the lost hosts. Without a whole catalog,
-    /// its replica must have followed the group.
+    /// Whether a survivor would have heard if the group had begun a later epoch on the lost hosts. Without a whole
+    /// catalog, its replica must have followed the group.
     fn would_know_of_a_later_epoch(&self, group: GroupId, host: HostId) -> bool {
         let listing = self.listing;
         let has_catalog = listing.records().is_some() && !listing.is_catalog_behind;
@@ -668,8 +672,8 @@ impl Planner<'_> {
         (!has_split).then(|| EpochOrder::absorbed(gone, unused, GroupIdentity::new(owner, epoch)))
     }
 
-    /// The records that displace the absent groups, if these orders continue an ancestor from before their splits. A reserved
-    /// child never gets an order too: it may not have existed, and a split into its ID can be repeated.
+    /// The records that displace the absent groups, if these orders continue an ancestor from before their splits. A
+    /// reserved child never gets an order too: it may not have existed, and a split into its ID can be repeated.
     pub(super) fn displacements(
         &self,
         orders: &[EpochOrder],

@@ -150,7 +150,8 @@ pub(crate) fn serve(node: &Arc<Node>) {
 /// Repeats the notice, since the replies of a banned host are dropped like its other frames.
 fn notify(node: Arc<Node>, host: HostId) {
     let mut stores = node.host().stores.recoveries.bans();
-    // A new host has never met the lost ones, and knows no store of theirs. That ends once a host is back with a new one.
+    // A new host has never met the lost ones, and knows no store of theirs. That ends once a host is back with a new
+    // one.
     stores.retain(|(_, store)| !store.is_zero());
     stores.extend(node.host().banned_hosts().into_iter().map(|lost| (lost, StoreId::ZERO)));
     let date = Date { unix_nanos: node.host().stores.timeline.decided_at() };

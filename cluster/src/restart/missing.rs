@@ -23,7 +23,8 @@ pub struct MissingReplicas {
 }
 
 impl MissingReplicas {
-    /// Starts the search, and the replicas that it finds. Only the first call counts. Make it after resuming the stored ones.
+    /// Starts the search, and the replicas that it finds. Only the first call counts. Make it after resuming the stored
+    /// ones.
     pub fn search(node: &Arc<Node>) {
         let running = node.host().registry.running();
         if node.missing.has_started.swap(true, Ordering::SeqCst) || running.is_empty() {

@@ -64,7 +64,8 @@ pub fn groups_at_risk(
     })
 }
 
-/// Asks the hosts of the voters that are behind, and drops the groups that have a quorum. Returns whether a voter advanced.
+/// Asks the hosts of the voters that are behind, and drops the groups that have a quorum. Returns whether a voter
+/// advanced.
 async fn poll_voters(node: &Node, ballots: &mut BTreeMap<GroupId, Ballot>) -> bool {
     let mut hosts: BTreeSet<_> = ballots.values().flat_map(|ballot| &ballot.behind).map(|(_, host, _)| *host).collect();
     hosts.retain(|host| will_vote(node.host().health_of(*host)));

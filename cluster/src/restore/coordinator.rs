@@ -364,7 +364,8 @@ impl Coordinator {
         self.check_recorded(turn, plans).await
     }
 
-    /// Replaces the groups by their staged exports. They have served, split and moved since the plan, so it is made again.
+    /// Replaces the groups by their staged exports. They have served, split and moved since the plan, so it is made
+    /// again.
     async fn roll_back(&self, turn: &Turn, work: &mut Work) -> Result<BTreeMap<GroupId, KeptState>> {
         let rollback = loop {
             let census = self.census(&turn.catalog).await?;
@@ -456,8 +457,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Fails if a recovery has touched these groups or their ancestors since the plan. A recovery takes no lock, since the
-    /// catalog may be down. One that begins later finds the restored groups.
+    /// Fails if a recovery has touched these groups or their ancestors since the plan. A recovery takes no lock, since
+    /// the catalog may be down. One that begins later finds the restored groups.
     async fn check_unchanged(&self, turn: &Turn, plans: &[&Planned]) -> Result<()> {
         let own = plans.iter().map(|plan| (plan.life.group, plan.last_epoch));
         let expected = Vec::from_iter(own.chain(plans.iter().filter_map(|plan| plan.ancestor)));
@@ -495,7 +496,8 @@ fn stores_of(census: &Census) -> BTreeMap<HostId, StoreId> {
     census.offers.iter().map(|(host, offer)| (*host, offer.facts.store)).collect()
 }
 
-/// Fails if a host is on another directory now. That directory lacks the staged exports, and may have groups that seemed gone.
+/// Fails if a host is on another directory now. That directory lacks the staged exports, and may have groups that
+/// seemed gone.
 fn check_stores(turn: &Turn, census: &Census) -> Result<()> {
     let has_moved = |(host, store): &(HostId, StoreId)| turn.stores.get(host).is_some_and(|earlier| earlier != store);
     let Some((host, _)) = stores_of(census).into_iter().find(has_moved) else { return Ok(()) };

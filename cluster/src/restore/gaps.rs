@@ -52,8 +52,8 @@ impl Owners {
         self.gaps().into_iter().filter(|gap| spaces.contains(&gap.space)).take(FAULTS_MAX).collect()
     }
 
-    /// The first retired ranges that may serve again after the restore of these `exports`, unless they are `deleted` first.
-    /// Such a range has no successor. It overlaps or follows an export, or another returning range.
+    /// The first retired ranges that may serve again after the restore of these `exports`, unless they are `deleted`
+    /// first. Such a range has no successor. It overlaps or follows an export, or another returning range.
     pub(super) fn returning(&self, deleted: &[GroupId], exports: &[(GroupId, RangeDescriptor)]) -> Vec<GroupId> {
         let gaps = self.clone().without(deleted).gaps();
         let is_replaced = |group| deleted.contains(&group) || exports.iter().any(|it| it.0 == group);
@@ -88,8 +88,8 @@ impl Owners {
         self
     }
 
-    /// Fails if one of the `replaced` ranges has keys outside the `exports`. Other ranges do not count: the hosts answer
-    /// at different moments, so one may since have merged into a replaced one.
+    /// Fails if one of the `replaced` ranges has keys outside the `exports`. Other ranges do not count: the hosts
+    /// answer at different moments, so one may since have merged into a replaced one.
     pub(super) fn check_kept(
         &self,
         replaced: &[GroupId],

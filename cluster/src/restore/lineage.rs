@@ -1,4 +1,5 @@
-//! Decides by lineage whether a restored group would share keys with another, unless it has a descriptor. Makes no calls.
+//! Decides by lineage whether a restored group would share keys with another, unless it has a descriptor. Makes no
+//! calls.
 //!
 //! An *owner* is a group that exists, or is about to be restored. Two owners have no key in common if
 //! - one descends from the other, and the ancestor's state has the split towards it; or
@@ -39,7 +40,8 @@ struct Source<'a> {
 pub(crate) struct Family<'a> {
     census: &'a Census,
     manifest: &'a BackupManifest,
-    /// The exports may be of another timeline, which may have used the same epochs, and split into the same IDs at other keys.
+    /// The exports may be of another timeline, which may have used the same epochs, and split into the same IDs at
+    /// other keys.
     may_be_foreign: bool,
     sources: Vec<Source<'a>>,
     /// The groups to restore, with the lineages that replace any others of theirs.
@@ -48,7 +50,8 @@ pub(crate) struct Family<'a> {
     parents: BTreeMap<GroupId, (GroupId, Option<Index>)>,
     /// The nonce of that split, by the group's own state.
     nonces: BTreeMap<GroupId, u32>,
-    /// For a parent and a child, the nonces of the splits between those IDs from which owners descend, each with such an owner.
+    /// For a parent and a child, the nonces of the splits between those IDs from which owners descend, each with such
+    /// an owner.
     splits: BTreeMap<(GroupId, GroupId), BTreeMap<u32, GroupId>>,
     /// The branches that lead to the owners.
     branches: Branches,
@@ -60,7 +63,8 @@ pub(crate) struct Family<'a> {
     vouched: BTreeSet<GroupId>,
     /// The groups that a lineage shows to have had no parent.
     roots: BTreeSet<GroupId>,
-    /// For each factory, an owner or a gone group whose known ancestors end at a group that may have split off any export.
+    /// For each factory, an owner or a gone group whose known ancestors end at a group that may have split off any
+    /// export.
     untraced: BTreeMap<Option<&'a str>, GroupId>,
     spans: Spans,
 }
@@ -204,7 +208,8 @@ impl<'a> Family<'a> {
         }
     }
 
-    /// Checks one of the restored groups. Returns the existing ancestor on whose state the answer rests, if there is one.
+    /// Checks one of the restored groups. Returns the existing ancestor on whose state the answer rests, if there is
+    /// one.
     pub(crate) fn check(&self, group: GroupId, factory: Option<&str>) -> Result<Option<GroupId>, OnlineRestoreError> {
         let own = &self.restored[&group];
         if own.keys.is_some() {
@@ -317,7 +322,8 @@ impl<'a> Family<'a> {
         if is_known { None } else { self.inhabited.iter().copied().find(may_be_it) }
     }
 
-    /// Checks that an existing ancestor of `group` has split off `child`. One replica proves it, since splits are committed.
+    /// Checks that an existing ancestor of `group` has split off `child`. One replica proves it, since splits are
+    /// committed.
     fn check_ancestor(&self, group: GroupId, ancestor: GroupId, child: GroupId) -> Result<(), OnlineRestoreError> {
         let holders = self.census.current_holders(ancestor);
         // The ancestor's unfinished recovery may create the child again, or continue from before the split.
@@ -332,7 +338,8 @@ impl<'a> Family<'a> {
         Err(conflict(group, ancestor, holders.iter().any(is_current)))
     }
 
-    /// Whether the exports, or the groups that earlier restores have brought into the cluster, may be of different timelines.
+    /// Whether the exports, or the groups that earlier restores have brought into the cluster, may be of different
+    /// timelines.
     fn has_timelines(&self) -> bool {
         self.may_be_foreign || self.census.timeline != TimelineId::ZERO
     }

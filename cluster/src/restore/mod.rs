@@ -10,7 +10,8 @@
 //!
 //! Invariants:
 //! - Nothing changes until every check has passed and every export is verified.
-//! - A life is recorded before it serves. Checking and recording it happen in one `turn`, which excludes other restores.
+//! - A life is recorded before it serves. Checking and recording it happen in one `turn`, which excludes other
+//!   restores.
 //! - An epoch has one export: its origin names that export and the calling host, and an attempt that finds no replica
 //!   takes a new epoch.
 //! - No replica is deleted that may have a write which the cluster still wants.
@@ -124,9 +125,9 @@ impl OnlineRestoreOptions {
         Self { dry_run, ..self }
     }
 
-    /// Replaces the [named groups](Self::groups) although they exist. **Their writes since the backup are lost**, except
-    /// in [a copy](OnlineRestoreReport::replaced) that their hosts keep. A range is rolled back with all keys that it had
-    /// in the backup, whichever ranges have those keys now.
+    /// Replaces the [named groups](Self::groups) although they exist. **Their writes since the backup are lost**,
+    /// except in [a copy](OnlineRestoreReport::replaced) that their hosts keep. A range is rolled back with all keys
+    /// that it had in the backup, whichever ranges have those keys now.
     ///
     /// The groups serve until the backup is staged on their hosts. A failure before that point leaves the groups as
     /// they are. After that point, the catalog's leader finishes the rollback. A rollback needs a finalized upgrade,
@@ -172,19 +173,20 @@ impl OnlineRestoreOptions {
 }
 
 impl Cluster {
-    /// Brings back lost or deleted groups, or [rolls groups back](OnlineRestoreOptions::rollback), while all other groups
-    /// keep serving. **The restored groups lack the writes that were acknowledged after the backup.**
+    /// Brings back lost or deleted groups, or [rolls groups back](OnlineRestoreOptions::rollback), while all other
+    /// groups keep serving. **The restored groups lack the writes that were acknowledged after the backup.**
     ///
     /// `dir` is on this host. It holds a [backup](Self::backup) of any release, an export, or one export for each of
     /// several groups. This host sends each export to the hosts of the group's new members, so this host needs no extra
     /// disk space for the exports.
     ///
-    /// Every host must answer, unless it is retired or was declared lost. Each group starts in a new epoch, and keeps its
-    /// witnesses and non-voting members. If there are too few hosts for its voters, the report is not
+    /// Every host must answer, unless it is retired or was declared lost. Each group starts in a new epoch, and keeps
+    /// its witnesses and non-voting members. If there are too few hosts for its voters, the report is not
     /// [complete](OnlineRestoreReport::is_complete). The call resolves once the groups with a factory serve. The other
     /// groups are only [stored](RestoredGroup::stored), for the application to start.
     ///
-    /// Nothing changes until all checks have passed. If the call fails later, repeat it at any host that has the backup.
+    /// Nothing changes until all checks have passed. If the call fails later, repeat it at any host that has the
+    /// backup.
     ///
     /// `dir` may be the URL of a [bucket](crate::backup::BackupLocation::Bucket), which this host alone reads.
     pub fn restore(&self, dir: impl AsRef<Path>, options: OnlineRestoreOptions) -> PendingRestore<OnlineRestoreReport> {

@@ -132,8 +132,8 @@ pub(super) struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    /// What a rollback of the `named` groups replaces: those that exist, also from an earlier import, and all ranges with
-    /// any of the `keys` of their exports.
+    /// What a rollback of the `named` groups replaces: those that exist, also from an earlier import, and all ranges
+    /// with any of the `keys` of their exports.
     pub(super) fn replaced(&self, named: &BTreeSet<GroupId>, keys: &[RangeDescriptor]) -> Vec<GroupId> {
         let census = self.census;
         let is_starting = |record: &GroupRecord| matches!(record.state, GroupState::Creating | GroupState::Splitting);
@@ -143,8 +143,8 @@ impl Planner<'_> {
         census.groups().into_iter().filter(|it| is_named(*it) || has_keys(*it)).collect()
     }
 
-    /// Fails unless the lineages show that the `named` exports have all keys of `group`, which is one of them, and of the
-    /// children that it has split off since. Descriptors decide for a range.
+    /// Fails unless the lineages show that the `named` exports have all keys of `group`, which is one of them, and of
+    /// the children that it has split off since. Descriptors decide for a range.
     pub(super) fn check_lineage(&self, group: GroupId, named: &BTreeMap<GroupId, Links>) -> Result<()> {
         let (census, exported) = (self.census, &named[&group]);
         let is_absent = census.lineages(group).next().is_none();
@@ -290,9 +290,9 @@ impl Planner<'_> {
         voters.filter(|host| !has_it(host)).collect()
     }
 
-    /// Plans the selected groups. `headers` is parallel to them, and `lineage` reads that of any export of a backup. Plain
-    /// exports have no such function, since they need not have existed side by side. `current` has the members of the
-    /// groups that a rollback replaces.
+    /// Plans the selected groups. `headers` is parallel to them, and `lineage` reads that of any export of a backup.
+    /// Plain exports have no such function, since they need not have existed side by side. `current` has the members of
+    /// the groups that a rollback replaces.
     pub(super) fn plan(
         &self,
         selected: &[Selected],

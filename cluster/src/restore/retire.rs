@@ -1,7 +1,7 @@
 //! A host's part in a rollback: it stops its old replicas for good, and keeps a copy of their state.
 //!
-//! Invariant: the copy is durable before the host replies, unless an operator does without it. It has every write that this host has acknowledged, in its
-//! export or else in its log.
+//! Invariant: the copy is durable before the host replies, unless an operator does without it. It has every write that
+//! this host has acknowledged, in its export or else in its log.
 
 use super::report::KeptState;
 use super::turn::GroupTurn;
@@ -36,8 +36,8 @@ pub(super) const EXPORT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Retire {
     pub(super) groups: BTreeMap<GroupId, GroupEpoch>,
-    /// The on-disk groups, each with the index of its latest known export. A stopped replica that is beyond that index must
-    /// stay able to start.
+    /// The on-disk groups, each with the index of its latest known export. A stopped replica that is beyond that index
+    /// must stay able to start.
     pub(super) exported: BTreeMap<GroupId, Option<Index>>,
     /// Whether to go on if a copy fails.
     pub(super) overwrites_storage: bool,
@@ -126,7 +126,8 @@ async fn retire(node: &Arc<Node>, group: GroupId, epoch: GroupEpoch, request: &R
     check_kept(kept.map(|kept| retired.kept = kept)).map(|()| retired)
 }
 
-/// The committed index of a replica that does not run, if it may start again and `dir` lacks an export up to that index.
+/// The committed index of a replica that does not run, if it may start again and `dir` lacks an export up to that
+/// index.
 async fn unexported_index(node: &Node, group: GroupId, epoch: GroupEpoch, dir: PathBuf) -> Result<Option<Index>> {
     let host = node.host();
     let is_ended = host.stores.recoveries.order(group).is_some_and(|order| order.epoch >= epoch);

@@ -1,4 +1,5 @@
-//! Refuses a rollback that would fill a host's disk. Its groups would stay stopped, since the catalog could not commit its end.
+//! Refuses a rollback that would fill a host's disk. Its groups would stay stopped, since the catalog could not commit
+//! its end.
 
 use crate::rpc::{Context, Method};
 use crate::{ClusterError, Node};

@@ -76,8 +76,8 @@ impl Spans {
         spans
     }
 
-    /// Finds the existing ranges that have keys of a restored one only because a recovery or a restore has taken them back
-    /// to before the backup. Each may have rows that are newer than the other's, so an operator must choose.
+    /// Finds the existing ranges that have keys of a restored one only because a recovery or a restore has taken them
+    /// back to before the backup. Each may have rows that are newer than the other's, so an operator must choose.
     fn refuse_outdated(
         &mut self,
         census: &Census,
@@ -138,8 +138,8 @@ fn renewed_ranges<'a>(census: &'a Census, backup: &'a BackupManifest) -> impl It
     ranges.filter(move |group| is_renewed(census, backup, *group) && !had_ended(*group))
 }
 
-/// Whether `owner` has keys of the `restored` range by a line that the backup rules out. With `has_new_epoch`, it may have
-/// rows of a new epoch without having had one.
+/// Whether `owner` has keys of the `restored` range by a line that the backup rules out. With `has_new_epoch`, it may
+/// have rows of a new epoch without having had one.
 fn has_gone_back(
     census: &Census,
     backup: &BackupManifest,
@@ -195,8 +195,9 @@ pub(super) fn claims_any(range: &RangeDescriptor, keys: &RangeDescriptor) -> boo
         && keys.end.as_ref().is_none_or(|end| *end > range.start)
 }
 
-/// Whether a retired range might leave keys of a restored one without an owner. It revives if its first key is free and it is the
-/// later one, which no generation shows. The restored one then yields all keys from there on, also those beyond the other's end.
+/// Whether a retired range might leave keys of a restored one without an owner. It revives if its first key is free and
+/// it is the later one, which no generation shows. The restored one then yields all keys from there on, also those
+/// beyond the other's end.
 fn would_cut_short(other: &RangeDescriptor, restored: &RangeDescriptor, gaps: &[OwnershipFault]) -> bool {
     let is_before = |key: &Vec<u8>, end: &Option<Vec<u8>>| end.as_ref().is_none_or(|end| key < end);
     let has_start = |gap: &OwnershipFault| {

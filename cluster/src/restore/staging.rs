@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - `import` is written last, once the export is durable and verified.
-//! - An export becomes a replica only if the catalog records its life, and at most once. It is removed when that replica
-//!   is durable, or when no restore can record its life any more.
+//! - An export becomes a replica only if the catalog records its life, and at most once. It is removed when that
+//!   replica is durable, or when no restore can record its life any more.
 
 use super::turn::{GroupTurn, is_restoring};
 use super::{GROUPS_AT_ONCE, REQUEST_TIMEOUT, RETRY_PAUSE, at_a_time};
@@ -32,8 +32,8 @@ const IMPORT: &str = "import";
 const MAGIC: &str = "longboat-import";
 const VERSION: u32 = 1;
 
-/// Writes a part of one of the [`FILES`] of the export that is to begin this life. A life has only one export, so a late
-/// or repeated part changes nothing.
+/// Writes a part of one of the [`FILES`] of the export that is to begin this life. A life has only one export, so a
+/// late or repeated part changes nothing.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Part {
     pub(super) group: GroupId,
@@ -57,8 +57,8 @@ impl Method for Seal {
     type Reply = Result<()>;
 }
 
-/// Installs the staged exports whose lives the catalog records. Replies with those of the `awaited` lives that run here,
-/// once they have loaded their state.
+/// Installs the staged exports whose lives the catalog records. Replies with those of the `awaited` lives that run
+/// here, once they have loaded their state.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Install {
     pub(super) awaited: Vec<(GroupId, u64)>,
@@ -249,7 +249,8 @@ async fn install(catalog: &Catalog, dir: PathBuf) -> Result<()> {
     start(node, group).await
 }
 
-/// Deletes any replica of an epoch before `epoch`. The new leader may invite a blank replica until the group is claimed.
+/// Deletes any replica of an epoch before `epoch`. The new leader may invite a blank replica until the group is
+/// claimed.
 async fn claim_without_earlier_replica(node: &Arc<Node>, group: GroupId, epoch: GroupEpoch) -> Result<impl Sized> {
     let earlier = || node.host().hosted_replica(group).filter(|own| own.epoch < epoch);
     let deadline = node.rpc().after(REQUEST_TIMEOUT);

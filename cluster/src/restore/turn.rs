@@ -1,7 +1,7 @@
 //! Lets one restore run at a time, and never during a cluster backup.
 //!
-//! A restore holds the catalog's lock as an operation. Operations share it, so each restore yields to those that precede
-//! it in the lock's queue. A rollback excludes the other operations too, since a merge would move its keys.
+//! A restore holds the catalog's lock as an operation. Operations share it, so each restore yields to those that
+//! precede it in the lock's queue. A rollback excludes the other operations too, since a merge would move its keys.
 
 use super::{OnlineRestoreError, REQUEST_TIMEOUT, RETRY_PAUSE};
 use crate::catalog::{Catalog, CatalogLock, LockInfo, LockKind, Summary};

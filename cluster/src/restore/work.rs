@@ -190,8 +190,8 @@ fn read_header(dir: &BackupDir, export: &BackupGroup) -> Result<Header> {
     Ok(Header { links: Links::new(&lineage, keys), meta: reader.header().meta.clone() })
 }
 
-/// The remedy for a conflict with a descendant is to delete it. So that is reported only if the plan would succeed without
-/// such descendants, and otherwise the refusal that would remain.
+/// The remedy for a conflict with a descendant is to delete it. So that is reported only if the plan would succeed
+/// without such descendants, and otherwise the refusal that would remain.
 fn refusal_to_report(
     first: OnlineRestoreError,
     mut census: Census,

@@ -1,7 +1,8 @@
 //! The changes that a host keeps in memory for the cursors of all its replicas, and the optional limit on their sum.
 //!
-//! Invariants: a host only proposes an expiry, so all replicas of the group expire the cursor at the same index. It counts
-//! only replicas that have passed a read barrier: one that is behind has changes that were acknowledged long ago.
+//! Invariants: a host only proposes an expiry, so all replicas of the group expire the cursor at the same index. It
+//! counts only replicas that have passed a read barrier: one that is behind has changes that were acknowledged long
+//! ago.
 
 use super::service;
 use crate::{ClusterError, Node};

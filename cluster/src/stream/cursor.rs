@@ -146,8 +146,8 @@ impl Cursor {
 
     /// Streams the changes after the acknowledged position. `C` is the state machine's command type.
     ///
-    /// The stream yields [`StreamError::Timeout`] whenever no replica has responded for `timeout`, and keeps trying. It waits
-    /// longer for a page that a slow link delays: up to four minutes.
+    /// The stream yields [`StreamError::Timeout`] whenever no replica has responded for `timeout`, and keeps trying. It
+    /// waits longer for a page that a slow link delays: up to four minutes.
     pub fn changes<C: Codec>(&self, timeout: Duration) -> ChangeStream<C> {
         ChangeStream::new(self.clone(), timeout)
     }

@@ -15,7 +15,8 @@ use longboat_rsm::lineage::Remains;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a stream waits for a page that is not lost. The page may spend half of this waiting for its turn on the link.
+/// How long a stream waits for a page that is not lost. The page may spend half of this waiting for its turn on the
+/// link.
 pub(super) const PAGE_TRANSFER_MAX: Duration = Duration::from_secs(240);
 
 /// Registers the service.

@@ -1,8 +1,8 @@
 //! Whether a survey is complete, and which hosts may hide what it lacks.
 //!
-//! The catalog lists the groups of the hosts that have registered with it, unless they start groups by hand. Those hosts
-//! hide exactly the listed groups that no other host has shown. For any other host it is a matter of numbers: enough
-//! silent ones can hold a whole group.
+//! The catalog lists the groups of the hosts that have registered with it, unless they start groups by hand. Those
+//! hosts hide exactly the listed groups that no other host has shown. For any other host it is a matter of numbers:
+//! enough silent ones can hold a whole group.
 
 use super::Survey;
 use crate::catalog::GroupState;

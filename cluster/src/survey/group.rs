@@ -233,7 +233,8 @@ impl<'a> Judged<'a> {
             && (sighting.may_be_only_copy() || is_displaced() || self.has_diverged(sighting))
     }
 
-    /// Whether a replica has applied a change that the newest membership lacks. One of the two has begun the group anew.
+    /// Whether a replica has applied a change that the newest membership lacks. One of the two has begun the group
+    /// anew.
     fn has_diverged(&self, Sighting { row, shape, .. }: &Sighting<'_>) -> bool {
         let has_changed = !row.change_id.is_zero() && !shape.is_catalog();
         has_changed
@@ -322,7 +323,8 @@ impl<'a> Judged<'a> {
             && !is_blocked(members, |id| id == replica || !runs(id))
     }
 
-    /// Whether `one` has fenced `other` for good. The fence of a member with a recorded store ends when that store returns.
+    /// Whether `one` has fenced `other` for good. The fence of a member with a recorded store ends when that store
+    /// returns.
     fn ignores(&self, one: &Sighting<'_>, other: &Sighting<'_>) -> bool {
         one.shape.fenced.contains(&other.row.replica)
             && self.membership().is_some_and(|members| recorded_store(members, other.row.replica).is_none())
@@ -363,7 +365,8 @@ impl<'a> Judged<'a> {
         self.held().filter(ails).map(|s| s.host)
     }
 
-    /// Whether it has a leader, and no member that runs lacks its state. Otherwise a former member may have the only copy.
+    /// Whether it has a leader, and no member that runs lacks its state. Otherwise a former member may have the only
+    /// copy.
     fn has_state_everywhere(&self) -> bool {
         let lacks_state = |member: &MemberView| {
             matches!(member.problem, Some(Problem::StateLost | Problem::MachineStalled | Problem::SingleCopy))
@@ -552,7 +555,8 @@ pub(crate) fn may_be_only_copy(own: ReplicaId, members: &Membership, fenced: &[R
 
 /// Whether the members `serving`, of the same epoch as a voter that knows `members`, may have begun its group anew.
 ///
-/// Members that were repaired one by one have other IDs. `create_group` gives the same IDs again, and records other stores.
+/// Members that were repaired one by one have other IDs. `create_group` gives the same IDs again, and records other
+/// stores.
 pub(crate) fn is_displaced(own: ReplicaId, members: &Membership, fenced: &[ReplicaId], serving: &Membership) -> bool {
     let is_created_anew = members.is_voter(own) && !members.is_witness(own) && have_other_stores(members, serving);
     is_created_anew || (may_be_only_copy(own, members, fenced) && fenced.iter().any(|id| serving.contains(*id)))

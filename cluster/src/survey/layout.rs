@@ -20,7 +20,8 @@ pub(crate) struct Arrangement {
     pub(crate) catalog: Option<(GroupId, GroupLayout)>,
     /// The differences of the groups that have any.
     pub(crate) differences: BTreeMap<GroupId, Vec<Difference>>,
-    /// The members that count as lost, but that their hosts may still start: by hand, or once they have learned of a split.
+    /// The members that count as lost, but that their hosts may still start: by hand, or once they have learned of a
+    /// split.
     pub(crate) late: BTreeSet<(GroupId, ReplicaId)>,
     /// Removed replicas that still have data.
     pub(crate) leftovers: Vec<(GroupId, ReplicaId)>,
@@ -234,7 +235,8 @@ impl Survey {
             || self.tombstones.contains(&(group, member.replica))
     }
 
-    /// Whether an absent member, whose store a split could not name, is on a host that runs the same replica of an ancestor.
+    /// Whether an absent member, whose store a split could not name, is on a host that runs the same replica of an
+    /// ancestor.
     fn is_inherited(&self, judged: &Judged<'_>, newest: Sighting<'_>, member: &MemberView) -> bool {
         let MemberView { replica, host, condition, .. } = *member;
         let is_unnamed = condition == MemberCondition::Absent

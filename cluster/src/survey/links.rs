@@ -1,6 +1,7 @@
 //! Finds the broken links between hosts that answer. Only its two ends can know of one, so each host is asked.
 //!
-//! Invariant: a link counts as broken only if calls over it have just failed, and one end knows why. A slow one does not.
+//! Invariant: a link counts as broken only if calls over it have just failed, and one end knows why. A slow one does
+//! not.
 
 use crate::Node;
 use crate::rpc::{FanOut, Method};

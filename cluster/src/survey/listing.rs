@@ -54,7 +54,8 @@ impl Expected {
         }
     }
 
-    /// The voters that a recovered group must regain. The catalog hears of a new epoch only a moment after it has begun.
+    /// The voters that a recovered group must regain. The catalog hears of a new epoch only a moment after it has
+    /// begun.
     pub(super) fn voters_to_regain(&self, epoch: GroupEpoch) -> Option<usize> {
         self.former_voters.filter(|_| self.is_regrowing || epoch > self.age.0).map(usize::from)
     }

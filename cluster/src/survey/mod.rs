@@ -1,7 +1,8 @@
 //! The survey of a cluster: the reports of its hosts, joined with the catalog and with the hosts that have left.
 //!
-//! Health, the controller, rebalancing, placement, backups, restores, recoveries and restarts all read it. It needs neither
-//! a catalog nor any quorum. It is not from one instant, so an election or a change of members can appear in it.
+//! Health, the controller, rebalancing, placement, backups, restores, recoveries and restarts all read it. It needs
+//! neither a catalog nor any quorum. It is not from one instant, so an election or a change of members can appear in
+//! it.
 //!
 //! - `report`, `replica` and `trace` are what a host says, and `fetch` asks for it.
 //! - `inspection` asks about one group, for placement.
@@ -75,7 +76,8 @@ pub(crate) struct Scope {
     pub(crate) timeout: Duration,
     /// How long a host that is connecting or starting is asked again.
     pub(crate) grace: Duration,
-    /// How long a host's step workers may take to examine its replicas. Without this, no problems and faults are reported.
+    /// How long a host's step workers may take to examine its replicas. Without this, no problems and faults are
+    /// reported.
     pub(crate) examination: Option<Duration>,
     pub(crate) catalog: Consult,
     pub(crate) only: Selection,
@@ -121,7 +123,8 @@ pub(crate) struct Survey {
     pub(crate) departures: Departures,
     pub(crate) reports: BTreeMap<HostId, Result<Report, CallError>>,
     pub(crate) listing: Listing,
-    /// The hosts that respond, but have no working connection to this one. Their replicas are intact, and may be serving.
+    /// The hosts that respond, but have no working connection to this one. Their replicas are intact, and may be
+    /// serving.
     pub(crate) link_faults: BTreeMap<HostId, LinkFault>,
     /// The links between the hosts that are ready.
     pub(crate) mesh: Mesh,

@@ -38,7 +38,8 @@ impl fmt::Display for StrayReason {
     }
 }
 
-/// Whether a recovery or a restore seems to have cost the group voters. This guess counts only while no catalog knows it.
+/// Whether a recovery or a restore seems to have cost the group voters. This guess counts only while no catalog knows
+/// it.
 pub(crate) fn seems_reduced(host: &HostShared, hosted: &HostedReplica) -> bool {
     let (members, voters) = (&hosted.membership, hosted.membership.voters.len());
     if voters == 0 || voters >= usize::from(RECOVERED_VOTERS) {

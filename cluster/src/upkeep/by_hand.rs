@@ -1,7 +1,7 @@
 //! Asks the catalog before a host begins a group by hand.
 //!
-//! Invariant: a replica begins only after the catalog has committed its group's record, and its store's seat. A replica that
-//! joins needs no catalog, so its store takes the seat afterwards.
+//! Invariant: a replica begins only after the catalog has committed its group's record, and its store's seat. A replica
+//! that joins needs no catalog, so its store takes the seat afterwards.
 
 use crate::catalog::seats::SeatRefusal;
 use crate::catalog::state::Query;
@@ -24,7 +24,8 @@ const BATCH_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct SeatRequest(Arc<Vec<(GroupId, GroupRecord)>>);
 
 impl Node {
-    /// The request for this store's seat in each group that one of the `starts` begins. Their replicas must not be stored.
+    /// The request for this store's seat in each group that one of the `starts` begins. Their replicas must not be
+    /// stored.
     ///
     /// # Errors
     /// If a group has invalid members.
@@ -100,7 +101,8 @@ impl Node {
 }
 
 impl Catalog {
-    /// Takes this host's free seats in groups of which it has a replica, so that no later store begins that member again.
+    /// Takes this host's free seats in groups of which it has a replica, so that no later store begins that member
+    /// again.
     pub(super) async fn take_free_seats(&self, groups: &[GroupId]) -> Result<(), ClusterError> {
         let (host, id) = (self.node.host(), self.node.rpc().id());
         if host.finalized_level() < SEATS_LEVEL {

@@ -43,8 +43,8 @@ impl Cluster {
     /// that [`restore`](Self::restore) accepts. The hosts must be empty, and have the backup's factories. The cluster
     /// gets a new ID, so it never talks to the hosts of the old cluster.
     ///
-    /// Nothing changes unless the backup is complete and intact. If the call fails later, repeat it at any host that has the
-    /// backup.
+    /// Nothing changes unless the backup is complete and intact. If the call fails later, repeat it at any host that
+    /// has the backup.
     ///
     /// `dir` may be the URL of a [bucket](crate::backup::BackupLocation::Bucket), which this host alone reads.
     ///

@@ -1,6 +1,7 @@
 //! Founds a cluster that nobody has requested, when an empty host begins its first group.
 //!
-//! Invariant: that needs an answer from every known host and every member. All are empty, and none of the others is strict.
+//! Invariant: that needs an answer from every known host and every member. All are empty, and none of the others is
+//! strict.
 
 use super::InitOptions;
 use super::founding::Origin;
@@ -59,7 +60,8 @@ impl Node {
         self.is_empty() && self.founding.scope.get().is_some_and(is_in_scope)
     }
 
-    /// Founds a cluster for a new group on the hosts `members`. Does nothing if this host may not, or a host is not empty.
+    /// Founds a cluster for a new group on the hosts `members`. Does nothing if this host may not, or a host is not
+    /// empty.
     ///
     /// # Errors
     /// The reason why the cluster is not founded yet, when `timeout` elapses.

@@ -5,7 +5,8 @@
 //! 3. The first voter starts, every host reports its groups, a rebuild records the absent ones, and the catalog grows.
 //! 4. The record is established. Until then nothing uses the catalog, so a later proposal may replace it.
 //!
-//! Invariant: a store that has accepted the proposal of a rebuilt catalog has reported its groups before that is established.
+//! Invariant: a store that has accepted the proposal of a rebuilt catalog has reported its groups before that is
+//! established.
 
 use super::founding::Origin;
 use crate::catalog::exchange::{Description, Exchange};
@@ -166,8 +167,8 @@ pub(super) async fn run(node: Arc<Node>, options: InitOptions) -> Result<InitRep
     }
 }
 
-/// Waits for a seed, whose cluster may have a catalog. Only a host that is one of its own seeds goes on without, and not for
-/// a new cluster that was requested.
+/// Waits for a seed, whose cluster may have a catalog. Only a host that is one of its own seeds goes on without, and
+/// not for a new cluster that was requested.
 async fn await_seeds(node: &Node, origin: &Origin, until: Time) -> Result<()> {
     while let Some(seeds) = node.rpc().awaited_seeds().filter(|_| node.catalog_record().is_none()) {
         if node.rpc().now() >= until {
@@ -302,8 +303,8 @@ impl Init {
         Ok(record)
     }
 
-    /// The latest proposal, if it is unrivalled, not outdated, and its first voter's store exists. Otherwise one of a higher
-    /// generation.
+    /// The latest proposal, if it is unrivalled, not outdated, and its first voter's store exists. Otherwise one of a
+    /// higher generation.
     async fn choose(
         &mut self,
         hosts: &BTreeMap<HostId, Description>,

@@ -1,7 +1,7 @@
 //! Keeps what a host remembers of merged groups from growing: their IDs replace their records and tombstones.
 //!
-//! Invariant: a host drops a record only once the catalog keeps the group as merged. A host that has missed the deletion
-//! learns of it there, so the hosts in turn give their IDs to a catalog that may have lost them.
+//! Invariant: a host drops a record only once the catalog keeps the group as merged. A host that has missed the
+//! deletion learns of it there, so the hosts in turn give their IDs to a catalog that may have lost them.
 
 use crate::catalog::state::{Command, Query};
 use crate::catalog::{Catalog, REQUEST_TIMEOUT, Result};

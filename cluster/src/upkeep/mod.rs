@@ -1,6 +1,7 @@
 //! Creates the catalog, and keeps it and the hosts in agreement. The catalog itself knows nothing of placement.
 //!
-//! - `init` creates it, `founding` and `from_backup` do so for a new cluster, `voters` places its replicas, and `ids` allocates from it.
+//! - `init` creates it, `founding` and `from_backup` do so for a new cluster, `voters` places its replicas, and `ids`
+//!   allocates from it.
 //! - `by_hand` asks it before a host begins a group, and `implied` founds a cluster for that where a host may.
 //! - `reconcile` compares a host's replicas with it, and `registration` tells it whether it has them all.
 //! - `leader` finishes what dead callers have left, and `merged` drops a host's records of merged groups.
@@ -60,9 +61,11 @@ fn start_tasks(node: &Arc<Node>) {
 }
 
 /// Except for `init`, these calls resolve to [`NotFounded`](ClusterError::NotFounded) or
-/// [`NoCatalog`](ClusterError::NoCatalog) if the cluster was not initialized, and to [`CatalogUnavailable`](ClusterError::CatalogUnavailable) if the catalog has no quorum.
+/// [`NoCatalog`](ClusterError::NoCatalog) if the cluster was not initialized, and to
+/// [`CatalogUnavailable`](ClusterError::CatalogUnavailable) if the catalog has no quorum.
 impl Cluster {
-    /// Creates the catalog, and records the existing groups in it. Any number of hosts may call this, any number of times.
+    /// Creates the catalog, and records the existing groups in it. Any number of hosts may call this, any number of
+    /// times.
     ///
     /// The first call needs an answer from every known host, and otherwise changes nothing. If no host has a replica,
     /// the call resolves to [`NotFounded`](ClusterError::NotFounded), unless `options` ask for a

@@ -1,7 +1,8 @@
 //! A host's entry in the catalog. With the host's store ID, it vouches that the catalog lists all groups of that host.
 //!
-//! A host of release 0.1.4 starts a group by hand without a seat. It withdraws its store ID first, and registers it again
-//! once it has reported its groups. If the catalog does not answer, it leaves its withdrawal with the other hosts.
+//! A host of release 0.1.4 starts a group by hand without a seat. It withdraws its store ID first, and registers it
+//! again once it has reported its groups. If the catalog does not answer, it leaves its withdrawal with the other
+//! hosts.
 
 use crate::Node;
 use crate::catalog::state::Command;
@@ -31,8 +32,8 @@ pub(super) fn serve(node: &Node) {
     });
 }
 
-/// The peers that have left a withdrawal here, and whether it was passed on. It is kept for one more round, since a survey
-/// may have read the catalog just before.
+/// The peers that have left a withdrawal here, and whether it was passed on. It is kept for one more round, since a
+/// survey may have read the catalog just before.
 #[derive(Default)]
 pub(crate) struct Registration(Mutex<BTreeMap<HostId, bool>>);
 
@@ -43,7 +44,8 @@ impl Registration {
 }
 
 impl Catalog {
-    /// Records this host's store and zone, unless `summary` has them. The host has reported its groups since it read that.
+    /// Records this host's store and zone, unless `summary` has them. The host has reported its groups since it read
+    /// that.
     pub(super) async fn register(&self, summary: &Summary) -> Result<()> {
         let (known, store) = (summary.hosts.get(&self.node.rpc().id()), self.node.host().incarnations.store());
         // The catalog would take a retired host with another store ID for a new machine.

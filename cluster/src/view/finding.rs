@@ -18,8 +18,8 @@ named_enum! {
 named_enum! {
     /// A kind of finding.
     FindingKind {
-        /// A rollback has stopped groups, and has not started them again. It waits for their hosts, or for a copy of their
-        /// old state. Follow the printed remedy if the finding stays.
+        /// A rollback has stopped groups, and has not started them again. It waits for their hosts, or for a copy of
+        /// their old state. Follow the printed remedy if the finding stays.
         RollingBack = "rolling_back",
         /// Groups are [missing](super::Condition::Missing): the catalog lists them, but no host that answered has them.
         /// Check `data_dir` on their hosts before you restore or delete them.
@@ -71,8 +71,8 @@ named_enum! {
         /// The TLS files of hosts do not load, so those hosts could not start again. Correct the files, and run
         /// `longboat cert reload`.
         TlsFiles = "tls_files",
-        /// The certificates or CAs of hosts or of connected front ends expire within 14 days, and are in the last quarter of their lifetime. Renew
-        /// them.
+        /// The certificates or CAs of hosts or of connected front ends expire within 14 days, and are in the last
+        /// quarter of their lifetime. Renew them.
         CertificateExpiry = "certificate_expiry",
         /// Keys of a [key space](crate::Cluster::ranges) have no owner, or two. Or a group serves beside an ancestor
         /// that continues from before their split.
@@ -135,8 +135,8 @@ named_enum! {
         /// A host came back on an empty or a different data directory, and no operator has confirmed that. Its replicas
         /// are rebuilt there. Check its volume before any host restarts.
         HostRebuilt = "host_rebuilt",
-        /// One partition has more than four times `split_bytes`. Its range cannot split, so its moves and exports grow slow.
-        /// Spread those rows over more partitions.
+        /// One partition has more than four times `split_bytes`. Its range cannot split, so its moves and exports grow
+        /// slow. Spread those rows over more partitions.
         PartitionLarge = "partition_large",
     }
 }

@@ -2,8 +2,9 @@
 //!
 //! Invariants:
 //! - A group's tasks run in order. They wait while its state machine recovers or is saved under its lock.
-//! - A stalled call or a long lookup blocks its thread and its group. The worker's other groups continue on a spare thread
-//!   (see `mailbox::apply_queue` and `state::stalls`). A long lookup of a concurrent or on-disk state machine blocks only its thread.
+//! - A stalled call or a long lookup blocks its thread and its group. The worker's other groups continue on a spare
+//!   thread (see `mailbox::apply_queue` and `state::stalls`). A long lookup of a concurrent or on-disk state machine
+//!   blocks only its thread.
 //! - At most one save and one stream of a view run alongside the applies. A recovery waits for both, and aborts the
 //!   stream, whose state is obsolete.
 //! - A state machine is closed after its last task.

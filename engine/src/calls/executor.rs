@@ -1,4 +1,5 @@
-//! A minimal executor: the requests, replies and woken tasks that one worker runs, in the order in which they were queued.
+//! A minimal executor: the requests, replies and woken tasks that one worker runs, in the order in which they were
+//! queued.
 //!
 //! A task is owned by its wakers. Its future holds those in turn, so closing the executor must cancel it.
 //!
@@ -180,8 +181,8 @@ impl Runner {
         Self(executor)
     }
 
-    /// Runs the queued jobs, and then the tasks that their replies have woken. They call the application's codecs, so they
-    /// get one time slice, and another round for the rest. Returns the time afterwards.
+    /// Runs the queued jobs, and then the tasks that their replies have woken. They call the application's codecs, so
+    /// they get one time slice, and another round for the rest. Returns the time afterwards.
     pub(crate) fn run(&self, now: Time, clock: &dyn Clock) -> Time {
         if self.0.is_idle() {
             return now;

@@ -1,6 +1,8 @@
-//! Calls between external clients and a host, over [`Links`]. Each side has an instance of [`Calls`] and a thread for them.
+//! Calls between external clients and a host, over [`Links`]. Each side has an instance of [`Calls`] and a thread for
+//! them.
 //!
-//! Invariants: a client reaches only the services that [`Endpoint::offers`]. A host keeps nothing of a closed connection.
+//! Invariants: a client reaches only the services that [`Endpoint::offers`]. A host keeps nothing of a closed
+//! connection.
 
 use super::reply_memory::ReplyMemory;
 use super::stripe::Stripe;
@@ -76,8 +78,9 @@ impl<L: LinkSet> ExternalCalls<L> {
         Self { calls, links, due: Time::ZERO }
     }
 
-    /// The calls of an endpoint, whose links lead to clients. The handlers and step workers of `host` serve them. No ID of
-    /// a link may be used twice. Requests in progress may take `bytes_max`, and so may replies with the links' buffers.
+    /// The calls of an endpoint, whose links lead to clients. The handlers and step workers of `host` serve them. No ID
+    /// of a link may be used twice. Requests in progress may take `bytes_max`, and so may replies with the links'
+    /// buffers.
     pub fn of_endpoint(host: &Arc<Calls>, links: Arc<L>, bytes_max: usize) -> Self {
         let calls = Arc::new_cyclic(|calls| Calls {
             reply_bytes_max: REPLY_BYTES_MAX,

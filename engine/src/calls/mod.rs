@@ -6,9 +6,9 @@
 //! Invariants: a request is sent at most once. Every call resolves, and only a reply from the called host with this
 //! store, incarnation and number counts. No handler, task or waker is run or dropped while any state is locked.
 //!
-//! A full link holds replies back (`backlog`), and then the requests that would make more (`turns`). A slow call is told from a
-//! lost call by `probes`, and a slow host from a lost host by `pings`. The calls between external clients and a host
-//! have their own instances and thread (`external`), and one limit for all replies (`reply_memory`).
+//! A full link holds replies back (`backlog`), and then the requests that would make more (`turns`). A slow call is
+//! told from a lost call by `probes`, and a slow host from a lost host by `pings`. The calls between external clients
+//! and a host have their own instances and thread (`external`), and one limit for all replies (`reply_memory`).
 
 mod backlog;
 mod error;
@@ -54,8 +54,8 @@ const REPLY_BYTES_MIN: usize = 256 << 20;
 /// How long a closing host gets no client calls, unless it reconnects.
 const CLOSING_NANOS: u64 = 5_000_000_000;
 
-/// The services that a host can offer. The numbers are part of the wire format. The handlers of `Client`, `ChangeStream`
-/// and `Cluster` also get the requests of external clients, and must check [`Request::is_external`].
+/// The services that a host can offer. The numbers are part of the wire format. The handlers of `Client`,
+/// `ChangeStream` and `Cluster` also get the requests of external clients, and must check [`Request::is_external`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Service {
     /// Proposals and reads of remote clients.
@@ -91,7 +91,8 @@ pub struct Calls {
     signalled: AtomicBool,
     /// Whether a step worker has stopped making progress, so that handlers may miss their deadlines.
     has_stalled_worker: AtomicBool,
-    /// The most bytes of unsent replies per peer. Requests that take turns reach it only if their replies grow suddenly.
+    /// The most bytes of unsent replies per peer. Requests that take turns reach it only if their replies grow
+    /// suddenly.
     reply_bytes_max: usize,
     /// The peers, in as many parts as there are step workers to contend for them.
     stripes: Box<[Stripe]>,
@@ -373,8 +374,8 @@ impl Calls {
         Ok(())
     }
 
-    /// Hands each step worker its jobs at once. The poller's own follow, so that the reply to [`Service::Closing`] is seen
-    /// only after the requests before it are queued.
+    /// Hands each step worker its jobs at once. The poller's own follow, so that the reply to [`Service::Closing`] is
+    /// seen only after the requests before it are queued.
     fn deliver(self: &Arc<Self>, now: Time, from: HostId, records: Vec<CallRecord>) {
         let mut own = Vec::new();
         let mut shares: Vec<Vec<Job>> = self.workers.iter().map(|_| Vec::new()).collect();

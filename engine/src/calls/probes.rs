@@ -1,9 +1,9 @@
 //! Tells a call that is lost from a call that is slow.
 //!
-//! A call is *overdue* between its timeout and its limit. The caller lists its overdue calls in a *probe*, and the peer replies
-//! with those that it is still working on. The others time out. A probe follows the requests on the bulk lane, and its reply
-//! follows their replies, so a slow link delays the verdict as much as the calls. A peer that answers nothing is found by
-//! [pings](super::pings).
+//! A call is *overdue* between its timeout and its limit. The caller lists its overdue calls in a *probe*, and the peer
+//! replies with those that it is still working on. The others time out. A probe follows the requests on the bulk lane,
+//! and its reply follows their replies, so a slow link delays the verdict as much as the calls. A peer that answers
+//! nothing is found by [pings](super::pings).
 //!
 //! Invariant: a wrong verdict only ends a call with a timeout, which says nothing about its outcome.
 

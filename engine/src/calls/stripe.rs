@@ -171,7 +171,8 @@ impl Stripe {
         fail(callers, CallError::Timeout);
     }
 
-    /// Sends what is queued, and passes the records for the host `own` to `deliver`. Returns when the next round is due.
+    /// Sends what is queued, and passes the records for the host `own` to `deliver`. Returns when the next round is
+    /// due.
     pub(super) fn flush(
         &self,
         now: Time,

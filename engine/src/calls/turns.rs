@@ -1,7 +1,7 @@
 //! Paces one peer's requests by the size of their replies, so that replies are made no faster than the link takes them.
 //!
-//! A request needs a credit to begin, and none begins while the link is full. The size of a reply is unknown until it is
-//! made, so credits start few. Each reply returns one, or more if it is small and requests wait.
+//! A request needs a credit to begin, and none begins while the link is full. The size of a reply is unknown until it
+//! is made, so credits start few. Each reply returns one, or more if it is small and requests wait.
 //!
 //! A request may also keep its credit for long, as one to a group without a quorum does. So credits are added while
 //! requests wait and no large reply is made, and such requests delay the others only briefly.

@@ -41,7 +41,8 @@ pub enum AdminRequest {
     /// Report the membership, and whether all removals in it are confirmed.
     Removals(Reply<(Changed, bool)>),
     /// Have a leader finish its membership change without waiting for heartbeat intervals, including the catch-up of
-    /// this new member. Resolves when that is done, the replica stops leading or the deadline passes, to whether it waited.
+    /// this new member. Resolves when that is done, the replica stops leading or the deadline passes, to whether it
+    /// waited.
     Settle(Option<ReplicaId>, Reply<bool>),
     /// Campaign now if there is no leader. Resolves at once.
     Elect(Reply<()>),

@@ -4,7 +4,8 @@
 //! before it began. So a read needs no other host while the last completed barrier began within its bound. Only bounded
 //! reads start barriers and collect them, so other requests pay nothing.
 //!
-//! Invariant: a barrier's time is read before it is requested, on this host's clock, and is compared with no other clock.
+//! Invariant: a barrier's time is read before it is requested, on this host's clock, and is compared with no other
+//! clock.
 
 use crate::calls::nanos;
 use crate::group::GroupShared;
@@ -68,7 +69,8 @@ impl GroupShared {
         }
     }
 
-    /// Returns the index of a barrier within the bound. Starts the next one after half of it, so that steady reads never wait.
+    /// Returns the index of a barrier within the bound. Starts the next one after half of it, so that steady reads
+    /// never wait.
     fn barrier_within(&self, bound_nanos: u64, deadline: Time) -> Option<Index> {
         let now = self.host.clock.now();
         let mut cold = self.cold.lock();

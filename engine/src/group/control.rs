@@ -22,7 +22,8 @@ impl GroupShared {
         self.enqueue_control_entry(kind, body, deadline, false)
     }
 
-    /// Like [`GroupShared::enqueue_control`], for an entry that frees space, and so may use the upper half of the disk reserve.
+    /// Like [`GroupShared::enqueue_control`], for an entry that frees space, and so may use the upper half of the disk
+    /// reserve.
     ///
     /// # Errors
     /// As [`GroupShared::enqueue_control`].

@@ -19,7 +19,8 @@ pub(super) struct Tables {
     descriptor: Option<Arc<RangeDescriptor>>,
 }
 
-/// What each command needs to know of the published descriptor, without the lock of the tables. It changes under that lock.
+/// What each command needs to know of the published descriptor, without the lock of the tables. It changes under that
+/// lock.
 pub(super) struct DescriptorStamp(AtomicU64);
 
 impl DescriptorStamp {

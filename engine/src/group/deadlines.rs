@@ -1,8 +1,8 @@
 //! The deadlines of a chunk's requests.
 //!
-//! A client that can repeat a request elsewhere gives it a short deadline, and the rest of its time as an *extension*. The
-//! request uses the extension only while the replica is working on it. So a stalled replica is left early, and slow work is
-//! not repeated.
+//! A client that can repeat a request elsewhere gives it a short deadline, and the rest of its time as an *extension*.
+//! The request uses the extension only while the replica is working on it. So a stalled replica is left early, and slow
+//! work is not repeated.
 
 use crate::state::metrics::RequestTimes;
 use crate::util::NEVER;

@@ -11,11 +11,11 @@ use longboat_rsm::snapshot::Compression;
 use longboat_rsm::{Machine, RequestError};
 
 impl GroupShared {
-    /// Like [`GroupShared::enqueue`], or with `call` like [`GroupShared::enqueue_in_session`]. Each payload must decode as
-    /// an `S::Command`.
+    /// Like [`GroupShared::enqueue`], or with `call` like [`GroupShared::enqueue_in_session`]. Each payload must decode
+    /// as an `S::Command`.
     ///
-    /// The commands of a session get consecutive numbers. They form one run, so that the log never has a command without
-    /// those before it, and a retry cannot change their order.
+    /// The commands of a session get consecutive numbers. They form one run, so that the log never has a command
+    /// without those before it, and a retry cannot change their order.
     pub fn enqueue_encoded<S: Machine>(
         &self,
         mut call: Option<SessionCall>,

@@ -9,7 +9,8 @@ use longboat_rsm::measure::StageTimes;
 use longboat_rsm::{Machine, MachineKind, Pending, Reads, RequestError};
 
 impl GroupShared {
-    /// Answers `query` on this thread if that needs no wait, and otherwise enqueues it. The replica's state machine must have type `S`.
+    /// Answers `query` on this thread if that needs no wait, and otherwise enqueues it. The replica's state machine
+    /// must have type `S`.
     ///
     /// # Errors
     /// As [`GroupShared::enqueue_reads`].

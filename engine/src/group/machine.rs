@@ -137,7 +137,8 @@ impl GroupShared {
         });
     }
 
-    /// Answers reads until `slice` ends, with the locked `machine` or else concurrently. Returns the batch if any are left.
+    /// Answers reads until `slice` ends, with the locked `machine` or else concurrently. Returns the batch if any are
+    /// left.
     pub(crate) fn lookup_slice(
         &self,
         machine: Option<&dyn DynMachine>,

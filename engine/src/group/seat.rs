@@ -1,7 +1,7 @@
 //! The handle of an *unseated* replica: a new replica that was started before the catalog has given it its seat.
 //!
-//! Invariant: such a replica stores nothing, receives no message and does not campaign. Its requests wait as they do for
-//! a leader. `step/seat.rs` ends that state.
+//! Invariant: such a replica stores nothing, receives no message and does not campaign. Its requests wait as they do
+//! for a leader. `step/seat.rs` ends that state.
 
 use crate::group::GroupShared;
 use crate::mailbox::Command;

@@ -1,7 +1,7 @@
 //! The applied indexes at which an apply worker notifies a replica, and when a snapshot is due.
 //!
-//! A group without `snapshot_entries` takes *default snapshots*: one is due when the log that was applied since the last
-//! snapshot outweighs both that snapshot and the replica's share of the host's limit.
+//! A group without `snapshot_entries` takes *default snapshots*: one is due when the log that was applied since the
+//! last snapshot outweighs both that snapshot and the replica's share of the host's limit.
 
 use crate::group::{GroupShared, reason};
 use crate::state::state_proofs::{asks_for_snapshots, has_command};
@@ -25,7 +25,8 @@ pub(super) struct Triggers {
     snapshot_at: AtomicU64,
     /// The weight of the entries that were applied since the last snapshot was due.
     unsaved_bytes: AtomicU64,
-    /// The state machine has applied a command or has recovered some state. Commands count only while `save` may be a stub.
+    /// The state machine has applied a command or has recovered some state. Commands count only while `save` may be a
+    /// stub.
     may_have_state: AtomicBool,
     proof: OnceLock<StateProof>,
     notify_at: AtomicU64,

@@ -41,7 +41,8 @@ impl Starter {
 }
 
 impl StartSpec {
-    /// The history and the members with which this start on `host` begins a group by hand, if its replica is not stored.
+    /// The history and the members with which this start on `host` begins a group by hand, if its replica is not
+    /// stored.
     ///
     /// # Errors
     /// If those members are invalid, or do not include the replica.

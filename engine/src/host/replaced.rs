@@ -3,7 +3,8 @@
 //! Releases up to 0.1.4 ran that import without the application, and left a marker in the former replica's snapshot
 //! directory. That directory stays until the storage is deleted.
 //!
-//! Invariant: storage is deleted only while no replica of its group relies on any. A factory may ignore the replica's ID.
+//! Invariant: storage is deleted only while no replica of its group relies on any. A factory may ignore the replica's
+//! ID.
 
 use crate::host::start::Starter;
 use crate::state::registry::placement_file::DISCARDED;
@@ -26,7 +27,8 @@ impl Starter {
         failures
     }
 
-    /// Whether a stopped replica is known to replace its storage by a snapshot when it starts, as after an import. Blocks.
+    /// Whether a stopped replica is known to replace its storage by a snapshot when it starts, as after an import.
+    /// Blocks.
     pub fn replaces_storage(&self, group: GroupId) -> bool {
         self.host.registry.stored(group).is_some_and(|state| {
             let marked =

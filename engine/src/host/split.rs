@@ -1,9 +1,9 @@
 //! Applies a committed split on the snapshot pool: creates the child's local replica, then has the parent's state
 //! machine drop the child's part. The parent applies nothing meanwhile. `replica::split` runs the rest of the protocol.
 //!
-//! A split *in place* has the reverse order: the state machine creates the child's state and drops it from its own in one
-//! write, which is synced before the child's first record. The parent applies nothing more until that record is durable. So
-//! storage whose last command is the split may lack it, and any other storage does not.
+//! A split *in place* has the reverse order: the state machine creates the child's state and drops it from its own in
+//! one write, which is synced before the child's first record. The parent applies nothing more until that record is
+//! durable. So storage whose last command is the split may lack it, and any other storage does not.
 //!
 //! The journal is not atomic across groups, so every step is idempotent, and a restart repeats them all.
 //!
@@ -425,8 +425,8 @@ impl Drop for Seeder {
     }
 }
 
-/// Prepares the first snapshot of a child of this `kind`, after splitting in place if the parent's state machine can. The
-/// snapshot then holds only metadata. A state machine that stores the split already must have split in place.
+/// Prepares the first snapshot of a child of this `kind`, after splitting in place if the parent's state machine can.
+/// The snapshot then holds only metadata. A state machine that stores the split already must have split in place.
 pub(super) fn prepare_child(
     (parent, shared): (GroupId, &SharedMachine),
     machine: &mut dyn DynMachine,

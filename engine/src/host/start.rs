@@ -183,8 +183,8 @@ impl Starter {
         self.start_unseated(specs, &BTreeSet::new())
     }
 
-    /// Like [`Self::start`], but the replicas of the `unseated` groups wait for [`GroupShared::seat`]. The store must have
-    /// nothing of those groups, and their snapshots need not exist until then.
+    /// Like [`Self::start`], but the replicas of the `unseated` groups wait for [`GroupShared::seat`]. The store must
+    /// have nothing of those groups, and their snapshots need not exist until then.
     ///
     /// # Errors
     /// The error of the first replica that cannot start.

@@ -10,8 +10,8 @@ use std::io;
 /// Bytes of entries that are read at once.
 const READ_BYTES: usize = 1 << 20;
 
-/// The lineage in the replica's newest snapshot, with the splits in the rest of its log. A split whose outcome is not in
-/// the log counts as accepted. A witness stores neither. Blocks on the disk.
+/// The lineage in the replica's newest snapshot, with the splits in the rest of its log. A split whose outcome is not
+/// in the log counts as accepted. A witness stores neither. Blocks on the disk.
 ///
 /// # Errors
 /// If the snapshot or an entry cannot be read.

@@ -231,7 +231,8 @@ impl WorkerThread {
         let (mut again, mut next, mut nth) = (false, None, 0);
         let has_ended = |worker: &mut Box<dyn Worker>| {
             if nth == 1 {
-                // The first of several is the poller. It notifies the workers that follow, which need no second round for that.
+                // The first of several is the poller. It notifies the workers that follow, which need no second round
+                // for that.
                 self.notifier.take();
             }
             nth += 1;

@@ -1,7 +1,7 @@
 //! A new replica's first write, while it waits for the log writer.
 //!
-//! As an update it takes a kilobyte, most of it for a copy of the members. One call may start a million replicas, so the
-//! log writer builds their updates one batch at a time.
+//! As an update it takes a kilobyte, most of it for a copy of the members. One call may start a million replicas, so
+//! the log writer builds their updates one batch at a time.
 
 use longboat_logdb::{Bootstrap, Record, Update};
 use longboat_raft::{GroupId, HardState, History, Membership, ReplicaId, Run};

@@ -8,7 +8,8 @@
 //!   leaves the stopped map before it is loaded, so its writes follow the rewrite.
 //! - A quarantined group cannot start until the host restarts. It is rewritten only once all its batches are durable,
 //!   and from the store instead of from memory.
-//! - If its tail is corrupt, its quarantine is made permanent, as the next recovery would do. That releases the segment.
+//! - If its tail is corrupt, its quarantine is made permanent, as the next recovery would do. That releases the
+//!   segment.
 
 use crate::log::inbox::WriterInbox;
 use crate::log::writer::SealedBatch;

@@ -2,8 +2,8 @@
 //!
 //! A quota on CPU time or I/O operations stops a machine for the rest of its period, which is typically 10 to 20 ms in
 //! every 100. Thousands of small syncs per second can exhaust such a quota. Fewer and larger ones stay below it, and
-//! cost each request far less than a stall does. Stalls that continue at the longest interval have another cause, such as
-//! a shared disk, so pacing is then suspended.
+//! cost each request far less than a stall does. Stalls that continue at the longest interval have another cause, such
+//! as a shared disk, so pacing is then suspended.
 //!
 //! Invariant: there is no delay unless syncs stall more than once a second, and none while only one group is written.
 

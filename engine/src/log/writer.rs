@@ -198,8 +198,8 @@ impl<L: LogDb> LogWriter<L> {
         self.pace.take_next().filter(|_| self.host.config.sync_pacing)
     }
 
-    /// The step worker that is to send the acknowledgements of the first `durable` batches, because it is likely to have
-    /// frames of its own. A lone write would only wait for one more wake-up.
+    /// The step worker that is to send the acknowledgements of the first `durable` batches, because it is likely to
+    /// have frames of its own. A lone write would only wait for one more wake-up.
     fn ack_sender(&self, durable: usize) -> Option<usize> {
         let is_busy = |batch: &Waiting, worker| {
             let has_several = self.waiting.len() > 1 || batch.groups.is_some_and(|[first, last]| first != last);

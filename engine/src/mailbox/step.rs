@@ -138,7 +138,8 @@ impl WorkerInbox {
         self.rounds.store((self.rounds.load(Ordering::Relaxed) | 1) + u64::from(!in_round), Ordering::Relaxed);
     }
 
-    /// If the worker has work, a number that changes with each of its rounds. `has_calls` says whether calls wait for it.
+    /// If the worker has work, a number that changes with each of its rounds. `has_calls` says whether calls wait for
+    /// it.
     pub(crate) fn progress(&self, has_calls: bool) -> Option<u64> {
         let rounds = self.rounds.load(Ordering::Relaxed);
         let has_input = has_calls || self.frame_bytes() > 0 || self.has_commands.load(Ordering::Relaxed);

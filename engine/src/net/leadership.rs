@@ -1,8 +1,8 @@
 //! Tells the peers this host's health, and plans how many leaders to give to each of them.
 //!
-//! Balancing is diffusion: of its surplus over a peer, a host gives that peer one share per balancing host. If all hosts
-//! share groups, one plan evens them out. Plans are made at random times and from fresh counts, so that hosts rarely
-//! fill the same gap twice.
+//! Balancing is diffusion: of its surplus over a peer, a host gives that peer one share per balancing host. If all
+//! hosts share groups, one plan evens them out. Plans are made at random times and from fresh counts, so that hosts
+//! rarely fill the same gap twice.
 //!
 //! Invariants: a fit host that does not balance sends nothing. A leader moves only to a host with at least two
 //! fewer, so moves end and a balanced cluster quiesces.

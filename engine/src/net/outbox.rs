@@ -1,7 +1,7 @@
 //! Batches a round's messages into one frame per remote host and lane.
 //!
-//! Commit indexes are delayed, so that appends replace them or share their frame (see `commit_queue`). One that a follower's
-//! own request waits for is sent at once, and so is that of a membership change, a control entry or a check.
+//! Commit indexes are delayed, so that appends replace them or share their frame (see `commit_queue`). One that a
+//! follower's own request waits for is sent at once, and so is that of a membership change, a control entry or a check.
 //!
 //! Such commit indexes, acknowledgements and the messages of reads are *lane-free*: they need no order. They take the
 //! control lane, unless they would be alone there and can share the system call of a small bulk frame on a clear link.
@@ -167,7 +167,8 @@ impl HostOut {
         self.builder(lane).push(commit.group, commit.history, &commit.message());
     }
 
-    /// Accounts for a message with `commit`. Returns whether it has been queued instead, which needs it to be `is_bare`.
+    /// Accounts for a message with `commit`. Returns whether it has been queued instead, which needs it to be
+    /// `is_bare`.
     #[inline(always)]
     fn delays(&mut self, commit: Commit, is_bare: bool) -> bool {
         let awaited = self.awaited.get(&commit.group).copied();

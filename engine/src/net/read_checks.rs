@@ -1,7 +1,7 @@
 //! Confirms all of a round's reads in one exchange with each peer host, instead of heartbeats in each group.
 //!
-//! The peer replies with the hash sum over its followers that are delegated to this host. If that equals this host's sum
-//! over the same members, then each of them was still in its leader's term after the reads arrived, which is what a
+//! The peer replies with the hash sum over its followers that are delegated to this host. If that equals this host's
+//! sum over the same members, then each of them was still in its leader's term after the reads arrived, which is what a
 //! heartbeat response would prove. No clock is involved. If the sums differ, the reads fall back to heartbeats.
 //!
 //! Invariant: an exchange is sent after the reads that carry its number have arrived.

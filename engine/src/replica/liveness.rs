@@ -1,8 +1,8 @@
 //! What a replica leaves to its host's failure detector, and how a leader learns that a stopped member has returned.
 //!
-//! A resting or quiesced leader sends no heartbeats, and a joining or non-campaigning replica cannot announce itself. Host
-//! heartbeats therefore count replica starts. A stop notice is stored with that count ([`Starts`]), and is valid until
-//! the member's host starts another replica.
+//! A resting or quiesced leader sends no heartbeats, and a joining or non-campaigning replica cannot announce itself.
+//! Host heartbeats therefore count replica starts. A stop notice is stored with that count ([`Starts`]), and is valid
+//! until the member's host starts another replica.
 //!
 //! Invariant: such a leader omits a member from its sums only while the stop notice is valid. Otherwise the member
 //! is *lagging*, like one on a suspected host: the sums differ until the hosts compare their groups, and the member
@@ -55,8 +55,8 @@ impl Replica {
             || peers.has_stalled_worker(host, self.config.group, timeout_nanos)
     }
 
-    /// Whether `host` has a stalled disk, and a leader could be elected without its member and this replica. That member
-    /// answers heartbeats, and would otherwise keep a leader in office that can commit nothing.
+    /// Whether `host` has a stalled disk, and a leader could be elected without its member and this replica. That
+    /// member answers heartbeats, and would otherwise keep a leader in office that can commit nothing.
     pub(crate) fn ignores_stalled_disk(&self, peers: &PeerTable, host: HostId) -> bool {
         let is_stalled = |member| self.host_of(member).is_some_and(|host| peers.has_stalled_disk(host));
         peers.has_stalled_disk(host)

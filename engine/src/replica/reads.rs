@@ -58,7 +58,8 @@ impl Replica {
         number
     }
 
-    /// Has new reads confirmed. Delegated groups bypass the core: a follower asks its leader, and a leader its members' hosts.
+    /// Has new reads confirmed. Delegated groups bypass the core: a follower asks its leader, and a leader its members'
+    /// hosts.
     pub(crate) fn start_reads(&mut self, cx: &mut StepContext, now: Time, chunk: ReadChunk) {
         cx.spares.pending.fill(&mut self.waiting);
         chunk.reads.measurement().inspect(|measured| measured.start(now));
@@ -118,8 +119,8 @@ impl Replica {
         }
     }
 
-    /// The index for the reads that have been taken from the queue, if this replica has a lease. A leader also brings its
-    /// group's setting up to date here, so a group without reads never has leases.
+    /// The index for the reads that have been taken from the queue, if this replica has a lease. A leader also brings
+    /// its group's setting up to date here, so a group without reads never has leases.
     fn lease_read_index(&mut self, cx: &StepContext, now: Time) -> Option<Index> {
         if !self.core.uses_leases() {
             return None;
@@ -148,8 +149,8 @@ impl Replica {
         !self.waiting.asked.is_empty()
     }
 
-    /// Handles a host's reply to the exchanges through `answered`. `agrees` is whether its sum equals this host's. Returns
-    /// whether that decided any reads.
+    /// Handles a host's reply to the exchanges through `answered`. `agrees` is whether its sum equals this host's.
+    /// Returns whether that decided any reads.
     pub(crate) fn on_read_reply(&mut self, now: Time, from: HostId, answered: u64, agrees: bool) -> bool {
         if self.waiting.asked.is_empty() {
             return false;
@@ -204,7 +205,8 @@ impl Replica {
         self.reads.retry_at = NEVER;
     }
 
-    /// Whether an entry of the current term has been handed to apply. A leader serves reads only once it has committed one.
+    /// Whether an entry of the current term has been handed to apply. A leader serves reads only once it has committed
+    /// one.
     fn term_has_begun(&self) -> bool {
         self.core.term_at(self.core.handed()) == Some(self.core.term())
     }

@@ -128,8 +128,8 @@ impl Replica {
         }
     }
 
-    /// Passes the core's output to the requests that wait for it, and queues apply work in order. Returns whether the core
-    /// got new input and needs another pass.
+    /// Passes the core's output to the requests that wait for it, and queues apply work in order. Returns whether the
+    /// core got new input and needs another pass.
     fn digest(&mut self, cx: &mut StepContext, now: Time, out: &mut Output) -> bool {
         let awaited_term = self.awaits_term();
         let retries_reads = !self.waiting.unasked.is_empty() && self.begins_term(&out.committed);

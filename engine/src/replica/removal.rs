@@ -1,8 +1,8 @@
 //! The proposals of a replica that leaves its group.
 //!
-//! A removed replica is sent no entry after its removal, so it could not learn the outcome of a proposal there. It takes
-//! no proposal once it knows that it is leaving, and the leader refuses those that it has forwarded too late. After its
-//! removal notice it keeps running until the earlier ones have their results.
+//! A removed replica is sent no entry after its removal, so it could not learn the outcome of a proposal there. It
+//! takes no proposal once it knows that it is leaving, and the leader refuses those that it has forwarded too late.
+//! After its removal notice it keeps running until the earlier ones have their results.
 
 use crate::replica::Replica;
 use crate::util::NEVER;
@@ -40,7 +40,8 @@ impl Replica {
         self.cold.removed.map_or(NEVER, |notice| notice.stop_at)
     }
 
-    /// Whether a removed replica should keep running for its proposals. If so, it gets ready handling when they are applied.
+    /// Whether a removed replica should keep running for its proposals. If so, it gets ready handling when they are
+    /// applied.
     pub(crate) fn awaits_last_results(&mut self, now: Time) -> bool {
         self.shared.notify_when_applied(self.core.handed());
         self.take_applied();

@@ -80,8 +80,8 @@ impl Replica {
         }
     }
 
-    /// A heartbeat commits what its addressee has acknowledged. A fenced member's host may run another replica under that
-    /// ID, which lacks those entries and would take that for an invariant violation.
+    /// A heartbeat commits what its addressee has acknowledged. A fenced member's host may run another replica under
+    /// that ID, which lacks those entries and would take that for an invariant violation.
     #[inline]
     pub(crate) fn withhold_commit_from_fenced(&mut self, stores: &PeerStores, message: &mut Message) {
         if let Body::Heartbeat { commit, .. } = &mut message.body

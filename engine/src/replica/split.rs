@@ -1,13 +1,13 @@
 //! A parent replica's side of a split, from its `Begin` entry to its `End` entry. `host::split` creates the child.
 //!
-//! A split is *settled* on a replica that knows that it was refused, or that the child has committed an entry, and so is
-//! stored by a quorum. Such a replica proposes `End`.
+//! A split is *settled* on a replica that knows that it was refused, or that the child has committed an entry, and so
+//! is stored by a quorum. Such a replica proposes `End`.
 //!
 //! Invariants:
-//! - No snapshot covers a split that is not settled. Otherwise other replicas could skip it, and leave one host with the
-//!   child's only copy. A restart therefore replays `Begin`, and the hold needs no record of its own.
-//! - Until `End`, the leader appends no membership change and no other split. Every `Begin` in the log names the members
-//!   that are in effect at its index.
+//! - No snapshot covers a split that is not settled. Otherwise other replicas could skip it, and leave one host with
+//!   the child's only copy. A restart therefore replays `Begin`, and the hold needs no record of its own.
+//! - Until `End`, the leader appends no membership change and no other split. Every `Begin` in the log names the
+//!   members that are in effect at its index.
 
 use crate::group::GroupShared;
 use crate::group::admin::Reply;
@@ -77,8 +77,8 @@ impl OpenSplit {
         self.poll_nanos = (self.poll_nanos / 4 * 5).min(heartbeat_nanos.max(FIRST_POLL_NANOS));
     }
 
-    /// Whether the split is accepted, but the published lineage may still lack the child. The apply worker adds it after
-    /// the job that reports the outcome, and both the requester and the check of the next split must see it.
+    /// Whether the split is accepted, but the published lineage may still lack the child. The apply worker adds it
+    /// after the job that reports the outcome, and both the requester and the check of the next split must see it.
     fn is_unpublished(&self, parent: &GroupShared) -> bool {
         matches!(self.outcome, Some(SplitOutcome::Accepted)) && parent.published.applied() < self.pos.index
     }

@@ -203,8 +203,8 @@ impl Tracker {
         self.forwarded.front().is_some_and(|f| f.term < term)
     }
 
-    /// Ends the chunks forwarded before `term`, once an entry of that term is committed. Only the leader of a chunk's own
-    /// term appends it, so it cannot appear later. Returns those that can be proposed again, and fails the others.
+    /// Ends the chunks forwarded before `term`, once an entry of that term is committed. Only the leader of a chunk's
+    /// own term appends it, so it cannot appear later. Returns those that can be proposed again, and fails the others.
     pub(crate) fn take_outlived(&mut self, term: Term) -> Vec<Chunk> {
         let mut chunks = Vec::new();
         while self.has_forwarded_before(term) {
@@ -233,8 +233,8 @@ impl Tracker {
         chunks
     }
 
-    /// Whether the chunk stays pending despite a refusal: it can go to the next leader, or it is a repeat. A refusal names
-    /// no term, so that of a repeat may concern the earlier attempt.
+    /// Whether the chunk stays pending despite a refusal: it can go to the next leader, or it is a repeat. A refusal
+    /// names no term, so that of a repeat may concern the earlier attempt.
     pub(crate) fn ignores_refusal(&self, first_sequence: u64, awaits_leader: bool) -> bool {
         let chunk = self.find_forwarded(first_sequence).map(|at| &self.forwarded[at]);
         chunk.is_ok_and(|f| f.is_repeat || (awaits_leader && f.kept.is_some()))
@@ -463,8 +463,8 @@ impl Tracker {
         }
     }
 
-    /// Extends the deadlines of the reads whose lookups are running, and returns whether there are any. Those that wait can
-    /// be answered elsewhere.
+    /// Extends the deadlines of the reads whose lookups are running, and returns whether there are any. Those that wait
+    /// can be answered elsewhere.
     pub(crate) fn extend_running_read(&mut self, now: Time) -> bool {
         let mut is_running = false;
         for handed in self.handed.iter_mut() {

@@ -19,7 +19,8 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// The epoch of a replaced replica's marker. No group reaches it, so a replica that outlives a failed import ignores it.
+/// The epoch of a replaced replica's marker. No group reaches it, so a replica that outlives a failed import ignores
+/// it.
 const REPLACED: GroupEpoch = GroupEpoch(u64::MAX);
 
 /// Deletes snapshot files that no record refers to, left by a crash or superseded. Returns the replicas whose

@@ -1,7 +1,7 @@
 //! Whether a host still serves. Failure and closing are both permanent.
 //!
-//! A host that must record why it fails is *halted* meanwhile. It serves nothing, but withholds the reason: an application
-//! that saw it might exit at once, and the next start would serve again.
+//! A host that must record why it fails is *halted* meanwhile. It serves nothing, but withholds the reason: an
+//! application that saw it might exit at once, and the next start would serve again.
 
 use longboat_rsm::StopSignal;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -5,9 +5,9 @@
 //! other groups wait until some call returns. Restarting or removing a stopped replica whose state machine is stalled
 //! fails instead of waiting.
 //!
-//! A lookup cannot be preempted either, and a scan may take seconds. So a *long lookup* loses its worker in the same way,
-//! but after milliseconds and without a report, unless it goes on to stall. A side lookup delays nothing, so it is reported
-//! only much later.
+//! A lookup cannot be preempted either, and a scan may take seconds. So a *long lookup* loses its worker in the same
+//! way, but after milliseconds and without a report, unless it goes on to stall. A side lookup delays nothing, so it is
+//! reported only much later.
 //!
 //! This module only decides; the driver of the workers manages the threads.
 
@@ -82,7 +82,8 @@ impl Stalls {
 
     /// Whether any call has stalled, or has a thread to itself.
     pub(crate) fn has_any(&self) -> bool {
-        // In the order of a long lookup's transitions. Workers ask in each round, and must not wait for the logging of a report.
+        // In the order of a long lookup's transitions. Workers ask in each round, and must not wait for the logging of
+        // a report.
         let has_long_lookups = self.long_lookups.try_lock().is_none_or(|lookups| !lookups.is_empty());
         has_long_lookups || !self.stalled.lock().is_empty()
     }
@@ -223,7 +224,8 @@ impl StallWatch {
         self.host.stalls.has_lookups.swap(false, Ordering::SeqCst) || self.seen.iter().flatten().any(may_be_long)
     }
 
-    /// Returns the apply workers to replace: those in one call for `apply_stall` or in a long lookup, while spares last.
+    /// Returns the apply workers to replace: those in one call for `apply_stall` or in a long lookup, while spares
+    /// last.
     pub fn look(&mut self, now: Time) -> Vec<(usize, Stalled)> {
         let host = Arc::clone(&self.host);
         host.stalls.review_lookups(&host, now);

@@ -1,6 +1,7 @@
 //! Asks the step workers for status reports, and adds those of the replicas that are not running.
 //!
-//! Invariant: a caller has one request per worker outstanding, so a worker builds one page of summaries per round for it.
+//! Invariant: a caller has one request per worker outstanding, so a worker builds one page of summaries per round for
+//! it.
 
 use crate::group::GroupShared;
 use crate::group::admin::Reply;
@@ -71,8 +72,8 @@ impl HostShared {
             .unwrap_or(RequestError::GroupNotFound(group))
     }
 
-    /// Summarizes every replica but the catalog's, by group. A worker has `timeout` for each page, or is not asked if that is
-    /// `None`. The replicas that it does not report are summarized from their published state.
+    /// Summarizes every replica but the catalog's, by group. A worker has `timeout` for each page, or is not asked if
+    /// that is `None`. The replicas that it does not report are summarized from their published state.
     pub fn group_summaries(&self, timeout: Option<Duration>) -> Vec<GroupSummary> {
         let mut rows = Vec::with_capacity(self.registry.running_count());
         let stalled = timeout.map_or_else(Vec::new, |timeout| self.ask_workers(timeout, &mut rows));
@@ -123,7 +124,8 @@ impl HostShared {
         self.registry.each_failure(|failure| others.push(failure.status.summary));
         others.extend(self.registry.filter_stored(|state| Some(ReplicaStatus::stored(state).summary)));
         if !others.is_empty() {
-            // Stable, so the first row of a group wins: a failed replica is also stored, and any may have stopped since.
+            // Stable, so the first row of a group wins: a failed replica is also stored, and any may have stopped
+            // since.
             rows.append(&mut others);
             rows.sort_by_key(|row| row.group);
         }

@@ -10,7 +10,8 @@ use parking_lot::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64};
 
-/// More than the threads that usually run lookups at a time. A busy thread hides the hung read of a thread that shares its counter.
+/// More than the threads that usually run lookups at a time. A busy thread hides the hung read of a thread that shares
+/// its counter.
 const COUNTERS: usize = 128;
 /// A counter has the finished reads in units of this, and the reads in progress in its lower bits.
 const FINISHED: u64 = 1 << 16;

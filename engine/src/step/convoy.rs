@@ -1,8 +1,9 @@
-//! Batches a busy worker's client requests: after it has proposed to many groups at once, it takes no more requests until
-//! those proposals are written and committed. Meanwhile each group's queue grows, and one visit then serves all of it.
+//! Batches a busy worker's client requests: after it has proposed to many groups at once, it takes no more requests
+//! until those proposals are written and committed. Meanwhile each group's queue grows, and one visit then serves all
+//! of it.
 //!
-//! The wait is bounded by a multiple of the time that the proposals took to process. So it persists only while that work
-//! takes a large share of the worker's time, and a slow link or group cannot prolong it.
+//! The wait is bounded by a multiple of the time that the proposals took to process. So it persists only while that
+//! work takes a large share of the worker's time, and a slow link or group cannot prolong it.
 
 use crate::util::SlotRef;
 use longboat_raft::{Index, Time};

@@ -1,13 +1,13 @@
 //! Bounds the elections that a step worker has in flight, so that they cannot overload the hosts and cause more.
 //!
-//! A replica whose election timeout has passed queues for a permit. It keeps the permit until it follows a leader, or leads
-//! and has heard from every member, or for a quarter of its election timeout. So elections go as fast as the slowest peer
-//! answers, and groups without a quorum retry at a fixed rate however many there are. Replicas with a waiting request get
-//! most permits, but not all: their campaigns may fail forever.
+//! A replica whose election timeout has passed queues for a permit. It keeps the permit until it follows a leader, or
+//! leads and has heard from every member, or for a quarter of its election timeout. So elections go as fast as the
+//! slowest peer answers, and groups without a quorum retry at a fixed rate however many there are. Replicas with a
+//! waiting request get most permits, but not all: their campaigns may fail forever.
 //!
 //! A replica is *deferred* if its quorum is on suspected hosts, or several campaigns have found no leader. It still
-//! campaigns, but after all others, and leaves a quarter of the permits free for them. Deferred replicas are examined again
-//! whenever a suspicion changes.
+//! campaigns, but after all others, and leaves a quarter of the permits free for them. Deferred replicas are examined
+//! again whenever a suspicion changes.
 //!
 //! Invariant: a replica that wants to campaign is queued. Entries may be stale, and are checked when their turn comes.
 

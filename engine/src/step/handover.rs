@@ -1,7 +1,7 @@
 //! Moves a step worker's leaders to other hosts at a bounded rate: because this host is not fit, or to balance leaders.
 //!
-//! A *pass* visits every replica once. On a host that sheds its leaders it offers each to its successors in turn, and is
-//! repeated while leaders remain. For balancing it offers leaders until the plan is met.
+//! A *pass* visits every replica once. On a host that sheds its leaders it offers each to its successors in turn, and
+//! is repeated while leaders remain. For balancing it offers leaders until the plan is met.
 //!
 //! Invariants: a pass wakes only the groups that it tries to move. Without a reason there is no pass and no deadline.
 

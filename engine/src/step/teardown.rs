@@ -6,7 +6,8 @@
 //!   deleted.
 //! - Files are deleted only after the tombstone is durable, so no record that survives a crash refers to a missing
 //!   file.
-//! - The storage of a child that never started is deleted before its parent's tombstone, since only the parent names it.
+//! - The storage of a child that never started is deleted before its parent's tombstone, since only the parent names
+//!   it.
 
 use crate::events::{HostEvent, ReplicaEvent};
 use crate::group::admin::Reply;

@@ -1,8 +1,8 @@
 //! Fires the deadlines of a step worker's replicas.
 //!
 //! Timers must not amplify an overload. A round fires a bounded number of them. Timeouts ignore the time for which
-//! messages have waited on this host. And timers that no election depends on, those of delegated groups, fire at a bounded
-//! rate: when responses are late in 100,000 groups, probing them all would only make them later.
+//! messages have waited on this host. And timers that no election depends on, those of delegated groups, fire at a
+//! bounded rate: when responses are late in 100,000 groups, probing them all would only make them later.
 //!
 //! Invariant: a replica with a deadline is in the wheel, or in a queue from which it will be rescheduled.
 

@@ -4,11 +4,11 @@
 //! heaps would retain that while the groups stay quiesced, possibly for days. So the workers first shrink their
 //! buffers, and the allocator is trimmed a little later.
 //!
-//! Under a memory limit, the allocator is also trimmed whenever the process has grown near it. Each thread's heap keeps the
-//! most that it has ever held, so together they can take several times what is in use.
+//! Under a memory limit, the allocator is also trimmed whenever the process has grown near it. Each thread's heap keeps
+//! the most that it has ever held, so together they can take several times what is in use.
 //!
-//! Invariant: apart from that limit, a trim runs once each time that many replicas have quiesced and most of the host's are,
-//! or many have been removed. The slow part runs on the pool.
+//! Invariant: apart from that limit, a trim runs once each time that many replicas have quiesced and most of the host's
+//! are, or many have been removed. The slow part runs on the pool.
 
 use longboat_io::{Job, JobState, Spawner, heap};
 use longboat_raft::Time;

@@ -1,7 +1,8 @@
 //! A timing wheel with at most one effective deadline per active group.
 //!
 //! Deadlines are postponed far more often than they fire (by every heartbeat), so an entry stays in place and is
-//! moved or dropped when due, without touching the replica. A wheel is private to its worker; other threads use ready flags.
+//! moved or dropped when due, without touching the replica. A wheel is private to its worker; other threads use ready
+//! flags.
 //!
 //! Invariant: `expire` yields a slot once, within a tick of the time that it was last scheduled for.
 

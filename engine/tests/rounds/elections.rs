@@ -99,7 +99,8 @@ fn propose(replica: &GroupShared) {
     replica.enqueue::<List>([7].into_iter(), Default::default(), Time(u64::MAX - 1)).unwrap();
 }
 
-/// Starts groups on hosts 1 and 2 that only host 1 can lead, and returns the milliseconds until all have a leader, up to 5,000.
+/// Starts groups on hosts 1 and 2 that only host 1 can lead, and returns the milliseconds until all have a leader, up
+/// to 5,000.
 fn elect(cluster: &mut ThreeHosts, groups: Range<u64>, voters: &[u64], has_requests: bool) -> u64 {
     let replicas = start(cluster, 1, groups.clone(), voters, one_second);
     replicas.iter().filter(|_| has_requests).for_each(|replica| propose(replica));

@@ -143,8 +143,8 @@ impl Hosts {
         text + &format!("compaction_overhead = {compaction_overhead}\n[leadership]\nbalance = {balance_leaders}\n")
     }
 
-    /// Keeps the controller from changing any members. The run chooses the members of each group, and the IDs of all new
-    /// replicas.
+    /// Keeps the controller from changing any members. The run chooses the members of each group, and the IDs of all
+    /// new replicas.
     pub(crate) fn stop_repairs(&self) -> Result<(), Box<dyn Error>> {
         retry("the policy", || longboat(&self.dir, "cluster set --repair-after off --data-dir host-1")).map(drop)
     }

@@ -1,7 +1,7 @@
 //! Streams reads at a follower while it installs a snapshot, again and again.
 //!
-//! A read can be stale only if it needs no entry after the snapshot, so no other client writes meanwhile. And it must reach
-//! the replica within microseconds of the snapshot, so reads do not wait for each other.
+//! A read can be stale only if it needs no entry after the snapshot, so no other client writes meanwhile. And it must
+//! reach the replica within microseconds of the snapshot, so reads do not wait for each other.
 
 use crate::hosts::{self, FIRST_MEMBERS, HOSTS, Hosts, Settings};
 use crate::network::Endpoint;
@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 /// The polling interval of a follower's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Starts a cluster in `dir`, and has its followers install snapshots for `lasts`. Returns the number of installs that a read
-/// overlapped.
+/// Starts a cluster in `dir`, and has its followers install snapshots for `lasts`. Returns the number of installs that
+/// a read overlapped.
 pub(crate) fn run(dir: &Path, lasts: Duration, seed: u64, tls: bool) -> Result<u64> {
     println!("seed {seed}, snapshot installs for {lasts:.0?}, {HOSTS} hosts in {}", dir.display());
     std::fs::create_dir_all(dir)?;

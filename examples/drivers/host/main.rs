@@ -54,7 +54,8 @@ struct Options {
     groups: u64,
     /// The hosts that bootstrap those groups. A host that lost its data directory must not list itself.
     ///
-    /// This turns `cluster.strict` off, whatever the file says, so empty hosts found a cluster without `cluster init --new`.
+    /// This turns `cluster.strict` off, whatever the file says, so empty hosts found a cluster without
+    /// `cluster init --new`.
     #[arg(long, value_name = "HOST,...", value_delimiter = ',')]
     members: Vec<u64>,
     /// Use an on-disk state machine. It must be the same on every host, and at every start.

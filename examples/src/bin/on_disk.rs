@@ -1,4 +1,5 @@
-//! A counter that keeps its own state in a file. After a restart, Longboat applies only the commands that the file lacks.
+//! A counter that keeps its own state in a file. After a restart, Longboat applies only the commands that the file
+//! lacks.
 
 #![forbid(unsafe_code)]
 

@@ -41,7 +41,8 @@ fn killed_at_any_moment_it_loses_nothing_and_applies_nothing_twice() {
     for _ in 0..KILLS {
         let mut child = Process::spawn(disk_kv(data.path()).args(["load", &next.to_string()]).stdout(Stdio::piped()));
         let mut lines = child.take_lines();
-        // Killed after some acknowledgements, and then a moment that is not theirs; the rest of what it said counts as well.
+        // Killed after some acknowledgements, and then a moment that is not theirs; the rest of what it said counts as
+        // well.
         let count = 1 + rng.below(3_000);
         for _ in 0..count {
             acknowledged.push(lines.next().expect("it goes on until it is killed").parse::<u64>().unwrap());
@@ -67,8 +68,8 @@ fn values_survive_a_restart() {
     assert_eq!(String::from_utf8_lossy(&output.stdout), "seven\n");
 }
 
-/// What a snapshot holds of a state with one key: the applied index, then the key, with the byte that users' keys begin with, and the
-/// value, each after its length.
+/// What a snapshot holds of a state with one key: the applied index, then the key, with the byte that users' keys begin
+/// with, and the value, each after its length.
 fn state(applied: u64, value: &[u8]) -> Vec<u8> {
     let mut bytes = applied.to_le_bytes().to_vec();
     for part in [&b"\x01key"[..], value] {

@@ -1,4 +1,5 @@
-//! Backup manifests: each is rejected with a printable message, or means the same after it is encoded and decoded again.
+//! Backup manifests: each is rejected with a printable message, or means the same after it is encoded and decoded
+//! again.
 //!
 //! An input that starts with `{` is a body, and gets each first line with the right checksum.
 #![no_main]

@@ -1,4 +1,5 @@
-//! The `unchecked` file: each is rejected with a printable message, or read. A list that replaces it reads back the same.
+//! The `unchecked` file: each is rejected with a printable message, or read. A list that replaces it reads back the
+//! same.
 //!
 //! An input that starts with `[` is a body, and gets a first line with the right checksum.
 #![no_main]

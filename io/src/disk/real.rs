@@ -134,8 +134,8 @@ struct RealLock {
 impl DiskLock for RealLock {}
 
 impl Drop for RealLock {
-    /// Closing the file is not enough. The lock lasts until the last copy of its descriptor is closed (flock(2)), and a child
-    /// process that any thread starts has a copy from its `fork` to its `exec`.
+    /// Closing the file is not enough. The lock lasts until the last copy of its descriptor is closed (flock(2)), and a
+    /// child process that any thread starts has a copy from its `fork` to its `exec`.
     fn drop(&mut self) {
         if let Err(error) = rustix::fs::flock(&self.file, FlockOperation::Unlock) {
             tracing::warn!(%error, "failed to unlock a directory; it stays locked until all copies of the lock file descriptor are closed");

@@ -1,4 +1,5 @@
-//! A [`Disk`] that serves a host's own directories from a [`FileSystem`], and all other paths from the operating system.
+//! A [`Disk`] that serves a host's own directories from a [`FileSystem`], and all other paths from the operating
+//! system.
 //!
 //! Exports and the files of state machines are exchanged with other programs, so they must be real files.
 

@@ -129,8 +129,8 @@ pub fn will_read(file: &File) {
 /// Starts background writeback of a range's dirty pages.
 pub fn start_writeback(file: &File, offset: u64, len: u64) {
     let (Ok(offset), Ok(len)) = (i64::try_from(offset), i64::try_from(len)) else { return };
-    // SAFETY: the call takes numbers and a descriptor, which is open as long as `file` is borrowed; it touches no memory of ours.
-    // What it returns is of no interest: a sync comes later and tells what went wrong.
+    // SAFETY: the call takes numbers and a descriptor, which is open as long as `file` is borrowed; it touches no
+    // memory of ours. What it returns is of no interest: a sync comes later and tells what went wrong.
     let _ = unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, libc::SYNC_FILE_RANGE_WRITE) };
 }
 
@@ -165,8 +165,9 @@ pub fn prefer_huge_pages<T>(memory: &[T]) {
         let page_bytes = rustix::param::page_size();
         let start = memory.as_ptr() as usize / page_bytes * page_bytes;
         let end = (memory.as_ptr() as usize + size_of_val(memory)).next_multiple_of(page_bytes);
-        // SAFETY: each page of the range has some of `memory` in it, so all are mapped. The call changes no byte of them, nor
-        // who may use them, but only how large the pages are with which the kernel provides what is touched later.
+        // SAFETY: each page of the range has some of `memory` in it, so all are mapped. The call changes no byte of
+        // them, nor who may use them, but only how large the pages are with which the kernel provides what is touched
+        // later.
         unsafe { libc::madvise(start as *mut libc::c_void, end - start, libc::MADV_HUGEPAGE) };
     }
 }

@@ -118,8 +118,8 @@ impl Source {
         Some(part.runs)
     }
 
-    /// Returns a reference to the span of the group whose summary was taken last. Its size may be too large, which is safe:
-    /// see [`Reference::starting_at`].
+    /// Returns a reference to the span of the group whose summary was taken last. Its size may be too large, which is
+    /// safe: see [`Reference::starting_at`].
     pub(super) fn refer(&mut self, span: &Span) -> Reference {
         let bytes = self.groups[..self.taken].last().map_or(0, |(_, bytes)| *bytes).max(1);
         self.referred += bytes;

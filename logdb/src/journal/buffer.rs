@@ -52,8 +52,8 @@ impl WriteBuffer {
         self.bytes = Vec::with_capacity(len.next_multiple_of(HUGE_PAGE_BYTES) + HUGE_PAGE_BYTES);
         prefer_huge_pages(self.bytes.spare_capacity_mut());
         let start = self.bytes.as_ptr();
-        // Most systems begin such an allocation with a huge page, but for the allocator's few bytes in front of it. Where the
-        // first one starts later, what lies before it is in small pages.
+        // Most systems begin such an allocation with a huge page, but for the allocator's few bytes in front of it.
+        // Where the first one starts later, what lies before it is in small pages.
         let near = start.align_offset(BLOCK as usize);
         let in_first = (start as usize % HUGE_PAGE_BYTES) < BLOCK as usize;
         self.skipped = if in_first { near } else { start.align_offset(HUGE_PAGE_BYTES) };

@@ -81,7 +81,8 @@ impl SegmentFile {
         capacity: u64,
     ) -> io::Result<Self> {
         let path = dir.join(Self::name(number));
-        // Each call is retried alone: a descriptor that stayed free during a sync or an unlink would be taken by others.
+        // Each call is retried alone: a descriptor that stayed free during a sync or an unlink would be taken by
+        // others.
         let mut file = descriptors.open(&**disk, || disk.create(&path))?;
         let sync_dir = || descriptors.open(&**disk, || disk.sync_dir(dir));
         let reserved = file.allocate(capacity).and_then(|()| file.sync_data()).and_then(|()| sync_dir());
@@ -131,8 +132,8 @@ impl SegmentFile {
         shared.map_or_else(|| self.disk.open(&self.path), Ok)
     }
 
-    /// Writes about `budget` bytes of zeros where nothing was written yet; the last ones are synced. For files without a
-    /// use only.
+    /// Writes about `budget` bytes of zeros where nothing was written yet; the last ones are synced. For files without
+    /// a use only.
     pub(crate) fn fill(&mut self, budget: u64) -> io::Result<()> {
         let position = *self.filled_to.get_mut();
         let until = position.saturating_add(budget.max(BLOCK)).min(self.capacity) / BLOCK * BLOCK;

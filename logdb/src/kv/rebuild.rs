@@ -1,8 +1,8 @@
 //! Replaces a RocksDB that has a corrupt log block by a copy of its readable rows.
 //!
-//! RocksDB can neither drop such a block nor compact past it, and it rejects all writes once a compaction has tried. The
-//! first operation that meets the corruption rebuilds the store and is then repeated. Meanwhile writes wait and other
-//! reads continue. The copy includes unflushed batches, so callers notice only the missing rows.
+//! RocksDB can neither drop such a block nor compact past it, and it rejects all writes once a compaction has tried.
+//! The first operation that meets the corruption rebuilds the store and is then repeated. Meanwhile writes wait and
+//! other reads continue. The copy includes unflushed batches, so callers notice only the missing rows.
 //!
 //! The copy is made in a subdirectory whose name records its progress, so opening can resume after a crash.
 
@@ -193,7 +193,8 @@ impl Kv for RebuildingKv {
         if let Ok(db) = &*self.db.read() {
             db.compact_log(keys);
         }
-        // A failed compaction shows only in the next write, so write now. If a rebuild does not help, the error stays latched.
+        // A failed compaction shows only in the next write, so write now. If a rebuild does not help, the error stays
+        // latched.
         let _ = self.write(KvBatch::default());
     }
 

@@ -2,8 +2,8 @@
 //!
 //! Every error is final, except a full disk. RocksDB then discards the unfinished file and keeps its memtables. After a
 //! failed flush it refuses writes, and after a failed compaction it goes on without compactions. Its `SstFileManager`
-//! looks at the free space every five seconds, and resumes once a write buffer or the compaction fits. No call waits for
-//! that, since the caller may be the one who can make room.
+//! looks at the free space every five seconds, and resumes once a write buffer or the compaction fits. No call waits
+//! for that, since the caller may be the one who can make room.
 
 use super::bindings::{self, DB};
 use super::{Kv, KvBatch, KvError, KvErrorKind, KvResult, LogKey, Row, TABLES, Table, group_key};
@@ -24,7 +24,8 @@ use std::time::Duration;
 const WRITE_BUFFER_FIFTHS: [usize; 2] = [1, 4];
 /// The newest table format that every supported RocksDB reads. Version 7 needs RocksDB 10.4.
 const TABLE_FORMAT: i32 = 6;
-/// Bloom filter size of the log table. The filter lets a salvage look up a row without reading unrelated corrupt blocks.
+/// Bloom filter size of the log table. The filter lets a salvage look up a row without reading unrelated corrupt
+/// blocks.
 const FILTER_BITS_PER_KEY: f64 = 24.0;
 /// What a write batch usually needs per change besides its key and value, in bytes.
 const CHANGE_BYTES: usize = 8;
@@ -127,8 +128,9 @@ impl RocksKv {
 
     fn options(dir: &Path) -> Result<Options, OpenError> {
         // Disable automatic resume, which leaves only that after a full disk: the host stops on any other error, and a
-        // resumed store could have lost rows. Also disable the flush on close, since flushing is up to checkpoints. With
-        // fallocate, each flush and compaction would reserve tens of megabytes, which may be all that the disk has left.
+        // resumed store could have lost rows. Also disable the flush on close, since flushing is up to checkpoints.
+        // With fallocate, each flush and compaction would reserve tens of megabytes, which may be all that the disk has
+        // left.
         let settings = "max_bgerror_resume_count=0\navoid_flush_during_shutdown=true\nallow_fallocate=false";
         let mut options = bindings::options_with(settings, dir).map_err(|e| OpenError::KeyValue(e.to_string()))?;
         options.create_if_missing(true);

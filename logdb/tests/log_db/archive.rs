@@ -137,8 +137,8 @@ fn nearly_empty_segments_become_rows() {
     assert_eq!(log.stats().archived_segments, 0);
 }
 
-/// A host with some archived segments of 4 MiB, in each of which one group keeps about 600 KiB and the other will not keep
-/// anything. Every group has this many entries.
+/// A host with some archived segments of 4 MiB, in each of which one group keeps about 600 KiB and the other will not
+/// keep anything. Every group has this many entries.
 fn remnants_of_several_rows(entries: u64) -> (SimHost, Box<dyn LogDb>) {
     let mut host = SimHost::new(1).keeping();
     (host.config.segment_bytes, host.config.journal_bytes_max) = (4 << 20, 16 << 20);
@@ -158,8 +158,8 @@ fn kept(i: u64) -> Vec<u8> {
     [vec![2; 15_000], i.to_le_bytes().to_vec()].concat()
 }
 
-/// What one group keeps of a segment takes several rows: all of it is moved and the file is free, also when jobs are dropped
-/// after so many small steps before, and the ones after have to find where to go on.
+/// What one group keeps of a segment takes several rows: all of it is moved and the file is free, also when jobs are
+/// dropped after so many small steps before, and the ones after have to find where to go on.
 fn several_rows_are_moved(dropped_after: Option<u32>) {
     const ENTRIES: u64 = 300;
     let (mut host, mut log) = remnants_of_several_rows(ENTRIES);
@@ -196,7 +196,8 @@ fn interrupted_move_resumes() {
     }
 }
 
-/// An archive of more segments than files may be open, of which old and new entries are read, before and after a restart.
+/// An archive of more segments than files may be open, of which old and new entries are read, before and after a
+/// restart.
 #[test]
 fn of_a_long_archive_few_files_stay_open() {
     let (mut host, mut log) = SimHost::new(1).keeping().start();

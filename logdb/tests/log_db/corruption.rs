@@ -71,7 +71,8 @@ fn killed(host: SimHost, log: Log) -> (SimHost, PathBuf) {
     (host, path)
 }
 
-/// Three groups in one record, and then in two with frames of several blocks each. Perhaps a seal says that the last one is durable.
+/// Three groups in one record, and then in two with frames of several blocks each. Perhaps a seal says that the last
+/// one is durable.
 fn large_frames(sealed: bool) -> (SimHost, PathBuf) {
     let (mut host, mut log) = SimHost::new(5).start();
     write(&mut host, &mut *log, (1..=3).map(|g| bootstrap(g, 10 + g)).collect());
@@ -89,8 +90,8 @@ fn block(at: usize) -> Range<usize> {
     at * BLOCK..(at + 1) * BLOCK
 }
 
-/// Which groups have a frame in a block of a segment. Nothing where the host is to be refused: the block has the front of the segment
-/// or of a record, or may have had that of a next one.
+/// Which groups have a frame in a block of a segment. Nothing where the host is to be refused: the block has the front
+/// of the segment or of a record, or may have had that of a next one.
 fn with_a_frame_in(records: &[RecordAt], block: &Range<usize>) -> Option<BTreeSet<GroupId>> {
     let end = records.last().expect("there are some").all.end.next_multiple_of(BLOCK);
     let mut fronts = records.iter().map(|r| r.all.start).chain([0, end]);
@@ -157,8 +158,8 @@ fn corrupted(seed: u64) -> (SimHost, ModelGroups) {
     (host, groups)
 }
 
-/// Opens damaged stores, and goes on with them until the segments with the damage are used again. Returns how many groups were
-/// quarantined.
+/// Opens damaged stores, and goes on with them until the segments with the damage are used again. Returns how many
+/// groups were quarantined.
 fn corrupt_and_continue(seeds: Range<u64>) -> usize {
     let mut quarantined = 0;
     for seed in seeds {
@@ -182,8 +183,8 @@ fn corrupt_and_continue(seeds: Range<u64>) -> usize {
     quarantined
 }
 
-/// Opens a damaged store with the machine stopped after every change that this and a few steps make. Whether the damage was
-/// anywhere that matters.
+/// Opens a damaged store with the machine stopped after every change that this and a few steps make. Whether the damage
+/// was anywhere that matters.
 fn corrupt_and_stop_everywhere(seed: u64) -> bool {
     let (host, groups) = corrupted(seed);
     if groups.values().all(|g| g.state.quarantined.is_none()) {
@@ -311,7 +312,8 @@ fn lost_block_costs_its_groups_or_the_host_if_they_are_unknown() {
     }
 }
 
-/// The last record of a journal, which nothing vouches for, lacks a block, and the machine stops after every change that an opening makes.
+/// The last record of a journal, which nothing vouches for, lacks a block, and the machine stops after every change
+/// that an opening makes.
 #[test]
 fn a_last_record_without_one_of_its_blocks_is_not_dropped_as_torn_wherever_the_machine_stops() {
     let (mut host, path) = large_frames(false);
@@ -440,8 +442,8 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// RocksDB has checksums of its own. The host is refused, or the entries in a damaged block are, and nothing is ever read as
-/// anything else than what was written.
+/// RocksDB has checksums of its own. The host is refused, or the entries in a damaged block are, and nothing is ever
+/// read as anything else than what was written.
 #[test]
 fn corrupt_rocksdb_data_is_never_used() {
     const ENTRIES: u64 = 60;

@@ -62,8 +62,8 @@ fn lose_power(disk: &SimDisk, power: &PowerFs, seed: u64) {
     power.restore(if seed.is_multiple_of(2) { 0 } else { seed as u32 | 1 });
 }
 
-/// Goes through a run's steps until the power goes; then opens, loses power again at once, goes on, and opens once more. The
-/// driver holds each opening against what was durable.
+/// Goes through a run's steps until the power goes; then opens, loses power again at once, goes on, and opens once
+/// more. The driver holds each opening against what was durable.
 fn run(seed: u64, moment: Moment) -> Outcome {
     let (mut host, power, _dir) = power_host(seed);
     let disk = host.disk.clone();

@@ -108,8 +108,8 @@ fn start_of_a_torn_footer_is_never_combined_with_a_later_list() {
     assert_eq!((groups.len(), read_all(&*log.reader(), &groups[0]).len()), (50, 2));
 }
 
-/// Seed 16512 of the simulator. Of a record only the front gets to the disk; of the next one in its place, which has the same run and
-/// another commit index, all but the front does.
+/// Seed 16512 of the simulator. Of a record only the front gets to the disk; of the next one in its place, which has
+/// the same run and another commit index, all but the front does.
 #[test]
 fn a_torn_record_never_comes_back_with_the_runs_of_a_later_one() {
     let (mut host, mut log) = SimHost::new(1).start();
@@ -169,7 +169,8 @@ fn stop_while_writing(host: &mut SimHost, next: u64, payload: &[u8], wanted: imp
     panic!("it never looks like that");
 }
 
-/// A use was prepared and never written to; the journal went on in another, which starts at the same record, and is settled to there.
+/// A use was prepared and never written to; the journal went on in another, which starts at the same record, and is
+/// settled to there.
 #[test]
 fn a_use_that_was_prepared_before_a_crash_is_not_where_the_journal_starts() {
     let mut host = SimHost::tiny(1);

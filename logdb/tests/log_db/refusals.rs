@@ -315,8 +315,8 @@ fn a_last_record_that_is_whole_and_not_understood_is_refused_and_not_dropped() {
     }
 }
 
-/// The key-value store is put back to everything that it ever was. The journal brings it up to date where it still has all that came
-/// after; nothing in between is taken for the store.
+/// The key-value store is put back to everything that it ever was. The journal brings it up to date where it still has
+/// all that came after; nothing in between is taken for the store.
 #[test]
 fn rows_older_than_the_journal_are_brought_up_to_date_or_refused() {
     let (mut whole, mut refusals) = (0, 0);

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// Parses a time as a [`ConfigFile`](crate::ConfigFile) does: `250ms`, `1.5s` or `1h 30m`. Returns `None` if the text is
-/// malformed or the time does not fit.
+/// Parses a time as a [`ConfigFile`](crate::ConfigFile) does: `250ms`, `1.5s` or `1h 30m`. Returns `None` if the text
+/// is malformed or the time does not fit.
 ///
 /// # Examples
 /// ```

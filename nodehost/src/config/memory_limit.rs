@@ -1,4 +1,5 @@
-//! Scales default memory budgets to the limit of the process: that of its control group, or a lower one from the environment.
+//! Scales default memory budgets to the limit of the process: that of its control group, or a lower one from the
+//! environment.
 
 use super::ConfigError;
 use super::file::parse_size;

@@ -80,7 +80,8 @@ pub struct HostConnection {
 }
 
 impl Connection {
-    /// Connects to a cluster. Blocks until a host has answered, so in async code call it at start-up or on a blocking thread.
+    /// Connects to a cluster. Blocks until a host has answered, so in async code call it at start-up or on a blocking
+    /// thread.
     ///
     /// # Errors
     /// Fails at once if the settings are invalid or every endpoint refuses the client. Otherwise it fails after the

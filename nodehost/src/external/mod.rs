@@ -4,8 +4,8 @@
 //! `service` runs the clients' connections, and `listing` tells them where the hosts are. Routing, sessions and retries
 //! are those of a host.
 //!
-//! Invariants: nothing durable records a client but its sessions and cursors. A client uses only hosts of the cluster and
-//! timeline that it has met first.
+//! Invariants: nothing durable records a client but its sessions and cursors. A client uses only hosts of the cluster
+//! and timeline that it has met first.
 
 mod connection;
 mod listing;

@@ -110,9 +110,9 @@ impl Roster {
         self.has_listing() && (!self.is_ready() || self.endpoints().into_iter().any(is_lost))
     }
 
-    /// The endpoints of the listed hosts that are not connected, and all other given or learned addresses that lead to no
-    /// connected host. A search adds each given address that is no host's endpoint, since a load balancer or a DNS name
-    /// may lead to another host each time.
+    /// The endpoints of the listed hosts that are not connected, and all other given or learned addresses that lead to
+    /// no connected host. A search adds each given address that is no host's endpoint, since a load balancer or a DNS
+    /// name may lead to another host each time.
     fn wanted(&self) -> HashSet<Address> {
         let is_missing = |host: &HostId| self.links.peer_level(*host).is_none();
         let listed = self.endpoints().into_iter().filter_map(|(host, address)| address.filter(|_| is_missing(&host)));

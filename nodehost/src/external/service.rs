@@ -69,7 +69,8 @@ pub(super) fn identity(node: &Node) -> Result<Identity, Refusal> {
     }
 }
 
-/// Every client connects to every host. So if clients could take all file descriptors, all replicas would fail together.
+/// Every client connects to every host. So if clients could take all file descriptors, all replicas would fail
+/// together.
 fn clients_within_file_limit() -> usize {
     getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files / 4).ok()).unwrap_or(usize::MAX)
 }
@@ -227,7 +228,8 @@ impl Shared {
         is_over
     }
 
-    /// Returns those of the due connections whose certificate has expired or is no longer trusted, each with that reason.
+    /// Returns those of the due connections whose certificate has expired or is no longer trusted, each with that
+    /// reason.
     fn review_certificates(
         &self,
         is_due: impl Fn(&HostId) -> bool,

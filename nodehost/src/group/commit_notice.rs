@@ -23,8 +23,8 @@ pub struct Proposal<T> {
 impl<S: Machine> Group<S> {
     /// Proposes a command like [`Group::propose_with`], and also reports when it is committed.
     ///
-    /// A committed command is durable on a quorum, and every linearizable read that starts afterwards sees it. `timeout`
-    /// covers both results.
+    /// A committed command is durable on a quorum, and every linearizable read that starts afterwards sees it.
+    /// `timeout` covers both results.
     ///
     /// If `committed` succeeds, do not retry, even if `applied` then fails. `committed` waits for the state machine
     /// only if the state machine lags so far that the entry has left the log cache.

@@ -152,8 +152,9 @@ impl<S: Machine> Group<S> {
 
     /// Like [`Group::read`], but may run the lookup on the calling thread. Use this method only for quick queries.
     ///
-    /// The result is ready on return if this replica holds a [lease](crate::NodeHostBuilder::read_leases) and has applied
-    /// every committed entry. Otherwise the read is queued: the call never waits for an apply, a save or another host.
+    /// The result is ready on return if this replica holds a [lease](crate::NodeHostBuilder::read_leases) and has
+    /// applied every committed entry. Otherwise the read is queued: the call never waits for an apply, a save or
+    /// another host.
     ///
     /// # Errors
     /// See [`Group::read`].

@@ -148,7 +148,8 @@ impl Replica {
 
     // ---- leadership ---------------------------------------------------------------------------------------------
 
-    /// Returns the leader known to this replica, or `None` once it has stopped. This reads local state, which may be stale.
+    /// Returns the leader known to this replica, or `None` once it has stopped. This reads local state, which may be
+    /// stale.
     pub fn leader(&self) -> Option<Leader> {
         self.shared.leader().map(|(term, replica)| Leader { replica, term })
     }
@@ -212,8 +213,8 @@ impl Replica {
 
     /// Performs a linearizable read of the membership, on a leader or follower.
     ///
-    /// Unlike [`Replica::membership`], which may be stale, the answer has every change that completed on any host before
-    /// this call. Like other reads, it needs a quorum and waits until this replica has applied the read index.
+    /// Unlike [`Replica::membership`], which may be stale, the answer has every change that completed on any host
+    /// before this call. Like other reads, it needs a quorum and waits until this replica has applied the read index.
     ///
     /// # Errors
     /// Returns [`RequestError::LookupFailed`] on a witness. See also [`Group::read`](crate::Group::read).

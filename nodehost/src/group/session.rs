@@ -79,8 +79,8 @@ impl<S: Machine> Group<S> {
 
     /// Proposes or retries the command numbered `series` in a session, at any replica.
     ///
-    /// The command is applied once however many attempts reach the log, and each attempt receives the same result. After
-    /// an on-disk state machine has restarted, a retry may get [`RequestError::OutputUnavailable`] or
+    /// The command is applied once however many attempts reach the log, and each attempt receives the same result.
+    /// After an on-disk state machine has restarted, a retry may get [`RequestError::OutputUnavailable`] or
     /// [`RequestError::CommandRefused`] instead. Call [`ClientSession::end`] when you have the result or stop retrying.
     /// With [`ClientSession::noop`], this is equivalent to [`Group::propose`].
     ///

@@ -14,8 +14,8 @@ impl Replica {
     /// writes on that host. `argument` tells the state machine which part moves, and has at most 64 KiB. Resolves once
     /// the child has committed an entry.
     ///
-    /// The catalog first reserves the child's ID, as for [`Cluster::split_group`](crate::Cluster::split_group). In an upgraded
-    /// cluster that has no catalog yet, the call resolves to [`RequestError::NotFinalized`].
+    /// The catalog first reserves the child's ID, as for [`Cluster::split_group`](crate::Cluster::split_group). In an
+    /// upgraded cluster that has no catalog yet, the call resolves to [`RequestError::NotFinalized`].
     ///
     /// # Errors
     /// Returns or resolves to [`RequestError::SplitRefused`] if nothing was changed.

@@ -20,7 +20,8 @@ pub(super) fn bind(options: &EndpointOptions) -> Result<Option<Endpoint>, OpenEr
 }
 
 impl NodeHost {
-    /// Returns the address that the [endpoint](EndpointOptions) listens on, or `None` if there is none or the host has closed.
+    /// Returns the address that the [endpoint](EndpointOptions) listens on, or `None` if there is none or the host has
+    /// closed.
     pub fn endpoint_address(&self) -> Option<SocketAddr> {
         self.inner.admin.lock().as_ref()?.endpoint_address()
     }

@@ -113,7 +113,8 @@ impl NodeHost {
         starter.start(specs)
     }
 
-    /// The starts that begin a group, and whose replica this host lacks. The engine refuses a removed replica by itself.
+    /// The starts that begin a group, and whose replica this host lacks. The engine refuses a removed replica by
+    /// itself.
     fn beginnings<'a>(&self, specs: &'a [StartSpec]) -> Result<Vec<&'a StartSpec>, StartError> {
         let starter = self.starter().ok_or_else(closed)?;
         let is_new = |spec: &&StartSpec| {

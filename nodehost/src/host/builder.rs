@@ -83,8 +83,8 @@ impl NodeHostBuilder {
         Self { timing, ..self }
     }
 
-    /// Has the host begin groups as release 0.1.4 did until it knows of a catalog, for Longboat's own tests. Not part of the
-    /// public API.
+    /// Has the host begin groups as release 0.1.4 did until it knows of a catalog, for Longboat's own tests. Not part
+    /// of the public API.
     #[doc(hidden)]
     pub fn waive_catalog(self) -> Self {
         Self { waives_catalog: true, ..self }
@@ -202,7 +202,8 @@ impl NodeHostBuilder {
     /// Opens the host like [`NodeHost::open`].
     ///
     /// # Errors
-    /// See [`NodeHost::open`]. Also fails if an option or a TLS file is invalid, or the metrics address cannot be bound.
+    /// See [`NodeHost::open`]. Also fails if an option or a TLS file is invalid, or the metrics address cannot be
+    /// bound.
     pub fn open(mut self) -> Result<NodeHost, OpenError> {
         self.config.validate()?;
         let mut starts = Vec::new();

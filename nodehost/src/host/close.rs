@@ -1,4 +1,5 @@
-//! Host shutdown: moves leaders away and completes requests, then waits for threads, pool jobs and concurrent API calls.
+//! Host shutdown: moves leaders away and completes requests, then waits for threads, pool jobs and concurrent API
+//! calls.
 //!
 //! Invariant: after a clean shutdown, none of them holds the log store or, through it, the directory lock. Nor
 //! does any handle hold a state machine or a factory.

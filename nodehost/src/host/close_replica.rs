@@ -16,8 +16,8 @@ impl NodeHost {
     ///
     /// # Errors
     /// Returns [`RequestError::GroupNotFound`] if the group is not running on this host. Resolves to
-    /// [`RequestError::MachineCloseFailed`] if the close fails, or to [`RequestError::MachineStalled`] if the host closes
-    /// while the state machine is stalled.
+    /// [`RequestError::MachineCloseFailed`] if the close fails, or to [`RequestError::MachineStalled`] if the host
+    /// closes while the state machine is stalled.
     pub fn close_replica(&self, group: GroupId) -> Result<Pending<()>, RequestError> {
         let shared = self.shared(group)?;
         let starter = self.starter().ok_or(RequestError::GroupNotFound(group))?;

@@ -66,8 +66,8 @@ impl NodeHost {
     /// Transfers this host's leaders to other hosts, and keeps new leaders away until [`undrain`](Self::undrain) or a
     /// restart.
     ///
-    /// The host keeps voting, replicating and serving requests. It refuses transfers, even as a group's preferred leader,
-    /// and campaigns only if no other replica wins an election.
+    /// The host keeps voting, replicating and serving requests. It refuses transfers, even as a group's preferred
+    /// leader, and campaigns only if no other replica wins an election.
     ///
     /// The call blocks until two conditions hold, or until `timeout` elapses. First, every leader that has a possible
     /// successor has moved. Second, the voters that a quorum needs without this host have caught up or stopped

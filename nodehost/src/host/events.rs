@@ -33,10 +33,10 @@ pub struct MembershipChange {
 /// Receives leader and membership changes of every group but the cluster's catalog.
 ///
 /// All listeners run on one dedicated thread, so a slow listener delays only other events. Beyond 65,536 queued
-/// events, further events are dropped and counted in [`HostInfo::events_dropped`](crate::HostInfo::events_dropped). So a
-/// job that must run only at the leader should also check `is_leader`.
-/// [`HostEvent::LogFailed`], [`HostEvent::RolledBack`] and [`HostEvent::ShuttingDown`] are never dropped. A panic in a
-/// listener is caught and logged.
+/// events, further events are dropped and counted in [`HostInfo::events_dropped`](crate::HostInfo::events_dropped). So
+/// a job that must run only at the leader should also check `is_leader`. [`HostEvent::LogFailed`],
+/// [`HostEvent::RolledBack`] and [`HostEvent::ShuttingDown`] are never dropped. A panic in a listener is caught and
+/// logged.
 pub trait RaftEventListener: Send + Sync + 'static {
     /// Called when a local replica learns of a new leader or loses its leader. A leader that stops or fails reports
     /// that it has no leader.
@@ -58,7 +58,8 @@ pub trait SystemEventListener: Send + Sync + 'static {
     fn event(&self, event: &HostEvent);
 }
 
-/// The event listeners passed to [`NodeHostBuilder::listeners`](crate::NodeHostBuilder::listeners). The default has none.
+/// The event listeners passed to [`NodeHostBuilder::listeners`](crate::NodeHostBuilder::listeners). The default has
+/// none.
 #[derive(Clone, Default)]
 pub struct Listeners {
     /// Receives leader and membership changes.

@@ -5,7 +5,8 @@ use std::any::Any;
 use std::error::Error;
 use std::fmt::Debug;
 
-/// A layer that adds factories and services to a host. Pass it to [`NodeHostBuilder::extension`](crate::NodeHostBuilder::extension).
+/// A layer that adds factories and services to a host. Pass it to
+/// [`NodeHostBuilder::extension`](crate::NodeHostBuilder::extension).
 ///
 /// Only Longboat's own crates implement it: its method is not part of the public API.
 pub trait Extension: Any + Debug + Send + Sync {

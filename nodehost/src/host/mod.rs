@@ -249,8 +249,8 @@ const COLD_READ_THREADS: usize = 8;
 impl NodeHost {
     /// Opens or creates the data directory and starts the host's threads, blocking until that is done.
     ///
-    /// No replica runs yet: call [`start_replica`](Self::start_replica) or [`resume_all`](Self::resume_all) next. A host
-    /// that is opened with a [`factory`](NodeHostBuilder::factory) restarts that factory's replicas by itself.
+    /// No replica runs yet: call [`start_replica`](Self::start_replica) or [`resume_all`](Self::resume_all) next. A
+    /// host that is opened with a [`factory`](NodeHostBuilder::factory) restarts that factory's replicas by itself.
     ///
     /// The call raises the process's open file limit to the system's maximum, because the journal and connections need
     /// many file descriptors. The host also reserves 24 descriptors, so that the journal can grow when the process has
@@ -404,9 +404,9 @@ impl NodeHost {
     /// does [`ReplicaStart::Join`].
     ///
     /// The call does not wait for the catalog inside a state machine, or on an empty host that is not
-    /// [strict](crate::ClusterOptions::strict). The new replica then stores nothing until the catalog has agreed, and its
-    /// requests wait as they do for a leader. If the catalog refuses, the replica stops, the host logs an error, and
-    /// requests fail with [`RequestError::NotBegun`].
+    /// [strict](crate::ClusterOptions::strict). The new replica then stores nothing until the catalog has agreed, and
+    /// its requests wait as they do for a leader. If the catalog refuses, the replica stops, the host logs an error,
+    /// and requests fail with [`RequestError::NotBegun`].
     ///
     /// If the group's replica is stopping, every call that starts replicas first waits up to 30 seconds for it to stop.
     /// A call from a state machine's `apply` cannot wait, and returns [`StartError::AlreadyStarted`] instead.
@@ -565,10 +565,10 @@ impl NodeHost {
     /// from a state machine's `apply` does not wait.
     ///
     /// # Errors
-    /// Returns [`RequestError::StillRunning`] if the replica is neither stopping nor removed, or [`RequestError::GroupNotFound`]
-    /// if the host has no data for it. Resolves to [`RequestError::MachineStalled`] if a stalled on-disk state machine
-    /// still holds its storage; retry after the stalled call returns. Resolves to [`RequestError::Busy`] while a quarantined
-    /// replica is still unloading.
+    /// Returns [`RequestError::StillRunning`] if the replica is neither stopping nor removed, or
+    /// [`RequestError::GroupNotFound`] if the host has no data for it. Resolves to [`RequestError::MachineStalled`] if
+    /// a stalled on-disk state machine still holds its storage; retry after the stalled call returns. Resolves to
+    /// [`RequestError::Busy`] while a quarantined replica is still unloading.
     pub fn remove_data(&self, group: GroupId) -> Result<Pending<()>, RequestError> {
         let request = || self.inner.starter().ok_or(RequestError::Stopped)?.remove_data(group);
         let replica = self.replica(group);
@@ -594,7 +594,8 @@ impl NodeHost {
     ///
     /// [`set_peer`](Self::set_peer) also takes DNS names.
     ///
-    /// Without [gossip](crate::DiscoveryOptions), hosts reject connections from unknown peers. To add a host to a cluster:
+    /// Without [gossip](crate::DiscoveryOptions), hosts reject connections from unknown peers. To add a host to a
+    /// cluster:
     ///
     /// 1. Call this method on every running host.
     /// 2. Open the new host with all other hosts in its `peers`.
@@ -704,8 +705,8 @@ impl NodeHost {
 
     /// Stops the host abruptly, for tests and benchmarks. To its peers this looks like a crash.
     ///
-    /// The connections close first, so no leader moves and no peer is notified. In-flight requests fail. The threads are
-    /// then joined as in [`close`](Self::close), and the data directory can be reopened.
+    /// The connections close first, so no leader moves and no peer is notified. In-flight requests fail. The threads
+    /// are then joined as in [`close`](Self::close), and the data directory can be reopened.
     ///
     /// The host still seals its log, so an abort does not imitate a power loss.
     ///

@@ -94,7 +94,8 @@ impl StoreFiles {
         self.disk.open_read(path).and_then(|file| file.len()).is_ok_and(|len| len == 0)
     }
 
-    /// Checks the length, header and footer of the next snapshots. It stays at a corrupt one, so every check reports that.
+    /// Checks the length, header and footer of the next snapshots. It stays at a corrupt one, so every check reports
+    /// that.
     fn corrupt_snapshot(&self, host: &HostShared, snapshots: &SnapshotStore) -> Option<HostWarning> {
         let (first, mut replicas) = (*self.last_opened.lock(), host.registry.running());
         replicas.retain(|own| needed_snapshot(own).is_some());

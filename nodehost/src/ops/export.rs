@@ -35,7 +35,8 @@ pub enum ExportError {
     /// The host has no replica of the group, or the replica has no snapshot.
     #[error("group {0} has no snapshot in this data directory")]
     NoSnapshot(GroupId),
-    /// The export could lack acknowledged writes, because the log goes on after the snapshot or the group has other voters.
+    /// The export could lack acknowledged writes, because the log goes on after the snapshot or the group has other
+    /// voters.
     #[error(
         "the snapshot of group {group} ends at index {index}, and its log or another voter may have later writes; export \
          from a running host, or accept their loss with --allow-stale or `export_latest_snapshot`"
@@ -61,7 +62,8 @@ pub struct Exported {
     pub dir: PathBuf,
     /// The log index of the snapshot.
     pub index: Index,
-    /// The last index in the replica's log. The export lacks the entries after `index`, which may be acknowledged writes.
+    /// The last index in the replica's log. The export lacks the entries after `index`, which may be acknowledged
+    /// writes.
     pub last_index: Index,
     /// The splits among the entries after `index`. The export still contains the data of these children, so do not
     /// restore it alongside them. To export both halves of a split, start the host and export each group with
@@ -74,8 +76,8 @@ pub struct Exported {
 /// The call blocks. The export holds every acknowledged write.
 ///
 /// # Errors
-/// Returns [`ExportError::Stale`] if the group has other voters, or the log has writes after the snapshot. Also fails if
-/// the data directory cannot be opened, the group has no usable snapshot, or the export cannot be written.
+/// Returns [`ExportError::Stale`] if the group has other voters, or the log has writes after the snapshot. Also fails
+/// if the data directory cannot be opened, the group has no usable snapshot, or the export cannot be written.
 pub fn export_snapshot(config: &NodeHostConfig, group: GroupId, to: &Path) -> Result<PathBuf, ExportError> {
     export_stored(config, group, to, false).map(|exported| exported.dir)
 }

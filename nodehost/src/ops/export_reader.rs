@@ -65,8 +65,8 @@ impl ExportReader {
         self.reader.header().meta.pos.index
     }
 
-    /// Skips to the next attached file, whose contents the reader then returns. Returns `None` after the last file, when
-    /// every byte of the export has been verified.
+    /// Skips to the next attached file, whose contents the reader then returns. Returns `None` after the last file,
+    /// when every byte of the export has been verified.
     ///
     /// # Errors
     /// Fails if the export is unreadable or corrupt.

@@ -70,7 +70,8 @@ pub struct StoreInfo {
     pub host: HostId,
     /// The store ID.
     pub store: StoreId,
-    /// The feature level below which builds refuse the store. An older store shows the level that it gets when it opens.
+    /// The feature level below which builds refuse the store. An older store shows the level that it gets when it
+    /// opens.
     pub finalized_level: u32,
     /// The last journal record that has been checkpointed.
     pub checkpoint_record: u64,
@@ -298,7 +299,8 @@ impl StoreReader {
     }
 
     /// Verifies the files that record the peers' stores, this host's incarnations, the hosts known from gossip, the
-    /// decommissions, the managed replicas, the cluster, its timeline, recoveries, restores and the factories' versions.
+    /// decommissions, the managed replicas, the cluster, its timeline, recoveries, restores and the factories'
+    /// versions.
     ///
     /// # Errors
     /// Returns the error that opening the host would return.

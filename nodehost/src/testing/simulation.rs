@@ -29,9 +29,9 @@ type QueryGenerator<S> = Arc<dyn Fn(&mut Random) -> <S as Machine>::Query + Send
 
 /// Runs your state machine on three simulated hosts, through crashes, power losses, partitions and snapshots.
 ///
-/// A *reference* instance applies each committed command once, without faults. After every batch, recovery and restart, a
-/// replica must agree with it on outputs, on the answers to generated queries and, if implemented, on `state_hash`. The
-/// hosts run the production engine on the calling thread, so a seed replays exactly.
+/// A *reference* instance applies each committed command once, without faults. After every batch, recovery and restart,
+/// a replica must agree with it on outputs, on the answers to generated queries and, if implemented, on `state_hash`.
+/// The hosts run the production engine on the calling thread, so a seed replays exactly.
 ///
 /// A seed takes a snapshot every 5 to 40 entries, and crashes hosts at writes inside `apply_batch`, `sync`, `recover`
 /// and `open`. Two queries that both fail count as equal. A real directory is copied at each crash, which undoes the
@@ -102,7 +102,8 @@ where
 
     /// Like [`Simulation::new`], with a [`Factory`] of `S`, so that groups can [split](Self::splits) and share a store.
     ///
-    /// `factory` is called at each start of a host, whose groups share the [`Storage`]. The factory's `config` is not used.
+    /// `factory` is called at each start of a host, whose groups share the [`Storage`]. The factory's `config` is not
+    /// used.
     pub fn with_factory(
         factory: impl Fn(&Storage) -> Result<Factory, MachineError> + 'static,
         command: impl Fn(&mut Random) -> S::Command + 'static,
@@ -126,15 +127,16 @@ where
         }
     }
 
-    /// Sets a command that every replica applies before any other, as [`NewGroup::first_command`](crate::NewGroup::first_command) does.
+    /// Sets a command that every replica applies before any other, as
+    /// [`NewGroup::first_command`](crate::NewGroup::first_command) does.
     pub fn first_command(self, command: &S::Command) -> Self {
         let mut encoded = BytesMut::new();
         command.encode(&mut encoded);
         Self { first_command: Some(encoded.freeze()), ..self }
     }
 
-    /// Also proposes splits with generated arguments, until a seed has five groups. Commands then go to random groups, and
-    /// each child is compared with a reference of its own. Panics without a [factory](Self::with_factory).
+    /// Also proposes splits with generated arguments, until a seed has five groups. Commands then go to random groups,
+    /// and each child is compared with a reference of its own. Panics without a [factory](Self::with_factory).
     #[track_caller]
     pub fn splits(self, argument: impl Fn(&mut Random) -> Vec<u8> + 'static) -> Self {
         assert!(self.has_factory, "splits need a factory: use Simulation::with_factory");

@@ -31,7 +31,8 @@ fn an_empty_host_at_another_address_does_not_fence_the_real_one() {
     assert_eq!(cluster.host(1).info().dropped_fenced, 0);
 }
 
-/// Forwards connections to `target`. Each increment of `hangs` makes the existing ones discard their data and stay open.
+/// Forwards connections to `target`. Each increment of `hangs` makes the existing ones discard their data and stay
+/// open.
 fn hanging_relay(target: SocketAddr, hangs: Arc<AtomicUsize>) -> SocketAddr {
     relay(target, move |mut from, mut to| {
         let (born, mut bytes) = (hangs.load(SeqCst), [0; 4096]);

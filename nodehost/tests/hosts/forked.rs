@@ -1,5 +1,5 @@
-//! A child process that is held between its `fork` and its `exec`, where it has a copy of every descriptor of this one. The only
-//! unsafe code of these tests.
+//! A child process that is held between its `fork` and its `exec`, where it has a copy of every descriptor of this one.
+//! The only unsafe code of these tests.
 
 use std::io::{Read, Write};
 use std::net::Shutdown;
@@ -24,7 +24,8 @@ impl Forked {
         let (mut leash, mut childs) = UnixStream::pair().unwrap();
         childs.set_read_timeout(Some(HELD_MAX)).unwrap();
         let mut command = Command::new("true");
-        // SAFETY: the child only sends and receives on a socket. These calls are async-signal-safe, and take neither memory nor locks.
+        // SAFETY: the child only sends and receives on a socket. These calls are async-signal-safe, and take neither
+        // memory nor locks.
         unsafe { command.pre_exec(move || childs.write_all(&[1]).and_then(|()| childs.read(&mut [0]).map(drop))) };
         let starter = std::thread::spawn(move || drop(command.status()));
         leash.read_exact(&mut [0]).expect("the child is there");

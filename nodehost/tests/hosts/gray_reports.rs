@@ -1,4 +1,5 @@
-//! Slow, stuck and partly connected hosts, from public reports of other Raft implementations. Each test cites its report.
+//! Slow, stuck and partly connected hosts, from public reports of other Raft implementations. Each test cites its
+//! report.
 
 use longboat::*;
 use std::sync::{Arc, Mutex};

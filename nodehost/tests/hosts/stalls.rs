@@ -240,8 +240,8 @@ fn a_host_closes_without_a_state_machine_that_hangs_and_names_its_group() {
     }
 }
 
-/// Four hang on the pool's own threads, and spares take their places; with four more there is none left. Others are saved, and their
-/// log goes, until then; beyond it they are refused, and are not behind those that hang.
+/// Four hang on the pool's own threads, and spares take their places; with four more there is none left. Others are
+/// saved, and their log goes, until then; beyond it they are refused, and are not behind those that hang.
 #[test]
 fn others_are_saved_while_state_machines_hang_in_their_saves() {
     let events = Events::default();
@@ -354,7 +354,8 @@ fn a_state_machine_that_hangs_while_it_is_sent_holds_up_no_other_group() {
     has(&follower, 2);
     wait_for("end of the stall", || stalled(&many).is_empty());
 
-    // Nobody waits for one that is stopped meanwhile: not who would start it again, nor who removes its data or closes the host.
+    // Nobody waits for one that is stopped meanwhile: not who would start it again, nor who removes its data or closes
+    // the host.
     let _follower = hangs(3);
     many.host.stop_replica(GroupId(3)).expect("it runs");
     let removed = many.host.remove_data(GroupId(3)).expect("it is stopping").wait();

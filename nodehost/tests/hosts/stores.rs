@@ -4,15 +4,15 @@ use longboat::*;
 use std::time::Duration;
 use testkit::*;
 
-/// Waits until host `at` knows the store that host `of` has. Only then may it be asked for new members there: they would be recorded with
-/// the store before.
+/// Waits until host `at` knows the store that host `of` has. Only then may it be asked for new members there: they
+/// would be recorded with the store before.
 fn await_store(cluster: &Groups, at: u64, of: u64) {
     let (host, store) = (HostId(of), cluster.host(of).info().store);
     wait_for("the new store to be known", || cluster.host(at).peer_store(host) == Some(store));
 }
 
-/// A directory that is put back from an earlier copy is found out by whoever met the host since, and served from no more; new
-/// replicas take over.
+/// A directory that is put back from an earlier copy is found out by whoever met the host since, and served from no
+/// more; new replicas take over.
 #[test]
 fn a_host_whose_directory_is_an_older_copy_serves_no_more() {
     let mut cluster = Groups::start(1, 0);

@@ -104,8 +104,8 @@ fn settle(cluster: &Groups) {
     wait_for("the end of reconnecting", || statuses().all(|status| !status.reconnecting));
 }
 
-/// Runs `work` while a client appends 0, 1, 2, ... and checks that every host ends with exactly the acknowledged values.
-/// `work` gets a function that waits for further writes.
+/// Runs `work` while a client appends 0, 1, 2, ... and checks that every host ends with exactly the acknowledged
+/// values. `work` gets a function that waits for further writes.
 fn under_load(cluster: &Groups, work: impl FnOnce(&dyn Fn())) {
     let written = AtomicU64::new(0);
     let (running, stopped) = crossbeam_channel::bounded::<()>(0);

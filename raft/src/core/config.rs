@@ -25,8 +25,8 @@ pub struct CoreConfig {
     pub peer_round_bytes_max: usize,
     /// About the most bytes of entries that all members together are sent in one round.
     pub round_bytes_max: usize,
-    /// Proposals are refused while more bytes of log than this are in memory. What is applied is dropped from memory first, so
-    /// this much means that the majority, the disk or the state machine is far behind.
+    /// Proposals are refused while more bytes of log than this are in memory. What is applied is dropped from memory
+    /// first, so this much means that the majority, the disk or the state machine is far behind.
     pub unapplied_bytes_max: usize,
     /// Runs in memory beyond this many bytes are dropped by [`Core::trim`](crate::Core::trim) once durable and applied.
     pub log_cache_bytes_max: usize,
@@ -48,8 +48,8 @@ pub struct CoreConfig {
     pub preferred: Option<ReplicaId>,
     /// Whether this replica is a witness. Must be set on every start, unless the restored membership says so.
     pub witness: bool,
-    /// The most bytes of committed entries that one [`Core::take_output`](crate::Core::take_output) hands out, and at least
-    /// one entry; the rest comes with the next ones.
+    /// The most bytes of committed entries that one [`Core::take_output`](crate::Core::take_output) hands out, and at
+    /// least one entry; the rest comes with the next ones.
     pub handout_bytes_max: usize,
     /// How a leader validates a membership change before proposing it.
     pub change_checks: ChangeChecks,
@@ -66,13 +66,14 @@ pub struct CoreConfig {
     /// A replica whose election timeout has passed waits for
     /// [`Core::permit_campaign`](crate::Core::permit_campaign), and one of two concurrent pre-candidates yields.
     pub paced_elections: bool,
-    /// A leader transfer or an automatic promotion first checks the target's applied index. The caller must answer `Check`
-    /// messages, and pass the answers to [`Core::target_answered`](crate::Core::target_answered).
+    /// A leader transfer or an automatic promotion first checks the target's applied index. The caller must answer
+    /// `Check` messages, and pass the answers to [`Core::target_answered`](crate::Core::target_answered).
     pub checks_transfer_target: bool,
-    /// The group may have read leases, which a new leader then waits for. The caller must pass the setting of each snapshot
-    /// to [`Core::restore_lease`](crate::Core::restore_lease).
+    /// The group may have read leases, which a new leader then waits for. The caller must pass the setting of each
+    /// snapshot to [`Core::restore_lease`](crate::Core::restore_lease).
     pub leases: bool,
-    /// The lease duration that this replica proposes as a leader, at most [`LEASE_NANOS_MAX`](crate::LEASE_NANOS_MAX); 0 for none.
+    /// The lease duration that this replica proposes as a leader, at most [`LEASE_NANOS_MAX`](crate::LEASE_NANOS_MAX);
+    /// 0 for none.
     pub lease_nanos: u64,
 }
 

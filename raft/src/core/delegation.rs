@@ -1,9 +1,9 @@
 //! Delegates failure detection to the hosts, so that a group that is up to date needs no heartbeats.
 //!
-//! A leader's heartbeats offer delegation. A follower that accepts is *delegated*: it stops its election timer, and relies
-//! on the caller to report a suspected leader ([`Core::set_suspected`]). A delegated member that has the whole log and has
-//! been sent the commit index is *covered*: it gets no heartbeats, and counts for check-quorum unless its host is
-//! suspected. When every member is covered or absent, the leader *rests*: it stops its timers too.
+//! A leader's heartbeats offer delegation. A follower that accepts is *delegated*: it stops its election timer, and
+//! relies on the caller to report a suspected leader ([`Core::set_suspected`]). A delegated member that has the whole
+//! log and has been sent the commit index is *covered*: it gets no heartbeats, and counts for check-quorum unless its
+//! host is suspected. When every member is covered or absent, the leader *rests*: it stops its timers too.
 //!
 //! Delegation outlasts proposals and reads. It ends when either side has a reason for doubt ([`Core::wake`]), which
 //! restores ordinary Raft timing until the next heartbeat is answered.
@@ -12,13 +12,14 @@
 //!
 //! - A lost append or acknowledgement leaves the member uncovered, so the leader's heartbeats run and detect the loss.
 //! - A follower that waits too long for a commit index revokes, and the next heartbeat brings it.
-//! - If the leader wrongly counts a follower as delegated, that follower times out. Its vote request corrects the leader.
+//! - If the leader wrongly counts a follower as delegated, that follower times out. Its vote request corrects the
+//!   leader.
 //! - If a follower is delegated to a replica that no longer leads, the hosts' sums differ (see `quiesce`).
 //!
 //! # Safety
 //!
-//! Delegation promises nothing: it affects timers, never a vote. A delegated follower is in its leader's term, so its host
-//! can confirm a read on its behalf ([`Core::confirmed_read_index`]). The caller must therefore act on
+//! Delegation promises nothing: it affects timers, never a vote. A delegated follower is in its leader's term, so its
+//! host can confirm a read on its behalf ([`Core::confirmed_read_index`]). The caller must therefore act on
 //! [`Core::take_liveness_change`] before it sends the messages of the same output.
 
 use super::progress::{Progress, ProgressState};
@@ -54,8 +55,8 @@ impl Core {
         self.delegation.resting
     }
 
-    /// Whether the core's timers may fire late, because no follower is known to depend on its heartbeats. One that has not
-    /// answered yet is probably overloaded, and more heartbeats would only add to that.
+    /// Whether the core's timers may fire late, because no follower is known to depend on its heartbeats. One that has
+    /// not answered yet is probably overloaded, and more heartbeats would only add to that.
     pub fn timers_may_wait(&self) -> bool {
         let depends = |p: &Progress| p.has_answered && !p.delegated && !self.is_absent(p.id);
         self.delegation.delegated

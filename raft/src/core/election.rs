@@ -43,8 +43,8 @@ impl Core {
         self.advance_behind(now, 0);
     }
 
-    /// Like [`Core::advance`], for a caller that has yet to step the messages of the last `backlog_nanos`. Timeouts that
-    /// one of those could prevent are postponed by that much, and [`Core::deadline`] stays in the past meanwhile.
+    /// Like [`Core::advance`], for a caller that has yet to step the messages of the last `backlog_nanos`. Timeouts
+    /// that one of those could prevent are postponed by that much, and [`Core::deadline`] stays in the past meanwhile.
     pub fn advance_behind(&mut self, now: Time, backlog_nanos: u64) {
         self.set_time(now);
         self.review_lease_wait();
@@ -404,7 +404,8 @@ impl Core {
         // A new leader may not know which of its entries are membership changes, so it treats the whole tail as pending
         // and proposes no change until all of it is in effect.
         self.pending_change = last;
-        // An entry of its own term, because only through one can it commit those of earlier terms (paper section 5.4.2).
+        // An entry of its own term, because only through one can it commit those of earlier terms (paper section
+        // 5.4.2).
         self.append_empty();
         if self.config.delegates {
             // Offers delegation at once. These heartbeats detect no loss: the first appends follow them.
@@ -567,8 +568,8 @@ impl Core {
             self.dropped += 1;
             return;
         }
-        // A vote, once given, is repeated but never changed. With a leader in this term the election is over. A pre-vote
-        // for a later term promises nothing.
+        // A vote, once given, is repeated but never changed. With a leader in this term the election is over. A
+        // pre-vote for a later term promises nothing.
         let may = self.vote == from || (self.vote.is_zero() && self.leader.is_none()) || (pre && term > self.term);
         // A log that ends in a later term, or in the same and not before, has everything that may be committed
         // (paper section 5.4.1). A non-voting member answers too: the candidate may know that it was promoted.

@@ -131,8 +131,8 @@ impl Core {
         Ok(())
     }
 
-    /// The first index of the run whose entry is not in the log: missing, or of another term. Entries of equal index and
-    /// term are equal, so whole stretches of one term are compared at a time, and no entry is looked at.
+    /// The first index of the run whose entry is not in the log: missing, or of another term. Entries of equal index
+    /// and term are equal, so whole stretches of one term are compared at a time, and no entry is looked at.
     fn first_new(&self, run: &Run) -> Option<Index> {
         match self.log.term_end(run.first()) {
             Some((term, end)) if term == run.term() => (end < run.last()).then(|| end.next()),
@@ -183,7 +183,8 @@ impl Core {
                 return Ok(());
             }
         }
-        // A heartbeat names no more than this replica acknowledged in this term. If the log is shorter, it lost entries.
+        // A heartbeat names no more than this replica acknowledged in this term. If the log is shorter, it lost
+        // entries.
         let last = self.log.last().index;
         if commit > last {
             return Err(Violation::CommitPastLog { from, commit, last });

@@ -4,11 +4,11 @@
 //! ends an eighth early, which allows for clocks whose rates differ by that much. Votes do not depend on leases.
 //!
 //! Invariants:
-//! - From its election, a leader commits nothing, and so serves no read, for the longest of the setting that was handed out
-//!   and those in its later entries. While it does not know them all, it assumes [`LEASE_NANOS_MAX`].
+//! - From its election, a leader commits nothing, and so serves no read, for the longest of the setting that was handed
+//!   out and those in its later entries. While it does not know them all, it assumes [`LEASE_NANOS_MAX`].
 //! - A leader uses a setting only once it is handed out, and none while a later one may be in its log.
-//! - A leader that has sent `TimeoutNow` has no lease for the rest of its term. The target skips the wait in the next term,
-//!   if that leader has committed an entry and so has finished its own wait.
+//! - A leader that has sent `TimeoutNow` has no lease for the rest of its term. The target skips the wait in the next
+//!   term, if that leader has committed an entry and so has finished its own wait.
 
 use super::{Core, Role};
 use crate::lazy_box::Emptied;

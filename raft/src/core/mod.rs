@@ -570,8 +570,8 @@ impl Core {
     }
 
     /// Evicts durable, applied runs: those that every member has, and others beyond `log_cache_bytes_max`, which are
-    /// fetched from disk later. Nothing is kept for absent members. A non-leader evicts them all: it does not need them,
-    /// and each may pin a receive buffer that also holds other groups' entries.
+    /// fetched from disk later. Nothing is kept for absent members. A non-leader evicts them all: it does not need
+    /// them, and each may pin a receive buffer that also holds other groups' entries.
     #[inline]
     pub fn trim(&mut self) {
         let evictable = self.needed_after();

@@ -20,8 +20,8 @@ pub struct Output {
     pub token: Option<PersistToken>,
     /// Entries to apply, contiguous, each handed out once, all committed and durable here.
     pub committed: Vec<Run>,
-    /// The log was reset: the state machine, if this is no witness, must recover from this snapshot before it applies any of
-    /// `committed`.
+    /// The log was reset: the state machine, if this is no witness, must recover from this snapshot before it applies
+    /// any of `committed`.
     pub install: Option<SnapshotMeta>,
     /// The state machine must recover from this snapshot before applying `committed`; the log is kept. Occurs only
     /// under [`crate::Guard::NeedsSnapshot`]. The caller records it like a locally saved snapshot.

@@ -71,8 +71,8 @@ impl Core {
         }
     }
 
-    /// Serves a [`Demand::Send`] with an append of at most `bytes_max`, or of one entry or cold read. Returns it and the
-    /// size of its entries. It is an early message that follows those of the last output.
+    /// Serves a [`Demand::Send`] with an append of at most `bytes_max`, or of one entry or cold read. Returns it and
+    /// the size of its entries. It is an early message that follows those of the last output.
     ///
     /// Panics if the member has no such demand.
     pub fn send_paced(&mut self, to: ReplicaId, bytes_max: usize) -> (Message, usize) {

@@ -4,8 +4,8 @@
 //! receives, within one election timeout, all entries that the leader had at the start of a *round*. The remainder
 //! takes no longer, so promoting it delays commits less than an election would.
 //!
-//! The log is not enough: a learner acknowledges a snapshot before it has recovered from it, and may never be able to. So
-//! the leader also asks for its applied index, with [`Body::Check`], which every release answers.
+//! The log is not enough: a learner acknowledges a snapshot before it has recovered from it, and may never be able to.
+//! So the leader also asks for its applied index, with [`Body::Check`], which every release answers.
 //!
 //! Invariants: a promotion is proposed like any other change, only when none is pending. It is never proposed twice: it
 //! is pending until it takes effect, which removes it from the membership.

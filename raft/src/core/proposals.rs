@@ -197,8 +197,8 @@ impl Core {
     }
 
     fn refuses_forward(&mut self, run: &Run) -> Option<RefusedReason> {
-        // Appended only by the leader of the very term in which it was sent: so, once an entry of a later term is committed,
-        // whoever sent it knows that it never will be.
+        // Appended only by the leader of the very term in which it was sent: so, once an entry of a later term is
+        // committed, whoever sent it knows that it never will be.
         let same_term = run.term() == self.term || plant::is("forward-of-another-term-appended");
         if self.role != Role::Leader || !same_term {
             return Some(RefusedReason::NotLeader);

@@ -4,8 +4,8 @@
 //! are batched: one round of heartbeats confirms all that arrived before it started. Responses carry the round number,
 //! which restarts in each term; messages from other terms are dropped.
 //!
-//! A follower's request needs no round if the two are a quorum: it shows that the follower was in no later term after its
-//! read arrived.
+//! A follower's request needs no round if the two are a quorum: it shows that the follower was in no later term after
+//! its read arrived.
 //!
 //! Invariants: a read joins only a round that starts after it arrived; a round's index is the commit index at its
 //! start; no round starts before the leader commits an entry of its own term, because until then it does not know which
@@ -106,8 +106,8 @@ impl Core {
     }
 
     /// The index at which reads can be served if the members for which `confirmed` holds have followed this leader, in
-    /// its current term, at some time after those reads arrived. `None` if that is no quorum, or if this replica is not a
-    /// leader that knows the commit index.
+    /// its current term, at some time after those reads arrived. `None` if that is no quorum, or if this replica is not
+    /// a leader that knows the commit index.
     #[inline(always)]
     pub fn confirmed_read_index(&self, confirmed: impl Fn(ReplicaId) -> bool) -> Option<Index> {
         let is_confirmed = self.role == Role::Leader && self.is_quorum(|p| p.id == self.id || confirmed(p.id));
@@ -120,7 +120,8 @@ impl Core {
         self.confirmed_read_index(|id| id == follower).filter(|_| may_read)
     }
 
-    /// The leader to which the caller may itself send a [`Body::ReadIndex`], because a read would not change this replica.
+    /// The leader to which the caller may itself send a [`Body::ReadIndex`], because a read would not change this
+    /// replica.
     pub fn leader_for_reads(&self) -> Option<ReplicaId> {
         self.leader.filter(|_| self.role == Role::Follower && self.is_delegated() && !self.cannot_lead())
     }
@@ -131,10 +132,11 @@ impl Core {
         self.log.term_at(self.commit) == Some(self.term) || plant::is("read-before-own-commit")
     }
 
-    /// A read leaves a delegated group quiesced: its heartbeats change nothing, and the caller retries if they are lost.
+    /// A read leaves a delegated group quiesced: its heartbeats change nothing, and the caller retries if they are
+    /// lost.
     ///
-    /// A follower that can delegate leaves the decision to its leader, whose heartbeats wake it if need be. Otherwise it
-    /// would stay awake for good beside a leader that wrongly counts it as delegated.
+    /// A follower that can delegate leaves the decision to its leader, whose heartbeats wake it if need be. Otherwise
+    /// it would stay awake for good beside a leader that wrongly counts it as delegated.
     pub(super) fn wake_for_read(&mut self) {
         let stays = if self.role == Role::Leader { self.all_delegated() } else { self.config.delegates };
         if !stays {

@@ -24,8 +24,8 @@ use std::sync::Arc;
 /// The approximate size of one cold read for the state machine, in bytes.
 const FETCH_BYTES_MAX: usize = 1 << 20;
 
-/// Appends `from` to `to`, and frees its buffer. Otherwise thousands of cores would each keep one that is out of the CPU
-/// cache by its next use.
+/// Appends `from` to `to`, and frees its buffer. Otherwise thousands of cores would each keep one that is out of the
+/// CPU cache by its next use.
 #[inline]
 fn move_all(from: &mut Vec<Message>, to: &mut Vec<Message>) {
     if !from.is_empty() {

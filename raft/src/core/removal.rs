@@ -16,8 +16,8 @@
 //! notifies the replicas whose removal it saw. A replica that misses the notice sends a pre-vote, as it would if
 //! unaware of its removal, and any member that knows responds.
 //!
-//! Invariants: no replica is notified before such an entry is committed. Only a member that has the state confirms a change,
-//! since a removed replica may have the only copy. Deleting the data is the caller's job.
+//! Invariants: no replica is notified before such an entry is committed. Only a member that has the state confirms a
+//! change, since a removed replica may have the only copy. Deleting the data is the caller's job.
 
 use super::output::Event;
 use super::{Core, Guard, Role};
@@ -227,7 +227,8 @@ impl Core {
 
     /// Sends a pre-vote, which changes nothing at the voters but prompts a notice if the removal is confirmed. If a
     /// quorum grants it to a removed replica, the group has no leader and may be unable to elect one: a witness may
-    /// hold entries that only this replica also has. Or no voter may have the state. It then leads again, to supply them.
+    /// hold entries that only this replica also has. Or no voter may have the state. It then leads again, to supply
+    /// them.
     pub(super) fn query_removal(&mut self) {
         // The voters of a new child may be blank, and then cannot ask a non-voting member for its state.
         let may_be_new_child = !self.commit.is_zero() && self.commit == self.log.start().index;

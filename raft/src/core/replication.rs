@@ -23,8 +23,9 @@ use crate::sometimes;
 use smallvec::SmallVec;
 
 impl Core {
-    /// The leader's round ends: sends the appends and commit indexes that are due, and starts a round for the reads that
-    /// gathered. [`Core::take_output`] does this by itself; a driver that wants one broadcast per input calls it too.
+    /// The leader's round ends: sends the appends and commit indexes that are due, and starts a round for the reads
+    /// that gathered. [`Core::take_output`] does this by itself; a driver that wants one broadcast per input calls it
+    /// too.
     #[inline]
     pub fn end_round(&mut self) {
         if std::mem::take(&mut self.dirty) && self.role == Role::Leader {
@@ -211,8 +212,9 @@ impl Core {
             return;
         }
         assert!(index <= self.log.last().index, "majority at {index}, log ends at {:?}", self.log.last());
-        // An entry of an earlier term may be on a majority and still be overwritten by a leader that never saw it (paper
-        // figure 8). One of the own term cannot: whoever is elected later has it. Earlier ones are committed with it.
+        // An entry of an earlier term may be on a majority and still be overwritten by a leader that never saw it
+        // (paper figure 8). One of the own term cannot: whoever is elected later has it. Earlier ones are committed
+        // with it.
         if self.log.term_at(index) == Some(self.term) || plant::is("commit-old-term-by-counting") {
             self.commit_to(index);
             self.dirty = true;
@@ -288,8 +290,8 @@ impl Core {
         self.witnesses_held_at().unwrap_or(last).min(last).min(self.durability.durable())
     }
 
-    /// Does what [`Core::append_to`] would if the member lacks exactly one small run, which ends at `last`, without moving
-    /// that run. Returns whether it did.
+    /// Does what [`Core::append_to`] would if the member lacks exactly one small run, which ends at `last`, without
+    /// moving that run. Returns whether it did.
     #[inline]
     fn append_whole_run(&mut self, at: usize, last: Index) -> bool {
         let peer = &self.peers[at];
@@ -431,8 +433,8 @@ impl Core {
         peer.keeps_log = peer.snapshot_wanted;
     }
 
-    /// Sends the periodic heartbeats. It skips covered members, and those with recent appends and acknowledgements, which
-    /// serve the same purpose: if either stops, heartbeats resume one interval later.
+    /// Sends the periodic heartbeats. It skips covered members, and those with recent appends and acknowledgements,
+    /// which serve the same purpose: if either stops, heartbeats resume one interval later.
     pub(super) fn broadcast_heartbeats(&mut self) {
         let interval = self.config.heartbeat_interval_nanos;
         for at in 0..self.peers.len() {
@@ -571,8 +573,8 @@ impl Core {
             self.dropped += 1;
             return;
         };
-        // The follower's log has `hint.term` at `hint.index` and nothing of that term after it up to `rejected`. Where this
-        // log's term is higher the two cannot agree, so each side skips whole terms, not single entries.
+        // The follower's log has `hint.term` at `hint.index` and nothing of that term after it up to `rejected`. Where
+        // this log's term is higher the two cannot agree, so each side skips whole terms, not single entries.
         let guess =
             if hint.term > Term::ZERO { self.log.find_conflict(hint.index, hint.term).index } else { hint.index };
         let guess = guess.min(self.log.last().index);

@@ -173,7 +173,8 @@ impl Core {
         self.log.cached_bytes_after(self.needed_after())
     }
 
-    /// All runs from `index` to the log's end; `None` when some are not in memory. For sealing an uncommitted tail again.
+    /// All runs from `index` to the log's end; `None` when some are not in memory. For sealing an uncommitted tail
+    /// again.
     pub fn tail_from(&self, index: Index) -> Option<SmallVec<Run, 1>> {
         self.log.tail_from(index)
     }

@@ -1,7 +1,7 @@
 //! Leader transfer (thesis section 3.10), on request or automatic.
 //!
-//! The leader checks the target (see `target_check`), rejects proposals, brings the target's log up to date and sends it
-//! `TimeoutNow`. After stepping down it waits to see the next leader before it reports the outcome.
+//! The leader checks the target (see `target_check`), rejects proposals, brings the target's log up to date and sends
+//! it `TimeoutNow`. After stepping down it waits to see the next leader before it reports the outcome.
 //!
 //! Invariants: one transfer runs at a time; each requested transfer ends with one [`Event::TransferEnded`]; a
 //! preference affects no vote or timeout, and backs off after each attempt.

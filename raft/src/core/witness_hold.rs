@@ -2,8 +2,8 @@
 //!
 //! A witness gets no payloads, so under load it would outrun the voters and commit entries that only the leader stores.
 //! If the leader then failed, no voter could be elected. So witnesses are *held* at the position of the most advanced
-//! other voter. They are *released* when no such voter is present, or the hold has not advanced for an election timeout.
-//! The hold resumes once a voter lags by less than half an election timeout.
+//! other voter. They are *released* when no such voter is present, or the hold has not advanced for an election
+//! timeout. The hold resumes once a voter lags by less than half an election timeout.
 //!
 //! Invariant: the hold only delays appends. It changes no quorum, so safety does not depend on it.
 

@@ -118,7 +118,8 @@ impl Log {
     /// Prefetches the oldest cached runs, and the place of the next one. Most logs cache few.
     #[inline(always)]
     pub(crate) fn prefetch(&self) {
-        // The second slice starts with the ring's memory even if it is empty, so a small ring needs no search for its front.
+        // The second slice starts with the ring's memory even if it is empty, so a small ring needs no search for its
+        // front.
         let (front, back) = self.runs.as_slices();
         match self.runs.capacity() {
             0 => {}
@@ -186,8 +187,8 @@ impl Log {
         Some((self.terms[after - 1].term, end))
     }
 
-    /// The largest position at or before `index` whose term is at most `term`: the best guess of where two logs agree, when
-    /// one has `term` at `index` (or ends there) and this one does not. Term zero when the position was compacted.
+    /// The largest position at or before `index` whose term is at most `term`: the best guess of where two logs agree,
+    /// when one has `term` at `index` (or ends there) and this one does not. Term zero when the position was compacted.
     pub(crate) fn find_conflict(&self, index: Index, term: Term) -> LogPos {
         let mut at = index.min(self.last.index);
         if at < self.start.index {

@@ -1,7 +1,7 @@
 //! The switch for planted bugs: deliberate violations of safety rules, which prove that a checker can detect a fault.
 //!
-//! A bug is planted with `if plant::is("name") { .. }` and registered in the `PLANTS` list of its own crate. Without the
-//! `plant` feature, [`is`] is a constant `false` and the planted code is compiled out.
+//! A bug is planted with `if plant::is("name") { .. }` and registered in the `PLANTS` list of its own crate. Without
+//! the `plant` feature, [`is`] is a constant `false` and the planted code is compiled out.
 
 #[cfg(feature = "plant")]
 mod active {

@@ -182,8 +182,8 @@ pub fn counts() -> Vec<u64> {
     COUNTS.iter().map(|count| count.load(std::sync::atomic::Ordering::Relaxed)).collect()
 }
 
-/// Marks a point of [`ALL`](crate::sometimes::ALL), met always or under a condition. The condition is not looked at in builds that
-/// count nothing.
+/// Marks a point of [`ALL`](crate::sometimes::ALL), met always or under a condition. The condition is not looked at in
+/// builds that count nothing.
 #[macro_export]
 macro_rules! sometimes {
     ($name:literal) => {

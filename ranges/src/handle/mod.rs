@@ -105,8 +105,8 @@ impl<M: RangeMachine> Ranges<M> {
         Ok(Self { router, client, timeout: DEFAULT_TIMEOUT, staleness_max: None })
     }
 
-    /// Returns a handle whose calls time out after `timeout`. The default is 10 seconds. A call that visits several ranges
-    /// has this long for each.
+    /// Returns a handle whose calls time out after `timeout`. The default is 10 seconds. A call that visits several
+    /// ranges has this long for each.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
@@ -146,7 +146,8 @@ impl<M: RangeMachine> Ranges<M> {
         self.write_across_then(span.into(), command, |outputs| outputs)
     }
 
-    /// Answers one query in each range of `span`, like [`Ranges::write_across`]. The ranges are read at different moments.
+    /// Answers one query in each range of `span`, like [`Ranges::write_across`]. The ranges are read at different
+    /// moments.
     pub fn read_across(
         &self,
         span: impl Into<Span>,
@@ -190,7 +191,8 @@ impl<M: RangeMachine> Ranges<M> {
         self.call(Access::Write, async move { outputs.await.map(finish) })
     }
 
-    /// Reads the catalog. It fails if the key space has ranges of another machine, which a search by factory would overlook.
+    /// Reads the catalog. It fails if the key space has ranges of another machine, which a search by factory would
+    /// overlook.
     pub(crate) async fn catalog(&self, timeout: Duration) -> Result<Contents> {
         let (node, Router { space, factory, .. }) = (self.router.node(), &*self.router);
         let catalog = Cluster::new(Arc::clone(node)).catalog(timeout).await.map_err(Error::of_cluster)?;

@@ -1,7 +1,7 @@
 //! How many splits by load in a row have led to each range.
 //!
-//! A load that moves through the keys looks steady for a while after every split, and leaves cold ranges behind. So each
-//! further split needs its boundary to hold for twice as long, until the load is seen to move.
+//! A load that moves through the keys looks steady for a while after every split, and leaves cold ranges behind. So
+//! each further split needs its boundary to hold for twice as long, until the load is seen to move.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

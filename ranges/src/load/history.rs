@@ -61,8 +61,8 @@ impl History {
         self.open.samples.extend(keys.into_iter().take(SAMPLES_MAX).map(|key| (key, weight)));
     }
 
-    /// A range begins anew in each generation, because its keys may have changed. Returns the previous generation if a split
-    /// by load seems to have ended it. Only the leader's host would know that for certain.
+    /// A range begins anew in each generation, because its keys may have changed. Returns the previous generation if a
+    /// split by load seems to have ended it. Only the leader's host would know that for certain.
     pub(super) fn end_tick(&mut self, elapsed: Duration, generation: u64, busy_rate: u64) -> Option<u64> {
         let mut tick = Tick { elapsed, ..std::mem::take(&mut self.open) };
         if (tick.requests as f64) < busy_rate as f64 * elapsed.as_secs_f64() {
@@ -107,8 +107,9 @@ impl History {
         self.settled_ticks = 0;
     }
 
-    /// The boundary that divides the requests most evenly, if it gives both sides a fair share in the earlier ticks and in
-    /// the later ones, and has kept doing so for `patience` calls. Call it once per tick. One hot key has no such boundary.
+    /// The boundary that divides the requests most evenly, if it gives both sides a fair share in the earlier ticks and
+    /// in the later ones, and has kept doing so for `patience` calls. Call it once per tick. One hot key has no such
+    /// boundary.
     pub(super) fn divider(&mut self, patience: usize, boundary: impl Fn(&[u8]) -> Option<Vec<u8>>) -> Option<Vec<u8>> {
         let candidate = self.candidate.take();
         if self.ticks.len() < TICKS || self.ticks.iter().filter(|tick| tick.samples.is_empty()).count() > LULLS_MAX {

@@ -35,7 +35,8 @@ const REPORTED_DIVISOR: u64 = 4;
 const REPORTED_MAX: usize = 256;
 /// A range does not split by load once it has less than one of this many parts of a voter's or a step worker's share.
 const RANGES_PER_SHARE: u64 = 2;
-/// On a host with that rate in all, a range also splits if it has this part of it. Two ranges cannot occupy three hosts.
+/// On a host with that rate in all, a range also splits if it has this part of it. Two ranges cannot occupy three
+/// hosts.
 const DOMINANT_SHARE: f64 = 0.4;
 
 #[derive(Clone, Copy, Debug)]

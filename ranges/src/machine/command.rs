@@ -11,8 +11,8 @@ use std::io;
 
 /// The largest encoded output. Sessions keep outputs in memory.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
-/// The sizes of a batch's writes and outputs at which it ends, and what a refusal counts as an output. Its text does not
-/// count, since builds may word it differently. Replicas decide by these, so they must never change.
+/// The sizes of a batch's writes and outputs at which it ends, and what a refusal counts as an output. Its text does
+/// not count, since builds may word it differently. Replicas decide by these, so they must never change.
 const BATCH_WRITTEN_BYTES: u64 = 1 << 20;
 const BATCH_OUTPUT_BYTES: usize = 64 << 10;
 const REFUSAL_BYTES: usize = 256;

@@ -40,8 +40,8 @@ impl LogSize {
         self.open_after = last;
     }
 
-    /// The index after which the last `bytes_max` of the log are, rounded down to a segment. That can be long, since it ends
-    /// only when a snapshot can begin. The log is compacted through `start`.
+    /// The index after which the last `bytes_max` of the log are, rounded down to a segment. That can be long, since it
+    /// ends only when a snapshot can begin. The log is compacted through `start`.
     pub(super) fn start_of_last(&mut self, bytes_max: u64, start: Index) -> Index {
         self.segments.retain(|(last, _)| *last > start);
         let mut total = self.open_bytes;

@@ -16,7 +16,8 @@ pub(crate) enum Operation<C> {
     Write(C),
     /// Gives the first group of a key space all keys.
     Create,
-    /// Fixes the boundary at the range's start, which is this key. As a group's first command, it begins a range in a gap.
+    /// Fixes the boundary at the range's start, which is this key. As a group's first command, it begins a range in a
+    /// gap.
     FixStart(Vec<u8>),
     /// Undoes `FixStart`.
     ReleaseStart(Vec<u8>),

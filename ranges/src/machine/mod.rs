@@ -77,7 +77,8 @@ pub trait RangeMachine: 'static {
     /// Applies a command atomically. The command's reads see its own writes.
     ///
     /// # Errors
-    /// An [`Abort`] discards the command's writes, and fails the call with [`ErrorKind::Aborted`](crate::ErrorKind::Aborted).
+    /// An [`Abort`] discards the command's writes, and fails the call with
+    /// [`ErrorKind::Aborted`](crate::ErrorKind::Aborted).
     fn apply(rows: &mut Rows<'_>, command: Self::Command) -> Result<Self::Output, Abort>;
 
     /// Answers a query from the rows at one moment.

@@ -1,7 +1,7 @@
 //! One replica of a range, as an on-disk state machine.
 //!
-//! Invariants: a request runs only if the range serves its whole span. One batch stores a command's writes, its index and its
-//! reply, so a retry gets the same reply after a restart. No reply and no row depends on a measured size.
+//! Invariants: a request runs only if the range serves its whole span. One batch stores a command's writes, its index
+//! and its reply, so a retry gets the same reply after a restart. No reply and no row depends on a measured size.
 
 use super::log_size::LogSize;
 use super::message::{Entry, Operation, Query, Reply};
@@ -200,8 +200,8 @@ impl<M: RangeMachine> Replica<M> {
         Ok(Reply::DEFAULT)
     }
 
-    /// Keeps between half of `log_bytes` and all of it in the log. The engine keeps more for a follower that needs it, up
-    /// to the size of the range.
+    /// Keeps between half of `log_bytes` and all of it in the log. The engine keeps more for a follower that needs it,
+    /// up to the size of the range.
     fn retain_log(&mut self, entry_bytes: usize) -> io::Result<()> {
         self.log.add_entry(entry_bytes);
         let Some(through) = self.log.due(self.space.limits.log_bytes / 2) else { return Ok(()) };

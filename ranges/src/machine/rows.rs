@@ -20,8 +20,8 @@ const WRITTEN_BYTES_MAX: usize = 32 << 20;
 const WRITE_BYTES: usize = 32;
 /// The rows of a span with at most this many count as writes. That decides outcomes, so it must never change.
 const COUNTED_DELETIONS_MAX: usize = 64;
-/// A span is deleted row by row up to this many rows, and up to this size of all such rows in a command. A span deletion
-/// waits for a sync, slows down later reads, and causes early flushes.
+/// A span is deleted row by row up to this many rows, and up to this size of all such rows in a command. A span
+/// deletion waits for a sync, slows down later reads, and causes early flushes.
 const ROW_DELETIONS_MAX: usize = 4096;
 const ROW_DELETIONS_BYTES_MAX: usize = 4 << 20;
 /// The most characters of an abort's message.

@@ -222,8 +222,8 @@ impl Space {
         self.now() < *self.held_until.lock()
     }
 
-    /// Asks for a snapshot, which compacts the log at most through an index if one is given. Returns whether the request
-    /// was accepted.
+    /// Asks for a snapshot, which compacts the log at most through an index if one is given. Returns whether the
+    /// request was accepted.
     pub(crate) fn snapshot(&self, group: GroupId, compact_through: Option<Index>) -> bool {
         let Some(replica) = self.replica(group) else { return false };
         let options = SnapshotOptions::default();

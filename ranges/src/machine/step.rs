@@ -104,7 +104,8 @@ impl Descriptor {
         })
     }
 
-    /// The generation is as after Commit. So a left neighbour that has had these keys and given them up has a higher one.
+    /// The generation is as after Commit. So a left neighbour that has had these keys and given them up has a higher
+    /// one.
     fn retire(&mut self, target: Version) -> State {
         self.generation = self.generation.max(target.generation + 1);
         State::Retired

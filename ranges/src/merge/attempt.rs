@@ -16,9 +16,11 @@ use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a driver waits for a step at first. It also aborts a merge whose source was frozen for longer before Commit.
+/// How long a driver waits for a step at first. It also aborts a merge whose source was frozen for longer before
+/// Commit.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time for a step doubles whenever one was too slow, up to this. The source stays frozen that long if its driver dies.
+/// The time for a step doubles whenever one was too slow, up to this. The source stays frozen that long if its driver
+/// dies.
 const STEP_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 
 #[derive(Clone, Copy)]
@@ -204,8 +206,8 @@ impl<M: RangeMachine> Ranges<M> {
         if target.covers(source) { Ok(()) } else { Err(Obstacle::LessRedundant { target, source }) }
     }
 
-    /// The source's backlog of changes ends with it, and the target's cursors take over. A cursor that has expired on the
-    /// source alone must stay, to report its gap.
+    /// The source's backlog of changes ends with it, and the target's cursors take over. A cursor that has expired on
+    /// the source alone must stay, to report its gap.
     async fn check_watches(&self, merge: &Merge, timeout: Duration) -> Result<(), Obstacle> {
         let list = |group| longboat_cluster::stream::cursors(&self.router.rpc, group, timeout);
         let failed = |error| Obstacle::Step(Error { kind: ErrorKind::Timeout, ..Error::of_stream(error) });

@@ -1,6 +1,7 @@
 //! Gives an owner to the keys that have none, at an operator's request.
 //!
-//! Invariant: the owner begins as `Checking`, so only the check lets it serve. It takes no key from a range that exists.
+//! Invariant: the owner begins as `Checking`, so only the check lets it serve. It takes no key from a range that
+//! exists.
 
 use super::STEP_TIMEOUT;
 use crate::call::{Access, Call};

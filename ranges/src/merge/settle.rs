@@ -1,5 +1,5 @@
-//! The duties of the leader of a range that is not idle: it ends a merge whose driver has failed, checks the range's keys,
-//! and deletes it once it is merged.
+//! The duties of the leader of a range that is not idle: it ends a merge whose driver has failed, checks the range's
+//! keys, and deletes it once it is merged.
 
 use super::STEP_TIMEOUT;
 use super::tasks::{Permits, for_each_noted};
@@ -114,8 +114,8 @@ impl<M: RangeMachine> Settler<M> {
         self.ranges.step(group, Step::Obey(range.version(), verdict), REQUEST_TIMEOUT).await.map(drop)
     }
 
-    /// Succeeds if other ranges serve all keys of a retired one. Each key's copy is then obsolete, so they need not do so at
-    /// one moment.
+    /// Succeeds if other ranges serve all keys of a retired one. Each key's copy is then obsolete, so they need not do
+    /// so at one moment.
     async fn confirm_served(&self, retired: &Descriptor) -> Result<()> {
         let mut last = None;
         while let Some(rest) = retired.span.rest_after(last.as_ref()) {

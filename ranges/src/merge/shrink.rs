@@ -1,7 +1,8 @@
 //! Merges small ranges without a request.
 //!
-//! A replica is looked at once it has been calm for a while after a deletion, a small measurement or its start. If it is
-//! small, it tries both of its boundaries. So two ranges that are too large together cost nothing until one of them changes.
+//! A replica is looked at once it has been calm for a while after a deletion, a small measurement or its start. If it
+//! is small, it tries both of its boundaries. So two ranges that are too large together cost nothing until one of them
+//! changes.
 
 use super::tasks::{Permits, for_each_noted};
 use super::{Obstacle, STEP_TIMEOUT, Terms};

@@ -1,7 +1,7 @@
 //! The check: what becomes of the ranges that do not serve, given all descriptors of one moment. Makes no calls.
 //!
-//! Invariants: a range announces its claim before it looks for others, and serves only once they have withdrawn theirs. A
-//! retired range revives only while another is checking.
+//! Invariants: a range announces its claim before it looks for others, and serves only once they have withdrawn theirs.
+//! A retired range revives only while another is checking.
 
 use crate::descriptor::{CHECKED_TENURE, Descriptor, Merge, State};
 use crate::machine::message::Target;
@@ -33,8 +33,8 @@ struct View<'a>(Vec<Member<'a>>);
 /// The ranges that need not wait, as of the date `unix_micros`. A retired range is sealed without a view.
 pub(super) fn verdicts(ranges: &BTreeMap<GroupId, Descriptor>, unix_micros: u64) -> Vec<(GroupId, Verdict)> {
     let view = View::of(ranges);
-    // A stale replica of any range may claim keys whose owner was lost, so no rival in the view shows whom to outrank. The
-    // date also outranks a lost range that only a backup still has, since merges raise a tenure more slowly.
+    // A stale replica of any range may claim keys whose owner was lost, so no rival in the view shows whom to outrank.
+    // The date also outranks a lost range that only a backup still has, since merges raise a tenure more slowly.
     let tenure = ranges.values().map(Descriptor::highest_tenure).fold(CHECKED_TENURE + unix_micros, u64::max);
     // Only the check of their left neighbour can revive them. A frozen range may be about to retire.
     let undecided = view.0.iter().filter(|own| own.follows_older || matches!(own.range.state(), State::Frozen(_)));

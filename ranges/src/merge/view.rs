@@ -1,7 +1,8 @@
 //! Reads the descriptors of a key space as of one moment: it reads all groups until two passes are equal.
 //!
-//! Invariant: a group is left out only if it is sealed, the catalog records its deletion, or every host denies having it.
-//! The catalog speaks for the hosts that do not answer. A recovery has it list their ranges before any range starts a check.
+//! Invariant: a group is left out only if it is sealed, the catalog records its deletion, or every host denies having
+//! it. The catalog speaks for the hosts that do not answer. A recovery has it list their ranges before any range starts
+//! a check.
 
 use crate::descriptor::{Descriptor, State};
 use crate::error::{Error, ErrorKind, Result};

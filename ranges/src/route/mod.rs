@@ -2,8 +2,8 @@
 //!
 //! On a miss it asks all hosts at once, so no request depends on the catalog or on another range.
 //!
-//! The client of `longboat-cluster` decides when to repeat a request within a group. This module only chooses the group again,
-//! after a refusal or once no replica has begun to work on the request.
+//! The client of `longboat-cluster` decides when to repeat a request within a group. This module only chooses the group
+//! again, after a refusal or once no replica has begun to work on the request.
 //!
 //! Invariant: a command that may have been applied goes to no other group, and is never sent again from here.
 
@@ -38,10 +38,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// How long a lookup waits for the hosts, and a request for a replica that works on it, before the group is chosen again.
-/// It doubles each time.
+/// How long a lookup waits for the hosts, and a request for a replica that works on it, before the group is chosen
+/// again. It doubles each time.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause between attempts grows by a quarter, so a call waits at most about a quarter longer than its obstacle lasts.
+/// The pause between attempts grows by a quarter, so a call waits at most about a quarter longer than its obstacle
+/// lasts.
 const BACKOFF_MIN: Duration = Duration::from_millis(2);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 /// The least time for which a paused request asks the hosts for a new owner.
@@ -119,8 +120,8 @@ impl<'a> Deadline<'a> {
         Duration::from_nanos(self.at.nanos_since(self.rpc.now()))
     }
 
-    /// Pauses before another attempt. Returns `error` instead unless it is a timeout, and the deadline has not passed. The
-    /// timeout of a brief attempt does not hide why the earlier ones have failed.
+    /// Pauses before another attempt. Returns `error` instead unless it is a timeout, and the deadline has not passed.
+    /// The timeout of a brief attempt does not hide why the earlier ones have failed.
     pub(crate) async fn retry(&mut self, error: Error) -> Result<()> {
         if error.kind != ErrorKind::Timeout {
             return Err(error);
@@ -248,8 +249,8 @@ impl Router {
         self.shared.cache.read().start_after(key).cloned()
     }
 
-    /// Pauses, and then learns whether another group has taken over from a frozen or checking one. A silent host delays that
-    /// only briefly, since the group itself will tell in the end.
+    /// Pauses, and then learns whether another group has taken over from a frozen or checking one. A silent host delays
+    /// that only briefly, since the group itself will tell in the end.
     async fn wait_for_paused(
         &self,
         target: &Target,

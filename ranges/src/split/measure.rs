@@ -1,8 +1,8 @@
 //! Measures a replica in short steps, and finds the boundary that is nearest to its middle.
 //!
-//! While writes go on, a replica is scanned again only once it may have doubled, or passed the limit by an eighth. So scans
-//! cost a bounded share of the writes. Once those have paused, or after half a minute, a smaller change is worth a scan too.
-//! A span deletion may change any size at no cost, so the scans that it causes are paced instead.
+//! While writes go on, a replica is scanned again only once it may have doubled, or passed the limit by an eighth. So
+//! scans cost a bounded share of the writes. Once those have paused, or after half a minute, a smaller change is worth
+//! a scan too. A span deletion may change any size at no cost, so the scans that it causes are paced instead.
 
 use crate::machine::Space;
 use crate::span::Span;

@@ -198,7 +198,8 @@ impl Splitter {
         }
     }
 
-    /// Postpones the scans that are not urgent, and examines the replica afterwards. Returns whether this begins a pause.
+    /// Postpones the scans that are not urgent, and examines the replica afterwards. Returns whether this begins a
+    /// pause.
     fn pace(self: &Arc<Self>, group: GroupId, pause: Duration) -> bool {
         if pause.is_zero() || !self.state.lock().paced.insert(group) {
             return false;

@@ -1,7 +1,7 @@
 //! `Buffer`: puts and deletions that wait in memory, in the order of their arrival.
 //!
-//! Invariant: a buffer only grows, so its size names a state, and a view copies nothing. Reads bring the index that they
-//! need up to date, so a write only appends.
+//! Invariant: a buffer only grows, so its size names a state, and a view copies nothing. Reads bring the index that
+//! they need up to date, so a write only appends.
 
 use super::overlay::{Overlay, Written};
 use super::{Batch, Mutation, Order};

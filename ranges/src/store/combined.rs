@@ -1,5 +1,5 @@
-//! Combines the batches of many commands into one, sorted by key, which a thread of its own writes. That costs a store far
-//! less than one write per command, and leaves only the last version of each range's progress row.
+//! Combines the batches of many commands into one, sorted by key, which a thread of its own writes. That costs a store
+//! far less than one write per command, and leaves only the last version of each range's progress row.
 //!
 //! Invariants: a read sees every accepted batch, and never waits for a write to the store. Batches reach the store
 //! atomically and in order. A batch that fails changes nothing, and the held batches stay readable. The thread only

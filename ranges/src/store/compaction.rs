@@ -23,7 +23,8 @@ pub(super) fn reclaim(db: &Db, spans: &mut VecDeque<Span>) -> Result<(), Span> {
     // A file that only moves to the last level keeps its deletions.
     options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
     db.compact_range_opt(Some(span.start()), span.end(), &options);
-    // The last level is compacted last. Its files also remain if the span has no garbage left, which only costs a retry.
+    // The last level is compacted last. Its files also remain if the span has no garbage left, which only costs a
+    // retry.
     let is_left = |file: &(String, Span)| !file.1.intersection(&span).is_empty() && before.contains(file);
     if last_level(db).iter().any(is_left) { Err(span) } else { Ok(()) }
 }

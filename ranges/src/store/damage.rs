@@ -1,7 +1,7 @@
 //! Notices that the files of a store on RocksDB are corrupt or missing.
 //!
-//! Invariant: corruption is recorded in the store's own directory, so it is reported until that directory is replaced. A
-//! rebuilt replica does not help, because its corrupt file can hold the rows of others.
+//! Invariant: corruption is recorded in the store's own directory, so it is reported until that directory is replaced.
+//! A rebuilt replica does not help, because its corrupt file can hold the rows of others.
 
 use super::rocks::Db;
 use longboat_cluster::monitor::StoreStats;
@@ -48,7 +48,8 @@ impl Files {
         self.0.lock().as_deref().map(super::stats::read)
     }
 
-    /// Those without which the store in `dir` would not open again, with their least lengths. The log is not among them.
+    /// Those without which the store in `dir` would not open again, with their least lengths. The log is not among
+    /// them.
     fn needed(&self, dir: &Path) -> Vec<(PathBuf, u64)> {
         let (current, tables) = (dir.join("CURRENT"), self.0.lock().as_ref().and_then(|db| db.live_files().ok()));
         let manifest = longboat_io::read_short_text(&current).ok().map(|name| (dir.join(name.trim_end()), 1));

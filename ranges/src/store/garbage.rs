@@ -1,7 +1,7 @@
 //! `Garbage`: the deleted rows that still take disk space, and which of them are worth a compaction.
 //!
-//! RocksDB drops a deleted row only when later writes happen to compact it. Its collector for tombstones does not help here,
-//! since it ignores span deletions, and would count the tombstones of replies and batch numbers in every file.
+//! RocksDB drops a deleted row only when later writes happen to compact it. Its collector for tombstones does not help
+//! here, since it ignores span deletions, and would count the tombstones of replies and batch numbers in every file.
 //!
 //! Invariant: this is only a hint. A crash forgets it, and no row depends on it.
 
@@ -94,8 +94,8 @@ impl Garbage {
         self.added.add(());
     }
 
-    /// Records that a command has deleted rows of about `bytes` within `span`, which includes the prefix. If it has deleted
-    /// whole spans too, `size_before` is the replica's size before that, and otherwise zero.
+    /// Records that a command has deleted rows of about `bytes` within `span`, which includes the prefix. If it has
+    /// deleted whole spans too, `size_before` is the replica's size before that, and otherwise zero.
     pub(crate) fn add_deleted(&self, group: GroupId, prefix: Prefix, span: Span, bytes: u64, size_before: u64) {
         let mut state = self.state.lock();
         if let Some(earlier) = state.deleted.get_mut(&group).filter(|earlier| earlier.prefix == prefix) {

@@ -1,7 +1,7 @@
 //! A store on a simulated file system: rows in memory, and a log of their batches.
 //!
-//! A crash may tear the unsynced end of the log. Opening keeps the batches before the first invalid one, and rewrites the
-//! log, so that none after it can return.
+//! A crash may tear the unsynced end of the log. Opening keeps the batches before the first invalid one, and rewrites
+//! the log, so that none after it can return.
 
 use super::memory::MemoryStore;
 use super::{Batch, Order, ReadStore, RowIter, Store};

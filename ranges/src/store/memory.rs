@@ -10,7 +10,8 @@ use std::time::Duration;
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// A store in memory that stands in for one host's RocksDB in tests. See [`RangeStore::in_memory`](crate::RangeStore::in_memory).
+/// A store in memory that stands in for one host's RocksDB in tests. See
+/// [`RangeStore::in_memory`](crate::RangeStore::in_memory).
 ///
 /// Clones share their contents, so it outlives a restart of the host.
 #[derive(Clone, Default)]

@@ -103,8 +103,8 @@ pub(crate) trait Store: ReadStore {
 
     fn sync(&self) -> io::Result<()>;
 
-    /// Takes one or more of the first `spans`, which are ordered by their start, and frees the space of their deleted rows.
-    /// Returns their keys if that may have failed. May take long.
+    /// Takes one or more of the first `spans`, which are ordered by their start, and frees the space of their deleted
+    /// rows. Returns their keys if that may have failed. May take long.
     fn reclaim(&self, spans: &mut VecDeque<Span>) -> Result<(), Span> {
         spans.clear();
         Ok(())

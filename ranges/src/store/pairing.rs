@@ -1,7 +1,7 @@
 //! Keeps a store with its host's data directory. Either one beside another version of the other could serve wrong rows.
 //!
-//! The store records its host's store ID, and counts its openings and the new epochs of its ranges. A marker file in the data
-//! directory has the same count. Whatever a crash leaves behind passes the check.
+//! The store records its host's store ID, and counts its openings and the new epochs of its ranges. A marker file in
+//! the data directory has the same count. Whatever a crash leaves behind passes the check.
 //!
 //! Invariant: a copy that passes has an earlier state of each range's present history, which the engine can continue.
 

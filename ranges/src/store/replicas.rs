@@ -1,7 +1,8 @@
 //! The replicas in a host's store. Each *claims* its span under its prefix.
 //!
-//! Invariants: claims never overlap, even if spans do. A claim changes only in a *switch*, which holds one lock, rereads
-//! the stored row, and deletes the rows that it gives up in the same batch. Rows outside all claims are deleted at open.
+//! Invariants: claims never overlap, even if spans do. A claim changes only in a *switch*, which holds one lock,
+//! rereads the stored row, and deletes the rows that it gives up in the same batch. Rows outside all claims are deleted
+//! at open.
 
 use super::pairing::Pairing;
 use super::{Batch, Garbage, Order, Prefix, ReadStore, Row, Store, keys, size_of_rows};
@@ -124,8 +125,8 @@ impl Switch {
 }
 
 impl Storage {
-    /// Deletes the replicas that `is_known` denies, as a restore leaves them behind. The state of one that `is_replaced`
-    /// replays no split.
+    /// Deletes the replicas that `is_known` denies, as a restore leaves them behind. The state of one that
+    /// `is_replaced` replays no split.
     pub(crate) fn open(
         store: Arc<dyn Store>,
         pairing: Pairing,
@@ -272,8 +273,8 @@ impl Storage {
         self.commit(switch)
     }
 
-    /// Changes a replica's descriptor, and deletes the rows that it gives up. `rows` replace its own, under a new prefix:
-    /// a lagging replica of another group may still claim their keys under the old one.
+    /// Changes a replica's descriptor, and deletes the rows that it gives up. `rows` replace its own, under a new
+    /// prefix: a lagging replica of another group may still claim their keys under the old one.
     pub(crate) fn amend(
         &self,
         group: GroupId,
@@ -301,8 +302,8 @@ impl Storage {
         self.commit(switch).map(|()| range)
     }
 
-    /// Applies a split, and returns the parent's row. The child's keys stay under their prefix. They are deleted unless this
-    /// host `keeps_child`, or if a snapshot has given it a state already.
+    /// Applies a split, and returns the parent's row. The child's keys stay under their prefix. They are deleted unless
+    /// this host `keeps_child`, or if a snapshot has given it a state already.
     pub(crate) fn split(
         &self,
         parent: GroupId,

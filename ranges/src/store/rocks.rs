@@ -1,8 +1,8 @@
 //! The store on RocksDB. It uses only calls that every supported version of `rocksdb` has.
 //!
-//! Invariant: every batch is synced before the next one is written. RocksDB does not sync a write-ahead log (WAL) when it
-//! starts the next one, and does not notice an older WAL that ends early. A power cut could otherwise lose a batch and keep
-//! later batches, whose applied index would stop Raft from replaying the lost commands.
+//! Invariant: every batch is synced before the next one is written. RocksDB does not sync a write-ahead log (WAL) when
+//! it starts the next one, and does not notice an older WAL that ends early. A power cut could otherwise lose a batch
+//! and keep later batches, whose applied index would stop Raft from replaying the lost commands.
 
 use super::combined::Combined;
 use super::compression::Compression;

@@ -11,8 +11,8 @@ const TABLE_FORMAT: i32 = 6;
 const FILTER_BITS_PER_KEY: f64 = 10.0;
 /// The part of a memtable that its Bloom filter takes: ten bits for each row of 64 bytes.
 const MEMTABLE_FILTER_RATIO: f64 = 0.02;
-/// Scans and compactions pay for each block, so larger is faster. But a large row begins a new block only once the previous
-/// one has a hundredth of this size, which a row of 100 bytes must reach.
+/// Scans and compactions pay for each block, so larger is faster. But a large row begins a new block only once the
+/// previous one has a hundredth of this size, which a row of 100 bytes must reach.
 const BLOCK_BYTES: usize = 12 << 10;
 const OPEN_FILES_MAX: i32 = 4096;
 /// The store takes this part of the process's memory limit: two thirds for its cache, and the rest for two memtables.

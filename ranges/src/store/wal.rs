@@ -1,8 +1,9 @@
 //! Notices that RocksDB's write-ahead log (WAL) has lost batches, before RocksDB deletes the damaged files.
 //!
-//! RocksDB cannot tell corruption from the torn tail of a power cut, and silently drops everything after either. So batches
-//! are numbered. Each batch adds a row with its number and deletes the row of the previous batch. The lowest row therefore
-//! ends the intact prefix, and a second row shows a gap. The file `SYNCED` says how long the prefix must be.
+//! RocksDB cannot tell corruption from the torn tail of a power cut, and silently drops everything after either. So
+//! batches are numbered. Each batch adds a row with its number and deletes the row of the previous batch. The lowest
+//! row therefore ends the intact prefix, and a second row shows a gap. The file `SYNCED` says how long the prefix must
+//! be.
 //!
 //! Invariant: `SYNCED` names only durable batches, so no crash makes the check fail.
 
@@ -45,8 +46,8 @@ struct Recovered {
 }
 
 impl Wal {
-    /// Checks the store in `dir`, which must not be open yet. After a success, RocksDB recovers a prefix of the batches that
-    /// includes the required ones.
+    /// Checks the store in `dir`, which must not be open yet. After a success, RocksDB recovers a prefix of the batches
+    /// that includes the required ones.
     pub(super) fn check(dir: &Path, options: &Options) -> io::Result<Self> {
         let file = open_locked(dir)?;
         let mut wal = Self { marks: Marks::read(&file)?, file };
@@ -179,7 +180,8 @@ impl Recovered {
     }
 }
 
-/// For a store of release 0.1.3, whose batches have no numbers. A power cut can cause this too, so it justifies no refusal.
+/// For a store of release 0.1.3, whose batches have no numbers. A power cut can cause this too, so it justifies no
+/// refusal.
 fn has_corrupt_record(dir: &Path, options: &Options) -> bool {
     let mut strict = options.clone();
     strict.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);

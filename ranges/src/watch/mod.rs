@@ -1,7 +1,7 @@
 //! Watches: the commands that change a span, from the change streams of its ranges.
 //!
-//! Invariants: a child's feed begins only once its parent's has passed their split, and is acknowledged after that split. A
-//! range merges only once all its changes are acknowledged. So the changes of a key come in order, and once.
+//! Invariants: a child's feed begins only once its parent's has passed their split, and is acknowledged after that
+//! split. A range merges only once all its changes are acknowledged. So the changes of a key come in order, and once.
 
 mod feed;
 mod feeds;
@@ -132,7 +132,8 @@ impl<M: RangeMachine> Watch<M> {
         self.feeds.iter().chain(waiting).any(|feed| feed.replaces(&self.feeds[at]))
     }
 
-    /// Begins the feeds that have waited for the one at `at`. It need not yield their splits, which may be acknowledged late.
+    /// Begins the feeds that have waited for the one at `at`. It need not yield their splits, which may be acknowledged
+    /// late.
     fn release_children(&mut self, at: FeedId, has_merged: bool) {
         let (parent, position) = (self.feeds[at].group(), self.feeds[at].position());
         let Some(mut children) = self.waiting.remove(&parent) else { return };

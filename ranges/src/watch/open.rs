@@ -1,7 +1,7 @@
 //! Creates, opens and removes the cursors of a watch.
 //!
-//! A watch first splits at both ends of its span, and only the ranges inside have its cursor. Their children inherit it, and
-//! two ranges merge only if both have it or neither does.
+//! A watch first splits at both ends of its span, and only the ranges inside have its cursor. Their children inherit
+//! it, and two ranges merge only if both have it or neither does.
 //!
 //! Invariant: no range that starts before the span gets the cursor.
 
@@ -90,7 +90,8 @@ impl<M: RangeMachine> Ranges<M> {
         }
     }
 
-    /// Deletes the cursors that the ranges from `start` on have inherited, because a merge raced with the watch's creation.
+    /// Deletes the cursors that the ranges from `start` on have inherited, because a merge raced with the watch's
+    /// creation.
     pub(super) async fn remove_beyond(&self, name: &str, start: &[u8]) -> Result<()> {
         // From the right, so that a repeated call finds the rest.
         let mut found = self.cursors_from(name, start).await;
@@ -105,8 +106,8 @@ impl<M: RangeMachine> Ranges<M> {
         Ok(())
     }
 
-    /// The consecutive ranges from `start` on that have the cursor. They are outside the watch's span, so one that does not
-    /// answer only ends the search.
+    /// The consecutive ranges from `start` on that have the cursor. They are outside the watch's span, so one that does
+    /// not answer only ends the search.
     async fn cursors_from(&self, name: &str, start: &[u8]) -> Vec<(Cursor, Span)> {
         let (mut found, mut next) = (Vec::new(), Some(start.to_vec()));
         while let Some(key) = next
@@ -206,7 +207,8 @@ impl<M: RangeMachine> Ranges<M> {
             }
             let cursor = Cursor::at(&self.router.rpc, group, name).map_err(Error::of_stream)?;
             let result = visit(cursor.clone()).await;
-            // Only a child that splits off after this has inherited what the visit did, and only a later merge has seen it.
+            // Only a child that splits off after this has inherited what the visit did, and only a later merge has seen
+            // it.
             let (owner, range) = self.describe(rest.start()).await?;
             if owner != group {
                 continue;

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use testkit::{assert_has, until};
 
-/// Runs steps in a given span, and returns what they read. It ignores errors. Keys are partitioned by their first slash.
+/// Runs steps in a given span, and returns what they read. It ignores errors. Keys are partitioned by their first
+/// slash.
 pub(crate) struct Scripts;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -1,6 +1,7 @@
 //! The whole crate in the simulator's mixed workload. See `docs/internals/simulation.md`.
 //!
-//! This file runs the seeds: `LONGBOAT_SEEDS` of them from `LONGBOAT_SEED` on. `LONGBOAT_TRACE=1` prints their timelines.
+//! This file runs the seeds: `LONGBOAT_SEEDS` of them from `LONGBOAT_SEED` on. `LONGBOAT_TRACE=1` prints their
+//! timelines.
 
 mod backups;
 mod checker;

@@ -8,8 +8,8 @@ use std::any::type_name;
 
 /// Makes a serde type a command, or an output that sessions can cache. Requires the `postcard` feature.
 ///
-/// The encoding is [postcard](https://docs.rs/postcard), which stores no field or variant names. To keep old log entries
-/// readable, change the type only by appending enum variants.
+/// The encoding is [postcard](https://docs.rs/postcard), which stores no field or variant names. To keep old log
+/// entries readable, change the type only by appending enum variants.
 ///
 /// The encoding does not support `#[serde(tag = "...")]`, `skip_serializing_if` or dynamic values such as
 /// `serde_json::Value`. The encoding does not limit nesting either, so bound the depth of recursive types yourself.

@@ -31,7 +31,8 @@ pub struct Remains {
 }
 
 impl Remains {
-    /// The remains of a replica whose log ends at `last`. `is_final` says that it has applied all of it, and takes no more.
+    /// The remains of a replica whose log ends at `last`. `is_final` says that it has applied all of it, and takes no
+    /// more.
     pub fn new(lineage: &Lineage, cursors: Option<&Cursors>, last: Index, is_final: bool) -> Self {
         // The cursors also know of splits that preceded feature level 2.
         let mut children: BTreeSet<GroupId> = cursors.map(Cursors::children).unwrap_or_default();

@@ -406,8 +406,8 @@ impl<O: Send + 'static> Applier<O> {
         Ok(())
     }
 
-    /// Updates the lineage if `run` is an entry of a split. Storage that has reached the split is assumed to have accepted
-    /// it, until the second entry says otherwise.
+    /// Updates the lineage if `run` is an entry of a split. Storage that has reached the split is assumed to have
+    /// accepted it, until the second entry says otherwise.
     #[inline(never)]
     fn note_split(&mut self, run: &Run, stored: Index) {
         match SplitEntry::of(run) {
@@ -448,8 +448,8 @@ impl<O: Send + 'static> Applier<O> {
         }
     }
 
-    /// Applies `first` and the entries that follow it as one batch, since each batch costs an on-disk state machine a write.
-    /// Returns false, and does nothing, unless the table is certain to let `first` through.
+    /// Applies `first` and the entries that follow it as one batch, since each batch costs an on-disk state machine a
+    /// write. Returns false, and does nothing, unless the table is certain to let `first` through.
     ///
     /// The table changes only afterwards, and then as it would have for each entry alone.
     #[inline(never)]
@@ -572,7 +572,8 @@ impl<O: Send + 'static> Applier<O> {
         Ok(skipped)
     }
 
-    /// Records an on-disk state machine's command. Its result displaces older ones, which are less likely to be asked for.
+    /// Records an on-disk state machine's command. Its result displaces older ones, which are less likely to be asked
+    /// for.
     fn keep_applied<M>(&mut self, session: SessionId, series: u64, result: Option<EncodedResult>, is_refused: bool)
     where
         M: Applies<Output = O>,

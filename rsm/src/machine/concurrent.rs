@@ -44,7 +44,8 @@ pub trait ConcurrentMachine: Send + 'static {
     /// An error stops this replica. Report a rejected command, such as a failed compare-and-swap, in the `Output`.
     fn apply(&mut self, index: Index, command: Self::Command) -> Result<Self::Output, MachineError>;
 
-    /// Applies commands that were committed together. See [`StateMachine::apply_batch`](super::StateMachine::apply_batch).
+    /// Applies commands that were committed together. See
+    /// [`StateMachine::apply_batch`](super::StateMachine::apply_batch).
     ///
     /// # Errors
     /// As [`ConcurrentMachine::apply`].
@@ -134,7 +135,8 @@ pub trait ConcurrentMachine: Send + 'static {
         Err(not_implemented("save_split"))
     }
 
-    /// See [`StateMachine::apply_split`](super::StateMachine::apply_split). The next view must not show the dropped part.
+    /// See [`StateMachine::apply_split`](super::StateMachine::apply_split). The next view must not show the dropped
+    /// part.
     ///
     /// # Errors
     /// An error stops this replica.

@@ -139,8 +139,8 @@ pub trait DiskMachine: Send + 'static {
     /// the last index atomically with the changes. The write need not be durable on return.
     ///
     /// # Errors
-    /// A group's first command may claim keys, and fail like [`DiskMachine::recover`] before it changes anything. Any other
-    /// error stops this replica. No output of a failed batch is delivered.
+    /// A group's first command may claim keys, and fail like [`DiskMachine::recover`] before it changes anything. Any
+    /// other error stops this replica. No output of a failed batch is delivered.
     fn apply_batch(
         &mut self,
         commands: &mut Commands<'_, Self::Command>,
@@ -191,11 +191,11 @@ pub trait DiskMachine: Send + 'static {
     /// Propagate errors from `out`: they are also how a save is cancelled.
     fn save_part(view: &mut Self::View, out: &mut dyn io::Write) -> Result<SavePart, MachineError>;
 
-    /// Writes a part like [`DiskMachine::save_part`], which the default implementation calls. The engine calls only this
-    /// method.
+    /// Writes a part like [`DiskMachine::save_part`], which the default implementation calls. The engine calls only
+    /// this method.
     ///
-    /// Override it if a part can take long to produce. `stop` is set when the export is aborted, the view is obsolete or
-    /// the replica stops. Return early then, with any result: the partial snapshot is discarded.
+    /// Override it if a part can take long to produce. `stop` is set when the export is aborted, the view is obsolete
+    /// or the replica stops. Return early then, with any result: the partial snapshot is discarded.
     ///
     /// # Errors
     /// As [`DiskMachine::save_part`].
@@ -207,8 +207,8 @@ pub trait DiskMachine: Send + 'static {
         Self::save_part(view, out)
     }
 
-    /// Lists immutable files that belong to the view, such as SST files. Called after the last part. The files must exist
-    /// until the view is dropped.
+    /// Lists immutable files that belong to the view, such as SST files. Called after the last part. The files must
+    /// exist until the view is dropped.
     ///
     /// # Errors
     /// An error fails only the export or snapshot transfer that needed the view.
@@ -236,8 +236,8 @@ pub trait DiskMachine: Send + 'static {
         self.recover(input)
     }
 
-    /// Receives the files of [`DiskMachine::save_files`], verified and synced, after [`DiskMachine::recover`]. Ingest, link
-    /// or rename them: they are deleted when this returns.
+    /// Receives the files of [`DiskMachine::save_files`], verified and synced, after [`DiskMachine::recover`]. Ingest,
+    /// link or rename them: they are deleted when this returns.
     ///
     /// A state that has files is complete only after this call. So this call, not `recover`, must store the state's
     /// index and make the state durable.
@@ -313,7 +313,8 @@ pub trait DiskMachine: Send + 'static {
         None
     }
 
-    /// See [`StateMachine::session_results`](super::StateMachine::session_results). The engine stores the session table.
+    /// See [`StateMachine::session_results`](super::StateMachine::session_results). The engine stores the session
+    /// table.
     ///
     /// A restart loses the outputs of the commands since the last snapshot. A retry of such a command is not applied
     /// again. The retry fails with [`RequestError::OutputUnavailable`], or with [`RequestError::CommandRefused`] if
@@ -327,8 +328,8 @@ pub trait DiskMachine: Send + 'static {
         false
     }
 
-    /// Returns whether the stored command at `index` was refused, so that a restart can rebuild change streams and sessions.
-    /// [`DiskMachine::apply_batch`] must store each refusal in its atomic write.
+    /// Returns whether the stored command at `index` was refused, so that a restart can rebuild change streams and
+    /// sessions. [`DiskMachine::apply_batch`] must store each refusal in its atomic write.
     ///
     /// # Errors
     /// An error stops this replica.
@@ -354,8 +355,8 @@ pub trait DiskMachine: Send + 'static {
         Ok(())
     }
 
-    /// Closes the storage. Called exactly once if [`DiskMachine::open`] succeeded, after all readers and views have been
-    /// dropped. See [`StateMachine::close_state_machine`](super::StateMachine::close_state_machine).
+    /// Closes the storage. Called exactly once if [`DiskMachine::open`] succeeded, after all readers and views have
+    /// been dropped. See [`StateMachine::close_state_machine`](super::StateMachine::close_state_machine).
     ///
     /// # Errors
     /// An error is reported, and the replica stops regardless.

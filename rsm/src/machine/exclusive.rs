@@ -189,7 +189,8 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Returns whether the command with this output was refused, such as a failed compare-and-swap or a write to a key
-    /// that has moved. Change streams omit refused commands. Like `apply`, it must give the same answer on every replica.
+    /// that has moved. Change streams omit refused commands. Like `apply`, it must give the same answer on every
+    /// replica.
     fn is_refused(_output: &Self::Output) -> bool {
         false
     }

@@ -7,7 +7,8 @@ use crate::completion::{Completion, Pending};
 use crate::error::RequestError;
 use std::sync::Arc;
 
-/// A request to make a group's applied commands durable. See [`DiskMachine::request_sync`](super::DiskMachine::request_sync).
+/// A request to make a group's applied commands durable. See
+/// [`DiskMachine::request_sync`](super::DiskMachine::request_sync).
 ///
 /// You can complete the request on any thread. A request that is dropped fails.
 #[derive(Debug)]

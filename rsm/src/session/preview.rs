@@ -13,8 +13,8 @@ struct Seen {
 }
 
 impl SessionTable {
-    /// The last index up to which each of the `entries` with a session gets [`Verdict::Apply`](super::Verdict::Apply), or
-    /// zero. Holds only for a table that results cannot evict sessions from.
+    /// The last index up to which each of the `entries` with a session gets [`Verdict::Apply`](super::Verdict::Apply),
+    /// or zero. Holds only for a table that results cannot evict sessions from.
     pub(crate) fn applies_through<'a>(&self, entries: impl Iterator<Item = EntryRef<'a>>) -> Index {
         let mut sessions = SmallVec::<Seen, 8>::new();
         let applies =

@@ -328,8 +328,8 @@ enum Step {
 }
 
 fn entries() -> impl Strategy<Value = Entry> {
-    // Ids and numbers from small ranges, so that retries, evicted sessions and acknowledged numbers are common. The ids are
-    // places in the log, some of which hold registrations.
+    // Ids and numbers from small ranges, so that retries, evicted sessions and acknowledged numbers are common. The ids
+    // are places in the log, some of which hold registrations.
     prop_oneof![
         1 => (1000u64..2000).prop_map(Entry::Plain),
         2 => (0u32..5).prop_map(Entry::Register),

@@ -2,7 +2,8 @@
 //!
 //! The footer is written by the call that syncs the file, so a file without one was never published.
 //!
-//! Invariant: an export that has its final name is never removed, since a retry or a resumed backup may have adopted it.
+//! Invariant: an export that has its final name is never removed, since a retry or a resumed backup may have adopted
+//! it.
 
 use super::error::SnapshotError;
 use super::export;

@@ -28,8 +28,8 @@ pub struct RecoverTask {
     pub replica: ReplicaId,
     /// The snapshot's index.
     pub index: Index,
-    /// Older snapshots from which the log can still bring the state machine up to date, newest first: tried in turn when a
-    /// newer one is damaged.
+    /// Older snapshots from which the log can still bring the state machine up to date, newest first: tried in turn
+    /// when a newer one is damaged.
     pub older: Vec<Index>,
     /// The store that holds the snapshots.
     pub store: SnapshotStore,

@@ -271,7 +271,8 @@ impl SaveJob {
         }
     }
 
-    /// Writes no file if it would hold only the position: no state, no tables, and a last command at the snapshot's index.
+    /// Writes no file if it would hold only the position: no state, no tables, and a last command at the snapshot's
+    /// index.
     #[must_use]
     pub fn omitting_empty_file(mut self) -> Self {
         let SnapshotHeader { content, session_bytes, last_command, meta, .. } = &self.header;
@@ -287,8 +288,8 @@ impl SaveJob {
         Self { stage: Stage::Sync, ..self }
     }
 
-    /// Lets the state machine's sync outlast the job. Its future outcome is then sent to `unsynced` before the job reports
-    /// success, and the snapshot must not be used before that outcome.
+    /// Lets the state machine's sync outlast the job. Its future outcome is then sent to `unsynced` before the job
+    /// reports success, and the snapshot must not be used before that outcome.
     #[must_use]
     pub fn syncing_later(self, is_awaited: bool, unsynced: Sender<Pending<()>>) -> Self {
         Self { later_sync: Some((is_awaited, unsynced)), ..self }

@@ -360,7 +360,8 @@ impl SnapshotStore {
         Ok(())
     }
 
-    /// Removes a replica's directory if it is empty. That of the group stays, since another replica may be about to use it.
+    /// Removes a replica's directory if it is empty. That of the group stays, since another replica may be about to use
+    /// it.
     pub(super) fn remove_empty_replica(&self, group: GroupId, replica: ReplicaId) -> Result<(), SnapshotError> {
         let dir = self.replica_dir(group, replica);
         if self.names(&dir)?.is_empty() {

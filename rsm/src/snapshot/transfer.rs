@@ -41,7 +41,8 @@ enum Source {
     Bytes(Bytes),
 }
 
-/// A snapshot file being sent. Holds one chunk at a time; the file stays readable while it is open, even if it is removed.
+/// A snapshot file being sent. Holds one chunk at a time; the file stays readable while it is open, even if it is
+/// removed.
 #[derive(Debug)]
 pub struct OutgoingSnapshot {
     file: Source,

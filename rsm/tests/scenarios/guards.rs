@@ -163,7 +163,8 @@ fn a_session_keeps_no_more_results_than_a_group_may() {
     assert!(machine.sessions().is_empty(), "and its group has no table that is too large for a snapshot");
 }
 
-/// Session 1 was registered after the export, so that the imported group knows nothing of it, and another one is at its index.
+/// Session 1 was registered after the export, so that the imported group knows nothing of it, and another one is at its
+/// index.
 #[test]
 fn a_client_of_before_an_import_is_not_taken_for_a_new_one() {
     let machine = shared(List::default());
@@ -347,8 +348,8 @@ fn a_corrupt_block_is_not_recovered() {
     assert!(matches!(refused, Err(SnapshotError::Corrupt(_))), "{refused:?}");
 }
 
-/// Seed 2746 of the simulator: a flipped bit in the version of a snapshot stopped its replica, where any other would have made it ask
-/// its leader.
+/// Seed 2746 of the simulator: a flipped bit in the version of a snapshot stopped its replica, where any other would
+/// have made it ask its leader.
 #[test]
 fn corrupt_header_is_distinguished_from_a_later_version() {
     let dir = TempDir::new().unwrap();

@@ -11,7 +11,8 @@ const BEFORE: [u64; 3] = [50, 51, 52];
 /// The index of a snapshot of several blocks.
 const LATER: u64 = 100_000;
 
-/// A machine that had [`BEFORE`], and was then given a later snapshot whose last block is damaged. A whole one is at index 3.
+/// A machine that had [`BEFORE`], and was then given a later snapshot whose last block is damaged. A whole one is at
+/// index 3.
 fn half_recovered(dir: &TempDir, new: fn() -> SharedMachine) -> SharedMachine {
     let (machine, ahead) = (new(), new());
     for each in [&machine, &ahead] {

@@ -20,8 +20,8 @@ const CHECK_EVERY_ROUNDS: u64 = 64;
 const LOG_MEMORY_FACTOR: u64 = 2;
 /// The most files that a job has open: one to read and one to write.
 const FILES_PER_JOB: usize = 2;
-/// Open files besides those of jobs and the journal: the store's rows, received snapshots, the three exports that a restore
-/// is sending, and the write handle of the segment being zero-filled, which stays open across jobs.
+/// Open files besides those of jobs and the journal: the store's rows, received snapshots, the three exports that a
+/// restore is sending, and the write handle of the segment being zero-filled, which stays open across jobs.
 const OTHER_FILES: usize = 8;
 
 /// A host's data directory.

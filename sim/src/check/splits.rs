@@ -240,7 +240,8 @@ impl SplitOracle {
         });
     }
 
-    /// Records that `group` reported a write as applied, but has lost its output. That was a refusal if the key has moved.
+    /// Records that `group` reported a write as applied, but has lost its output. That was a refusal if the key has
+    /// moved.
     pub(crate) fn applied_without_output(&self, group: GroupId, Append { key, serial }: Append, floor: Floor) {
         self.check_request(key, floor, |state| {
             match state.serials.contains(&serial) || state.keys[usize::from(key)].owner != group {
@@ -355,7 +356,8 @@ impl SplitOracle {
         self.state.lock().children.len()
     }
 
-    /// How often a host has dropped the keys of `child`: more than once if it replayed the split, never if it skipped it.
+    /// How often a host has dropped the keys of `child`: more than once if it replayed the split, never if it skipped
+    /// it.
     pub(crate) fn drops(&self, host: HostId, child: GroupId) -> u64 {
         self.state.lock().drops.get(&(host, child)).copied().unwrap_or(0)
     }

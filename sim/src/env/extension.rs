@@ -1,4 +1,5 @@
-//! Runs a layer above the host, such as the range store, on simulated hosts. The caller brings its clients and their checks.
+//! Runs a layer above the host, such as the range store, on simulated hosts. The caller brings its clients and their
+//! checks.
 
 use crate::env::host::SimHost;
 use crate::swarm::Swarm;
@@ -27,8 +28,8 @@ impl World {
         Self::with(rng, swarm, trace)
     }
 
-    /// Gives the hosts an extension, which must use no threads, files or real time. `source` is called at each start of a
-    /// host, with a number that is new whenever the directory is.
+    /// Gives the hosts an extension, which must use no threads, files or real time. `source` is called at each start of
+    /// a host, with a number that is new whenever the directory is.
     ///
     /// Returns the context for the extension's tasks. One of them must call [`Context::for_each_episode`].
     pub fn extend(&mut self, source: impl Fn(u64) -> Box<dyn Extension> + 'static) -> Context {

@@ -1,7 +1,7 @@
 //! Lease reads, as the engine serves them, and the invariant that makes them safe.
 //!
-//! Clocks are the one thing that replicas share here. A lease's duration passes on all of them in a single action, which
-//! is the assumption of leases: no clock passes a whole duration while another passes less than a lease.
+//! Clocks are the one thing that replicas share here. A lease's duration passes on all of them in a single action,
+//! which is the assumption of leases: no clock passes a whole duration while another passes less than a lease.
 
 use super::act::{Action, Model, Next};
 use super::state::{Budget, State};

@@ -1,9 +1,9 @@
 //! The protocol that merges two neighbouring ranges, and its exhaustive check. `longboat-ranges` implements it.
 //!
-//! `groups` models a key space with merges, splits, recoveries, backups and lost ranges, on the commands of `range`, the
-//! check of `verdict` and the online restore of `admission`. `clients` models retries, lease reads and a watch, and `storage`
-//! one host's lagging replicas. As in [`split`](super::split), every [`Rule`] can be switched off, and the search must then
-//! find a counterexample. These models contain no production code and use only `std`.
+//! `groups` models a key space with merges, splits, recoveries, backups and lost ranges, on the commands of `range`,
+//! the check of `verdict` and the online restore of `admission`. `clients` models retries, lease reads and a watch, and
+//! `storage` one host's lagging replicas. As in [`split`](super::split), every [`Rule`] can be switched off, and the
+//! search must then find a counterexample. These models contain no production code and use only `std`.
 //!
 //! The *target* T absorbs its right neighbour, the *source* S. At most one group serves a key, and it has every
 //! acknowledged write that no recovery has destroyed.
@@ -14,10 +14,10 @@
 //!
 //! - The *version* is the incarnation of the group (its identity, with the epoch) and the generation. Every change of
 //!   the descriptor raises the generation, including that of a fixed boundary.
-//! - The *tenure* ranks copies of a key after a recovery. It rises when keys come back into service or change groups in a
-//!   merge. A split copies it. The generation cannot do this job, because a replayed split raises it too.
-//! - The *annex* is the first key and the tenure of what a Commit has added. To *join* it, the range takes the higher of the
-//!   two tenures for all its keys, and forgets the annex.
+//! - The *tenure* ranks copies of a key after a recovery. It rises when keys come back into service or change groups in
+//!   a merge. A split copies it. The generation cannot do this job, because a replayed split raises it too.
+//! - The *annex* is the first key and the tenure of what a Commit has added. To *join* it, the range takes the higher
+//!   of the two tenures for all its keys, and forgets the annex.
 //!
 //! | State | Serves | Meaning |
 //! | --- | --- | --- |
@@ -30,13 +30,13 @@
 //! | `Superseded` | no | It is retired, and a check has found that another range has later rows of its first key. |
 //! | `Sealed` | no | It will never serve again, and may be deleted. |
 //!
-//! A range that does not serve refuses writes, reads, scans and `Describe`. A frozen or checking one says to retry, and the
-//! others that they are not the owner. Routing and the cover of a key space ignore retired and sealed ranges.
+//! A range that does not serve refuses writes, reads, scans and `Describe`. A frozen or checking one says to retry, and
+//! the others that they are not the owner. Routing and the cover of a key space ignore retired and sealed ranges.
 //!
 //! # Commands
 //!
-//! A command whose condition fails changes nothing. Any of them may be delayed or repeated. Change streams omit them, except
-//! Revive, which a watch reports like a new epoch.
+//! A command whose condition fails changes nothing. Any of them may be delayed or repeated. Change streams omit them,
+//! except Revive, which a watch reports like a new epoch.
 //!
 //! | Command | At | Condition | Effect |
 //! | --- | --- | --- | --- |
@@ -60,7 +60,8 @@
 //!
 //! # The driver
 //!
-//! A leader acts on its own range's state, so a successor resumes and two drivers do no harm. All its reads are linearizable.
+//! A leader acts on its own range's state, so a successor resumes and two drivers do no harm. All its reads are
+//! linearizable.
 //!
 //! | State | The leader |
 //! | --- | --- |
@@ -74,8 +75,8 @@
 //!
 //! # Recovery and restore
 //!
-//! In a new epoch, a range that is not retired or sealed is `Checking` before it serves anything. It forgets its part in a
-//! merge, but keeps its annex. So is every child that the recovery's replay splits off.
+//! In a new epoch, a range that is not retired or sealed is `Checking` before it serves anything. It forgets its part
+//! in a merge, but keeps its annex. So is every child that the recovery's replay splits off.
 //!
 //! The *check* needs the descriptors of the key space at one moment, which may be long before its verdict is applied.
 //! Read every group that the catalog or a host lists, and the last child of each, until two passes are equal. One such
@@ -111,28 +112,28 @@
 //!
 //! # Gaps
 //!
-//! An online restore admits an export that begins in a gap and meets no other. It skips one whose keys all have owners. It
-//! refuses if such an owner or its ancestor has begun a new epoch, and has no higher generation, had merged by the time of the
-//! backup, or is another range of the backup although the exported one is lost and not merged.
+//! An online restore admits an export that begins in a gap and meets no other. It skips one whose keys all have owners.
+//! It refuses if such an owner or its ancestor has begun a new epoch, and has no higher generation, had merged by the
+//! time of the backup, or is another range of the backup although the exported one is lost and not merged.
 //!
-//! `fill_gaps` waits until no range is `Checking`. It sends Revive to the retired ranges that begin in the first gap. If there
-//! are none, it creates an empty range from there to the last key, which is `Checking` with tenure 0.
+//! `fill_gaps` waits until no range is `Checking`. It sends Revive to the retired ranges that begin in the first gap.
+//! If there are none, it creates an empty range from there to the last key, which is `Checking` with tenure 0.
 //!
 //! # Backups
 //!
-//! A backup omits retired and sealed ranges. It is complete only if all other exports are `Serving`, and cover the key space
-//! exactly once. The driver holds the catalog's lock from before Reserve, and for a deletion, so that backups succeed and an
-//! operator's deletion sees the merge. No invariant here depends on it.
+//! A backup omits retired and sealed ranges. It is complete only if all other exports are `Serving`, and cover the key
+//! space exactly once. The driver holds the catalog's lock from before Reserve, and for a deletion, so that backups
+//! succeed and an operator's deletion sees the merge. No invariant here depends on it.
 //!
 //! # Clients
 //!
-//! - A command without an answer is retried only at S. S's session records a refusal like any result, and the client then
-//!   uses a new sequence number. If S is deleted first, the outcome is unknown.
+//! - A command without an answer is retried only at S. S's session records a refusal like any result, and the client
+//!   then uses a new sequence number. If S is deleted first, the outcome is unknown.
 //! - A lease read waits for the commit index that its leader has published, and checks the state in the lookup.
-//! - After Freeze, the driver checks that each unexpired cursor of S has acknowledged everything, and exists on T. Checking
-//!   before Reserve too only saves a pause.
-//! - A watch confirms each cursor that it creates with `Describe`. It skips commands outside its span, whose ends a merge
-//!   may have removed meanwhile. The stream of a merged range ends without an error.
+//! - After Freeze, the driver checks that each unexpired cursor of S has acknowledged everything, and exists on T.
+//!   Checking before Reserve too only saves a pause.
+//! - A watch confirms each cursor that it creates with `Describe`. It skips commands outside its span, whose ends a
+//!   merge may have removed meanwhile. The stream of a merged range ends without an error.
 
 mod admission;
 mod clients;

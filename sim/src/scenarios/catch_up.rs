@@ -1,4 +1,5 @@
-//! Followers that fall behind under sustained writes: beside a witness, while they install a snapshot, and after a surge.
+//! Followers that fall behind under sustained writes: beside a witness, while they install a snapshot, and after a
+//! surge.
 
 use super::cluster::{Cluster, LEADER, MIB, MILLI, SECOND};
 use crate::World;

@@ -20,8 +20,8 @@ fn led_by(cluster: &Cluster, host: HostId) -> Vec<GroupId> {
     cluster.groups().into_iter().filter(|group| cluster.world.leader_of(*group) == Some(host)).collect()
 }
 
-/// Writes to the groups in turn, at their leaders. Returns the frames of acknowledgements from [`LEADER`] to [`OTHER`] on
-/// the control lane and on the bulk lane.
+/// Writes to the groups in turn, at their leaders. Returns the frames of acknowledgements from [`LEADER`] to [`OTHER`]
+/// on the control lane and on the bulk lane.
 fn acks_under_load(cluster: &mut Cluster) -> [usize; 2] {
     cluster.world.around.network.overheard();
     for group in cluster.groups().into_iter().cycle().take(3_000) {

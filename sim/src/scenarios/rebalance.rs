@@ -124,8 +124,8 @@ pub fn a_host_is_decommissioned_while_all_hosts_drain() {
     }
 }
 
-/// A paused host keeps its connections and answers nothing. That costs a caller a second once, whether or not it shares a
-/// group with that host, and a fifth of that if it has missed the host's heartbeats.
+/// A paused host keeps its connections and answers nothing. That costs a caller a second once, whether or not it shares
+/// a group with that host, and a fifth of that if it has missed the host's heartbeats.
 pub fn a_paused_host_delays_a_creation_no_more_than_a_killed_one() {
     for (caller, absent, after, extra_ms) in
         [(1, 3, 0, 1300), (1, 3, 3 * SECOND, 300), (4, 3, 0, 1300), (1, 5, 0, 1300)]
@@ -167,7 +167,8 @@ pub fn a_paused_host_is_decommissioned_as_fast_as_a_killed_one() {
     }
 }
 
-/// Hosts 4 and 5 could take the replicas of host 3, and host 5 needs 1.2 s for a sync. Under writes it never catches up.
+/// Hosts 4 and 5 could take the replicas of host 3, and host 5 needs 1.2 s for a sync. Under writes it never catches
+/// up.
 pub fn moves_to_a_host_with_a_slow_disk_go_to_another_and_say_why() {
     for caller in [1, 4] {
         let mut scene = Scene::with(1, Swarm::production);

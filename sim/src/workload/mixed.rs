@@ -54,8 +54,8 @@ pub enum Feature {
     OnlineRestores,
     /// Each restore and recovery happens twice.
     Repeats,
-    /// Hosts start on empty directories, if there is a catalog: a majority without their volumes, one host for good, and
-    /// the lost hosts before a recovery.
+    /// Hosts start on empty directories, if there is a catalog: a majority without their volumes, one host for good,
+    /// and the lost hosts before a recovery.
     Wipes,
     /// A host runs as one of another cluster for a while, if there is a catalog and the run has connections.
     ForeignHosts,

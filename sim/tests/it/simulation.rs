@@ -1,6 +1,7 @@
 //! Regression seeds, determinism, and the isolation of a stalled disk.
 //!
-//! A failing test prints the command that replays its seed. `make test` runs seeds 0..200 and 50 mixed ones through the binary.
+//! A failing test prints the command that replays its seed. `make test` runs seeds 0..200 and 50 mixed ones through the
+//! binary.
 
 use longboat_raft::Rng;
 use longboat_raft::{HostId, Time};
@@ -92,8 +93,8 @@ seed_tests! {
 
     /// The only process is suspended shortly before the faults end, for longer than the progress timeout.
     paused_process_resumes_when_faults_end: [3030],
-    /// The journal could not release its oldest segment: it asked a replica that had just been unloaded to rewrite its hard
-    /// state and log tail.
+    /// The journal could not release its oldest segment: it asked a replica that had just been unloaded to rewrite its
+    /// hard state and log tail.
     replica_that_stops_before_a_requested_rewrite_pins_no_segment: [1401],
     /// In these runs the deleting host reaches only a replica whose members have all moved away.
     no_write_succeeds_after_a_deletion_that_met_a_stale_replica: [3_000_006, 3_000_010, 3_000_062],
@@ -107,8 +108,8 @@ seed_tests! {
     host_with_an_unreadable_segment_header_refuses_to_open_and_retries: [6610],
     /// The simulator opened the export for writing.
     export_is_readable_after_the_disk_becomes_read_only: [8313],
-    /// Frames in flight from an incarnation on a lost store were treated as the newest, because the host's clock had been
-    /// set back in between.
+    /// Frames in flight from an incarnation on a lost store were treated as the newest, because the host's clock had
+    /// been set back in between.
     incarnation_on_a_new_store_is_newest_regardless_of_the_clock: [18669],
     /// A follower asks for a replacement while the group stays in a joint configuration.
     a_refused_replacement_is_retried_after_a_pause: [102_939],

@@ -17,7 +17,8 @@ use std::time::Duration;
 /// How many bytes of one lane a poll takes, so that bulk traffic does not delay the next control frames.
 const BYTES_PER_POLL: usize = 1 << 20;
 
-/// Where a [`CustomTransport`](super::CustomTransport) puts the frames that it receives. Cheap to clone. No method blocks.
+/// Where a [`CustomTransport`](super::CustomTransport) puts the frames that it receives. Cheap to clone. No method
+/// blocks.
 #[derive(Clone)]
 pub struct TransportInbox(Arc<Shared>);
 

@@ -1,7 +1,8 @@
 //! Resolves DNS names in the background, and caches the results.
 //!
-//! Invariants: no caller waits for a lookup; a name has at most one lookup in flight; a failed lookup keeps the previous
-//! result. Threads exist only while there are lookups, and nothing joins them, because a lookup cannot be cancelled.
+//! Invariants: no caller waits for a lookup; a name has at most one lookup in flight; a failed lookup keeps the
+//! previous result. Threads exist only while there are lookups, and nothing joins them, because a lookup cannot be
+//! cancelled.
 
 use super::address::{Address, Target};
 use longboat_raft::HostId;
@@ -174,8 +175,8 @@ impl Endpoint {
 }
 
 impl Cache {
-    /// Adopts a result, and returns whether it differs. Known addresses keep their order, so that a server that shuffles
-    /// its answers moves no connection.
+    /// Adopts a result, and returns whether it differs. Known addresses keep their order, so that a server that
+    /// shuffles its answers moves no connection.
     fn update(&mut self, found: &[SocketAddr]) -> bool {
         let before = self.resolved.clone();
         self.resolved.retain(|address| found.contains(address));

@@ -1,7 +1,7 @@
 //! Gossip: keeps a host's table in step with its peers', and its [`Directory`] in step with the table.
 //!
-//! A gossiping host states its advertised address in every handshake. That introduces a new or moved host, so a seed only
-//! has to say who it is ([`seed`]). Tables then travel in frames on ordinary, verified connections ([`rounds`]).
+//! A gossiping host states its advertised address in every handshake. That introduces a new or moved host, so a seed
+//! only has to say who it is ([`seed`]). Tables then travel in frames on ordinary, verified connections ([`rounds`]).
 //!
 //! Invariants:
 //! - Gossip is sent and accepted only on a connection whose two sides have both offered it, and they offer it only over
@@ -141,8 +141,8 @@ struct Inbox {
 }
 
 impl TcpTransport {
-    /// Starts gossip from the stored `table`. Call this once, before the first poll. `directory` must be the transport's
-    /// registry. The gossip thread runs until the transport is closed.
+    /// Starts gossip from the stored `table`. Call this once, before the first poll. `directory` must be the
+    /// transport's registry. The gossip thread runs until the transport is closed.
     ///
     /// # Errors
     /// Fails if the process is out of threads or file descriptors.

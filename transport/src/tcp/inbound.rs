@@ -17,7 +17,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How much one connection may read per poll, in bytes, before the others have their turn; a read that is under way is finished.
+/// How much one connection may read per poll, in bytes, before the others have their turn; a read that is under way is
+/// finished.
 const READ_BYTES_PER_POLL: usize = 1 << 20;
 
 /// Why a connection is closed.
@@ -201,7 +202,8 @@ impl Inbound {
         if written == Ok(RECEIPT_BYTES) { Ok(()) } else { Err(CloseReason::Renewed) }
     }
 
-    /// Hands the whole frames of the buffer to the sink. Returns how many bytes the frame at its front needs, 0 while unknown.
+    /// Hands the whole frames of the buffer to the sink. Returns how many bytes the frame at its front needs, 0 while
+    /// unknown.
     fn deliver(
         &mut self,
         from: Greeting,

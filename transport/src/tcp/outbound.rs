@@ -578,7 +578,8 @@ impl Outbound {
         }
     }
 
-    /// Does what is due: notices a connection that a sender found broken, ends attempts that take too long, makes new ones.
+    /// Does what is due: notices a connection that a sender found broken, ends attempts that take too long, makes new
+    /// ones.
     pub(super) fn maintain(&mut self, shared: &Shared, now: Instant) -> Change {
         let mut change = Change::None;
         match &self.link {
@@ -632,7 +633,8 @@ impl Outbound {
         if was_up { Change::Lost } else { Change::Rescheduled }
     }
 
-    /// Records that `process` has answered another connection. One to any other process is dead even if it appears open.
+    /// Records that `process` has answered another connection. One to any other process is dead even if it appears
+    /// open.
     pub(super) fn answered(&mut self, process: Process, now: Instant) -> Change {
         self.stall.probe_answered();
         if self.connected_to().is_some_and(|known| known != process) { self.redial(now) } else { Change::None }

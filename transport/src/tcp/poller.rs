@@ -307,8 +307,8 @@ impl Poller {
         hello: &Hello,
     ) -> Result<Greeting, CloseReason> {
         let socket = &*self.inbound.occupant(slot).socket;
-        // An answer that does not fit into a fresh socket, or meets a broken one, needs no handling: the other side runs into
-        // its deadline, and a broken connection shows when it is read.
+        // An answer that does not fit into a fresh socket, or meets a broken one, needs no handling: the other side
+        // runs into its deadline, and a broken connection shows when it is read.
         let answer = |answer: Hello| _ = socket.write(&[IoSlice::new(&answer.encode_enveloped())]);
         let authenticated = shared.tls.policy().check(socket, Direction::Inbound, hello.host());
         if let Err(why) = authenticated {

@@ -122,8 +122,8 @@ impl Connection for SystemSocket {
         if let Some(error) = self.socket.take_error()? {
             return Err(error);
         }
-        // A connect to a port without a listener may meet itself, when the kernel picks that very port for our side. Such a connection
-        // would also keep the listener that should be there from coming back.
+        // A connect to a port without a listener may meet itself, when the kernel picks that very port for our side.
+        // Such a connection would also keep the listener that should be there from coming back.
         match (self.socket.local_addr(), self.socket.peer_addr()) {
             (Ok(local), Ok(peer)) if local.as_socket() == peer.as_socket() => {
                 Err(io::Error::new(io::ErrorKind::ConnectionRefused, "TCP self-connect: the peer is not listening"))
@@ -150,7 +150,8 @@ impl Connection for SystemSocket {
             read => read?,
         };
         let len = into.len() + read;
-        // SAFETY: `recv` has just initialised the first `read` bytes of the spare capacity, which starts at the old length.
+        // SAFETY: `recv` has just initialised the first `read` bytes of the spare capacity, which starts at the old
+        // length.
         unsafe { into.set_len(len) };
         Ok(read)
     }

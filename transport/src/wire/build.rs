@@ -15,7 +15,8 @@ const HEAD_BYTES_START_MAX: usize = 64 << 10;
 
 /// Gathers the messages of one round that go to one host on one lane.
 ///
-/// Keeps its buffer from frame to frame: once the transport has let go of the last frame, the next one allocates nothing.
+/// Keeps its buffer from frame to frame: once the transport has let go of the last frame, the next one allocates
+/// nothing.
 #[derive(Debug, Default)]
 pub struct FrameBuilder {
     head: BytesMut,
@@ -66,8 +67,8 @@ impl FrameBuilder {
         assert!(len <= MESSAGE_BYTES_MAX, "message of {len} bytes from {} of group {group}", message.from);
     }
 
-    /// Adds the messages of a frame from [`FrameBuilder::finish`], without decoding them. The caller must keep the total
-    /// within [`FRAME_BYTES_LIMIT`].
+    /// Adds the messages of a frame from [`FrameBuilder::finish`], without decoding them. The caller must keep the
+    /// total within [`FRAME_BYTES_LIMIT`].
     pub fn append(&mut self, frame: &Parts) {
         let Some((head, tail)) = frame.split_first() else { return };
         self.begin();

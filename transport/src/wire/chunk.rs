@@ -4,8 +4,8 @@ use super::*;
 use bytes::{BufMut, Bytes, BytesMut};
 use longboat_raft::{GroupEpoch, GroupId, History, ReplicaId, SnapshotMeta, Term};
 
-/// The fixed fields of a chunk: kind, version, flags, zero, checksum of the data (4), group, history, from, to, term, stream,
-/// offset, total, length of the metadata (4), length of the data (4).
+/// The fixed fields of a chunk: kind, version, flags, zero, checksum of the data (4), group, history, from, to, term,
+/// stream, offset, total, length of the metadata (4), length of the data (4).
 const CHUNK_FIXED_BYTES: usize = 80;
 /// The fixed fields of a status: kind, version, outcome, flags, window (4), group, epoch, from, to, term, stream,
 /// offset.

@@ -128,7 +128,8 @@ pub struct ReadCheck {
     pub number: u64,
 }
 
-/// A host's health, and whether it takes leaders. Sent only by a host that balances, is not fit, or has just become fit.
+/// A host's health, and whether it takes leaders. Sent only by a host that balances, is not fit, or has just become
+/// fit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeadershipStatus {
     /// The sender's incarnation.
@@ -185,7 +186,8 @@ pub enum HostMessage {
     Leadership(LeadershipStatus),
     /// Origins to compare, at most [`HOST_ITEMS_MAX`].
     Origins(Vec<OriginNotice>),
-    /// Asks which followers on the receiver are delegated to the sender. Sent only to a host that has accepted delegation.
+    /// Asks which followers on the receiver are delegated to the sender. Sent only to a host that has accepted
+    /// delegation.
     ReadCheck(ReadCheck),
     /// The reply: the sum over those followers, as in [`HostHeartbeat::followed`].
     ReadReply(ReadCheck, QuiescedSum),

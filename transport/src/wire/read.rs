@@ -52,7 +52,8 @@ pub fn messages_for<F: FnMut(GroupId) -> bool>(frame: Bytes, wanted: F) -> Messa
     Messages { frame, at: 0, records_end: 0, tail_at: 0, commits_left: 0, state: State::Unopened, wanted }
 }
 
-/// Calls `visit` with the group of each message of a frame, without decoding the messages. A group may come several times.
+/// Calls `visit` with the group of each message of a frame, without decoding the messages. A group may come several
+/// times.
 ///
 /// # Errors
 /// When the bytes are not a frame of messages. `visit` may have been called by then.

@@ -20,7 +20,8 @@ const SLOW_TARGET_SYNC: Duration = Duration::from_millis(1200);
 const SPLITS_PER_GROUP: u64 = 3;
 
 impl Run {
-    /// The follower on host 3 starts behind the leader's log. It is done once it has applied what was committed a moment ago.
+    /// The follower on host 3 starts behind the leader's log. It is done once it has applied what was committed a
+    /// moment ago.
     pub(super) fn slow_load(&self) -> Result<Outcome, BoxError> {
         let start = |id, load_time| {
             let config = GroupConfig {

@@ -41,8 +41,8 @@ impl Bench<'_> {
         wait_all((1..ranges).map(|range| kv.release_boundary(range.to_be_bytes())))
     }
 
-    /// Merges pairs of ranges. The longest put to the source during a merge is its pause. Puts to the next range show how
-    /// much of that any write would have waited, as for the disk.
+    /// Merges pairs of ranges. The longest put to the source during a merge is its pause. Puts to the next range show
+    /// how much of that any write would have waited, as for the disk.
     pub(super) fn merge_under_writes(&mut self) -> Result<(), BoxError> {
         self.fill_and_release()?;
         let (mut pauses, mut longest, mut longest_beside) = (Latencies::default(), Duration::ZERO, Duration::ZERO);

@@ -1,4 +1,5 @@
-//! Reads an object in blocks. They grow as the reader advances, so a header costs little, and a whole export few requests.
+//! Reads an object in blocks. They grow as the reader advances, so a header costs little, and a whole export few
+//! requests.
 
 use super::client::{Client, Request};
 use super::failure::Failure;

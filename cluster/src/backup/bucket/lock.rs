@@ -1,11 +1,11 @@
 //! Keeps two backups from writing to one prefix, with a lease in the object `LOCK`.
 //!
-//! The object is empty if the lock is free. Its holder changes it every [`RENEWAL`], and every write of it is conditional
-//! on the version that the writer has seen. Another backup watches the object: it gives up if that changes, and takes over
-//! if it stays the same for [`EXPIRY`]. So no two clocks are compared.
+//! The object is empty if the lock is free. Its holder changes it every [`RENEWAL`], and every write of it is
+//! conditional on the version that the writer has seen. Another backup watches the object: it gives up if that changes,
+//! and takes over if it stays the same for [`EXPIRY`]. So no two clocks are compared.
 //!
-//! Invariants: a holder begins a change only within [`TRUST`] of a renewal. It replaces the manifest only if nobody else
-//! has since it took the lock, however long it was paused.
+//! Invariants: a holder begins a change only within [`TRUST`] of a renewal. It replaces the manifest only if nobody
+//! else has since it took the lock, however long it was paused.
 
 use super::client::{Client, Object, Request, read};
 use super::failure::Failure;
@@ -184,7 +184,8 @@ async fn await_free(store: &AmazonS3, key: &Key) -> Result<PutMode, Failure> {
     }
 }
 
-/// Writes an object on a condition. Returns the condition for the next write, or else what has taken the object's place.
+/// Writes an object on a condition. Returns the condition for the next write, or else what has taken the object's
+/// place.
 async fn swap(
     store: &AmazonS3,
     key: &Key,

@@ -5,8 +5,8 @@
 //!
 //! Invariants:
 //! - Only the holder of the [lock](lock) changes an object.
-//! - Once a request has failed for good, every later call fails at once with that error. So a bucket that is out of reach
-//!   costs one timeout, and [`Disk::sync_dir`] tells whether an object that could not be read is to blame.
+//! - Once a request has failed for good, every later call fails at once with that error. So a bucket that is out of
+//!   reach costs one timeout, and [`Disk::sync_dir`] tells whether an object that could not be read is to blame.
 //! - No error holds a credential: see [`failure`].
 
 mod client;

@@ -73,7 +73,8 @@ fn is_true(value: Option<String>) -> bool {
     value.is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }
 
-/// The library's own connector needs a default cryptography provider for the process, which is the application's to choose.
+/// The library's own connector needs a default cryptography provider for the process, which is the application's to
+/// choose.
 #[derive(Debug)]
 struct Connector;
 

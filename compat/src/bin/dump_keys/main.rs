@@ -1,5 +1,5 @@
-//! `dump_keys` writes the keys of a stopped cluster of `sharded_kv` or `range_kv`, the example servers of releases up to
-//! 0.1.4, as commands for `range_redis`.
+//! `dump_keys` writes the keys of a stopped cluster of `sharded_kv` or `range_kv`, the example servers of releases up
+//! to 0.1.4, as commands for `range_redis`.
 //!
 //! Invariant: the output file appears only when it has every key.
 #![forbid(unsafe_code)]

@@ -118,7 +118,8 @@ impl Starter {
         self.start(vec![StartSpec::of(Start::Restart, built?)]).map(drop)
     }
 
-    /// The lineage of the group's replica, also while that is stopped or loads its snapshot. `None` if it is unreadable. Blocks.
+    /// The lineage of the group's replica, also while that is stopped or loads its snapshot. `None` if it is
+    /// unreadable. Blocks.
     pub fn readable_lineage(&self, group: GroupId) -> Option<Lineage> {
         let store = self.snapshots.store();
         match self.host.registry.find(group) {

@@ -1,7 +1,8 @@
 //! A host's part in the recovery from a lost quorum. The cluster layer decides which replica continues a group.
 //!
-//! The chosen replica begins its new epoch during an ordinary start: `replay` applies its whole log and saves the result
-//! as a snapshot that names it as the only voter. It then starts from that snapshot, as the child of a split does.
+//! The chosen replica begins its new epoch during an ordinary start: `replay` applies its whole log and saves the
+//! result as a snapshot that names it as the only voter. It then starts from that snapshot, as the child of a split
+//! does.
 //!
 //! Invariants:
 //! - The snapshot file is the point of no return. Without it a start repeats the replay, and with it only the journal

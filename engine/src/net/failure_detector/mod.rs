@@ -6,9 +6,10 @@
 //! with a longer election timeout joins the suspicion once the silence has lasted that long.
 //!
 //! A live host does not imply that its replicas run or agree. So each heartbeat carries the count and hash sum of
-//! (group, epoch, member, term, leader) for the delegated or quiesced members that the sender leads on the receiver, and
-//! for its own such followers with a leader there. The receiver compares each with its own opposite side. After two consecutive
-//! mismatches the hosts exchange sums per bucket, then list the differing buckets, and both wake the differing groups.
+//! (group, epoch, member, term, leader) for the delegated or quiesced members that the sender leads on the receiver,
+//! and for its own such followers with a leader there. The receiver compares each with its own opposite side. After two
+//! consecutive mismatches the hosts exchange sums per bucket, then list the differing buckets, and both wake the
+//! differing groups.
 //!
 //! A leader that quiesced without a member on a suspected host hashes that member as *lagging*. This never matches, so
 //! the leader wakes when the host returns. A stopping replica notifies its peers; if the notice is lost, the sums
@@ -147,8 +148,8 @@ impl FailureDetector {
         now.plus_nanos(interval).min(timeout_at).min(status_at)
     }
 
-    /// Suspects the peers whose timeout has passed, and returns the next timeout. This does not wait for a heartbeat, so
-    /// that the survivors of a failure suspect the host at the same time.
+    /// Suspects the peers whose timeout has passed, and returns the next timeout. This does not wait for a heartbeat,
+    /// so that the survivors of a failure suspect the host at the same time.
     fn check_timeouts(&mut self, now: Time, slept: u64, shortest: u64) -> Time {
         if now >= self.timeout_at {
             let peers = self.host.peers.all();
@@ -346,7 +347,8 @@ impl FailureDetector {
         }
     }
 
-    /// Passes a reply to the worker that asked. Like a Raft message, it counts only if its sender passed the rollback check.
+    /// Passes a reply to the worker that asked. Like a Raft message, it counts only if its sender passed the rollback
+    /// check.
     fn on_read_reply(&self, from: HostId, check: ReadCheck, followed: QuiescedSum) {
         let is_trusted = self.watches.get(&from).is_some_and(|watch| watch.rollback_check.is_none());
         let worker = usize::try_from(check.worker).ok().and_then(|worker| self.host.mailboxes.all_step().get(worker));

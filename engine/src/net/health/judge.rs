@@ -12,7 +12,8 @@ use longboat_raft::Time;
 use longboat_transport::wire::StalledWorkers;
 
 const MILLI: u64 = 1_000_000;
-/// A part that has been stuck this long is not yet judged stalled, but clients' requests no longer outlast their timeout for it.
+/// A part that has been stuck this long is not yet judged stalled, but clients' requests no longer outlast their
+/// timeout for it.
 const OVERDUE_NANOS: u64 = 500 * MILLI;
 /// The time without progress that makes a stall, in quarters of the shortest election timeout. A worker's is shorter,
 /// since its groups need up to another timeout for their elections.
@@ -21,7 +22,8 @@ const DISK_STALL_QUARTERS: u64 = 6;
 /// Shorter delays are normal on a busy machine, whatever the election timeout.
 const WORKER_STALL_NANOS_MIN: u64 = 300 * MILLI;
 const DISK_STALL_NANOS_MIN: u64 = 500 * MILLI;
-/// The time for which a call in the snapshot directory must hang. It is long, since one may sync or delete a large file.
+/// The time for which a call in the snapshot directory must hang. It is long, since one may sync or delete a large
+/// file.
 const SNAPSHOT_STALL_NANOS: u64 = 10_000 * MILLI;
 /// The time for which a shared store must stop or throttle its writes. A flush alone may stop them for a second.
 const STORE_STALL_NANOS: u64 = 2000 * MILLI;

@@ -1,5 +1,5 @@
-//! Watches this host's disk and workers from the polling thread, which needs neither of them. `net::leadership` sends the
-//! result to the peers.
+//! Watches this host's disk and workers from the polling thread, which needs neither of them. `net::leadership` sends
+//! the result to the peers.
 //!
 //! Syncs are compared between hosts, so a host that writes nothing makes a small write when its latency matters.
 //!
@@ -37,8 +37,8 @@ impl HealthWatch {
         self.judge.stalled_workers()
     }
 
-    /// The sync latency to tell the peers. The result of a probe counts at once, so that a peer is not found slow before
-    /// the median here has followed.
+    /// The sync latency to tell the peers. The result of a probe counts at once, so that a peer is not found slow
+    /// before the median here has followed.
     pub(crate) fn sync_nanos(&self, host: &HostShared) -> u64 {
         host.vitals.sync_nanos().max(if self.is_probing { host.vitals.last_sync_nanos() } else { 0 })
     }

@@ -1,4 +1,5 @@
-//! The transport as the engine sees it: it seals each frame with the host's timeline, and drops those for other timelines.
+//! The transport as the engine sees it: it seals each frame with the host's timeline, and drops those for other
+//! timelines.
 
 use crate::state::peers::timeline::Timeline;
 use crate::status::timeline::TimelineId;

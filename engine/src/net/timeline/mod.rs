@@ -190,7 +190,8 @@ impl Gatekeeper {
         Some(self.peers.get(&peer)?.process?.0)
     }
 
-    /// Notes that a peer with this store runs, and stops the host if it tells of a recovery or a rebuild that excludes it.
+    /// Notes that a peer with this store runs, and stops the host if it tells of a recovery or a rebuild that excludes
+    /// it.
     fn heed(&mut self, from: HostId, store: Option<StoreId>, theirs: &Notice) {
         self.has_news = true;
         let (said, cluster) = (&theirs.statement, self.host.stores.timeline.cluster());

@@ -35,10 +35,11 @@ pub(super) fn successor<'a>(host: HostId, own: &Statement, heard: &Heard<'a>) ->
     })
 }
 
-/// Whether a host must stop on `store` because of the recovery that a peer tells of. `own` is what it would tell that peer.
+/// Whether a host must stop on `store` because of the recovery that a peer tells of. `own` is what it would tell that
+/// peer.
 ///
-/// A restore brings lost hosts back, and a recovery gives up a restore of the hosts that it declares lost. So does each of
-/// two recoveries with the other.
+/// A restore brings lost hosts back, and a recovery gives up a restore of the hosts that it declares lost. So does each
+/// of two recoveries with the other.
 pub(super) fn is_lost(store: StoreId, own: &Notice, theirs: &Notice) -> bool {
     let (ours, said) = (&own.statement, &theirs.statement);
     if said.is_replaced || said.timeline().is_none() {

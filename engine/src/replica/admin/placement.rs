@@ -1,4 +1,5 @@
-//! Refuses membership changes that would add a member that cannot run: on an unknown host, beside another member, or fenced.
+//! Refuses membership changes that would add a member that cannot run: on an unknown host, beside another member, or
+//! fenced.
 //!
 //! Invariant: only proposals are checked, and only the members that they add, move or promote. Committed changes and
 //! stored groups are accepted as they are, so a misplaced member can be removed.

@@ -1,7 +1,7 @@
 //! Waits at a leader for the end of a membership change, and hastens it.
 //!
-//! A core probes a new member, promotes it and confirms a removal at its heartbeats. A waiting request makes a heartbeat
-//! due as soon as one of these is possible.
+//! A core probes a new member, promotes it and confirms a removal at its heartbeats. A waiting request makes a
+//! heartbeat due as soon as one of these is possible.
 //!
 //! Invariant: a request expedites each step once, so a step that fails cannot make the leader spin.
 

@@ -1,7 +1,8 @@
 //! Step 4 of a snapshot: log compaction. Every compaction is decided in [`Replica::begin_compaction`].
 //!
 //! Invariant: the log is compacted only through a snapshot whose record is durable or in the same update, and never
-//! past an entry that a pin, a fallback snapshot or a follower's install needs. A range also keeps what a follower lacks.
+//! past an entry that a pin, a fallback snapshot or a follower's install needs. A range also keeps what a follower
+//! lacks.
 
 use crate::config::COMPACTION_OVERHEAD;
 use crate::events::ReplicaEvent;

@@ -1,7 +1,8 @@
 //! A replica's side of snapshots, with one file per step.
 //!
 //! 1. `request`: a request is refused, ignored, or queued as a save behind the preceding applies.
-//! 2. `snapshot::save` writes the file on the snapshot pool. In `unsynced` it may then wait for the state machine's sync.
+//! 2. `snapshot::save` writes the file on the snapshot pool. In `unsynced` it may then wait for the state machine's
+//!    sync.
 //! 3. `record`: the snapshot's record is made durable, the request completes and older files are deleted.
 //! 4. `compact`: the log is compacted behind the snapshot, in the same journal frame as the record or later.
 //!

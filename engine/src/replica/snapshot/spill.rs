@@ -2,8 +2,8 @@
 //!
 //! Otherwise the entries that wait for the state machine would fill its share of memory. It would pause replication,
 //! fall behind the leader's log and need another snapshot. So it *spills* until it has loaded the snapshot and replayed
-//! the entries that came meanwhile. Meanwhile it leads only if no other voter can be elected, and only until one has its
-//! log.
+//! the entries that came meanwhile. Meanwhile it leads only if no other voter can be elected, and only until one has
+//! its log.
 //!
 //! Invariant: a state machine that never catches up cannot fill the disk. Beyond a bound, entries wait in memory again.
 
@@ -28,7 +28,8 @@ pub(crate) struct Spill {
 }
 
 impl Replica {
-    /// The bytes of entries in memory. Begins or ends spilling first, since the core does not count what it has evicted.
+    /// The bytes of entries in memory. Begins or ends spilling first, since the core does not count what it has
+    /// evicted.
     #[inline]
     pub(crate) fn review_log_memory(&mut self, budgets: &Budgets) -> usize {
         if self.flow.spill.is_some() {

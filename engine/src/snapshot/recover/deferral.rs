@@ -1,7 +1,8 @@
-//! Repeats a recovery or a first command that a state machine has *deferred*, because another group still holds its keys.
+//! Repeats a recovery or a first command that a state machine has *deferred*, because another group still holds its
+//! keys.
 //!
-//! The replica has its snapshot and log on its disk meanwhile, and counts towards the quorum. A split can therefore settle,
-//! which the other group may be waiting for. Another member should lead, and the replica reports a problem.
+//! The replica has its snapshot and log on its disk meanwhile, and counts towards the quorum. A split can therefore
+//! settle, which the other group may be waiting for. Another member should lead, and the replica reports a problem.
 
 use crate::group::GroupShared;
 use crate::mailbox::{Command, MachineJob};

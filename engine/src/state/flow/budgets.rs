@@ -7,7 +7,8 @@ use longboat_raft::Time;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// The rate at which uncommitted entries may be rewritten, after a burst of one second's worth. Without a limit, tails
-/// that fill half of the journal would make the next checkpoint due at once, and their rewrites would saturate the disk.
+/// that fill half of the journal would make the next checkpoint due at once, and their rewrites would saturate the
+/// disk.
 const REWRITE_BYTES_PER_S: u64 = 16 << 20;
 const NANOS_PER_S: u64 = 1_000_000_000;
 

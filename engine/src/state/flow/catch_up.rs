@@ -1,10 +1,10 @@
 //! Slows the writes that a peer host cannot keep up with, so that its voters catch up.
 //!
 //! A quorum commits without its slowest voter, which under sustained load would fall behind for good. The peer's *debt*
-//! is the committed bytes that such voters have not been sent. While it is high, their groups get `SHARE_PERCENT` of the
-//! rate at which the peer acknowledges, and the rest repays the debt. A peer that is too slow for that is *lagging*, and
-//! is not waited for. One that is not far too slow gets a trial first, since the writes themselves may be what starves
-//! it. Only groups that owe the peer entries are measured or delayed.
+//! is the committed bytes that such voters have not been sent. While it is high, their groups get `SHARE_PERCENT` of
+//! the rate at which the peer acknowledges, and the rest repays the debt. A peer that is too slow for that is
+//! *lagging*, and is not waited for. One that is not far too slow gets a trial first, since the writes themselves may
+//! be what starves it. Only groups that owe the peer entries are measured or delayed.
 //!
 //! Invariants: the rate is at least half of the one measured before the throttling. A delay ends with time, not with an
 //! acknowledgement, and a throttling ends by itself, so a wrong count cannot stop writes.

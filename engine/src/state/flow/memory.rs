@@ -1,9 +1,9 @@
 //! The host-wide budget for log entries in memory.
 //!
-//! Over the cache budget, replicas take turns to evict durable, applied entries; followers that need them are served from
-//! the store. Unapplied entries cannot be evicted, so over the limit proposals are refused as busy and, beyond `APPENDS_PERCENT` of the
-//! limit, so are appends. That threshold is higher so that hosts full of their own proposals still accept each other's,
-//! which could otherwise never be applied.
+//! Over the cache budget, replicas take turns to evict durable, applied entries; followers that need them are served
+//! from the store. Unapplied entries cannot be evicted, so over the limit proposals are refused as busy and, beyond
+//! `APPENDS_PERCENT` of the limit, so are appends. That threshold is higher so that hosts full of their own proposals
+//! still accept each other's, which could otherwise never be applied.
 //!
 //! Refusal ends well below the limit, so eviction continues in every round until then. Otherwise replicas that are each
 //! within their own cache limit could keep the host refusing forever. Applying makes more entries evictable without

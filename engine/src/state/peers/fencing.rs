@@ -297,8 +297,8 @@ impl PeerStores {
         self.table.read().get(&host).is_some_and(|known| known.fences(name, store))
     }
 
-    /// The store that a member is held to, or [`STORE_NOT_KNOWN`]. A member that is not bound yet may be on a later store
-    /// than the last that its host has presented.
+    /// The store that a member is held to, or [`STORE_NOT_KNOWN`]. A member that is not bound yet may be on a later
+    /// store than the last that its host has presented.
     pub fn store_of(&self, group: GroupId, epoch: GroupEpoch, replica: ReplicaId, member: Member) -> StoreId {
         let is_held = |known: &&PeerRecord| {
             member.store.is_zero()

@@ -1,4 +1,5 @@
-//! The state of draining and leader balancing: what this host wants, what its peers have said, and the workers' progress.
+//! The state of draining and leader balancing: what this host wants, what its peers have said, and the workers'
+//! progress.
 //!
 //! Invariants: a peer's status is a hint that affects only the choice of transfer targets. It expires unless it is
 //! repeated, and ends with the peer's incarnation. Progress counts only for the latest request.
@@ -122,7 +123,8 @@ impl Leadership {
         self.balancing.get_or_init(|| (balancing, Scope::All));
     }
 
-    /// Enables balancing for the groups of factories, if the host [balances by default](HostShared::balances_by_default).
+    /// Enables balancing for the groups of factories, if the host
+    /// [balances by default](HostShared::balances_by_default).
     pub fn balance_factory_groups(&self, balancing: Balancing) {
         self.balancing.get_or_init(|| (balancing, Scope::FactoryGroups));
     }

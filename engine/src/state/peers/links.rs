@@ -91,9 +91,9 @@ impl HostShared {
         self.transport.upgrade()?.link_fault(host)
     }
 
-    /// Whether `host` responds although no call reaches it, and so may be serving with others: it is on another timeline,
-    /// or has a link fault. In the latter case, a process with another store is a replacement or a stranger, and says
-    /// nothing about the host.
+    /// Whether `host` responds although no call reaches it, and so may be serving with others: it is on another
+    /// timeline, or has a link fault. In the latter case, a process with another store is a replacement or a stranger,
+    /// and says nothing about the host.
     pub fn responds_despite_fault(&self, host: HostId) -> bool {
         let stated_at = self.links.get(host).stated_apart_at;
         if stated_at.is_some_and(|at| self.clock.now() < at.plus_nanos(STATEMENT_LIFE_NANOS)) {

@@ -26,7 +26,8 @@ const BANNED: &str = "`longboat cluster recover` has declared this host lost, an
     stop it, move its data directory away and keep it, since it may have the only copy of some writes, and start the host \
     with an empty one";
 
-/// The decision that one replica continues a group alone, in a new epoch. With host zero it only ends the earlier epochs.
+/// The decision that one replica continues a group alone, in a new epoch. With host zero it only ends the earlier
+/// epochs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochOrder {
     /// The group.
@@ -104,7 +105,8 @@ pub struct Recoveries {
     unusable: Mutex<BTreeSet<(GroupId, ReplicaId)>>,
     /// The later epoch for which a local replica of each group was stopped. Not durable.
     successors: Mutex<BTreeMap<GroupId, GroupEpoch>>,
-    /// For each replica that has stopped after following its group, a hash of the peers' incarnations then. Not durable.
+    /// For each replica that has stopped after following its group, a hash of the peers' incarnations then. Not
+    /// durable.
     contacts: Mutex<BTreeMap<GroupId, u64>>,
 }
 
@@ -184,7 +186,8 @@ impl Recoveries {
         })
     }
 
-    /// Lets the local replicas carry out those of `orders` that are still in force. All survivors must have accepted them.
+    /// Lets the local replicas carry out those of `orders` that are still in force. All survivors must have accepted
+    /// them.
     ///
     /// # Errors
     /// If the file cannot be written. Nothing has changed then.
@@ -300,8 +303,8 @@ impl HostShared {
         named.into_iter().filter(|host| self.is_banned(*host)).collect()
     }
 
-    /// Whether the group's replica has had a leader since a peer last started. If not, that peer may have imported a later
-    /// epoch without its knowledge. A running replica that once had a leader would have been told.
+    /// Whether the group's replica has had a leader since a peer last started. If not, that peer may have imported a
+    /// later epoch without its knowledge. A running replica that once had a leader would have been told.
     pub fn has_followed(&self, group: GroupId) -> bool {
         let contact = self.stores.recoveries.contacts.lock().get(&group).copied();
         self.group(group).is_some_and(|shared| shared.published.catch_up_target().is_some())

@@ -1,7 +1,7 @@
 //! The IDs of the groups from which a host's replicas descend.
 //!
-//! A restore can erase the record of an ancestor's deletion. A new group with its ID would be taken for that ancestor, from
-//! before the split. Ranges need no entry, since their descriptors say who owns a key.
+//! A restore can erase the record of an ancestor's deletion. A new group with its ID would be taken for that ancestor,
+//! from before the split. Ranges need no entry, since their descriptors say who owns a key.
 
 use longboat_raft::GroupId;
 use longboat_rsm::lineage::Lineage;

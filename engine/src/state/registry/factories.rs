@@ -297,7 +297,8 @@ impl Factories {
             .map_err(|reason| StartError::Machine { group, reason })
     }
 
-    /// Deletes the storage of a replica that is not stored: an import has replaced it, or it is a child that does not start.
+    /// Deletes the storage of a replica that is not stored: an import has replaced it, or it is a child that does not
+    /// start.
     pub(crate) fn delete_unused(&self, machine: &str, group: GroupId, replica: ReplicaId) -> Result<(), String> {
         self.find(machine).map_or(Ok(()), |factory| guarded(|| factory.delete(group, replica)))
     }
@@ -322,8 +323,8 @@ impl HostShared {
     /// Builds a replica and durably records it as managed, without starting it. Blocks, and may be repeated.
     ///
     /// # Errors
-    /// [`StartError::NoMachine`] if no factory has this name, and [`StartError::Removed`] if the replica has a tombstone
-    /// or the group was deleted. Also fails if the host has another replica of the group, or runs this one.
+    /// [`StartError::NoMachine`] if no factory has this name, and [`StartError::Removed`] if the replica has a
+    /// tombstone or the group was deleted. Also fails if the host has another replica of the group, or runs this one.
     pub fn prepare_replica(
         &self,
         machine: &str,

@@ -1,6 +1,7 @@
 //! The state machines that a host has yet to close, and the delivery of their errors.
 //!
-//! A replica with an in-memory state machine leaves the registry before that is closed, so a closing host finds it here.
+//! A replica with an in-memory state machine leaves the registry before that is closed, so a closing host finds it
+//! here.
 //!
 //! Invariant: no replica handle is dropped and no waiter is woken under the lock.
 

@@ -3,7 +3,8 @@
 //! Invariants: a replica is recorded before its first journal record, and stays recorded until its state machine's
 //! storage is deleted. A change counts only once [`PlacementFile::flush`] has returned.
 //!
-//! Of a merged group only the ID is kept. It stands for both the record of the deletion and the tombstones of the first epoch.
+//! Of a merged group only the ID is kept. It stands for both the record of the deletion and the tombstones of the first
+//! epoch.
 
 mod format;
 
@@ -287,8 +288,8 @@ impl PlacementFile {
         (state.records.replicas.len(), state.records.deleted.len())
     }
 
-    /// Replaces by their IDs the records of the groups that the catalog of `cluster` knows as `merged`, unless a replica
-    /// is still to be deleted.
+    /// Replaces by their IDs the records of the groups that the catalog of `cluster` knows as `merged`, unless a
+    /// replica is still to be deleted.
     pub fn keep_only_ids(&self, merged: &MergedGroups, cluster: u128) {
         let mut state = self.state.lock();
         let Records { replicas, deleted, remains, merged: own } = &mut state.records;

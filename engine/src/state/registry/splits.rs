@@ -45,7 +45,8 @@ pub(crate) trait SplitRunner: Send + Sync {
     /// the split was applied.
     fn run(self: Arc<Self>, task: SplitTask);
 
-    /// Deletes the storage of the children that a replica has split off and not started, then has its tombstone written.
+    /// Deletes the storage of the children that a replica has split off and not started, then has its tombstone
+    /// written.
     fn abandon_children(self: Arc<Self>, parent: GroupState, reply: Reply<()>);
 }
 
@@ -113,7 +114,8 @@ impl HostShared {
             || self.splits.is_seeding(group)
     }
 
-    /// Whether this host has or had a replica of the group, or may create one by a split of another group than `parent`.
+    /// Whether this host has or had a replica of the group, or may create one by a split of another group than
+    /// `parent`.
     ///
     /// A pending split of `parent` itself does not count: it may have been refused already, and the parent's leader
     /// admits no other split until it has ended.

@@ -1,4 +1,5 @@
-//! The file system calls in progress for snapshots and exports, so that `net::health` and a backup can tell if one hangs.
+//! The file system calls in progress for snapshots and exports, so that `net::health` and a backup can tell if one
+//! hangs.
 
 use longboat_io::{Interceptor, SharedDisk};
 use parking_lot::Mutex;

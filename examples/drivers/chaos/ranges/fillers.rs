@@ -50,7 +50,8 @@ impl Fillers {
         count(Fate::Written)..=count(Fate::Written) + count(Fate::Unknown)
     }
 
-    /// Reads each key, at the hosts in turn. Returns the number of acknowledged writes and deletions that it has confirmed.
+    /// Reads each key, at the hosts in turn. Returns the number of acknowledged writes and deletions that it has
+    /// confirmed.
     pub(super) fn check(&self, addresses: &[SocketAddr]) -> Result<usize> {
         let fates = self.fates.lock();
         for ((key, fate), address) in fates.iter().zip(addresses.iter().cycle()) {

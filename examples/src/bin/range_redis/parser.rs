@@ -1,4 +1,5 @@
-//! Turns a client's bytes into commands. To [`resp::parse`] it adds quotes, and it skips a command that exceeds a limit.
+//! Turns a client's bytes into commands. To [`resp::parse`] it adds quotes, and it skips a command that exceeds a
+//! limit.
 
 use bytes::{Buf, Bytes, BytesMut};
 use longboat_examples::resp::{self, LINE_BYTES_MAX, ProtocolError};

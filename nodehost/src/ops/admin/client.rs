@@ -19,7 +19,8 @@ const LINE_BYTES_MAX: usize = 64 << 20;
 /// The time limit of each step of connecting to an endpoint.
 const DIAL_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 
-/// Sends requests to the [admin socket](crate::AdminOptions) or the [endpoint](crate::EndpointOptions) of a running host.
+/// Sends requests to the [admin socket](crate::AdminOptions) or the [endpoint](crate::EndpointOptions) of a running
+/// host.
 ///
 /// Requests and results are JSON objects, which `docs/reference/cli.md` lists.
 ///
@@ -62,8 +63,8 @@ pub enum AdminError {
         /// The socket.
         path: PathBuf,
     },
-    /// The socket cannot be opened, for example because it belongs to another user. Or the endpoint cannot be reached, or
-    /// a certificate was refused. The request was not sent.
+    /// The socket cannot be opened, for example because it belongs to another user. Or the endpoint cannot be reached,
+    /// or a certificate was refused. The request was not sent.
     #[error("cannot connect to {}: {source}", path.display())]
     #[non_exhaustive]
     Connect {
@@ -105,8 +106,8 @@ impl AdminClient {
 
     /// Creates a client for the endpoint at `address`, which is a DNS name or an IP address, and a port.
     ///
-    /// `tls` names the cluster's CA, and a certificate with the role [`CertificateRole::Admin`]. The files are read now.
-    /// The client accepts any host of that certificate's deployment. `None` is for an insecure endpoint.
+    /// `tls` names the cluster's CA, and a certificate with the role [`CertificateRole::Admin`]. The files are read
+    /// now. The client accepts any host of that certificate's deployment. `None` is for an insecure endpoint.
     ///
     /// # Errors
     /// See [`TlsOptions::check_role`].

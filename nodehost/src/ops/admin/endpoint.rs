@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - The caller sends its request only after the answer, so a failure before that has had no effect.
-//! - Unless the endpoint is insecure, a host reads a request only from a certificate with the role that the hello needs.
+//! - Unless the endpoint is insecure, a host reads a request only from a certificate with the role that the hello
+//!   needs.
 
 use super::cluster::Failure;
 use super::hello::{HELLO_BYTES_MAX, Hello};
@@ -84,7 +85,8 @@ fn dial<T: DeserializeOwned>(
     }
 }
 
-/// Reads a caller's hello, and checks its role. Returns `None` if it sends nothing, as the probe of a load balancer does.
+/// Reads a caller's hello, and checks its role. Returns `None` if it sends nothing, as the probe of a load balancer
+/// does.
 pub(super) fn greet(mut socket: Timed, tls: Option<&Credentials>, is_insecure: bool) -> io::Result<Option<Greeted>> {
     let Ok(Some(first_byte)) = socket.peek() else { return Ok(None) };
     let session = match (first_byte, tls) {

@@ -1,4 +1,5 @@
-//! The first line of a connection to an endpoint. The fuzz target includes this file, so it imports nothing from the crate.
+//! The first line of a connection to an endpoint. The fuzz target includes this file, so it imports nothing from the
+//! crate.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,5 @@
-//! Wraps a replica's state machine: compares it with the reference after each change, and crashes its host during calls.
+//! Wraps a replica's state machine: compares it with the reference after each change, and crashes its host during
+//! calls.
 //!
 //! Invariant: nothing that a state machine does after its host has crashed counts as a failure.
 

@@ -50,7 +50,8 @@ fn only_the_listed_methods_and_the_applications_groups_are_reached() {
     }
     let is_open =
         |id: &u8| !matches!(call(Service::Cluster, vec![*id].into()), Err(CallError::Denied | CallError::NoService));
-    // Whether a group is deleted, the known hosts, whether a group awaits its restore, a group's version, and the listing.
+    // Whether a group is deleted, the known hosts, whether a group awaits its restore, a group's version, and the
+    // listing.
     assert_eq!(Vec::from_iter((0..=u8::MAX).filter(is_open)), [87, 95, 96, 165, 175]);
 
     let catalog = hosts[1].cluster().record().unwrap().group;

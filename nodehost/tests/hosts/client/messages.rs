@@ -1,4 +1,5 @@
-//! Arbitrary bytes as a frame of calls, and as the client service's messages. The fuzz target `calls` includes this file.
+//! Arbitrary bytes as a frame of calls, and as the client service's messages. The fuzz target `calls` includes this
+//! file.
 
 use bytes::Bytes;
 use longboat_cluster::client::message::{Reply, Request};

@@ -63,7 +63,8 @@ fn delete(hosts: &Hosts, group: GroupId) {
     until("the deletion", || hosts[1].cluster().delete_group(group, TIMEOUT).wait().ok());
 }
 
-/// Waits until the catalog has a record of which `is_it` holds, and every running replica of the catalog has applied it.
+/// Waits until the catalog has a record of which `is_it` holds, and every running replica of the catalog has applied
+/// it.
 #[track_caller]
 fn recorded(hosts: &Hosts, group: GroupId, is_it: impl Fn(GroupRecord) -> bool) {
     wait_for("the record", || {

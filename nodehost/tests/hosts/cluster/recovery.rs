@@ -280,7 +280,8 @@ fn two_coordinators_agree_and_leave_healthy_groups_alone() {
     until("a read by the old handle", || untouched.read((), TIMEOUT).ok()?.wait().ok());
 }
 
-/// Host 1 inspects the group a second time to stop it. That request reaches host 2 after host 5 has recovered the group.
+/// Host 1 inspects the group a second time to stop it. That request reaches host 2 after host 5 has recovered the
+/// group.
 #[test]
 fn an_overtaken_coordinator_reports_the_recovery_of_the_other() {
     let mut hosts = Hosts::in_memory(5, |s| s.factory::<List>("m"));

@@ -392,8 +392,8 @@ fn an_online_restore_gives_way_to_a_recovery_of_the_parent_that_has_begun_since_
     assert!(hosts.holders(CHILD).is_empty() && record(&hosts, 1, CHILD).unwrap().is_deleted());
 }
 
-/// A range whose one command sets its span to the keys from `command / 256` to before `command % 256`, as a merge would.
-/// Zero stands for no bound.
+/// A range whose one command sets its span to the keys from `command / 256` to before `command % 256`, as a merge
+/// would. Zero stands for no bound.
 #[derive(Default)]
 struct Span(Option<RangeDescriptor>);
 

@@ -329,7 +329,8 @@ fn a_busy_host_is_examined_with_a_longer_timeout() {
     assert!(longer.wait().unwrap().findings.iter().all(|finding| finding.kind != FindingKind::HostSlow));
 }
 
-/// Prints the time of each view while one of three hosts is paused, with a catalog. `LONGBOAT_VIEW_GROUPS` sets the size.
+/// Prints the time of each view while one of three hosts is paused, with a catalog. `LONGBOAT_VIEW_GROUPS` sets the
+/// size.
 #[test]
 #[ignore = "a measurement, which needs an optimized build and an idle machine"]
 fn views_answer_within_two_seconds_with_a_host_paused() {

@@ -1,4 +1,5 @@
-//! An on-disk state machine whose groups share one store per host. Each owns a range of keys, and records those written.
+//! An on-disk state machine whose groups share one store per host. Each owns a range of keys, and records those
+//! written.
 
 use longboat::*;
 use std::collections::{BTreeMap, BTreeSet};

@@ -401,7 +401,8 @@ impl RunBuilder {
     }
 }
 
-/// Head, session side array and payload of a run, filled in. Tells where the head ends, and whether an entry is a config one.
+/// Head, session side array and payload of a run, filled in. Tells where the head ends, and whether an entry is a
+/// config one.
 fn fill_together(bytes: &mut [u8], parts: [&[u8]; 3], first: LogPos, origin: Origin) -> (usize, bool) {
     let mut at = RUN_HEADER_BYTES;
     for part in parts {
@@ -466,8 +467,8 @@ pub(super) fn finish(mut head: BytesMut, sessions: &[u8], first: LogPos, origin:
     Run { memory: Memory::shared(head.len(), has_config, head.freeze(), Some(payload)) }
 }
 
-/// Fills in the header of `head`, which has room for it, the run's flags in place, all its descriptors and its session side
-/// array, which is so long. Returns whether a config entry is among them.
+/// Fills in the header of `head`, which has room for it, the run's flags in place, all its descriptors and its session
+/// side array, which is so long. Returns whether a config entry is among them.
 fn fill_in(head: &mut [u8], session_bytes: usize, first: LogPos, origin: Origin, payload: &[u8]) -> bool {
     let LogPos { term, index: first } = first;
     let (h, rest) = head.split_first_chunk_mut::<RUN_HEADER_BYTES>().expect("the head includes the header");

@@ -272,7 +272,8 @@ impl Run {
         }
     }
 
-    /// The run as it is encoded, in one or two parts: the second is empty, or the payload area that has memory of its own.
+    /// The run as it is encoded, in one or two parts: the second is empty, or the payload area that has memory of its
+    /// own.
     #[inline]
     pub fn parts(&self) -> [&[u8]; 2] {
         self.memory.parts()
@@ -309,7 +310,8 @@ impl Run {
         }
     }
 
-    /// Takes one run off the front of `input`, sharing its memory unless it is a small one, after checking both checksums.
+    /// Takes one run off the front of `input`, sharing its memory unless it is a small one, after checking both
+    /// checksums.
     #[inline(always)]
     pub fn decode(input: &mut Bytes) -> Result<Self, RunError> {
         let (head_len, payload_len) = Self::measure(input)?;
@@ -326,7 +328,8 @@ impl Run {
         Ok(Self { memory: Memory::shared(head_len, has_config, bytes, None) })
     }
 
-    /// The lengths in bytes of head and payload area of the run at the front of `input`, bounds checked, nothing allocated.
+    /// The lengths in bytes of head and payload area of the run at the front of `input`, bounds checked, nothing
+    /// allocated.
     #[inline]
     pub fn measure(input: &[u8]) -> Result<(usize, usize), RunError> {
         if input.len() < RUN_HEADER_BYTES {

@@ -50,7 +50,8 @@ impl<M: RangeMachine> Ranges<M> {
         self.write_many_then(commands, |output| output)
     }
 
-    /// Answers up to [`BATCH_ITEMS_MAX`] queries. Each is answered like a [`Ranges::read`], at some moment during the call.
+    /// Answers up to [`BATCH_ITEMS_MAX`] queries. Each is answered like a [`Ranges::read`], at some moment during the
+    /// call.
     ///
     /// Once the answers exceed 256 MiB, the queries that have not been sent fail with [`ErrorKind::TooLarge`].
     pub fn read_many(&self, queries: impl IntoIterator<Item = M::Query>) -> Call<Outcomes<M::Answer>> {
@@ -120,7 +121,8 @@ impl<M: RangeMachine> Ranges<M> {
                         Err(error) => {
                             let mut failed = 1;
                             if error.kind != ErrorKind::TooLarge {
-                                // The search has cached the next ranges that any host has. It would fail for all keys before them.
+                                // The search has cached the next ranges that any host has. It would fail for all keys
+                                // before them.
                                 let next = self.router.cached_start_after(items[0].span.start());
                                 failed = items.partition_point(|item| {
                                     next.as_ref().is_none_or(|next| item.span.start() < &next[..])

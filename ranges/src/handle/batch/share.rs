@@ -1,7 +1,7 @@
 //! Sends the items of a batch that are probably in one range, in *waves* of messages that are in flight together.
 //!
-//! A range runs the first items of a message, and reports how many. If it refuses the whole message, as one with a watch
-//! does, the items go in messages of their own, or in a [series](super::series).
+//! A range runs the first items of a message, and reports how many. If it refuses the whole message, as one with a
+//! watch does, the items go in messages of their own, or in a [series](super::series).
 //!
 //! Invariant: commands that overlap are in flight together only within one message or series.
 

@@ -1,7 +1,7 @@
 //! Checks that the history of each key is that of one list, to which each write appends a number of its own.
 //!
-//! What a restore or a recovery may take from a key is known only afterwards. So requests are recorded, and checked when the
-//! key's history ends. Times are in nanoseconds.
+//! What a restore or a recovery may take from a key is known only afterwards. So requests are recorded, and checked
+//! when the key's history ends. Times are in nanoseconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 

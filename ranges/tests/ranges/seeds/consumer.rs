@@ -50,8 +50,8 @@ impl Workload {
         !self.is_finished.get() && (self.subscription.borrow().is_some() || self.undisturbed_since.get().is_none())
     }
 
-    /// Removes the earlier watches, which a backup may have brought back. The new one has another name, because a removal
-    /// that has timed out may still take effect.
+    /// Removes the earlier watches, which a backup may have brought back. The new one has another name, because a
+    /// removal that has timed out may still take effect.
     async fn subscribe(&self, names: &mut Vec<String>) -> Option<()> {
         let since = self.undisturbed_since.get();
         for name in names.iter() {

@@ -8,7 +8,8 @@ impl Workload {
     pub(super) async fn check_convergence(&self, has_watch: bool) {
         self.sim.hosts().iter().for_each(|host| drop(host.node.placement().resume()));
         self.write_all_keys().await;
-        // A write with an unknown outcome may still be applied, and is then missing only from the rows that were read before.
+        // A write with an unknown outcome may still be applied, and is then missing only from the rows that were read
+        // before.
         let contents = self.read_all_keys().await;
         self.checker.borrow().check().unwrap();
         let lack = || match &*self.subscription.borrow() {

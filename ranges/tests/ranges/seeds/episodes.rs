@@ -142,7 +142,8 @@ impl Workload {
         lost
     }
 
-    /// Creates the key space anew if all its ranges were lost, and the catalog too. Its first group then has a second history.
+    /// Creates the key space anew if all its ranges were lost, and the catalog too. Its first group then has a second
+    /// history.
     async fn fill_gaps(&self) {
         let fill = async |host: &Host| {
             let hosts = self.sim.draw_hosts(VOTERS);

@@ -1,8 +1,11 @@
-//! Decides what deletions, recoveries, restores and rollbacks may take from each key. All other keys keep their histories.
+//! Decides what deletions, recoveries, restores and rollbacks may take from each key. All other keys keep their
+//! histories.
 //!
-//! - A key may lose writes only if its range was deleted or rolled back, had no survivor, or was not reported as `Whole`.
+//! - A key may lose writes only if its range was deleted or rolled back, had no survivor, or was not reported as
+//!   `Whole`.
 //! - It keeps those that began after that deletion, or after the loss of the hosts.
-//! - If its range in the backup is then restored, it continues from the backup. A retired range may bring back later writes.
+//! - If its range in the backup is then restored, it continues from the backup. A retired range may bring back later
+//!   writes.
 
 use super::backups::Saved;
 use super::checker::{KEYS, Start};

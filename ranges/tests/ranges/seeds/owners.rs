@@ -1,6 +1,7 @@
 //! Follows the latest descriptor of each range in the hosts' memory, and checks that no two ranges serve one key.
 //!
-//! Invariant: a replica is read once more after its host has stopped, so a step is seen no later than those that it permits.
+//! Invariant: a replica is read once more after its host has stopped, so a step is seen no later than those that it
+//! permits.
 
 use super::checker::KEYS;
 use super::workload::{MILLI, Workload};

@@ -1,8 +1,9 @@
 //! Follows the sharded store through a recovery from a lost quorum, which cuts histories short.
 //!
 //! During a recovery the reference history follows the replicas, and the requests that began since the loss are checked
-//! against it as always: they saw only what survivors have. Afterwards it is compared with what was acknowledged before.
-//! No key has two owners, and a key lacks a write, or was read without it, only if the recovery has said so of its group.
+//! against it as always: they saw only what survivors have. Afterwards it is compared with what was acknowledged
+//! before. No key has two owners, and a key lacks a write, or was read without it, only if the recovery has said so of
+//! its group.
 
 use super::{Deletion, Key, Lengths, SplitOracle, State};
 use crate::machines::shard::{Append, ROOT};
@@ -49,8 +50,8 @@ impl State {
         self.recovery.as_ref().is_some_and(|recovery| recovery.keys[usize::from(key)].is_forfeited)
     }
 
-    /// Begins an era in which exactly the groups in `lengths` exist, with those lists. `is_undone` says whether a parent
-    /// no longer knows of its split of a child.
+    /// Begins an era in which exactly the groups in `lengths` exist, with those lists. `is_undone` says whether a
+    /// parent no longer knows of its split of a child.
     pub(super) fn continue_from(&mut self, lengths: &Lengths, is_undone: impl Fn(GroupId, GroupId, Index) -> bool) {
         // The writes of a key that no group has any more are no longer promised.
         self.keys.iter_mut().for_each(|key| key.floor = 0);

@@ -4,13 +4,13 @@
 //! sent may arrive at any later time, any number of times. That stands for any number of drivers. The catalog's lock
 //! excludes nothing, as if it always lapsed.
 //!
-//! A recovery returns a group to any earlier state, and may replay commands that never committed. A group may also be lost,
-//! and then be restored with any earlier state, or replaced by `fill_gaps`. A range acknowledges a write to a key whenever it
-//! begins to serve it.
+//! A recovery returns a group to any earlier state, and may replay commands that never committed. A group may also be
+//! lost, and then be restored with any earlier state, or replaced by `fill_gaps`. A range acknowledges a write to a key
+//! whenever it begins to serve it.
 //!
 //! Invariants:
-//! - At most one group serves a key. It has the last acknowledged write or, if a recovery has destroyed that, the newest copy
-//!   that was left or has been restored since.
+//! - At most one group serves a key. It has the last acknowledged write or, if a recovery has destroyed that, the
+//!   newest copy that was left or has been restored since.
 //! - The mere loss of a group brings no older rows into service, even after an earlier recovery has ended.
 //! - An online restore that succeeds leaves no older rows in service than its export has.
 //! - A complete backup has every key, with the writes from before it began.
@@ -78,7 +78,8 @@ pub(super) struct State {
     epoch: u8,
     /// A group was lost or a split replayed, so even the only owner of some keys may stay retired.
     may_need_revival: bool,
-    /// A bit for each key that has not been in service, with all checks over, since a group went back or an operator gave up rows.
+    /// A bit for each key that has not been in service, with all checks over, since a group went back or an operator
+    /// gave up rows.
     may_be_old: u8,
     /// The first key of an empty range that an operator has asked for.
     filler: Option<u8>,
@@ -496,7 +497,8 @@ impl Model for Groups {
         Ok(())
     }
 
-    /// A gap that no operator fills may remain if its keys have no copy, or only one in a retired range that may be outdated.
+    /// A gap that no operator fills may remain if its keys have no copy, or only one in a retired range that may be
+    /// outdated.
     fn is_settled(&self, state: &State) -> bool {
         let (ranges, is_gap) = (state.ranges.iter().flatten(), |key| state.servers(key) == 0);
         let view = View { ranges: &state.ranges, rules: Rules { without: None } };

@@ -1,7 +1,7 @@
 //! The model of one host's store, whose replicas lag behind a merge and a later split at the old boundary.
 //!
-//! The target and the source share a prefix, as after a split. Only the source's key is modelled. Each replica applies its
-//! log, or at any time is removed or gets a snapshot, as in a move.
+//! The target and the source share a prefix, as after a split. Only the source's key is modelled. Each replica applies
+//! its log, or at any time is removed or gets a snapshot, as in a move.
 //!
 //! | Group | Its log |
 //! | --- | --- |

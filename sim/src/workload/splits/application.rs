@@ -1,7 +1,7 @@
 //! An application that starts its groups by hand, without a factory: its start-up code on each host, and its clients.
 //!
-//! Like a real program, it runs the same code whatever the host's directory holds. It begins a group as `NodeHost::start`
-//! does: it takes its seat, and then starts the replica.
+//! Like a real program, it runs the same code whatever the host's directory holds. It begins a group as
+//! `NodeHost::start` does: it takes its seat, and then starts the replica.
 
 use super::catalog::{Ledgers, RETRY_NANOS};
 use super::context::{RunningHost, until};

@@ -59,7 +59,8 @@ impl Context {
         all(self.hand_groups().iter().map(|group| self.await_hand_group(group, GroupEpoch::ZERO))).await;
     }
 
-    /// Returns once the group has acknowledged a write after epoch `ended`, and all members of that life have its state.
+    /// Returns once the group has acknowledged a write after epoch `ended`, and all members of that life have its
+    /// state.
     async fn await_hand_group(&self, group: &HandGroup, ended: GroupEpoch) {
         loop {
             if let Some(epoch) = self.ask_hand_group(group, true).await.filter(|epoch| *epoch > ended) {

@@ -298,8 +298,8 @@ impl Context {
         self.facts.has_root.get() && (!self.has(Feature::Catalog) || self.facts.has_suffered.get())
     }
 
-    /// The catalog may have lost deletions, including unanswered deletions of contested groups, so other groups may take
-    /// those IDs and repeat their terms.
+    /// The catalog may have lost deletions, including unanswered deletions of contested groups, so other groups may
+    /// take those IDs and repeat their terms.
     fn forget_deletions(&self) {
         self.facts.deleted.take().into_keys().chain(CONTESTED).for_each(|group| self.oracle.unchecked_group(group));
     }

@@ -1,7 +1,7 @@
 //! The course of a mixed run: a few episodes in random order, beside the clients, the operators and the random faults.
 //!
-//! A state that lasts milliseconds rarely meets an independent request or fault. So a host is made to lag, and reads and
-//! crashes are aimed at its return.
+//! A state that lasts milliseconds rarely meets an independent request or fault. So a host is made to lag, and reads
+//! and crashes are aimed at its return.
 //!
 //! Invariant: an episode begins and ends with at least three voters in every group, so each can spare one host.
 
@@ -224,8 +224,8 @@ impl Context {
         Some(())
     }
 
-    /// Returns when a replica on `host` has lost its state, or that of `group` has got one. It may return earlier if that
-    /// has installed a snapshot, and has yet to recover from it.
+    /// Returns when a replica on `host` has lost its state, or that of `group` has got one. It may return earlier if
+    /// that has installed a snapshot, and has yet to recover from it.
     async fn await_weakness(&self, group: GroupId, host: HostId) -> GroupId {
         let (start, patience_nanos) = (self.now(), self.rng().below(OUTCOME_NANOS));
         let replica = |group| self.host(host).and_then(|host| host.shared.group(group));

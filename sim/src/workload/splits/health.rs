@@ -40,7 +40,8 @@ impl Context {
         Some(())
     }
 
-    /// Takes one look while the cluster repairs itself. A group that lacks voters or has lost its spread must be an error.
+    /// Takes one look while the cluster repairs itself. A group that lacks voters or has lost its spread must be an
+    /// error.
     pub(super) async fn check_shortfalls_are_reported(&self) -> Option<()> {
         self.pause(RETRY_NANOS).await;
         let (before, host) = (self.settled_members(), self.pick(&self.hosts())?);

@@ -1,6 +1,7 @@
 //! Hosts that start on empty directories or in another cluster, and that the catalog and the handshake keep harmless.
 //!
-//! Checked: hosts without their data begin nothing, although they run their usual start-up code, and a host of another cluster exchanges no frame.
+//! Checked: hosts without their data begin nothing, although they run their usual start-up code, and a host of another
+//! cluster exchanges no frame.
 
 use super::application::first_members;
 use super::catalog::{LEDGER, Ledgers, RETRY_NANOS, SUBJECT};

@@ -1,7 +1,8 @@
-//! Restores single groups into the running cluster: after their deletion, and when a recovery has reported them as gone.
+//! Restores single groups into the running cluster: after their deletion, and when a recovery has reported them as
+//! gone.
 //!
-//! Checked: a group is refused while it or a later child of it owns its keys. Otherwise a repeated restore succeeds, and the
-//! reference history of those keys continues from the backup.
+//! Checked: a group is refused while it or a later child of it owns its keys. Otherwise a repeated restore succeeds,
+//! and the reference history of those keys continues from the backup.
 
 use super::backup::Files;
 use super::catalog::{LONG_TIMEOUT, RETRY_NANOS};

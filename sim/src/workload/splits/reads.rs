@@ -1,5 +1,5 @@
-//! Reads of every kind at any replica of the sharded store: in bursts, while a replica catches up, and from the waker of
-//! a write, in the middle of the round that completes it.
+//! Reads of every kind at any replica of the sharded store: in bursts, while a replica catches up, and from the waker
+//! of a write, in the middle of the round that completes it.
 //!
 //! Invariant: no read waits for an earlier one, so a replica meets new reads in every state that it passes through.
 

@@ -1,7 +1,8 @@
 //! Requests to the sharded store through the engine's `Client`, at random hosts and at front ends: in sessions,
 //! without, and in batches.
 //!
-//! Only the client retries. A command is sent to another group only after its group has answered that the key has moved.
+//! Only the client retries. A command is sent to another group only after its group has answered that the key has
+//! moved.
 
 use super::context::until;
 use super::{Context, MILLI};

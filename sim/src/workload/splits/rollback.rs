@@ -1,7 +1,7 @@
 //! Rolls a group back while its clients and operators go on, and often crashes the caller or a member.
 //!
-//! Checked: a rollback that has begun is never repeated, and finishes by itself. The new life appears only once every old
-//! replica has stopped, and has exactly the writes of the backup. Any other rollback leaves the group as it was.
+//! Checked: a rollback that has begun is never repeated, and finishes by itself. The new life appears only once every
+//! old replica has stopped, and has exactly the writes of the backup. Any other rollback leaves the group as it was.
 
 use super::backup::{Backup, Files};
 use super::catalog::{LONG_TIMEOUT, RETRY_NANOS};
@@ -92,7 +92,8 @@ impl Context {
         self.insist("a read of the catalog", |host| host.cluster().catalog(LONG_TIMEOUT)).await
     }
 
-    /// Makes attempts until the catalog records a life after epoch `ended`. Returns false if the group's keys have changed.
+    /// Makes attempts until the catalog records a life after epoch `ended`. Returns false if the group's keys have
+    /// changed.
     pub(super) async fn roll_back(
         &self,
         group: GroupId,

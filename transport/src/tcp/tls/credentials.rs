@@ -116,8 +116,8 @@ impl Credentials {
         self.loaded.validity.expires
     }
 
-    /// When one of those certificates should have been renewed: 14 days before it expires, or a quarter of its lifetime if
-    /// that is less.
+    /// When one of those certificates should have been renewed: 14 days before it expires, or a quarter of its lifetime
+    /// if that is less.
     pub fn renewal_due(&self) -> SystemTime {
         self.loaded.validity.renewal_due
     }

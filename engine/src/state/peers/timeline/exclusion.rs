@@ -2,8 +2,8 @@
 //! cluster may have given their keys or their IDs to others.
 //!
 //! Invariants:
-//! - Such a store neither takes the new catalog's record nor reports to it. From the moment that it hears of that catalog,
-//!   it serves nothing and exchanges only statements.
+//! - Such a store neither takes the new catalog's record nor reports to it. From the moment that it hears of that
+//!   catalog, it serves nothing and exchanges only statements.
 //! - An operator can let it rejoin, for one start and one catalog. On disk it stays excluded until that has its groups.
 
 use super::record::EXCLUDED;
@@ -147,7 +147,8 @@ impl Exclusion {
 }
 
 impl HostShared {
-    /// Stops the host if this catalog, which `peer` on its timeline uses, excludes it. Returns whether the host is excluded.
+    /// Stops the host if this catalog, which `peer` on its timeline uses, excludes it. Returns whether the host is
+    /// excluded.
     pub fn hear_of_catalog(&self, peer: HostId, theirs: CatalogId) -> bool {
         let exclusion = &self.stores.timeline.exclusion;
         let mut own = exclusion.catalogs.lock();

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// `CHILD` and `THIRD` serve in a cluster that was restored on an empty disk, and so has forgotten their deleted parent.
+/// `CHILD` and `THIRD` serve in a cluster that was restored on an empty disk, and so has forgotten their deleted
+/// parent.
 fn with_orphans() -> Hosts {
     let mut hosts = start(1, &[1]);
     hosts.create(OTHER, "m", &[1]).unwrap();

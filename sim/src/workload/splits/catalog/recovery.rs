@@ -1,5 +1,5 @@
-//! Loses hosts for good under load, and recovers as the runbook says: under faults, at two hosts at once, and with a lost
-//! host that returns. The hosts then come back empty, and the controller must regrow every group.
+//! Loses hosts for good under load, and recovers as the runbook says: under faults, at two hosts at once, and with a
+//! lost host that returns. The hosts then come back empty, and the controller must regrow every group.
 
 use super::outages::MAJORITY;
 use super::{Context, LONG_TIMEOUT, RETRY_NANOS, RunningHost};

@@ -26,8 +26,8 @@ pub enum CertificateRole {
 impl CertificateRole {
     /// Returns the DNS name that a certificate of this role must have as a subject alternative name.
     ///
-    /// For the administrator `deploy` of deployment 7 it is `deploy.admin.deployment-7.longboat.internal`. Hosts log the
-    /// holder's name. The DNS name is never resolved.
+    /// For the administrator `deploy` of deployment 7 it is `deploy.admin.deployment-7.longboat.internal`. Hosts log
+    /// the holder's name. The DNS name is never resolved.
     pub fn certificate_name(self, holder: &str, deployment_id: u64) -> String {
         format!("{holder}.{self}.deployment-{deployment_id}.longboat.internal")
     }
@@ -91,7 +91,8 @@ impl RoleCredentials {
     /// Makes a handshake over a blocking socket to `ip`, and checks that the peer is a host of the holder's deployment.
     ///
     /// # Errors
-    /// Fails if the socket does, or if the peer's certificate is refused. The peer's own refusal arrives with the first read.
+    /// Fails if the socket does, or if the peer's certificate is refused. The peer's own refusal arrives with the first
+    /// read.
     pub fn connect(&self, socket: &mut (impl Read + Write), ip: IpAddr) -> io::Result<EndpointSession> {
         self.establish(socket, ip).map_err(|error| match error.get_ref().and_then(|inner| inner.downcast_ref()) {
             Some(Refusal::Untrusted | Refusal::Expired | Refusal::Early | Refusal::Name { .. }) => {
@@ -126,7 +127,8 @@ impl fmt::Debug for RoleCredentials {
 }
 
 impl Credentials {
-    /// Makes a handshake over a blocking socket. The peer may do nothing before [`Credentials::authorize`] has succeeded.
+    /// Makes a handshake over a blocking socket. The peer may do nothing before [`Credentials::authorize`] has
+    /// succeeded.
     ///
     /// # Errors
     /// Fails if the socket does, or if the peer has no certificate of a trusted CA.
