@@ -138,70 +138,81 @@ impl Operation {
                 self.path.route.lock().failed(own, self.path.now());
             }
         }
-        let may_queue = failed.is_none() && self.request.check_size().is_ok();
-        let obstacle = may_queue.then(|| self.path.route.lock().obstacle(Kind::of(&self.request), self.times.began));
-        let (calls, group) = (Arc::clone(self.path.rpc().calls()), self.request.group);
-        match obstacle.flatten() {
-            Some((retries, cause)) => calls.spawn_for(group, Box::new(self).queue_first(retries, cause)),
-            None => calls.spawn_for(group, self.run(failed)),
+        Arc::clone(self.path.rpc().calls()).spawn_for(self.request.group, Box::new(self).run(failed.map(Box::new)));
+    }
+
+    /// Waits before the first attempt if the group's queue is stalled. Returns why the call has got no place.
+    async fn queue_first(&mut self, kind: Kind) -> Option<Box<Failure>> {
+        self.request.check_size().ok()?;
+        let (retries, cause) = self.path.route.lock().obstacle(kind, self.times.began)?;
+        let queued = self.queue(&retries, is_unanswered(cause)).await;
+        self.trace.backoff_nanos = self.path.now().nanos_since(self.times.began);
+        match queued {
+            Ok(()) if self.place.is_some() => None,
+            Ok(()) => self.path.route.lock().last_failure(kind).map(Box::new),
+            Err(_) => Some(Box::new(Failure::closed())),
         }
     }
 
-    /// Waits in a stalled queue before the first attempt. An outage has many such calls, so their task is small.
-    async fn queue_first(mut self: Box<Self>, retries: Arc<Retries>, cause: Cause) {
-        let failed = match self.queue(&retries, is_unanswered(cause)).await {
-            Ok(()) if self.place.is_some() => None,
-            Ok(()) => self.path.route.lock().last_failure(Kind::of(&self.request)),
-            Err(_) => Some(Failure::closed()),
-        };
-        self.trace.backoff_nanos = self.path.now().nanos_since(self.times.began);
-        Arc::clone(self.path.rpc().calls()).spawn_for(self.request.group, self.run(failed));
-    }
-
-    /// Makes attempts until all items are final. `failed` is the outcome of one that has been made.
-    async fn run(mut self, mut failed: Option<Failure>) {
+    /// Makes attempts until all items are final. `failed` is the outcome of an attempt that has been made.
+    ///
+    /// The future is kept small, because an outage queues many calls. Their memory is then freed in fragments, which
+    /// makes each allocation above 1 KiB several times as expensive with the default allocator.
+    async fn run(mut self: Box<Self>, mut failed: Option<Box<Failure>>) {
         let (kind, mut backoff_ms) = (Kind::of(&self.request), BACKOFF_MS_MIN);
+        if failed.is_none() {
+            failed = self.queue_first(kind).await;
+        }
         while !self.request.items.is_empty() {
             let attempted_at = self.path.now();
             let attempt = match failed.take() {
-                Some(failure) => Err(failure),
+                Some(failure) => Err(*failure),
                 None => self.attempt().await,
             };
-            let (took, now) = (self.end_place(attempted_at), self.path.now());
-            let mut outcomes = attempt.unwrap_or_else(|failure| Outcomes::inline([Err(failure)]));
-            if outcomes.len() < self.request.items.len() {
-                outcomes.resize(self.request.items.len(), outcomes[0].clone());
-            }
-            let settled = self.settled(&outcomes);
-            if settled == outcomes.len() {
-                self.settle(outcomes.into_iter(), false);
-                self.lease = None;
-                let retries = self.path.route.lock().retries(kind);
-                retries.into_iter().for_each(|retries| retries.answered(now, took));
-                break;
-            }
-            self.settle(outcomes.drain(..settled), false);
-            let failure = outcomes.iter().find_map(|it| it.as_ref().err()).expect("only a failure is retried");
-            let retries = self.path.note_retry(kind, failure);
-            let is_unanswered = outcomes[0].as_ref().is_err_and(|failure| is_unanswered(failure.cause));
-            let paused = Box::pin(self.pause(&retries, Duration::from_millis(backoff_ms), is_unanswered)).await;
-            self.trace.backoff_nanos += self.path.now().nanos_since(now);
+            let Some(outcomes) = self.settle_attempt(attempt, attempted_at) else { break };
+            Box::pin(self.prepare_retry(outcomes, Duration::from_millis(backoff_ms))).await;
             backoff_ms = (2 * backoff_ms).min(BACKOFF_MS_MAX);
-            if paused.is_err() {
-                self.settle(outcomes.iter().map(|_| Err(Failure::closed())), false);
-            } else if self.path.now() >= self.gives_up_at(is_unanswered) {
-                if retries.has_backlog(self.path.now()) {
-                    outcomes
-                        .iter_mut()
-                        .filter_map(|it| it.as_mut().err())
-                        .for_each(|it| it.detail = BACKLOG.to_owned());
-                }
-                self.settle(outcomes.into_iter(), true);
-            }
         }
         self.log_if_slow();
         drop(self.lease);
         self.caller.deliver(Outcome::Encoded(Box::new(self.results)));
+    }
+
+    /// Ends the items whose outcomes are final. Returns the outcomes of the items that remain, if any.
+    fn settle_attempt(&mut self, attempt: Result<Outcomes, Failure>, attempted_at: Time) -> Option<Outcomes> {
+        let took = self.end_place(attempted_at);
+        let mut outcomes = attempt.unwrap_or_else(|failure| Outcomes::inline([Err(failure)]));
+        if outcomes.len() < self.request.items.len() {
+            outcomes.resize(self.request.items.len(), outcomes[0].clone());
+        }
+        let settled = self.settled(&outcomes);
+        self.settle(outcomes.drain(..settled), false);
+        if !outcomes.is_empty() {
+            return Some(outcomes);
+        }
+        self.lease = None;
+        let retries = self.path.route.lock().retries(Kind::of(&self.request));
+        retries.into_iter().for_each(|retries| retries.answered(self.path.now(), took));
+        None
+    }
+
+    /// Pauses before the next attempt. If the call must end instead, its `outcomes` become final.
+    async fn prepare_retry(&mut self, mut outcomes: Outcomes, backoff: Duration) {
+        let failure = outcomes.iter().find_map(|it| it.as_ref().err()).expect("only a failure is retried");
+        let retries = self.path.note_retry(Kind::of(&self.request), failure);
+        let is_unanswered = outcomes[0].as_ref().is_err_and(|failure| is_unanswered(failure.cause));
+        let paused_at = self.path.now();
+        let paused = self.pause(&retries, backoff, is_unanswered).await;
+        let now = self.path.now();
+        self.trace.backoff_nanos += now.nanos_since(paused_at);
+        if paused.is_err() {
+            self.settle(outcomes.iter().map(|_| Err(Failure::closed())), false);
+        } else if now >= self.gives_up_at(is_unanswered) {
+            if retries.has_backlog(now) {
+                outcomes.iter_mut().filter_map(|it| it.as_mut().err()).for_each(|it| it.detail = BACKLOG.to_owned());
+            }
+            self.settle(outcomes.into_iter(), true);
+        }
     }
 
     /// When the call ends unless an attempt has begun.
@@ -447,6 +458,15 @@ mod tests {
             _ => Err(Failure { may_have_applied: letter == 'u', ..Failure::new(Cause::Unavailable, "") }),
         };
         settled_without_session(&outcomes.chars().map(outcome).collect())
+    }
+
+    #[test]
+    fn the_task_of_a_call_is_a_small_allocation() {
+        fn future_bytes<A, B, F>(_: impl Fn(A, B) -> F) -> usize {
+            size_of::<F>()
+        }
+        let bytes = future_bytes(Operation::run);
+        assert!(bytes <= 1_000, "{bytes} bytes");
     }
 
     #[test]

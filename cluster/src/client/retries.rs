@@ -5,7 +5,8 @@
 //! answer releases two of the oldest calls, up to a limit on the released calls in flight.
 //!
 //! New calls pass a queue that is moving, so the backlog gets the capacity that they leave, and never less than its
-//! limit. If they queued too, a client that is slower with queued calls would never catch up.
+//! limit. If they queued too, a client that is slower with queued calls would never catch up. A new call that must
+//! retry does queue. Every second release goes to such a call, so that it does not wait for the whole backlog.
 //!
 //! A client has a queue for each of thousands of groups. So those queues share their places, and take turns to probe.
 
@@ -68,6 +69,10 @@ struct State {
     slowest: Duration,
     /// When the last answer came, and how long its attempt took.
     answer: Option<(Time, Duration)>,
+    /// When the queue last began to move. The calls that began earlier are the backlog.
+    moving_since: Time,
+    /// Whether the next release passes over the backlog.
+    skips_backlog: bool,
 }
 
 /// Why a call has left the queue.
@@ -187,6 +192,9 @@ impl Retries {
     /// The same, with `spare` further released calls in flight.
     pub(super) fn answered_with_spare(self: &Arc<Self>, now: Time, took: Duration, spare: usize) {
         let mut state = self.state.lock();
+        if !state.is_moving(now) {
+            state.moving_since = now;
+        }
         (state.answer, state.slowest) = (Some((now, took)), took.max(state.slowest / 8 * 7));
         if !state.has_prober {
             return;
@@ -294,7 +302,10 @@ impl State {
     /// The oldest call that has twice the time that attempts take. A call that ran out of time in flight would end
     /// with an unknown outcome, and release no further call.
     fn take_oldest(&mut self, now: Time) -> Option<Waiter> {
-        self.queue.take_oldest(now, 2 * self.slowest).inspect(|_| self.released += 1)
+        let needed = 2 * self.slowest;
+        self.skips_backlog = !self.skips_backlog;
+        let new = self.skips_backlog.then(|| self.queue.take_oldest_since(self.moving_since, now, needed)).flatten();
+        new.or_else(|| self.queue.take_oldest(now, needed)).inspect(|_| self.released += 1)
     }
 
     /// Only a few leave at a time. Most likely they find no other way, and return.

@@ -171,7 +171,7 @@ impl Path {
                 flight.finish(found);
             });
         }
-        self.within(outcome, timeout, "searching for the group").await.map(|()| None)
+        Box::pin(self.within(outcome, timeout, "searching for the group")).await.map(|()| None)
     }
 
     /// What `target` must confirm before it gets `request`. This host's own replica checks for itself.
@@ -215,7 +215,7 @@ impl Path {
                 flight.finish(registered);
             });
         }
-        self.within(outcome, timeout, "registering a session").await.map(|()| None)
+        Box::pin(self.within(outcome, timeout, "registering a session")).await.map(|()| None)
     }
 
     async fn register(&self, target: HostId, timeout: Duration) -> Result<(), Failure> {
@@ -288,7 +288,7 @@ impl Path {
     async fn ask(&self, target: HostId, request: Request, timeout: Duration, limit: Duration) -> Reply {
         let Router { name, local, rpc, .. } = &*self.router;
         let mut reply = if let Some(Local { server, .. }) = local.as_ref().filter(|_| rpc.local_id() == Some(target)) {
-            server.execute(name, request, timeout).await
+            Box::pin(server.execute(name, request, timeout)).await
         } else {
             let results = request.items.len().max(1);
             let is_complete = |reply: &Reply| reply.outcomes.len() == results || matches!(reply.outcomes[..], [Err(_)]);

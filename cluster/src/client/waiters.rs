@@ -71,7 +71,15 @@ impl<T> Waiters<T> {
 
     /// The first call that has the `needed` time left, or nearly all of its time.
     pub(super) fn take_oldest(&mut self, now: Time, needed: Duration) -> Option<T> {
-        let mut from = (Rank::Blocking, Time::ZERO, 0);
+        self.take_first_from((Rank::Blocking, Time::ZERO, 0), now, needed)
+    }
+
+    /// Like [`Waiters::take_oldest`], among the ordinary calls that began at `time` or later.
+    pub(super) fn take_oldest_since(&mut self, time: Time, now: Time, needed: Duration) -> Option<T> {
+        self.take_first_from((Rank::Ordinary, time, 0), now, needed)
+    }
+
+    fn take_first_from(&mut self, mut from: Turn, now: Time, needed: Duration) -> Option<T> {
         loop {
             let (&turn, (ticket, _)) = self.by_turn.range(from..).next()?;
             let needed = nanos(needed).min(ticket.deadline.nanos_since(ticket.began) / 8 * 7);

@@ -322,6 +322,25 @@ pub fn a_new_call_passes_the_backlog_of_an_outage() {
     scene.finish(&[("calls served before the new call", served_earlier, 4_000)]);
 }
 
+/// A burst of new calls exceeds the sessions of the group, so some of the new calls queue beside the backlog.
+pub fn new_calls_that_must_retry_do_not_wait_for_the_backlog() {
+    const BACKLOG: u64 = 12_000;
+    let mut scene = Scene::start(1, 1, true);
+    (1..=3).for_each(|host| scene.cluster.world.inject(GrayFault::Cut(OUTSIDE, HostId(host)), 4 * SECOND));
+    let mut backlog = Vec::new();
+    for _ in 0..400 {
+        backlog.extend((0..BACKLOG / 400).map(|_| scene.begin_write(GROUP, true, TIMEOUT)));
+        scene.cluster.pass(10 * MILLI);
+    }
+    assert_eq!(scene.complete(backlog.swap_remove(1_000)), Ok(()));
+    let burst = Vec::from_iter((0..1_500).map(|_| scene.begin_write(GROUP, true, TIMEOUT)));
+    burst.into_iter().for_each(|call| assert_eq!(scene.complete(call), Ok(())));
+    backlog.retain_mut(|call| scene.check(call).map(|outcome| assert_eq!(outcome, Ok(()))).is_pending());
+    let served_earlier = BACKLOG - backlog.len() as u64;
+    backlog.into_iter().for_each(|call| assert_eq!(scene.complete(call), Ok(())));
+    scene.finish(&[("calls served before the burst", served_earlier, BACKLOG / 2)]);
+}
+
 /// Two hosts die, so `lost` groups lose their quorum. They keep getting calls. After 5 s, [`GROUP`] loses its leader.
 /// Returns how many of 1,000 writes to [`GROUP`] fail, and the longest wait of one in milliseconds.
 fn failover_beside_lost_groups(lost: u64) -> (u64, u64) {

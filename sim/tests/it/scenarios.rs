@@ -30,6 +30,7 @@ scenario_tests! {
     client::calls_that_keep_arriving_through_an_outage_wait_together,
     client::calls_whose_timeout_is_a_few_round_trips_recover_from_an_outage,
     client::a_new_call_passes_the_backlog_of_an_outage,
+    client::new_calls_that_must_retry_do_not_wait_for_the_backlog,
     client::a_failover_does_not_wait_for_groups_without_a_quorum,
     frames::acknowledgements_share_the_bulk_lane_only_while_it_is_clear,
     frames::acknowledgements_do_not_wait_for_a_stalled_worker,
