@@ -32,8 +32,11 @@ const PROBE_PAUSE_MIN: Duration = Duration::from_millis(16);
 const PROBE_PAUSE_MAX: Duration = Duration::from_millis(256);
 /// The released calls that may be in flight, from all queues that share a budget. Each queue may have one.
 const RELEASED: usize = 512;
-/// This many times as many overdue calls are ended at a time.
-const OVERDUE_SHARES: usize = 4;
+/// The overdue calls that are ended at a time, from all queues that share a budget. The number doubles with each step
+/// by which their timeouts are late.
+const OVERDUE: usize = 128;
+const OVERDUE_STEP: Duration = Duration::from_secs(2);
+const OVERDUE_STEPS_MAX: u64 = 6;
 /// The queue counts as moving for this long after an answer.
 const MOVING: Duration = Duration::from_secs(1);
 
@@ -199,17 +202,17 @@ impl Retries {
         if !state.has_prober {
             return;
         }
-        let released_max = self.share() + spare;
+        let released_max = self.share(RELEASED) + spare;
         let oldest = [(); 2].map(|()| if state.released < released_max { state.take_oldest(now) } else { None });
         drop(state);
         oldest.into_iter().flatten().for_each(|waiter| waiter.wake(Exit::Released(self.released_place())));
         self.budget().into_iter().for_each(|budget| budget.answered(now, Duration::ZERO));
     }
 
-    /// The most released calls of this queue in flight.
-    fn share(&self) -> usize {
+    /// This queue's part of a `total` for all queues that share its budget.
+    fn share(&self, total: usize) -> usize {
         let sharers = self.budget().map_or(1, |budget| budget.state.lock().sharers.max(1));
-        (RELEASED / sharers).max(1)
+        (total / sharers).max(1)
     }
 
     /// The place of a call that [`State::released`] counts already.
@@ -225,8 +228,9 @@ impl Retries {
 
     /// Ends the calls at their deadlines, from `due` on, until the queue is empty or another task takes over.
     ///
-    /// It ends them in batches. On a busy thread, the replies to new calls would otherwise wait behind all
-    /// overdue calls, until the new calls were overdue too.
+    /// The calls end in small batches, because a timeout costs about as much as a call that is served. On a thread that
+    /// cannot do both, new calls go first. The batches grow with the delay, so that a lasting overload cannot defer the
+    /// timeouts without limit.
     async fn expire(self: Arc<Self>, calls: Arc<Calls>, mut due: Time) {
         while calls.sleep(Duration::from_nanos(due.nanos_since(calls.clock().now()))).await.is_ok() {
             let now = calls.clock().now();
@@ -235,7 +239,8 @@ impl Retries {
                 if state.next_expiry != Some(due) {
                     return;
                 }
-                Vec::from_iter(std::iter::from_fn(|| state.queue.take_overdue(now)).take(OVERDUE_SHARES * self.share()))
+                let steps = (now.nanos_since(due) / nanos(OVERDUE_STEP)).min(OVERDUE_STEPS_MAX);
+                Vec::from_iter(std::iter::from_fn(|| state.queue.take_overdue(now)).take(self.share(OVERDUE) << steps))
             };
             let (have_run, receipt) = Reply::new(NEVER);
             let receipts = std::iter::repeat_n(Arc::new(receipt), overdue.len());
