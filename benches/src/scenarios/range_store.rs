@@ -1,8 +1,9 @@
 //! The loads of `longboat-ranges`: writes to many ranges, reads through new handles, the move and split of a large one,
-//! many snapshots, and merges.
+//! many snapshots, a restore, and merges.
 
 mod merges;
 mod queue;
+mod restore;
 mod snapshots;
 
 use crate::harness::cluster::BoxError;
@@ -82,6 +83,8 @@ pub enum Load {
     Split,
     /// The move of every range, each with a small snapshot.
     Snapshots,
+    /// The backup of small ranges, and a new cluster from that backup.
+    Restore,
     /// Merges on request, of ranges with 256 KiB, under puts to each of them.
     Merge,
     /// The deletion of all keys, after which the ranges merge.
@@ -138,6 +141,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<RangeStoreReport, BoxError> 
         Load::Move => bench.move_and_split(),
         Load::Split => bench.fill_and_split(),
         Load::Snapshots => bench.snapshots(),
+        Load::Restore => bench.back_up_and_restore(dir.path()),
         Load::Merge => bench.merge_under_writes(),
         Load::Shrink => bench.shrink(),
         Load::Queue => bench.queue(),
@@ -165,26 +169,31 @@ fn millis(since: Instant) -> f64 {
     since.elapsed().as_secs_f64() * 1e3
 }
 
+fn open_hosts(options: &Options, dir: &Path) -> Result<Hosts, BoxError> {
+    let store = RangeStore::new().space::<Kv>(SPACE).rocksdb_options(&options.rocksdb_options);
+    let store = store.split_requests_per_second(0);
+    let store = store.merge_delay(Duration::from_secs_f64(options.merge_delay));
+    let store = match options.load {
+        Load::Shrink => store.split_bytes(merges::SPLIT_BYTES),
+        Load::Queue | Load::QueueWithoutHost => queue::store(store),
+        _ => store.split_bytes(u64::MAX / 2).merge_bytes(0),
+    };
+    let (root, is_queue) = (dir.to_owned(), options.load.is_queue());
+    let mut hosts = Hosts::start(0, move |setup| {
+        let (data_dir, store) = (root.join(format!("host-{}", setup.id)), store.clone());
+        let config = NodeHostConfig { data_dir, host_id: HostId(setup.id), ..Default::default() };
+        setup.config = if is_queue { queue::config(config) } else { config };
+        setup.builder(|builder| builder.extension(store));
+    });
+    // A spare host would replace one that is down.
+    let last_host = if options.load == Load::QueueWithoutHost { 3 } else { 4 };
+    (1..=last_host).try_for_each(|id| hosts.try_open_with(id, |_| {}))?;
+    Ok(hosts)
+}
+
 impl<'a> Bench<'a> {
     fn start(options: &'a Options, dir: &Path) -> Result<Self, BoxError> {
-        let store = RangeStore::new().space::<Kv>(SPACE).rocksdb_options(&options.rocksdb_options);
-        let store = store.split_requests_per_second(0);
-        let store = store.merge_delay(Duration::from_secs_f64(options.merge_delay));
-        let store = match options.load {
-            Load::Shrink => store.split_bytes(merges::SPLIT_BYTES),
-            Load::Queue | Load::QueueWithoutHost => queue::store(store),
-            _ => store.split_bytes(u64::MAX / 2).merge_bytes(0),
-        };
-        let (root, is_queue) = (dir.to_owned(), options.load.is_queue());
-        let mut hosts = Hosts::start(0, move |setup| {
-            let (data_dir, store) = (root.join(format!("host-{}", setup.id)), store.clone());
-            let config = NodeHostConfig { data_dir, host_id: HostId(setup.id), ..Default::default() };
-            setup.config = if is_queue { queue::config(config) } else { config };
-            setup.builder(|builder| builder.extension(store));
-        });
-        // A spare host would replace one that is down.
-        let last_host = if options.load == Load::QueueWithoutHost { 3 } else { 4 };
-        (1..=last_host).try_for_each(|id| hosts.try_open_with(id, |_| {}))?;
+        let hosts = open_hosts(options, dir)?;
         let handles = (1..=3).map(|id| Ok(Ranges::new(&hosts[id], SPACE)?.with_timeout(TIMEOUT)));
         let handles = handles.collect::<Result<Vec<_>, BoxError>>()?;
         handles[0].create([1, 2, 3].map(HostId)).wait()?;

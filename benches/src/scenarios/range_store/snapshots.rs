@@ -9,11 +9,18 @@ use std::time::Instant;
 const RANGE_ROWS: u64 = 16;
 
 impl Bench<'_> {
+    /// Puts a few rows into each range, and returns the number of all rows.
+    pub(super) fn fill_small(&self) -> Result<u64, BoxError> {
+        let count = self.options.ranges;
+        let keys = (0..RANGE_ROWS).flat_map(|row| (0..count).map(move |range| key(range, row)));
+        wait_all(keys.map(|key| self.handles[0].put(key, vec![7; self.options.payload as usize])))?;
+        Ok(RANGE_ROWS * u64::from(count))
+    }
+
     /// Moves one replica of each range to the fourth host. That loads a snapshot, and the third deletes a span.
     pub(super) fn snapshots(&mut self) -> Result<(), BoxError> {
         let (kv, cluster, count) = (&self.handles[0], self.hosts[1].cluster(), self.options.ranges);
-        let keys = (0..RANGE_ROWS).flat_map(|row| (0..count).map(move |range| key(range, row)));
-        wait_all(keys.map(|key| kv.put(key, vec![7; self.options.payload as usize])))?;
+        self.fill_small()?;
         let ranges = kv.list(..).wait()?;
 
         process::forget_peak();
