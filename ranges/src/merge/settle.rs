@@ -28,6 +28,10 @@ const BACKOFF_MAX: Duration = Duration::from_secs(4);
 const DELETIONS_MAX: usize = 16;
 /// The most verdicts in flight.
 const VERDICTS_MAX: usize = 256;
+/// A check reads every range, and each batch of a restore asks for another check. So the pause after a check grows from
+/// its duration by as much again for each this many ranges, up to a factor.
+const RANGES_PER_PAUSE: usize = 64;
+const PAUSE_FACTOR_MAX: usize = 16;
 
 struct Settler<M: RangeMachine> {
     ranges: Ranges<M>,
@@ -147,11 +151,13 @@ impl<M: RangeMachine> Settler<M> {
         }
         let checked = self.send_verdicts().await;
         let (now, took) = (self.space.now(), self.space.now().saturating_sub(began));
-        *self.next_check.lock() = now + took.clamp(POLL_MIN, POLL_MAX);
-        checked
+        let factor = checked.as_ref().map_or(1, |ranges| (1 + ranges / RANGES_PER_PAUSE).min(PAUSE_FACTOR_MAX));
+        *self.next_check.lock() = now + (took.clamp(POLL_MIN, POLL_MAX) * factor as u32).min(BACKOFF_MAX);
+        checked.map(drop)
     }
 
-    async fn send_verdicts(&self) -> Result<()> {
+    /// Returns the number of ranges in the view.
+    async fn send_verdicts(&self) -> Result<usize> {
         let view = self.ranges.view().await?;
         let unix_micros = self.ranges.router.node().host().clock.unix_nanos() / 1000;
         for batch in verdicts(&view, unix_micros).chunks(VERDICTS_MAX) {
@@ -164,6 +170,6 @@ impl<M: RangeMachine> Settler<M> {
                 sent.await?;
             }
         }
-        Ok(())
+        Ok(view.len())
     }
 }
