@@ -100,8 +100,9 @@ impl<S: Machine<Output: Codec, Query: Codec, Answer: Codec>> RemoteMachine for S
 /// # Outages and overload
 ///
 /// Calls that a group cannot serve now wait in a queue, with reads apart from writes. Only a few of them retry. Once
-/// the group answers, the queue drains in order, as fast as the group serves it. A queued call that has too little time
-/// left is passed over. The queue has no limit: it holds the calls that you make within their timeout.
+/// the group answers, new calls go first, and the queue drains in order with the capacity that is left. A queued call
+/// that has too little time left is passed over. The queue has no limit: it holds the calls that you make within their
+/// timeout. While the client's thread is saturated, it reports the timeouts of queued calls up to several seconds late.
 ///
 /// # Sessions
 ///
