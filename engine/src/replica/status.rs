@@ -186,20 +186,29 @@ impl Replica {
     }
 
     fn is_log_overgrown(&self) -> bool {
+        self.snapshots.has_failed_by_default() || self.is_log_overdue_by(EXCESS_ENTRIES_MAX, OVERDUE_BYTES_MAX)
+    }
+
+    /// Whether the log is halfway to being reported as not compacted.
+    pub(super) fn is_log_half_overgrown(&self) -> bool {
+        self.is_log_overdue_by(EXCESS_ENTRIES_MAX / 2, OVERDUE_BYTES_MAX / 2)
+    }
+
+    /// Whether the log exceeds what its snapshots should leave, by either amount.
+    fn is_log_overdue_by(&self, entries: u64, bytes: u64) -> bool {
         let held = self.applied().0.saturating_sub(self.core.start().index.0);
         let excess = held.saturating_sub(self.config.compaction_overhead);
         // One interval per kept snapshot, and one for a save in progress.
         let intervals = u64::from(self.config.snapshots_kept) + 1;
-        let exceeds = |every: u64| excess.saturating_sub(every.saturating_mul(intervals)) >= EXCESS_ENTRIES_MAX;
+        let exceeds = |every: u64| excess.saturating_sub(every.saturating_mul(intervals)) >= entries;
         if self.shared.snapshot_entries() > 0 {
-            return self.snapshots.has_failed_by_default() || exceeds(self.shared.snapshot_entries());
+            return exceeds(self.shared.snapshot_entries());
         }
         let unsaved = self.snapshots.unsaved_bytes(self.sending.log_bytes());
         // The limit takes a lock, so it is read only for a log that could exceed it.
         let due_at = || self.shared.unsaved_bytes_max();
-        self.snapshots.has_failed_by_default()
-            || (excess >= EXCESS_ENTRIES_MAX && exceeds(due_at() / ENTRY_WEIGHT_BYTES))
-            || (unsaved >= OVERDUE_BYTES_MAX && unsaved - OVERDUE_BYTES_MAX >= due_at())
+        (excess >= entries && exceeds(due_at() / ENTRY_WEIGHT_BYTES))
+            || (unsaved >= bytes && unsaved - bytes >= due_at())
     }
 }
 
@@ -384,6 +393,10 @@ impl Replica {
                 "its last default snapshot has failed, or the state machine has saved no state".into(),
                 "read the error of `snapshot save failed` in the host's log; have `save` write the whole state, and at \
                  least one byte that `recover` reads",
+            ),
+            _ if lacks_snapshot && !self.cold.unsynced.is_empty() => (
+                format!("the snapshots after index {snapshot} wait for the state machine to complete a `SyncRequest`"),
+                "check the disk of the state machine, and that it flushes and completes its requests",
             ),
             _ if lacks_snapshot => (
                 format!("no snapshot has been saved after index {snapshot}"),

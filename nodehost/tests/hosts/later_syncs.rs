@@ -1,12 +1,12 @@
 //! On-disk state machines that complete their syncs later.
 
 use longboat::{
-    Commands, DiskMachine, Group, GroupConfig, HostId, Index, MachineError, OnDisk, ReplicaId, ReplicaStart,
+    Commands, DiskMachine, Group, GroupConfig, HostId, Index, MachineError, OnDisk, Problem, ReplicaId, ReplicaStart,
     RequestError, SavePart, SnapshotOptions, SnapshotOutcome, StopSignal, SyncRequest,
 };
 use std::io::{Read, Write};
 use std::sync::mpsc::{self, Receiver, Sender};
-use testkit::{Hosts, TIMEOUT, group_config, temp_dir, wait_for};
+use testkit::{Hosts, TIMEOUT, assert_has, group_config, temp_dir, until, wait_for};
 
 /// The entries between periodic snapshots.
 const PERIOD: u64 = 10;
@@ -67,8 +67,12 @@ struct Scene {
 
 impl Scene {
     fn start() -> Self {
+        Self::with_period(PERIOD)
+    }
+
+    fn with_period(snapshot_entries: u64) -> Self {
         let (hosts, (sender, requests)) = (Hosts::start(1, |_| {}), mpsc::channel());
-        let config = GroupConfig { snapshot_entries: PERIOD, compaction_overhead: 0, ..group_config(1, 1) };
+        let config = GroupConfig { snapshot_entries, compaction_overhead: 0, ..group_config(1, 1) };
         let members = ReplicaStart::bootstrap([(ReplicaId(1), HostId(1))]);
         let group = hosts[1].start_replica(members, config, || OnDisk(Later(sender))).unwrap();
         Self { group, requests, _hosts: hosts }
@@ -122,6 +126,25 @@ fn many_waiting_snapshots_ask_for_a_prompt_sync() {
     let requests = Vec::from_iter((0..80).map(|_| scene.periodic().1));
     let awaited = Vec::from_iter((0..80).filter(|nth| requests[*nth].is_awaited()));
     assert!(matches!(awaited[..], [64..=66] | [64..=66, 65..=67]), "{awaited:?}");
+}
+
+#[test]
+fn a_long_log_asks_for_a_prompt_sync_before_it_is_reported() {
+    const ENTRIES: usize = 5_000;
+    let scene = Scene::with_period(ENTRIES as u64);
+    let next_request = || {
+        let outputs = scene.group.propose_batch([(); ENTRIES], TIMEOUT).unwrap().wait();
+        assert!(outputs.iter().all(Result::is_ok));
+        scene.requests.recv_timeout(TIMEOUT).unwrap()
+    };
+    let status = || testkit::status(&scene.group);
+    let early = Vec::from_iter((0..16).map(|_| next_request()));
+    assert!(!early[0].is_awaited() && early[15].is_awaited());
+    assert_eq!(status().problem, None);
+
+    let _late = Vec::from_iter((0..8).map(|_| next_request()));
+    let status = until("the finding", || Some(status()).filter(|it| it.problem == Some(Problem::LogNotCompacted)));
+    assert_has(&status.diagnoses[0].cause, "to complete a `SyncRequest`");
 }
 
 #[test]

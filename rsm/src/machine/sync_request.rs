@@ -25,8 +25,9 @@ impl SyncRequest {
         (Self { outcome, is_awaited }, pending)
     }
 
-    /// Whether the sync should begin now. This is the case if a caller or a follower waits for the sync, the disk is
-    /// short of space, or the group has many waiting snapshots. Otherwise only the compaction of the log waits.
+    /// Whether the sync should begin soon. This is the case if a caller or a follower waits for the sync, or the disk
+    /// is short of space. It is also the case once the group has 64 waiting snapshots, or its log is overdue for
+    /// compaction by 128 MiB or 50,000 entries. Otherwise only the compaction of the log waits.
     pub fn is_awaited(&self) -> bool {
         self.is_awaited
     }

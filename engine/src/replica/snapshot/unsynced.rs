@@ -37,6 +37,7 @@ impl Replica {
             return (is_waiting && request.is_awaited()).then_some(SyncKind::Repeated);
         }
         let is_pressing = self.cold.unsynced.iter().rev().take_while(|it| !it.is_awaited).count() >= UNAWAITED_MAX
+            || self.is_log_half_overgrown()
             || self.shared.host.budgets.disk().level() >= DiskLevel::Low;
         Some(if is_pressing || request.is_awaited() { SyncKind::Awaited } else { SyncKind::Unawaited })
     }
