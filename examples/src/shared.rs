@@ -16,6 +16,8 @@ use std::time::{Duration, Instant};
 
 /// How long requests that nobody awaits are collected for one flush.
 const FLUSH_DELAY: Duration = Duration::from_secs(10);
+/// The pause after a flush. When snapshots of many groups are requested, their awaited requests arrive one by one.
+pub const FLUSH_PAUSE: Duration = Duration::from_millis(100);
 
 /// The RocksDB of a host.
 #[derive(Clone, Debug)]
@@ -55,6 +57,7 @@ fn flush_on_request(db: &DB, requests: &Receiver<SyncRequest>) -> u64 {
         let flushed = db.flush();
         flushes += 1;
         waiting.into_iter().for_each(|request| request.complete(flushed.clone().map_err(MachineError::user)));
+        std::thread::sleep(FLUSH_PAUSE);
     }
     flushes
 }
