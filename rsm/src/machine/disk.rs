@@ -29,7 +29,8 @@ use std::time::Duration;
 /// returns that index and only later commands are applied.
 ///
 /// Local snapshots hold only metadata. The full state is written for exports and for followers that need a snapshot.
-/// `examples/src/range.rs` shows groups that share one RocksDB.
+/// `examples/src/range.rs` shows groups that share one RocksDB, and `examples/src/shared.rs` a shared RocksDB without a
+/// write-ahead log.
 ///
 /// Wrap the state machine in [`OnDisk`] to start it.
 ///
@@ -158,11 +159,13 @@ pub trait DiskMachine: Send + 'static {
 
     /// Asks for a [`DiskMachine::sync`] that may end later. Snapshots use this method, and the default calls `sync`.
     ///
-    /// Override this method if many groups share a store: keep the requests, and complete them all after the store's
-    /// next sync or flush. The group applies commands meanwhile, and only the snapshot and the compaction of the log
-    /// wait. So a store needs no write-ahead log of its own. If a request [is awaited](SyncRequest::is_awaited), begin
-    /// the sync soon. Otherwise the sync may wait, but no longer than you can accept: a restart replays the log since
-    /// the last sync.
+    /// Override this method if many groups share a store: keep the requests, and complete each of them after a sync
+    /// or flush that **began after the request**. The group applies commands meanwhile, and only the snapshot and the
+    /// compaction of the log wait. So a store needs no write-ahead log of its own. If a request
+    /// [is awaited](SyncRequest::is_awaited), begin the sync soon. Otherwise the sync may wait, but no longer than you
+    /// can accept: a restart replays the log since the last sync.
+    ///
+    /// A replica that stops does not wait for its requests, and does not sync.
     fn request_sync(&mut self, request: SyncRequest) {
         request.complete(self.sync());
     }
