@@ -137,7 +137,7 @@ fn a_long_log_asks_for_a_prompt_sync_before_it_is_reported() {
         assert!(outputs.iter().all(Result::is_ok));
         scene.requests.recv_timeout(TIMEOUT).unwrap()
     };
-    let status = || testkit::status(&scene.group);
+    let status = || scene.group.status().unwrap().wait().unwrap();
     let early = Vec::from_iter((0..16).map(|_| next_request()));
     assert!(!early[0].is_awaited() && early[15].is_awaited());
     assert_eq!(status().problem, None);
