@@ -117,13 +117,14 @@ impl World {
     /// `POLL_NANOS`.
     fn poll_until(&mut self, by: Time, holds: impl Fn(&Self) -> bool) -> bool {
         let mut next_poll = self.now();
-        self.run_until(by, |w| {
-            if w.now() < next_poll {
-                return false;
+        // Each run begins with a rescan, since `holds` may have notified workers.
+        while self.run_until(by, |w| w.now() >= next_poll) {
+            if holds(self) {
+                return true;
             }
-            next_poll = w.now().plus_nanos(POLL_NANOS);
-            holds(w)
-        })
+            next_poll = self.now().plus_nanos(POLL_NANOS);
+        }
+        false
     }
 
     /// Finds a replica that is not quiesced.
