@@ -168,8 +168,13 @@ impl Executor {
         {
             self.is_recorded = true;
             loop {
-                let leaving = catalog.summary(CALL_TIMEOUT).await?.leaving();
-                layout.hosts.iter_mut().for_each(|(id, other)| other.leaving |= leaving.contains(id));
+                let summary = catalog.summary(CALL_TIMEOUT).await?;
+                // Another decommission may have begun since the survey, and may even have retired its host.
+                for (id, record) in &summary.hosts {
+                    let has_left = record.state != catalog::HostState::Active;
+                    layout.hosts.entry(*id).and_modify(|other| other.leaving |= has_left);
+                }
+                let leaving = summary.leaving();
                 let plan = layout.plan_for(self.goal, &self.options.plan)?;
                 if self.is_resuming {
                     return if leaving.contains(&host) { Ok(plan) } else { Err(RebalanceError::Undone(host)) };
