@@ -5,7 +5,7 @@ source "$(dirname "$0")/common.sh"
 scripts/setup.sh rust_linters git jq
 
 base=${1:-$(git merge-base HEAD '@{upstream}' 2>/dev/null || echo HEAD)}
-changed=$({ git diff --name-only --no-renames "$base" -- && git ls-files --others --exclude-standard; } | cut -d/ -f1 | sort -u)
+changed=$({ git diff --name-only --no-renames "$base" -- && git ls-files --others --exclude-standard; } | grep -oE '^(testing/)?[^/]+' | sed 's,testing/,,' | sort -u || true)
 packages=$(cargo metadata --no-deps --format-version 1 | jq --arg changed "$changed" '
     [.packages[] | select(.manifest_path | split("/")[-2] | IN($changed | split("\n")[]))]')
 selection=$(jq --raw-output '.[].targets[] | select(.test and (has("required-features") | not))

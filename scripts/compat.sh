@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # compat.sh: checks this checkout against the last release.
-# compat.sh fixture COMMIT [NAME]: runs the fixture generator of COMMIT, and writes compat/fixtures/NAME.tar.gz.
+# compat.sh fixture COMMIT [NAME]: runs the fixture generator of COMMIT, and writes testing/compat/fixtures/NAME.tar.gz.
 source "$(dirname "$0")/common.sh"
 scripts/setup.sh git python3
 load_rocksdb
@@ -46,7 +46,7 @@ END
 write_fixture() {
     local commit archive
     commit=$(git rev-parse --verify --short=8 "$1^{commit}")
-    archive=compat/fixtures/${2:-$commit}.tar.gz
+    archive=testing/compat/fixtures/${2:-$commit}.tar.gz
     [ ! -e "$archive" ] || die "$archive exists, and a fixture is never written again"
     unpack "$commit"
     build_old --bin write_fixture
@@ -66,15 +66,15 @@ check_release() {
     step "build $release, with this checkout's test host"
     unpack "$release"
     test_host=$old/examples/src/bin/test_host
-    if ! diff -r examples/drivers/host "$test_host" >/dev/null 2>&1; then
+    if ! diff -r testing/drivers/src/bin/test_host "$test_host" >/dev/null 2>&1; then
         rm -rf "$test_host"
-        cp -R examples/drivers/host "$test_host"
+        cp -R testing/drivers/src/bin/test_host "$test_host"
     fi
     build_old --bin={longboat,range_redis,test_host}
 
     step "documented samples and command lines"
-    python3 -B compat/check_samples.py "$old" "$scratch/artifacts"
-    python3 -B compat/check_cli.py "$old/out/release" "$new" longboat range_redis
+    python3 -B testing/compat/check_samples.py "$old" "$scratch/artifacts"
+    python3 -B testing/compat/check_cli.py "$old/out/release" "$new" longboat range_redis
 
     step "stored data"
     scripts/cargo.sh build --bin range_redis

@@ -7,5 +7,5 @@ load_rocksdb
 # Each profile compiles its own RocksDB, so only a prebuilt one makes the quicker profile worthwhile.
 profile=release
 [ -z "${ROCKSDB_LIB_DIR:-}" ] || profile=demo
-with_progress cargo build --locked --profile $profile --package longboat-examples --no-default-features --bin demo --bin test_host
+with_progress cargo build --locked --profile $profile --package longboat-drivers --bin demo --bin test_host
 exec "$target_dir/$profile/demo" "$@"

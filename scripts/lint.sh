@@ -3,8 +3,8 @@
 source "$(dirname "$0")/common.sh"
 scripts/setup.sh rust_linters script_linters
 export RUFF_NO_CACHE=true
-python=(compat benches/compare benches/instructions examples/tests/redis_py)
-others=(fuzz/Cargo.toml benches/compare/{raft-rs,openraft}/Cargo.toml)
+python=(testing/compat benches/compare benches/instructions examples/tests/redis_py)
+others=(testing/fuzz/Cargo.toml benches/compare/{raft-rs,openraft}/Cargo.toml)
 
 if [ "${1:-}" = format ]; then
     cargo fmt --all
@@ -30,7 +30,7 @@ lint_code() {
     scripts/clippy.sh --locked --release --package longboat-io --package longboat-raft --all-targets
 
     step "clippy, fuzz targets"
-    scripts/clippy.sh --locked --manifest-path fuzz/Cargo.toml --target-dir "$cache/fuzz/target"
+    scripts/clippy.sh --locked --manifest-path testing/fuzz/Cargo.toml --target-dir "$cache/fuzz/target"
 }
 
 lint_docs() {

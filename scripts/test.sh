@@ -25,7 +25,7 @@ scripts/cargo.sh test --no-run
 
 step "tests"
 {
-    job "compat: Python" python3 -B -m unittest discover --start-directory compat
+    job "compat: Python" python3 -B -m unittest discover --start-directory testing/compat
     job "benches: Python" python3 -B -m unittest discover --start-directory benches/compare
     job "examples: redis-py" env RANGE_REDIS="$bin/range_redis" \
         "$venv/bin/python3" -B -m unittest discover --start-directory examples/tests/redis_py

@@ -1,10 +1,8 @@
-//! Library code for the examples and their drivers: three on-disk state machines, the Redis protocol, and client loads.
+//! Library code for the examples: three on-disk state machines and the Redis protocol.
 
 #![forbid(unsafe_code)]
 
-pub mod client;
 pub mod disk;
-pub mod drivers;
 mod ordered;
 pub mod output;
 pub mod range;

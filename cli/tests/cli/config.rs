@@ -15,7 +15,7 @@ fn is_valid(bytes: &[u8]) -> bool {
 }
 
 fn inputs() -> Vec<(String, Vec<u8>)> {
-    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus/config");
+    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../testing/fuzz/corpus/config");
     let mut paths: Vec<_> = std::fs::read_dir(corpus).unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.sort();
     paths.iter().map(|path| (path.display().to_string(), std::fs::read(path).unwrap())).collect()

@@ -5,7 +5,7 @@ use longboat::{Compression, ConfigFile, HostId, NodeHost, OpenError, Threads};
 use std::path::PathBuf;
 use tempfile::TempDir;
 
-const SAMPLE: &str = include_str!("../../../fuzz/corpus/config_file/host.toml");
+const SAMPLE: &str = include_str!("../../../testing/fuzz/corpus/config_file/host.toml");
 
 fn write(dir: &TempDir, bytes: impl AsRef<[u8]>) -> PathBuf {
     let path = dir.path().join("host.toml");

@@ -88,7 +88,9 @@ fn bad_requests_get_an_error_and_the_fuzz_corpus_gets_an_answer() {
     ] {
         assert_has(exchange(dir.path(), request)["error"].as_str().unwrap(), expected);
     }
-    for file in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus/admin_request")).unwrap() {
+    for file in
+        fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../testing/fuzz/corpus/admin_request")).unwrap()
+    {
         let answer = exchange(dir.path(), &[fs::read(file.unwrap().path()).unwrap(), vec![b'\n']].concat());
         assert!(answer["result"].is_object() || answer["error"].is_string(), "{answer}");
     }

@@ -344,7 +344,7 @@ mod tests {
     #[test]
     fn fuzz_corpus_and_random_inputs_at_worst_quarantine_replicas() {
         prepare();
-        let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus");
+        let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../testing/fuzz/corpus");
         let mut state = 0x1234_5678_9abc_def1_u64;
         let mut random = || {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);

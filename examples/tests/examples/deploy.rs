@@ -1,6 +1,6 @@
 //! The files in `deploy/`. The start script of the Kubernetes manifest runs as processes on loopback.
 
-use longboat_examples::client::{Client, Reply};
+use longboat_drivers::client::{Client, Reply};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Command, Output};

@@ -1,6 +1,6 @@
 //! The `range_redis` server, as a Redis client sees it.
 
-use longboat_examples::client::{Client, Reply};
+use longboat_drivers::client::{Client, Reply};
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -212,7 +212,7 @@ fn a_front_end_serves_and_clients_take_at_most_a_quarter_of_the_hosts_files() {
     // The front end starts first, and creates the store.
     let front_end = start(format!("--endpoints {endpoint} --listen {front} --create 1"));
     let host = start(format!("--config host.toml --listen {resp}"));
-    let found = || crate::processes::longboat(dir.path(), "cluster init --new --data-dir data").status.success();
+    let found = || crate::longboat(dir.path(), "cluster init --new --data-dir data").status.success();
     wait_for("the founding", found);
     let mut client = until("the front end", || Client::connect(front, TIMEOUT).ok());
     assert_eq!(ask(&mut client, "SET boat long"), ok());

@@ -1,6 +1,6 @@
 //! `range_redis` without file descriptors, and with a standard output and a standard error that take nothing.
 
-use longboat_examples::client::{Client, Reply};
+use longboat_drivers::client::{Client, Reply};
 use std::io::Write;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;

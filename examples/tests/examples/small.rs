@@ -61,7 +61,7 @@ fn change_stream_delivers_each_applied_command_once() {
 #[test]
 fn the_tls_example_ends_without_plaintext() {
     let dir = testkit::temp_dir();
-    assert!(crate::processes::longboat(dir.path(), "cert init --dir tls --hosts 1,2,3").status.success());
+    assert!(crate::longboat(dir.path(), "cert init --dir tls --hosts 1,2,3").status.success());
     let output = Command::new(env!("CARGO_BIN_EXE_tls")).arg(dir.path().join("tls")).output().unwrap();
     let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{said}");

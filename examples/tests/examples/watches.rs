@@ -1,6 +1,6 @@
 //! The `longboat` command on the watches of a range store.
 
-use crate::processes::longboat;
+use crate::longboat;
 use longboat::*;
 use longboat_ranges::{Kv, RangeStore, Ranges};
 use serde_json::{Value, json};

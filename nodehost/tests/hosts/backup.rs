@@ -375,7 +375,7 @@ fn ten_thousand_groups_are_backed_up_and_restored_within_1024_descriptors() {
 
 #[test]
 fn a_corrupt_list_of_unrestored_groups_keeps_the_host_closed() {
-    const LIST: &[u8] = include_bytes!("../../../fuzz/corpus/unchecked/unrestored-1");
+    const LIST: &[u8] = include_bytes!("../../../testing/fuzz/corpus/unchecked/unrestored-1");
     let dir = Node::resume(temp_dir(), 1).close();
     let file = dir.path().join("unrestored");
     std::fs::write(&file, &LIST[..LIST.len() - 2]).unwrap();

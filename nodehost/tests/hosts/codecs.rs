@@ -130,7 +130,7 @@ fn prost_appends_and_rejects_invalid_and_too_deep_messages() {
 
 #[test]
 fn the_first_state_format_is_read_and_written_unchanged() {
-    let fixture = include_bytes!("../../../fuzz/corpus/serde_state/version-1");
+    let fixture = include_bytes!("../../../testing/fuzz/corpus/serde_state/version-1");
     let state = (BTreeMap::from([("key".to_owned(), vec![1u8, 2])]), Some(300u64));
     assert_eq!(saved(FORMAT, &state), fixture);
     assert_eq!(FORMAT.recover::<(BTreeMap<String, Vec<u8>>, Option<u64>)>(&mut &fixture[..]).unwrap(), state);

@@ -8,7 +8,7 @@ use testkit::*;
 
 const MACHINE: &str = "list";
 /// Host 2 was decommissioned and reinstated, and host 7 is leaving.
-const FIXTURE: &[u8] = include_bytes!("../../../fuzz/corpus/decommissions/version-1");
+const FIXTURE: &[u8] = include_bytes!("../../../testing/fuzz/corpus/decommissions/version-1");
 
 /// Hosts with a factory, which fails while the host's storage has a file `broken`. `zones` is by host, from 1.
 fn no_hosts(zones: &'static [&'static str]) -> Hosts {

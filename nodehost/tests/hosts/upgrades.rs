@@ -1,4 +1,4 @@
-//! Finalization between hosts of this build. `compat/` covers the cases that need the released binary.
+//! Finalization between hosts of this build. `testing/compat/` covers the cases that need the released binary.
 
 use longboat::*;
 use testkit::*;

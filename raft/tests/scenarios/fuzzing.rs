@@ -1,5 +1,5 @@
-//! The bodies of the fuzz targets. They live here rather than in `fuzz/`, so that this crate's tests compile them and
-//! replay the committed corpus.
+//! The bodies of the fuzz targets. They live here rather than in `testing/fuzz/`, so that this crate's tests compile
+//! them and replay the committed corpus.
 //!
 //! A violation is the correct response to contradictory messages. A panic is a bug.
 
@@ -172,7 +172,7 @@ mod tests {
             ("group_with_a_liar", group_with_a_liar),
             ("runs", crate::decoding::runs),
         ];
-        let corpus = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus");
+        let corpus = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../testing/fuzz/corpus");
         for (name, target) in targets {
             let mut files: Vec<_> =
                 std::fs::read_dir(corpus.join(name)).into_iter().flatten().map(|f| f.unwrap().path()).collect();

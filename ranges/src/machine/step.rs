@@ -1,4 +1,5 @@
-//! The commands that change a range's state, and their conditions. `sim/src/model/merge.rs` specifies and checks them.
+//! The commands that change a range's state, and their conditions. `testing/sim/src/model/merge.rs` specifies and
+//! checks them.
 //!
 //! Invariant: a step whose condition fails changes nothing, so any of them may be delayed or repeated.
 

@@ -1,5 +1,5 @@
-//! Merges neighbouring ranges. `sim/src/model/merge.rs` specifies and checks the protocol, whose commands are in
-//! [`step`](crate::machine::step).
+//! Merges neighbouring ranges. `testing/sim/src/model/merge.rs` specifies and checks the protocol, whose commands are
+//! in [`step`](crate::machine::step).
 //!
 //! - `attempt` drives one merge, from any host.
 //! - `shrink` finds the ranges that should merge.

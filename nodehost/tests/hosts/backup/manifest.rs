@@ -3,8 +3,8 @@
 use longboat::*;
 use testkit::*;
 
-const FIXTURE: &[u8] = include_bytes!("../../../../fuzz/corpus/backup_manifest/version-1");
-const FIXTURE_2: &[u8] = include_bytes!("../../../../fuzz/corpus/backup_manifest/version-2");
+const FIXTURE: &[u8] = include_bytes!("../../../../testing/fuzz/corpus/backup_manifest/version-1");
+const FIXTURE_2: &[u8] = include_bytes!("../../../../testing/fuzz/corpus/backup_manifest/version-2");
 
 fn decode(bytes: &[u8]) -> Result<BackupManifest, String> {
     let dir = temp_dir();

@@ -27,8 +27,8 @@ pub(crate) fn check(data: &[u8]) -> usize {
 
 #[test]
 fn the_corpus_and_its_mutations_are_rejected_or_round_trip() {
-    assert_eq!(check(include_bytes!("../../../../fuzz/corpus/calls/version-1")), 6);
-    for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../fuzz/corpus/calls")).unwrap() {
+    assert_eq!(check(include_bytes!("../../../../testing/fuzz/corpus/calls/version-1")), 6);
+    for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../testing/fuzz/corpus/calls")).unwrap() {
         let data = std::fs::read(file.unwrap().path()).unwrap();
         for at in 0..data.len() {
             check(&data[..at]);

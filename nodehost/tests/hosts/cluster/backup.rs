@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use testkit::*;
 
-const FIXTURE: &[u8] = include_bytes!("../../../../fuzz/corpus/backup_manifest/version-2-cluster");
-const FIXTURE_ZONES: &[u8] = include_bytes!("../../../../fuzz/corpus/backup_manifest/version-2-zones");
+const FIXTURE: &[u8] = include_bytes!("../../../../testing/fuzz/corpus/backup_manifest/version-2-cluster");
+const FIXTURE_ZONES: &[u8] = include_bytes!("../../../../testing/fuzz/corpus/backup_manifest/version-2-zones");
 
 fn proceed(_: BackupProgress) -> ControlFlow<()> {
     ControlFlow::Continue(())
@@ -230,7 +230,7 @@ fn the_version_2_manifest_of_a_cluster_is_read() {
 #[test]
 fn the_version_3_manifest_has_the_versions_of_factories() {
     let dir = temp_dir();
-    let fixture = include_bytes!("../../../../fuzz/corpus/backup_manifest/version-3");
+    let fixture = include_bytes!("../../../../testing/fuzz/corpus/backup_manifest/version-3");
     std::fs::write(dir.path().join("manifest"), fixture).unwrap();
     assert_eq!(Vec::from_iter(inspect_backup(&dir).unwrap().cluster.unwrap().versions), [("kv".to_owned(), 2)]);
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const SAMPLE: &str = include_str!("../../../../fuzz/corpus/config_file/discovery.toml");
+const SAMPLE: &str = include_str!("../../../../testing/fuzz/corpus/config_file/discovery.toml");
 
 fn load(text: &str) -> Result<ConfigFile, String> {
     let dir = temp_dir();

@@ -67,7 +67,8 @@ fn bad_requests_are_rejected_and_split_ones_are_served() {
 fn the_fuzz_corpus_is_answered() {
     let dir = temp_dir();
     let host = open(&dir, 1, listening());
-    for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../fuzz/corpus/http_request")).unwrap() {
+    for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../testing/fuzz/corpus/http_request")).unwrap()
+    {
         // Completes a partial request.
         let request = [std::fs::read(file.unwrap().path()).unwrap(), vec![b'a'; 8 << 10]].concat();
         let (status, _) = response(send(host.metrics_address().unwrap(), request));

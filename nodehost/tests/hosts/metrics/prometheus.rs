@@ -17,9 +17,9 @@ use std::time::Duration;
 use tempfile::TempDir;
 use testkit::*;
 
-const ALERTS: &str = include_str!("../../../../monitoring/alerts.yml");
-const ALERT_TESTS: &str = include_str!("../../../../monitoring/alerts.test.yml");
-const DASHBOARD: &str = include_str!("../../../../monitoring/dashboard.json");
+const ALERTS: &str = include_str!("../../../../deploy/monitoring/alerts.yml");
+const ALERT_TESTS: &str = include_str!("../../../../deploy/monitoring/alerts.test.yml");
+const DASHBOARD: &str = include_str!("../../../../deploy/monitoring/dashboard.json");
 const MISSING: &str = "Prometheus is missing; run scripts/setup.sh prometheus";
 
 /// The program that `scripts/setup.sh` unpacked, or else the one on the path.
@@ -30,9 +30,9 @@ fn program(name: &str) -> Command {
     Command::new(unpacked.filter(|path| path.exists()).unwrap_or_else(|| name.into()))
 }
 
-/// Runs `promtool` in `monitoring/`, and returns its output if it succeeds.
+/// Runs `promtool` in `deploy/monitoring/`, and returns its output if it succeeds.
 fn promtool(args: &[&str], input: impl Into<Stdio>) -> String {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../monitoring");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/monitoring");
     let output = program("promtool").args(args).current_dir(dir).stdin(input).output().expect(MISSING);
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert!(output.status.success(), "promtool {args:?}: {text}");
