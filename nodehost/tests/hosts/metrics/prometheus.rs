@@ -167,7 +167,10 @@ fn dashboard_queries_return_data_and_a_lost_host_fires_its_alerts() {
     let queries: Vec<_> = panels.flat_map(|panel| panel["targets"].as_array().unwrap()).collect();
     assert_eq!(queries.len(), DASHBOARD.matches("\"expr\"").count());
     for query in queries.iter().map(|target| target["expr"].as_str().unwrap()) {
-        let query = query.replace("$instance", &targets.join("|")).replace("$__rate_interval", "1m");
+        // Two clusters can share a Prometheus, and even the names of their instances.
+        assert_eq!(query.matches("longboat_").count(), query.matches(r#"{job="$job""#).count(), "{query}");
+        let query = query.replace("$job", "longboat").replace("$instance", &targets.join("|"));
+        let query = query.replace("$__rate_interval", "1m");
         await_data(server, &query, || work(&hosts));
     }
 
