@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 /// How long `status` waits for a host that is `starting`, and how often it asks.
 const START_WAIT: Duration = Duration::from_secs(4);
 const START_POLL: Duration = Duration::from_millis(100);
+/// The pause between the attempts of `drain --wait`.
+const DRAIN_PAUSE: Duration = Duration::from_millis(500);
 /// How much longer than a request's own timeout to wait for the host's answer.
 const GRACE: Duration = Duration::from_secs(15);
 
@@ -46,6 +48,9 @@ pub(crate) enum Live {
         /// End the drain.
         #[arg(long)]
         undo: bool,
+        /// Repeat the drain until stopping the host would interrupt no group, or until --timeout has passed.
+        #[arg(long, conflicts_with = "undo")]
+        wait: bool,
         #[command(flatten)]
         host: Running,
     },
@@ -179,11 +184,8 @@ pub(crate) fn run(command: Live) -> Outcome<bool> {
         Live::Group { id, host } => {
             host.show(&json!({ "command": "group", "group": id, "timeout_ms": host.timeout_ms() }), report::group)?
         }
-        Live::Drain { undo: false, host } => {
-            let request = json!({ "command": "drain", "timeout_ms": host.timeout_ms() });
-            return Ok(host.show(&request, report::drained)?["safe"] == true);
-        }
-        Live::Drain { undo: true, host } => {
+        Live::Drain { undo: false, wait, host } => return drain(&host, wait),
+        Live::Drain { undo: true, host, .. } => {
             host.show(&json!({ "command": "undrain" }), |out, _| out.line("the host accepts leaders again"))?
         }
         Live::Transfer { group, to, to_host, host } => {
@@ -215,6 +217,25 @@ pub(crate) fn run(command: Live) -> Outcome<bool> {
         }
     };
     Ok(true)
+}
+
+/// Returns whether the host is safe to stop.
+fn drain(host: &Running, waits: bool) -> Outcome<bool> {
+    let (deadline, mut moved) = (Instant::now() + host.timeout, 0);
+    let remaining = || deadline.saturating_duration_since(Instant::now());
+    let mut report = loop {
+        let request = json!({ "command": "drain", "timeout_ms": remaining().as_millis().max(1) as u64 });
+        let report = host.request(&request, drop)?;
+        moved += report["moved"].as_u64().unwrap_or(0);
+        let interrupts = ["remaining", "quorum_at_risk"].iter().any(|groups| !items(&report[groups]).is_empty());
+        if !waits || !interrupts || report["draining"] != true || remaining() <= DRAIN_PAUSE {
+            break report;
+        }
+        std::thread::sleep(DRAIN_PAUSE);
+    };
+    report["moved"] = moved.into();
+    Out::with(|out| if host.json { out.json(&report) } else { report::drained(out, &report) })?;
+    Ok(report["safe"] == true)
 }
 
 pub(crate) fn reload_tls(host: &Running) -> Outcome<()> {
