@@ -1,4 +1,4 @@
-//! `longboat`: operates running hosts, and works on stopped hosts, snapshots, configuration files and certificates.
+//! `longboat`: runs and operates hosts, and works on keys, stopped hosts, snapshots, configuration and certificates.
 //!
 //! Invariant: a rejected command changes nothing and prints the reason to stderr. The exit code is 0 only if everything
 //! succeeded. This crate uses only the public API and does not know the snapshot format.
@@ -14,10 +14,12 @@ mod checkdisk;
 mod cluster;
 mod config;
 mod confirm;
+mod kv;
 mod live;
 mod progress;
 mod rebalance;
 mod report;
+mod serve;
 mod show;
 mod store;
 mod target;
@@ -38,7 +40,7 @@ const DATA_DIR_VARIABLE: &str = "LONGBOAT_DATA_DIR";
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
-/// Operates Longboat hosts, and works on their data directories, snapshots, configuration files and certificates.
+/// Runs and operates Longboat hosts, and works on their keys, data, snapshots, configuration files and certificates.
 #[derive(Debug, Parser)]
 #[command(name = "longboat", version = longboat::BUILD_VERSION)]
 struct Options {
@@ -48,6 +50,11 @@ struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Tool {
+    /// Run a host with ready-made key spaces, until SIGTERM or Ctrl-C.
+    Serve(serve::Serve),
+    /// Read and write keys, through the endpoint of any host.
+    #[command(subcommand)]
+    Kv(kv::Command),
     #[command(flatten)]
     Live(live::Live),
     #[command(flatten)]
@@ -153,6 +160,8 @@ impl Host {
 
 fn main() -> ExitCode {
     let outcome = match parse_options().tool {
+        Tool::Serve(serve) => return serve::run(&serve),
+        Tool::Kv(command) => return kv::run(command),
         Tool::Live(command) => live::run(command),
         Tool::Rebalance(command) => rebalance::run(command),
         Tool::Cluster(command) => return cluster::run(command),

@@ -5,7 +5,7 @@ use clap::error::ErrorKind;
 use longboat::{AdminClient, TlsOptions};
 use std::path::{Path, PathBuf};
 
-const ENDPOINT_VARIABLE: &str = "LONGBOAT_ENDPOINT";
+pub(crate) const ENDPOINT_VARIABLE: &str = "LONGBOAT_ENDPOINT";
 const HEADING: &str = "The running host";
 
 #[derive(Debug, clap::Args)]

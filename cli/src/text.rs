@@ -1,6 +1,6 @@
 //! Terminal output: escaping, units and tables.
 //!
-//! Invariant: everything printed here is escaped, because it may come from a state machine, a peer or a log.
+//! Invariant: everything that can reach a terminal is escaped, because it may come from a user, a peer or a log.
 
 use serde_json::Value;
 use std::fmt::Display;
@@ -24,6 +24,16 @@ impl Out {
 
     pub(crate) fn line(&mut self, text: impl Display) -> crate::Outcome<()> {
         Ok(writeln!(self.0, "{}", printable(text.to_string().trim_end()))?)
+    }
+
+    /// Prints a line of cells with tabs between them, and keeps their spaces.
+    pub(crate) fn cells(&mut self, cells: &[String]) -> crate::Outcome<()> {
+        Ok(writeln!(self.0, "{}", Vec::from_iter(cells.iter().map(|cell| printable(cell))).join("\t"))?)
+    }
+
+    /// Writes bytes as they are. The caller has checked that the output is not a terminal.
+    pub(crate) fn exact(&mut self, bytes: &[u8]) -> crate::Outcome<()> {
+        Ok(self.0.write_all(bytes)?)
     }
 
     /// Prints an indented name and value.

@@ -4,7 +4,6 @@
 
 pub mod disk;
 mod ordered;
-pub mod output;
 pub mod range;
 pub mod resp;
 pub mod shared;

@@ -5,6 +5,7 @@ pub mod hosts {
     pub use crate::group::members::{InitialMembers, ReplicaStart};
     pub use crate::host::extension::Extension;
     pub use crate::host::lifecycle::{ReplicaInfo, Resumed};
+    pub use crate::host::serve::{log_to_stderr, serve};
     pub use crate::host::{
         BUILD_VERSION, DrainReport, FEATURE_LEVEL, NodeHost, NodeHostBuilder, OpenError, ReplicaSpec,
     };

@@ -19,6 +19,7 @@ mod reference;
 mod remedies;
 mod repair;
 mod restore;
+mod serve;
 mod socket;
 mod splits;
 mod store;

@@ -48,6 +48,11 @@ impl Node {
         !self.founding.is_strict() && self.is_empty()
     }
 
+    /// Whether this is a lone host on loopback, which founds its cluster by itself.
+    pub fn is_alone(&self) -> bool {
+        self.founding.scope.get() == Some(&FoundingScope::Alone) && self.hosts().iter().all(|it| *it == self.rpc().id())
+    }
+
     fn is_empty(&self) -> bool {
         self.catalog_record().is_none() && !self.host().has_replicas()
     }

@@ -70,7 +70,8 @@ fn main() -> ExitCode {
     match run(&Options::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            longboat_examples::output::print_error(format_args!("disk_kv: {error}"));
+            // Unlike `eprintln!`, this does not panic if the stream is closed.
+            let _ = writeln!(std::io::stderr(), "disk_kv: {error}");
             ExitCode::FAILURE
         }
     }

@@ -206,11 +206,12 @@ impl NodeHostBuilder {
     /// bound.
     pub fn open(mut self) -> Result<NodeHost, OpenError> {
         self.config.validate()?;
-        let mut starts = Vec::new();
+        let (mut starts, mut last_steps) = (Vec::new(), Vec::new());
         for extension in &self.extensions {
-            let ExtensionParts { factories, start } = extension.prepare(&self.config, &mut self.options)?;
+            let ExtensionParts { factories, start, opened } = extension.prepare(&self.config, &mut self.options)?;
             self.factories.extend(factories);
             starts.push(start);
+            last_steps.push(opened);
         }
         self.options.validate()?;
         if self.network.transport.is_none() {
@@ -251,11 +252,14 @@ impl NodeHostBuilder {
             longboat_cluster::stream::limit_backlogs(&host.inner.node, backlog_bytes_max);
         }
         starts.into_iter().try_for_each(|start| start(&host.cluster())).map_err(OpenError::Extension)?;
-        host.with_diagnostics(settings)
+        let host = host
+            .with_diagnostics(settings)
             .with_metrics(metrics)?
             .with_planner(file, zone)?
             .with_external_clients(endpoint.as_ref(), endpoint_options)?
-            .with_admin(&dir, admin, endpoint)
-            .map(NodeHost::with_resumed)
+            .with_admin(&dir, admin, endpoint)?
+            .with_resumed();
+        last_steps.into_iter().for_each(|opened| opened(&host.cluster()));
+        Ok(host)
     }
 }

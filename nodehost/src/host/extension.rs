@@ -23,6 +23,8 @@ pub struct ExtensionParts {
     pub factories: Vec<Factory>,
     /// Runs once the host holds its data directory, and before its managed replicas restart. An error closes the host.
     pub start: Start,
+    /// Runs once the host is open.
+    pub opened: Box<dyn FnOnce(&Cluster)>,
 }
 
 impl Debug for ExtensionParts {

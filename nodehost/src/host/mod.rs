@@ -20,6 +20,7 @@ mod offline_restore;
 mod placement;
 mod privacy;
 mod rebalance;
+pub(crate) mod serve;
 mod status;
 mod stopping;
 mod storage;

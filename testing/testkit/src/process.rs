@@ -4,6 +4,7 @@
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
@@ -31,6 +32,14 @@ const BLOCKS_MAX: usize = 64;
 const CRASHES: [Signal; 5] = [Signal::ABORT, Signal::BUS, Signal::FPE, Signal::ILL, Signal::SEGV];
 /// The exit code of a program whose main thread has panicked.
 const PANICKED: i32 = 101;
+
+/// Returns a command for `program`, whose process is killed when the calling thread ends. Unlike [`Process::server`],
+/// this needs no flag of the program.
+pub fn tied(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new("setpriv");
+    command.args(["--pdeathsig", "KILL"]).arg(program);
+    command
+}
 
 /// A child process. Dropping it kills the process and waits for it.
 #[derive(Debug)]

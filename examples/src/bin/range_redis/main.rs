@@ -12,20 +12,15 @@ mod session;
 
 use clap::Parser;
 use commands::Store;
-use longboat::{
-    ConfigFile, ConnectError, ConnectOptions, Connection, HostEvent, HostId, Listeners, NodeHost, SystemEventListener,
-    TlsOptions,
-};
+use longboat::{ConfigFile, ConnectError, ConnectOptions, Connection, HostId, NodeHost, TlsOptions};
 use longboat_ranges::{Kv, RangeStore, Ranges};
 use password::Password;
 use replicas::Replicas;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::{Arc, mpsc};
-use std::thread;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
@@ -91,18 +86,8 @@ async fn create(kv: Ranges<Kv>, hosts: Vec<HostId>) {
     }
 }
 
-/// Ends the process when the host fails, which only a restart repairs.
-struct Stop(mpsc::Sender<Result>);
-
-impl SystemEventListener for Stop {
-    fn event(&self, event: &HostEvent) {
-        if matches!(event, HostEvent::LogFailed(_) | HostEvent::RolledBack { .. }) {
-            let _ = self.0.send(Err(format!("the host failed: {event:?}").into()));
-        }
-    }
-}
-
-fn run(options: Options) -> Result {
+/// Checks the options before anything is opened, and returns the password.
+fn prepare(options: &Options) -> Result<Option<Password>> {
     #[cfg(target_os = "linux")]
     rustix::process::set_parent_process_death_signal(options.die_with_parent.then_some(rustix::process::Signal::KILL))?;
     let password = options.password_file.as_deref().map(Password::load).transpose()?;
@@ -110,27 +95,31 @@ fn run(options: Options) -> Result {
         let remedy = "add --password-file, or --insecure on a network that you trust";
         return Err(format!("anyone who reaches {} could read or destroy the data; {remedy}", options.listen).into());
     }
-    let ((stop, stopped), mut signals) = (mpsc::channel(), Signals::new([SIGTERM, SIGINT])?);
-    let listeners = Listeners { system: Some(Arc::new(Stop(stop.clone()))), raft: None };
-    thread::spawn(move || signals.forever().next().map(|_| stop.send(Ok(()))));
+    Ok(password)
+}
 
-    // Opening and closing block, so they stay outside the runtime.
-    if let Some(config) = &options.config {
-        let file = ConfigFile::load(config)?;
-        let store = RangeStore::new().space::<Kv>(SPACE).split_bytes(options.split_bytes);
-        let store = store.merge_delay(Duration::from_millis(options.merge_delay_ms));
-        let host = NodeHost::builder(file.host).options(file.options).listeners(listeners).extension(store).open()?;
-        let _runtime = serve(&options, password, Ranges::new(&host, SPACE)?, Some(Replicas(host.clone())))?;
-        stopped.recv()??;
-        return Ok(host.close(TIMEOUT)?);
-    }
-    while stopped.try_recv().is_err() {
-        match connect(&options) {
+/// Opens a host that serves Redis clients itself.
+fn open_host(options: &Options, config: &Path) -> Result<(NodeHost, Runtime)> {
+    let (password, file) = (prepare(options)?, ConfigFile::load(config)?);
+    let store = RangeStore::new().space::<Kv>(SPACE).split_bytes(options.split_bytes);
+    let store = store.merge_delay(Duration::from_millis(options.merge_delay_ms));
+    let host = NodeHost::builder(file.host).options(file.options).extension(store).open()?;
+    let runtime = serve(options, password, Ranges::new(&host, SPACE)?, Some(Replicas(host.clone())))?;
+    Ok((host, runtime))
+}
+
+/// Serves Redis clients as a front end, until a signal arrives.
+fn run_front_end(options: &Options) -> Result {
+    let (password, mut signals) = (prepare(options)?, Signals::new([SIGTERM, SIGINT])?);
+    while signals.pending().next().is_none() {
+        match connect(options) {
             Err(error @ ConnectError::Timeout(_)) => tracing::warn!(%error, "waiting for the cluster"),
             opened => {
                 let connection = opened?;
-                let _runtime = serve(&options, password, Ranges::connect(&connection, SPACE)?, None)?;
-                return stopped.recv()?.map(|()| connection.close(TIMEOUT));
+                let _runtime = serve(options, password, Ranges::connect(&connection, SPACE)?, None)?;
+                signals.forever().next();
+                connection.close(TIMEOUT);
+                break;
             }
         }
     }
@@ -160,9 +149,20 @@ fn serve(options: &Options, password: Option<Password>, kv: Ranges<Kv>, replicas
     Ok(runtime)
 }
 
+/// Opening and closing block, so they stay outside the runtime.
 fn main() -> ExitCode {
-    longboat_examples::output::init_logging("info");
-    let Err(error) = run(Options::parse()) else { return ExitCode::SUCCESS };
+    let options = Options::parse();
+    if let Some(config) = &options.config {
+        // The runtime outlives the host, so that the clients get their last replies.
+        let mut runtime = None;
+        return longboat::serve(|| {
+            let (host, started) = open_host(&options, config).map_err(|error| error as Box<dyn std::error::Error>)?;
+            runtime = Some(started);
+            Ok(host)
+        });
+    }
+    longboat::log_to_stderr();
+    let Err(error) = run_front_end(&options) else { return ExitCode::SUCCESS };
     tracing::error!(%error, "exiting");
     ExitCode::FAILURE
 }

@@ -46,7 +46,7 @@ impl SimHost {
         let extension = self.extension.as_ref().map(|source| source(self.store_seed()));
         let parts = extension.map(|it| it.prepare(&NodeHostConfig::default(), &mut HostOptions::default()));
         let parts = parts.transpose().expect("the extension's settings are valid");
-        let (factories, start) = parts.map(|ExtensionParts { factories, start }| (factories, start)).unzip();
+        let (factories, start) = parts.map(|ExtensionParts { factories, start, .. }| (factories, start)).unzip();
         let factories = checked_factories(&factories.unwrap_or_default()).expect("its factories are valid");
         let start = |node: &Arc<Node>| {
             start.into_iter().for_each(|start| start(&Cluster::new(Arc::clone(node))).expect("the extension starts"));

@@ -8,7 +8,8 @@ use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::prelude::*;
 
 /// How long a caller waits for its line to be written. Less than an election timeout.
 const WRITE_WAIT: Duration = Duration::from_millis(100);
@@ -19,15 +20,22 @@ const QUEUE_BYTES_MAX: usize = 1 << 20;
 
 static STDERR: LazyLock<Arc<Stream>> = LazyLock::new(|| Stream::start(io::stderr()));
 
-/// Logs to standard error what `RUST_LOG` selects, or else `default`. Panics are reported there too.
-pub fn init_logging(default: &str) {
+/// Writes the events of `tracing` and the messages of panics to standard error, unless the program has installed a
+/// subscriber. [`serve`](crate::serve) calls this function.
+///
+/// The level is `info`, unless `RUST_LOG` has a list such as `warn,longboat_cluster=debug`. If standard error blocks,
+/// lines wait in a queue of 1 MiB and are then dropped, so the log never stalls a host.
+pub fn log_to_stderr() {
     let variable = |name| std::env::var(name).ok().filter(|value| !value.trim().is_empty());
-    let filter = variable("RUST_LOG").and_then(|filter| EnvFilter::try_new(filter).ok());
-    let format = tracing_subscriber::fmt().with_env_filter(filter.unwrap_or_else(|| EnvFilter::new(default)));
+    let filter = variable("RUST_LOG").and_then(|filter| filter.parse().ok());
+    let filter = filter.unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO));
     let has_colour = io::stderr().is_terminal() && variable("NO_COLOR").is_none();
     // Started now, while threads are available.
     let stream: &Stream = &STDERR;
-    format.with_ansi(has_colour).log_internal_errors(false).with_writer(move || stream).init();
+    let format = tracing_subscriber::fmt::layer().with_ansi(has_colour).log_internal_errors(false);
+    if tracing_subscriber::registry().with(filter).with(format.with_writer(move || stream)).try_init().is_err() {
+        return;
+    }
     std::panic::set_hook(Box::new(|panic| {
         let (thread, backtrace) = (std::thread::current(), std::backtrace::Backtrace::capture());
         let has_backtrace = backtrace.status() == std::backtrace::BacktraceStatus::Captured;
@@ -37,7 +45,7 @@ pub fn init_logging(default: &str) {
 }
 
 /// Prints a line to standard error, after which the program may exit.
-pub fn print_error(line: impl Display) {
+pub(super) fn print_last(line: impl Display) {
     STDERR.send(format!("{line}\n").as_bytes(), |_| LAST_WRITE_WAIT);
 }
 

@@ -1,0 +1,186 @@
+//! `longboat serve` and `longboat kv`, as processes.
+
+use crate::{expect, json_of, said};
+use serde_json::json;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
+use tempfile::TempDir;
+use testkit::process::{Process, free_addresses, tied};
+use testkit::{assert_has, temp_dir, until, wait_for};
+
+const LONGBOAT: &str = env!("CARGO_BIN_EXE_longboat");
+
+fn command(dir: &Path, words: &str) -> Command {
+    let mut command = tied(LONGBOAT);
+    command.args(words.split(' ')).current_dir(dir).stdin(Stdio::null());
+    command
+}
+
+fn run(dir: &Path, words: &str) -> Output {
+    command(dir, words).output().unwrap()
+}
+
+/// A host of `serve --dev`, which is ready.
+struct Dev {
+    process: Process,
+    endpoint: String,
+}
+
+impl Dev {
+    fn start(dir: &TempDir) -> Self {
+        Self::start_with(command(dir.path(), "serve --dev --listen 127.0.0.1:0").stderr(Stdio::null()))
+    }
+
+    fn start_with(command: &mut Command) -> Self {
+        let mut process = Process::spawn(command.stdout(Stdio::piped()));
+        let endpoint =
+            process.take_lines().find_map(|line| Some(line.strip_prefix("  export LONGBOAT_ENDPOINT=")?.to_owned()));
+        Self { process, endpoint: endpoint.expect("the host prints its endpoint") }
+    }
+
+    fn command(&self, words: &str) -> Command {
+        let mut command = command(Path::new("/"), &format!("kv {words} --timeout 100s"));
+        command.env("LONGBOAT_ENDPOINT", &self.endpoint);
+        command
+    }
+
+    /// Returns the standard output of a `kv` command that succeeds.
+    #[track_caller]
+    fn kv(&self, words: &str) -> String {
+        let output = self.command(words).output().unwrap();
+        assert!(output.status.success(), "{}", said(&output));
+        String::from_utf8(output.stdout).unwrap()
+    }
+}
+
+#[test]
+fn a_development_host_serves_at_once_stops_cleanly_and_keeps_its_keys() {
+    let dir = temp_dir();
+    let dev = Dev::start(&dir);
+    assert_eq!(dev.kv("put boat long"), "stored\n");
+    assert_eq!(dev.kv("put debt -5 --json"), "{\"key\":\"debt\"}\n");
+    expect(&run(dir.path(), "serve --dev --listen 127.0.0.1:0"), false, "longboat-data");
+    assert!(dev.process.terminate().unwrap().success());
+
+    let dev = Dev::start(&dir);
+    assert_eq!(dev.kv("get boat"), "long");
+    assert_eq!(dev.kv("delete boat"), "deleted\n");
+    assert_eq!(dev.kv("delete boat --json"), "{\"existed\":false,\"key\":\"boat\"}\n");
+    let absent = dev.command("get boat --json").output().unwrap();
+    assert_eq!((absent.status.code(), json_of(&absent)), (Some(3), json!({ "key": "boat", "value": null })));
+    assert_eq!(dev.kv("scan"), "debt\t-5\n");
+
+    // A failure never says that the key does not exist.
+    let Dev { process, endpoint } = dev;
+    process.kill().unwrap();
+    let unreachable = run(dir.path(), &format!("kv get boat --json --timeout 100ms --endpoint {endpoint}"));
+    assert_eq!((unreachable.status.code(), unreachable.stdout.len()), (Some(1), 0));
+}
+
+#[test]
+fn any_bytes_are_stored_and_printed_without_ambiguity() {
+    let dir = temp_dir();
+    let (dev, file) = (Dev::start(&dir), dir.path().join("value"));
+    let put_file = |bytes: &[u8]| {
+        fs::write(&file, bytes).unwrap();
+        dev.command("put file").stdin(File::open(&file).unwrap()).output().unwrap()
+    };
+    let largest = Vec::from_iter((0..longboat_ranges::VALUE_BYTES_MAX).map(|at| (at % 251) as u8));
+    expect(&put_file(&largest), true, "stored");
+    expect(&put_file(&[&largest[..], b"x"].concat()), false, "limit of a value");
+    assert!(dev.command("get file").output().unwrap().stdout == largest);
+
+    let row = [&b"k\xff\t"[..], "é\\xff\n\x1b ".as_bytes()].map(OsStr::from_bytes);
+    expect(&dev.command("put").args(row).output().unwrap(), true, "stored");
+    assert_eq!(dev.kv("scan --prefix k"), "k\\xff\\t\té\\\\xff\\n\\u{1b} \n");
+    let line: serde_json::Value = serde_json::from_str(&dev.kv("scan --prefix k --json")).unwrap();
+    assert_eq!(line, json!({ "key_hex": "6bff09", "value": "é\\xff\n\x1b " }));
+    dev.kv("put --hex 00 ff00");
+    assert_eq!(dev.kv("get --hex 00"), "ff00\n");
+    expect(&dev.command("get --hex 0").output().unwrap(), false, "hexadecimal");
+
+    for key in ["a1", "a2", "a3", "b1"] {
+        dev.kv(&format!("put {key} v"));
+    }
+    assert_eq!(dev.kv("scan --from a2 --to b1"), "a2\tv\na3\tv\n");
+    assert_eq!(dev.kv("scan --prefix a --reverse --limit 2"), "a3\tv\na2\tv\n");
+    assert_eq!(dev.kv("scan --from b --to a") + &dev.kv("scan --limit 0"), "");
+}
+
+#[test]
+fn a_host_whose_disk_fails_exits_with_the_reason() {
+    let dir = temp_dir();
+    // With this signal ignored, a write beyond the limit on file sizes fails like a write to a broken disk.
+    let mut shell = tied("sh");
+    shell.args(["-c", "trap '' XFSZ; exec \"$0\" serve --dev --listen 127.0.0.1:0", LONGBOAT]).current_dir(&dir);
+    let mut dev = Dev::start_with(shell.env("RUST_LOG", "off").stderr(Stdio::piped()));
+    let pid = dev.process.0.id().to_string();
+    assert!(Command::new("prlimit").args(["--fsize=1", "--pid", &pid]).status().unwrap().success());
+    let _put = Process::spawn(dev.command("put boat long").stderr(Stdio::null()));
+    assert_eq!(until("the exit", || dev.process.exit_status().unwrap()).code(), Some(1));
+    assert_has(&std::io::read_to_string(dev.process.0.stderr.take().unwrap()).unwrap(), "has stopped serving");
+}
+
+#[test]
+fn a_host_that_would_be_useless_or_exposed_is_refused() {
+    let dir = temp_dir();
+    for (tables, remedy) in [
+        ("[admin]\nenabled = true", "key_spaces = "),
+        ("[ranges]\nkey_spaces = ['a']", "[admin]"),
+        ("[admin]\nenabled = true\n[ranges]\nkey_spaces = ['a b']", "\"a b\""),
+    ] {
+        fs::write(dir.path().join("host.toml"), format!("[host]\nhost_id = 1\ndata_dir = 'data'\n{tables}")).unwrap();
+        expect(&run(dir.path(), "serve --config host.toml"), false, remedy);
+    }
+    expect(&run(dir.path(), "serve --dev --listen 0.0.0.0:0"), false, "use --config with TLS");
+    assert_eq!(run(dir.path(), "serve --config host.toml --data-dir data").status.code(), Some(2));
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "no data directory is made");
+}
+
+#[test]
+fn key_spaces_wait_for_three_hosts_and_get_three_replicas() {
+    let (dir, addresses) = (temp_dir(), free_addresses(6).unwrap());
+    let (dir, (raft, endpoints)) = (dir.path(), addresses.split_at(3));
+    expect(&run(dir, "cert init --dir tls --hosts 1,2,3"), true, "");
+    expect(&run(dir, "cert issue --dir tls --role client --name web --deployment-id 0"), true, "");
+    let start = |id: usize| {
+        let (seed, raft, endpoint) = (raft[0], raft[id - 1], endpoints[id - 1]);
+        let file = format!(
+            "host = {{ host_id = {id}, data_dir = 'data-{id}', listen_address = '{raft}' }}
+            discovery = {{ gossip = true, seeds = ['{seed}'] }}
+            tls = {{ ca_file = 'tls/ca.pem', certificate_file = 'tls/host-{id}.pem', key_file = 'tls/host-{id}.key' }}
+            admin.enabled = true
+            endpoint.listen_address = '{endpoint}'
+            ranges.key_spaces = ['users', 'orders']"
+        );
+        fs::write(dir.join(format!("{id}.toml")), file).unwrap();
+        let log = File::create(dir.join(format!("{id}.log"))).unwrap();
+        Process::spawn(command(dir, &format!("serve --config {id}.toml")).stderr(log))
+    };
+    let succeeds = |words: &str| run(dir, words).status.success();
+
+    // A cluster that is founded too early must not get key spaces with a single replica.
+    let first = start(1);
+    wait_for("the founding", || succeeds("cluster init --new --data-dir data-1"));
+    wait_for("the advice", || fs::read_to_string(dir.join("1.log")).unwrap().contains("cluster set --replicas"));
+    let others = [2, 3].map(start);
+    let tls = "--tls-ca tls/ca.pem --tls-cert tls/client-web.pem --tls-key tls/client-web.key";
+    for space in ["users", "orders"] {
+        wait_for(space, || succeeds(&format!("kv put boat {space} --space {space} --endpoint {} {tls}", endpoints[0])));
+    }
+
+    wait_for("three replicas of the catalog and of each key space", || {
+        let listed = json_of(&run(dir, "cluster groups --json --data-dir data-1"));
+        let groups = listed["groups"].as_array().unwrap();
+        Vec::from_iter(groups.iter().map(|group| group["members"].as_array().unwrap().len())) == [3; 3]
+    });
+    let get = format!("kv get boat --space users --timeout 100s --endpoint {}", endpoints[1]);
+    assert_eq!(run(dir, &format!("{get} {tls}")).stdout, b"users");
+    assert_eq!(run(dir, &get).status.code(), Some(1), "a certificate is required");
+    for host in others.into_iter().chain([first]) {
+        assert!(host.terminate().unwrap().success());
+    }
+}
