@@ -25,9 +25,12 @@ spec:
   ingress:
     - from: [{ podSelector: { matchLabels: { app: longboat } } }]
       ports: [{ port: 7000 }, { port: 7100 }]
+    # Front ends in any namespace. The endpoint also requires a certificate.
+    - from: [{ namespaceSelector: {}, podSelector: { matchLabels: { longboat-client: "true" } } }]
+      ports: [{ port: 7100 }]
     # For pods in other namespaces, add a namespaceSelector beside each podSelector below.
     - from: [{ podSelector: { matchLabels: { longboat-client: "true" } } }]
-      ports: [{ port: 6379 }, { port: 7100 }]
+      ports: [{ port: 6379 }]
     - from: [{ podSelector: { matchLabels: { longboat-monitor: "true" } } }]
       ports: [{ port: 9100 }]
 ---
@@ -49,7 +52,9 @@ spec:
   podManagementPolicy: Parallel
   selector: { matchLabels: { app: longboat } }
   template:
-    metadata: { labels: { app: longboat } }
+    metadata:
+      labels: { app: longboat }
+      annotations: { kubectl.kubernetes.io/default-container: host }
     spec:
       terminationGracePeriodSeconds: 120
       affinity:
@@ -61,22 +66,34 @@ spec:
           image: YOUR_IMAGE
           env:
             - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            - { name: NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
             - { name: DEPLOYMENT_ID, value: "7" } # differs per cluster
             - { name: LONGBOAT_DATA_DIR, value: /data/current }
           command: [sh, /etc/longboat/start.sh]
           startupProbe: { httpGet: { path: /healthz, port: 9100 }, periodSeconds: 2, failureThreshold: 300 }
           livenessProbe: { httpGet: { path: /healthz, port: 9100 } }
           readinessProbe: { httpGet: { path: /readyz, port: 9100 }, periodSeconds: 1 }
-          lifecycle: { preStop: { exec: { command: [longboat, drain] } } }
+          # Waits while another pod is down. The rest of the grace period is for closing the host.
+          lifecycle: { preStop: { exec: { command: [longboat, drain, --wait, --timeout, 90s] } } }
           resources: { requests: { cpu: 2, memory: 4Gi }, limits: { memory: 4Gi } }
           volumeMounts:
             - { name: data, mountPath: /data }
             - { name: scripts, mountPath: /etc/longboat, readOnly: true }
             - { name: tls, mountPath: /tls, readOnly: true }
+        # A front end for Redis clients. Without such clients, delete it, its two volumes and the port 6379.
+        - name: redis
+          image: YOUR_IMAGE
+          command: [range_redis, --endpoints, "127.0.0.1:7100", --listen, "0.0.0.0:6379", --password-file, /password/password]
+          args: [--tls-ca, /tls/ca.pem, --tls-cert, /tls/client-redis.pem, --tls-key, /tls/client-redis.key]
+          readinessProbe: { tcpSocket: { port: 6379 }, periodSeconds: 1 }
+          resources: { requests: { cpu: 1, memory: 1Gi }, limits: { memory: 1Gi } }
+          volumeMounts:
+            - { name: client-tls, mountPath: /tls, readOnly: true }
             - { name: password, mountPath: /password, readOnly: true }
       volumes:
-        - { name: scripts, configMap: { name: longboat } }
+        - { name: scripts, configMap: { name: longboat-start } }
         - { name: tls, secret: { secretName: longboat-tls } }
+        - { name: client-tls, secret: { secretName: longboat-redis-tls } }
         - { name: password, secret: { secretName: longboat-password } }
   volumeClaimTemplates:
     - metadata: { name: data }

@@ -1,9 +1,8 @@
 #!/bin/sh
-# Starts the host of the pod named $POD. The arguments go to the server. See docs/operate/production.md.
+# Starts the host of the pod named $POD in $NAMESPACE. See docs/operate/production.md.
 set -eu
-: "${DEPLOYMENT_ID:=7}" "${DATA:=/data}" "${TLS:=/tls}" "${PASSWORD_FILE:=/password/password}"
-: "${SEED:=longboat:7000}" "${ADVERTISED:=$POD.longboat:7000}"
-: "${RAFT:=0.0.0.0:7000}" "${ENDPOINT:=0.0.0.0:7100}" "${METRICS:=0.0.0.0:9100}" "${CLIENTS:=0.0.0.0:6379}"
+: "${DEPLOYMENT_ID:=7}" "${DATA:=/data}" "${TLS:=/tls}" "${SEED:=longboat:7000}"
+: "${RAFT:=0.0.0.0:7000}" "${ENDPOINT:=0.0.0.0:7100}" "${METRICS:=0.0.0.0:9100}"
 
 id=${POD##*-}
 while read -r pod listed || [ -n "$pod" ]; do
@@ -15,11 +14,12 @@ mkdir -p "$DATA"
 ln -sfn "host-$id" "$DATA/current"
 cat >"$DATA/host.toml" <<END
 host = { host_id = $id, deployment_id = $DEPLOYMENT_ID, data_dir = "$DATA/host-$id", listen_address = "$RAFT" }
-cluster = { strict = true }
-discovery = { gossip = true, seeds = ["$SEED"], advertised_address = "$ADVERTISED" }
+discovery = { gossip = true, seeds = ["$SEED"], advertised_address = "$POD.longboat:${RAFT##*:}" }
 tls = { ca_file = "$TLS/ca.pem", certificate_file = "$TLS/host-$id.pem", key_file = "$TLS/host-$id.key" }
 admin = { enabled = true }
-endpoint = { listen_address = "$ENDPOINT" }
+# Unlike the short name above, this name resolves in every namespace.
+endpoint = { listen_address = "$ENDPOINT", advertised_address = "$POD.longboat.$NAMESPACE.svc:${ENDPOINT##*:}" }
 metrics = { listen_address = "$METRICS" }
+ranges = { key_spaces = ["redis"] }
 END
-exec range_redis --config "$DATA/host.toml" --listen "$CLIENTS" --password-file "$PASSWORD_FILE" --create 1,2,3 "$@"
+exec longboat serve --config "$DATA/host.toml"

@@ -84,8 +84,8 @@ impl Cluster {
         self.dir.path().join(format!("host-{}", host + 1))
     }
 
-    /// Kills the host if it runs, and starts it.
-    pub(crate) fn start(&mut self, host: usize, build: &Build) -> Result {
+    /// Writes the host's configuration file, and returns its path.
+    pub(crate) fn configure(&self, host: usize) -> Result<PathBuf> {
         let id = host + 1;
         let mut config = format!("{}[admin]\nenabled = true\n", self.settings);
         config += &format!("[endpoint]\nlisten_address = '{}'\ninsecure = true\n", self.endpoints[host]);
@@ -96,6 +96,12 @@ impl Cluster {
         }
         let file = self.dir.path().join(format!("host-{id}.toml"));
         std::fs::write(&file, config)?;
+        Ok(file)
+    }
+
+    /// Kills the host if it runs, and starts it.
+    pub(crate) fn start(&mut self, host: usize, build: &Build) -> Result {
+        let file = self.configure(host)?;
         let mut command = Command::new(build.dir.join(self.command[0]));
         command.args(&self.command[1..]).args(["--listen", &self.resp[host].to_string(), "--config"]).arg(file);
         Ok(self.processes.start(host, command.current_dir(&self.dir).env("RUST_LOG", "error"), None)?)

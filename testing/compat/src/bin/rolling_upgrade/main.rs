@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 mod cluster;
+mod deployment;
 mod finalization;
 mod groups;
 mod load;
@@ -19,11 +20,12 @@ const RELEASED_LEVEL: u32 = 4;
 
 type Scenario = fn(&Builds) -> Result;
 
-const SCENARIOS: [(&str, Scenario); 7] = [
+const SCENARIOS: [(&str, Scenario); 8] = [
     ("groups", |builds| groups::run(builds, RELEASED_LEVEL, &[])),
     ("unfinalized-groups", |builds| groups::run(builds, 0, &["--on-disk"])),
     ("ranges", |builds| ranges::run(builds, RELEASED_LEVEL)),
     ("unfinalized-ranges", |builds| ranges::run(builds, 3)),
+    ("deployment", deployment::run),
     ("finalization", finalization::run),
     ("exports", restore::from_exports),
     ("timeline", restore::on_a_timeline),
