@@ -81,7 +81,7 @@
 //! | --- | --- |
 //! | Concurrent and on-disk state machines | [`ConcurrentMachine`], [`DiskMachine`] |
 //! | Creating, moving and deleting groups from any host | [`Factory`], [`Cluster::create_group`], [`Cluster::move_replica`] |
-//! | Using a cluster from a process that is not a host | [`Connection`], [`EndpointOptions`] |
+//! | Using a cluster from a process that is not a host | [`Connection`], [`EndpointOptions`]. Without the default feature `host`, such a process builds without RocksDB |
 //! | Membership and leadership | [`Replica::change_membership`], [`Replica::replace_replica`], [`Replica::transfer_leader`] |
 //! | Commands and snapshots from serde or prost types | `Postcard` and `StateFormat` (feature `postcard`), `Prost` (feature `prost`) |
 //! | Testing your state machine | the `testing` module (feature `testing`) |
@@ -97,15 +97,24 @@
 
 #![forbid(unsafe_code)]
 
+#[cfg(feature = "host")]
 mod config;
+#[cfg(not(feature = "host"))]
+mod config {
+    pub(crate) mod tls;
+}
 mod external;
+#[cfg(feature = "host")]
 mod group;
+#[cfg(feature = "host")]
 mod host;
+#[cfg(feature = "host")]
 mod ops;
 pub mod planner;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod topics;
+mod version;
 
 pub use topics::*;
 
@@ -120,11 +129,13 @@ pub use bytes;
 /// Internals for extensions, the simulator and test drivers. Not part of the public API.
 #[doc(hidden)]
 pub mod driven {
-    pub use crate::config::memory_limit::share as memory_share;
-    pub use crate::config::rocksdb_options::check as check_rocksdb_options;
-    pub use crate::external::{ClusterView, Identity, serve_listing};
-    pub use crate::host::extension::ExtensionParts;
-    pub use crate::host::factory::checked as checked_factories;
+    pub use crate::external::{ClusterView, Identity};
+    #[cfg(feature = "host")]
+    pub use crate::{
+        config::{memory_limit::share as memory_share, rocksdb_options::check as check_rocksdb_options},
+        external::serve_listing,
+        host::{extension::ExtensionParts, factory::checked as checked_factories},
+    };
     pub use longboat_cluster::backup::BackupSource;
     pub use longboat_cluster::timing::Timing;
     pub use longboat_raft::Rng;
@@ -142,4 +153,11 @@ pub(crate) fn after(timeout: std::time::Duration) -> std::time::Instant {
     const NEVER: std::time::Duration = std::time::Duration::from_secs(1 << 32);
     let now = std::time::Instant::now();
     now.checked_add(timeout.min(NEVER)).unwrap_or(now)
+}
+
+/// Blocks until `is_so` returns true, or the deadline has passed.
+pub(crate) fn wait_until(deadline: std::time::Instant, mut is_so: impl FnMut() -> bool) {
+    while !is_so() && std::time::Instant::now() < deadline {
+        std::thread::sleep(std::time::Duration::from_millis(1));
+    }
 }

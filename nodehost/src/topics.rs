@@ -1,12 +1,16 @@
 //! The public names, by topic. The crate root exports all of them too.
+//!
+//! Whatever opens or needs a host in this process is behind the feature `host`.
 
 /// Opening and closing a host, and starting its replicas.
 pub mod hosts {
-    pub use crate::group::members::{InitialMembers, ReplicaStart};
-    pub use crate::host::extension::Extension;
-    pub use crate::host::lifecycle::{ReplicaInfo, Resumed};
-    pub use crate::host::{
-        BUILD_VERSION, DrainReport, FEATURE_LEVEL, NodeHost, NodeHostBuilder, OpenError, ReplicaSpec,
+    pub use crate::version::{BUILD_VERSION, FEATURE_LEVEL};
+    #[cfg(feature = "host")]
+    pub use crate::{
+        group::members::{InitialMembers, ReplicaStart},
+        host::extension::Extension,
+        host::lifecycle::{ReplicaInfo, Resumed},
+        host::{DrainReport, NodeHost, NodeHostBuilder, OpenError, ReplicaSpec},
     };
     pub use longboat_engine::{CloseError, QuarantinedReplica, StartError, StoredReplica};
     pub use longboat_transport::UpgradeError;
@@ -14,15 +18,20 @@ pub mod hosts {
 
 /// The settings of hosts and groups, and configuration files.
 pub mod settings {
-    pub use crate::config::discovery::DiscoveryOptions;
-    pub use crate::config::duration::parse_duration;
-    pub use crate::config::file::{ConfigFile, ConfigFileError};
-    pub use crate::config::options::{
-        AdminOptions, AdmissionOptions, ClusterOptions, EndpointOptions, HostOptions, JournalOptions,
-        LeadershipOptions, MetricsOptions, RocksDbOptions, TlsOptions, TransportOptions,
+    pub use crate::config::tls::TlsOptions;
+    #[cfg(feature = "host")]
+    pub use crate::{
+        config::discovery::DiscoveryOptions,
+        config::duration::parse_duration,
+        config::file::{ConfigFile, ConfigFileError},
+        config::options::{
+            AdminOptions, AdmissionOptions, ClusterOptions, EndpointOptions, HostOptions, JournalOptions,
+            LeadershipOptions, MetricsOptions, RocksDbOptions, TransportOptions,
+        },
+        config::ranges::{RangeOptions, StreamOptions},
+        config::{GroupConfig, NodeHostConfig, Threads},
     };
-    pub use crate::config::ranges::{RangeOptions, StreamOptions};
-    pub use crate::config::{ConfigError, GroupConfig, NodeHostConfig, Threads};
+    pub use longboat_engine::config::ConfigError;
 }
 
 /// State machines, their factories, and the encoding of commands and snapshots.
@@ -99,6 +108,7 @@ pub mod settings {
 /// - A slow `close_state_machine` or `Drop` can make `NodeHost::close` overrun its deadline. If another call is still
 ///   running at that deadline, the state machine is closed later, and an error is only logged.
 pub mod machines {
+    #[cfg(feature = "host")]
     pub use crate::host::factory::Factory;
     #[cfg(feature = "prost")]
     pub use longboat_rsm::codec::Prost;
@@ -157,10 +167,13 @@ pub mod clients {
 /// - A replica that was imported or joined without a fingerprint, under release 0.1.0, accepts any origin until the
 ///   group's next import.
 pub mod replicas {
-    pub use crate::group::Group;
-    pub use crate::group::commit_notice::Proposal;
-    pub use crate::group::members::{ConfigChange, MemberInfo};
-    pub use crate::group::replica::{GroupInfo, Leader, Replica};
+    #[cfg(feature = "host")]
+    pub use crate::{
+        group::Group,
+        group::commit_notice::Proposal,
+        group::members::{ConfigChange, MemberInfo},
+        group::replica::{GroupInfo, Leader, Replica},
+    };
     pub use longboat_engine::{
         Changed, Compacted, EntryLimits, LogEntries, LogEntry, LogHold, LogInfo, LogPin, Transferred,
     };
@@ -222,8 +235,11 @@ pub mod replicas {
 /// | `OutputUnavailable` | The command was applied | Do not send it again |
 /// | `CommandRefused` | `was_refused` reports that the state machine refused it, so it had no effect | Send it again as a new command |
 pub mod sessions {
-    pub use crate::group::retrying::{RetryError, RetryingClient};
-    pub use crate::group::session::PendingSession;
+    #[cfg(feature = "host")]
+    pub use crate::{
+        group::retrying::{RetryError, RetryingClient},
+        group::session::PendingSession,
+    };
     pub use longboat_rsm::retry::{Attempts, ClientSession, NextStep, Series};
 }
 
@@ -383,9 +399,12 @@ pub mod streams {
 /// sockets until the volume responds. So that a new process can start meanwhile, close the host and then your own
 /// listeners and storage before you exit.
 pub mod snapshots {
-    pub use crate::ops::export::{ExportError, Exported, export_latest_snapshot, export_snapshot};
-    pub use crate::ops::export_reader::{ExportReader, ExportedFile};
-    pub use crate::ops::snapshot_info::{SnapshotInfo, inspect_snapshot};
+    #[cfg(feature = "host")]
+    pub use crate::{
+        ops::export::{ExportError, Exported, export_latest_snapshot, export_snapshot},
+        ops::export_reader::{ExportReader, ExportedFile},
+        ops::snapshot_info::{SnapshotInfo, inspect_snapshot},
+    };
     pub use longboat_cluster::backup::{
         BackupError, BackupGroup, BackupLocation, BackupManifest, BackupOptions, BackupPhase, BackupProgress,
         BackupReport, BackupVerification, ClusterGroup, ClusterManifest, PendingBackup, SkipCause, SkippedGroup,
@@ -400,7 +419,9 @@ pub mod snapshots {
 
 /// Addresses, discovery, TLS and custom transports.
 pub mod networking {
-    pub use crate::host::{HostConflict, KnownHost, TlsError};
+    pub use crate::external::tls::TlsError;
+    #[cfg(feature = "host")]
+    pub use crate::host::{HostConflict, KnownHost};
     pub use longboat_transport::BindError;
     pub use longboat_transport::custom::{CustomTransport, DeliverError, SendError, TrafficClass, TransportInbox};
     pub use longboat_transport::discovery::{Address, AddressError, AddressSource, Resolver};
@@ -446,9 +467,10 @@ pub mod networking {
 /// The `longboat` command and the functions that take only a `NodeHostConfig`, such as `export_snapshot`, use the
 /// default storage. They cannot open a store on custom storage. Export through the running host instead.
 pub mod storage {
-    pub use crate::ops::disk_check::{DiskReport, check_disk};
-    pub use crate::ops::store_reader::{
-        StoreInfo, StoreReader, StoreReaderError, StoredEntry, StoredGroup, VerifiedGroup,
+    #[cfg(feature = "host")]
+    pub use crate::{
+        ops::disk_check::{DiskReport, check_disk},
+        ops::store_reader::{StoreInfo, StoreReader, StoreReaderError, StoredEntry, StoredGroup, VerifiedGroup},
     };
     pub use longboat_io::file_system::{FileHandle, FileSystem, OsFileSystem};
     pub use longboat_logdb::{LogBackend, LogError, OpenError as StoreError, ReadError};
@@ -456,10 +478,13 @@ pub mod storage {
 
 /// Status reports, events, metrics and the admin socket.
 pub mod monitoring {
-    pub use crate::host::events::{LeaderChange, Listeners, MembershipChange, RaftEventListener, SystemEventListener};
-    pub use crate::host::{HostInfo, StalledMachine};
-    pub use crate::ops::admin::{AdminClient, AdminError};
-    pub use crate::ops::metrics::{Activity, Latencies};
+    pub use crate::external::{AdminClient, AdminError};
+    #[cfg(feature = "host")]
+    pub use crate::{
+        host::events::{LeaderChange, Listeners, MembershipChange, RaftEventListener, SystemEventListener},
+        host::{HostInfo, StalledMachine},
+        ops::metrics::{Activity, Latencies},
+    };
     pub use longboat_engine::events::{Direction, SnapshotTransfer};
     pub use longboat_engine::status::timeline::{TimelineId, TimelineProblem, TimelineState, TimelineStatus};
     pub use longboat_engine::{

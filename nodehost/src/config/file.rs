@@ -8,9 +8,10 @@ use crate::config::hints::{self, SIZE, TIME, has_unit};
 use crate::config::mistakes::{self, Mistake};
 use crate::config::options::{
     AdminOptions, AdmissionOptions, ClusterOptions, EndpointOptions, HostOptions, JournalOptions, MetricsOptions,
-    RocksDbOptions, TlsOptions, TransportOptions,
+    RocksDbOptions, TransportOptions,
 };
 use crate::config::ranges::{RangeOptions, StreamOptions};
+use crate::config::tls::TlsOptions;
 use crate::config::{ConfigError, GroupConfig, NodeHostConfig};
 use longboat_raft::{GroupId, HostId, ReplicaId};
 use longboat_transport::discovery::Address;

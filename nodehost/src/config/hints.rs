@@ -1,6 +1,7 @@
 //! Rewords the deserializer's errors for the author of a configuration file, who knows no Rust types.
 
-use crate::config::options::{HostOptions, TlsOptions};
+use crate::config::options::HostOptions;
+use crate::config::tls::TlsOptions;
 use crate::config::{GroupConfig, NodeHostConfig};
 use serde_json::{Value, json};
 

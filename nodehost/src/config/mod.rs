@@ -13,6 +13,7 @@ mod mistakes;
 pub(crate) mod options;
 pub(crate) mod ranges;
 pub(crate) mod rocksdb_options;
+pub(crate) mod tls;
 
 use longboat_engine::{EngineConfig, ReplicaConfig, StartError};
 use longboat_raft::{GroupId, HostId, ReplicaId};
@@ -23,7 +24,7 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-pub use longboat_engine::config::ConfigError;
+pub(crate) use longboat_engine::config::ConfigError;
 
 fn check(ok: bool, field: &'static str, value: impl ToString, limit: impl ToString) -> Result<(), ConfigError> {
     if ok { Ok(()) } else { Err(ConfigError { field, value: value.to_string(), limit: limit.to_string() }) }

@@ -2,15 +2,14 @@
 
 use crate::config::discovery::{DiscoveryOptions, is_dialable};
 use crate::config::ranges::{RangeOptions, StreamOptions};
+use crate::config::tls::TlsOptions;
 use crate::config::{ConfigError, check, memory_limit, within};
 use longboat_engine::config::INBOX_BYTES_MAX;
 use longboat_logdb::RocksLimits;
-use longboat_raft::HostId;
 use longboat_transport::discovery::Address;
-use longboat_transport::tcp::{self, tls::TlsMode};
+use longboat_transport::tcp;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
 
 /// Optional settings of a host, for [`NodeHostBuilder::options`](crate::NodeHostBuilder::options).
 ///
@@ -205,66 +204,6 @@ pub struct AdmissionOptions {
 impl Default for AdmissionOptions {
     fn default() -> Self {
         Self { backlog_ms_max: 1_000 }
-    }
-}
-
-/// The files and the mode for mutual TLS between hosts. Each file is in PEM format.
-///
-/// `longboat cert init` creates suitable files, and [`check`](Self::check) validates them.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[non_exhaustive]
-pub struct TlsOptions {
-    /// The certificates of the CAs to trust. The system's CAs are never used. Required. Without TLS settings, the host
-    /// uses plaintext.
-    pub ca_file: PathBuf,
-    /// This host's certificate, followed by any intermediate certificates. It must have the host's
-    /// [`certificate_name`](crate::certificate_name). Required.
-    pub certificate_file: PathBuf,
-    /// The certificate's private key, without a passphrase. Required.
-    pub key_file: PathBuf,
-    /// Which connections use TLS: `require`, `accept` or `dial`. The last two are steps of a migration from plaintext.
-    /// Default: [`require`](TlsMode::Require).
-    #[serde(default)]
-    pub mode: TlsMode,
-    /// How often the host reads the TLS files. The host loads changed files once two reads agree and the files are
-    /// valid together. With 0, only [`reload_tls`](crate::NodeHost::reload_tls) loads them. Default: 1,000 ms. Range: 0
-    /// to 86,400,000 ms.
-    #[serde(default = "tls_reload_interval_ms")]
-    pub reload_interval_ms: u64,
-}
-
-const fn tls_reload_interval_ms() -> u64 {
-    1_000
-}
-
-impl TlsOptions {
-    /// Requires TLS with these files.
-    pub fn new(
-        ca_file: impl Into<PathBuf>,
-        certificate_file: impl Into<PathBuf>,
-        key_file: impl Into<PathBuf>,
-    ) -> Self {
-        let (ca_file, certificate_file, key_file) = (ca_file.into(), certificate_file.into(), key_file.into());
-        Self {
-            ca_file,
-            certificate_file,
-            key_file,
-            mode: TlsMode::default(),
-            reload_interval_ms: tls_reload_interval_ms(),
-        }
-    }
-
-    /// Requires TLS with the files `ca.pem`, `host-ID.pem` and `host-ID.key` in `dir`.
-    pub fn in_dir(dir: impl AsRef<Path>, host: HostId) -> Self {
-        let dir = dir.as_ref();
-        Self::new(dir.join("ca.pem"), dir.join(format!("host-{host}.pem")), dir.join(format!("host-{host}.key")))
-    }
-
-    /// Sets the mode.
-    #[must_use]
-    pub fn with_mode(self, mode: TlsMode) -> Self {
-        Self { mode, ..self }
     }
 }
 

@@ -2,9 +2,9 @@
 
 use super::roster::{Roster, Upkeep};
 use super::{ConnectError, ConnectOptions};
-use crate::host::wait_until;
 use crate::{
     Address, Client, ClusterId, ConfigError, Cursor, CursorCall, CursorInfo, RemoteMachine, StreamError, after,
+    wait_until,
 };
 use longboat_cluster::external::ExternalClient;
 use longboat_cluster::rpc::{Requester, Roster as _};

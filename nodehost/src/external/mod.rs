@@ -1,27 +1,38 @@
 //! External clients: processes that use a cluster through its hosts' endpoints, and are no hosts themselves.
 //!
-//! `connection` is the client's handle, and its `roster` keeps it connected to every host of its `view`. On a host,
-//! `service` runs the clients' connections, and `listing` tells them where the hosts are. Routing, sessions and retries
-//! are those of a host.
+//! `connection` is the client's handle, and its `roster` keeps it connected to every host of its `view`. Routing,
+//! sessions and retries are those of a host. `admin_client` sends an administrator's requests. `hello`, `wire` and
+//! `tls` are shared with the host's side. On a host, `service` runs the clients' connections, and tells them where the
+//! hosts are. Only `service` needs the feature `host`.
 //!
 //! Invariants: nothing durable records a client but its sessions and cursors. A client uses only hosts of the cluster
 //! and timeline that it has met first.
 
+mod admin_client;
+pub(crate) mod admin_socket;
 mod connection;
+mod dial;
+pub(crate) mod hello;
 mod listing;
 mod options;
 mod roster;
+#[cfg(feature = "host")]
 mod service;
+pub(crate) mod tls;
 mod view;
+#[cfg_attr(not(feature = "host"), expect(dead_code, reason = "only a host peeks at a connection, and sends pages"))]
+pub(crate) mod wire;
 
+pub use admin_client::{AdminClient, AdminError};
 pub use connection::{Connection, HostConnection};
-pub use listing::serve as serve_listing;
 pub use options::{ConnectError, ConnectOptions};
+#[cfg(feature = "host")]
+pub use service::listing::serve as serve_listing;
+#[cfg(feature = "host")]
 pub(crate) use service::{Refusal, Service};
 pub use view::ClusterView;
 
 use crate::{ClusterId, TimelineId};
-use longboat_cluster::Node;
 use longboat_raft::HostId;
 use serde::{Deserialize, Serialize};
 
@@ -43,11 +54,6 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// The history that a host serves, or `None` if it takes no clients.
-    pub fn of(node: &Node) -> Option<Self> {
-        service::identity(node).ok()
-    }
-
     /// Checks that a client that has met `self` may use a host with `other`. A cluster may get its ID meanwhile.
     fn bind(&mut self, other: Self) -> Result<(), String> {
         match (self.cluster, other.cluster) {

@@ -50,7 +50,11 @@ impl ConnectOptions {
     }
 
     pub(super) fn endpoints(&self) -> Result<Vec<Address>, ConfigError> {
-        crate::config::within("the number of endpoints", self.endpoints.len() as u64, 1, ENDPOINTS_MAX as u64)?;
+        let count = self.endpoints.len();
+        if !(1..=ENDPOINTS_MAX).contains(&count) {
+            let limit = format!("must be from 1 to {ENDPOINTS_MAX}");
+            return Err(ConfigError { field: "the number of endpoints", value: count.to_string(), limit });
+        }
         let parse = |text: &String| {
             let invalid = |limit| ConfigError { field: "endpoint", value: format!("{text:?}"), limit };
             text.trim().parse::<Address>().map_err(|error| invalid(error.to_string()))

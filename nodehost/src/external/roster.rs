@@ -1,7 +1,7 @@
 //! The upkeep that keeps an external client connected to each host.
 
+use super::dial::dial_client;
 use super::{ClusterView, ConnectOptions, HostConnection};
-use crate::ops::admin::dial_client;
 use crate::{Address, CertificateRole, ClusterId, ConnectError};
 use longboat_cluster::blocking::block_on;
 use longboat_cluster::rpc::{self, Losses, Requester};

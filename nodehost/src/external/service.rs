@@ -1,5 +1,7 @@
 //! A host's side of its external clients: their admission, the thread that polls their connections, and their limits.
 
+pub(super) mod listing;
+
 use super::{Identity, Welcome};
 use crate::{EndpointOptions, FEATURE_LEVEL, TimelineState};
 use longboat_cluster::view::host_warnings::HostWarning;
@@ -57,8 +59,15 @@ pub(crate) enum Refusal {
     Closing,
 }
 
+impl Identity {
+    /// The history that a host serves, or `None` if it takes no clients.
+    pub fn of(node: &Node) -> Option<Self> {
+        identity(node).ok()
+    }
+}
+
 /// The history that a host serves, unless it takes no clients. Its view of the cluster would then mislead them.
-pub(super) fn identity(node: &Node) -> Result<Identity, Refusal> {
+fn identity(node: &Node) -> Result<Identity, Refusal> {
     let (host, timeline) = (node.host(), node.host().timeline_status());
     match timeline.id.filter(|_| timeline.state == TimelineState::Serving) {
         _ if host.lifecycle.is_closing() => Err(Refusal::Closing),

@@ -1,8 +1,9 @@
 //! Starts the admin socket and the endpoint, and gives them what the public API lacks.
 
 use super::{NodeHost, OpenError};
+use crate::external::admin_socket::SOCKET_NAME;
 use crate::external::{Refusal, Service, Welcome, serve_listing};
-use crate::ops::admin::{Endpoint, SOCKET_NAME, Server};
+use crate::ops::admin::{Endpoint, Server};
 use crate::{AdminOptions, EndpointOptions};
 use longboat_raft::HostId;
 use longboat_transport::tcp::links::Established;

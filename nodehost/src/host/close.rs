@@ -5,7 +5,7 @@
 //! does any handle hold a state machine or a factory.
 
 use super::{Inner, NodeHost};
-use crate::after;
+use crate::{after, wait_until};
 use longboat_engine::{CloseError, Starter, Threads};
 use longboat_io::RayonSpawner;
 use std::pin::Pin;
@@ -184,12 +184,6 @@ fn drop_last(starter: Arc<Starter>, deadline: Instant) -> Result<(), CloseError>
     let is_last = || Arc::strong_count(&starter) == 1;
     wait_until(deadline, is_last);
     if is_last() { Ok(()) } else { Err(CloseError::InUse) }
-}
-
-pub(crate) fn wait_until(deadline: Instant, mut is_so: impl FnMut() -> bool) {
-    while !is_so() && Instant::now() < deadline {
-        std::thread::sleep(Duration::from_millis(1));
-    }
 }
 
 /// Joins the listener thread, or detaches it if it is stalled or is the thread closing the host.

@@ -1,7 +1,7 @@
 //! Stops a replica and reports how its state machine closed.
 
-use super::close::wait_until;
 use super::{Inner, NodeHost};
+use crate::wait_until;
 use longboat_engine::CloseError;
 use longboat_raft::GroupId;
 use longboat_rsm::{Pending, RequestError};

@@ -1,9 +1,8 @@
 //! Draining a host before a restart.
 
-use super::close::wait_until;
 use super::{Inner, NodeHost};
-use crate::after;
 use crate::config::options::LeadershipOptions;
+use crate::{after, wait_until};
 use longboat_cluster::restart::groups_at_risk;
 use longboat_cluster::view::host_warnings::HostWarning;
 use longboat_engine::{Balancing, DrainProgress};

@@ -29,14 +29,12 @@ mod upgrade;
 mod warnings;
 
 pub use builder::NodeHostBuilder;
-pub(crate) use close::wait_until;
 pub use discovery::{HostConflict, KnownHost};
 pub use drain::DrainReport;
-pub use tls::TlsError;
-pub use upgrade::{BUILD_VERSION, FEATURE_LEVEL};
 
 use crate::config::options::HostOptions;
 use crate::config::{ConfigError, GroupConfig, NodeHostConfig};
+use crate::external::tls::TlsError;
 use crate::group::Group;
 use crate::group::members::ReplicaStart;
 use crate::group::replica::Replica;
@@ -151,7 +149,7 @@ pub struct HostInfo {
     pub host: HostId,
     /// The store ID, which identifies the data directory.
     pub store: StoreId,
-    /// Always `true`. An upgrade has ended when `finalized_level` is [`FEATURE_LEVEL`].
+    /// Always `true`. An upgrade has ended when `finalized_level` is [`FEATURE_LEVEL`](crate::FEATURE_LEVEL).
     pub upgrade_finalized: bool,
     /// The feature level below which this host refuses other builds. See [`NodeHost::finalize_upgrade`].
     #[serde(default)]

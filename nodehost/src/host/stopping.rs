@@ -4,9 +4,8 @@
 //! caller then fails as it would have without waiting.
 
 use super::NodeHost;
-use super::close::wait_until;
-use crate::after;
 use crate::group::replica::Replica;
+use crate::{after, wait_until};
 use longboat_engine::is_worker_thread;
 use longboat_raft::GroupId;
 use longboat_rsm::RequestError;

@@ -1,15 +1,8 @@
 //! Feature levels, and the end of a rolling upgrade. See `docs/operate/upgrades.md`.
 
 use super::NodeHost;
-use crate::{ClusterError, InitOptions, RequestError, UpgradeError};
+use crate::{ClusterError, FEATURE_LEVEL, InitOptions, RequestError, UpgradeError};
 use longboat_transport::Finalizer;
-
-/// The feature level of this build. A host stores the formats of a level only after the cluster has finalized that
-/// level.
-pub const FEATURE_LEVEL: u32 = longboat_transport::FEATURE_LEVEL;
-
-/// The version and the feature level of this build, as `--version` prints them.
-pub const BUILD_VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (feature level 5)");
 
 impl NodeHost {
     /// Ends a rolling upgrade by finalizing [`FEATURE_LEVEL`]. **Afterwards no host can be rolled back to a build of a

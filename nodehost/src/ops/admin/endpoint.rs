@@ -1,26 +1,21 @@
-//! The start of a connection to a host's endpoint, on both sides: TLS, the caller's hello, and the host's answer.
+//! The host's side of the start of a connection to its endpoint: TLS, the caller's hello, and the answer. The caller's
+//! side is in `external/dial.rs`.
 //!
-//! Invariants:
-//! - The caller sends its request only after the answer, so a failure before that has had no effect.
-//! - Unless the endpoint is insecure, a host reads a request only from a certificate with the role that the hello
-//!   needs.
+//! Invariant: unless the endpoint is insecure, a host reads a request only from a certificate with the role that the
+//! hello needs.
 
-use super::cluster::Failure;
-use super::hello::{HELLO_BYTES_MAX, Hello};
-use super::wire::{Lines, Response, Timed};
-use crate::FEATURE_LEVEL;
+use crate::external::hello::{HELLO_BYTES_MAX, Hello};
+use crate::external::wire::{Failure, Lines, Response, Timed};
 use crate::external::{Refusal, Welcome};
 use longboat_transport::tcp::links::Established;
-use longboat_transport::tcp::tls::{CertificateRole, Credentials, FIRST_BYTE, RoleCredentials};
+use longboat_transport::tcp::tls::{CertificateRole, Credentials, FIRST_BYTE};
 use parking_lot::Mutex;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use socket2::Socket;
 use std::collections::VecDeque;
-use std::io::{self, ErrorKind};
-use std::net::{Shutdown, TcpStream, ToSocketAddrs};
+use std::io;
+use std::net::Shutdown;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 /// The most connections that have yet to prove their role. One more closes the oldest.
 const HANDSHAKES_MAX: usize = 256;
@@ -33,56 +28,6 @@ pub(super) struct Greeted {
     pub(super) hello: Hello,
     /// The name in its certificate, if it uses TLS.
     pub(super) holder: Option<String>,
-}
-
-/// Connects as an administrator, and waits up to `timeout` for each step.
-pub(super) fn dial_admin(address: &str, tls: Option<&RoleCredentials>, timeout: Duration) -> io::Result<Lines> {
-    dial::<Value>(address, tls, &Hello::Admin, timeout).map(|(lines, _)| lines)
-}
-
-/// Connects as an external client. A refusal that a retry would repeat has the kind `PermissionDenied`.
-pub(crate) fn dial_client(
-    address: &str,
-    tls: Option<&RoleCredentials>,
-    timeout: Duration,
-) -> io::Result<(Established, Welcome)> {
-    let (lines, welcome) = dial::<Welcome>(address, tls, &Hello::Client { level: FEATURE_LEVEL }, timeout)?;
-    Ok((lines.into_link(welcome.level)?, welcome))
-}
-
-fn dial<T: DeserializeOwned>(
-    address: &str,
-    tls: Option<&RoleCredentials>,
-    hello: &Hello,
-    timeout: Duration,
-) -> io::Result<(Lines, T)> {
-    let mut connected = Err(ErrorKind::NotFound.into());
-    for address in address.to_socket_addrs()? {
-        connected = connected.or_else(|_| TcpStream::connect_timeout(&address, timeout));
-    }
-    let stream = connected.map_err(|error| {
-        io::Error::new(
-            error.kind(),
-            format!("{error}; check that the host runs, and its endpoint.listen_address and advertised_address"),
-        )
-    })?;
-    stream.set_nodelay(true)?;
-    let ip = stream.peer_addr()?.ip();
-    let mut socket = Timed::new(Arc::new(stream.into()), timeout);
-    let session = tls.map(|tls| tls.connect(&mut socket, ip)).transpose()?;
-    let mut lines = Lines::over(socket, session);
-    // A host that refuses the certificate closes the connection, but its reason can still be read.
-    let _ = lines.write(hello);
-    let answer = lines.read(HELLO_BYTES_MAX).or_else(|error| match error.kind() {
-        ErrorKind::ConnectionReset => Ok(Vec::new()),
-        _ => Err(error),
-    });
-    match serde_json::from_slice::<Response<T>>(&answer?) {
-        Ok(Response::Result(answer)) => Ok((lines, answer)),
-        Ok(Response::Failure(failure)) => Err(io::Error::other(failure.message)),
-        Ok(Response::Error(reason)) => Err(io::Error::new(ErrorKind::PermissionDenied, reason)),
-        _ => Err(io::Error::other("it did not answer like a host's endpoint; check the port")),
-    }
 }
 
 /// Reads a caller's hello, and checks its role. Returns `None` if it sends nothing, as the probe of a load balancer

@@ -5,14 +5,12 @@
 //! - The socket file is created and removed only while this host holds the directory lock.
 //! - An idle server does not wake up.
 
-use super::address::with_address;
-use super::cluster::Failure;
+use super::commands;
 use super::endpoint::{Greeted, Handshakes, greet, welcome_admin, welcome_client};
-use super::hello::Hello;
 use super::request::{REQUEST_BYTES_MAX, Request};
-use super::wire::pages;
-use super::wire::{Lines, Response, Timed};
-use super::{SOCKET_NAME, commands};
+use crate::external::admin_socket::{SOCKET_NAME, with_address};
+use crate::external::hello::Hello;
+use crate::external::wire::{Failure, Lines, Response, Timed, pages};
 use crate::{AdminOptions, NodeHost};
 use longboat_cluster::backup::SPOOL_DIR;
 use parking_lot::{Condvar, Mutex};

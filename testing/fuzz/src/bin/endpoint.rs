@@ -1,7 +1,7 @@
 //! What an endpoint reads: the hello, and then frames, which are the same however their bytes are divided.
 #![no_main]
 
-#[path = "../../../../nodehost/src/ops/admin/hello.rs"]
+#[path = "../../../../nodehost/src/external/hello.rs"]
 mod hello;
 
 use bytes::Bytes;

@@ -1,22 +1,11 @@
-//! The error of a `cluster` request, in a form that programs can match on.
+//! Turns the error of a `cluster` request into a `Failure`, which programs can match on.
 
 use crate::ClusterError;
-use serde::{Deserialize, Serialize};
+use crate::external::wire::Failure;
+use serde::Serialize;
 use serde_json::Value;
 use std::fmt::Display;
 use std::io;
-
-/// Why a request failed.
-#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
-#[error("{message}")]
-pub(crate) struct Failure {
-    /// A stable name in snake case.
-    pub(crate) kind: String,
-    pub(crate) message: String,
-    /// The fields of the error, or null.
-    #[serde(default)]
-    pub(crate) details: Value,
-}
 
 impl Failure {
     pub(super) fn new(kind: &str, message: impl Display) -> Self {

@@ -15,12 +15,12 @@ mod verify;
 mod view;
 mod watches;
 
-pub(super) use failure::Failure;
 pub(super) use progress::Progress;
 pub(super) use ranges::describe_range;
 
 use super::server::Reply;
 use crate::NodeHost;
+use crate::external::wire::Failure;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

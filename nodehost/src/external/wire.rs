@@ -5,6 +5,7 @@ use longboat_transport::tcp::tls::EndpointSession;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::{RecvFlags, SendFlags, recv, send};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use socket2::Socket;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use std::time::{Duration, Instant};
 const PAGE_BYTES: usize = 256 << 10;
 
 /// Divides a list into pages that each fit in a line.
-pub(super) fn pages<T: Serialize>(mut rows: &[T]) -> impl Iterator<Item = &[T]> {
+pub(crate) fn pages<T: Serialize>(mut rows: &[T]) -> impl Iterator<Item = &[T]> {
     std::iter::from_fn(move || {
         let mut bytes = 0;
         let fills_page = |row: &T| {
@@ -29,17 +30,29 @@ pub(super) fn pages<T: Serialize>(mut rows: &[T]) -> impl Iterator<Item = &[T]> 
 /// A line that the host sends. The last one is a result or an error.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Response<T> {
+pub(crate) enum Response<T> {
     Progress(T),
     Result(T),
     Error(String),
     /// The error of a `cluster` request.
-    Failure(super::cluster::Failure),
+    Failure(Failure),
+}
+
+/// Why a request failed.
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
+#[error("{message}")]
+pub(crate) struct Failure {
+    /// A stable name in snake case.
+    pub(crate) kind: String,
+    pub(crate) message: String,
+    /// The fields of the error, or null.
+    #[serde(default)]
+    pub(crate) details: Value,
 }
 
 /// One end of a connection.
 #[derive(Debug)]
-pub(super) struct Lines(BufReader<Channel>);
+pub(crate) struct Lines(BufReader<Channel>);
 
 #[derive(Debug)]
 struct Channel {
@@ -49,20 +62,20 @@ struct Channel {
 
 impl Lines {
     /// `timeout` is the time allowed for each line.
-    pub(super) fn new(socket: Socket, timeout: Duration) -> Self {
+    pub(crate) fn new(socket: Socket, timeout: Duration) -> Self {
         Self::over(Timed::new(Arc::new(socket), timeout), None)
     }
 
-    pub(super) fn over(socket: Timed, tls: Option<EndpointSession>) -> Self {
+    pub(crate) fn over(socket: Timed, tls: Option<EndpointSession>) -> Self {
         Self(BufReader::new(Channel { socket, tls }))
     }
 
-    pub(super) fn session(&self) -> Option<&EndpointSession> {
+    pub(crate) fn session(&self) -> Option<&EndpointSession> {
         self.0.get_ref().tls.as_ref()
     }
 
     /// Gives up the connection, for frames. Neither side may have sent anything after its last line.
-    pub(super) fn into_link(self, level: u32) -> io::Result<Established> {
+    pub(crate) fn into_link(self, level: u32) -> io::Result<Established> {
         if !self.0.buffer().is_empty() {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "data follows the hello"));
         }
@@ -71,12 +84,12 @@ impl Lines {
         Ok(Established { stream: socket.into(), tls, level })
     }
 
-    pub(super) fn set_timeout(&mut self, timeout: Duration) {
+    pub(crate) fn set_timeout(&mut self, timeout: Duration) {
         self.0.get_mut().socket.timeout = timeout;
     }
 
     /// Reads a line, which ends with a newline or with the stream. Returns no bytes at the end of the stream.
-    pub(super) fn read(&mut self, bytes_max: usize) -> io::Result<Vec<u8>> {
+    pub(crate) fn read(&mut self, bytes_max: usize) -> io::Result<Vec<u8>> {
         self.0.get_mut().socket.restart();
         let mut line = Vec::new();
         (&mut self.0).take(bytes_max as u64 + 1).read_until(b'\n', &mut line)?;
@@ -86,7 +99,7 @@ impl Lines {
         Ok(line)
     }
 
-    pub(super) fn write(&mut self, value: &impl Serialize) -> io::Result<()> {
+    pub(crate) fn write(&mut self, value: &impl Serialize) -> io::Result<()> {
         let mut line = serde_json::to_vec(value)?;
         line.push(b'\n');
         let Channel { socket, tls } = self.0.get_mut();
@@ -109,19 +122,19 @@ impl Read for Channel {
 
 /// A socket whose operations block until a common deadline.
 #[derive(Debug)]
-pub(super) struct Timed {
+pub(crate) struct Timed {
     stream: Arc<Socket>,
     timeout: Duration,
     deadline: Instant,
 }
 
 impl Timed {
-    pub(super) fn new(stream: Arc<Socket>, timeout: Duration) -> Self {
+    pub(crate) fn new(stream: Arc<Socket>, timeout: Duration) -> Self {
         Self { stream, timeout, deadline: crate::after(timeout) }
     }
 
     /// Returns the next byte without consuming it, or `None` at the end of the stream.
-    pub(super) fn peek(&self) -> io::Result<Option<u8>> {
+    pub(crate) fn peek(&self) -> io::Result<Option<u8>> {
         let mut byte = [0];
         let bytes = self.retry(PollFlags::IN, |stream| Ok(recv(stream, &mut byte[..], RecvFlags::PEEK)?.0))?;
         Ok((bytes > 0).then_some(byte[0]))

@@ -1,9 +1,8 @@
 //! The client of the admin socket and of the endpoint. It knows the framing, and no command.
 
-use super::address::with_address;
-use super::cluster::Failure;
-use super::wire::{Lines, Response};
-use super::{SOCKET_NAME, endpoint};
+use super::admin_socket::{SOCKET_NAME, with_address};
+use super::dial::dial_admin;
+use super::wire::{Failure, Lines, Response};
 use crate::{TlsError, TlsOptions};
 use longboat_transport::tcp::tls::{CertificateRole, RoleCredentials};
 use serde_json::Value;
@@ -158,8 +157,7 @@ impl AdminClient {
             Target::DataDir(dir) => connect_locally(dir, timeout),
             Target::Endpoint { address, tls } => {
                 let tls = tls.as_deref().map(|tls| &tls.0);
-                let mut lines =
-                    endpoint::dial_admin(address, tls, timeout.clamp(Duration::from_millis(1), DIAL_TIMEOUT_MAX))?;
+                let mut lines = dial_admin(address, tls, timeout.clamp(Duration::from_millis(1), DIAL_TIMEOUT_MAX))?;
                 lines.set_timeout(timeout);
                 Ok(lines)
             }

@@ -1,14 +1,16 @@
 //! Addresses the admin socket of a directory whose path may not fit in a socket address (about 100 bytes).
 
-use super::SOCKET_NAME;
 use socket2::SockAddr;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::path::Path;
 
+/// The socket's name in the data directory.
+pub(crate) const SOCKET_NAME: &str = "admin.sock";
+
 /// Calls `operation` with an address that is valid until it returns.
-pub(super) fn with_address(dir: &Path, operation: impl FnOnce(&SockAddr) -> io::Result<()>) -> io::Result<()> {
+pub(crate) fn with_address(dir: &Path, operation: impl FnOnce(&SockAddr) -> io::Result<()>) -> io::Result<()> {
     if let Ok(address) = SockAddr::unix(dir.join(SOCKET_NAME)) {
         return operation(&address);
     }

@@ -4,12 +4,12 @@
 use serde::{Deserialize, Serialize};
 
 /// The size limit of the hello and of its answer.
-pub(super) const HELLO_BYTES_MAX: usize = 4 << 10;
+pub(crate) const HELLO_BYTES_MAX: usize = 4 << 10;
 
 /// The caller's first line. It names the protocol that follows.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "longboat", rename_all = "snake_case")]
-pub(super) enum Hello {
+pub(crate) enum Hello {
     /// One request, as on the admin socket.
     Admin,
     /// Frames of calls, from a build of this feature level.
