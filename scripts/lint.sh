@@ -29,6 +29,10 @@ lint_code() {
     step "clippy, the code that those features replace"
     scripts/clippy.sh --locked --release --package longboat-io --package longboat-raft --all-targets
 
+    step "clippy, a front end"
+    # Only the libraries: the dev-dependencies would enable `host` again.
+    scripts/clippy.sh --locked --release --package longboat --package longboat-ranges --no-default-features --lib
+
     step "clippy, fuzz targets"
     scripts/clippy.sh --locked --manifest-path testing/fuzz/Cargo.toml --target-dir "$cache/fuzz/target"
 }

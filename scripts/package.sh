@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# package.sh: builds the library and CLI packages and uses the working tree as a user would: the
-# README's example from the unpacked packages and from a git URL, the tutorial on three hosts, and `cargo install`.
+# package.sh: builds the library and CLI packages and uses the working tree as a user would: the README's example
+# from the unpacked packages and from a git URL, the tutorial on three hosts, a front end, and `cargo install`.
 # CARGO names another cargo, and PROFILE another profile than release.
 source "$(dirname "$0")/common.sh"
 # Users compile RocksDB, and so does this check, unless ROCKSDB_LIB_DIR names a library.
@@ -25,14 +25,26 @@ exec 9>"$scratch.lock"
 flock 9
 rm -rf "$scratch"
 mkdir "$scratch"
-trap 'rm -rf "$scratch"' EXIT
+host_pid=''
+trap '[ -z "$host_pid" ] || kill "$host_pid" 2>/dev/null || true; rm -rf "$scratch"' EXIT
 
-# new_project NAME DEPENDENCY: a workspace with the README's example, in which `longboat` is DEPENDENCY.
+# sample PAGE TAG: prints the first code block of a page that has this tag.
+sample() { awk -v tag="$2" '/^```$/ && inside { exit } inside; $0 == "```" tag { inside = 1 }' "$root/$1"; }
+
+# patches: prints the table that replaces the libraries of crates.io with the unpacked packages.
+patches() {
+    printf '\n[patch.crates-io]\n'
+    for package in "${libraries[@]}"; do
+        printf '%s = { path = "%s" }\n' "$package" "$scratch/packaged/$package-$version"
+    done
+}
+
+# new_project NAME DEPENDENCY: a workspace with the README's example, in which `longboat-ranges` is DEPENDENCY.
 # It has this repository's lock file and third-party profile settings, so that the compiled RocksDB is reused.
 new_project() {
     mkdir -p "$scratch/$1/src"
     cd "$scratch/$1"
-    awk '/^```$/ && inside { exit } inside; /^```rust$/ { inside = 1 }' "$root/README.md" >src/main.rs
+    sample README.md rust >src/main.rs
     grep -q 'fn main' src/main.rs || die "the first Rust sample in README.md is not a program"
     cp "$root/Cargo.lock" .
     cat >Cargo.toml <<EOF
@@ -41,7 +53,7 @@ name = "readme-$1"
 edition = "2024"
 
 [dependencies]
-longboat = $2
+longboat-ranges = $2
 
 $(sed -n '/^\[profile/,${/^longboat/!p;}' "$root/Cargo.toml")
 
@@ -61,8 +73,7 @@ new_project packaged "\"$version\""
 cat >>Cargo.toml <<EOF
 members = ["longboat-cli-$version"]
 default-members = [".", "longboat-cli-$version"]
-
-[patch.crates-io]
+$(patches)
 EOF
 for package in "${packages[@]}"; do
     # -m: the archives have a fixed date, which would make an earlier build look current.
@@ -72,20 +83,63 @@ for package in "${packages[@]}"; do
     done
     ! grep -rn 'CARGO_MANIFEST_DIR.*"/\?\.\./' "$package-$version/src" || die "$package reads files outside its package"
 done
-for package in "${libraries[@]}"; do
-    printf '%s = { path = "%s" }\n' "$package" "$package-$version" >>Cargo.toml
-done
 run --bin readme-packaged
 run --bin longboat -- snapshot --help
+# `cargo run` knows where a program is, whatever the profile.
+cli=$(run --bin longboat --config "target.'cfg(all())'.runner = ['readlink', '-f']")
 
 step "the tutorial's program, from the packages"
 mkdir src/bin
-awk '/^```$/ && inside { exit } inside; /^```rust,no_run$/ { inside = 1 }' "$root/docs/guide/tutorial.md" >src/bin/tutorial.rs
-sed -i "/^longboat = \"/a longboat-ranges = \"$version\"\nserde = { version = \"1\", features = [\"derive\"] }" Cargo.toml
+sample docs/guide/tutorial.md rust,no_run >src/bin/tutorial.rs
+sed -i "/^longboat-ranges = \"/a longboat = \"$version\"\nserde = { version = \"1\", features = [\"derive\"] }" Cargo.toml
 # Cargo has pruned the lock file. Resolving the new dependencies would change those of RocksDB, and compile it again.
 cp "$root/Cargo.lock" .
-# `cargo run` knows where the program is, whatever the profile.
 run --bin tutorial --config "target.'cfg(all())'.runner = ['$root/scripts/tutorial.sh']"
+
+step "a front end, from the packages, without a C++ compiler or libclang"
+mkdir -p "$scratch/front-end/src"
+cd "$scratch/front-end"
+# The manual's program, for the host below: without TLS, with its endpoint as the argument, and with its key space.
+sample docs/guide/front-ends.md rust,no_run | sed -e 's/, TlsOptions//; /let tls = /d; s/"users"/"default"/' \
+    -e 's/ConnectOptions::new(.*/ConnectOptions::new(std::env::args().skip(1));/' >src/main.rs
+grep -q 'env::args' src/main.rs || die "the first Rust sample in docs/guide/front-ends.md opens no connection"
+cp "$root/Cargo.lock" .
+cat >Cargo.toml <<EOF
+[package]
+name = "front-end"
+edition = "2024"
+
+[dependencies]
+longboat = { version = "$version", default-features = false }
+longboat-ranges = { version = "$version", default-features = false }
+
+[workspace]
+$(patches)
+EOF
+# In an empty directory, so that no earlier build hides a dependency or shortens the time.
+began_s=$SECONDS
+CXX=false LIBCLANG_PATH=$PWD/no-libclang "$cargo" build --release --target-dir target
+echo "the front end's first build, with --release, took $((SECONDS - began_s)) s on $(nproc) cores"
+
+touch host.out
+(
+    load_rocksdb
+    exec "$cli" serve --dev --data-dir data --listen 127.0.0.1:0 >host.out
+) &
+host_pid=$!
+# Only turns a hang into a failure.
+deadline_s=$((SECONDS + 120))
+until endpoint=$(grep -m 1 -oE 'LONGBOAT_ENDPOINT=127\.0\.0\.1:[0-9]+' host.out); do
+    kill -0 "$host_pid" 2>/dev/null || die "the host exited before it printed its endpoint"
+    [ "$SECONDS" -lt "$deadline_s" ] || die "the host has printed no endpoint"
+    sleep 0.2
+done
+target/release/front-end "${endpoint#*=}"
+kill "$host_pid"
+status=0
+wait "$host_pid" || status=$?
+host_pid=''
+[ "$status" -eq 0 ] || die "the host exited with $status"
 
 step "the README's example, from a git URL"
 mkdir "$scratch/repository"

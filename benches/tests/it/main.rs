@@ -2,6 +2,7 @@
 
 mod clients;
 mod founding;
+mod front_end;
 mod gray;
 mod house;
 mod interfaces;
