@@ -87,7 +87,8 @@ impl World {
         let groups = self.around.swarm.groups.iter();
         let spared = groups.map(|(group, _)| self.around.oracle.members(*group)).all(|members| {
             let here = members.hosts.values().any(|m| m.host == host);
-            !members.is_joint() && (!here || members.voters.len() >= 3)
+            // A member that is fenced for good already counts as the group's one loss.
+            !members.is_joint() && (!here || (members.voters.len() >= 3 && self.never_believed(&members).is_none()))
         });
         // A replica that is joining on this host may become a member at any moment.
         let joins = |(group, placed): (&GroupId, &Placed)| {
