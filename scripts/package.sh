@@ -44,7 +44,7 @@ patches() {
 new_project() {
     mkdir -p "$scratch/$1/src"
     cd "$scratch/$1"
-    sample README.md rust >src/main.rs
+    sample README.md rust,no_run >src/main.rs
     grep -q 'fn main' src/main.rs || die "the first Rust sample in README.md is not a program"
     cp "$root/Cargo.lock" .
     cat >Cargo.toml <<EOF
