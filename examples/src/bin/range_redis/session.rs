@@ -22,6 +22,8 @@ const READS: [&str; 3] = ["GET", "EXISTS", "MGET"];
 /// The reads that start together are expected to return this much, so that a slow client holds little.
 const READ_AHEAD_BYTES: usize = 3 << 20;
 pub(crate) const NOT_AUTHENTICATED: &[u8] = b"-NOAUTH Authentication required.\r\n";
+/// These are the words of Redis, which ioredis recognizes. After any other error, it reconnects forever.
+const NO_PASSWORD: &str = "ERR AUTH <password> called without any password configured for the default user";
 
 pub(crate) struct Reply {
     pub(crate) bytes: Vec<u8>,
@@ -146,6 +148,7 @@ impl Session {
             _ if self.is_in_transaction => {
                 resp::write_error(out, "ERR transactions are not supported; use a plain pipeline");
             }
+            (b"AUTH", [_]) if self.password.is_none() => resp::write_error(out, NO_PASSWORD),
             (b"AUTH", &[password]) => write_outcome(out, self.log_in(b"default", password)),
             (b"AUTH", &[user, password]) => write_outcome(out, self.log_in(user, password)),
             (b"AUTH", _) => resp::write_error(out, "ERR wrong number of arguments for AUTH"),
@@ -155,6 +158,7 @@ impl Session {
                 Err(error) => resp::write_error(out, error),
             },
             (b"CLIENT", [verb, ..]) if is(verb, "SETINFO") || is(verb, "SETNAME") => resp::write_simple(out, "OK"),
+            (b"INFO", sections) => resp::write_bulk(out, Some(info(sections).as_bytes())),
             (b"SELECT", [b"0"]) => resp::write_simple(out, "OK"),
             (b"PING", []) => resp::write_simple(out, "PONG"),
             (b"PING" | b"ECHO", &[text]) => resp::write_bulk(out, Some(text)),
@@ -163,8 +167,9 @@ impl Session {
         reply
     }
 
+    /// As in Redis, a server without a password admits the user `default` with any password.
     fn log_in(&mut self, user: &[u8], password: &[u8]) -> Result<(), &'static str> {
-        if !self.password.ok_or("ERR this server has no password")?.admits(user, password) {
+        if !self.password.map_or(user == b"default", |expected| expected.admits(user, password)) {
             return Err("WRONGPASS invalid username-password pair");
         }
         self.is_authenticated = true;
@@ -194,6 +199,23 @@ impl Session {
         }
         Ok(())
     }
+}
+
+/// The text of `INFO [SECTION...]`, which ioredis needs before it sends any command. It has no `redis_version`, from
+/// which clients would conclude that the server has all commands of that version.
+fn info(wanted: &[&[u8]]) -> String {
+    let server =
+        concat!("server_name:longboat\r\nlongboat_version:", env!("CARGO_PKG_VERSION"), "\r\nredis_mode:standalone");
+    let sections = [
+        ("Server", server),
+        ("Persistence", "loading:0"),
+        ("Replication", "role:master"),
+        ("Cluster", "cluster_enabled:0"),
+    ];
+    let wants = |name: &str| wanted.iter().any(|word| is(word, name));
+    let wants_all = wanted.is_empty() || ["default", "all", "everything"].into_iter().any(wants);
+    let sections = sections.into_iter().filter(|(name, _)| wants_all || wants(name));
+    Vec::from_iter(sections.map(|(name, fields)| format!("# {name}\r\n{fields}\r\n"))).join("\r\n")
 }
 
 fn write_outcome(out: &mut Vec<u8>, outcome: Result<(), &str>) {
