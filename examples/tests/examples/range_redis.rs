@@ -50,12 +50,13 @@ fn it_serves_redis_commands_across_ranges_and_a_restart() {
         ("SPLIT c", Reply::Simple("OK".into())),
         ("DEL count", Reply::Integer(1)),
         ("DEL count", Reply::Integer(0)),
-        ("KEYS b?*", Reply::Error("ERR the pattern must be a prefix and a star".into())),
+        ("KEYS ?o*t", Reply::Array(vec![bulk("boat")])),
+        ("KEYS b?t", Reply::Array(Vec::new())),
         ("SET boat short nx", Reply::Bulk(None)),
         ("SET boat short EX 1", Reply::Error("ERR the only option of SET is NX; keys do not expire".into())),
         ("MSET a 1 d", Reply::Error("ERR unknown command, or wrong number of arguments".into())),
         ("DECRBY count -9223372036854775808", Reply::Error("ERR increment would overflow".into())),
-        ("SCAN 7", Reply::Error("ERR the cursor has expired, or is from another server; start again at 0".into())),
+        ("SCAN 7", Reply::Error("ERR invalid cursor".into())),
         ("GET", Reply::Error("ERR unknown command, or wrong number of arguments".into())),
     ] {
         assert_eq!(ask(&mut client, command), reply, "{command}");

@@ -1,5 +1,7 @@
 //! Runs Redis commands on the range store.
 
+mod pattern;
+
 use crate::cursors::Cursors;
 use crate::memory::{Account, Buffer};
 use crate::replicas::Replicas;
@@ -9,6 +11,7 @@ use longboat::HostId;
 use longboat_examples::resp::{self, Protocol};
 use longboat_ranges::{ErrorKind, Kv, RangeInfo, Ranges, Span};
 use parking_lot::Mutex;
+use pattern::Pattern;
 use std::io;
 use std::str::FromStr;
 use std::time::Duration;
@@ -273,9 +276,12 @@ impl Store {
     }
 
     async fn keys(&self, pattern: &[u8], account: &mut Account, mut deadline: Instant) -> Result<Vec<Vec<u8>>> {
-        let (mut rest, mut keys) = (matching(pattern)?, Vec::new());
+        let pattern = Pattern::new(pattern)?;
+        let mut rest = pattern.span();
+        let mut keys = Vec::new();
         while !rest.is_empty() {
-            keys.extend(self.page(&mut rest, PAGE_ROWS, keys_bytes(&keys), account, deadline).await?);
+            let page = self.page(&mut rest, PAGE_ROWS, keys_bytes(&keys), account, deadline).await?;
+            keys.extend(page.into_iter().filter(|key| pattern.matches(key)));
             deadline = Instant::now() + self.timeout;
             if keys.len() > KEYS_MAX {
                 return Err(format!("more than {KEYS_MAX} keys match; use a longer prefix, or SCAN").into());
@@ -284,7 +290,7 @@ impl Store {
         Ok(keys)
     }
 
-    /// Returns the next cursor, which is 0 at the end, and one page of keys.
+    /// Returns the next cursor, which is 0 at the end, and the matching keys of one page.
     async fn scan(
         &self,
         cursor: u64,
@@ -292,19 +298,21 @@ impl Store {
         account: &mut Account,
         deadline: Instant,
     ) -> Result<(u64, Vec<Vec<u8>>)> {
-        let (mut span, mut count) = (Span::ALL, 10);
+        let mut pattern = Pattern::new(b"*")?;
+        let mut count = 10;
         for option in options.chunks(2) {
             match *option {
-                [name, pattern] if is(name, "MATCH") => span = matching(pattern)?,
+                [name, text] if is(name, "MATCH") => pattern = Pattern::new(text)?,
                 [name, rows] if is(name, "COUNT") => count = number::<usize>(rows)?.min(KEYS_MAX),
-                _ => return Err("the options of SCAN are MATCH and COUNT".into()),
+                [name, kind] if is(name, "TYPE") && is(kind, "string") => {}
+                _ => return Err("the options of SCAN are MATCH, COUNT and TYPE string".into()),
             }
         }
-        let start = self.cursors.lock().next_key(cursor);
-        let start = start.ok_or("the cursor has expired, or is from another server; start again at 0")?;
-        let mut rest = span.intersection(&Span::new(start, None));
-        let keys = self.page(&mut rest, count, 0, account, deadline).await?;
-        Ok((if rest.is_empty() { 0 } else { self.cursors.lock().add(rest.start(), cursor) }, keys))
+        let (start, restarts) = self.cursors.lock().resume(cursor)?;
+        let mut rest = pattern.span().intersection(&Span::new(start, None));
+        let mut keys = self.page(&mut rest, count, 0, account, deadline).await?;
+        keys.retain(|key| pattern.matches(key));
+        Ok((if rest.is_empty() { 0 } else { self.cursors.lock().add(rest.start(), cursor, restarts) }, keys))
     }
 }
 
@@ -337,11 +345,6 @@ fn increment(name: &[u8], arguments: &[impl AsRef<[u8]>]) -> Option<Result<i128>
 fn write_keys(out: &mut Vec<u8>, keys: &[Vec<u8>]) {
     resp::write_array(out, keys.len());
     keys.iter().for_each(|key| resp::write_bulk(out, Some(key)));
-}
-
-fn matching(pattern: &[u8]) -> Result<Span> {
-    let prefix = pattern.strip_suffix(b"*").filter(|prefix| !prefix.iter().any(|byte| b"*?[\\".contains(byte)));
-    Ok(Span::prefix(prefix.ok_or("the pattern must be a prefix and a star")?))
 }
 
 /// The first word of the reply tells a client whether to send the command again.
