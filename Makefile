@@ -66,10 +66,10 @@ package: ## build the packages, run the tutorial and the README's example from t
 minimal: ## check that the code compiles with the lowest version of each direct dependency
 	@scripts/minimal.sh
 
-lint: ## rustfmt, clippy, rustdoc, shellcheck, ruff and mypy, with warnings as errors
+lint: ## rustfmt, clippy, rustdoc, shellcheck, ruff, mypy, Biome and tsc, with warnings as errors
 	@scripts/lint.sh
 
-fmt: ## format the Rust and Python code
+fmt: ## format the Rust, Python and TypeScript code
 	@scripts/lint.sh format
 
 # Built with -p on purpose: a workspace build enables the simulator's coverage counters in the engine.

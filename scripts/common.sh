@@ -7,7 +7,10 @@ PATH="$PATH:${HOME:-/}/.cargo/bin"
 cache=${XDG_CACHE_HOME:-${HOME:-}/.cache}/longboat
 target_dir=${CARGO_TARGET_DIR:-target}
 venv=$cache/venv
-PATH="$PATH:$cache/nextest/bin:$cache/seaweedfs/bin"
+node_clients=examples/tests/node_clients
+node_modules=$cache/node_clients/node_modules
+# Set-up installs Node.js only if the machine's version is too old, so that directory comes first.
+PATH="$cache/nodejs/bin:$PATH:$cache/nextest/bin:$cache/seaweedfs/bin"
 # Where set-up installs conda-forge's build of the RocksDB version that Cargo.lock names.
 rocksdb_version=$(sed -n '/^name = "librocksdb-sys"/{n;s/.*+\(.*\)"/\1/p;}' Cargo.lock)
 prebuilt_rocksdb=$cache/rocksdb-$rocksdb_version
@@ -16,6 +19,15 @@ say() { printf '%s: %s\n' "${0##*/}" "$*" >&2; }
 die() { say "$@"; exit 1; }
 elapsed() { printf '%dm%02ds' $((SECONDS / 60)) $((SECONDS % 60)); }
 step() { printf '\n== %s [%s]\n' "$*" "$(elapsed)"; }
+
+# Runs a command in a copy of the Node.js tests, because Node.js and tsc look for packages only beside the sources.
+with_node_modules() (
+    copy=$(mktemp -d)
+    trap 'rm -rf "$copy"' EXIT
+    cp "$node_clients"/*.{json,ts} "$copy"
+    ln -s "$node_modules" "$copy/node_modules"
+    cd "$copy" && "$@"
+)
 
 # Has later builds link the prebuilt RocksDB, if set-up has installed it, and has their programs find it. The user's own
 # ROCKSDB_LIB_DIR takes precedence, and ROCKSDB_COMPILE=1 compiles RocksDB instead.

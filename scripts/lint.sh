@@ -1,14 +1,17 @@
 #!/usr/bin/env bash
 # lint.sh [code|docs]: every format and lint check, or one part of them. lint.sh format: formats the code instead.
 source "$(dirname "$0")/common.sh"
-scripts/setup.sh rust_linters script_linters
+scripts/setup.sh rust_linters script_linters node
 export RUFF_NO_CACHE=true
 python=(testing/compat benches/compare benches/instructions examples/tests/redis_py)
 others=(testing/fuzz/Cargo.toml benches/compare/{raft-rs,openraft}/Cargo.toml)
 
+biome() { (cd "$node_clients" && "$node_modules/.bin/biome" "$@"); }
+
 if [ "${1:-}" = format ]; then
     cargo fmt --all
     for manifest in "${others[@]}"; do cargo fmt --manifest-path "$manifest"; done
+    biome check --write --linter-enabled=false
     exec "$venv/bin/ruff" format "${python[@]}"
 fi
 
@@ -22,6 +25,8 @@ lint_code() {
     shellcheck --external-sources --source-path=scripts .ci/run scripts/*.sh deploy/kubernetes/start.sh
     "$venv/bin/ruff" check "${python[@]}"
     "$venv/bin/mypy" --strict --cache-dir "$cache/mypy" "${python[@]}"
+    biome check --error-on-warnings
+    with_node_modules node_modules/.bin/tsc --noEmit
 
     step "clippy"
     with_progress scripts/clippy.sh --locked --release --workspace --all-targets --all-features

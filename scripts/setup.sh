@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# setup.sh [rust_linters|script_linters|btrfs|git|go|jq|nextest|openssl|prometheus|python3|seaweedfs|strace|valgrind]...: installs what a build needs, then the named extras.
+# setup.sh [rust_linters|script_linters|btrfs|git|go|jq|nextest|node|openssl|prometheus|python3|seaweedfs|strace|valgrind]...: installs what a build needs, then the named extras.
 # Does nothing, and needs no privileges, when nothing is missing.
 #
 # A build needs a C++ compiler, and libclang with its headers for RocksDB's bindings. RocksDB comes from conda-forge if
@@ -129,6 +129,21 @@ script_linters() {
     cp scripts/requirements.txt "$venv"
 }
 
+# The Redis clients of the tests, with tsc and Biome. They stay out of the clone, whose files the checks walk.
+node_packages() {
+    local dir=${node_modules%/*} version=26 found
+    found=$(node --print 'parseInt(process.versions.node)' 2>/dev/null) || found=0
+    { [ "$found" -ge $version ] && command -v npm >/dev/null; } || from_conda_forge "$cache/nodejs" "nodejs=$version" ||
+        die "Node.js $version was not found. Install it with npm (https://nodejs.org), then try again."
+    hash -r
+    cmp -s "$node_clients/package-lock.json" "$node_modules/installed" && return
+    say "installing the packages of $node_clients into $dir"
+    mkdir -p "$dir"
+    cp "$node_clients"/package{,-lock}.json "$dir"
+    (cd "$dir" && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error >&2)
+    cp "$node_clients/package-lock.json" "$node_modules/installed"
+}
+
 # Installing the package would start a server on every interface and enable it at boot. So it is unpacked into the
 # cache instead, where the tests look for it.
 prometheus_programs() {
@@ -164,6 +179,7 @@ for extra in "$@"; do
         # Only root can mount the volume that the tests make with it.
         btrfs) [ "$(id -u)" != 0 ] || ! grep -qw btrfs /proc/filesystems || command -v mkfs.btrfs >/dev/null || install_packages btrfs-progs ;;
         nextest) nextest ;;
+        node) node_packages ;;
         prometheus) prometheus_programs ;;
         seaweedfs) seaweedfs ;;
         git | jq | openssl | python3 | strace | valgrind) program "$extra" ;;

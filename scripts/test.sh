@@ -13,7 +13,7 @@ job() {
     { printf '\n== %s: exit %d after %d s\n' "$1" $status $((SECONDS - started)); cat "$log"; } >"$log.report"
 }
 
-scripts/setup.sh rust_linters script_linters btrfs nextest openssl prometheus strace
+scripts/setup.sh rust_linters script_linters btrfs nextest node openssl prometheus strace
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 bin=$(readlink -m "$target_dir/release")
@@ -29,6 +29,7 @@ step "tests"
     job "benches: Python" python3 -B -m unittest discover --start-directory benches/compare
     job "examples: redis-py" env RANGE_REDIS="$bin/range_redis" \
         "$venv/bin/python3" -B -m unittest discover --start-directory examples/tests/redis_py
+    job "examples: Node.js clients" with_node_modules env RANGE_REDIS="$bin/range_redis" node --test
     # Not first, because nextest needs cargo's lock to start.
     job "doctests" nice -n 10 scripts/cargo.sh test --doc --no-fail-fast
     job "rustdoc" nice -n 10 scripts/lint.sh docs
