@@ -122,7 +122,7 @@ class RangeStore(unittest.TestCase):
         self.assertLessEqual({"rocksdb=1", "seconds=60"}, peer)
 
     def test_the_peer_has_the_same_rocksdb_options(self) -> None:
-        ours = rocksdb_options("../../ranges/src/store/tuning.rs", "../../ranges/src/store/file_sizes.rs")
+        ours = rocksdb_options("../../ranges/src/host/store/tuning.rs", "../../ranges/src/host/store/file_sizes.rs")
         self.assertIn("options.set_manual_wal_flush(true)", ours)
         # Statistics would only slow the peer, which has no metrics.
         self.assertEqual(rocksdb_options("raft-rs/src/rows.rs"), {line for line in ours if "statistics" not in line})

@@ -63,40 +63,26 @@
 
 #![forbid(unsafe_code)]
 
-mod backup;
-mod call;
-mod codec;
-mod descriptor;
-mod error;
-mod handle;
+mod client;
+#[cfg(feature = "host")]
 mod host;
-mod kv;
-mod load;
-mod machine;
-mod merge;
-mod notes;
-mod reclaim;
-mod rest;
-mod route;
-mod span;
-mod split;
-mod store;
+#[cfg_attr(not(feature = "host"), expect(dead_code, reason = "only a host runs a machine and changes a descriptor"))]
+mod model;
 #[cfg(feature = "testing")]
 pub mod testing;
-mod watch;
 
-pub use backup::BackupRows;
 /// The type to use for byte strings in your commands, queries and results. `Bytes` has the same encoding as `Vec<u8>`,
 /// but serde copies it in one step instead of byte by byte.
 pub use bytes::Bytes;
-pub use call::Call;
-pub use descriptor::RangeInfo;
-pub use error::{Error, ErrorKind};
-pub use handle::{BATCH_ITEMS_MAX, Outcomes, Ranges, Scan};
-pub use host::RangeStore;
-pub use kv::{Kv, KvCommand, KvOutput};
-pub use machine::{Abort, KEY_BYTES_MAX, MERGE_BYTES_MAX, RangeMachine, Rows, VALUE_BYTES_MAX};
-pub use span::Span;
-pub use store::Row;
-pub use store::memory::MemoryStore;
-pub use watch::{Change, Watch, WatchInfo};
+pub use client::call::Call;
+pub use client::{BATCH_ITEMS_MAX, BackupRows, Change, Outcomes, Ranges, Scan, Watch, WatchInfo};
+#[cfg(feature = "host")]
+pub use host::{range_store::RangeStore, store::memory::MemoryStore};
+pub use model::descriptor::RangeInfo;
+pub use model::error::{Error, ErrorKind};
+pub use model::kv::{Kv, KvCommand, KvOutput};
+pub use model::machine::RangeMachine;
+pub use model::rows::{Abort, KEY_BYTES_MAX, Rows, VALUE_BYTES_MAX};
+pub use model::span::Span;
+pub use model::step::MERGE_BYTES_MAX;
+pub use model::store::Row;

@@ -3,13 +3,16 @@
 //! The simulation and the cluster both keep the rows on a simulated disk, which loses or tears unsynced writes when its
 //! host crashes.
 
-use crate::codec::{Blob, try_encode};
-use crate::host::{RangeStore, factory};
-use crate::machine::message::{Entry, Operation, Query};
-use crate::machine::{Limits, RangeMachine, Replica, Space, factory_name};
-use crate::store::logged::LoggedStore;
-use crate::store::pairing::Pairing;
-use crate::store::{Storage, Store};
+use crate::host::machine::{Limits, Replica, Space};
+use crate::host::range_store::{RangeStore, factory};
+use crate::host::store::Storage;
+use crate::host::store::logged::LoggedStore;
+use crate::host::store::pairing::Pairing;
+use crate::model::codec::{Blob, try_encode};
+use crate::model::machine::RangeMachine;
+use crate::model::message::{Entry, Operation, Query};
+use crate::model::names::factory_name;
+use crate::model::store::Store;
 use crate::{Abort, Rows, Span};
 use longboat::testing::{self, Cluster, ClusterError, Random, Simulation};
 use longboat::{Machine, OnDisk, Postcard, StoreId};
@@ -21,7 +24,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 #[doc(hidden)]
-pub use crate::merge::manual::{ManualMerge, MergeStep};
+pub use crate::host::merge::manual::{ManualMerge, MergeStep};
 
 const SPACE: &str = "simulated";
 

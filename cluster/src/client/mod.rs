@@ -17,6 +17,7 @@ mod route;
 mod route_cache;
 mod router;
 mod server;
+mod stand_in;
 mod versions;
 mod waiters;
 mod window;
@@ -26,6 +27,8 @@ pub use pending::{PendingRequest, PendingRequests};
 #[doc(hidden)]
 pub use retries::{Exit, Place, Retries};
 pub use server::CommandFilter;
+#[doc(hidden)]
+pub use stand_in::{Messages, MessagesOf};
 pub use waiters::Ticket;
 
 use crate::identity::ClusterRecord;
@@ -40,7 +43,7 @@ use operation::{Operation, Times};
 use parking_lot::Mutex;
 use pending::{Caller, Outcome, Submitted};
 use router::Router;
-use server::{MachineType, Server};
+use server::{EnqueueReads, MachineType, Server};
 use smallvec::SmallVec;
 use std::any::TypeId;
 use std::fmt;
@@ -309,6 +312,9 @@ impl<S: RemoteMachine> Client<S> {
         let submitted = Submitted { group, items: request.items.len(), writes: request.action == Action::Propose };
         if submitted.writes {
             direct::start(&self.router, (request, in_session), times, caller, server::enqueue_commands::<S>);
+        } else if let Some(enqueue) = self.router.enqueue_reads.get() {
+            let enqueue: &EnqueueReads<S::Answer> = enqueue.downcast_ref().expect("a name has one type of answer");
+            direct::start(&self.router, (request, in_session), times, caller, *enqueue);
         } else {
             direct::start(&self.router, (request, in_session), times, caller, server::enqueue_reads::<S>);
         }
@@ -422,14 +428,19 @@ impl Clients {
     /// Like [`Clients::client`], for a type that may have several names. External clients may propose only the commands
     /// that are `for_clients`.
     ///
+    /// The client is typed by the messages of `S` alone. An external client that lacks the state machine passes those
+    /// [`Messages`] as `S`.
+    ///
     /// # Errors
     /// Returns the constraint that the name violates.
     pub fn client_with_alias<S: RemoteMachine>(
         &self,
         name: &str,
         for_clients: CommandFilter,
-    ) -> Result<Client<S>, String> {
-        self.named::<S, S>(name, true, for_clients)
+    ) -> Result<Client<MessagesOf<S>>, String> {
+        let Client { router, uses_sessions, .. } = self.named::<S, S>(name, true, for_clients)?;
+        router.enqueue_reads.get_or_init(|| Box::new(server::enqueue_reads::<S> as EnqueueReads<S::Answer>));
+        Ok(Client { router, uses_sessions, machine: PhantomData })
     }
 
     fn named<S: RemoteMachine, Started: 'static>(

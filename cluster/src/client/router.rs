@@ -17,7 +17,7 @@ use longboat_engine::group::GroupShared;
 use longboat_raft::{GroupId, History, HostId, SessionId, Time};
 use longboat_rsm::Pending;
 use parking_lot::{Mutex, MutexGuard};
-use std::any::TypeId;
+use std::any::{Any, TypeId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -37,6 +37,9 @@ pub(super) struct Router {
     windows: Mutex<BTreeMap<HostId, Arc<Window>>>,
     /// See [`Client::limit_unapplied_retries`](super::Client::limit_unapplied_retries).
     pub(super) patience: OnceLock<Duration>,
+    /// The state machine's [`EnqueueReads`](super::server::EnqueueReads), if the clients are typed only by its
+    /// [messages](super::Messages). A replica takes commands by the types of the messages, but queries by its own type.
+    pub(super) enqueue_reads: OnceLock<Box<dyn Any + Send + Sync>>,
     pub(super) versions: CommandVersions,
 }
 
@@ -58,6 +61,7 @@ impl Router {
             local,
             rpc,
             patience: OnceLock::new(),
+            enqueue_reads: OnceLock::new(),
             versions: CommandVersions::of_type(machine_type),
         }
     }

@@ -31,6 +31,9 @@ const REPLY_MARGIN_MAX: Duration = Duration::from_millis(250);
 /// Judges an encoded command.
 pub type CommandFilter = fn(&[u8]) -> bool;
 
+/// [`enqueue_reads`] for a state machine whose answers are `A`.
+pub(super) type EnqueueReads<A> = fn(&GroupShared, &Request, Duration) -> Result<Parts<A>, Failure>;
+
 type Execution = Pin<Box<dyn Future<Output = Result<Outcomes, Failure>> + Send>>;
 
 /// The operations of one state machine type, with the type erased.

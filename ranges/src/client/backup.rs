@@ -2,11 +2,11 @@
 //!
 //! Invariant: the rows end without an error only if exactly one export holds each key of the span.
 
-use crate::error::{Error, ErrorKind, Result};
-use crate::machine::is_of_space;
-use crate::machine::snapshot::{read_row, read_span};
-use crate::span::Span;
-use crate::store::Row;
+use crate::model::error::{Error, ErrorKind, Result};
+use crate::model::names::is_of_space;
+use crate::model::snapshot::{read_row, read_span};
+use crate::model::span::Span;
+use crate::model::store::Row;
 use longboat::{BackupGroup, BackupManifest, RangeState};
 use longboat_cluster::backup::BackupDir;
 use std::collections::VecDeque;

@@ -4,16 +4,14 @@
 //! in a session. A split names the generation of its range, and a merge the group that it ends.
 
 use super::Ranges;
-use super::delegate::{Task, delegate, delegate_once, may_have_old_hosts};
-use crate::call::{Access, Call};
-use crate::descriptor::RangeInfo;
-use crate::error::{Error, ErrorKind, Result};
-use crate::machine::message::{Description, Operation, Proposal, Query, Target};
-use crate::machine::{MERGE_BYTES_MAX, RangeMachine, check_boundary};
-use crate::merge::{STEP_TIMEOUT, Terms};
-use crate::route::Deadline;
-use crate::span::Span;
-use crate::split::split;
+use super::call::{Access, Call};
+use super::delegate::{Task, may_have_old_hosts};
+use super::route::Deadline;
+use crate::model::descriptor::RangeInfo;
+use crate::model::error::{Error, ErrorKind, Result};
+use crate::model::machine::{RangeMachine, check_boundary};
+use crate::model::message::{Description, Operation, Proposal, Query, Target};
+use crate::model::span::Span;
 use longboat::GroupId;
 
 impl<M: RangeMachine> Ranges<M> {
@@ -25,7 +23,7 @@ impl<M: RangeMachine> Ranges<M> {
     pub fn split_at(&self, key: impl Into<Vec<u8>>) -> Call<()> {
         let (key, this) = (key.into(), self.clone());
         if may_have_old_hosts(&self.router) {
-            return self.delegated(Task::SplitAt(key));
+            return self.administer(Task::SplitAt(key));
         }
         let checked = check_boundary::<M>(&key).map_err(|problem| Error::new(ErrorKind::Invalid, problem));
         self.call(Access::Write, async move {
@@ -48,7 +46,7 @@ impl<M: RangeMachine> Ranges<M> {
     pub fn release_boundary(&self, key: impl Into<Vec<u8>>) -> Call<()> {
         let (key, this) = (key.into(), self.clone());
         if may_have_old_hosts(&self.router) {
-            return self.delegated(Task::ReleaseBoundary(key));
+            return self.administer(Task::ReleaseBoundary(key));
         }
         self.call(Access::Write, async move {
             check_inner(&key)?;
@@ -63,42 +61,27 @@ impl<M: RangeMachine> Ranges<M> {
     /// Merges the range that starts at `key` into its left neighbour, however busy the two ranges are. The call does
     /// nothing if no range starts at `key`. Requests for the right range's keys wait for a few round trips.
     ///
-    /// The call fails with [`ErrorKind::TooLarge`] if the two ranges together exceed [`MERGE_BYTES_MAX`]. It fails with
-    /// [`ErrorKind::Invalid`] if `key` is a [fixed](Ranges::release_boundary) boundary or an end of a watch's span, or
-    /// if the left range has fewer replicas than the right range.
+    /// The call fails with [`ErrorKind::TooLarge`] if the two ranges together exceed
+    /// [`MERGE_BYTES_MAX`](crate::MERGE_BYTES_MAX). It fails with [`ErrorKind::Invalid`] if `key` is a
+    /// [fixed](Ranges::release_boundary) boundary or an end of a watch's span, or if the left range has fewer replicas
+    /// than the right range.
     ///
     /// The merge waits for a running backup. It also waits until every watch has acknowledged the right range's
     /// changes, which requires a pause in the writes to that range.
     pub fn merge_at(&self, key: impl Into<Vec<u8>>) -> Call<()> {
         let (key, this) = (key.into(), self.clone());
         if may_have_old_hosts(&self.router) {
-            return self.delegated(Task::MergeAt(key));
+            return self.administer(Task::MergeAt(key));
         }
         self.call(Access::Write, async move {
             check_inner(&key)?;
             let deadline = &mut this.deadline();
             let (source, range) = this.describe_until(&key, deadline).await?;
             if range.descriptor.span.start() != key {
-                Ok(())
-            } else if this.router.is_external() {
-                delegate(&this.router, Task::Merge { key, source }, deadline.remaining()).await
-            } else {
-                this.merge_group(&key, source, deadline).await
+                return Ok(());
             }
+            this.router.run(Task::Merge { key, source }, deadline).await
         })
-    }
-
-    /// Succeeds once the range of `source` no longer starts at `key`.
-    pub(super) async fn merge_group(&self, key: &[u8], source: GroupId, deadline: &mut Deadline<'_>) -> Result<()> {
-        let mut terms =
-            Terms { source: Some(source), bytes_max: MERGE_BYTES_MAX, needs_calm: false, step_timeout: STEP_TIMEOUT };
-        loop {
-            let Err(obstacle) = self.try_merge(key, terms, deadline).await else { return Ok(()) };
-            terms = terms.after(&obstacle);
-            let error = obstacle.at(key);
-            let is_open = error.kind == ErrorKind::Timeout;
-            deadline.retry(error.after_effects(is_open)).await?;
-        }
     }
 
     /// Lists the ranges that overlap `span`, in order. Each range confirms its own entry, so each of them needs a
@@ -155,12 +138,9 @@ impl<M: RangeMachine> Ranges<M> {
             let split = if !range.descriptor.is_idle() {
                 Err(Error::new(ErrorKind::Timeout, format_args!("group {group} is in a merge")))
             } else if may_have_old_hosts(&self.router) {
-                delegate_once(&self.router, Task::Divide(key.to_vec()), deadline).await
-            } else if self.router.is_external() {
-                delegate_once(&self.router, Task::Split { key: key.to_vec(), group, generation }, deadline).await
+                self.router.run(Task::Divide(key.to_vec()), deadline).await
             } else {
-                let (node, factory) = (self.router.node(), &self.router.factory);
-                split(node, factory, group, key, Some(generation), deadline.remaining()).await
+                self.router.run(Task::Split { key: key.to_vec(), group, generation }, deadline).await
             };
             may_have_split |= split.as_ref().map_or_else(|error| error.may_have_applied, |()| true);
             if let Err(error) = split {

@@ -1,6 +1,6 @@
 //! `Call`: the result of a task that runs on the threads of a host or a connection.
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::model::error::{Error, ErrorKind, Result};
 use longboat::{GroupId, Pending, RequestError};
 use longboat_cluster::rpc::Requester;
 use longboat_engine::Reply;

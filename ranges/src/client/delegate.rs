@@ -1,30 +1,23 @@
-//! Runs the calls that need the catalog on a host, at the request of an external client. Each is safe to repeat.
+//! `Task`: the work that needs the catalog, and how an external client has a host run it. Each task is safe to repeat.
 //!
 //! A host that the client has given up on may still run its request later, so splits and merges have a condition.
 
-use super::{Ranges, first_group};
-use crate::error::{Error, ErrorKind, Result};
-use crate::machine::{RangeMachine, check_boundary};
-use crate::route::{Deadline, Router, is_unknown};
-use crate::split::split;
-use longboat::{CallError, Cluster, GroupId, HostId};
-use longboat_cluster::Node;
+use super::route::{Deadline, Router};
+use crate::model::error::{Error, ErrorKind, Result};
+use longboat::{CallError, GroupId, HostId};
 use longboat_cluster::rpc::Method;
 use serde::{Deserialize, Serialize};
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
-use std::sync::Arc;
+use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
 /// The feature level from which hosts take an external client's commands for boundaries, and its conditional tasks.
 const CONDITIONS_LEVEL: u32 = 5;
-/// The most time that a host spends on one request, whose client may have left.
-const TASK_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// How long a client waits for a host that reaches the catalog, before it takes any host.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A call of [`Ranges`], or a step of one. It is sent, so new variants go at the end.
+/// A call of [`Ranges`](super::Ranges), or a step of a call. It is sent, so new variants go just before `FillGaps`.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Task {
     Create(Vec<HostId>),
@@ -49,17 +42,22 @@ pub(crate) enum Task {
         key: Vec<u8>,
         source: GroupId,
     },
+    /// Only for a host's own handles. It has no encoding, so no external client can request it. It must stay last,
+    /// because serde counts a skipped variant when it encodes, but not when it decodes.
+    #[serde(skip)]
+    #[cfg_attr(not(feature = "host"), expect(dead_code, reason = "only a host reads the hosts"))]
+    FillGaps(Vec<HostId>),
 }
 
 #[derive(Serialize, Deserialize)]
-struct Request {
-    space: String,
-    factory: String,
-    task: Task,
+pub(crate) struct Request {
+    pub(crate) space: String,
+    pub(crate) factory: String,
+    pub(crate) task: Task,
 }
 
 #[derive(Serialize, Deserialize)]
-enum Reply {
+pub(crate) enum Reply {
     Done,
     Failed {
         kind: ErrorKind,
@@ -84,11 +82,11 @@ impl Method for Request {
 
 /// Whether this is an external client of a cluster whose upgrade from release 0.1.4 is not finalized.
 pub(super) fn may_have_old_hosts(router: &Router) -> bool {
-    router.is_external() && router.rpc.finalized_level() < CONDITIONS_LEVEL
+    router.rpc.local().is_none() && router.rpc.finalized_level() < CONDITIONS_LEVEL
 }
 
 /// Has some host with the key space run `task`.
-pub(crate) async fn delegate(router: &Router, task: Task, timeout: Duration) -> Result<()> {
+pub(super) async fn delegate(router: &Router, task: Task, timeout: Duration) -> Result<()> {
     let (deadline, mut has_effects) = (&mut Deadline::after(&router.rpc, timeout), false);
     while let Err(error) = delegate_once(router, task.clone(), deadline).await {
         has_effects |= error.may_have_applied;
@@ -167,69 +165,4 @@ async fn await_cut_off(router: &Router, host: HostId) -> CallError {
         }
     }
     CallError::Closed
-}
-
-/// Runs a task in the key space of this name, with the type of its machine erased.
-pub(crate) type Runner = fn(Arc<Node>, String, Task, Duration) -> Pin<Box<dyn Future<Output = Result<()>> + Send>>;
-
-/// The [`Runner`] of the machine `M`.
-pub(crate) fn run_delegated<M: RangeMachine>(
-    node: Arc<Node>,
-    space: String,
-    task: Task,
-    timeout: Duration,
-) -> Pin<Box<dyn Future<Output = Result<()>> + Send>> {
-    Box::pin(async move {
-        let ranges = Ranges::<M>::on(&node, &space)?.with_timeout(timeout);
-        match task {
-            Task::Create(hosts) => ranges.create(hosts).await,
-            Task::SplitAt(key) => ranges.split_at(key).await,
-            Task::ReleaseBoundary(key) => ranges.release_boundary(key).await,
-            Task::MergeAt(key) => ranges.merge_at(key).await,
-            Task::Divide(key) => {
-                check_boundary::<M>(&key).map_err(|problem| Error::new(ErrorKind::Invalid, problem))?;
-                ranges.divide_at(&key, &mut ranges.deadline()).await.map(drop)
-            }
-            Task::CheckExists => check_exists(&node, &space, timeout).await,
-            Task::Probe => {
-                let record = Cluster::new(node).group_record(first_group(&space), timeout);
-                record.await.map(drop).map_err(Error::of_cluster)
-            }
-            Task::Split { key, group, generation } => {
-                check_boundary::<M>(&key).map_err(|problem| Error::new(ErrorKind::Invalid, problem))?;
-                // The client may name only a range of this key space.
-                let deadline = &mut ranges.deadline();
-                if ranges.describe_until(&key, deadline).await?.0 != group {
-                    return Err(Error::new(ErrorKind::Timeout, format_args!("group {group} has given the key away")));
-                }
-                split(&node, &ranges.router.factory, group, &key, Some(generation), deadline.remaining()).await
-            }
-            Task::Merge { key, source } => ranges.merge_group(&key, source, &mut ranges.deadline()).await,
-        }
-    })
-}
-
-async fn check_exists(node: &Arc<Node>, space: &str, timeout: Duration) -> Result<()> {
-    match is_unknown(node, space, timeout).await {
-        Some(true) => Err(Error::new(ErrorKind::UnknownKeySpace, space)),
-        _ => Ok(()),
-    }
-}
-
-/// Serves the key spaces that are listed, each as its name, its factory and its runner.
-pub(crate) fn serve(node: &Node, spaces: Vec<(String, String, Runner)>) {
-    node.serve(move |node, Request { space, factory, task }, call| {
-        let runner = spaces.iter().find(|known| known.0 == space && known.1 == factory).map(|known| known.2);
-        // Leaves time for the reply.
-        let timeout = (node.rpc().until(call.deadline) / 8 * 7).min(TASK_TIMEOUT_MAX);
-        async move {
-            let outcome = match (runner, task) {
-                (Some(run), task) => run(node, space, task, timeout).await,
-                (None, Task::CheckExists) => check_exists(&node, &space, timeout).await,
-                (None, _) => return Reply::GroupNotFound,
-            };
-            let failed = |Error { kind, may_have_applied, detail }| Reply::Failed { kind, may_have_applied, detail };
-            outcome.map_or_else(failed, |()| Reply::Done)
-        }
-    });
 }

@@ -1,32 +1,46 @@
 //! `Ranges`: the handle to a key space, and its writes and reads.
+//!
+//! This layer runs on a host and in an external client alike. It knows a range only by its messages, and leaves all
+//! work that needs the catalog to its [`Home`]. It must not know `host`.
 
+mod backup;
 mod batch;
 mod boundaries;
+pub(crate) mod call;
 mod create;
-mod delegate;
+pub(crate) mod delegate;
+pub(crate) mod home;
+mod kv;
+pub(crate) mod route;
 mod scan;
+mod watch;
 
+pub use backup::BackupRows;
 pub use batch::{BATCH_ITEMS_MAX, Outcomes};
-pub(crate) use create::first_group;
-pub(crate) use delegate::{Runner, Task, delegate, run_delegated, serve as serve_delegated};
 pub use scan::Scan;
+pub use watch::{Change, Watch, WatchInfo};
 
-use crate::call::{Access, Call};
-use crate::codec::{Blob, decode_output, try_encode};
-use crate::error::{Error, ErrorKind, Result};
-use crate::machine::message::{Entry, Operation, Proposal, Query, Target, is_for_clients};
-use crate::machine::{RangeMachine, Replica, check_names, factory_name, is_of_space};
-use crate::route::{ATTEMPT_TIMEOUT, Deadline, Home, Router};
-use crate::span::Span;
-use longboat::{Client, ClientErrorKind, Cluster, Connection, GroupId, NodeHost, OnDisk, Postcard};
-use longboat_cluster::Node;
-use longboat_cluster::catalog::Contents;
+use crate::model::codec::{Blob, decode_output, try_encode};
+use crate::model::error::{Error, ErrorKind, Result};
+use crate::model::machine::RangeMachine;
+use crate::model::message::{Entry, Operation, Proposal, Query, Reply, Target, is_for_clients};
+use crate::model::names::{check_names, factory_name};
+use crate::model::span::Span;
+use call::{Access, Call};
+use delegate::Task;
+use home::Home;
+use longboat::{Client, ClientErrorKind, Connection, GroupId, PendingRequest, Postcard, RemoteMachine};
+use longboat_cluster::client::Messages;
 use longboat_cluster::external::ExternalClient;
+use route::{ATTEMPT_TIMEOUT, Deadline, Router};
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The commands, outputs, queries and answers of a range whose machine is `M`.
+type RangeMessages<M> = Messages<Entry<M>, Postcard<Reply>, Postcard<Query>, Postcard<Reply>>;
 
 /// A handle to a key space whose machine is `M`. It works on any host of the cluster, and in an
 /// [external client](Ranges::connect).
@@ -36,23 +50,12 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 /// has succeeded takes effect after that call.
 pub struct Ranges<M: RangeMachine> {
     pub(crate) router: Arc<Router>,
-    pub(crate) client: Client<OnDisk<Replica<M>>>,
+    pub(crate) client: Client<RangeMessages<M>>,
     pub(crate) timeout: Duration,
     staleness_max: Option<Duration>,
 }
 
 impl<M: RangeMachine> Ranges<M> {
-    /// Returns a handle to the key space `name`, which need not exist yet.
-    ///
-    /// The handle's requests fail with [`ErrorKind::Invalid`] if the key space has a machine with another
-    /// [name](RangeMachine::NAME).
-    ///
-    /// # Errors
-    /// Fails if `name` is invalid, or if this host already uses `name` with another Rust type of the same machine name.
-    pub fn new(host: &NodeHost, name: &str) -> Result<Self> {
-        Self::on(host.cluster().node(), name)
-    }
-
     /// Like [`Ranges::new`], for a process that is not a host. The handle does not keep the connection open.
     ///
     /// Writes, reads, batches, scans and watches go straight to the ranges. The handle delegates splits, merges and the
@@ -80,21 +83,24 @@ impl<M: RangeMachine> Ranges<M> {
     /// Like [`Ranges::connect`], for the simulator.
     #[doc(hidden)]
     pub fn of_client(client: &Arc<ExternalClient>, name: &str) -> Result<Self> {
-        Self::at(Home::External(Arc::clone(client)), name)
+        Self::at::<RangeMessages<M>>(Arc::<ExternalClient>::clone(client), name)
     }
 
-    /// Like [`Ranges::new`], for the simulator. It also serves the key space's replicas to other hosts.
-    #[doc(hidden)]
-    pub fn on(node: &Arc<Node>, name: &str) -> Result<Self> {
-        Self::at(Home::Host(Arc::clone(node)), name)
-    }
-
-    fn at(home: Home, name: &str) -> Result<Self> {
+    /// On a host, `S` is the state machine of the replicas. A home accepts only one `S` under the key space's factory.
+    pub(crate) fn at<S>(home: Arc<dyn Home>, name: &str) -> Result<Self>
+    where
+        S: RemoteMachine<
+                Command = Entry<M>,
+                Output = Postcard<Reply>,
+                Query = Postcard<Query>,
+                Answer = Postcard<Reply>,
+            >,
+    {
         let factory = factory_name::<M>(name);
         let client =
-            check_names(name, &factory).and_then(|()| home.clients().client_with_alias(&factory, is_for_clients));
+            check_names(name, &factory).and_then(|()| home.clients().client_with_alias::<S>(&factory, is_for_clients));
         let invalid = |limit| Error::new(ErrorKind::Invalid, format_args!("the key space's name {name:?} {limit}"));
-        let client: Client<OnDisk<Replica<M>>> = client.map_err(invalid)?;
+        let client = client.map_err(invalid)?;
         let router = Arc::new(Router::new(home, name, factory));
         // A group that takes no command may have given its keys away.
         client.limit_unapplied_retries(ATTEMPT_TIMEOUT);
@@ -191,23 +197,6 @@ impl<M: RangeMachine> Ranges<M> {
         self.call(Access::Write, async move { outputs.await.map(finish) })
     }
 
-    /// Reads the catalog. It fails if the key space has ranges of another machine, which a search by factory would
-    /// overlook.
-    pub(crate) async fn catalog(&self, timeout: Duration) -> Result<Contents> {
-        let (node, Router { space, factory, .. }) = (self.router.node(), &*self.router);
-        let catalog = Cluster::new(Arc::clone(node)).catalog(timeout).await.map_err(Error::of_cluster)?;
-        let mut factories =
-            catalog.groups.values().filter(|it| !it.is_deleted()).filter_map(|it| it.factory.as_deref());
-        match factories.find(|other| other != factory && is_of_space(other, space)) {
-            Some(other) => {
-                let detail =
-                    format_args!("the key space has another machine: its factory is {other:?}, not {factory:?}");
-                Err(Error::new(ErrorKind::Invalid, detail))
-            }
-            None => Ok(catalog),
-        }
-    }
-
     pub(crate) fn call<T: Send + 'static>(
         &self,
         access: Access,
@@ -216,10 +205,10 @@ impl<M: RangeMachine> Ranges<M> {
         Call::spawn(&self.router.rpc, None, access, || task)
     }
 
-    /// The call with which an external client has a host run `task`.
-    fn delegated(&self, task: Task) -> Call<()> {
+    /// The call that consists of `task`.
+    fn administer(&self, task: Task) -> Call<()> {
         let this = self.clone();
-        self.call(Access::Write, async move { delegate(&this.router, task, this.timeout).await })
+        self.call(Access::Write, async move { this.router.run(task, &mut this.deadline()).await })
     }
 
     pub(crate) fn deadline(&self) -> Deadline<'_> {
@@ -312,6 +301,16 @@ impl<M: RangeMachine> Ranges<M> {
         self.router.send(target, Access::Read, deadline, attempt)
     }
 
+    /// Sends a linearizable read to `group` at once. Resolves to `None` if no known host has the group.
+    pub(crate) fn query<T: DeserializeOwned + 'static>(
+        &self,
+        group: GroupId,
+        query: Query,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Option<T>>> + Send + use<M, T> {
+        result_of(self.client.read(group, &Postcard(query), timeout))
+    }
+
     /// Makes one request for each range's part of `span`.
     async fn across<T, F: Future<Output = Result<T>>>(
         self,
@@ -334,6 +333,28 @@ impl<M: RangeMachine> Ranges<M> {
             rest = span.beyond(&part);
         }
         Ok(results)
+    }
+}
+
+/// The result of a request to a given group, or `None` if no known host has the group.
+pub(crate) async fn result_of<T: DeserializeOwned + 'static>(
+    request: PendingRequest<Postcard<Reply>>,
+) -> Result<Option<T>> {
+    match request.await {
+        Ok(Postcard(Reply::Changed(Blob(result)) | Reply::Unchanged(Blob(result)))) => decode_output(&result).map(Some),
+        Ok(Postcard(Reply::Refused(kind, detail))) => Err(Error::new(kind, detail)),
+        // The group has yet to apply its first command.
+        Ok(Postcard(Reply::NotOwner(_) | Reply::Paused)) => {
+            Err(Error::new(ErrorKind::Timeout, "a group has no keys yet"))
+        }
+        Err(error) => match error.kind {
+            ClientErrorKind::UnknownGroup => Ok(None),
+            // A step is safe to repeat.
+            ClientErrorKind::Interrupted | ClientErrorKind::NotServed => {
+                Err(Error { kind: ErrorKind::Timeout, ..Error::of_client(error) })
+            }
+            _ => Err(Error::of_client(error)),
+        },
     }
 }
 

@@ -3,14 +3,14 @@
 //! Invariant: it advances only with a page that it has received, so an error or a dropped future loses no row.
 
 use super::Ranges;
-use crate::call::Access;
-use crate::codec::Blob;
-use crate::error::Result;
-use crate::machine::RangeMachine;
-use crate::machine::message::{Query, Target};
-use crate::machine::page::Page;
-use crate::span::Span;
-use crate::store::Row;
+use crate::client::call::Access;
+use crate::model::codec::Blob;
+use crate::model::error::Result;
+use crate::model::machine::RangeMachine;
+use crate::model::message::{Query, Target};
+use crate::model::page::Page;
+use crate::model::span::Span;
+use crate::model::store::Row;
 use longboat_cluster::blocking::block_on;
 use std::collections::VecDeque;
 

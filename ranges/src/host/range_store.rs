@@ -1,15 +1,20 @@
 //! `RangeStore`: the settings of a host's ranges, and what they add to its opening.
 
-use crate::handle::{Ranges, Runner, first_group, run_delegated, serve_delegated};
-use crate::load::{self, Meters};
-use crate::machine::message::Entry;
-use crate::machine::{Limits, MERGE_BYTES_MAX, RangeMachine, Replica, Space, check_names, factory_name};
-use crate::split::Splitter;
-use crate::store::memory::MemoryStore;
-use crate::store::pairing::{Marker, Pairing};
-use crate::store::rocks::Rocks;
-use crate::store::tuning::Tuning;
-use crate::store::{Garbage, Storage, Store, damage};
+use super::driver::{self, Driver, Runner, run_delegated};
+use super::load::{self, Meters};
+use super::machine::{Limits, Replica, Space};
+use super::split::Splitter;
+use super::store::memory::MemoryStore;
+use super::store::pairing::{Marker, Pairing};
+use super::store::rocks::Rocks;
+use super::store::tuning::Tuning;
+use super::store::{Garbage, Storage, damage};
+use super::{lookup, merge, reclaim, rest, split};
+use crate::model::machine::RangeMachine;
+use crate::model::message::Entry;
+use crate::model::names::{check_names, factory_name, first_group};
+use crate::model::step::MERGE_BYTES_MAX;
+use crate::model::store::Store;
 use longboat::driven::ExtensionParts;
 use longboat::{
     Cluster, ConfigError, Extension, Factory, GroupConfig, HostOptions, MachineError, NodeHostConfig, OnDisk,
@@ -151,7 +156,7 @@ impl RangeStore {
 
     /// Sets the combined size up to which two neighbouring ranges merge automatically. The size is also limited to a
     /// quarter of [`split_bytes`](Self::split_bytes). Default and maximum: 2 MiB. With zero, ranges merge only through
-    /// [`Ranges::merge_at`].
+    /// [`Ranges::merge_at`](crate::Ranges::merge_at).
     pub fn merge_bytes(mut self, bytes: u64) -> Self {
         self.limits.merge_bytes = bytes;
         self
@@ -334,8 +339,8 @@ impl RangeStore {
         let start = move |cluster: &Cluster| {
             let node = Arc::clone(cluster.node());
             let storage = Arc::new(this.open_storage(&node, &data_dir, rocks_options)?);
-            crate::route::serve(&node, &storage);
-            crate::split::serve(&node, &storage);
+            lookup::serve(&node, &storage);
+            split::serve(&node, &storage);
             let (mut spaces, mut started, meters) = (Vec::new(), Vec::new(), Arc::<Meters>::default());
             for (Registered { name, factory_name, start, .. }, slot) in this.spaces.iter().zip(slots) {
                 let new = || {
@@ -358,11 +363,11 @@ impl RangeStore {
                 first: first_group(name),
             });
             KeySpace::announce(&node, expected.collect());
-            crate::merge::serve(&node, spaces);
+            merge::serve(&node, spaces);
             let runners = this.spaces.iter().map(|it| (it.name.clone(), it.factory_name.clone(), it.run_delegated));
-            serve_delegated(&node, runners.collect());
+            driver::serve(&node, runners.collect());
             load::start(&node, load, meters, started);
-            crate::reclaim::start(&node, storage);
+            reclaim::start(&node, storage);
             StartResult::Ok(())
         };
         Ok(ExtensionParts { factories, start: Box::new(start) })
@@ -384,8 +389,8 @@ pub(crate) fn factory<M: RangeMachine>(name: &str, slot: Slot) -> Factory {
 }
 
 fn start<M: RangeMachine>(node: &Arc<Node>, space: Arc<Space>) -> StartResult<Started> {
-    crate::merge::start(Ranges::<M>::on(node, &space.name)?, &space);
-    crate::rest::start(node, Arc::clone(&space));
+    merge::start(Driver::<M>::new(node, &space.name)?, &space);
+    rest::start(node, Arc::clone(&space));
     let splitter = Splitter::start(node, space, M::partition);
     Ok(M::SPLITS_BY_LOAD.then_some(splitter))
 }

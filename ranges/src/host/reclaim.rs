@@ -1,7 +1,7 @@
-//! Decides when a host compacts the deleted rows of its store. [`Garbage`](crate::store::Garbage) knows where they are.
+//! Decides when a host compacts the deleted rows of its store. [`Garbage`] knows where they are.
 
-use crate::machine::lacks_space;
-use crate::store::{Garbage, Storage};
+use crate::client::route::lacks_space;
+use crate::host::store::{Garbage, Storage};
 use longboat_cluster::Node;
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 //! the sessions, and an idle range would otherwise never get another. A snapshot also holds the backlog of the range's
 //! watches, whose space only the next one frees.
 
-use crate::machine::Space;
+use crate::host::machine::Space;
 use longboat::{GroupId, Index};
 use longboat_cluster::Node;
 use std::collections::BTreeMap;

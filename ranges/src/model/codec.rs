@@ -1,6 +1,6 @@
 //! Postcard, the encoding of all rows, commands and messages of this crate.
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::model::error::{Error, ErrorKind, Result};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;

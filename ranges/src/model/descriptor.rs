@@ -2,7 +2,7 @@
 //!
 //! Invariants: every change raises the version. A range's first key never changes.
 
-use crate::span::Span;
+use crate::model::span::Span;
 use longboat::{GroupEpoch, GroupId, Index, RangeDescriptor, RangeState, StreamPosition};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -223,7 +223,7 @@ pub struct RangeInfo {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::encode;
+    use crate::model::codec::encode;
 
     #[test]
     fn states_are_read_and_written_unchanged() {

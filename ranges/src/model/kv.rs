@@ -1,14 +1,17 @@
 //! `Kv`: a ready-made machine for keys and values.
 
-use crate::codec::blob;
-use crate::{Abort, Call, Outcomes, RangeMachine, Ranges, Rows, Span};
+use crate::model::codec::blob;
+use crate::model::machine::RangeMachine;
+use crate::model::rows::{Abort, Rows};
+use crate::model::span::Span;
 use serde::{Deserialize, Serialize};
 
-/// A machine for plain keys and values. [`Ranges<Kv>`](Ranges#impl-Ranges<Kv>) has a method for each of its requests.
+/// A machine for plain keys and values. [`Ranges<Kv>`](crate::Ranges#impl-Ranges<Kv>) has a method for each of its
+/// requests.
 #[derive(Clone, Copy, Debug)]
 pub struct Kv;
 
-/// A write of [`Kv`]. A [watch](Ranges::watch) yields only the writes that changed something.
+/// A write of [`Kv`]. A [watch](crate::Ranges::watch) yields only the writes that changed something.
 // Logs keep it, so new variants go at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -98,59 +101,5 @@ impl RangeMachine for Kv {
 
     fn lookup(rows: &Rows<'_>, key: Vec<u8>) -> Result<Option<Vec<u8>>, Abort> {
         rows.get(key)
-    }
-}
-
-impl Ranges<Kv> {
-    /// Returns a key's value.
-    pub fn get(&self, key: impl Into<Vec<u8>>) -> Call<Option<Vec<u8>>> {
-        self.read(key.into())
-    }
-
-    /// Sets a key's value.
-    pub fn put(&self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Call<()> {
-        self.write_then(KvCommand::Put { key: key.into(), value: value.into() }, drop)
-    }
-
-    /// Deletes a key, and returns whether it existed.
-    pub fn delete(&self, key: impl Into<Vec<u8>>) -> Call<bool> {
-        self.write_then(KvCommand::Delete { key: key.into() }, |output| output == KvOutput::Done)
-    }
-
-    /// Returns the value of each key. See [`Ranges::read_many`].
-    pub fn get_many(&self, keys: impl IntoIterator<Item = impl Into<Vec<u8>>>) -> Call<Outcomes<Option<Vec<u8>>>> {
-        self.read_many(keys.into_iter().map(Into::into))
-    }
-
-    /// Sets the value of each key. It is not atomic: see [`Ranges::write_many`].
-    pub fn put_many(
-        &self,
-        rows: impl IntoIterator<Item = (impl Into<Vec<u8>>, impl Into<Vec<u8>>)>,
-    ) -> Call<Outcomes<()>> {
-        let puts = rows.into_iter().map(|(key, value)| KvCommand::Put { key: key.into(), value: value.into() });
-        self.write_many_then(puts, drop)
-    }
-
-    /// Deletes each key, and returns whether it existed. It is not atomic: see [`Ranges::write_many`].
-    pub fn delete_many(&self, keys: impl IntoIterator<Item = impl Into<Vec<u8>>>) -> Call<Outcomes<bool>> {
-        let deletions = keys.into_iter().map(|key| KvCommand::Delete { key: key.into() });
-        self.write_many_then(deletions, |output| output == KvOutput::Done)
-    }
-
-    /// Sets a key to `value` if its current value is `expected`, and returns whether the value matched. `None` stands
-    /// for a missing key.
-    pub fn compare_and_set(
-        &self,
-        key: impl Into<Vec<u8>>,
-        expected: Option<&[u8]>,
-        value: Option<&[u8]>,
-    ) -> Call<bool> {
-        let (key, expected, value) = (key.into(), expected.map(<[u8]>::to_vec), value.map(<[u8]>::to_vec));
-        self.write_then(KvCommand::CompareAndSet { key, expected, value }, |output| output == KvOutput::Done)
-    }
-
-    /// Deletes the keys of `span`. The deletion is atomic in each range, but not across ranges.
-    pub fn delete_span(&self, span: impl Into<Span>) -> Call<()> {
-        self.write_across_then(span.into(), KvCommand::DeleteSpan, drop)
     }
 }

@@ -1,23 +1,7 @@
-//! The application's machine, and the on-disk state machine that runs it for one range.
+//! `RangeMachine`: the application's commands and queries.
 
-mod command;
-mod log_size;
-pub(crate) mod message;
-pub(crate) mod page;
-mod query;
-mod replica;
-mod rows;
-pub(crate) mod snapshot;
-mod space;
-pub(crate) mod step;
-mod writes;
-
-pub(crate) use replica::{Replica, check_boundary};
-pub use rows::{Abort, KEY_BYTES_MAX, Rows, VALUE_BYTES_MAX};
-pub(crate) use space::{Limits, Local, Space, check_name, check_names, factory_name, is_of_space, lacks_space};
-pub use step::MERGE_BYTES_MAX;
-
-use crate::span::Span;
+use crate::model::rows::{Abort, KEY_BYTES_MAX, Rows};
+use crate::model::span::{Shown, Span};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -104,5 +88,17 @@ pub trait RangeMachine: 'static {
     /// ```
     fn partition(key: &[u8]) -> &[u8] {
         key
+    }
+}
+
+/// Describes why no range may start at `key`, if so.
+pub(crate) fn check_boundary<M: RangeMachine>(key: &[u8]) -> Result<(), String> {
+    // A boundary may be one byte longer than a key, because the span of the longest key ends at such a boundary.
+    if key.len() > KEY_BYTES_MAX + 1 {
+        return Err(format!("the boundary has {} bytes, and a key at most {KEY_BYTES_MAX}", key.len()));
+    }
+    match M::partition(key) {
+        partition if partition == key => Ok(()),
+        partition => Err(format!("the boundary {} is inside the partition {}", Shown(key), Shown(partition))),
     }
 }

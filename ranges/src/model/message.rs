@@ -1,11 +1,11 @@
 //! The commands, queries and replies of a range's group. They are stored and sent, so new variants go at the end.
 
-use super::RangeMachine;
-use super::step::Step;
-use crate::codec::{Blob, decode, encode, try_encode};
-use crate::descriptor::{Descriptor, Merge};
-use crate::error::{Error, ErrorKind, Result};
-use crate::span::{Key, Span};
+use crate::model::codec::{Blob, decode, encode, try_encode};
+use crate::model::descriptor::{Descriptor, Merge};
+use crate::model::error::{Error, ErrorKind, Result};
+use crate::model::machine::RangeMachine;
+use crate::model::span::{Key, Span};
+use crate::model::step::Step;
 use longboat::bytes::{Bytes, BytesMut};
 use longboat::{Codec, CodecError, Membership, Payload};
 use serde::{Deserialize, Serialize};
@@ -50,7 +50,7 @@ impl<C> Operation<C> {
 /// A log entry: an operation, and its encoding.
 pub(crate) struct Entry<M: RangeMachine> {
     pub(crate) operation: Operation<M::Command>,
-    pub(super) bytes: Bytes,
+    pub(crate) bytes: Bytes,
 }
 
 impl<M: RangeMachine> Entry<M> {
@@ -166,7 +166,7 @@ pub(crate) struct Redundancy {
 }
 
 impl Redundancy {
-    pub(super) fn of(members: &Membership) -> Self {
+    pub(crate) fn of(members: &Membership) -> Self {
         let witnesses = members.voters.intersection(&members.witnesses).count();
         let is_replacement = |learner: &&_| matches!(members.promotions.get(*learner), Some(Some(_)));
         let non_voting = members.learners.union(&members.learners_next).filter(|it| !is_replacement(it)).count();
@@ -210,15 +210,15 @@ pub(crate) enum Reply {
 
 impl Reply {
     /// The most common reply to a command, which is not stored.
-    pub(super) const DEFAULT: Self = Self::Changed(Blob(Vec::new()));
-    pub(super) const NOTHING: Self = Self::Unchanged(Blob(Vec::new()));
+    pub(crate) const DEFAULT: Self = Self::Changed(Blob(Vec::new()));
+    pub(crate) const NOTHING: Self = Self::Unchanged(Blob(Vec::new()));
 
-    pub(super) fn refused(error: Error) -> Self {
+    pub(crate) fn refused(error: Error) -> Self {
         Self::Refused(error.kind, error.detail)
     }
 
     /// The reply to every request of the application, if the range does not serve.
-    pub(super) fn unless_serving(descriptor: &Descriptor) -> Option<Self> {
+    pub(crate) fn unless_serving(descriptor: &Descriptor) -> Option<Self> {
         let state = descriptor.state();
         (!state.published().serves()).then(|| if state.claims() { Self::Paused } else { Self::NotOwner(None) })
     }

@@ -1,12 +1,12 @@
 //! `Page`: the answer to a scan of one range.
 
-use crate::codec::{Blob, encode, encode_inline};
-use crate::span::Span;
+use crate::model::codec::{Blob, encode, encode_inline};
+use crate::model::span::Span;
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
 
 /// The size at which a page of a scan or the answers to a batch end.
-pub(super) const PAGE_BYTES: usize = 1 << 20;
+pub(crate) const PAGE_BYTES: usize = 1 << 20;
 /// The most memory that a page reserves for the rows that it may get.
 const RESERVED_BYTES_MAX: usize = 128 << 10;
 
@@ -18,7 +18,7 @@ pub(crate) struct Page {
 }
 
 /// Encodes a [`Page`] from borrowed rows, so that each is copied once.
-pub(super) struct PageWriter {
+pub(crate) struct PageWriter {
     /// The encoded page. It begins with `rows_max` as the row count, which `finish` replaces with the actual count.
     encoded: Vec<u8>,
     rows: usize,
@@ -26,12 +26,12 @@ pub(super) struct PageWriter {
 }
 
 impl PageWriter {
-    pub(super) fn new(rows_max: usize) -> Self {
+    pub(crate) fn new(rows_max: usize) -> Self {
         Self { encoded: encode(&rows_max), rows: 0, rows_max }
     }
 
     /// Breaks once the page is full.
-    pub(super) fn push(&mut self, key: &[u8], value: &[u8]) -> ControlFlow<()> {
+    pub(crate) fn push(&mut self, key: &[u8], value: &[u8]) -> ControlFlow<()> {
         if self.rows == 0 {
             // With a margin for the lengths, and for the rest of the span.
             let row_bytes = key.len() + value.len() + 8;
@@ -46,7 +46,7 @@ impl PageWriter {
         if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 
-    pub(super) fn finish(mut self, rest: Option<Span>) -> Vec<u8> {
+    pub(crate) fn finish(mut self, rest: Option<Span>) -> Vec<u8> {
         self.encoded.splice(..encode(&self.rows_max).len(), encode(&self.rows));
         self.encoded.extend(encode(&rest));
         self.encoded

@@ -3,10 +3,11 @@
 //! Invariants: a request reaches no key outside its span. The first fault decides its outcome, even if the machine
 //! ignores the error. Writes stay in memory until the command has succeeded.
 
-use super::writes::Writes;
-use crate::error::{Error, ErrorKind};
-use crate::span::{Shown, Span};
-use crate::store::{Batch, Order, Prefix, ReadStore, Row, overlay};
+use crate::model::error::{Error, ErrorKind};
+use crate::model::span::{Shown, Span};
+use crate::model::store::overlay::overlay;
+use crate::model::store::{Batch, Order, Prefix, ReadStore, Row};
+use crate::model::writes::Writes;
 use std::cell::OnceCell;
 use std::{fmt, io};
 
@@ -78,16 +79,16 @@ enum Fault {
 
 /// The writes of a command.
 #[derive(Default)]
-pub(super) struct Effects {
-    pub(super) batch: Batch,
+pub(crate) struct Effects {
+    pub(crate) batch: Batch,
     /// The size of the writes, without the size of the rows that they replace or delete.
-    pub(super) bytes: u64,
+    pub(crate) bytes: u64,
     /// Whether the writes delete a span with more than [`COUNTED_DELETIONS_MAX`] rows, which `bytes` does not count.
-    pub(super) deletes_many: bool,
+    pub(crate) deletes_many: bool,
 }
 
 impl<'a> Rows<'a> {
-    pub(super) fn new(store: &'a dyn ReadStore, prefix: Prefix, span: Span) -> Self {
+    pub(crate) fn new(store: &'a dyn ReadStore, prefix: Prefix, span: Span) -> Self {
         Self {
             store,
             prefix,
@@ -228,7 +229,7 @@ impl<'a> Rows<'a> {
     }
 
     /// Combines the machine's result with any fault. The outer error is this replica's alone.
-    pub(super) fn finish<T>(self, result: Result<T, Abort>) -> io::Result<Result<(T, Effects), Error>> {
+    pub(crate) fn finish<T>(self, result: Result<T, Abort>) -> io::Result<Result<(T, Effects), Error>> {
         let value = match (self.fault.into_inner(), result) {
             (Some(Fault::Store(error)), _) => return Err(error),
             (Some(Fault::Request(error)), _) => return Ok(Err(error)),

@@ -3,9 +3,9 @@
 //!
 //! Invariant: a step whose condition fails changes nothing, so any of them may be delayed or repeated.
 
-use crate::codec::Blob;
-use crate::descriptor::{Descriptor, Merge, State, Version};
-use crate::span::Span;
+use crate::model::codec::Blob;
+use crate::model::descriptor::{Descriptor, Merge, State, Version};
+use crate::model::span::Span;
 use serde::{Deserialize, Serialize};
 
 /// The maximum size of the keys and values in a merged range. Replicas use this limit when they apply a merge, so it
@@ -137,7 +137,7 @@ impl Descriptor {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::encode;
+    use crate::model::codec::encode;
     use longboat::GroupEpoch;
 
     #[test]

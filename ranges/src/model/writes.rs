@@ -1,7 +1,8 @@
 //! The rows that one command has written. Most commands write one, which needs no tree.
 
-use crate::span::Span;
-use crate::store::{Order, Overlay, Written};
+use crate::model::span::Span;
+use crate::model::store::Order;
+use crate::model::store::overlay::{Overlay, Written};
 use std::collections::BTreeMap;
 
 /// `None` is a deletion.

@@ -18,6 +18,7 @@ mod gaps;
 mod growth;
 mod history;
 mod kv;
+mod layers;
 mod load;
 mod machines;
 mod merge_limits;

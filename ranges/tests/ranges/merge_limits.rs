@@ -210,7 +210,7 @@ fn the_end_of_a_merge_is_logged() {
     let log = tempfile::NamedTempFile::new().unwrap();
     let writer = Arc::new(log.reopen().unwrap());
     // The hosts' threads take only a global subscriber.
-    let subscriber = tracing_subscriber::fmt().with_env_filter("longboat_ranges::machine=info").with_ansi(false);
+    let subscriber = tracing_subscriber::fmt().with_env_filter("longboat_ranges::host::machine=info").with_ansi(false);
     subscriber.with_writer(writer).init();
     let hosts = start(1, |_| manual_store(NEVER).space::<Kv>("logged"));
     let kv = create::<Kv>(&hosts, "logged", 1);

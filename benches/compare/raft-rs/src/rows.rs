@@ -9,7 +9,7 @@ const HEAD_BYTES: usize = 9;
 const APPLIED: u8 = 2;
 const DATA: u8 = 4;
 const CACHE_BYTES: usize = 256 << 20;
-/// The options of `ranges/src/store/tuning.rs`. test_compare.py checks that they are equal.
+/// The options of `ranges/src/host/store/tuning.rs`. test_compare.py checks that they are equal.
 const TABLE_FORMAT: i32 = 6;
 const FILTER_BITS_PER_KEY: f64 = 10.0;
 const OPEN_FILES_MAX: i32 = 4096;

@@ -1,7 +1,7 @@
 //! `Outcomes`: the result of each item of a batch.
 
-use crate::call::Access;
-use crate::error::{Error, Result};
+use crate::client::call::Access;
+use crate::model::error::{Error, Result};
 use std::ops::Deref;
 
 /// The result of each item of a batch, in the order of the items. `Outcomes` dereferences to a slice of the results.

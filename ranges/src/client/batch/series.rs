@@ -4,11 +4,11 @@
 //! Invariant: a command that has not run is sent again only if no later command that overlaps it can have run.
 
 use super::share::Item;
-use crate::codec::Blob;
-use crate::error::{Error, ErrorKind, Result};
-use crate::handle::Ranges;
-use crate::machine::RangeMachine;
-use crate::machine::message::{Reply, Target};
+use crate::client::Ranges;
+use crate::model::codec::Blob;
+use crate::model::error::{Error, ErrorKind, Result};
+use crate::model::machine::RangeMachine;
+use crate::model::message::{Reply, Target};
 use longboat::{ClientError, Postcard};
 use std::collections::{BTreeSet, VecDeque};
 

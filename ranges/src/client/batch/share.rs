@@ -6,13 +6,13 @@
 //! Invariant: commands that overlap are in flight together only within one message or series.
 
 use super::series;
-use crate::call::{Access, Call};
-use crate::codec::{Blob, decode_output};
-use crate::error::{Error, ErrorKind, Result};
-use crate::handle::Ranges;
-use crate::machine::RangeMachine;
-use crate::machine::message::{ItemResult, Proposal, Query, Target};
-use crate::span::Span;
+use crate::client::Ranges;
+use crate::client::call::{Access, Call};
+use crate::model::codec::{Blob, decode_output};
+use crate::model::error::{Error, ErrorKind, Result};
+use crate::model::machine::RangeMachine;
+use crate::model::message::{ItemResult, Proposal, Query, Target};
+use crate::model::span::Span;
 use longboat::GroupId;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -2,8 +2,8 @@
 //!
 //! Invariant: the cached spans do not overlap.
 
-use crate::machine::message::Target;
-use crate::span::{Key, Span};
+use crate::model::message::Target;
+use crate::model::span::{Key, Span};
 use longboat::GroupId;
 use longboat_raft::Time;
 use serde::{Deserialize, Serialize};

@@ -8,27 +8,26 @@
 //! Invariant: a command that may have been applied goes to no other group, and is never sent again from here.
 
 mod cache;
-mod lookup;
+pub(crate) mod lookup;
 mod queues;
 mod search;
 
 pub(crate) use cache::Route;
-pub(crate) use lookup::serve;
-pub(crate) use search::is_unknown;
 
-use crate::call::Access;
-use crate::codec::Blob;
-use crate::descriptor::Descriptor;
-use crate::error::{Error, ErrorKind, Result};
-use crate::machine::message::{Reply, Target};
-use crate::machine::{KEY_BYTES_MAX, lacks_space};
-use crate::span::Key;
+use crate::client::call::Access;
+use crate::client::delegate::Task;
+use crate::client::home::{Home, Running};
+use crate::model::codec::Blob;
+use crate::model::descriptor::Descriptor;
+use crate::model::error::{Error, ErrorKind, Result};
+use crate::model::message::{Reply, Target};
+use crate::model::rows::KEY_BYTES_MAX;
+use crate::model::span::Key;
 use cache::Cache;
-use longboat::{ClientError, ClientErrorKind, GroupId, Postcard};
-use longboat_cluster::Node;
-use longboat_cluster::client::{Clients, Exit};
-use longboat_cluster::external::ExternalClient;
+use longboat::{ClientError, ClientErrorKind, GroupId, HealthCause, HostId, Postcard};
+use longboat_cluster::client::Exit;
 use longboat_cluster::rpc::Requester;
+use longboat_engine::HostShared;
 use longboat_engine::calls::nanos;
 use longboat_raft::Time;
 use parking_lot::{Mutex, RwLock};
@@ -54,24 +53,9 @@ const LACK_OF_SPACE: Duration = Duration::from_secs(30);
 /// The least time between two questions about space.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Where a handle runs.
-pub(crate) enum Home {
-    Host(Arc<Node>),
-    External(Arc<ExternalClient>),
-}
-
-impl Home {
-    pub(crate) fn clients(&self) -> &Clients {
-        match self {
-            Self::Host(node) => node.clients(),
-            Self::External(client) => client.clients(),
-        }
-    }
-}
-
 /// The routes of one key space.
 pub(crate) struct Router {
-    home: Home,
+    pub(crate) home: Arc<dyn Home>,
     pub(crate) rpc: Requester,
     pub(crate) space: String,
     pub(crate) factory: String,
@@ -88,7 +72,9 @@ struct Shared {
     next_space_check_nanos: AtomicU64,
 }
 
-type SharedByFactory = Mutex<BTreeMap<String, Arc<Shared>>>;
+/// What the handles of a [`Home`] share, by the factory of their key space.
+#[derive(Default)]
+pub(crate) struct Routes(Mutex<BTreeMap<String, Arc<Shared>>>);
 
 /// The time that a call has left, and the pauses between its attempts.
 pub(crate) struct Deadline<'a> {
@@ -104,7 +90,7 @@ pub(crate) struct Deadline<'a> {
 }
 
 impl Route {
-    fn new(group: GroupId, descriptor: &Descriptor) -> Self {
+    pub(crate) fn new(group: GroupId, descriptor: &Descriptor) -> Self {
         Self { group, span: descriptor.span.clone(), generation: descriptor.generation }
     }
 }
@@ -158,24 +144,15 @@ impl<'a> Deadline<'a> {
 }
 
 impl Router {
-    pub(crate) fn new(home: Home, space: &str, factory: String) -> Self {
-        let (rpc, by_factory): (_, Arc<SharedByFactory>) = match &home {
-            Home::Host(node) => (Requester::clone(node.rpc()), node.extension_state()),
-            Home::External(client) => (client.rpc().clone(), client.extension_state()),
-        };
-        let shared = Arc::clone(by_factory.lock().entry(factory.clone()).or_default());
+    pub(crate) fn new(home: Arc<dyn Home>, space: &str, factory: String) -> Self {
+        let rpc = home.rpc().clone();
+        let shared = Arc::clone(home.routes().0.lock().entry(factory.clone()).or_default());
         Self { home, rpc, space: space.to_owned(), factory, shared }
     }
 
-    /// Whether the handle belongs to an external client, which [delegates](crate::handle::delegate) what needs a node.
-    pub(crate) fn is_external(&self) -> bool {
-        matches!(self.home, Home::External(_))
-    }
-
-    /// The host's node, for the calls that an external client never runs itself.
-    pub(crate) fn node(&self) -> &Arc<Node> {
-        let Home::Host(node) = &self.home else { unreachable!("an external client delegates this call") };
-        node
+    /// See [`Home::run`].
+    pub(crate) fn run<'a>(&'a self, task: Task, deadline: &'a mut Deadline<'_>) -> Running<'a> {
+        self.home.run(self, task, deadline)
     }
 
     /// Calls `attempt` for the owner of `target`, until a group accepts. Returns that group, and its encoded result.
@@ -331,6 +308,11 @@ impl Router {
             None => self.search(target, &mut Vec::new(), deadline).await,
         }
     }
+}
+
+/// Whether `other` is known to be below its disk reserve, where it takes only deletions.
+pub(crate) fn lacks_space(host: &HostShared, other: HostId) -> bool {
+    host.health_of(other).cause() == Some(HealthCause::LowDiskSpace)
 }
 
 fn check_length(target: &Target) -> Result<()> {

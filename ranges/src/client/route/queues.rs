@@ -1,8 +1,8 @@
 //! The queues in which requests wait together for a route, or for the end of a range's pause.
 
 use super::Deadline;
-use crate::error::{Error, Result};
-use crate::span::Span;
+use crate::model::error::{Error, Result};
+use crate::model::span::Span;
 use longboat::GroupId;
 use longboat_cluster::client::{Exit, Place, Retries, Ticket};
 use longboat_raft::Time;

@@ -3,15 +3,12 @@
 use super::lookup::{FindRanges, Hint};
 use super::queues::{Obstacle, Turn};
 use super::{Deadline, Route, Router};
-use crate::error::{Error, ErrorKind, Result};
-use crate::handle::{Task, delegate, first_group};
-use crate::machine::is_of_space;
-use crate::machine::message::Target;
-use crate::span::{Shown, Span};
-use longboat::{Cluster, ClusterError, GroupId};
-use longboat_cluster::Node;
+use crate::client::delegate::Task;
+use crate::model::error::{Error, ErrorKind, Result};
+use crate::model::message::Target;
+use crate::model::span::{Shown, Span};
+use longboat::{ClusterError, GroupId};
 use longboat_cluster::client::Exit;
-use std::sync::Arc;
 use std::time::Duration;
 
 impl Router {
@@ -76,7 +73,7 @@ impl Router {
             // Not earlier, because a program may use a key space while another host creates it.
             if !has_asked_catalog && deadline.remaining() < deadline.brief && self.shared.cache.read().is_empty() {
                 has_asked_catalog = true;
-                if self.is_unknown(deadline.remaining() / 2).await == Some(true) {
+                if self.is_unknown(deadline.remaining() / 2).await {
                     let detail =
                         format!("the catalog has no key space {space:?}; check its name, or create it if it is new");
                     return Err(Error::new(ErrorKind::UnknownKeySpace, detail));
@@ -101,12 +98,9 @@ impl Router {
         Error::new(ErrorKind::Timeout, detail)
     }
 
-    async fn is_unknown(&self, timeout: Duration) -> Option<bool> {
-        if !self.is_external() {
-            return is_unknown(self.node(), &self.space, timeout).await;
-        }
-        let checked = delegate(self, Task::CheckExists, timeout).await;
-        Some(checked.is_err_and(|error| error.kind == ErrorKind::UnknownKeySpace))
+    async fn is_unknown(&self, timeout: Duration) -> bool {
+        let checked = self.run(Task::CheckExists, &mut Deadline::after(&self.rpc, timeout)).await;
+        checked.is_err_and(|error| error.kind == ErrorKind::UnknownKeySpace)
     }
 
     /// Makes one round to all hosts, and caches their answers. Returns the first accepted route whose replica knows a
@@ -136,14 +130,4 @@ impl Router {
         }
         latest
     }
-}
-
-/// Whether the catalog has never had a group of the key space. `None` if it does not answer.
-pub(crate) async fn is_unknown(node: &Arc<Node>, space: &str, timeout: Duration) -> Option<bool> {
-    let (cluster, deadline) = (Cluster::new(Arc::clone(node)), node.rpc().after(timeout));
-    if cluster.group_record(first_group(space), timeout).await.ok()?.is_some() {
-        return Some(false);
-    }
-    let groups = cluster.catalog(node.rpc().until(deadline)).await.ok()?.groups;
-    Some(!groups.values().filter_map(|it| it.factory.as_deref()).any(|factory| is_of_space(factory, space)))
 }

@@ -1,10 +1,10 @@
 //! `Feed`: the change stream of one range in a watch. It ends without an error if the range has merged.
 
-use crate::call::{Access, Call};
-use crate::error::{Error, ErrorKind, Result};
-use crate::handle::Ranges;
-use crate::machine::RangeMachine;
-use crate::machine::message::Entry;
+use crate::client::Ranges;
+use crate::client::call::{Access, Call};
+use crate::model::error::{Error, ErrorKind, Result};
+use crate::model::machine::RangeMachine;
+use crate::model::message::Entry;
 use futures_core::Stream;
 use longboat::{Change, ChangeStream, Cursor, GroupId, StreamError, StreamPosition};
 use parking_lot::Mutex;

@@ -3,9 +3,9 @@
 //! Invariant: a feed is awake unless its last poll was pending or final.
 
 use super::feed::{Event, Feed};
-use crate::handle::Ranges;
-use crate::machine::RangeMachine;
-use crate::notes::Notes;
+use crate::client::Ranges;
+use crate::model::machine::RangeMachine;
+use crate::model::notes::Notes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;

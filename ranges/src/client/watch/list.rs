@@ -1,10 +1,10 @@
 //! Lists the watches of a key space, from the cursors of its ranges.
 
-use crate::call::{Access, Call};
-use crate::error::Error;
-use crate::handle::Ranges;
-use crate::machine::RangeMachine;
-use crate::span::Span;
+use crate::client::Ranges;
+use crate::client::call::{Access, Call};
+use crate::model::error::Error;
+use crate::model::machine::RangeMachine;
+use crate::model::span::Span;
 use longboat_cluster::stream::{cursors, watch_name};
 use std::collections::BTreeMap;
 

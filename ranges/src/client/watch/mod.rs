@@ -10,12 +10,12 @@ mod open;
 
 pub use list::WatchInfo;
 
-use crate::call::{Access, Call};
-use crate::error::Result;
-use crate::handle::Ranges;
-use crate::machine::RangeMachine;
-use crate::machine::message::{Entry, Operation};
-use crate::span::Span;
+use crate::client::Ranges;
+use crate::client::call::{Access, Call};
+use crate::model::error::Result;
+use crate::model::machine::RangeMachine;
+use crate::model::message::{Entry, Operation};
+use crate::model::span::Span;
 use feed::{Event, Feed};
 use feeds::{FeedId, Feeds};
 use futures_core::Stream;

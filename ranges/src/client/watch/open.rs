@@ -6,13 +6,14 @@
 //! Invariant: no range that starts before the span gets the cursor.
 
 use super::{Feed, Watch};
-use crate::call::{Access, Call};
-use crate::codec::encode;
-use crate::descriptor::Descriptor;
-use crate::error::{Error, ErrorKind, Result};
-use crate::handle::Ranges;
-use crate::machine::{RangeMachine, check_boundary, check_name};
-use crate::span::Span;
+use crate::client::Ranges;
+use crate::client::call::{Access, Call};
+use crate::model::codec::encode;
+use crate::model::descriptor::Descriptor;
+use crate::model::error::{Error, ErrorKind, Result};
+use crate::model::machine::{RangeMachine, check_boundary};
+use crate::model::names::check_name;
+use crate::model::span::Span;
 use longboat::{Cursor, CursorInfo, CursorOptions, GroupId, StreamError};
 use siphasher::sip::SipHasher13;
 use std::collections::BTreeMap;

@@ -2,59 +2,38 @@
 //!
 //! The ID of its first group follows from its name, so the catalog lets only one of several creations win.
 
-use super::{Ranges, Task};
-use crate::call::{Access, Call};
-use crate::descriptor::Descriptor;
-use crate::error::{Error, ErrorKind, Result};
-use crate::machine::message::{Entry, Operation, Query, Target};
-use crate::machine::{RangeMachine, Replica};
-use crate::route::Deadline;
-use longboat::{Cluster, ClusterError, GroupId, HostId, InitOptions, NewGroup, OnDisk, PlacementError};
+use super::Driver;
+use crate::client::route::Deadline;
+use crate::host::machine::Replica;
+use crate::model::descriptor::Descriptor;
+use crate::model::error::{Error, ErrorKind, Result};
+use crate::model::machine::RangeMachine;
+use crate::model::message::{Entry, Operation, Query, Target};
+use crate::model::names::first_group;
+use longboat::{Cluster, ClusterError, HostId, InitOptions, NewGroup, OnDisk, PlacementError};
 use longboat_cluster::catalog::GroupRecord;
-use siphasher::sip::SipHasher13;
-use std::ops::Range;
-use std::sync::Arc;
 
-/// The IDs of first groups: above those that the catalog allocates, and exact as JSON numbers.
-const FIRST_GROUPS: Range<u64> = 1_000_000_000_000_000..2_000_000_000_000_000;
-
-impl<M: RangeMachine> Ranges<M> {
-    /// Creates the key space as one range, with a replica on each of `hosts`. Later ranges have the same number of
-    /// replicas.
-    ///
-    /// If the key space exists, the call succeeds without a change. So several hosts may make the call, and may repeat
-    /// it. To create the key space, the call needs an answer from `hosts` and from all other known hosts. The call
-    /// fails if all ranges of the key space were deleted or lost, or if the key space has another machine.
-    ///
-    /// The call is safe at every start, and times out until the cluster is founded. The call founds the cluster itself
-    /// only on a lone host on loopback, and on hosts that are not [strict](longboat::ClusterOptions::strict).
-    pub fn create(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
-        let (hosts, this) = (Vec::from_iter(hosts), self.clone());
-        if self.router.is_external() {
-            return self.delegated(Task::Create(hosts));
+impl<M: RangeMachine> Driver<M> {
+    pub(super) async fn create(&self, hosts: &[HostId], deadline: &mut Deadline<'_>) -> Result<()> {
+        while let Err(error) = self.try_create(hosts, deadline).await {
+            // Invalid hosts may leave a catalog, but never a key space.
+            let has_effects = error.kind != ErrorKind::Invalid && self.node.catalog_record().is_some();
+            deadline.retry(error.after_effects(has_effects)).await?;
         }
-        self.call(Access::Write, async move {
-            let deadline = &mut this.deadline();
-            while let Err(error) = this.try_create(&hosts, deadline).await {
-                // Invalid hosts may leave a catalog, but never a key space.
-                let has_effects = error.kind != ErrorKind::Invalid && this.router.node().catalog_record().is_some();
-                deadline.retry(error.after_effects(has_effects)).await?;
-            }
-            Ok(())
-        })
+        Ok(())
     }
 
     async fn try_create(&self, hosts: &[HostId], deadline: &mut Deadline<'_>) -> Result<()> {
-        let (router, cluster) = (&self.router, Cluster::new(Arc::clone(self.router.node())));
+        let (router, cluster) = (&self.ranges.router, self.cluster());
         // Any range proves that the key space exists. A new first range would overlap the other ranges, even if the
         // original first range is lost.
         if let Some(route) = router.ask_hosts(&Target::Before(None), |_| true, deadline.attempt_timeout()).await {
             // The proof needs no quorum, so the status query matters only if the range refuses this machine.
-            let status = self.query::<Descriptor>(route.group, Query::Status, deadline.attempt_timeout()).await;
+            let status = self.ranges.query::<Descriptor>(route.group, Query::Status, deadline.attempt_timeout()).await;
             return status.err().filter(|error| error.kind == ErrorKind::Invalid).map_or(Ok(()), Err);
         }
         let members = hosts.iter().copied().collect();
-        router.node().found_for(&members, deadline.remaining()).await.map_err(|error| match error {
+        self.node.found_for(&members, deadline.remaining()).await.map_err(|error| match error {
             ClusterError::Placement(PlacementError::UnknownHost(_)) => Error::new(ErrorKind::Timeout, error),
             error => Error::of_cluster(error),
         })?;
@@ -84,8 +63,10 @@ impl<M: RangeMachine> Ranges<M> {
         }
         let first = NewGroup::new(first, &router.factory, hosts.iter().copied());
         let first = first.first_command::<OnDisk<Replica<M>>>(&Entry::new(&Operation::Create)?);
-        match router.node().placement().create_group(first, deadline.remaining()).await {
-            Ok(_) | Err(PlacementError::GroupExists { .. }) => self.describe_until(&[], deadline).await.map(drop),
+        match self.node.placement().create_group(first, deadline.remaining()).await {
+            Ok(_) | Err(PlacementError::GroupExists { .. }) => {
+                self.ranges.describe_until(&[], deadline).await.map(drop)
+            }
             Err(PlacementError::NoFactory { host, .. }) => {
                 let (space, remedy) = (&router.space, "check its name and machine in `RangeStore::space`");
                 Err(Error::new(ErrorKind::Failed, format_args!("host {host} lacks the key space {space:?}; {remedy}")))
@@ -101,16 +82,10 @@ impl<M: RangeMachine> Ranges<M> {
         if M::VERSION <= 1 {
             return Ok(());
         }
-        match cluster.finalize_factory(&self.router.factory, deadline.remaining()).await {
+        match cluster.finalize_factory(&self.ranges.router.factory, deadline.remaining()).await {
             // Hosts that differ must finalize later.
             Ok(_) | Err(ClusterError::OlderBuild(_) | ClusterError::Invalid(_)) => Ok(()),
             Err(error) => Err(error),
         }
     }
-}
-
-/// All releases must agree on this.
-pub(crate) fn first_group(space: &str) -> GroupId {
-    let hash = SipHasher13::new().hash(space.as_bytes());
-    GroupId(FIRST_GROUPS.start + hash % (FIRST_GROUPS.end - FIRST_GROUPS.start))
 }

@@ -1,6 +1,6 @@
 //! The recent requests of one range, and the key at which they divide.
 
-use crate::span::Key;
+use crate::model::span::Key;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -169,7 +169,7 @@ impl<'a> Distribution<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::load::depths::Depths;
+    use crate::host::load::depths::Depths;
 
     /// The divider after `ticks` with the keys that `key` draws for each.
     fn divider(ticks: u32, mut key: impl FnMut(u32, &mut fastrand::Rng) -> u32) -> Option<u32> {

@@ -3,8 +3,8 @@
 //! A request costs one atomic addition. Only a sampled one takes a lock, and the first one of a tick.
 
 use super::history::{SAMPLES_MAX, Usage};
-use crate::notes::Notes;
-use crate::span::Key;
+use crate::model::notes::Notes;
+use crate::model::span::Key;
 use longboat::GroupId;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

@@ -12,8 +12,8 @@ mod meter;
 
 pub(crate) use meter::{Meter, Meters};
 
-use crate::machine::Space;
-use crate::split::Splitter;
+use crate::host::machine::Space;
+use crate::host::split::Splitter;
 use depths::Depths;
 use history::{History, Usage};
 use longboat::{GroupId, HostId};

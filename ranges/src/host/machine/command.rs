@@ -1,12 +1,13 @@
 //! Runs the application's commands of one log entry, and collects their writes.
 
-use super::message::{ItemResult, Reply};
-use super::rows::Effects;
-use super::{RangeMachine, Rows};
-use crate::codec::{Blob, encode, encode_output};
-use crate::error::{Error, ErrorKind};
-use crate::load::Meter;
-use crate::store::{Batch, ReadStore, Staged, StoredRange};
+use crate::host::load::Meter;
+use crate::host::store::{Staged, StoredRange};
+use crate::model::codec::{Blob, encode, encode_output};
+use crate::model::error::{Error, ErrorKind};
+use crate::model::machine::RangeMachine;
+use crate::model::message::{ItemResult, Reply};
+use crate::model::rows::{Effects, Rows};
+use crate::model::store::{Batch, ReadStore};
 use std::io;
 
 /// The largest encoded output. Sessions keep outputs in memory.

@@ -1,14 +1,18 @@
 //! Answers the queries of a range, from one view of the store.
 
-use super::message::{Description, ItemResult, Query, Redundancy, Reply, Target, Weight};
-use super::page::{PAGE_BYTES, PageWriter};
-use super::{MERGE_BYTES_MAX, RangeMachine, Rows, Space};
-use crate::codec::{Blob, decode, encode, encode_output};
-use crate::descriptor::State;
-use crate::error::Result;
-use crate::load::Meter;
-use crate::span::Span;
-use crate::store::{Order, ReadStore, Row, StoredRange, TrackedView, size_of_rows};
+use super::Space;
+use crate::host::load::Meter;
+use crate::host::store::{StoredRange, TrackedView};
+use crate::model::codec::{Blob, decode, encode, encode_output};
+use crate::model::descriptor::State;
+use crate::model::error::Result;
+use crate::model::machine::RangeMachine;
+use crate::model::message::{Description, ItemResult, Query, Redundancy, Reply, Target, Weight};
+use crate::model::page::{PAGE_BYTES, PageWriter};
+use crate::model::rows::Rows;
+use crate::model::span::Span;
+use crate::model::step::MERGE_BYTES_MAX;
+use crate::model::store::{Order, ReadStore, Row, size_of_rows};
 use longboat::GroupId;
 use std::io;
 use std::time::Duration;
@@ -111,7 +115,7 @@ fn weigh(rows: Vec<Row>, payload_bytes_max: usize) -> Weight {
     Weight { bytes, encoded_bytes: encode(&blobs(rows)).len() - encode(&blobs(Vec::new())).len(), payload_bytes_max }
 }
 
-/// Returns an encoded [`Page`](super::page::Page).
+/// Returns an encoded [`Page`](crate::model::page::Page).
 fn page(
     store: &dyn ReadStore,
     range: &StoredRange,

@@ -4,18 +4,20 @@
 //! and its reply, so a retry gets the same reply after a restart. No reply and no row depends on a measured size.
 
 use super::log_size::LogSize;
-use super::message::{Entry, Operation, Query, Reply};
-use super::rows::Effects;
 use super::snapshot::{self, View};
-use super::step::{Step, Verdict};
-use super::{KEY_BYTES_MAX, MERGE_BYTES_MAX, RangeMachine, Space, command, query};
-use crate::codec::{Blob, decode, encode};
-use crate::descriptor::Descriptor;
-use crate::error::ErrorKind;
-use crate::load::Meter;
-use crate::rest;
-use crate::span::Shown;
-use crate::store::{Order, Progress, Row, Size, StoredRange, size_of_rows};
+use super::{Space, command, query};
+use crate::host::load::Meter;
+use crate::host::rest;
+use crate::host::store::{Progress, Size, StoredRange};
+use crate::model::codec::{Blob, decode, encode};
+use crate::model::descriptor::Descriptor;
+use crate::model::error::ErrorKind;
+use crate::model::machine::{RangeMachine, check_boundary};
+use crate::model::message::{Entry, Operation, Query, Reply};
+use crate::model::rows::Effects;
+use crate::model::span::Shown;
+use crate::model::step::{MERGE_BYTES_MAX, Step, Verdict};
+use crate::model::store::{Order, Row, size_of_rows};
 use longboat::{Commands, DiskMachine, GroupId, Index, MachineError, OutputCodec, Postcard, RangeDescriptor, SavePart};
 use longboat::{GroupEpoch, Split, SplitMethod, SplitRefusal, StopSignal};
 use siphasher::sip::SipHasher13;
@@ -42,7 +44,7 @@ pub(crate) struct Replica<M> {
     log: LogSize,
     /// No reply through this index is stored.
     forgotten: Index,
-    /// The index at which it last told [`crate::rest`] that it is active.
+    /// The index at which it last told [`rest`] that it is active.
     active_at: Index,
     machine: PhantomData<fn() -> M>,
 }
@@ -227,18 +229,6 @@ impl<M: RangeMachine> Replica<M> {
     fn stored_reply(&self, index: Index) -> Result<Reply, MachineError> {
         let row = self.space.storage.reply(self.group, index)?;
         row.map_or(Ok(Reply::DEFAULT), |row| decode(&row).map_err(MachineError::user))
-    }
-}
-
-/// Describes why no range may start at `key`, if so.
-pub(crate) fn check_boundary<M: RangeMachine>(key: &[u8]) -> Result<(), String> {
-    // A boundary may be one byte longer than a key, because the span of the longest key ends at such a boundary.
-    if key.len() > KEY_BYTES_MAX + 1 {
-        return Err(format!("the boundary has {} bytes, and a key at most {KEY_BYTES_MAX}", key.len()));
-    }
-    match M::partition(key) {
-        partition if partition == key => Ok(()),
-        partition => Err(format!("the boundary {} is inside the partition {}", Shown(key), Shown(partition))),
     }
 }
 

@@ -1,12 +1,12 @@
 //! What the replicas of one key space share on a host.
 
-use super::RangeMachine;
-use crate::descriptor::{Descriptor, State, Version};
-use crate::load::Meters;
-use crate::notes::Notes;
-use crate::store::Storage;
-use longboat::{GroupId, HealthCause, HostId, Index, SnapshotOptions};
-use longboat_cluster::ownership::KeySpace;
+use crate::client::route::lacks_space;
+use crate::host::load::Meters;
+use crate::host::store::Storage;
+use crate::model::descriptor::{Descriptor, State, Version};
+use crate::model::names::first_group;
+use crate::model::notes::Notes;
+use longboat::{GroupId, Index, SnapshotOptions};
 use longboat_engine::state::storage_reads::StorageReads;
 use longboat_engine::{GroupShared, HostShared};
 use parking_lot::Mutex;
@@ -15,10 +15,6 @@ use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// The longest name of a key space or a watch. The engine's names have 64 bytes, and get a prefix or suffix.
-const NAME_BYTES_MAX: usize = 48;
-/// The longest names of a key space and its machine together.
-const NAMES_BYTES_MAX: usize = 56;
 /// How long a snapshot may wait for its turn.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -69,42 +65,6 @@ pub(crate) struct Local {
     busy_at: Duration,
 }
 
-/// Returns the constraint that the name of a key space or a watch violates.
-pub(crate) fn check_name(name: &str) -> Result<(), String> {
-    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
-    if is_plain && (1..=NAME_BYTES_MAX).contains(&name.len()) {
-        return Ok(());
-    }
-    Err(format!("must have 1 to {NAME_BYTES_MAX} ASCII letters, digits, '.', '-' and '_'"))
-}
-
-/// Like [`check_name`], for a key space whose machine gives it this `factory`.
-pub(crate) fn check_names(space: &str, factory: &str) -> Result<(), String> {
-    check_name(space)?;
-    let machine = factory.split_once(':').map_or("", |(_, machine)| machine);
-    if space.len() + machine.len() > NAMES_BYTES_MAX {
-        return Err(format!("must have at most {NAMES_BYTES_MAX} bytes together with its machine's name {machine:?}"));
-    }
-    Ok(())
-}
-
-/// The name of a key space's factory, and the one under which its groups are served. It includes the machine's, so the
-/// engine lets no other machine run a replica or send it a request.
-pub(crate) fn factory_name<M: RangeMachine>(space: &str) -> String {
-    let separator = if M::NAME.is_empty() { "" } else { ":" };
-    format!("{}{space}{separator}{}", KeySpace::FACTORY_PREFIX, M::NAME)
-}
-
-/// Whether `factory` is that of the key space, with any machine.
-pub(crate) fn is_of_space(factory: &str, space: &str) -> bool {
-    factory.strip_prefix(KeySpace::FACTORY_PREFIX).and_then(|names| names.split(':').next()) == Some(space)
-}
-
-/// Whether `other` is known to be below its disk reserve, where it takes only deletions.
-pub(crate) fn lacks_space(host: &HostShared, other: HostId) -> bool {
-    host.health_of(other).cause() == Some(HealthCause::LowDiskSpace)
-}
-
 impl Space {
     pub(crate) fn new(
         name: &str,
@@ -122,7 +82,7 @@ impl Space {
             storage.directory().keys().filter(|(space, ..)| space == name).map(|(.., group)| *group),
         );
         // A crash may have lost all its rows, which its log then restores.
-        unrecorded.insert(crate::handle::first_group(name));
+        unrecorded.insert(first_group(name));
         unrecorded.retain(|group| host.upgrade().is_some_and(|host| is_unrecorded(host, *group)));
         Self {
             unrecorded,

@@ -2,18 +2,17 @@
 //!
 //! Invariant: only the target's log decides. The source is told of a decision only after the target has applied it.
 
-use crate::codec::{Blob, decode_output, encode};
-use crate::descriptor::{Descriptor, Merge, State};
-use crate::error::{Error, ErrorKind, Result};
-use crate::handle::Ranges;
-use crate::machine::RangeMachine;
-use crate::machine::message::{Description, Entry, Operation, Query, Redundancy, Reply, Weight};
-use crate::machine::step::Step;
-use crate::route::Deadline;
-use crate::span::Shown;
-use longboat::{CatalogLock, ClientErrorKind, Cluster, CursorInfo, GroupId, PendingRequest, Postcard};
-use serde::de::DeserializeOwned;
-use std::sync::Arc;
+use crate::client::route::Deadline;
+use crate::client::{Ranges, result_of};
+use crate::host::driver::Driver;
+use crate::model::codec::{Blob, encode};
+use crate::model::descriptor::{Descriptor, Merge, State};
+use crate::model::error::{Error, ErrorKind, Result};
+use crate::model::machine::RangeMachine;
+use crate::model::message::{Description, Entry, Operation, Query, Redundancy, Weight};
+use crate::model::span::Shown;
+use crate::model::step::{MERGE_BYTES_MAX, Step};
+use longboat::{CatalogLock, CursorInfo, GroupId};
 use std::time::Duration;
 
 /// How long a driver waits for a step at first. It also aborts a merge whose source was frozen for longer before
@@ -93,9 +92,22 @@ impl Obstacle {
     }
 }
 
-impl<M: RangeMachine> Ranges<M> {
+impl<M: RangeMachine> Driver<M> {
+    /// Succeeds once the range of `source` no longer starts at `key`.
+    pub(crate) async fn merge_group(&self, key: &[u8], source: GroupId, deadline: &mut Deadline<'_>) -> Result<()> {
+        let mut terms =
+            Terms { source: Some(source), bytes_max: MERGE_BYTES_MAX, needs_calm: false, step_timeout: STEP_TIMEOUT };
+        loop {
+            let Err(obstacle) = self.try_merge(key, terms, deadline).await else { return Ok(()) };
+            terms = terms.after(&obstacle);
+            let error = obstacle.at(key);
+            let is_open = error.kind == ErrorKind::Timeout;
+            deadline.retry(error.after_effects(is_open)).await?;
+        }
+    }
+
     /// Succeeds if no range starts at `key` afterwards, or only a successor of the source in `terms`.
-    pub(crate) async fn try_merge(
+    pub(super) async fn try_merge(
         &self,
         key: &[u8],
         terms: Terms,
@@ -126,14 +138,14 @@ impl<M: RangeMachine> Ranges<M> {
         deadline: &mut Deadline<'_>,
     ) -> Result<Option<Merge>, Obstacle> {
         let (source, Description { descriptor: right, is_calm, .. }) =
-            self.describe_until(key, deadline).await.map_err(Obstacle::Failed)?;
+            self.ranges.describe_until(key, deadline).await.map_err(Obstacle::Failed)?;
         if right.span.start() != key || terms.source.is_some_and(|only| only != source) {
             return Ok(None);
         }
         if right.is_fixed {
             return Err(Obstacle::Fixed);
         }
-        let (target, left) = self.describe_before(key, deadline).await.map_err(Obstacle::Failed)?;
+        let (target, left) = self.ranges.describe_before(key, deadline).await.map_err(Obstacle::Failed)?;
         if left.descriptor.span.end() != Some(key) || !left.descriptor.is_idle() || !right.is_idle() {
             return Err(Obstacle::Conflict);
         }
@@ -155,7 +167,7 @@ impl<M: RangeMachine> Ranges<M> {
     }
 
     async fn check_size(&self, merge: &Merge, bytes_max: u64) -> Result<(), Obstacle> {
-        let weigh = |group, room| self.query::<Option<Weight>>(group, Query::Weigh(room), merge.timeout);
+        let weigh = |group, room| self.ranges.query::<Option<Weight>>(group, Query::Weigh(room), merge.timeout);
         let source = answered(weigh(merge.source, bytes_max).await)?.ok_or(Obstacle::TooLarge)?;
         let room = bytes_max.saturating_sub(source.bytes);
         let target = answered(weigh(merge.target, room).await)?.ok_or(Obstacle::TooLarge)?;
@@ -166,10 +178,11 @@ impl<M: RangeMachine> Ranges<M> {
         Ok(())
     }
 
-    /// Checks that no deletion of either range has overlooked this merge. See [`Cluster::delete_range`].
+    /// Checks that no deletion of either range has overlooked this merge. See
+    /// [`Cluster::delete_range`](longboat::Cluster::delete_range).
     async fn check_not_deleted(&self, lock: &CatalogLock, merge: &Merge) -> Result<(), Obstacle> {
         let failed = |error| Obstacle::Step(Error { kind: ErrorKind::Timeout, ..Error::of_cluster(error) });
-        let cluster = Cluster::new(Arc::clone(self.router.node()));
+        let cluster = self.cluster();
         let records = [merge.target, merge.source].map(|group| cluster.group_record(group, merge.timeout));
         lock.check(merge.timeout).await.map_err(failed)?;
         for record in records {
@@ -182,12 +195,12 @@ impl<M: RangeMachine> Ranges<M> {
 
     /// Returns the target's descriptor after Commit.
     async fn freeze_and_commit(&self, merge: &Merge) -> Result<Descriptor, Obstacle> {
-        let deadline = Deadline::after(&self.router.rpc, merge.timeout);
+        let deadline = Deadline::after(&self.ranges.router.rpc, merge.timeout);
         let frozen = answered(self.step(merge.source, Step::Freeze(merge.clone()), deadline.remaining()).await)?;
         if frozen.state().merge() != Some(merge) {
             return Err(Obstacle::Conflict);
         }
-        let rows = self.query(merge.source, Query::FrozenRows(merge.clone().into()), deadline.remaining());
+        let rows = self.ranges.query(merge.source, Query::FrozenRows(merge.clone().into()), deadline.remaining());
         self.check_handover(merge, deadline.remaining()).await?;
         let rows: Option<Vec<(Blob, Blob)>> = answered(rows.await)?;
         let commit = Step::Commit(merge.clone(), rows.ok_or(Obstacle::Conflict)?);
@@ -199,8 +212,8 @@ impl<M: RangeMachine> Ranges<M> {
 
     /// Checks that the source's keys lose neither replicas nor watches. No version covers those.
     async fn check_handover(&self, merge: &Merge, timeout: Duration) -> Result<(), Obstacle> {
-        let [target, source] =
-            [merge.target, merge.source].map(|group| self.query::<Redundancy>(group, Query::Redundancy, timeout));
+        let [target, source] = [merge.target, merge.source]
+            .map(|group| self.ranges.query::<Redundancy>(group, Query::Redundancy, timeout));
         self.check_watches(merge, timeout).await?;
         let (target, source) = (answered(target.await)?, answered(source.await)?);
         if target.covers(source) { Ok(()) } else { Err(Obstacle::LessRedundant { target, source }) }
@@ -209,7 +222,7 @@ impl<M: RangeMachine> Ranges<M> {
     /// The source's backlog of changes ends with it, and the target's cursors take over. A cursor that has expired on
     /// the source alone must stay, to report its gap.
     async fn check_watches(&self, merge: &Merge, timeout: Duration) -> Result<(), Obstacle> {
-        let list = |group| longboat_cluster::stream::cursors(&self.router.rpc, group, timeout);
+        let list = |group| longboat_cluster::stream::cursors(&self.ranges.router.rpc, group, timeout);
         let failed = |error| Obstacle::Step(Error { kind: ErrorKind::Timeout, ..Error::of_stream(error) });
         let (left, right) = (list(merge.target), list(merge.source));
         let (left, right) = (left.await.map_err(failed)?, right.await.map_err(failed)?);
@@ -241,59 +254,39 @@ impl<M: RangeMachine> Ranges<M> {
 
     /// No key's ownership depends on the lock. It lets backups succeed, and keeps a range as it is for its deletion.
     pub(super) async fn exclude_backups(&self, timeout: Duration) -> Result<CatalogLock> {
-        let (cluster, holder) =
-            (Cluster::new(Arc::clone(self.router.node())), format!("a merge in {}", self.router.space));
-        cluster.exclude_backups(&holder, timeout).await.map_err(Error::of_cluster)
+        let holder = format!("a merge in {}", self.ranges.router.space);
+        self.cluster().exclude_backups(&holder, timeout).await.map_err(Error::of_cluster)
     }
 
-    /// Proposes a step at once. Resolves to the descriptor after it, or `None` if no known host has the group.
+    /// See [`propose_step`].
     pub(super) fn step(
         &self,
         group: GroupId,
         step: Step,
         timeout: Duration,
     ) -> impl Future<Output = Result<Option<Descriptor>>> + Send + use<M> {
-        // A host below its disk reserve takes no merge further, but must let ranges return to service.
-        let may_use_reserve = !matches!(step, Step::Reserve(_) | Step::Freeze(_) | Step::Commit(..));
-        let entry = Entry::<M>::new(&Operation::Step(step.into())).expect("a step can be encoded and decoded");
-        result_of(if may_use_reserve {
-            self.client.propose_deletion(group, &entry, timeout)
-        } else {
-            self.client.without_sessions().propose(group, &entry, timeout)
-        })
+        propose_step(&self.ranges, group, step, timeout)
     }
+}
 
-    /// Like [`Ranges::step`], for a linearizable read.
-    pub(crate) fn query<T: DeserializeOwned + 'static>(
-        &self,
-        group: GroupId,
-        query: Query,
-        timeout: Duration,
-    ) -> impl Future<Output = Result<Option<T>>> + Send + use<M, T> {
-        result_of(self.client.read(group, &Postcard(query), timeout))
-    }
+/// Proposes a step at once. Resolves to the descriptor after it, or `None` if no known host has the group.
+pub(super) fn propose_step<M: RangeMachine>(
+    ranges: &Ranges<M>,
+    group: GroupId,
+    step: Step,
+    timeout: Duration,
+) -> impl Future<Output = Result<Option<Descriptor>>> + Send + use<M> {
+    // A host below its disk reserve takes no merge further, but must let ranges return to service.
+    let may_use_reserve = !matches!(step, Step::Reserve(_) | Step::Freeze(_) | Step::Commit(..));
+    let entry = Entry::<M>::new(&Operation::Step(step.into())).expect("a step can be encoded and decoded");
+    result_of(if may_use_reserve {
+        ranges.client.propose_deletion(group, &entry, timeout)
+    } else {
+        ranges.client.without_sessions().propose(group, &entry, timeout)
+    })
 }
 
 /// The result of a step, or of a query that had the time of one. A deleted group was in another merge.
 fn answered<T>(result: Result<Option<T>>) -> Result<T, Obstacle> {
     result.map_err(Obstacle::Step)?.ok_or(Obstacle::Conflict)
-}
-
-async fn result_of<T: DeserializeOwned + 'static>(request: PendingRequest<Postcard<Reply>>) -> Result<Option<T>> {
-    match request.await {
-        Ok(Postcard(Reply::Changed(Blob(result)) | Reply::Unchanged(Blob(result)))) => decode_output(&result).map(Some),
-        Ok(Postcard(Reply::Refused(kind, detail))) => Err(Error::new(kind, detail)),
-        // The group has yet to apply its first command.
-        Ok(Postcard(Reply::NotOwner(_) | Reply::Paused)) => {
-            Err(Error::new(ErrorKind::Timeout, "a group has no keys yet"))
-        }
-        Err(error) => match error.kind {
-            ClientErrorKind::UnknownGroup => Ok(None),
-            // A step is safe to repeat.
-            ClientErrorKind::Interrupted | ClientErrorKind::NotServed => {
-                Err(Error { kind: ErrorKind::Timeout, ..Error::of_client(error) })
-            }
-            _ => Err(Error::of_client(error)),
-        },
-    }
 }

@@ -4,55 +4,35 @@
 //! exists.
 
 use super::STEP_TIMEOUT;
-use crate::call::{Access, Call};
-use crate::descriptor::{Descriptor, State};
-use crate::error::{Error, ErrorKind, Result};
-use crate::handle::{Ranges, first_group};
-use crate::machine::message::{Entry, Operation};
-use crate::machine::step::{Step, Verdict};
-use crate::machine::{RangeMachine, Replica};
-use crate::route::Deadline;
-use crate::span::Span;
-use longboat::{Cluster, GroupId, HostId, NewGroup, OnDisk};
+use crate::client::route::Deadline;
+use crate::host::driver::Driver;
+use crate::host::machine::Replica;
+use crate::model::descriptor::{Descriptor, State};
+use crate::model::error::{Error, ErrorKind, Result};
+use crate::model::machine::RangeMachine;
+use crate::model::message::{Entry, Operation};
+use crate::model::names::first_group;
+use crate::model::span::Span;
+use crate::model::step::{Step, Verdict};
+use longboat::{GroupId, HostId, NewGroup, OnDisk};
 use longboat_cluster::catalog::GroupState;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 /// The voters with which a range survives the loss of a host.
 const VOTERS_NEEDED_MAX: usize = 3;
 
-impl<M: RangeMachine> Ranges<M> {
-    /// Gives up the rows of lost ranges, so that every key has an owner again. First restore whatever a backup has.
-    /// Never call this during a restore, or as a matter of routine.
-    ///
-    /// A *gap* is a span of keys that no range owns. A retired range that begins in a gap serves again, with the rows
-    /// that it had at its merge. The other keys of a gap get an empty range on `hosts`, which begins at a fixed
-    /// boundary. Existing ranges keep their keys, and each needs a quorum. If a recovery has reported a group as gone,
-    /// delete that group first. After an error, repeat the call. When the call has succeeded, remove the watches of the
-    /// affected keys and create them again.
-    ///
-    /// The new range should have as many voters as the other ranges, up to three. The call is refused if `hosts` would
-    /// give it fewer voters although enough hosts are reachable.
-    pub fn fill_gaps(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
-        let (hosts, this) = (Vec::from_iter(hosts), self.clone());
-        self.call(Access::Write, async move {
-            if this.router.is_external() {
-                return Err(Error::new(
-                    ErrorKind::Invalid,
-                    "an external client cannot give up rows; call it on a host",
-                ));
-            }
-            let (deadline, mut has_effects) = (&mut this.deadline(), false);
-            while let Err(error) = this.try_fill(&hosts, deadline, &mut has_effects).await {
-                deadline.retry(error).await.map_err(|error| error.after_effects(has_effects))?;
-            }
-            Ok(())
-        })
+impl<M: RangeMachine> Driver<M> {
+    pub(crate) async fn fill_gaps(&self, hosts: &[HostId], deadline: &mut Deadline<'_>) -> Result<()> {
+        let mut has_effects = false;
+        while let Err(error) = self.try_fill(hosts, deadline, &mut has_effects).await {
+            deadline.retry(error).await.map_err(|error| error.after_effects(has_effects))?;
+        }
+        Ok(())
     }
 
     /// Succeeds if there is no gap. Otherwise it begins to close one.
     async fn try_fill(&self, hosts: &[HostId], deadline: &Deadline<'_>, has_effects: &mut bool) -> Result<()> {
-        let (view, cluster) = (self.view().await?, Cluster::new(Arc::clone(self.router.node())));
+        let (view, cluster) = (self.view().await?, self.cluster());
         if let Some((group, _)) = view.iter().find(|(_, range)| *range.state() == State::Checking) {
             return Err(Error::new(ErrorKind::Timeout, format_args!("group {group} is checking its keys")));
         }
@@ -69,7 +49,7 @@ impl<M: RangeMachine> Ranges<M> {
         if retired.is_empty() {
             let ids = cluster.allocate_group_ids(1, deadline.remaining()).await.map_err(Error::of_cluster)?;
             let first = Entry::new(&Operation::FixStart(gap.start().to_vec()))?;
-            let new = NewGroup::new(ids[0], &self.router.factory, hosts.iter().copied());
+            let new = NewGroup::new(ids[0], &self.ranges.router.factory, hosts.iter().copied());
             // No silent host can have a group with a new ID.
             let new = new.first_command::<OnDisk<Replica<M>>>(&first).unreachable_hosts_max(usize::MAX);
             cluster.create_group(new, deadline.remaining()).await.map_err(Error::of_placement)?;
@@ -79,9 +59,10 @@ impl<M: RangeMachine> Ranges<M> {
 
     /// Fails if the new range would survive fewer failures than its neighbours, and need not.
     async fn check_voters(&self, hosts: &[HostId], deadline: &Deadline<'_>) -> Result<()> {
-        let node = self.router.node();
+        let node = &self.node;
         let groups = self.catalog(deadline.remaining()).await?.groups;
-        let others = groups.values().filter(|it| it.factory.as_ref() == Some(&self.router.factory) && !it.is_deleted());
+        let others =
+            groups.values().filter(|it| it.factory.as_ref() == Some(&self.ranges.router.factory) && !it.is_deleted());
         // The catalog learns the number of voters only some time after a range begins.
         let voters = others.map(|record| if record.voters == 0 { record.hosts.len() } else { record.voters.into() });
         let usual = voters.max().unwrap_or(0);
@@ -96,11 +77,11 @@ impl<M: RangeMachine> Ranges<M> {
 
     /// Fails if the catalog expects a range that the view lacks. That could return beside the empty one.
     async fn check_catalog(&self, view: &BTreeMap<GroupId, Descriptor>, deadline: &Deadline<'_>) -> Result<()> {
-        let (space, groups) = (&self.router.space, self.catalog(deadline.remaining()).await?.groups);
+        let (space, groups) = (&self.ranges.router.space, self.catalog(deadline.remaining()).await?.groups);
         if view.is_empty() && !groups.contains_key(&first_group(space)) {
             return Err(Error::new(ErrorKind::Invalid, format_args!("the key space {space:?} was never created")));
         }
-        let machine = Some(self.router.factory.clone());
+        let machine = Some(self.ranges.router.factory.clone());
         for (group, record) in groups.iter().filter(|(_, record)| record.factory == machine) {
             if !record.is_deleted() && record.state != GroupState::Reserved && !view.contains_key(group) {
                 let remedy = format!("if it is gone, restore it, or run `longboat cluster delete-group {group}`");

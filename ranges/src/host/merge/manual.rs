@@ -1,14 +1,16 @@
 //! A driver that sends the steps of a merge one by one and holds no lock, for this crate's tests of races.
 
 use super::Terms;
-use crate::call::{Access, Call};
-use crate::codec::Blob;
-use crate::descriptor::Merge;
-use crate::error::{Error, ErrorKind};
-use crate::handle::Ranges;
-use crate::machine::message::Query;
-use crate::machine::step::Step;
-use crate::machine::{MERGE_BYTES_MAX, RangeMachine};
+use super::attempt::propose_step;
+use crate::client::Ranges;
+use crate::client::call::{Access, Call};
+use crate::host::driver::Driver;
+use crate::model::codec::Blob;
+use crate::model::descriptor::Merge;
+use crate::model::error::{Error, ErrorKind, Result};
+use crate::model::machine::RangeMachine;
+use crate::model::message::Query;
+use crate::model::step::{MERGE_BYTES_MAX, Step};
 use longboat::{GroupId, RangeState};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -47,7 +49,8 @@ impl ManualMerge {
         ranges.call(Access::Read, async move {
             let terms =
                 Terms { source: None, bytes_max: MERGE_BYTES_MAX, needs_calm: false, step_timeout: this.timeout };
-            let planned = this.plan(&key, terms, &mut this.deadline()).await.map_err(|obstacle| obstacle.at(&key))?;
+            let planned =
+                driver(&this)?.plan(&key, terms, &mut this.deadline()).await.map_err(|obstacle| obstacle.at(&key))?;
             let merge =
                 Merge { timeout: patience, ..planned.ok_or(Error::new(ErrorKind::Invalid, "no range starts there"))? };
             Ok(Self { target: merge.target, source: merge.source, merge, rows: Arc::default() })
@@ -59,7 +62,8 @@ impl ManualMerge {
         let (this, target) = (ranges.clone(), self.target);
         ranges.call(Access::Write, async move {
             let range = this.query(target, Query::Status, this.timeout).await?;
-            this.conclude(&range.ok_or(Error::new(ErrorKind::Invalid, "the target is gone"))?, this.timeout).await
+            let range = range.ok_or(Error::new(ErrorKind::Invalid, "the target is gone"))?;
+            driver(&this)?.conclude(&range, this.timeout).await
         })
     }
 
@@ -77,7 +81,7 @@ impl ManualMerge {
             MergeStep::FinishAbort => (self.target, Step::FinishAbort(merge.clone())),
         };
         ranges.call(Access::Write, async move {
-            let after = this.step(group, command, this.timeout).await?;
+            let after = propose_step(&this, group, command, this.timeout).await?;
             if step == MergeStep::Freeze
                 && let Some(Some(read)) = this.query(group, Query::FrozenRows(merge.into()), this.timeout).await?
             {
@@ -86,4 +90,8 @@ impl ManualMerge {
             Ok(after.map(|range| range.state().published()))
         })
     }
+}
+
+fn driver<M: RangeMachine>(ranges: &Ranges<M>) -> Result<Driver<M>> {
+    Driver::of(ranges).ok_or_else(|| Error::new(ErrorKind::Invalid, "only a host drives a merge"))
 }

@@ -1,5 +1,5 @@
 //! Merges neighbouring ranges. `testing/sim/src/model/merge.rs` specifies and checks the protocol, whose commands are
-//! in [`step`](crate::machine::step).
+//! in [`step`](crate::model::step).
 //!
 //! - `attempt` drives one merge, from any host.
 //! - `shrink` finds the ranges that should merge.
@@ -19,15 +19,17 @@ mod tasks;
 mod verdict;
 mod view;
 
-pub(crate) use attempt::{Obstacle, STEP_TIMEOUT, Terms};
 pub(crate) use view::serve;
 
-use crate::handle::Ranges;
-use crate::machine::{RangeMachine, Space};
+use crate::host::driver::Driver;
+use crate::host::machine::Space;
+use crate::model::machine::RangeMachine;
+use attempt::{Obstacle, STEP_TIMEOUT, Terms};
 use std::sync::Arc;
 
 /// Starts the tasks of one key space. They run until the host closes.
-pub(crate) fn start<M: RangeMachine>(ranges: Ranges<M>, space: &Arc<Space>) {
-    shrink::start(ranges.clone(), Arc::clone(space));
-    settle::start(ranges, Arc::clone(space));
+pub(crate) fn start<M: RangeMachine>(driver: Driver<M>, space: &Arc<Space>) {
+    let driver = Arc::new(driver);
+    shrink::start(Arc::clone(&driver), Arc::clone(space));
+    settle::start(driver, Arc::clone(space));
 }

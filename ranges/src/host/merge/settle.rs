@@ -4,13 +4,14 @@
 use super::STEP_TIMEOUT;
 use super::tasks::{Permits, for_each_noted};
 use super::verdict::verdicts;
-use crate::descriptor::{Descriptor, State};
-use crate::error::{Error, ErrorKind, Result};
-use crate::handle::Ranges;
-use crate::machine::message::Query;
-use crate::machine::step::{Step, Verdict};
-use crate::machine::{Local, RangeMachine, Space};
-use crate::route::Deadline;
+use crate::client::route::Deadline;
+use crate::host::driver::Driver;
+use crate::host::machine::{Local, Space};
+use crate::model::descriptor::{Descriptor, State};
+use crate::model::error::{Error, ErrorKind, Result};
+use crate::model::machine::RangeMachine;
+use crate::model::message::Query;
+use crate::model::step::{Step, Verdict};
 use longboat::GroupId;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -34,16 +35,16 @@ const RANGES_PER_PAUSE: usize = 64;
 const PAUSE_FACTOR_MAX: usize = 16;
 
 struct Settler<M: RangeMachine> {
-    ranges: Ranges<M>,
+    driver: Arc<Driver<M>>,
     space: Arc<Space>,
     deletions: Permits,
     /// When the next check may begin. One serves all ranges.
     next_check: Mutex<Duration>,
 }
 
-pub(super) fn start<M: RangeMachine>(ranges: Ranges<M>, space: Arc<Space>) {
-    let (node, deletions) = (Arc::clone(ranges.router.node()), Permits::new(DELETIONS_MAX));
-    let settler = Arc::new(Settler { ranges, space: Arc::clone(&space), deletions, next_check: Mutex::default() });
+pub(super) fn start<M: RangeMachine>(driver: Arc<Driver<M>>, space: Arc<Space>) {
+    let (node, deletions) = (Arc::clone(&driver.node), Permits::new(DELETIONS_MAX));
+    let settler = Arc::new(Settler { driver, space: Arc::clone(&space), deletions, next_check: Mutex::default() });
     for_each_noted(&node, space, |space| &space.unsettled, move |group| Arc::clone(&settler).tend(group));
 }
 
@@ -76,7 +77,7 @@ impl<M: RangeMachine> Settler<M> {
                 }
                 retry = Some((version, space.now() + BACKOFF_MAX.min((age - patience) / 4)));
             }
-            self.ranges.router.node().sleep((age / 4).clamp(POLL_MIN, POLL_MAX)).await.ok()?;
+            self.driver.node.sleep((age / 4).clamp(POLL_MIN, POLL_MAX)).await.ok()?;
         }
     }
 
@@ -106,16 +107,16 @@ impl<M: RangeMachine> Settler<M> {
                 self.check().await
             }
             State::Sealed => self.delete(group, &range, timeout).await,
-            _ => self.ranges.conclude(&range, timeout).await,
+            _ => self.driver.conclude(&range, timeout).await,
         }
     }
 
     async fn status(&self, group: GroupId, timeout: Duration) -> Result<Option<Descriptor>> {
-        self.ranges.query(group, Query::Status, timeout).await
+        self.driver.ranges.query(group, Query::Status, timeout).await
     }
 
     async fn obey(&self, group: GroupId, range: &Descriptor, verdict: Verdict) -> Result<()> {
-        self.ranges.step(group, Step::Obey(range.version(), verdict), REQUEST_TIMEOUT).await.map(drop)
+        self.driver.step(group, Step::Obey(range.version(), verdict), REQUEST_TIMEOUT).await.map(drop)
     }
 
     /// Succeeds if other ranges serve all keys of a retired one. Each key's copy is then obsolete, so they need not do
@@ -123,19 +124,19 @@ impl<M: RangeMachine> Settler<M> {
     async fn confirm_served(&self, retired: &Descriptor) -> Result<()> {
         let mut last = None;
         while let Some(rest) = retired.span.rest_after(last.as_ref()) {
-            let deadline = &mut Deadline::after(&self.ranges.router.rpc, REQUEST_TIMEOUT);
-            last = Some(self.ranges.describe_until(rest.start(), deadline).await?.1.descriptor.span);
+            let deadline = &mut Deadline::after(&self.driver.ranges.router.rpc, REQUEST_TIMEOUT);
+            last = Some(self.driver.ranges.describe_until(rest.start(), deadline).await?.1.descriptor.span);
         }
         Ok(())
     }
 
     /// Deletes the incarnation in which the group was read to be sealed.
     async fn delete(&self, group: GroupId, sealed: &Descriptor, lock_timeout: Duration) -> Result<()> {
-        let node = self.ranges.router.node();
+        let node = &self.driver.node;
         let Some(own) = node.host().hosted_replica(group).filter(|own| own.epoch == sealed.standing.epoch) else {
             return Ok(());
         };
-        let _lock = self.ranges.exclude_backups(lock_timeout).await?;
+        let _lock = self.driver.exclude_backups(lock_timeout).await?;
         node.delete_merged(own.identity(), REQUEST_TIMEOUT).await.map_err(Error::of_cluster)
     }
 
@@ -158,12 +159,12 @@ impl<M: RangeMachine> Settler<M> {
 
     /// Returns the number of ranges in the view.
     async fn send_verdicts(&self) -> Result<usize> {
-        let view = self.ranges.view().await?;
-        let unix_micros = self.ranges.router.node().host().clock.unix_nanos() / 1000;
+        let view = self.driver.view().await?;
+        let unix_micros = self.driver.node.host().clock.unix_nanos() / 1000;
         for batch in verdicts(&view, unix_micros).chunks(VERDICTS_MAX) {
             let send = |(group, verdict): &(GroupId, Verdict)| {
                 tracing::info!(%group, span = %view[group].span, ?verdict, "a range has checked its keys");
-                self.ranges.step(*group, Step::Obey(view[group].version(), verdict.clone()), REQUEST_TIMEOUT)
+                self.driver.step(*group, Step::Obey(view[group].version(), verdict.clone()), REQUEST_TIMEOUT)
             };
             let sent = Vec::from_iter(batch.iter().map(send));
             for sent in sent {

@@ -6,11 +6,13 @@
 
 use super::tasks::{Permits, for_each_noted};
 use super::{Obstacle, STEP_TIMEOUT, Terms};
-use crate::descriptor::{Descriptor, State};
-use crate::handle::Ranges;
-use crate::machine::{RangeMachine, Space};
-use crate::route::Deadline;
-use crate::store::{Progress, Size, StoredRange, size_of_rows};
+use crate::client::route::Deadline;
+use crate::host::driver::Driver;
+use crate::host::machine::Space;
+use crate::host::store::{Progress, Size, StoredRange};
+use crate::model::descriptor::{Descriptor, State};
+use crate::model::machine::RangeMachine;
+use crate::model::store::size_of_rows;
 use longboat::GroupId;
 use std::io;
 use std::sync::Arc;
@@ -25,14 +27,14 @@ const CONFLICT_PAUSE: Duration = Duration::from_millis(200);
 const BYTES_PER_SECOND: f64 = (1 << 20) as f64;
 
 struct Shrinker<M: RangeMachine> {
-    ranges: Ranges<M>,
+    driver: Arc<Driver<M>>,
     space: Arc<Space>,
     permits: Permits,
 }
 
-pub(super) fn start<M: RangeMachine>(ranges: Ranges<M>, space: Arc<Space>) {
-    let node = Arc::clone(ranges.router.node());
-    let shrinker = Arc::new(Shrinker { ranges, space: Arc::clone(&space), permits: Permits::new(ATTEMPTS_MAX) });
+pub(super) fn start<M: RangeMachine>(driver: Arc<Driver<M>>, space: Arc<Space>) {
+    let node = Arc::clone(&driver.node);
+    let shrinker = Arc::new(Shrinker { driver, space: Arc::clone(&space), permits: Permits::new(ATTEMPTS_MAX) });
     for_each_noted(&node, space, |space| &space.shrunk, move |group| Arc::clone(&shrinker).tend(group));
 }
 
@@ -47,7 +49,7 @@ impl<M: RangeMachine> Shrinker<M> {
             step_timeout: STEP_TIMEOUT,
         };
         loop {
-            self.ranges.router.node().sleep(pause).await.ok()?;
+            self.driver.node.sleep(pause).await.ok()?;
             let local = space.local(group).filter(|local| local.state.claims())?;
             pause = match local.state {
                 State::Serving if !space.is_held() => space.time_to_calm(group),
@@ -71,7 +73,7 @@ impl<M: RangeMachine> Shrinker<M> {
 
     /// Returns the pause before another attempt, unless none can succeed until a range changes.
     async fn try_boundaries(&self, group: GroupId, terms: &mut Terms) -> Option<Duration> {
-        let (node, space, limits) = (self.ranges.router.node(), Arc::clone(&self.space), self.space.limits);
+        let (node, space, limits) = (&self.driver.node, Arc::clone(&self.space), self.space.limits);
         let weighed = node.on_pool(move || weigh(&space, group)).await.ok()?;
         let Some(range) = weighed.inspect_err(|error| tracing::warn!(%group, %error, "cannot measure a range")).ok()?
         else {
@@ -80,7 +82,7 @@ impl<M: RangeMachine> Shrinker<M> {
         };
         let (start, mut pause) = ((!range.is_fixed).then(|| range.span.start()), None::<Duration>);
         for key in start.into_iter().chain(range.span.end()) {
-            let next = match self.ranges.try_merge(key, *terms, &mut Deadline::after(node.rpc(), ATTEMPT_TIMEOUT)).await
+            let next = match self.driver.try_merge(key, *terms, &mut Deadline::after(node.rpc(), ATTEMPT_TIMEOUT)).await
             {
                 // The replica may have yet to apply that.
                 Ok(()) => {

@@ -1,7 +1,7 @@
 //! Runs one task for each noted replica, and limits how many of them work at a time.
 
-use crate::machine::Space;
-use crate::notes::Notes;
+use crate::host::machine::Space;
+use crate::model::notes::Notes;
 use longboat::GroupId;
 use longboat_cluster::Node;
 use longboat_engine::Reply;

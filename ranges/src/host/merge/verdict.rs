@@ -3,10 +3,10 @@
 //! Invariants: a range announces its claim before it looks for others, and serves only once they have withdrawn theirs.
 //! A retired range revives only while another is checking.
 
-use crate::descriptor::{CHECKED_TENURE, Descriptor, Merge, State};
-use crate::machine::message::Target;
-use crate::machine::step::Verdict;
-use crate::span::Span;
+use crate::model::descriptor::{CHECKED_TENURE, Descriptor, Merge, State};
+use crate::model::message::Target;
+use crate::model::span::Span;
+use crate::model::step::Verdict;
 use longboat::GroupId;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,12 +4,13 @@
 //! it. The catalog speaks for the hosts that do not answer. A recovery has it list their ranges before any range starts
 //! a check.
 
-use crate::descriptor::{Descriptor, State};
-use crate::error::{Error, ErrorKind, Result};
-use crate::handle::Ranges;
-use crate::machine::message::Query;
-use crate::machine::{RangeMachine, Space};
-use longboat::{Cluster, GroupEpoch, GroupId};
+use crate::host::driver::Driver;
+use crate::host::machine::Space;
+use crate::model::descriptor::{Descriptor, State};
+use crate::model::error::{Error, ErrorKind, Result};
+use crate::model::machine::RangeMachine;
+use crate::model::message::Query;
+use longboat::{GroupEpoch, GroupId};
 use longboat_cluster::Node;
 use longboat_cluster::catalog::{GroupState, HostState};
 use longboat_cluster::rpc::Method;
@@ -72,7 +73,7 @@ fn list(host: &HostShared, space: &Space) -> Vec<(GroupId, GroupEpoch)> {
     Vec::from_iter(groups)
 }
 
-impl<M: RangeMachine> Ranges<M> {
+impl<M: RangeMachine> Driver<M> {
     pub(super) async fn view(&self) -> Result<BTreeMap<GroupId, Descriptor>> {
         let mut last = self.pass(&Pass::new(), Duration::ZERO).await?;
         for earlier in 0..PASSES_MAX {
@@ -103,7 +104,8 @@ impl<M: RangeMachine> Ranges<M> {
     async fn pass(&self, previous: &Pass, hold: Duration) -> Result<Pass> {
         let (groups, mut pass) = (Vec::from_iter(self.groups(previous, hold).await?), Pass::new());
         for batch in groups.chunks(READS_MAX) {
-            let read = |(group, _): &(GroupId, bool)| self.query::<Descriptor>(*group, Query::Status, REQUEST_TIMEOUT);
+            let read =
+                |(group, _): &(GroupId, bool)| self.ranges.query::<Descriptor>(*group, Query::Status, REQUEST_TIMEOUT);
             let reads = Vec::from_iter(batch.iter().map(read));
             for (&(group, may_be_gone), read) in batch.iter().zip(reads) {
                 let range = read.await?;
@@ -117,7 +119,7 @@ impl<M: RangeMachine> Ranges<M> {
 
     /// The groups that may exist, each with whether every host has denied having it.
     async fn groups(&self, previous: &Pass, hold: Duration) -> Result<BTreeMap<GroupId, bool>> {
-        let (node, space) = (self.router.node(), &self.router.space);
+        let (node, space) = (&self.node, &self.ranges.router.space);
         let mut catalog = self.catalog(REQUEST_TIMEOUT).await?;
         // A host that has just started may not have discovered the others.
         let mut hosts = node.hosts();
@@ -134,7 +136,7 @@ impl<M: RangeMachine> Ranges<M> {
         // The catalog's list omits the merged ranges, whose rows a host may still have.
         let unrecorded = listed.iter().map(|(group, _)| *group).filter(|group| !catalog.groups.contains_key(group));
         for group in BTreeSet::from_iter(unrecorded) {
-            let record = Cluster::new(Arc::clone(node)).group_record(group, REQUEST_TIMEOUT).await;
+            let record = self.cluster().group_record(group, REQUEST_TIMEOUT).await;
             catalog
                 .groups
                 .extend(record.map_err(Error::of_cluster)?.filter(|it| it.is_deleted()).map(|it| (group, it)));
@@ -143,7 +145,7 @@ impl<M: RangeMachine> Ranges<M> {
             !catalog.groups.get(group).is_some_and(|it| it.is_deleted() && it.epoch >= *epoch)
         });
         let named = BTreeSet::from_iter(previous.values().flatten().filter_map(|range| range.standing.last_child));
-        let (mut groups, machine) = (BTreeMap::new(), Some(self.router.factory.clone()));
+        let (mut groups, machine) = (BTreeMap::new(), Some(self.ranges.router.factory.clone()));
         for (group, record) in catalog.groups.iter().filter(|(_, record)| record.factory == machine) {
             if record.state == GroupState::Live || (named.contains(group) && !record.is_deleted()) {
                 groups.insert(*group, have_all_answered);

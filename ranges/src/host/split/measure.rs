@@ -4,9 +4,10 @@
 //! scans cost a bounded share of the writes. Once those have paused, or after half a minute, a smaller change is worth
 //! a scan too. A span deletion may change any size at no cost, so the scans that it causes are paced instead.
 
-use crate::machine::Space;
-use crate::span::Span;
-use crate::store::{Order, Progress, Size, StoredRange};
+use crate::host::machine::Space;
+use crate::host::store::{Progress, Size, StoredRange};
+use crate::model::span::Span;
+use crate::model::store::Order;
 use longboat::GroupId;
 use std::io;
 use std::ops::ControlFlow;

@@ -7,9 +7,9 @@ mod sync;
 
 pub(crate) use sync::serve;
 
-use crate::descriptor::State as RangeState;
-use crate::error::{Error, Result};
-use crate::machine::Space;
+use crate::host::machine::Space;
+use crate::model::descriptor::State as RangeState;
+use crate::model::error::{Error, Result};
 use longboat::{Cluster, GroupId};
 use longboat_cluster::Node;
 use longboat_cluster::split::split_range;

@@ -1,7 +1,7 @@
 //! Has a range's hosts sync their stores before it splits. The split syncs them too, and its range takes no command
 //! meanwhile, so little should be left for that. Nothing depends on the outcome.
 
-use crate::store::Storage;
+use crate::host::store::Storage;
 use longboat::GroupId;
 use longboat_cluster::Node;
 use longboat_cluster::rpc::Method;

@@ -3,9 +3,9 @@
 //! Invariant: a buffer only grows, so its size names a state, and a view copies nothing. Reads bring the index that
 //! they need up to date, so a write only appends.
 
-use super::overlay::{Overlay, Written};
-use super::{Batch, Mutation, Order};
-use crate::span::{Key, Span};
+use crate::model::span::{Key, Span};
+use crate::model::store::overlay::{Overlay, Written};
+use crate::model::store::{Batch, Mutation, Order};
 use ahash::AHashMap;
 use parking_lot::{Mutex, RwLock};
 use std::cmp::Reverse;

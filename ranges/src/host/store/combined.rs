@@ -6,9 +6,9 @@
 //! saves time: a caller that needs the held batches in the store writes them itself, and gets the error.
 
 use super::buffer::{Buffer, BufferView};
-use super::overlay::{overlay, visit_overlaid};
-use super::{Batch, Order, ReadStore, Row, RowIter, Store, Visitor};
-use crate::span::Span;
+use crate::model::span::Span;
+use crate::model::store::overlay::{overlay, visit_overlaid};
+use crate::model::store::{Batch, Order, ReadStore, Row, RowIter, Store, Visitor};
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::io;
@@ -259,7 +259,7 @@ impl ReadStore for View {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::memory::MemoryStore;
+    use crate::host::store::memory::MemoryStore;
 
     const NEVER: Duration = Duration::MAX;
 

@@ -1,11 +1,11 @@
 //! Compacts spans of RocksDB on request. The bindings return no error for that, so its files show the result.
 
 use super::rocks::Db;
-use crate::span::Span;
+use crate::model::span::Span;
 use rocksdb::{BottommostLevelCompaction, CompactOptions};
 use std::collections::VecDeque;
 
-/// See [`Store::reclaim`](super::Store::reclaim).
+/// See [`Store::reclaim`](crate::model::store::Store::reclaim).
 pub(super) fn reclaim(db: &Db, spans: &mut VecDeque<Span>) -> Result<(), Span> {
     let Some(mut span) = spans.pop_front() else { return Ok(()) };
     let before = last_level(db);

@@ -5,10 +5,10 @@
 //!
 //! Invariant: this is only a hint. A crash forgets it, and no row depends on it.
 
-use super::Prefix;
-use crate::codec::{decode, encode};
-use crate::notes::Notes;
-use crate::span::Span;
+use crate::model::codec::{decode, encode};
+use crate::model::notes::Notes;
+use crate::model::span::Span;
+use crate::model::store::Prefix;
 use longboat::GroupId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

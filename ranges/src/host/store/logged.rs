@@ -4,9 +4,9 @@
 //! the log, so that none after it can return.
 
 use super::memory::MemoryStore;
-use super::{Batch, Order, ReadStore, RowIter, Store};
-use crate::codec::{decode, encode};
-use crate::span::Span;
+use crate::model::codec::{decode, encode};
+use crate::model::span::Span;
+use crate::model::store::{Batch, Order, ReadStore, RowIter, Store};
 use longboat::{FileHandle, FileSystem};
 use parking_lot::Mutex;
 use siphasher::sip::SipHasher13;

@@ -1,7 +1,7 @@
 //! A store in memory for tests, which can lose its unsynced writes.
 
-use super::{Batch, Mutation, Order, ReadStore, Row, RowIter, Store};
-use crate::span::Span;
+use crate::model::span::Span;
+use crate::model::store::{Batch, Mutation, Order, ReadStore, Row, RowIter, Store};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;

@@ -6,9 +6,9 @@
 //! Invariant: a copy that passes has an earlier state of each range's present history, which the engine can continue.
 
 use super::replicas::parse;
-use super::{Batch, Order, Store, keys};
-use crate::codec::encode;
-use crate::span::Span;
+use crate::model::codec::encode;
+use crate::model::span::Span;
+use crate::model::store::{Batch, Order, Store, keys};
 use longboat::StoreId;
 use longboat_io::private;
 use serde::{Deserialize, Serialize};

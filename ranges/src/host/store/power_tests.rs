@@ -6,8 +6,8 @@
 use super::combined::Combined;
 use super::rocks::Rocks;
 use super::tuning::Tuning;
-use super::{Batch, Order, ReadStore, Store};
-use crate::handle::first_group;
+use crate::model::names::first_group;
+use crate::model::store::{Batch, Order, ReadStore, Store};
 use crate::{Kv, RangeStore, Ranges, Row, Span};
 use longboat::{HostId, InitOptions};
 use longboat_faultfs::PowerFs;

@@ -4,11 +4,12 @@
 //! rereads the stored row, and deletes the rows that it gives up in the same batch. Rows outside all claims are deleted
 //! at open.
 
+use super::Garbage;
 use super::pairing::Pairing;
-use super::{Batch, Garbage, Order, Prefix, ReadStore, Row, Store, keys, size_of_rows};
-use crate::codec::{decode, encode, encode_inline};
-use crate::descriptor::{Descriptor, FIRST_EPOCH};
-use crate::span::Span;
+use crate::model::codec::{decode, encode, encode_inline};
+use crate::model::descriptor::{Descriptor, FIRST_EPOCH};
+use crate::model::span::Span;
+use crate::model::store::{Batch, Order, Prefix, ReadStore, Row, Store, keys, size_of_rows};
 use ahash::AHashMap;
 use longboat::{GroupId, Index, Split};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};

@@ -1,8 +1,9 @@
 //! Scans of RocksDB. They report the deleted rows that slow them down, as at the head of a queue.
 
 use super::rocks::Db;
-use super::{Garbage, Order, Row, Visitor, damage};
-use crate::span::Span;
+use super::{Garbage, damage};
+use crate::model::span::Span;
+use crate::model::store::{Order, Row, Visitor};
 use rocksdb::{DBRawIteratorWithThreadMode, PerfContext, PerfMetric, ReadOptions};
 use std::io;
 use std::ops::ControlFlow;

@@ -2,8 +2,9 @@
 //! store gets them all in one batch.
 
 use super::buffer::Buffer;
-use super::{Batch, Order, ReadStore, RowIter, overlay};
-use crate::span::Span;
+use crate::model::span::Span;
+use crate::model::store::overlay::overlay;
+use crate::model::store::{Batch, Order, ReadStore, RowIter};
 use std::io;
 use std::sync::Arc;
 

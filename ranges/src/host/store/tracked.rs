@@ -1,7 +1,8 @@
 //! A view that reports each read to the host, so that clients leave a replica whose disk hangs.
 
-use super::{Order, ReadStore, RowIter, Storage, StoredRange, Visitor};
-use crate::span::Span;
+use super::{Storage, StoredRange};
+use crate::model::span::Span;
+use crate::model::store::{Order, ReadStore, RowIter, Visitor};
 use longboat::GroupId;
 use longboat_engine::state::storage_reads::StorageReads;
 use std::io;
@@ -49,7 +50,7 @@ impl ReadStore for TrackedView<'_> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::store::{Batch, Store};
+    use crate::model::store::{Batch, Store};
     use crate::{Kv, MemoryStore, RangeStore, Ranges};
     use longboat::HostId;
     use parking_lot::RwLock;

@@ -7,8 +7,9 @@
 //!
 //! Invariant: `SYNCED` names only durable batches, so no crash makes the check fail.
 
+use super::damage;
 use super::rocks::{Db, Rocks};
-use super::{damage, keys};
+use crate::model::store::keys;
 use longboat_io::private;
 use rocksdb::{DBRecoveryMode, ErrorKind, IteratorMode, Options, ReadOptions, WriteBatch, WriteOptions};
 use siphasher::sip::SipHasher13;

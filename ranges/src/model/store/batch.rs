@@ -1,8 +1,8 @@
 //! `Batch`: mutations that a store applies together. They share one buffer, so a command allocates once.
 
 use super::ReadStore;
-use crate::codec::blob;
-use crate::span::Span;
+use crate::model::codec::blob;
+use crate::model::span::Span;
 use longboat_raft::prefetch::prefetch_range;
 use serde::{Deserialize, Serialize};
 
@@ -39,13 +39,13 @@ pub(crate) struct Deletions {
 
 impl<'a> Mutation<'a> {
     /// The first key that it changes.
-    pub(super) fn key(self) -> &'a [u8] {
+    pub(crate) fn key(self) -> &'a [u8] {
         let (Self::Put(key, _) | Self::Delete(key) | Self::DeleteSpan(key, _)) = self;
         key
     }
 
     /// Its size in a batch.
-    pub(super) fn bytes(self) -> usize {
+    pub(crate) fn bytes(self) -> usize {
         match self {
             Self::Put(first, second) | Self::DeleteSpan(first, second) => HEAD_BYTES + first.len() + second.len(),
             Self::Delete(key) => HEAD_BYTES + key.len(),
@@ -53,7 +53,7 @@ impl<'a> Mutation<'a> {
     }
 
     /// The value of that key afterwards.
-    pub(super) fn value(self) -> Option<&'a [u8]> {
+    pub(crate) fn value(self) -> Option<&'a [u8]> {
         if let Self::Put(_, value) = self { Some(value) } else { None }
     }
 }
@@ -99,13 +99,13 @@ impl Batch {
         self.0.extend_from_slice(second);
     }
 
-    pub(super) fn append(&mut self, later: &Self) {
+    pub(crate) fn append(&mut self, later: &Self) {
         self.0.extend_from_slice(&later.0);
         prefetch_range(self.0.as_ptr_range().end.addr(), PREFETCH_BYTES);
     }
 
     /// Its size, which is also the offset of the next mutation.
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.0.len()
     }
 
@@ -113,12 +113,12 @@ impl Batch {
         self.0.is_empty()
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = Mutation<'_>> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Mutation<'_>> {
         self.iter_from(0).map(|(_, mutation)| mutation)
     }
 
     /// The mutations from the one at `offset` on, each with its offset.
-    pub(super) fn iter_from(&self, offset: usize) -> impl Iterator<Item = (usize, Mutation<'_>)> {
+    pub(crate) fn iter_from(&self, offset: usize) -> impl Iterator<Item = (usize, Mutation<'_>)> {
         let mut rest = &self.0[offset..];
         std::iter::from_fn(move || Some((self.0.len() - rest.len(), take(&mut rest)?)))
     }
@@ -134,12 +134,12 @@ impl Batch {
         Some(Deletions { span, row_bytes, has_spans: self.deletes_spans() })
     }
 
-    pub(super) fn deletes_spans(&self) -> bool {
+    pub(crate) fn deletes_spans(&self) -> bool {
         self.iter().any(|mutation| matches!(mutation, Mutation::DeleteSpan(..)))
     }
 
     /// The keys that it deletes.
-    pub(super) fn deleted_spans(&self) -> impl Iterator<Item = Span> {
+    pub(crate) fn deleted_spans(&self) -> impl Iterator<Item = Span> {
         let deleted = |mutation| match mutation {
             Mutation::Put(..) => None,
             Mutation::Delete(key) => Some(Span::key(key)),

@@ -1,13 +1,13 @@
 //! The keys of a host's store. Their first byte names a table. See `docs/internals/ranges.md`.
 
 use super::{Order, ReadStore, RowIter, Visitor};
-use crate::span::{Key, Span};
+use crate::model::span::{Key, Span};
 use longboat::{GroupId, Index};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::ops::ControlFlow;
 
-pub(super) const OWNER: [u8; 1] = [0];
+pub(crate) const OWNER: [u8; 1] = [0];
 const RANGE: u8 = 1;
 const PROGRESS: u8 = 2;
 const REPLY: u8 = 3;
@@ -24,50 +24,50 @@ fn key(table: u8, number: u64, rest: &[u8]) -> Key {
 }
 
 /// The row of the batch with this number. It is in the owner's table.
-pub(super) fn batch(number: u64) -> Key {
+pub(crate) fn batch(number: u64) -> Key {
     key(OWNER[0], number, &[])
 }
 
-pub(super) fn batches() -> Span {
+pub(crate) fn batches() -> Span {
     Span::prefix(OWNER).after(&OWNER)
 }
 
 /// The number in the key of a batch or a range.
-pub(super) fn number_of(key: &[u8]) -> Option<u64> {
+pub(crate) fn number_of(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.get(1..)?.try_into().ok()?))
 }
 
-pub(super) fn range(group: GroupId) -> Key {
+pub(crate) fn range(group: GroupId) -> Key {
     key(RANGE, group.0, &[])
 }
 
-pub(super) fn ranges() -> Span {
+pub(crate) fn ranges() -> Span {
     Span::prefix([RANGE])
 }
 
-pub(super) fn group_of(range: &[u8]) -> Option<GroupId> {
+pub(crate) fn group_of(range: &[u8]) -> Option<GroupId> {
     number_of(range).map(GroupId)
 }
 
-pub(super) fn progress(group: GroupId) -> Key {
+pub(crate) fn progress(group: GroupId) -> Key {
     key(PROGRESS, group.0, &[])
 }
 
-pub(super) fn reply(group: GroupId, index: Index) -> Key {
+pub(crate) fn reply(group: GroupId, index: Index) -> Key {
     key(REPLY, group.0, &index.0.to_be_bytes())
 }
 
-pub(super) fn replies(group: GroupId) -> Span {
+pub(crate) fn replies(group: GroupId) -> Span {
     Span::prefix(key(REPLY, group.0, &[]))
 }
 
-pub(super) fn data() -> Span {
+pub(crate) fn data() -> Span {
     Span::prefix([DATA])
 }
 
 /// What precedes the keys of a replica. It is local to the host, and never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Prefix(pub(super) u64);
+pub(crate) struct Prefix(pub(crate) u64);
 
 impl Prefix {
     pub(crate) fn key(self, user_key: &[u8]) -> Key {

@@ -1,43 +1,13 @@
-//! A host's storage: an ordered store, and the layout of its replicas in it.
-//!
-//! This file has what the crate needs of such a store. Nothing in this directory knows commands or other hosts.
+//! What the crate needs of an ordered store, and the keys and batches that it passes to a store.
 
 mod batch;
-mod buffer;
-mod combined;
-mod compaction;
-pub(crate) mod compression;
-pub(crate) mod damage;
-mod file_sizes;
-mod garbage;
-mod keys;
-#[cfg(feature = "testing")]
-pub(crate) mod logged;
-pub(crate) mod memory;
-mod overlay;
-pub(crate) mod pairing;
-#[cfg(test)]
-mod power_tests;
-mod replicas;
-pub(crate) mod rocks;
-mod rocks_scan;
-#[cfg(test)]
-mod rocks_tests;
-mod staged;
-mod stats;
-mod tracked;
-pub(crate) mod tuning;
-mod wal;
+pub(crate) mod keys;
+pub(crate) mod overlay;
 
 pub(crate) use batch::{Batch, Mutation};
-pub(crate) use garbage::Garbage;
 pub(crate) use keys::Prefix;
-pub(crate) use overlay::{Overlay, Written, overlay};
-pub(crate) use replicas::{Progress, Size, Storage, StoredRange};
-pub(crate) use staged::Staged;
-pub(crate) use tracked::TrackedView;
 
-use crate::span::Span;
+use crate::model::span::Span;
 use std::collections::VecDeque;
 use std::io;
 use std::ops::ControlFlow;

@@ -1,7 +1,7 @@
 //! Merges rows that are not stored yet into a scan.
 
 use super::{Order, Row, RowIter, Visitor};
-use crate::span::Span;
+use crate::model::span::Span;
 use std::io;
 use std::ops::ControlFlow;
 
@@ -48,7 +48,7 @@ pub(crate) fn overlay<'a>(writes: impl Overlay + 'a, stored: RowIter<'a>, span: 
 }
 
 /// Like [`overlay`], for a visit. `stored` visits the stored rows of `span`.
-pub(super) fn visit_overlaid(
+pub(crate) fn visit_overlaid(
     writes: &impl Overlay,
     stored: impl FnOnce(&mut Visitor<'_>) -> io::Result<ControlFlow<()>>,
     span: &Span,

@@ -1,0 +1,37 @@
+//! The calls that create ranges: the first range of a key space, and the ranges for keys that have lost their owner.
+
+use super::Ranges;
+use super::call::Call;
+use super::delegate::Task;
+use crate::model::machine::RangeMachine;
+use longboat::HostId;
+
+impl<M: RangeMachine> Ranges<M> {
+    /// Creates the key space as one range, with a replica on each of `hosts`. Later ranges have the same number of
+    /// replicas.
+    ///
+    /// If the key space exists, the call succeeds without a change. So several hosts may make the call, and may repeat
+    /// it. To create the key space, the call needs an answer from `hosts` and from all other known hosts. The call
+    /// fails if all ranges of the key space were deleted or lost, or if the key space has another machine.
+    ///
+    /// The call is safe at every start, and times out until the cluster is founded. The call founds the cluster itself
+    /// only on a lone host on loopback, and on hosts that are not [strict](longboat::ClusterOptions::strict).
+    pub fn create(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
+        self.administer(Task::Create(Vec::from_iter(hosts)))
+    }
+
+    /// Gives up the rows of lost ranges, so that every key has an owner again. First restore whatever a backup has.
+    /// Never call this during a restore, or as a matter of routine.
+    ///
+    /// A *gap* is a span of keys that no range owns. A retired range that begins in a gap serves again, with the rows
+    /// that it had at its merge. The other keys of a gap get an empty range on `hosts`, which begins at a fixed
+    /// boundary. Existing ranges keep their keys, and each needs a quorum. If a recovery has reported a group as gone,
+    /// delete that group first. After an error, repeat the call. When the call has succeeded, remove the watches of the
+    /// affected keys and create them again.
+    ///
+    /// The new range should have as many voters as the other ranges, up to three. The call is refused if `hosts` would
+    /// give it fewer voters although enough hosts are reachable.
+    pub fn fill_gaps(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
+        self.administer(Task::FillGaps(Vec::from_iter(hosts)))
+    }
+}

@@ -1,0 +1,14 @@
+//! What only a host has: the replicas and their store, and the drivers that create, split and merge ranges.
+//!
+//! This layer is behind the feature `host`. It uses `client` for its own requests to ranges.
+
+mod driver;
+mod load;
+mod lookup;
+pub(crate) mod machine;
+pub(crate) mod merge;
+pub(crate) mod range_store;
+mod reclaim;
+mod rest;
+mod split;
+pub(crate) mod store;
