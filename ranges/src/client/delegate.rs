@@ -45,7 +45,7 @@ pub(crate) enum Task {
     /// Only for a host's own handles. It has no encoding, so no external client can request it. It must stay last,
     /// because serde counts a skipped variant when it encodes, but not when it decodes.
     #[serde(skip)]
-    #[cfg_attr(not(feature = "host"), expect(dead_code, reason = "only a host reads the hosts"))]
+    #[cfg_attr(not(feature = "host"), expect(dead_code, reason = "only a driver reads the list"))]
     FillGaps(Vec<HostId>),
 }
 

@@ -1,4 +1,4 @@
-//! `Home`: the process in which a handle runs. This file has the home of an external client, and `host` has the other.
+//! `Home`: the process in which a handle runs. An external client's home is here, and a host's is in `host`.
 
 use super::delegate::{Task, delegate, delegate_once};
 use super::route::{Deadline, Router, Routes};

@@ -35,7 +35,7 @@ impl<M: RangeMachine> Ranges<M> {
     }
 }
 
-/// It makes a driver for each task, because a driver has a handle, and so a home.
+/// The home of a host's handles. It makes a driver for each task: a driver has a handle, which owns its home.
 struct LocalHost<M> {
     node: Arc<Node>,
     machine: PhantomData<fn() -> M>,
