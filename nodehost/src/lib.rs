@@ -4,6 +4,15 @@
 //! a *host*. A [`NodeHost`] runs at most one replica per group, and shares one log store, one transport and a few
 //! threads among all of them. Idle groups *quiesce*: they send no messages until they are used again.
 //!
+//! # Start with the range store
+//!
+//! Most databases need no state machine of their own. The crate [`longboat-ranges`](https://docs.rs/longboat-ranges) is
+//! an ordered key-value store on Longboat that shards itself, and takes your own commands over rows too. The command
+//! `longboat serve` runs that store without any program.
+//!
+//! This crate is the layer below: any deterministic state machine, on any storage. Both layers use its
+//! [`ConfigFile`], [`serve`] and [`Connection`].
+//!
 //! # Which handle to use
 //!
 //! | To | Use | From |
@@ -18,7 +27,7 @@
 //!
 //! The [modules](#modules) sort all names by topic. Each name is also exported at the crate root.
 //!
-//! # Getting started
+//! # Your own state machine
 //!
 //! Implement [`StateMachine`], open a [`NodeHost`] and start a replica. Then propose commands and run queries through
 //! the returned [`Group`].

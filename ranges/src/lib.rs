@@ -9,14 +9,13 @@
 //! | --- | --- |
 //! | Store keys and values, without any code | [`Kv`] |
 //! | Define commands and queries of your own | [`RangeMachine`], over [`Rows`] |
-//! | Give a host its key spaces | [`RangeStore`] |
-//! | Create a key space, and write, read, scan and watch it from any host | [`Ranges`] |
+//! | Open a host with key spaces | [`RangeStore::open`], or [`RangeStore::open_dev`] to try it out |
+//! | Write, read, scan and watch a key space | [`Ranges::new`] on a host, [`Ranges::connect`] in a front end |
 //! | Read rows from a backup | [`BackupRows`] |
 //! | Test your machine | the `testing` module (feature `testing`) |
 //!
 //! # Examples
 //! ```
-//! use longboat::{HostId, NodeHost, NodeHostConfig};
 //! use longboat_ranges::{Abort, RangeMachine, RangeStore, Ranges, Rows, Span};
 //!
 //! struct Counters;
@@ -50,11 +49,9 @@
 //!
 //! # let directory = tempfile::tempdir()?;
 //! # let data_dir = directory.path().to_owned();
-//! let config = NodeHostConfig { data_dir, host_id: HostId(1), ..Default::default() };
-//! let host = NodeHost::builder(config).extension(RangeStore::new().space::<Counters>("counters")).open()?;
+//! let host = RangeStore::new().space::<Counters>("counters").open_dev(data_dir)?;
 //! let counters = Ranges::<Counters>::new(&host, "counters")?;
 //! # let counters = counters.with_timeout(std::time::Duration::from_secs(60));
-//! counters.create([HostId(1)]).wait()?;
 //!
 //! assert_eq!(counters.write(("visits".into(), 5)).wait()?, 5);
 //! assert_eq!(counters.read("visits".into()).wait()?, 5); // `.await` works as well

@@ -2,11 +2,13 @@
 //!
 //! This layer is behind the feature `host`. It uses `client` for its own requests to ranges.
 
+mod creation;
 mod driver;
 mod load;
 mod lookup;
 pub(crate) mod machine;
 pub(crate) mod merge;
+mod open;
 pub(crate) mod range_store;
 mod reclaim;
 mod rest;

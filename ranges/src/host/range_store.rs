@@ -1,5 +1,6 @@
 //! `RangeStore`: the settings of a host's ranges, and what they add to its opening.
 
+use super::creation::{self, Create, Wanted};
 use super::driver::{self, Driver, Runner, run_delegated};
 use super::load::{self, Meters};
 use super::machine::{Limits, Replica, Space};
@@ -10,6 +11,8 @@ use super::store::rocks::Rocks;
 use super::store::tuning::Tuning;
 use super::store::{Garbage, Storage, damage};
 use super::{lookup, merge, reclaim, rest, split};
+use crate::client::Ranges;
+use crate::model::kv::Kv;
 use crate::model::machine::RangeMachine;
 use crate::model::message::Entry;
 use crate::model::names::{check_names, factory_name, first_group};
@@ -47,8 +50,8 @@ type Started = Option<Arc<Splitter>>;
 /// A key space, once the store is open.
 type Slot = Arc<OnceLock<Arc<Space>>>;
 
-/// The ranges on a host: its key spaces, and the RocksDB that they share. Pass it to
-/// [`NodeHostBuilder::extension`](longboat::NodeHostBuilder::extension), once.
+/// The ranges on a host: its key spaces, and the RocksDB that they share. [Open](Self::open) a host with the store, or
+/// pass the store to [`NodeHostBuilder::extension`](longboat::NodeHostBuilder::extension).
 ///
 /// Give the same key spaces to every host that will have replicas. The other settings may differ between hosts, and may
 /// change at a restart. [`RangeOptions`], the `[ranges]` table of a configuration file, overrides the values that are
@@ -64,7 +67,7 @@ type Slot = Arc<OnceLock<Arc<Space>>>;
 /// # }
 /// ```
 #[derive(Clone)]
-#[must_use = "pass it to `NodeHostBuilder::extension`"]
+#[must_use = "call `open`, or pass it to `NodeHostBuilder::extension`"]
 pub struct RangeStore {
     spaces: Vec<Registered>,
     location: Location,
@@ -90,6 +93,7 @@ struct Registered {
     factory: fn(&str, Slot) -> Factory,
     start: fn(&Arc<Node>, Arc<Space>) -> StartResult<Started>,
     run_delegated: Runner,
+    create: Create,
 }
 
 impl RangeStore {
@@ -124,6 +128,7 @@ impl RangeStore {
             factory: factory::<M>,
             start: start::<M>,
             run_delegated: run_delegated::<M>,
+            create: |node, name, hosts| Ok(Ranges::<M>::on(node, name)?.create(hosts)),
         });
         self
     }
@@ -229,6 +234,10 @@ impl RangeStore {
         self
     }
 
+    pub(super) fn space_names(&self) -> impl Iterator<Item = String> {
+        self.spaces.iter().map(|space| space.name.clone())
+    }
+
     fn validate(&self) -> Result<(), ConfigError> {
         for (at, Registered { name, factory_name, .. }) in self.spaces.iter().enumerate() {
             let is_repeated = self.spaces[..at].iter().any(|earlier| earlier.name == *name);
@@ -306,6 +315,11 @@ impl Extension for RangeStore {
 impl RangeStore {
     /// Replaces the settings that the host's options have.
     fn with_options(mut self, options: RangeOptions) -> Self {
+        for name in &options.key_spaces {
+            if self.spaces.iter().all(|space| space.name != *name) {
+                self = self.space::<Kv>(name);
+            }
+        }
         let Self { limits, tuning, load, .. } = &mut self;
         load.split_rate = options.split_requests_per_second.unwrap_or(load.split_rate);
         tuning.compresses = options.compression.unwrap_or(tuning.compresses);
@@ -370,7 +384,12 @@ impl RangeStore {
             reclaim::start(&node, storage);
             StartResult::Ok(())
         };
-        Ok(ExtensionParts { factories, start: Box::new(start) })
+        let named = self.spaces.iter().filter(|space| options.ranges.key_spaces.contains(&space.name));
+        let wanted =
+            named.map(|it| Wanted { name: it.name.clone(), factory: it.factory_name.clone(), create: it.create });
+        let wanted = wanted.collect();
+        let opened = Box::new(|cluster: &Cluster| creation::start(cluster, wanted));
+        Ok(ExtensionParts { factories, start: Box::new(start), opened })
     }
 }
 

@@ -29,6 +29,7 @@ mod merged_ids;
 mod merges;
 mod missed_rebuild;
 mod monitoring;
+mod open;
 mod open_loop;
 mod operations;
 mod outages;

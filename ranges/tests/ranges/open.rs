@@ -1,0 +1,54 @@
+//! Hosts that `RangeStore::open` and `open_dev` open, which create their key spaces by themselves.
+
+use longboat::{ConfigFile, HostId, InitOptions, NodeHost, PolicyChange};
+use longboat_ranges::{Kv, RangeStore, Ranges};
+use std::path::Path;
+use testkit::{TIMEOUT, temp_dir, wait_for};
+
+fn handle(host: &NodeHost, name: &str) -> Ranges<Kv> {
+    Ranges::new(host, name).unwrap().with_timeout(TIMEOUT)
+}
+
+/// The number of hosts of each range, as the catalog records it.
+fn replicas(host: &NodeHost) -> Vec<usize> {
+    let catalog = host.cluster().catalog(TIMEOUT).wait().unwrap();
+    catalog.groups.values().filter(|group| group.factory.is_some()).map(|group| group.hosts.len()).collect()
+}
+
+#[test]
+fn a_development_host_has_its_key_spaces_at_once_and_gains_more_at_a_restart() {
+    let dir = temp_dir();
+    let host = RangeStore::new().space::<Kv>("boats").open_dev(dir.path()).unwrap();
+    assert_eq!(replicas(&host), [1]);
+    handle(&host, "boats").put("longboat", "12 oars").wait().unwrap();
+    drop(host);
+
+    let host = RangeStore::new().space::<Kv>("boats").space::<Kv>("crews").open_dev(dir.path()).unwrap();
+    assert_eq!(replicas(&host), [1, 1]);
+    assert_eq!(handle(&host, "boats").get("longboat").wait(), Ok(Some(b"12 oars".to_vec())));
+    assert_eq!(handle(&host, "crews").get("longboat").wait(), Ok(None));
+}
+
+/// Opens one of two hosts, whose file names the key space `boats`.
+fn open_of_two(dir: &Path, id: u64, addresses: &[std::net::SocketAddr]) -> NodeHost {
+    let (own, other) = (id as usize - 1, 2 - id as usize);
+    let mut file = ConfigFile::default();
+    (file.host.host_id, file.host.data_dir) = (HostId(id), dir.join(id.to_string()));
+    file.host.listen_address = addresses[own];
+    file.host.peers.insert(HostId(3 - id), addresses[other]);
+    file.options.ranges.key_spaces = vec!["boats".to_owned()];
+    RangeStore::new().open(file).unwrap()
+}
+
+#[test]
+fn the_policy_lets_two_hosts_create_a_key_space() {
+    let (dir, addresses) = (temp_dir(), testkit::process::free_addresses(2).unwrap());
+    let hosts = [1, 2].map(|id| open_of_two(dir.path(), id, &addresses));
+    let cluster = hosts[0].cluster();
+    cluster.init(InitOptions::default().new_cluster().timeout(TIMEOUT)).wait().unwrap();
+    assert!(replicas(&hosts[0]).is_empty(), "three replicas are the default");
+
+    cluster.set_policy(PolicyChange::default().replicas(Some(2)), TIMEOUT).wait().unwrap();
+    wait_for("the key space", || handle(&hosts[1], "boats").put("longboat", "12 oars").wait().is_ok());
+    assert_eq!(replicas(&hosts[0]), [2]);
+}
