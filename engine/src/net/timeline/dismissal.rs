@@ -9,7 +9,7 @@ use std::sync::Arc;
 pub(crate) enum Dismissal {
     /// A recovery has declared it lost.
     Banned,
-    /// The host has ranges, and has missed a rebuild of the catalog.
+    /// The store has missed a rebuild of the catalog.
     Excluded,
 }
 
