@@ -17,7 +17,7 @@ impl Condition {
                 let refusal = || Failure::new(Cause::NotLeader, format!("{client} does not lead the group"));
                 leads.then_some(own).ok_or_else(refusal)
             }
-            // Also while the replica has no leader.
+            // A fresh enough replica can answer even while it has no leader.
             Self::Staleness(bound) => {
                 let is_fresh = replica.is_some_and(|replica| replica.is_within(bound));
                 Ok(own.filter(|own| is_fresh && !path.route.lock().avoids(*own, path.now())))

@@ -1,8 +1,8 @@
 //! Makes a call's first attempt at the local replica without a task, and without a route if the group needs none. Most
 //! calls then never become an [`Operation`].
 //!
-//! Invariant: the attempt's completion owns the call, and not the reverse. So a replica that is dropped with the
-//! attempt unresolved ends the call too, which releases the host.
+//! Invariant: the attempt's completion owns the call, and not the reverse. So dropping a replica with an unresolved
+//! attempt also ends the call, which releases the host.
 
 use super::message::{Action, Condition, Failure, Items, Request};
 use super::operation::{Operation, Times};
@@ -83,7 +83,7 @@ fn prepare(
     router.serves(&replica, request).then_some((replica, lease))
 }
 
-/// What it takes to end or retry a call. It is small, since another thread reads it.
+/// The state that is needed to end or retry a call. The struct is kept small, because another thread reads it.
 struct Call {
     group: GroupId,
     action: Action,

@@ -1,8 +1,9 @@
 //! Keeps clients away from the replicas that an import has left behind.
 //!
-//! Those may share no host with the imported group, and then never hear of it. So a host with imported replicas tells
-//! their epochs to every host that connects, as `Locate` requests. A host that learns of a later epoch than its
-//! replica's, in this way or from a client's search, refuses all clients of that replica until it restarts.
+//! The old replicas may share no host with the imported group, and then never learn of the import. So a host with
+//! imported replicas sends their epochs to every host that connects, as `Locate` requests. A host can also learn of a
+//! later epoch from a client's search. Once a host knows a later epoch than its replica's, the host refuses all clients
+//! of that replica until the host restarts.
 
 use super::message::{Action, Request};
 use crate::timing::CALL_TIMEOUT;
@@ -18,20 +19,21 @@ use std::time::Duration;
 
 /// The most announcements in flight to one host.
 const BATCH_GROUPS: usize = 256;
-/// The first pause before a batch is repeated, and the attempts. Each pause doubles, so they span a minute and a half.
+/// The first pause before a batch is repeated, and the most attempts. The pause doubles each time, so the attempts span
+/// a minute and a half.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const ATTEMPTS_MAX: u32 = 14;
 
 /// The later epochs of groups whose local replica was left behind.
 #[derive(Default)]
 pub(super) struct LaterEpochs {
-    /// Spares requests the lock.
+    /// Lets requests skip the lock while `epochs` is empty.
     has_any: AtomicBool,
     epochs: Mutex<BTreeMap<GroupId, GroupEpoch>>,
 }
 
 impl LaterEpochs {
-    /// Remembers the epoch of a search, if the local replica is in an earlier one, `own`.
+    /// Remembers the epoch of a search if it is later than `own`, the epoch of the local replica.
     pub(super) fn note(&self, request: &Request, own: GroupEpoch) {
         let (group, seen) = (request.group, request.epoch);
         if seen > own {
@@ -48,8 +50,8 @@ impl LaterEpochs {
     }
 }
 
-/// The epoch in which the local replica supersedes earlier ones. One without members does not: its import was
-/// interrupted.
+/// The epoch of the local replica, which supersedes the replicas of earlier epochs. A replica without members
+/// supersedes nothing, because its import was interrupted.
 pub(super) fn superseding(host: &HostShared, group: GroupId) -> Option<GroupEpoch> {
     let replica = host.hosted_replica(group)?;
     (!replica.is_blank()).then_some(replica.epoch)

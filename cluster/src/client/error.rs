@@ -44,9 +44,10 @@ impl fmt::Debug for Resumable {
 pub enum ClientErrorKind {
     /// The group was deleted, or every known host has answered that it has no replica of it.
     ///
-    /// Unless a deletion is on record, the request times out instead while a host is down, a replica is stopped, or the
-    /// client's host has reached no seed and is no seed itself. A catalog, if there is one, must confirm a deletion. It
-    /// also times out before the cluster is founded, and while the catalog shows that the group awaits its restore.
+    /// Unless a deletion is on record, the request times out instead in these cases: a host is down, a replica is
+    /// stopped, or the client's host is not a seed and has reached no seed. If the cluster has a catalog, the catalog
+    /// must confirm a deletion. The request also times out before the cluster is founded, and while the catalog shows
+    /// that the group awaits its restore.
     UnknownGroup,
     /// The group runs another type of state machine than the client's.
     WrongMachine,
@@ -120,7 +121,7 @@ pub enum Cause {
     Codec = 9,
     /// Any other permanent failure.
     Failed = 10,
-    /// The group is not in the expected term. Sent only for a request that has one.
+    /// The group is not in the expected term. Sent only for a request that expects a term.
     TermChanged = 11,
     /// An earlier attempt was applied to an on-disk state machine.
     OutputUnavailable = 12,

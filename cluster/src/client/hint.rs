@@ -1,12 +1,12 @@
-//! Takes a leader's host from a caller that has asked the hosts itself, which saves its first request a search.
-//! Also takes that caller's word that queued calls have a better way.
+//! Hints from callers. A caller that has asked the hosts itself can name a leader's host, which saves the first request
+//! a search. A caller that knows a better route can dismiss queued calls.
 
 use super::Clients;
 use longboat_raft::{GroupId, History, HostId, Time};
 
 impl Clients {
-    /// Has the queued calls of the clients of `name` for `group` time out, if they began before `time` and cannot have
-    /// been applied.
+    /// Times out the calls to `group` that the clients of `name` have queued. Affects only calls that began before
+    /// `time` and cannot have been applied.
     #[doc(hidden)]
     pub fn dismiss_queued(&self, name: &str, group: GroupId, time: Time) {
         let route =

@@ -58,14 +58,15 @@ pub enum Action {
 pub struct InSession {
     /// A [`SessionCall::Propose`], or a [`SessionCall::Close`] for that action.
     pub call: SessionCall,
-    /// The group's history at the registration. In any other, the ID may belong to another client.
+    /// The group's history when the session was registered. In another history, the session ID may belong to another
+    /// client.
     pub history: History,
 }
 
 /// What a request requires beyond its action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// A proposal's options. One that forbids forwarding is never sent to another host.
+    /// A proposal's options. A proposal that forbids forwarding is never sent to another host.
     Options(ProposeOptions),
     /// A read may miss the proposals that completed within this time.
     Staleness(Duration),
@@ -82,9 +83,10 @@ pub struct Request {
     pub action: Action,
     /// The group.
     pub group: GroupId,
-    /// The highest epoch that the client has seen. Replicas of lower ones refuse.
+    /// The highest epoch that the client has seen. A replica in a lower epoch refuses the request.
     pub epoch: GroupEpoch,
-    /// Only for a proposal, whose commands have consecutive numbers from this number on, and to close a session.
+    /// Set only to propose or to close a session. A proposal's commands have consecutive sequence numbers, starting
+    /// with the number given here.
     pub session: Option<InSession>,
     /// Only for a proposal or read.
     pub condition: Option<Condition>,
@@ -116,8 +118,8 @@ impl Request {
         self.action != Action::Propose || self.session.is_some()
     }
 
-    /// Divides the `remaining` time into the timeout of an attempt, which it returns, and the request's extension. A
-    /// request that cannot be repeated gets all the time at once.
+    /// Splits the `remaining` time into the attempt's timeout and the request's extension, and returns the timeout. A
+    /// request that cannot be repeated gets all the time as its timeout.
     pub(super) fn plan_attempt(&mut self, timeout: Duration, remaining: Duration) -> Duration {
         let timeout = if self.is_repeatable() { timeout } else { remaining };
         self.extension_ms = u32::try_from(remaining.saturating_sub(timeout).as_millis()).unwrap_or(u32::MAX);

@@ -90,12 +90,12 @@ impl<S: Machine<Output: Codec, Query: Codec, Answer: Codec>> RemoteMachine for S
 /// interrupted. A replica counts the timeout from the request's arrival, so a query that was long in transit can start
 /// after its caller has timed out.
 ///
-/// A long query of a range, a `ConcurrentMachine` or a `DiskMachine` delays no command, and only the queries that
-/// arrived together with it. Each apply worker allows 16 such queries at a time. Health reports one as a stalled state
-/// machine after 60 times `apply_stall_ms`, which is a minute by default.
+/// A long query of a range, a `ConcurrentMachine` or a `DiskMachine` delays no command. It delays only the queries that
+/// arrived together with it. Each apply worker allows 16 such queries at a time. Health reports such a query as a
+/// stalled state machine after 60 times `apply_stall_ms`, which is a minute by default.
 ///
-/// A further long query, and any query of a `StateMachine`, makes its group wait. Health reports it after
-/// `apply_stall_ms`, so raise that setting above the longest of them.
+/// A long query beyond those 16, and any query of a `StateMachine`, makes its group wait. Health reports such a query
+/// after `apply_stall_ms`, so raise that setting above the duration of your longest query.
 ///
 /// # Outages and overload
 ///
@@ -107,8 +107,9 @@ impl<S: Machine<Output: Codec, Query: Codec, Answer: Codec>> RemoteMachine for S
 /// # Sessions
 ///
 /// All clients of a type on one host share a pool of sessions per group. The pool grows on demand, and replaces evicted
-/// sessions. A connection has a pool of its own, and closes it at its end. Other sessions are evicted later. Each 64
-/// concurrent commands of a host or connection to one group take a session, so keep `sessions_max` above their total.
+/// sessions. A connection has its own pool, and closes those sessions when the connection closes. Other sessions stay
+/// until the group evicts them. A host or connection needs one session for every 64 concurrent commands to a group.
+/// Keep `sessions_max` above the total for all hosts and connections.
 ///
 /// # Limits
 ///
@@ -168,9 +169,10 @@ impl<S: RemoteMachine> Client<S> {
         PendingRequest::new(self.submit(request, self.uses_sessions, timeout))
     }
 
-    /// Like [`Client::propose`], for a range that may be deleted once it has retired: a command in its log would then
-    /// end with an unknown outcome. Fails with [`ClientErrorKind::UnknownGroup`] at such a range, unless an earlier
-    /// attempt may have been applied. The caller must check the local replica itself, and that the command decodes.
+    /// Like [`Client::propose`], for a range that may be deleted once it has retired. The deletion would leave a
+    /// command in the range's log with an unknown outcome. So a retired range fails the request with
+    /// [`ClientErrorKind::UnknownGroup`], unless an earlier attempt may have been applied. The caller must check that
+    /// the local replica has not retired, and that the command decodes.
     #[doc(hidden)]
     pub fn propose_unless_retired(
         &self,
@@ -183,8 +185,8 @@ impl<S: RemoteMachine> Client<S> {
         PendingRequest::new(self.submit(request, self.uses_sessions, timeout))
     }
 
-    /// Like [`Client::propose_unless_retired`], for up to 64 commands of 128 KiB in all, which take effect in their
-    /// order. Only feature level 5 understands it.
+    /// Like [`Client::propose_unless_retired`], for up to 64 commands of 128 KiB in total. The commands take effect in
+    /// order. The request needs feature level 5.
     #[doc(hidden)]
     pub fn propose_series(
         &self,
@@ -277,8 +279,9 @@ impl<S: RemoteMachine> Client<S> {
         Self { uses_sessions: false, ..self.clone() }
     }
 
-    /// Gives a host that lacks the groups' `factory` the arguments of its `Factory::version`. The host's clients of
-    /// this type then refuse the commands that are not finalized. Call it once for each such factory.
+    /// Declares the command versions of `factory` on a host that lacks that factory. Pass the same arguments as to
+    /// `Factory::version`. The host's clients of this type then refuse the commands whose version is not finalized.
+    /// Call this method once for each such factory.
     pub fn declare_version(
         &self,
         factory: &str,
@@ -288,8 +291,9 @@ impl<S: RemoteMachine> Client<S> {
         self.router.versions.declare(factory, version, needs);
     }
 
-    /// Has a command in a session time out after `limit` already, if no attempt can have been applied. Its caller
-    /// can then try another group. This holds for all clients of this name on the host, and only the first call counts.
+    /// Makes a command in a session time out early, after `limit`, if no attempt can have been applied. The caller can
+    /// then try another group. The limit holds for all clients of this name on the host. Only the first call of this
+    /// method has an effect.
     #[doc(hidden)]
     pub fn limit_unapplied_retries(&self, limit: Duration) {
         self.router.patience.get_or_init(|| limit);
@@ -351,7 +355,7 @@ fn encode<'a, T: Codec>(values: impl IntoIterator<Item = &'a T>) -> Items {
 /// Returns the current record of the cluster, if there is one.
 type RecordSource = Arc<dyn Fn() -> Option<ClusterRecord> + Send + Sync>;
 
-/// What clients have on a host, and lack in an external client.
+/// The state that only the clients on a host have. An external client lacks it.
 #[derive(Clone)]
 struct Local {
     server: Arc<Server>,
@@ -378,7 +382,7 @@ impl Clients {
         Self::with_record(rpc, Arc::new(|| None))
     }
 
-    /// The same, with clients that notice a rebuild of the catalog.
+    /// Like `start`, but the clients also notice a rebuild of the catalog.
     pub(crate) fn with_record(rpc: &Rpc, record: RecordSource) -> Self {
         epochs::announce_imports(rpc.host(), rpc.hosts().into_iter().collect());
         Self { local: Some(Local { server: Server::start(rpc.host()), record }), ..Self::external(rpc) }

@@ -27,7 +27,7 @@ const BACKLOG: &str =
 #[derive(Clone, Copy)]
 pub(super) struct Times {
     pub(super) began: Time,
-    /// No attempt begins after this time, and none goes on unless its replica is working on it.
+    /// No attempt begins after this time. An attempt continues past this time only while its replica is working on it.
     pub(super) attempts_end: Time,
     pub(super) deadline: Time,
 }
@@ -54,16 +54,16 @@ impl Times {
 
 pub(super) struct Operation {
     path: Path,
-    /// Its items are those without a final result.
+    /// The request, with only the items that have no final result yet.
     request: Request,
     in_session: bool,
     lease: Option<HeldLease>,
-    /// The number that an earlier call has leased for the command.
+    /// The sequence number that an earlier call leased for the command.
     resumed: Option<InSession>,
     times: Times,
     /// When the call times out if the group has not served it, and no attempt can have been applied.
     unapplied_deadline: Time,
-    /// What lets the next attempt pass the window of its host, and since when.
+    /// The permit that lets the next attempt bypass its host's window, and when the call got that permit.
     place: Option<(Place, Time)>,
     trace: Trace,
     attempt_timeout: AttemptTimeout,
@@ -78,9 +78,9 @@ pub(super) struct Operation {
 struct Trace {
     /// The attempts that were sent.
     attempts: u32,
-    /// The host of the last of them.
+    /// The host of the last attempt.
     target: Option<HostId>,
-    /// The wait for their replies.
+    /// The time spent waiting for replies.
     sent_nanos: u64,
     /// The pauses before retries.
     backoff_nanos: u64,
@@ -141,7 +141,8 @@ impl Operation {
         Arc::clone(self.path.rpc().calls()).spawn_for(self.request.group, Box::new(self).run(failed.map(Box::new)));
     }
 
-    /// Waits before the first attempt if the group's queue is stalled. Returns why the call has got no place.
+    /// Waits before the first attempt if the group's queue is stalled. Returns a failure if the call leaves the queue
+    /// without a permit.
     async fn queue_first(&mut self, kind: Kind) -> Option<Box<Failure>> {
         self.request.check_size().ok()?;
         let (retries, cause) = self.path.route.lock().obstacle(kind, self.times.began)?;
@@ -242,7 +243,7 @@ impl Operation {
         self.queue(retries, is_unanswered).await
     }
 
-    /// Leaves the call with a place, unless it is overdue.
+    /// Waits in the queue. Afterwards the call holds a permit, unless it is overdue.
     async fn queue(&mut self, retries: &Arc<Retries>, is_unanswered: bool) -> Result<(), RequestError> {
         // A number that no attempt has used would only block its session.
         self.lease.take_if(|_| !self.may_have_applied);
@@ -265,14 +266,14 @@ impl Operation {
         Ok(())
     }
 
-    /// Queues in the course of an attempt. Fails with `failure` if the call gets no place.
+    /// Waits in the queue during an attempt. Fails with `failure` if the call gets no permit.
     async fn queue_for_place(&mut self, retries: &Arc<Retries>, failure: Failure) -> Result<(), Failure> {
         self.queue(retries, true).await.map_err(|_| Failure::closed())?;
         if self.place.is_some() { Ok(()) } else { Err(failure) }
     }
 
-    /// Leaves a command to the queue if it has hardly more time left than the registration of its session took. A
-    /// timeout in flight would take that session out of use, and so make the next commands wait for a registration too.
+    /// Queues a command if it has little more time left than the last registration took. If the command timed out in
+    /// flight, its session would go out of use, and the next commands would need a registration too.
     async fn queue_if_short_of_time(&mut self) -> Result<(), Failure> {
         let needed = self.path.route.lock().registration_nanos() / 4 * 5;
         if needed <= nanos(self.times.left(self.path.now())) {
@@ -284,7 +285,8 @@ impl Operation {
         self.queue_for_place(&retries, failure).await
     }
 
-    /// Frees the place of the attempt that has begun at `attempted_at`. Returns its time outside of queues.
+    /// Frees the permit of the attempt that began at `attempted_at`. Returns the time that the attempt spent outside
+    /// queues.
     fn end_place(&mut self, attempted_at: Time) -> Duration {
         let ((place, since), now) = (self.place.take().unzip(), self.path.now());
         let took = Duration::from_nanos(now.nanos_since(since.unwrap_or(attempted_at)));
@@ -292,7 +294,7 @@ impl Operation {
         took
     }
 
-    /// A replica logs only its own part of one attempt.
+    /// Logs a slow call as a whole. A replica logs only its own part of one attempt.
     fn log_if_slow(&self) {
         let Trace { attempts, target, sent_nanos, backoff_nanos } = self.trace;
         let total_nanos = self.path.now().nanos_since(self.times.began);
@@ -329,7 +331,7 @@ impl Operation {
                 return Err(Failure::new(Cause::Timeout, "the deadline passed before the request was sent"));
             }
             let timeout = self.attempt_timeout.within(self.times.left_for_attempts(now));
-            // Whatever has to wait starts over, so `now` stays current.
+            // The loop restarts after every wait, so `now` stays current.
             let local = self.request.condition.map_or(Ok(None), |c| c.local_target(&self.path, self.request.group))?;
             let found = if local.is_some() { Ok(local) } else { self.path.target(now, timeout).await };
             let target = match found {
@@ -382,7 +384,7 @@ impl Operation {
             self.attempt_timeout.double();
         }
         if self.request.action == Action::Read {
-            // All are repeated, so that the answers are of one index.
+            // A transient failure repeats all queries, so that all answers come from one index.
             return if failures.any(|failure| failure.cause.is_transient()) { 0 } else { outcomes.len() };
         }
         if !self.in_session {
@@ -392,7 +394,7 @@ impl Operation {
         let all = outcomes.len();
         let Some(failure) = failures.clone().find(|it| it.cause.is_transient()).or(failures.next()) else { return all };
         let has_effect = outcomes.iter().any(|it| it.as_ref().err().is_none_or(|failure| failure.may_have_applied));
-        // A refusal is the outcome of all attempts.
+        // A refusal shows that no attempt had an effect.
         let is_refused = all == 1 && failure.cause == Cause::CommandRefused;
         self.may_have_applied = (self.may_have_applied || has_effect) && !is_refused;
         if failure.cause != Cause::SessionExpired {
@@ -403,8 +405,8 @@ impl Operation {
         if self.may_have_applied { all } else { 0 }
     }
 
-    /// Takes the session out of use if the outcome is unknown, since its later commands would let the group forget that
-    /// outcome.
+    /// Takes the session out of use if the command's outcome is unknown. Later commands in that session would let the
+    /// group forget the outcome.
     fn suspend(&mut self) -> Option<Box<Resumable>> {
         // The range store, which limits its retries, does not resume commands.
         let session = self.session().filter(|_| self.may_have_applied && self.path.patience().is_none())?;
@@ -433,7 +435,8 @@ impl Operation {
     }
 }
 
-/// Only a suffix of a batch is retried, only if it was not applied, and only if no earlier command may still be.
+/// Returns how many leading outcomes of a batch without a session are final. Only a suffix of the batch is retried, and
+/// only if no failed command may have been applied or may still be applied.
 fn settled_without_session(outcomes: &Outcomes) -> usize {
     if outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(|failure| failure.may_have_applied)) {
         return outcomes.len();

@@ -1,4 +1,4 @@
-//! The future results of a client's requests. Encoded ones are decoded on the thread that takes them.
+//! The future results of a client's requests. An encoded result is decoded on the thread that takes it.
 
 use super::direct::LocalResult;
 use super::error::{ClientError, ClientErrorKind};
@@ -20,7 +20,7 @@ pub(super) type Results = SmallVec<Result<Bytes, ClientError>, 1>;
 /// How a call ended.
 #[derive(Debug)]
 pub(super) enum Outcome {
-    /// Its first attempt succeeded at the local replica.
+    /// The call's first attempt succeeded at the local replica.
     Local(LocalResult),
     Encoded(Box<Results>),
 }

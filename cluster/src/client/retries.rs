@@ -4,11 +4,13 @@
 //! nothing is answered, the newest call is released now and then as a probe, since it has the most time left. Each
 //! answer releases two of the oldest calls, up to a limit on the released calls in flight.
 //!
-//! New calls pass a queue that is moving, so the backlog gets the capacity that they leave, and never less than its
-//! limit. If they queued too, a client that is slower with queued calls would never catch up. A new call that must
-//! retry does queue. Every second release goes to such a call, so that it does not wait for the whole backlog.
+//! New calls bypass a queue that is moving. So the backlog gets the capacity that new calls leave, and never less than
+//! the limit on released calls. If new calls queued too, a client that is slower with queued calls would never catch
+//! up. A new call does queue if it must retry. Every second release goes to such a call, so that it does not wait for
+//! the whole backlog.
 //!
-//! A client has a queue for each of thousands of groups. So those queues share their places, and take turns to probe.
+//! A client may have a queue for each of thousands of groups. So those queues share their permits, and take turns to
+//! probe.
 
 use super::waiters::{Ticket, Waiters};
 use longboat_engine::Reply;
@@ -21,19 +23,19 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The calls that may retry by themselves, for one thing and for all things of a client.
+/// How many calls may retry without queueing: per queue, and over all queues of a client.
 const PLACES: usize = 4;
 const SHARED_PLACES: usize = 64;
-/// The queues of a client that may probe after each shortest pause, and how long a queue keeps its position for that.
+/// How many of a client's queues may probe per `PROBE_PAUSE_MIN`, and how long a queue waits for its turn to probe.
 const SHARED_PROBES: usize = 32;
 const SHARED_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The pause between two probes is an eighth of the time since the last answer, within these bounds.
 const PROBE_PAUSE_MIN: Duration = Duration::from_millis(16);
 const PROBE_PAUSE_MAX: Duration = Duration::from_millis(256);
-/// The released calls that may be in flight, from all queues that share a budget. Each queue may have one.
+/// The most released calls in flight, over all queues that share a budget. Each queue may always have one such call.
 const RELEASED: usize = 512;
-/// The overdue calls that are ended at a time, from all queues that share a budget. The number doubles with each step
-/// by which their timeouts are late.
+/// The most overdue calls that end in one batch, over all queues that share a budget. The number doubles for each
+/// `OVERDUE_STEP` by which the timeouts are late.
 const OVERDUE: usize = 128;
 const OVERDUE_STEP: Duration = Duration::from_secs(2);
 const OVERDUE_STEPS_MAX: u64 = 6;
@@ -49,11 +51,11 @@ pub struct Retries {
 
 #[derive(Debug, Default)]
 enum Role {
-    /// Its places are those of other queues, and its waiters are their probers.
+    /// The budget that several queues share. It counts their permits, and their probing tasks wait in its queue.
     #[default]
     Budget,
     Within(Arc<Retries>),
-    /// That of a [window](super::window).
+    /// The queue of a [window](super::window), which has no budget.
     Alone,
 }
 
@@ -68,7 +70,7 @@ struct State {
     released: usize,
     /// In a budget, the queues that have a prober.
     sharers: usize,
-    /// The longest of the recent attempts. It fades with each answer.
+    /// The duration of the slowest recent attempt. The value decays with each answer.
     slowest: Duration,
     /// When the last answer came, and how long its attempt took.
     answer: Option<(Time, Duration)>,
@@ -85,16 +87,16 @@ pub enum Exit {
     Released(Place),
     /// The call is to find out whether the obstacle has gone.
     Probe(Place),
-    /// Its deadline has passed, its patience has ended, or it was dismissed.
+    /// The call's deadline or `patience_end` has passed, or the call was dismissed.
     Overdue,
 }
 
 struct Waiter(Arc<Completion<(Exit, Option<Receipt>)>>);
 
-/// Resolves when it is dropped, and so tells that the calls which share it have run.
+/// Resolves when its last clone is dropped, which shows that all calls holding a clone have run.
 type Receipt = Arc<Reply<()>>;
 
-/// The right to go on without queueing. Dropping it frees the place.
+/// A permit to make an attempt without queueing. Dropping the value frees the permit.
 #[derive(Debug)]
 pub struct Place {
     retries: Arc<Retries>,
@@ -102,8 +104,9 @@ pub struct Place {
 }
 
 impl Place {
-    /// Frees the place of an attempt that `took` this long. A window's queue then releases further calls, whatever the
-    /// outcome and the host of the attempt: its own host may have failed.
+    /// Frees the permit of an attempt that `took` this long. A window's queue then releases further calls, whatever the
+    /// outcome. The queue does so even if the attempt went to another host, because the window's own host may have
+    /// failed.
     pub(super) fn end(self, now: Time, took: Duration) {
         let window = matches!(self.retries.role, Role::Alone).then(|| Arc::clone(&self.retries));
         drop(self);
@@ -155,7 +158,7 @@ impl Retries {
         !state.queue.is_empty() && state.is_moving(now)
     }
 
-    /// Takes a place, unless all are taken.
+    /// Takes a permit, unless all permits are taken.
     pub fn place(self: &Arc<Self>) -> Option<Place> {
         let (mut state, mut shared) = (self.state.lock(), self.budget().map(|budget| budget.state.lock()));
         (state.places < PLACES && shared.as_ref().is_none_or(|shared| shared.places < SHARED_PLACES)).then(|| {
@@ -192,7 +195,7 @@ impl Retries {
         self.answered_with_spare(now, took, 0);
     }
 
-    /// The same, with `spare` further released calls in flight.
+    /// Like `answered`, but allows `spare` more released calls in flight.
     pub(super) fn answered_with_spare(self: &Arc<Self>, now: Time, took: Duration, spare: usize) {
         let mut state = self.state.lock();
         if !state.is_moving(now) {
@@ -215,7 +218,7 @@ impl Retries {
         (total / sharers).max(1)
     }
 
-    /// The place of a call that [`State::released`] counts already.
+    /// The permit of a call that [`State::released`] already counts.
     fn released_place(self: &Arc<Self>) -> Place {
         Place { retries: Arc::clone(self), is_released: true }
     }
@@ -256,7 +259,7 @@ impl Retries {
         }
     }
 
-    /// Boxed, because a prober queues in turn.
+    /// The future is boxed because it is recursive: a prober itself waits in the budget's queue.
     fn prober(self: Arc<Self>, calls: Arc<Calls>) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move { _ = self.probe(&calls).await })
     }
@@ -304,8 +307,8 @@ impl State {
         !self.queue.is_empty() && self.answer == answer
     }
 
-    /// The oldest call that has twice the time that attempts take. A call that ran out of time in flight would end
-    /// with an unknown outcome, and release no further call.
+    /// Takes the oldest call that has at least twice the time left that attempts take. A call that ran out of time in
+    /// flight would end with an unknown outcome, and would release no further call.
     fn take_oldest(&mut self, now: Time) -> Option<Waiter> {
         let needed = 2 * self.slowest;
         self.skips_backlog = !self.skips_backlog;
@@ -313,7 +316,8 @@ impl State {
         new.or_else(|| self.queue.take_oldest(now, needed)).inspect(|_| self.released += 1)
     }
 
-    /// Only a few leave at a time. Most likely they find no other way, and return.
+    /// Takes a few calls that are past their `patience_end`. Only a few leave at a time, because most find no other
+    /// route and return.
     fn take_impatient(&mut self, now: Time) -> Vec<Waiter> {
         if self.is_moving(now) { Vec::new() } else { self.queue.take_impatient(now, PLACES) }
     }

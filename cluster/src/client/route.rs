@@ -1,6 +1,6 @@
 //! What a host's clients know about one group: where to send requests, and the sessions that they share.
 //!
-//! Hosts are only hints here: a wrong one costs an attempt. Invariant: a session's sequence number is leased to one
+//! Hosts are only hints here: a wrong hint costs an attempt. Invariant: a session's sequence number is leased to one
 //! command, and never leased again.
 
 use super::message::{Action, Cause, Condition, Failure, InSession, Request};
@@ -42,7 +42,7 @@ pub(super) struct Route {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Read,
-    /// With the logarithm of its bound.
+    /// Holds the base-2 logarithm of the staleness bound in milliseconds.
     BoundedRead(Option<u32>),
     Write,
     ConditionalWrite,
@@ -65,7 +65,7 @@ impl Kind {
 struct Trouble {
     kind: Kind,
     retries: Arc<Retries>,
-    /// What a new call is told. It is transient, and says that nothing was applied.
+    /// The failure that a queued call reports. Its cause is transient, and it says that nothing was applied.
     last_failure: Failure,
 }
 
@@ -83,7 +83,7 @@ struct Lease {
     session: InSession,
 }
 
-/// A lease that ends when it is dropped, which locks its route. The command must not be sent again then.
+/// A lease that ends when it is dropped. The drop locks the route. The command must not be sent again afterwards.
 pub(super) struct HeldLease {
     route: SharedRoute,
     lease: Lease,
@@ -95,7 +95,7 @@ impl HeldLease {
         Self::take_locked(route, &mut route.lock(), 1)
     }
 
-    /// The same for `count` numbers, and a caller that has locked the route.
+    /// Like `take`, for `count` numbers. The caller has already locked the route.
     pub(super) fn take_locked(route: &SharedRoute, locked: &mut Route, count: usize) -> Option<Self> {
         Some(Self { lease: locked.lease(count)?, route: Arc::clone(route) })
     }
@@ -125,9 +125,9 @@ impl Route {
         self.epoch = self.epoch.max(epoch);
     }
 
-    /// Forgets an epoch from before a loss. A search with that epoch would make the hosts of a new incarnation refuse
-    /// all their clients. The recovery or the rebuild has asked every host, and so has found the replicas that the
-    /// epoch guarded against.
+    /// Forgets the epoch if a store or catalog was lost since the last call. A search with the old epoch would make the
+    /// hosts of a new incarnation of the group refuse all their clients. Forgetting is safe: the recovery or rebuild
+    /// has asked every host, and so has found the superseded replicas.
     pub(super) fn note_losses(&mut self, losses: Losses) {
         if std::mem::replace(&mut self.losses, losses) != losses {
             self.epoch = GroupEpoch::default();
@@ -168,7 +168,7 @@ impl Route {
         self.avoided.push((host, now.plus_nanos(AVOID_NANOS)));
     }
 
-    /// Records why a call must be retried, and returns what paces it.
+    /// Records why a call must be retried, and returns the queue that paces the retries.
     pub(super) fn note_retry(&mut self, kind: Kind, failure: &Failure, budget: &Arc<Retries>) -> Arc<Retries> {
         let retries = self.retries(kind).unwrap_or_else(|| Retries::within(budget));
         let cause = if failure.cause.is_transient() { failure.cause } else { Cause::Busy };
@@ -187,8 +187,9 @@ impl Route {
         self.troubles.iter().map(|trouble| Arc::clone(&trouble.retries)).collect()
     }
 
-    /// The queue of this kind of calls, if it is stalled, and the last cause. A new call must then join the queue,
-    /// unless it has a condition of its own, which the group may well meet.
+    /// Returns the queue for this kind of call and the cause of the last failure, if the queue is stalled. A new call
+    /// must then join the queue. Bounded reads and conditional writes are exempt, because the group may well meet their
+    /// own condition.
     pub(super) fn obstacle(&self, kind: Kind, now: Time) -> Option<(Arc<Retries>, Cause)> {
         if matches!(kind, Kind::BoundedRead(_) | Kind::ConditionalWrite) {
             return None;

@@ -1,4 +1,5 @@
-//! The routes of a host's clients, by group. Every request looks one up, so they are under several locks.
+//! The routes of a host's clients, by group. Every request looks up a route, so the routes are spread over several
+//! locks.
 
 use super::route::SharedRoute;
 use ahash::AHashMap;
@@ -9,7 +10,8 @@ use std::sync::Arc;
 
 /// The most cached routes. When there are more, those without a request in flight are dropped.
 const ROUTES_MAX: usize = 256 << 10;
-/// The size of a stripe at which the routes of deleted groups are first dropped. It is then twice what remains.
+/// The size at which a stripe first drops the routes of deleted groups. The next sweep is due at twice the size that
+/// remains.
 const SWEEP_ROUTES_MIN: usize = 128;
 
 pub(super) struct RouteCache(Box<[Mutex<Stripe>]>);
@@ -18,7 +20,7 @@ pub(super) struct RouteCache(Box<[Mutex<Stripe>]>);
 #[repr(align(64))]
 struct Stripe {
     routes: AHashMap<GroupId, SharedRoute>,
-    /// The number of routes at which the next new one sweeps.
+    /// The number of routes at which adding a route triggers a sweep.
     sweep_at: usize,
 }
 

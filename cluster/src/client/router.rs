@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// The bounds of the timeout of a search or registration, whatever that of the request which starts it.
+/// The bounds of the timeout of a search or registration. They apply whatever timeout the starting request has.
 const SHARED_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const SHARED_TIMEOUT_MAX: Duration = Duration::from_secs(16);
 
@@ -104,8 +104,8 @@ impl Router {
         host == leader || (is_prompt() && !(Some(host) == rpc.local_id() && rpc.is_unreachable(leader)))
     }
 
-    /// The local replica and its leader's host, if it is ready and relays. A follower that is being replaced is passed
-    /// over, because its removal could cut it off from the outcome of a command.
+    /// The local replica and its leader's host, if the replica is ready and can relay to the leader. A follower that is
+    /// being replaced is skipped, because its removal could keep it from learning the outcome of a command.
     pub(super) fn local_replica(&self, group: GroupId) -> Option<(Arc<GroupShared>, HostId)> {
         let replica = self.rpc.local()?.group(group)?;
         let own = replica.host.config.host;
@@ -138,19 +138,20 @@ impl Path {
         self.rpc().now()
     }
 
-    /// Records why a call must be retried, and returns what paces it.
+    /// Records why a call must be retried, and returns the queue that paces the retries.
     pub(super) fn note_retry(&self, kind: Kind, failure: &Failure) -> Arc<Retries> {
         self.route.lock().note_retry(kind, failure, &self.router.retry_budget)
     }
 
-    /// What limits the attempts in flight to `target`. This host's own replicas refuse what they cannot serve.
+    /// The window that limits the attempts in flight to `target`. The local host needs no window, because its replicas
+    /// refuse what they cannot serve.
     pub(super) fn window(&self, target: HostId) -> Option<Arc<Window>> {
         let get = || Arc::clone(self.router.windows.lock().entry(target).or_default());
         (self.rpc().local_id() != Some(target)).then(get)
     }
 
-    /// The host for the next attempt: this one if its replica is ready and relays, else the cached one. If there is
-    /// none, searches and returns `None`.
+    /// The host for the next attempt: the local host if its replica is ready and can relay, or else the cached host. If
+    /// there is neither, searches for the group and returns `None`.
     pub(super) async fn target(&self, now: Time, timeout: Duration) -> Result<Option<HostId>, Failure> {
         let local = self.router.local_replica(self.group).map(|(it, _)| (it.host.config.host, it.epoch()));
         let (outcome, is_first) = {
@@ -190,7 +191,8 @@ impl Path {
         })
     }
 
-    /// Leases `count` sequence numbers. If they are not free, registers a session at `target` and returns `None`.
+    /// Leases `count` sequence numbers. If no session has that many free, registers a session at `target` and returns
+    /// `None`.
     pub(super) async fn lease(
         &self,
         target: HostId,
@@ -277,7 +279,8 @@ impl Path {
         reply
     }
 
-    /// Locks the route, to tell its epoch to the hosts or to raise it.
+    /// Locks the route, and forgets its epoch if a store or catalog was lost since. Use this before sending or raising
+    /// the epoch.
     fn route_after_losses(&self) -> MutexGuard<'_, Route> {
         let (losses, mut route) = (self.router.losses(), self.route.lock());
         route.note_losses(losses);
@@ -317,8 +320,8 @@ impl Path {
         found.map(drop)
     }
 
-    /// Takes the leader as soon as it answers, or a host that relays to one that is avoided or unreachable. Otherwise
-    /// takes the best of all answers.
+    /// Chooses the leader's host as soon as it answers. If the leader's host is avoided or unreachable, chooses the
+    /// first host that can relay to it. Otherwise waits for all answers, and chooses the best.
     async fn choose_host(&self, timeout: Duration) -> Result<(HostId, History), Failure> {
         let (mut fallback, mut failures) = (None, Vec::new());
         let ask = |host| self.ask(host, self.request(Action::Locate), timeout, SHARED_TIMEOUT_MAX);

@@ -1,8 +1,8 @@
 //! Executes a client's request at this host's replica, whether the client is local or remote.
 //!
 //! Invariants: a request is never passed to another host's service, so stale hints cannot form a cycle. A remote
-//! command reaches the log only if it decodes here, because one that does not would stop every replica. An external
-//! client never reaches the catalog.
+//! command reaches the log only if it decodes here, because an undecodable command would stop every replica. An
+//! external client never reaches the catalog.
 
 use super::RemoteMachine;
 use super::epochs::LaterEpochs;
@@ -142,7 +142,8 @@ impl Server {
         self.types.read().iter().any(|(name, machine)| name != CATALOG_FACTORY && (machine.runs)(&replica.machine))
     }
 
-    /// Finds and checks the replica. Only a host's word can retire it for all clients.
+    /// Finds and checks the replica. Only an epoch that a host reports can make the replica refuse all clients. An
+    /// external client's epoch affects only its own request.
     fn admit(
         &self,
         name: &str,
@@ -158,7 +159,7 @@ impl Server {
             let is_imported = self.host.registry.imports.contains(request.group);
             let stopped = self.host.hosted_replica(request.group);
             let exists = is_imported || stopped.is_some() || self.host.registry.is_quarantined(request.group);
-            // It may be about to start.
+            // The stopped replica may be about to start.
             if let Some(stopped) = stopped {
                 note_epoch(stopped.epoch);
             }
@@ -204,7 +205,8 @@ impl Server {
     }
 }
 
-/// A served name, for people. That of a key space holds the name of its machine, which is empty for `Kv`.
+/// Describes a served name for people. The served name of a key space includes the name of its machine, which is empty
+/// for `Kv`.
 fn describe(name: &str) -> String {
     match name.strip_prefix(RANGE_FACTORY_PREFIX).map(|names| names.split_once(':')) {
         Some(Some((_, machine))) => format!("the range machine {machine:?}"),
@@ -226,7 +228,7 @@ fn is_ready(replica: &GroupShared) -> bool {
     !replica.witness && replica.leader().is_some_and(|(_, leader)| leader == replica.replica || has_caught_up())
 }
 
-/// Only a ready replica names its leader, so that a search prefers it.
+/// The leader's host. Only a ready replica names its leader, so that a search prefers ready replicas.
 pub(super) fn leader_host(replica: &GroupShared) -> Option<HostId> {
     let (_, leader) = replica.leader().filter(|_| is_ready(replica))?;
     if leader == replica.replica { Some(replica.host.config.host) } else { replica.membership().host_of(leader) }
@@ -308,8 +310,8 @@ async fn propose<S: RemoteMachine>(
     // A replica that has not heard of the expected term yet would refuse a valid command.
     let is_behind = request.options().expected_term.is_some_and(|term| replica.published.term() < term);
     if is_behind || (request.session.is_none() && !is_ready(replica)) {
-        // A cut-off or lagging replica would hold the command until its deadline. A read can be given up, and still
-        // hastens an election.
+        // A cut-off or lagging replica would hold the command until its deadline, so a read goes first. Unlike a
+        // command, the read can be abandoned safely. The read also hastens an election.
         let begun = replica.host.clock.now();
         let read = replica.enqueue_read_index(replica.deadline_after(timeout.min(READY_WAIT)));
         read.map_err(Failure::refused)?.await.map_err(Failure::refused)?;

@@ -1,4 +1,5 @@
-//! Keeps a command that is not finalized from reaching another host. An older build there could not recognize it.
+//! Keeps a command whose version is not finalized from reaching another host. That host may run an older build, which
+//! would not recognize the command.
 
 use super::message::{Action, Cause, Failure, Request};
 use crate::rpc::Requester;
@@ -17,9 +18,9 @@ type CommandVersion = dyn Fn(&[u8]) -> Option<u32> + Send + Sync;
 
 /// Where the clients of one state machine type learn the versions of their commands.
 pub(super) struct CommandVersions {
-    /// The host's factories of this type know them.
+    /// The state machine type. The host's factories of this type know the versions.
     machine_type: TypeId,
-    /// So do these, by the name of their factory. Most clients have none, and take no lock.
+    /// The declared versions, by factory name. Most clients declare nothing, and so take no lock.
     declared: OnceLock<RwLock<BTreeMap<String, Declared>>>,
 }
 
@@ -101,8 +102,8 @@ impl CommandVersions {
 }
 
 impl Needs {
-    /// Fails unless the group's replica on `host` may take the request. Only that knows its factory, and a host that
-    /// has just joined may not have been told of a finalization yet.
+    /// Fails unless the group's replica on `host` may take the request. Only that replica knows the group's factory.
+    /// Also, a host that has just joined may not have learned of a finalization yet.
     pub(super) async fn confirm(
         self,
         rpc: &Requester,
@@ -123,7 +124,8 @@ impl Needs {
         is_finalized.then_some(()).ok_or_else(refusal)
     }
 
-    /// All count for a factory that this host does not know, since a declaration may have misnamed it.
+    /// Whether `finalized` covers the versions that the request needs from `factory`. If this host does not know
+    /// `factory`, the versions for all factories count, because a declaration may have misnamed the factory.
     fn are_met(&self, factory: &str, finalized: u32) -> bool {
         let is_known = self.versions.iter().any(|(name, _)| name == factory);
         self.versions.iter().filter(|(name, _)| !is_known || name == factory).all(|(_, needed)| *needed <= finalized)

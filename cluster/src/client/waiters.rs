@@ -1,4 +1,4 @@
-//! The calls in a queue of [`Retries`](super::Retries), by their turn and by their deadline.
+//! The calls in a queue of [`Retries`](super::Retries), ordered both by turn and by deadline.
 //!
 //! Invariant: both orders have the same calls.
 
@@ -10,7 +10,7 @@ use std::time::Duration;
 /// Where a call joins the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rank {
-    /// The call holds something that the other calls may need, so it goes first, and probes too.
+    /// The call holds something that other calls may need. So it is released first, and is also used as a probe.
     Blocking,
     /// Behind the calls that began earlier.
     Ordinary,
@@ -23,7 +23,7 @@ pub struct Ticket {
     pub rank: Rank,
     /// When the call began.
     pub began: Time,
-    /// From this time on, the call may be told to leave a queue that is not moving, so that its caller looks elsewhere.
+    /// From this time on, a stalled queue may dismiss the call, so that its caller can try elsewhere.
     pub patience_end: Time,
     /// When the call leaves in any case.
     pub deadline: Time,
@@ -36,7 +36,7 @@ impl Ticket {
     }
 }
 
-/// The rank, the beginning of the call, and a number.
+/// A call's position in the queue: its rank, its start time, and a number that breaks ties.
 type Turn = (Rank, Time, u64);
 
 const FIRST_ORDINARY: Turn = (Rank::Ordinary, Time::ZERO, 0);
@@ -85,7 +85,8 @@ impl<T> Waiters<T> {
             let needed = nanos(needed).min(ticket.deadline.nanos_since(ticket.began) / 8 * 7);
             match now.plus_nanos(needed).nanos_since(ticket.deadline) {
                 0 => return self.take(turn),
-                // Most calls have the same timeout.
+                // Skip the calls that began too early to have enough time left. This assumes equal timeouts, which most
+                // calls have.
                 lacking => from = (ticket.rank, ticket.began.plus_nanos(lacking), 0),
             }
         }
@@ -103,7 +104,7 @@ impl<T> Waiters<T> {
         self.take(self.by_deadline.first().filter(|(deadline, _)| *deadline <= now)?.1)
     }
 
-    /// The calls whose patience has ended, among the oldest `count` ordinary calls.
+    /// Takes the calls that are past their `patience_end`, among the oldest `count` ordinary calls.
     pub(super) fn take_impatient(&mut self, now: Time, count: usize) -> Vec<T> {
         let oldest = self.by_turn.range(FIRST_ORDINARY..).take(count);
         self.take_all(oldest.filter(|(_, (ticket, _))| ticket.patience_end <= now).map(|(turn, _)| *turn).collect())

@@ -1,8 +1,8 @@
-//! Limits the attempts that are on their way to one other host. More would only wait there, until they time out with an
-//! unknown outcome.
+//! Limits the attempts in flight to one remote host. Further attempts would only wait at that host, and time out with
+//! an unknown outcome.
 //!
-//! Only the attempts after the latest that has ended count. An attempt that was overtaken waits for its group, such as
-//! a group without a quorum, and must not hold up the calls to other groups.
+//! The window counts only the attempts that began after the newest finished attempt. An older, unfinished attempt is
+//! waiting for its group, which may have no quorum. Such an attempt must not delay the calls to other groups.
 
 use super::retries::Retries;
 use longboat_raft::Time;
@@ -15,7 +15,7 @@ const WINDOW: u64 = 2_048;
 const BACKLOG_WINDOW: u64 = WINDOW / 4 * 3;
 
 pub(super) struct Window {
-    /// The number of the latest attempt, and of the latest that has ended.
+    /// The number of the newest attempt. `ended` is the number of the newest finished attempt.
     begun: AtomicU64,
     ended: AtomicU64,
     queue: Arc<Retries>,
