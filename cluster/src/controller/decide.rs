@@ -33,7 +33,7 @@ pub(super) struct Decision {
     pub(super) plan: Plan,
     /// The hosts whose members are being replaced.
     pub(super) replacing: Vec<HostId>,
-    /// The failed replicas that are being replaced, and those of them that must be deleted first.
+    /// The failed replicas that are being replaced. `discards` lists the failed replicas that must be deleted first.
     pub(super) failed: Vec<(GroupId, HostId)>,
     pub(super) discards: Vec<(HostId, Discard)>,
     pub(super) waiting: Vec<ControllerWait>,
@@ -68,7 +68,7 @@ pub(super) fn decide(layout: &mut Layout, inputs: &Inputs<'_>) -> Result<Decisio
     let failed =
         failed::give_up(layout, differences, (policy, &inputs.failures), inputs.progress_timeout, &mut waiting);
     failed::mark_rebuildable(layout, differences, &failed);
-    // The catalog is no load, and does not wait for its turn.
+    // The catalog is planned separately: it does not count as load, and does not wait for its turn.
     let own = layout.groups.remove(catalog);
     let mut plan = plan_groups(layout, inputs, &mut waiting)?;
     let replacing = being_replaced(layout, &plan).into_iter().collect();
@@ -92,8 +92,8 @@ pub(super) fn decide(layout: &mut Layout, inputs: &Inputs<'_>) -> Result<Decisio
     Ok(Decision { plan, replacing, failed, discards, waiting, is_outage: false })
 }
 
-/// The hosts that are down, if they are at least half of those that have replicas. One with only non-voting members
-/// is no sign of an outage.
+/// The hosts that are down, if they are at least half of the hosts that have replicas. A down host that has only
+/// non-voting members is not counted.
 fn outage(layout: &Layout, Inputs { catalog, downtimes, unseen, .. }: &Inputs<'_>) -> Option<Vec<HostId>> {
     let is_gone = |host: &HostId| layout.hosts[host].leaving || downtimes.get(host) == Some(&Duration::MAX);
     let mut expected =
@@ -123,9 +123,10 @@ fn plan_groups(layout: &mut Layout, inputs: &Inputs<'_>, waiting: &mut Vec<Contr
     let balance = policy.balance && overdue.is_empty() && !awaits_directory;
     let options = PlanOptions { replicas: None, min_zones: Some(1), balance };
     overdue.sort_by_key(|host| std::cmp::Reverse(downtimes[host]));
-    // The moves that have stalled on a host may fill its places for good.
+    // Stalled moves to a host may use up its limit of concurrent moves permanently.
     let stalled: BTreeSet<_> = layout.groups.values().filter_map(|group| group.stalled).collect();
-    // The next host's turn comes once every move that can begin for the earlier ones has. It waits for none to end.
+    // The next host gets its turn once every possible move for the earlier hosts has begun. Those moves need not have
+    // finished.
     loop {
         let zone = overdue.first().map(|first| (*first, layout.hosts[first].zone.clone()));
         let is_next = |host: &mut HostId| {

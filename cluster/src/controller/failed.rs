@@ -2,8 +2,8 @@
 //! crashing.
 //!
 //! Invariants:
-//! - A group keeps them all if two of its replicas fail alike, or if one has found an invariant violation. The cause is
-//!   then likely to be in its commands or its state, and would strike a new replica too.
+//! - A group keeps all its failed replicas if two replicas fail alike, or if a replica has found an invariant
+//!   violation. The cause is then likely in the group's commands or state, and would strike a new replica too.
 //! - A replica that is stuck may recover, so it is only ever moved, and only to a sound host.
 //! - A survey only nominates a replica for deletion. Its host decides, after asking the group (`placement/abandon.rs`).
 
@@ -53,7 +53,7 @@ pub(super) fn give_up(
     for (id, group) in layout.groups.iter_mut().filter(|(_, group)| group.machine_type.is_some()) {
         let found = differences.get(id).map_or(&[][..], Vec::as_slice);
         let faults = Vec::from_iter(found.iter().filter_map(|difference| difference.fault()));
-        // A member that is lost is repaired at once, and its absence is not that of its replacement.
+        // A lost member is repaired at once. Its absence must not count against its replacement.
         let has_lost = |host| group.members.iter().any(|it| it.host == host && it.state == MemberState::Lost);
         let unavailable = group.members.iter().filter(|it| it.state == MemberState::Unavailable && is_up(it.host));
         let absent = unavailable
@@ -182,8 +182,8 @@ fn may_lack_factory(group: &GroupLayout, found: &[Difference], host: HostId) -> 
     group.machine_type.as_deref() != Some(FACTORY) && found.contains(&Difference::Failed(host, Fault::Start))
 }
 
-/// The rebuildable replicas that no other host can replace, in groups whose other voters all seem to have the state. Of
-/// a factory's replicas that could not start on a host, one is deleted at a time.
+/// The rebuildable replicas that no other host can replace, in groups whose other voters all seem to have the state. If
+/// several replicas of one factory could not start on a host, only one is deleted at a time.
 pub(super) fn to_discard(
     layout: &Layout,
     differences: &BTreeMap<GroupId, Vec<Difference>>,
@@ -211,13 +211,14 @@ pub(super) fn to_discard(
     short.difference(&moving).filter_map(discard).collect()
 }
 
-/// Has a host delete a managed replica, if that has still failed and the other voters hold everything.
+/// Asks a host to delete a managed replica. The host does so only if the replica is still failed and the other voters
+/// hold all its data.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Discard(pub(super) Abandoned);
 
 impl Method for Discard {
     const ID: u8 = 86;
-    /// Whether it has.
+    /// Whether the replica was deleted.
     type Reply = bool;
 }
 

@@ -1,5 +1,5 @@
-//! What one host's controller has seen over time: how long each host has been down or stable, and each replica has been
-//! failed.
+//! What one host's controller has observed over time: how long each host has been down or stable, and how long ago each
+//! failed replica was found.
 //!
 //! The history's clock runs only while the controller can act. So hosts that go down in an outage get the whole repair
 //! delay after the outage, and recurring outages do not postpone a repair for ever.
@@ -11,8 +11,8 @@ use longboat_raft::{GroupId, HostId, StoreId};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-/// A host keeps crashing while it has crashed this often within the repair delay, or within the window if that is
-/// longer.
+/// A host counts as crashing if it has crashed this many times within the repair delay, or within `CRASH_WINDOW_MIN` if
+/// that is longer.
 const CRASHES: usize = 3;
 const CRASH_WINDOW_MIN: Duration = Duration::from_secs(30);
 
@@ -38,14 +38,14 @@ pub(super) struct History {
 
 #[derive(Default)]
 struct Host {
-    /// When it was first missed, unless it answers.
+    /// When the host was first found down. `None` while the host answers.
     down_since: Option<Duration>,
-    /// The host's earlier absences, up to the repair delay, less the times in between. So brief returns do not postpone
-    /// the host's repair.
+    /// The total of the host's earlier downtimes, capped at the repair delay, minus the uptime in between. So brief
+    /// returns do not postpone the host's repair.
     missed: Duration,
-    /// When it last returned.
+    /// When the host last became reachable again.
     returned_at: Duration,
-    /// When it was last missed or restarted, or else first seen.
+    /// When the host was last found down or restarted. Initially, when the host was first seen.
     stable_since: Duration,
     incarnation: Option<Incarnation>,
     /// The times of the host's last restarts after a crash.
@@ -80,8 +80,8 @@ impl History {
         host.down_since = (!is_up).then(|| host.down_since.unwrap_or(now));
     }
 
-    /// Returns whether the host has restarted. That counts as a crash, unless it has `closed` in order since it was
-    /// last seen.
+    /// Returns whether the host has restarted. A restart counts as a crash, unless `closed` shows an orderly close
+    /// since the host was last seen.
     pub(super) fn note_incarnation(
         &mut self,
         id: HostId,

@@ -1,7 +1,8 @@
-//! Ends the decommissions that no host has run for the repair delay. That delay leaves an operator time to undo one.
+//! Ends the decommissions that no host has run for the repair delay. The delay gives an operator time to undo a
+//! decommission.
 //!
-//! The catalog says which way each goes. A host that it records as leaving is emptied and retired, unless too few hosts
-//! or zones would remain. A host that it records as active stays.
+//! The catalog decides how each decommission ends. A host that the catalog records as leaving is emptied and retired,
+//! unless too few hosts or zones would remain. A host that the catalog records as active stays.
 
 use super::{ControllerWait, decide, pooled};
 use crate::Node;
@@ -23,7 +24,7 @@ pub(super) struct Interrupted {
     pool: Arc<dyn Spawner>,
     /// When each unfinished decommission was first found without an executor.
     since: BTreeMap<HostId, Duration>,
-    /// The task that ends one holds a clone, and keeps its last failure there.
+    /// The last failure of the task that ends a decommission. That task holds a clone of the `Arc` while it runs.
     task: Arc<Mutex<Option<String>>>,
 }
 
@@ -116,7 +117,8 @@ async fn finish(node: &Arc<Node>, host: HostId, task: &Arc<Mutex<Option<String>>
     else {
         return Err(error);
     };
-    // A host that is down may have the room once it returns. A leaving host that is down is of no use if it stays.
+    // A host that is down may be able to take the replicas once it returns. And if the leaving host itself is down,
+    // keeping it would not help.
     let hosts = Surveyor::new(node).exchange(false).await?;
     if hosts.iter().any(|(id, other)| !other.up && (*id == host || !other.leaving)) {
         return Err(error);

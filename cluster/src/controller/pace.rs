@@ -1,23 +1,26 @@
 //! The time between two surveys.
 //!
-//! A slow survey may only have waited for a silent host, so an interval at most doubles from one survey to the next.
+//! A slow survey may only have waited for an unreachable host, so the interval at most doubles from one survey to the
+//! next.
 
 use crate::timing::Timing;
 use std::time::Duration;
 
 /// The longest interval of a cluster that needs no work.
 const INTERVAL_MAX: Duration = Duration::from_secs(300);
-/// In the long run, surveys take one part in this many of the time: without work, and with it.
+/// In the long run, surveys take at most the reciprocal of these numbers as their share of the time: while there is no
+/// work, and while there is work.
 const IDLE_SHARE: u32 = 100;
 const BUSY_SHARE: u32 = 10;
 
-/// The interval after a survey that has taken `elapsed` and found no work. `last` is the one before it, or zero if
+/// The interval after a survey that took `elapsed` and found no work. `last` is the previous interval, or zero if
 /// anything has happened since.
 pub(super) fn idle(timing: &Timing, last: Duration, elapsed: Duration) -> Duration {
     (elapsed * IDLE_SHARE).min(2 * last).clamp(timing.survey_interval, INTERVAL_MAX)
 }
 
-/// The interval after such a survey if there is work, unless the steps run out. `last` is the previous result.
+/// The interval after a survey that took `elapsed` and found work. The next survey comes earlier if the steps run out.
+/// `last` is the previous result.
 pub(super) fn busy(timing: &Timing, last: Duration, elapsed: Duration) -> Duration {
     (elapsed * BUSY_SHARE).min(timing.survey_interval.max(2 * last))
 }

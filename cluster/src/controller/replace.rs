@@ -100,7 +100,7 @@ impl Cluster {
                 if request.address.is_none() || answers().await {
                     let others = node.hosts().into_iter().filter(|other| ![host, rpc.id()].contains(other));
                     let replies = rpc.call_all(others, &request, REACH_TIMEOUT).all().await;
-                    // Without an address, they learn of the change by gossip.
+                    // Without an address, the other hosts learn of the change by gossip.
                     let missed = replies.iter().filter(|(_, reply)| reply.is_err() && request.address.is_some());
                     let missed = missed.map(|(other, _)| *other).collect();
                     replies.into_values().flatten().try_for_each(|reply| reply)?;

@@ -45,7 +45,7 @@ pub struct ControllerStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Trouble {
     Crashing(HostId),
-    /// The last move to it of a replica of this factory has failed with this error.
+    /// The last move of this factory's replica to this host failed with this error.
     Failing(HostId, String, String),
 }
 

@@ -44,7 +44,7 @@ pub(super) struct Controller {
     /// The probe before the last survey.
     surveyed: Option<Probe>,
     survey_due: Duration,
-    /// The wait after the last survey, if that has found nothing to do or await. Otherwise zero.
+    /// The interval after the last survey, if that survey found nothing to do or wait for. Otherwise zero.
     idle_interval: Duration,
     /// The wait that the last survey's duration calls for while there is work.
     busy_interval: Duration,
@@ -135,7 +135,7 @@ impl Controller {
         if probe.policy.balance && !self.catalog.summary(CALL_TIMEOUT).await?.policy.balance {
             return Ok(());
         }
-        // A host that answered only the probe must count as a change in the next one.
+        // If a host answered the probe but not the survey, the next probe must see that host as changed.
         probe.hosts.iter_mut().for_each(|(id, host)| host.up &= surveyed.found.layout.hosts[id].up);
         let on_live_host = |host| probe.hosts.get(&host).is_some_and(|host| host.up);
         let awaits_replica =
@@ -178,8 +178,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Steps need calls to the groups' hosts. So a controller with a broken link hands the catalog to a voter without
-    /// any.
+    /// Hands the catalog's leadership to a voter without broken links, if this host has a broken link. The controller's
+    /// steps need calls to the groups' hosts.
     fn make_way(&self, Arrangement { layout, catalog, .. }: &Arrangement) {
         let is_linked = |host| layout.hosts.get(&host).is_some_and(|it| it.cut_off.is_empty());
         let can_lead = |member: &&MemberLayout| {
@@ -207,7 +207,7 @@ impl Controller {
         self.history.tick(time, delay);
         self.status.troubles.clear();
         for (&id, host) in &mut hosts {
-            // Only a survey can tell that a host which answers this also serves.
+            // A host that answers a probe may still not serve. Only a survey can tell.
             let has_served = self.surveyed.as_ref().is_none_or(|last| last.hosts.get(&id).is_none_or(|host| host.up));
             let is_certain = if host.up { has_served } else { !self.cut_off.contains(&id) };
             if is_certain {
@@ -286,7 +286,8 @@ impl Controller {
         }
         for (id, all) in differences {
             let evicted = layout.groups.get(id).into_iter().flat_map(|group| &group.evicted);
-            // A move back would succeed, since these show only with a later command.
+            // Remember these hosts. A move back would succeed, because a stall or machine failure shows only with a
+            // later command.
             let may_recur = |host: HostId| {
                 all.contains(&Difference::Reported(host, Problem::MachineStalled))
                     || all.contains(&Difference::Failed(host, Fault::Machine))

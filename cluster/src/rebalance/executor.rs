@@ -35,7 +35,7 @@ pub struct Executor {
     surveyor: Surveyor,
     goal: Goal,
     options: RebalanceOptions,
-    /// Whether it only continues a decommission that the catalog records.
+    /// Whether the executor only continues a decommission that the catalog records.
     is_resuming: bool,
     /// Whether a catalog has admitted its decommission.
     is_recorded: bool,
@@ -149,7 +149,8 @@ impl Executor {
         self.kept(survey).first().map_or(Ok(()), |&(host, group)| Err(RebalanceError::OnlyCopy { host, group }))
     }
 
-    /// Refuses what the controller would undo. It does not run while the catalog has no quorum.
+    /// Refuses a replica count that the controller would undo. The check passes while the catalog has no quorum,
+    /// because the controller does not run then.
     async fn check_policy(&self) -> Result<(), RebalanceError> {
         if let Some(asked) = self.options.plan.replicas
             && let Some(catalog) = self.surveyor.catalog().await?
@@ -161,7 +162,8 @@ impl Executor {
         Ok(())
     }
 
-    /// Makes the first plan. A decommission begins only if the catalog confirms that it allows for all others.
+    /// Makes the first plan. A decommission begins only if the catalog confirms that the plan accounts for all other
+    /// leaving hosts.
     async fn admit(&mut self, layout: &mut Layout) -> Result<Plan, RebalanceError> {
         if let Some(host) = self.leaving()
             && let Some(catalog) = self.surveyor.catalog().await?
@@ -285,7 +287,7 @@ impl Executor {
         self.finish(survey, plan, was_done).await
     }
 
-    /// Does without the hosts to which moves have failed. A repair has no other host.
+    /// Plans without the hosts to which moves have failed. A repair is exempt, because it has no other host to use.
     fn plan(&mut self, layout: &mut Layout, time: Duration) -> Result<Plan, PlanError> {
         if !matches!(self.goal, Goal::Repair(_)) {
             self.steps.targets.mark(&mut layout.hosts, time);
@@ -293,7 +295,8 @@ impl Executor {
         layout.plan_for(self.goal, &self.options.plan)
     }
 
-    /// The steps to those hosts, once a rebalance has no others. It is not finished without them.
+    /// Plans the steps to the hosts to which moves have failed, once a rebalance has no other steps. The rebalance is
+    /// not finished without these steps.
     fn retry(&self, plan: &Plan, layout: &mut Layout) -> Option<Plan> {
         let failing = BTreeSet::from_iter(self.steps.targets.failing().map(|(host, ..)| host));
         if self.goal != Goal::Rebalance || failing.is_empty() || !plan.steps.is_empty() {
@@ -333,7 +336,8 @@ impl Executor {
             if let Err(error) = self.check_retirement(host, &survey) {
                 return self.blocked(error);
             }
-            // A survey is not atomic, and can miss a group that is created meanwhile. So a retirement takes two.
+            // A survey is not atomic, and can miss a group that is created meanwhile. So a retirement needs two
+            // consecutive surveys that find no work.
             if !was_done || survey.found.named.contains(&host) {
                 self.awaited = format!("a replica that lags or lacks its state still needs host {host}");
                 return Ok(None);
@@ -369,8 +373,8 @@ impl Executor {
         }
     }
 
-    /// Retires a host here, and then on the others, which may not gossip. The catalog records it last, so that the
-    /// controller finishes a retirement that is interrupted.
+    /// Retires a host on the local host, and then on the other hosts, which may not use gossip. The catalog records the
+    /// retirement last, so that the controller finishes an interrupted retirement.
     async fn retire(&self, host: HostId, layout: &Layout) -> Result<(), RebalanceError> {
         let (catalog, timeout) = (self.surveyor.catalog().await?, self.options.stall_timeout.max(CALL_TIMEOUT));
         if let Some(catalog) = &catalog {
@@ -400,7 +404,8 @@ impl Executor {
         Ok(())
     }
 
-    /// An operator may have undone a decommission since the last survey, or before its resumption marked the host.
+    /// Fails if the catalog records that `host` stays. An operator may have undone the decommission since the last
+    /// survey, or before a resumed executor marked the host.
     async fn check_recorded(&self, host: HostId, catalog: &Catalog) -> Result<(), RebalanceError> {
         let stays = |summary: catalog::Summary| {
             summary.hosts.get(&host).is_some_and(|record| record.state == catalog::HostState::Active)
@@ -411,12 +416,13 @@ impl Executor {
         }
     }
 
-    /// Fails with `error` once the obstacle has lasted.
+    /// Fails with `error` once the wait for the cluster to settle is over.
     fn blocked<T>(&mut self, error: RebalanceError) -> Result<Option<T>, RebalanceError> {
         if self.has_settled() { Err(error) } else { Ok(None) }
     }
 
-    /// Starts the wait for the cluster to settle, and returns whether it is over. It does not count as a stall.
+    /// Starts the wait for the cluster to settle, and returns whether the wait is over. The wait does not count as a
+    /// stall.
     fn has_settled(&mut self) -> bool {
         let time = now(&self.host);
         let has_settled = time >= *self.settling.get_or_insert(time) + SETTLE.min(self.options.stall_timeout);

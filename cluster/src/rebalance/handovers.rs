@@ -1,7 +1,7 @@
 //! Moves a group's leadership away from a leader that cannot save the snapshot for a new member.
 //!
-//! The voters take turns. A save outlasts its leader's term, so a healthy one that was suspected serves on its next
-//! turn.
+//! The voters take turns to lead. A save continues after its leader's term ends. So a healthy voter that was wrongly
+//! suspected has the snapshot on its next turn.
 
 use crate::Node;
 use crate::planner::{GroupLayout, Layout, MemberLayout, MemberState, Source};

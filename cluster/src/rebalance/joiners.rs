@@ -6,10 +6,11 @@ use longboat_raft::{GroupId, Index, ReplicaId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A command's new member may make no progress for one part in this many of its timeout.
+/// A command's timeout is divided by this number to get the time for which a new member may make no progress.
 const PATIENCE_SHARE: u32 = 3;
 
-/// The patience of a command with this timeout. It leaves time for another host.
+/// How long a command with this timeout waits for a new member that makes no progress. The rest of the timeout is left
+/// for trying another host.
 pub(crate) fn patience_within(timing: &Timing, timeout: Duration) -> Duration {
     timing.progress_timeout.max(timeout / PATIENCE_SHARE)
 }
@@ -25,7 +26,7 @@ struct Record {
     applied: Index,
     received_bytes: u64,
     received_bytes_max: u64,
-    /// The time without progress since it last got further than ever.
+    /// The time without progress since the member last got further than ever before.
     idle: Duration,
 }
 
@@ -58,7 +59,8 @@ impl Record {
         let idle = if applied > self.applied || received_bytes > self.received_bytes_max {
             Duration::ZERO
         } else if received_bytes > self.received_bytes || hindrance == Some(Hindrance::Waiting) {
-            // A transfer that has begun again may fail at the same point, so it only stops the clock.
+            // A restarted snapshot transfer may fail at the same point again. So it pauses the idle time, but does not
+            // reset it.
             self.idle
         } else {
             self.idle + elapsed

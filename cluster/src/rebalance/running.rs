@@ -1,4 +1,5 @@
-//! Which decommissions have an executor on this host, so that the controller can tell those that were interrupted.
+//! Tracks which decommissions have an executor on this host, so that the controller can detect interrupted
+//! decommissions.
 
 use crate::Node;
 use crate::rpc::{Method, Rpc};
@@ -39,7 +40,8 @@ pub(super) fn serve(node: &Node) {
     });
 }
 
-/// Returns the hosts that an executor on one of `hosts` is decommissioning. One that fails to answer reports none.
+/// Returns the hosts that an executor on any of `hosts` is decommissioning. A host that does not answer counts as
+/// having no executor.
 pub(crate) async fn running_decommissions(rpc: &Rpc, hosts: Vec<HostId>) -> BTreeSet<HostId> {
     rpc.call_all(hosts, &ListDecommissions, LIST_TIMEOUT).all().await.into_values().flatten().flatten().collect()
 }

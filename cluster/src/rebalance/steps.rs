@@ -19,7 +19,8 @@ use std::time::Duration;
 /// How often the steps are polled. The rate limit allows the starts of one tick at once.
 pub(crate) const TICK: Duration = Duration::from_millis(10);
 
-/// The plans, which take a few seconds, after which a move whose new member has not started is taken over.
+/// After this many plans, the executor takes over a move whose new member has not started. The plans take a few seconds
+/// in total.
 const ABANDONED_PLANS: u32 = 8;
 
 #[derive(Default)]
@@ -33,7 +34,8 @@ pub(crate) struct Steps {
     remaining: usize,
     /// Groups whose last step failed. They queue last, so that they cannot starve the others.
     failed: BTreeSet<GroupId>,
-    /// For each group whose new member has not started although no step drives it, the plans in a row that found it so.
+    /// For each group whose new member has not started and that no step drives: how many consecutive plans found the
+    /// group in that state.
     abandoned: BTreeMap<GroupId, u32>,
     pub(crate) targets: Targets,
     pub(crate) handovers: Handovers,
@@ -107,7 +109,8 @@ impl Steps {
         }
     }
 
-    /// Adds the failed steps, and the running ones that the survey does not show.
+    /// Adds two things to `layout`: which groups have a failed step, and the running steps that the survey does not
+    /// show yet.
     pub(crate) fn overlay(&self, layout: &mut Layout) {
         for id in &self.failed {
             layout.groups.entry(*id).and_modify(|group| group.is_failing = true);
@@ -171,7 +174,7 @@ impl Steps {
             }
         }
         let target = |group: &GroupId| {
-            // A move that transfers nothing takes no other's place.
+            // A move that transfers nothing does not count against the limits on concurrent moves.
             let transfers = !layout.groups[group].is_leaderless && !self.handovers.is_blocked(*group);
             let mut members = layout.groups[group].members.iter().filter(|_| transfers);
             members.find(|member| matches!(member.change, Some(MemberChange::Promotion(_)))).map(|member| member.host)
@@ -180,8 +183,8 @@ impl Steps {
         self.others = others.map(target).collect();
     }
 
-    /// Returns steps that resume the moves which were given up before their new member started. A target that cannot
-    /// start it tells only the caller that invites it.
+    /// Returns steps that resume the moves that were abandoned before their new member started. A target that cannot
+    /// start the member reports its error only to the caller that invites it.
     fn take_over(&mut self, plan: &Plan, layout: &Layout, busy: &BTreeSet<GroupId>) -> BTreeMap<GroupId, Step> {
         let (earlier, mut resumed) = (std::mem::take(&mut self.abandoned), BTreeMap::new());
         for &group in plan.pending.iter().filter(|group| !busy.contains(group)) {
@@ -226,8 +229,8 @@ impl Steps {
         }
     }
 
-    /// Takes the most urgent step that the limits allow. Removals have a limit of their own, because they free the
-    /// places of stuck moves.
+    /// Takes the most urgent step that the limits allow. Removals have a separate limit, because they free the capacity
+    /// that stuck moves hold.
     fn next(&mut self, options: &RebalanceOptions) -> Option<(usize, Planned)> {
         let active = || self.running.iter().filter(|running| !self.handovers.is_blocked(running.step.group));
         let under_way = || active().map(|running| running.step.action.target());

@@ -1,6 +1,6 @@
 //! Takes surveys for executors and the controller, and remembers what they need in between.
 //!
-//! Each begins with an exchange of the table of decommissions, which is cheap and shows which hosts are up.
+//! Each survey begins by exchanging the table of decommissions. The exchange is cheap, and shows which hosts are up.
 
 use super::{RebalanceError, now, sizes};
 use crate::Node;
@@ -20,10 +20,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The pause before asking such a host again.
+/// The pause before repeating a call to a host that has not answered.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// How long a disk counts as slow after its host has said so. Without the moves to it, it may have too few writes to
-/// tell.
+/// How long a disk counts as slow after its host has reported it. Once the moves to that host stop, the host may write
+/// too little to notice that the disk is still slow.
 const SLOW_DISK_MEMORY: Duration = Duration::from_secs(300);
 /// How long a host's step workers may take to examine its replicas.
 const EXAMINATION: Duration = Duration::from_millis(500);
@@ -35,7 +35,7 @@ pub struct Surveyor {
     pub(super) node: Arc<Node>,
     /// The merged table of all hosts that have answered.
     marks: Marks,
-    /// The hosts that failed their last call. They get no grace.
+    /// The hosts whose last call failed. Calls to these hosts are not retried.
     down: BTreeSet<HostId>,
     /// When each host last reported a slow disk.
     slow_at: BTreeMap<HostId, Duration>,
@@ -48,18 +48,20 @@ pub(crate) struct Surveyed {
 }
 
 impl Surveyed {
-    /// Has up to `count` removed replicas deleted that are `due`. They would keep their hosts from their groups.
+    /// Requests the deletion of up to `count` removed replicas that are `due`. A leftover replica keeps its group from
+    /// placing a new replica on that host.
     pub(crate) fn delete_leftovers(&self, node: &Node, count: usize, mut due: impl FnMut(GroupId, ReplicaId) -> bool) {
         let Arrangement { layout, leftovers, .. } = &self.found;
         let managed = leftovers.iter().filter(|(group, _)| layout.groups[group].machine_type.is_some());
         for &(group, replica) in managed.filter(|(group, replica)| due(*group, *replica)).take(count) {
-            // Another epoch may have a member with its ID.
+            // In another epoch, a current member may have the same replica ID.
             let basis = Basis { epoch: Some(layout.groups[&group].epoch), change_id: None };
             drop(node.placement().remove_replica(group, replica, basis, CALL_TIMEOUT));
         }
     }
 
-    /// The missing groups that `goal` is about. A decommission checks its own before it retires the host.
+    /// The missing groups that concern `goal`. A decommission checks for missing groups separately, before it retires
+    /// the host.
     pub(super) fn skipped(&self, goal: Goal) -> impl Iterator<Item = Skipped> {
         let is_left_out = move |hosts: &[HostId]| match goal {
             Goal::Repair(host) => hosts.contains(&host),
@@ -69,8 +71,8 @@ impl Surveyed {
         missing.map(|(group, _)| Skipped { group: *group, reason: SkipReason::NoQuorum })
     }
 
-    /// The catalog's group, if a member that `goal` is about is in this state. No plan has it, since only the
-    /// controller changes its members.
+    /// The catalog's group, if a member that concerns `goal` is in `state`. An executor's plan never includes the
+    /// catalog, because only the controller changes the catalog's members.
     pub(super) fn catalog_with(&self, goal: Goal, state: MemberState) -> Option<GroupId> {
         let (group, catalog) = self.found.catalog.as_ref()?;
         let is_meant = |member: &MemberLayout| match goal {
@@ -88,7 +90,8 @@ impl Surveyed {
         self.survey.unconfirmed().into_iter().filter(move |host| [Goal::Rebalance, Goal::Repair(*host)].contains(&goal))
     }
 
-    /// Why it proves nothing for `goal` that no replica was found: emptied hosts do not know which others exist.
+    /// Explains why a survey that found no replica does not show that `goal` is reached. A host that has lost its data
+    /// does not know which other hosts exist.
     pub(super) fn doubt(&self, goal: Goal) -> Option<String> {
         let awaits_seed = self.survey.awaited_seeds.as_ref().is_some_and(|seeds| !seeds.may_be_first);
         let expects_groups = matches!(goal, Goal::Repair(_)) || (goal == Goal::Rebalance && awaits_seed);
@@ -99,7 +102,8 @@ impl Surveyed {
         })
     }
 
-    /// Why a group of the repaired host may have begun anew: a replica outside its quorum ignores a member that serves.
+    /// Describes the evidence that a group of the repaired host has started again from scratch: a replica outside the
+    /// group's quorum ignores a member that serves.
     pub(super) async fn dispute(&self, node: &Node, repaired: HostId) -> Option<String> {
         let Layout { hosts, groups, .. } = &self.found.layout;
         // The repaired host's own replica is kept or given up by `accept_data_loss`.
@@ -210,13 +214,14 @@ impl Surveyor {
             if host.up && !up {
                 self.give_up(*id)?;
             }
-            // A host that answers only through others keeps its replicas, but no step from here could give it one.
+            // A host that answers only through other hosts keeps its replicas. It gets no new replica, because a step
+            // from this host could not reach it.
             host.refuses_new_replicas = refuses_new_replicas || (up && !host.up);
             (host.machine_types, host.health) =
                 if host.up { (machine_types, host.health) } else { (BTreeSet::new(), health) };
             (host.up, host.leaving, host.is_front_end) = (up, host.leaving || leaving, is_front_end);
         }
-        // The catalog keeps a host whose address has been dropped, until that is decommissioned.
+        // The catalog lists a host until the host is decommissioned, even if its address was dropped.
         for &id in survey.listing.hosts.keys().filter(|id| !survey.departures.is_retired(**id)) {
             let HostLayout { zone, leaving, .. } = survey.host_layout(id);
             hosts.entry(id).or_insert(HostLayout { zone, leaving, ..HostLayout::default() });

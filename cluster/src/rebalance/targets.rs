@@ -5,7 +5,8 @@ use longboat_raft::{GroupId, HostId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How long a host gets no replica after a failed move: from the controller, and from a command, whose operator waits.
+/// How long a host gets no replica after a failed move. The first value is for the controller. The second is for a
+/// command, whose operator is waiting.
 const BACKOFF: Duration = Duration::from_secs(10);
 const COMMAND_BACKOFF: Duration = Duration::from_secs(1);
 /// The backoff doubles with each further failure, up to this many times its first length.
@@ -37,7 +38,8 @@ impl Targets {
         Self { is_commanded: true, ..Self::default() }
     }
 
-    /// The controller blames only a target that has stalled. A command avoids any, so that it ends.
+    /// Records an aborted move. The controller blames the target only if the move has stalled. A command always blames
+    /// the target, so that the command terminates.
     pub(crate) fn note_abort(&mut self, host: HostId, id: GroupId, group: &GroupLayout, now: Duration) {
         if self.is_commanded || group.stalled == Some(host) {
             let error = format!("its new replica of group {id} did not catch up");
@@ -55,7 +57,8 @@ impl Targets {
         }
     }
 
-    /// There is no backoff, since each replacement has waited for the repair delay.
+    /// Records a failed replica. Its host gets no backoff, because each replacement has already waited for the repair
+    /// delay.
     pub(crate) fn note_failed_replica(&mut self, host: HostId, machine: String, now: Duration) {
         self.records.entry((host, machine)).or_insert(Record { failed_at: now, ..Record::default() });
     }
@@ -91,7 +94,8 @@ impl Targets {
         }
     }
 
-    /// Makes the hosts a last resort. During their backoff they get no replica at all.
+    /// Marks the hosts with recorded failures as a last resort. During its backoff, a host gets no replica of the
+    /// failed factory.
     pub(crate) fn mark(&mut self, hosts: &mut BTreeMap<HostId, HostLayout>, now: Duration) {
         self.records.retain(|_, record| now < record.failed_at + MEMORY);
         for ((host, machine), record) in &self.records {
