@@ -1,6 +1,7 @@
 //! The frames of replies to one peer that the transport has refused.
 //!
-//! Invariant: a frame is dropped only if the peer has no connection, which fails its calls, or takes nothing for long.
+//! Invariant: a frame is dropped in only two cases. Either the peer has no connection, which fails the peer's calls, or
+//! the connection accepts nothing for `FULL_WAIT_NANOS`.
 
 use bytes::Bytes;
 use longboat_raft::Time;

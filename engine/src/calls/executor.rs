@@ -1,9 +1,10 @@
 //! A minimal executor: the requests, replies and woken tasks that one worker runs, in the order in which they were
 //! queued.
 //!
-//! A task is owned by its wakers. Its future holds those in turn, so closing the executor must cancel it.
+//! A task is owned by its wakers, and the task's future holds those wakers. Closing the executor must cancel the task
+//! to break this cycle.
 //!
-//! Invariant: every job is run or cancelled, and either resolves its call.
+//! Invariant: every job is run or cancelled. In both cases, the job's call resolves.
 
 use super::peer::Caller;
 use super::{CallError, Handler, Request};
@@ -20,7 +21,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Wake, Waker};
 
-/// Finished tasks are not removed from a shorter list.
+/// Finished tasks are pruned only once the list has at least this length.
 const PRUNE_TASKS_MIN: usize = 64;
 /// The jobs between two readings of the clock.
 const JOBS_PER_CHECK: usize = 4;
@@ -32,7 +33,7 @@ pub(super) enum TaskKind {
     Plain,
     /// [`Executor::has_finished`] ignores this task.
     Listener,
-    /// The thread that wakes it polls it, unless it is being polled.
+    /// The thread that wakes the task also polls it, unless the task is already being polled.
     Eager,
 }
 
@@ -128,8 +129,8 @@ impl Executor {
         is_idle && tasks.iter().filter_map(Weak::upgrade).all(is_done)
     }
 
-    /// Runs the queued jobs while `has_time`, and at least a few. Those that are left, or added meanwhile, wake nobody:
-    /// check [`Self::is_idle`] afterwards.
+    /// Runs at least a few queued jobs, and more while `has_time`. Jobs that remain or are added meanwhile cause no
+    /// wake-up, so check [`Self::is_idle`] afterwards.
     pub(super) fn run(&self, has_time: impl Fn() -> bool) {
         if self.is_idle() {
             return;
@@ -173,7 +174,7 @@ impl State {
     }
 }
 
-/// A step worker's executor. Dropping it closes that, since nothing else would run its jobs.
+/// A step worker's executor. Dropping the runner closes the executor, because nothing else would run its jobs.
 pub(crate) struct Runner(Arc<Executor>);
 
 impl Runner {
@@ -181,8 +182,8 @@ impl Runner {
         Self(executor)
     }
 
-    /// Runs the queued jobs, and then the tasks that their replies have woken. They call the application's codecs, so
-    /// they get one time slice, and another round for the rest. Returns the time afterwards.
+    /// Runs the queued jobs, and then the tasks that their replies have woken. Jobs call the application's codecs, so
+    /// they get only one time slice. The remaining jobs run in another round. Returns the time afterwards.
     pub(crate) fn run(&self, now: Time, clock: &dyn Clock) -> Time {
         if self.0.is_idle() {
             return now;

@@ -17,11 +17,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// What a request counts besides its payload.
+/// The bytes that each request is charged in addition to its payload.
 const REQUEST_OVERHEAD_BYTES: usize = 1 << 10;
 /// The most bytes of unsent replies per client.
 const REPLY_BYTES_MAX: usize = 64 << 20;
-/// A reply wakes a request, which wakes its caller's task, which may make the next request.
+/// The executor's passes per round. A reply wakes a request, which wakes its caller's task, which may make the next
+/// request.
 const WORKER_PASSES: usize = 4;
 
 /// What the calls of a host's external clients share with that host.
@@ -41,7 +42,8 @@ impl Endpoint {
         &self.host
     }
 
-    /// Counts a request until [`Endpoint::release`]. Returns whether the others are within the limit.
+    /// Counts a request until [`Endpoint::release`]. Returns whether the requests that were counted before are within
+    /// the limit.
     pub(super) fn admit(&self, bytes: usize) -> bool {
         self.request_bytes.fetch_add(bytes + REQUEST_OVERHEAD_BYTES, Ordering::Relaxed) < self.request_bytes_max
     }
@@ -78,9 +80,9 @@ impl<L: LinkSet> ExternalCalls<L> {
         Self { calls, links, due: Time::ZERO }
     }
 
-    /// The calls of an endpoint, whose links lead to clients. The handlers and step workers of `host` serve them. No ID
-    /// of a link may be used twice. Requests in progress may take `bytes_max`, and so may replies with the links'
-    /// buffers.
+    /// The calls of an endpoint, whose links lead to clients. The handlers and step workers of `host` serve these
+    /// calls. A link's ID must never be reused. Requests in progress may take `bytes_max`. Replies and the links'
+    /// buffers together may take another `bytes_max`.
     pub fn of_endpoint(host: &Arc<Calls>, links: Arc<L>, bytes_max: usize) -> Self {
         let calls = Arc::new_cyclic(|calls| Calls {
             reply_bytes_max: REPLY_BYTES_MAX,
@@ -96,7 +98,7 @@ impl<L: LinkSet> ExternalCalls<L> {
         Self { calls, links, due: Time::ZERO }
     }
 
-    /// The side of the other threads.
+    /// The handle through which other threads make calls.
     pub fn calls(&self) -> &Arc<Calls> {
         &self.calls
     }

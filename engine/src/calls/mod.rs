@@ -6,9 +6,10 @@
 //! Invariants: a request is sent at most once. Every call resolves, and only a reply from the called host with this
 //! store, incarnation and number counts. No handler, task or waker is run or dropped while any state is locked.
 //!
-//! A full link holds replies back (`backlog`), and then the requests that would make more (`turns`). A slow call is
-//! told from a lost call by `probes`, and a slow host from a lost host by `pings`. The calls between external clients
-//! and a host have their own instances and thread (`external`), and one limit for all replies (`reply_memory`).
+//! A full link holds back replies (`backlog`), and then the requests that would produce more replies (`turns`).
+//! `probes` distinguishes a slow call from a lost call, and `pings` a slow host from a lost host. The calls between
+//! external clients and a host have their own instances and thread (`external`), and one limit for all replies
+//! (`reply_memory`).
 
 mod backlog;
 mod error;
@@ -94,7 +95,7 @@ pub struct Calls {
     /// The most bytes of unsent replies per peer. Requests that take turns reach it only if their replies grow
     /// suddenly.
     reply_bytes_max: usize,
-    /// The peers, in as many parts as there are step workers to contend for them.
+    /// The peers, spread over one stripe per step worker to reduce lock contention.
     stripes: Box<[Stripe]>,
     poller: Arc<Executor>,
     workers: Box<[Arc<Executor>]>,
@@ -168,8 +169,9 @@ impl Calls {
         self.start(to, service, payload, self.wait(timeout, timeout, to != self.host), None)
     }
 
-    /// Like [`Calls::call_watched`], for a request that its caller would repeat. After `timeout` it fails only if it is
-    /// [lost](probes), and otherwise waits for up to `limit`. The step worker of `group`, if any, passes the reply on.
+    /// Like [`Calls::call_watched`], for a request that its caller would repeat. After `timeout`, the call fails only
+    /// if it is [lost](probes). Otherwise the call waits for up to `limit`. The step worker of `group`, if given,
+    /// delivers the reply.
     pub fn call_attempt(
         &self,
         to: HostId,
@@ -200,7 +202,7 @@ impl Calls {
         self.stripe(peer).with_known(peer, |peer| peer.is_owed_replies()) == Some(true)
     }
 
-    /// The store and the incarnation of the peer that has last announced its close.
+    /// The store and incarnation from the last announcement of `peer` that it is closing.
     pub fn last_closed(&self, peer: HostId) -> Option<(StoreId, u64)> {
         self.stripe(peer).with_known(peer, |peer| peer.last_closed())?
     }
@@ -249,13 +251,13 @@ impl Calls {
         drop(self.with(|state| state.handlers.insert(service as u8, Arc::clone(&handler))));
     }
 
-    /// Polls `task` on this thread, and from then on the poller whenever it is woken. It must not block. After the host
-    /// has closed, it is dropped instead.
+    /// Polls `task` once on this thread. After that, the poller polls the task whenever it is woken. The task must not
+    /// block. If the host has closed, the task is dropped instead.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.poller.spawn(task, TaskKind::Plain);
     }
 
-    /// Like [`Calls::spawn`], for a task that only waits for news. A close does not wait for it.
+    /// Like [`Calls::spawn`], for a task that only waits for events. A closing host does not wait for such a task.
     pub fn spawn_listener(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.poller.spawn(task, TaskKind::Listener);
     }
@@ -265,7 +267,8 @@ impl Calls {
         self.workers[self.worker_of(group)].spawn(task, TaskKind::Plain);
     }
 
-    /// Like [`Calls::spawn_for`], but whichever thread wakes the task polls it. So no results can pile up before it.
+    /// Like [`Calls::spawn_for`], but the thread that wakes the task also polls it. So results cannot pile up while the
+    /// task waits in a queue.
     pub fn spawn_eager(&self, group: GroupId, task: impl Future<Output = ()> + Send + 'static) {
         self.workers[self.worker_of(group)].spawn(task, TaskKind::Eager);
     }
@@ -295,7 +298,7 @@ impl Calls {
         self.workers.iter().all(|worker| worker.has_finished())
     }
 
-    /// Whether no task is left, except listeners. A host always has some.
+    /// Whether all tasks have finished, except listeners. A host always has some listeners.
     pub fn have_tasks_finished(&self) -> bool {
         self.poller.has_finished() && self.have_clients_finished()
     }
@@ -331,7 +334,8 @@ impl Calls {
         }
     }
 
-    /// Returns `None` if a request may begin at once, and otherwise whether it may later.
+    /// Returns `None` if a request may begin at once. Otherwise returns a future that resolves to whether the request
+    /// may begin.
     fn take_turn(&self, from: HostId, access: Access, wait_max: Duration) -> Option<Pending<bool>> {
         let now = self.clock.now();
         let wait = |peer: &mut Peer, memory: &mut ReplyMemory| {
@@ -374,8 +378,8 @@ impl Calls {
         Ok(())
     }
 
-    /// Hands each step worker its jobs at once. The poller's own follow, so that the reply to [`Service::Closing`] is
-    /// seen only after the requests before it are queued.
+    /// Hands each step worker its jobs in one batch, and then runs the poller's own jobs. So the reply to
+    /// [`Service::Closing`] is seen only after the requests before it are queued.
     fn deliver(self: &Arc<Self>, now: Time, from: HostId, records: Vec<CallRecord>) {
         let mut own = Vec::new();
         let mut shares: Vec<Vec<Job>> = self.workers.iter().map(|_| Vec::new()).collect();

@@ -1,16 +1,17 @@
-//! Tells a peer that has stopped answering from one whose handlers are slow.
+//! Distinguishes a peer that has stopped answering from a peer whose handlers are slow.
 //!
 //! A paused host or a cut link breaks no connection, and hosts that share no group exchange no heartbeats. So a peer is
-//! pinged while a watched call waits for it, and on request. Its poller answers at once. A peer that does not is
-//! *silent* until it does.
+//! pinged while a watched call waits for it, and on request. The peer's poller answers at once. A peer that does not
+//! answer counts as unreachable (`is_silent`) until it answers again.
 //!
-//! Time is counted in ticks, so a pause of this host counts as one.
+//! Time is counted in ticks, so a pause of this host counts as a single tick, however long it lasts.
 
 /// The interval between pings.
 pub(super) const PING_NANOS: u64 = 100_000_000;
 /// The service number of a ping.
 pub(super) const PING_SERVICE: u8 = 0;
-/// The unanswered pings that make a peer silent. One is enough if its heartbeats have stopped too.
+/// The number of unanswered pings that make a peer unreachable. One ping is enough if the peer's heartbeats have
+/// stopped too.
 const UNANSWERED_MAX: u32 = 10;
 
 /// The pings to one peer.

@@ -1,11 +1,11 @@
-//! Tells a call that is lost from a call that is slow.
+//! Distinguishes a lost call from a slow call.
 //!
 //! A call is *overdue* between its timeout and its limit. The caller lists its overdue calls in a *probe*, and the peer
-//! replies with those that it is still working on. The others time out. A probe follows the requests on the bulk lane,
-//! and its reply follows their replies, so a slow link delays the verdict as much as the calls. A peer that answers
-//! nothing is found by [pings](super::pings).
+//! replies with the calls that it is still working on. The other listed calls time out. A probe follows the requests on
+//! the bulk lane, and the probe's reply follows their replies. So a slow link delays the probe as much as the calls.
+//! [Pings](super::pings) detect a peer that answers nothing.
 //!
-//! Invariant: a wrong verdict only ends a call with a timeout, which says nothing about its outcome.
+//! Invariant: mistaking a slow call for a lost call only causes a timeout, which says nothing about the call's outcome.
 
 use bytes::Bytes;
 use longboat_raft::Time;

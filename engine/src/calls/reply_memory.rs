@@ -1,12 +1,12 @@
 //! The memory that the replies to all external clients of a host share.
 //!
-//! The size of a reply is unknown until it is made. So requests begin by the size that is expected, and a reply that
-//! does not fit after all is discarded if its request can be repeated.
+//! The size of a reply is unknown until the reply is made. So requests are admitted by the expected size. A reply that
+//! turns out not to fit is discarded if its request can be repeated.
 //!
 //! A peer has two limits: for beginning requests, and for keeping replies. Each limit is a fraction of the memory that
 //! is still free, so peers that read slowly leave memory for the other peers.
 
-/// A peer's replies, with those that are expected, may take this part of the free memory.
+/// A peer's unsent and expected replies may take the free memory divided by this number.
 const FREE_DIVISOR: usize = 4;
 /// A peer's next reply is expected to have at most this size, so that peers with smaller replies cannot starve it.
 const NEXT_BYTES_MAX: usize = 1 << 20;
@@ -26,11 +26,11 @@ impl Usage {
     }
 }
 
-/// The default has no limit, and is that of the calls between hosts.
+/// The memory budget for replies. The default has no limit, and is used for the calls between hosts.
 #[derive(Default)]
 pub(super) struct ReplyMemory {
     bytes_max: Option<usize>,
-    /// Never too low. Only [`ReplyMemory::recount`] lowers the unsent bytes.
+    /// The usage of all peers, which may be overestimated. Only [`ReplyMemory::recount`] lowers the unsent bytes.
     all: Usage,
 }
 

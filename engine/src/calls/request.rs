@@ -96,7 +96,8 @@ impl Request {
         Some(self)
     }
 
-    /// Sends the reply, from any thread. It waits for a full link, but may be lost with its connection.
+    /// Sends the reply, from any thread. If the link is full, the reply is queued. The reply may be lost if the
+    /// connection breaks.
     pub fn reply(mut self, payload: Bytes) {
         self.outcome = if payload.len() > CALL_BYTES_MAX { Err(CallError::ReplyTooLarge) } else { Ok(payload) };
     }

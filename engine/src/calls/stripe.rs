@@ -29,7 +29,7 @@ const WARNING_NANOS: u64 = 30_000_000_000;
 pub(super) struct Stripe {
     /// This host's store and incarnation, with a number that no call has.
     ping_id: CallId,
-    /// Whether any peer was silent at the last ping.
+    /// Whether any peer was unreachable at the last ping.
     has_silent: AtomicBool,
     /// `None` once the host has closed.
     state: Mutex<Option<State>>,
@@ -80,7 +80,7 @@ impl Stripe {
         self.with(|state| state.peers.get_mut(&host).map(|peer| f(peer, &mut state.memory)))?
     }
 
-    /// Whether a call is one of this incarnation.
+    /// Whether this incarnation of the host made the call.
     pub(super) fn has_made(&self, id: CallId) -> bool {
         CallId { number: 0, ..id } == self.ping_id
     }
@@ -130,7 +130,7 @@ impl Stripe {
         });
     }
 
-    /// Pings the peers that have not replied, if that is due, and fails the watched calls to the silent ones.
+    /// Pings the peers that have not replied, if a ping is due. Fails the watched calls to unreachable peers.
     pub(super) fn ping(&self, now: Time, transport: &dyn Transport, suspected: impl FnOnce() -> Vec<HostId>) {
         if self.with(|state| state.ping_at.take_if(|at| *at <= now)).flatten().is_none() {
             return;

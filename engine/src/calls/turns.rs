@@ -1,10 +1,11 @@
 //! Paces one peer's requests by the size of their replies, so that replies are made no faster than the link takes them.
 //!
-//! A request needs a credit to begin, and none begins while the link is full. The size of a reply is unknown until it
-//! is made, so credits start few. Each reply returns one, or more if it is small and requests wait.
+//! A request needs a credit to begin, and no request begins while the link is full. The size of a reply is unknown
+//! until the reply is made, so a peer starts with few credits. Each reply returns one credit. A small reply returns
+//! more credits if requests are waiting.
 //!
-//! A request may also keep its credit for long, as one to a group without a quorum does. So credits are added while
-//! requests wait and no large reply is made, and such requests delay the others only briefly.
+//! A request may keep its credit for long, for example if its group has no quorum. So credits are added while requests
+//! wait and no large reply is made. Slow requests then delay the other requests only briefly.
 //!
 //! An external client's request also needs room in the [memory that all share](super::reply_memory), for a reply like
 //! the recent replies.
@@ -17,17 +18,17 @@ use std::sync::Arc;
 /// The credits after an idle period. That many of the largest replies fit in a peer's backlog.
 const FIRST_CREDITS: usize = 16;
 const IDLE_NANOS: u64 = 1_000_000_000;
-/// The credits that a reply leaves are worth at most this many bytes of replies like it.
+/// After a reply, the credits are capped at the number of replies of that size that fit in this many bytes.
 const WINDOW_BYTES: usize = 32 << 20;
 /// The most credits that are saved for requests yet to come, whose replies may be far larger.
 const SAVED_CREDITS_MAX: usize = 256;
-/// A reply earns as many credits as replies like it fit in this size, up to the limit.
+/// A reply earns this size divided by its own size in credits, from 1 to `GAIN_MAX`.
 const GAIN_BYTES: usize = 256 << 10;
 const GAIN_MAX: usize = 16;
 /// How long requests wait without a large reply before credits are added. Each further time adds twice as many.
 const STALL_NANOS: u64 = 50_000_000;
 const FIRST_STALL_CREDITS: usize = 4;
-/// How long requests wait without any reply before the requests that have begun give up their room.
+/// If requests wait this long without any reply, the running requests lose the memory reserved for their replies.
 const LAPSE_NANOS: u64 = 250_000_000;
 /// The expected size of a reply is the moving average of about this many.
 const AVERAGED_REPLIES: usize = 8;
@@ -55,7 +56,7 @@ pub(super) struct Turns {
     credits: usize,
     /// Each request with the time at which it is refused.
     waiting: VecDeque<(Turn, Time)>,
-    /// When the next of them is refused, or earlier.
+    /// When the next waiting request is refused, or an earlier time.
     refuse_at: Time,
     /// When the credits are reset, unless a request arrives before.
     idle_at: Time,
@@ -64,9 +65,9 @@ pub(super) struct Turns {
     stall_credits: usize,
     /// The expected size of a reply.
     reply_bytes: usize,
-    /// The requests that have begun, and hold room for their replies.
+    /// The number of running requests that have memory reserved for their replies.
     begun: usize,
-    /// When they give it up, unless there is a reply before.
+    /// When those reservations lapse, unless a reply comes first.
     lapses_at: Option<Time>,
 }
 
@@ -92,7 +93,7 @@ impl Turns {
         may_begin
     }
 
-    /// Queues a request that may not.
+    /// Queues a request that may not begin yet. The request is refused at `until`.
     pub(super) fn wait(&mut self, turn: Turn, until: Time) {
         if self.waiting.is_empty() {
             (self.stalled_at, self.lapses_at) = (None, None);

@@ -1,14 +1,15 @@
 //! A new replica's first write, while it waits for the log writer.
 //!
-//! As an update it takes a kilobyte, most of it for a copy of the members. One call may start a million replicas, so
-//! the log writer builds their updates one batch at a time.
+//! As an update, a first write takes a kilobyte, mostly for a copy of the members. One call may start a million
+//! replicas, so the log writer builds their updates one batch at a time.
 
 use longboat_logdb::{Bootstrap, Record, Update};
 use longboat_raft::{GroupId, HardState, History, Membership, ReplicaId, Run};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// The first writes in a batch, and those after which the log writer ends its round: about a megabyte in the journal.
+/// The most first writes in a batch. The log writer also ends its round after this many. They take about a megabyte in
+/// the journal.
 pub(crate) const FIRST_WRITES_MAX: usize = 4096;
 
 /// The parts of an update with a bootstrap record, which replaces all that the store knows of the replica.

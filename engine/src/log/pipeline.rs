@@ -125,7 +125,8 @@ impl WritePipeline {
         }
     }
 
-    /// Has the worker woken for the batches sealed up to the end of this round, if `wanted`.
+    /// If `wanted`, asks the log writer to wake the worker once the batches sealed in this round and earlier are
+    /// durable.
     pub(crate) fn wake_when_durable(&mut self, wanted: bool) {
         self.wants_wake |= wanted;
     }

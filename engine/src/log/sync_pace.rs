@@ -1,9 +1,9 @@
 //! Spaces out small journal writes while the machine is throttled.
 //!
-//! A quota on CPU time or I/O operations stops a machine for the rest of its period, which is typically 10 to 20 ms in
-//! every 100. Thousands of small syncs per second can exhaust such a quota. Fewer and larger ones stay below it, and
-//! cost each request far less than a stall does. Stalls that continue at the longest interval have another cause, such
-//! as a shared disk, so pacing is then suspended.
+//! A quota on CPU time or I/O operations stops a machine for the rest of the quota's period, typically for 10 to 20 ms
+//! in every 100. Thousands of small syncs per second can exhaust such a quota. Fewer, larger syncs stay below the
+//! quota, and cost each request far less than a stall does. Stalls that continue at the longest interval have another
+//! cause, such as a shared disk, so pacing is then suspended.
 //!
 //! Invariant: there is no delay unless syncs stall more than once a second, and none while only one group is written.
 
@@ -17,7 +17,8 @@ const SMALL_BYTES: u64 = 32 << 10;
 const STEP_NANOS: u64 = 250_000;
 const DECAY_NANOS: u64 = 1_000_000_000;
 const INTERVAL_NANOS_MAX: u64 = 2_000_000;
-/// The stalls at about the longest interval after which pacing is suspended, and for how long.
+/// Pacing is suspended after more than this many stalls at about the longest interval. `SUSPEND_NANOS` says for how
+/// long.
 const PACED_STALLS_MAX: u32 = 4;
 const SUSPEND_NANOS: u64 = 60_000_000_000;
 
@@ -36,7 +37,8 @@ pub(super) struct Synced {
 pub(super) struct SyncPace {
     interval_nanos: u64,
     decayed_at: Time,
-    /// Stalls at about the longest interval, since it was last below half of that.
+    /// The number of stalls at about the longest interval. The count restarts at a stall with the interval below half
+    /// of its maximum.
     paced_stalls: u32,
     suspended_until: Time,
     next: Option<Time>,

@@ -35,8 +35,8 @@ const DISK_POLL_NANOS: u64 = 100_000_000;
 /// The journal size, in percent of its bound, above which proposals pause until checkpointing catches up. The bound
 /// itself is soft: a burst may exceed it.
 const PRESSURE_PERCENT_MAX: u32 = 300;
-/// The size above which appends are refused too. It is higher so that hosts full of their own proposals can still
-/// replicate and commit them.
+/// The journal size, in percent of its bound, above which appends are refused too. This threshold is higher, so that
+/// hosts full of their own proposals can still replicate and commit them.
 const FLOOD_PERCENT: u32 = 2 * PRESSURE_PERCENT_MAX;
 /// To refuse appends, the journal must also be this many times the log memory limit. Uncommitted entries are in memory,
 /// so most of such a journal can be checkpointed without peers, and hosts that refuse each other's appends cannot
@@ -54,7 +54,7 @@ pub struct SealedBatch {
     pub bytes: u64,
     /// The writes. Empty if the batch only holds messages that wait for earlier batches.
     pub updates: Vec<Update>,
-    /// The writes of new replicas, which follow those.
+    /// The first writes of new replicas, which are written after `updates`.
     pub first_writes: Vec<FirstWrite>,
     /// The frames to send once the batch is durable.
     pub held: Vec<OutFrame>,
@@ -177,8 +177,8 @@ impl<L: LogDb> LogWriter<L> {
         }
     }
 
-    /// Records the sync that made the batches through `through` durable, if any wait. It began when the first of them
-    /// was submitted, or when the previous sync ended.
+    /// Records the sync that made the batches up to `through` durable, if any of them has updates. The sync began when
+    /// the first such batch was submitted, or when the previous sync ended if that is later.
     fn measure_sync(&mut self, through: Seq) {
         let written = self.waiting.iter().take_while(|w| w.seq <= through).filter(|w| w.groups.is_some());
         let Some(first) = written.clone().next() else { return };
@@ -198,8 +198,8 @@ impl<L: LogDb> LogWriter<L> {
         self.pace.take_next().filter(|_| self.host.config.sync_pacing)
     }
 
-    /// The step worker that is to send the acknowledgements of the first `durable` batches, because it is likely to
-    /// have frames of its own. A lone write would only wait for one more wake-up.
+    /// Chooses a step worker to send the acknowledgements of the first `durable` batches, if a worker is likely to have
+    /// frames of its own. For a lone write, the handoff would only add a wake-up.
     fn ack_sender(&self, durable: usize) -> Option<usize> {
         let is_busy = |batch: &Waiting, worker| {
             let has_several = self.waiting.len() > 1 || batch.groups.is_some_and(|[first, last]| first != last);
@@ -324,7 +324,7 @@ impl<L: LogDb> LogWriter<L> {
         if self.host.shrink.is_new(&mut self.shrink_seen) {
             self.log.shrink();
             self.host.registry.shrink();
-            // A host without peers has no heartbeats to wake them.
+            // A host without peers has no heartbeats that would wake its step workers.
             self.host.mailboxes.wake_step_workers();
             self.inbox.shrink();
             self.taken.shrink_to_fit();

@@ -1,13 +1,15 @@
 //! Batches a round's messages into one frame per remote host and lane.
 //!
-//! Commit indexes are delayed, so that appends replace them or share their frame (see `commit_queue`). One that a
-//! follower's own request waits for is sent at once, and so is that of a membership change, a control entry or a check.
+//! Commit indexes are delayed, so that appends replace them or share their frame (see `commit_queue`). A commit index
+//! is sent at once if a follower's own request waits for it, or if it commits a membership change, a control entry or a
+//! check.
 //!
-//! Such commit indexes, acknowledgements and the messages of reads are *lane-free*: they need no order. They take the
-//! control lane, unless they would be alone there and can share the system call of a small bulk frame on a clear link.
+//! Those urgent commit indexes, acknowledgements and the messages of reads are *lane-free*: they need no ordering. They
+//! normally take the control lane. They share the system call of a small bulk frame instead if the control lane has no
+//! other messages and the link is clear.
 //!
-//! Invariant: appends to a host leave in order and without gaps. After a dropped bulk frame the round's later ones are
-//! dropped too, and all are reported.
+//! Invariant: appends to a host leave in order and without gaps. Once a bulk frame is dropped, the round's later bulk
+//! frames to that host are dropped too. All dropped entries are reported.
 
 use crate::net::commit_queue::{Commit, CommitQueue, DELAY_NANOS_MAX, DELAY_NANOS_MIN};
 use crate::net::host_numbers::HostNumbers;
@@ -38,7 +40,7 @@ pub struct OutFrame {
     pub lane: Lane,
     /// The frame, in parts.
     pub parts: Parts,
-    /// It has only lane-free messages, and so only one part.
+    /// Whether the frame has only lane-free messages. Such a frame has only one part.
     pub(crate) is_lane_free: bool,
     /// Where a bulk frame begins in its host's `entries`.
     first_entry: usize,
@@ -118,9 +120,9 @@ struct HostOut {
     /// The transport has dropped a bulk frame of this round.
     dropped: bool,
     commits: CommitQueue,
-    /// The groups whose commit indexes are not delayed, through these.
+    /// For each group whose commit indexes are sent at once, the index up to which that holds.
     awaited: AHashMap<GroupId, Index>,
-    /// Nothing is delayed until this time, and whether that was so in the last round.
+    /// No commit index is delayed before this time. `is_prompt` says whether that held in the last round.
     prompt_until: Time,
     is_prompt: bool,
 }
@@ -167,8 +169,8 @@ impl HostOut {
         self.builder(lane).push(commit.group, commit.history, &commit.message());
     }
 
-    /// Accounts for a message with `commit`. Returns whether it has been queued instead, which needs it to be
-    /// `is_bare`.
+    /// Accounts for a message that carries `commit`. Returns whether the commit index was queued, so that the message
+    /// must not be sent. Only a message that carries nothing else (`is_bare`) can be delayed.
     #[inline(always)]
     fn delays(&mut self, commit: Commit, is_bare: bool) -> bool {
         let awaited = self.awaited.get(&commit.group).copied();
@@ -200,7 +202,8 @@ impl HostOut {
         self.is_prompt = now < self.prompt_until;
     }
 
-    /// If a frame leaves anyway or a commit index is due, adds those that have waited for half of the delay.
+    /// If a frame is sent anyway or a commit index is due, adds the commit indexes that have waited for half of the
+    /// delay.
     fn release_commits(&mut self, now: Time, nanos_max: u64, can_share: bool, frames: &mut Vec<OutFrame>) {
         self.commits.end_round(now);
         let delay = if self.is_prompt { 0 } else { self.commits.delay_nanos(nanos_max) };
@@ -216,7 +219,7 @@ impl HostOut {
 /// Batches messages by host and lane. Hosts are flushed in order of first use.
 pub struct Outbox {
     hosts: Vec<HostOut>,
-    /// Their positions.
+    /// The position of each host in `hosts`.
     numbers: HostNumbers,
     full: Vec<OutFrame>,
     commit_delay_nanos_max: u64,
@@ -237,7 +240,7 @@ impl Outbox {
     /// The lane on which a message travels: bulk never delays control.
     fn lane(message: &Message) -> Lane {
         match &message.body {
-            // An empty append that overtook entries would be rejected, and they would be sent again.
+            // An empty append that overtook entries would be rejected, and the entries would be sent again.
             Body::Append { .. } => Lane::Bulk,
             // A query about forwarded runs must follow them.
             Body::Forward(_) | Body::CloseForwards { .. } => Lane::Bulk,
@@ -311,7 +314,7 @@ impl Outbox {
         (out.prompt_until, out.is_prompt) = (now.plus_nanos(PROMPT_NANOS), true);
     }
 
-    /// Suspends it for one group, until its commit index has reached `through`.
+    /// Suspends the delay for one group, until the group's commit index has reached `through`.
     #[inline(never)]
     pub(crate) fn expedite_group(&mut self, host: HostId, group: GroupId, through: Index) {
         let out = self.host(host);
