@@ -18,8 +18,8 @@ named_enum! {
 named_enum! {
     /// A kind of finding.
     FindingKind {
-        /// A rollback has stopped groups, and has not started them again. It waits for their hosts, or for a copy of
-        /// their old state. Follow the printed remedy if the finding stays.
+        /// A rollback has stopped groups, and has not restarted them. The rollback waits for the groups' hosts, or for
+        /// a copy of their old state. Follow the printed remedy if the finding stays.
         RollingBack = "rolling_back",
         /// Groups are [missing](super::Condition::Missing): the catalog lists them, but no host that answered has them.
         /// Check `data_dir` on their hosts before you restore or delete them.
@@ -35,9 +35,9 @@ named_enum! {
         CatalogUnavailable = "catalog_unavailable",
         /// A host has stopped serving.
         HostFailed = "host_failed",
-        /// A host did not answer. A finding without a host means that the host you asked has never reached a seed other
-        /// than itself. `longboat cluster init` there waits 5 s for a seed and then refuses, unless the host is one of
-        /// its own seeds.
+        /// A host did not answer. If the finding names no host, the host that you asked has never reached a seed other
+        /// than itself. On that host, `longboat cluster init` waits 5 s for a seed and then refuses, unless the host is
+        /// one of its own seeds.
         HostDown = "host_down",
         /// A host answers, but is [unfit](longboat_engine::HostHealth::Unfit).
         HostUnfit = "host_unfit",
@@ -46,8 +46,8 @@ named_enum! {
         /// Groups are [impaired](super::Condition::Impaired): a replica is stalled, has lost its state or has a full
         /// disk.
         Impaired = "impaired",
-        /// A host keeps replicas that are no longer members. Follow the printed remedy. Keep a replica while its group
-        /// has no leader or a member lacks its state: it may be the only copy.
+        /// A host keeps replicas that are no longer members. Follow the printed remedy. Keep such a replica while its
+        /// group has no leader or a member lacks its state, because the replica may be the only copy.
         StaleReplica = "stale_replica",
         /// Logs are longer than their settings explain. The remedy depends on the cause.
         LogNotCompacted = "log_not_compacted",
@@ -61,7 +61,7 @@ named_enum! {
         HostLeaving = "host_leaving",
         /// A host is being drained. Follow the printed remedy.
         HostDraining = "host_draining",
-        /// A recovery has declared a host lost, and it is not retired yet. Follow the printed remedy.
+        /// A recovery has declared a host lost, and the host is not retired yet. Follow the printed remedy.
         HostLost = "host_lost",
         /// A host has missed the offline restore of an earlier release, or has not finished it.
         Timeline = "timeline",
@@ -74,8 +74,8 @@ named_enum! {
         /// The certificates or CAs of hosts or of connected front ends expire within 14 days, and are in the last
         /// quarter of their lifetime. Renew them.
         CertificateExpiry = "certificate_expiry",
-        /// Keys of a [key space](crate::Cluster::ranges) have no owner, or two. Or a group serves beside an ancestor
-        /// that continues from before their split.
+        /// Some keys of a [key space](crate::Cluster::ranges) belong to no range, or to two ranges. Or a group serves
+        /// while an ancestor of that group also serves, with its state from before their split.
         KeyOwnership = "key_ownership",
         /// Groups have lost their spread over the zones, so that the failure of one zone would stop them.
         SpreadLost = "spread_lost",
@@ -87,7 +87,8 @@ named_enum! {
         VoterCount = "voter_count",
         /// The controller's last move to a host has failed. Fix the error that the cause quotes, and restart the host.
         TargetFails = "target_fails",
-        /// A host has restarted three times within the repair delay, without closing in order. Fix what its log names.
+        /// A host has restarted three times within the repair delay, without an orderly close. Fix the error in the
+        /// host's log.
         HostCrashing = "host_crashing",
         /// Within the last minute, a new machine has claimed the ID of a host that was down. While the old machine
         /// runs, only the logs show the refusal. Run `longboat cluster replace HOST`, with `--address` for a static
@@ -103,9 +104,9 @@ named_enum! {
         /// A creation or deletion is under way, a new member has not caught up yet, or a joint configuration waits for
         /// the application. Wait, and follow the printed remedy if the finding stays.
         Unfinished = "unfinished",
-        /// One zone has half of the voters of a group that spans three zones or has lost one, so its failure would stop
-        /// the group. No other zone has a free host that takes the group. Give the named host the factory, or add a
-        /// host in another zone. Then run `longboat rebalance`.
+        /// One zone has half of a group's voters, so that zone's failure would stop the group. The group spans three
+        /// zones, or has lost a zone. No other zone has a free host that can run the group. Give the named host the
+        /// factory, or add a host in another zone. Then run `longboat rebalance`.
         ZoneMajority = "zone_majority",
         /// Files were deleted, emptied or moved under a running host, so **it loses data when it stops**. If they were
         /// renamed within their volume, rename them back: a copy misses the later writes. Otherwise back up the cluster
@@ -120,20 +121,20 @@ named_enum! {
         /// Or the length, header or footer of a replica's newest snapshot is wrong. Write to the group, and run
         /// `longboat compact GROUP` on that host. Each check opens the next 256 snapshots of a host.
         StoreCorrupt = "store_corrupt",
-        /// Only some hosts have a zone. The others count as one more zone, wherever they are. Set their
-        /// `discovery.zone`, restart them, and run `longboat rebalance`.
+        /// Only some hosts have a zone. The hosts without a zone count together as one more zone, wherever they are.
+        /// Set their `discovery.zone`, restart them, and run `longboat rebalance`.
         ZoneMissing = "zone_missing",
         /// A watch or cursor has expired, so its consumer has missed changes. Remove it, create it again, and read the
         /// state again.
         WatchExpired = "watch_expired",
-        /// A watch or cursor is halfway to its expiry, or their changes take too much of a host's memory. Start its
-        /// consumer, or remove it.
+        /// A watch or cursor is halfway to its expiry, or unacknowledged changes take too much of a host's memory.
+        /// Start the consumer, or remove the watch or cursor.
         WatchLag = "watch_lag",
         /// The host that you asked is empty, and has neither founded nor joined a cluster. Check that the
         /// volumes are mounted, and start the other hosts.
         NoCluster = "no_cluster",
-        /// A host came back on an empty or a different data directory, and no operator has confirmed that. Its replicas
-        /// are rebuilt there. Check its volume before any host restarts.
+        /// A host came back on an empty or a different data directory, and no operator has confirmed the change. The
+        /// host's replicas are rebuilt in that directory. Check the host's volume before any host restarts.
         HostRebuilt = "host_rebuilt",
         /// One partition has more than four times `split_bytes`. Its range cannot split, so its moves and exports grow
         /// slow. Spread those rows over more partitions.

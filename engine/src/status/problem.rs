@@ -5,11 +5,11 @@ use longboat_raft::{HostId, ReplicaId};
 use serde::Serialize;
 
 named_enum! {
-    /// A kind of problem. The more serious of two compares as less.
+    /// A kind of problem. More serious problems sort first.
     Problem {
-        /// The host's log store failed, the host was declared lost, or its data directory is an older copy or has
-        /// missed a restore or a rebuild. All its replicas have stopped, and report this before any problem of their
-        /// own.
+        /// The host's log store failed, or the host was declared lost. Or the host's data directory is an older copy,
+        /// or has missed a restore or a rebuild. All replicas on the host have stopped, and report this problem before
+        /// any of their own.
         HostFailed = "host_failed",
         /// The replica cannot run, because its durable state is corrupt or it found an invariant violation.
         Quarantined = "quarantined",
@@ -39,7 +39,7 @@ named_enum! {
         DiskFull = "disk_full",
         /// No address is known for a member's host.
         NoAddress = "no_address",
-        /// A member's host has lost the data directory that held it.
+        /// A member's host has lost the data directory that held the member's replica.
         MemberFenced = "member_fenced",
         /// A member was added, but has never answered this leader, although its host is reachable.
         MemberNotStarted = "member_not_started",

@@ -48,7 +48,7 @@ fn share_of(limit: Option<u64>, divisor: u64, bytes: RangeInclusive<u64>) -> u64
 /// The files of a cgroup that hold a limit, each with the text before its number. A process above `memory.high` is
 /// throttled almost to a halt.
 const V2_LIMITS: [(&str, &str); 2] = [("memory.max", ""), ("memory.high", "")];
-/// The second includes the ancestors that a container cannot see.
+/// The same files in version 1. `memory.stat` also covers the ancestor cgroups that a container cannot see.
 const V1_LIMITS: [(&str, &str); 2] = [("memory.limit_in_bytes", ""), ("memory.stat", "hierarchical_memory_limit ")];
 
 /// Returns the lowest limit of the process's cgroup and its ancestors, from the files under `root`.

@@ -1,7 +1,7 @@
 //! Finds settings that are each valid, but cannot be what the author of a configuration file meant.
 //!
-//! A host may well run on such a file, with a custom transport or a directory named `~`, so they do not stop it from
-//! loading. This module resolves no names and reads no files.
+//! A host may still run with such settings, for example with a custom transport or a directory named `~`. So these
+//! mistakes do not stop the file from loading. This module resolves no names and reads no files.
 
 use crate::config::NodeHostConfig;
 use crate::config::options::HostOptions;

@@ -266,8 +266,8 @@ impl NodeHostConfig {
         self.listen_address.ip().to_canonical().is_loopback() || self.insecure
     }
 
-    /// Refuses a Raft port that anyone could use. It is not part of `validate`, because a program may add its TLS or
-    /// its own transport to the settings of a file.
+    /// Refuses a Raft port that anyone could use. This check is not part of `validate`, because a program may add TLS
+    /// or its own transport after it loads a file.
     pub(crate) fn check_exposure(&self, options: &options::HostOptions) -> Result<(), ConfigError> {
         let limit = "beyond loopback it needs [tls] in the mode `require`, or `insecure = true` under [host] on a network \
                      that you trust";

@@ -43,7 +43,7 @@ const ACCEPTED: &[&str] = &[
     "write_buffer_size",
 ];
 
-/// The endings of the options that are fractions or lists. Of any other number, RocksDB reads the digits and one
+/// The name suffixes of the options that are fractions or lists. For any other number, RocksDB reads the digits and one
 /// letter, and ignores the rest.
 const NOT_INTEGERS: &[&str] = &["_multiplier", "_ratio", "_cutoff", "_threshold", "_additional", "_opts"];
 const SEPARATORS: &str = "must have semicolons between its options";
