@@ -8,8 +8,8 @@ use std::time::Duration;
 
 /// The longest interval of a cluster that needs no work.
 const INTERVAL_MAX: Duration = Duration::from_secs(300);
-/// In the long run, surveys take at most the reciprocal of these numbers as their share of the time: while there is no
-/// work, and while there is work.
+/// In the long run, surveys take at most 1/`IDLE_SHARE` of the time while there is no work, and 1/`BUSY_SHARE` while
+/// there is work.
 const IDLE_SHARE: u32 = 100;
 const BUSY_SHARE: u32 = 10;
 

@@ -74,8 +74,8 @@ named_enum! {
         /// The certificates or CAs of hosts or of connected front ends expire within 14 days, and are in the last
         /// quarter of their lifetime. Renew them.
         CertificateExpiry = "certificate_expiry",
-        /// Some keys of a [key space](crate::Cluster::ranges) belong to no range, or to two ranges. Or a group serves
-        /// while an ancestor of that group also serves, with its state from before their split.
+        /// Some keys of a [key space](crate::Cluster::ranges) belong to no range, or to two ranges. Or a group and its
+        /// ancestor both serve, and the ancestor continues from its state before their split.
         KeyOwnership = "key_ownership",
         /// Groups have lost their spread over the zones, so that the failure of one zone would stop them.
         SpreadLost = "spread_lost",
