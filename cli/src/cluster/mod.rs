@@ -6,6 +6,7 @@ mod backup;
 mod cleanup;
 mod debug_bundle;
 mod delete_group;
+mod fill_gaps;
 mod groups;
 pub(crate) mod health;
 pub(crate) mod hosts;
@@ -52,6 +53,8 @@ subcommands! {
     DebugBundle(debug_bundle::DebugBundle),
     /// Delete a group with all its data, or give up one that a recovery has reported as gone.
     DeleteGroup(delete_group::DeleteGroup),
+    /// Give up the rows of lost ranges, so that their keys can be written again.
+    FillGaps(fill_gaps::FillGaps),
     /// List the groups of the cluster, with their leaders and members.
     Groups(groups::Groups),
     /// Check the cluster; fail, and name the groups and causes, if anything lacks a quorum, a replica or a host.

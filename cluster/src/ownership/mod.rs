@@ -18,7 +18,7 @@ pub(crate) use deletion::serve;
 pub use deletion::{FoundRange, RangeVersion};
 pub(crate) use faults::gaps;
 pub use faults::{OwnershipFault, ownership_faults};
-pub use spaces::KeySpace;
+pub use spaces::{FillGaps, KeySpace};
 
 use crate::survey::{Consult, Copies, Detail, Range, Scope, Sighting, Survey};
 use crate::{Cluster, ClusterError, Node, PendingCluster};

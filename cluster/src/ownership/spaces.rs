@@ -28,9 +28,29 @@ impl Method for ListSpaces {
     type Reply = Vec<KeySpace>;
 }
 
+/// Has a host's range store give up the rows of lost ranges. A host sends this request only to itself.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct FillGaps {
+    /// The key space's name.
+    pub space: String,
+    /// The hosts of the new ranges.
+    pub hosts: Vec<HostId>,
+}
+
+impl Method for FillGaps {
+    const ID: u8 = 178;
+    /// `None` if the host lacks the key space.
+    type Reply = Option<Result<(), String>>;
+}
+
 impl KeySpace {
     /// How the names of the range store's factories begin.
     pub const FACTORY_PREFIX: &str = longboat_engine::config::RANGE_FACTORY_PREFIX;
+
+    /// The name of the key space that has this factory, or `None` if the factory is not the range store's.
+    pub fn name_in(factory: &str) -> Option<&str> {
+        factory.strip_prefix(Self::FACTORY_PREFIX)?.split(':').next()
+    }
 
     /// Tells other hosts that each of `spaces` must have ranges, once it has been created.
     pub fn announce(node: &Node, spaces: Vec<Self>) {

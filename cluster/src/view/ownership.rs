@@ -7,7 +7,7 @@ use longboat_raft::GroupId;
 use longboat_rsm::RangeState;
 
 const GAP_REMEDY: &str = "requests for them time out; check `data_dir` on every host; if their range is lost, restore it \
-     from a backup, or, if none has it, give up their rows with `Ranges::fill_gaps`";
+     from a backup, or, if none has it, give up their rows with `longboat cluster fill-gaps`";
 const OVERLAP_REMEDY: &str =
     "stop writing to them, since either group may answer; restore both from one backup, or delete the later group";
 const FROZEN: [&str; 2] = [
@@ -21,7 +21,7 @@ const CHECKING: [&str; 2] = [
 ];
 const RETIRED: [&str; 2] = [
     "retired ranges have old rows of keys that no range serves",
-    "if the range that took them over is lost, restore it from a backup, or accept the old rows with `Ranges::fill_gaps`",
+    "if the range that took them over is lost, restore it from a backup, or accept the old rows with `longboat cluster fill-gaps`",
 ];
 
 impl Health {

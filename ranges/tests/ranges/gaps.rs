@@ -177,7 +177,7 @@ fn a_frozen_source_whose_target_is_deleted_serves_no_old_rows_until_a_remedy() {
             let findings = hosts[1].cluster().health(TIMEOUT).wait().unwrap().findings;
             findings.into_iter().find(|it| it.kind == FindingKind::RangePaused && it.cause.contains("retired"))
         });
-        assert_has(&finding.remedy, "fill_gaps");
+        assert_has(&finding.remedy, "fill-gaps");
         if has_backup {
             let target = OnlineRestoreOptions::default().groups([merge.target]);
             let _ = hosts[1].cluster().restore(dir.path(), target).wait().unwrap();

@@ -81,7 +81,7 @@ fn a_key_space_without_any_range_is_a_gap_until_it_is_filled() {
     assert_eq!(hosts[1].cluster().ranges(TIMEOUT).wait().unwrap().faults[0].to_string(), fault);
     let refused = first.create([HostId(1)]).wait().unwrap_err();
     assert_eq!(refused.kind, ErrorKind::Failed);
-    assert_has(&refused.detail, "fill_gaps");
+    assert_has(&refused.detail, "fill-gaps");
     let [plain, partial] = restores(&mut hosts, fault);
     assert_has(&plain.unwrap_err().to_string(), fault);
     partial.unwrap();

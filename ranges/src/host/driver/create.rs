@@ -45,7 +45,8 @@ impl<M: RangeMachine> Driver<M> {
             return Ok(());
         }
         if catalog.groups.get(&first).is_some_and(GroupRecord::is_deleted) {
-            let (space, remedy) = (&router.space, "restore them from a backup, or call `fill_gaps` for an empty one");
+            let (space, remedy) =
+                (&router.space, "restore them from a backup, or run `longboat cluster fill-gaps` for an empty one");
             let detail = format!("all ranges of the key space {space:?} were deleted; {remedy}");
             return Err(Error::new(ErrorKind::Failed, detail));
         }
@@ -53,7 +54,7 @@ impl<M: RangeMachine> Driver<M> {
         if catalog.groups.get(&first).is_some_and(|record| record.hosts.is_empty()) {
             let detail = format!(
                 "the key space {:?} may have been lost with the catalog; restore it from a backup, or run \
-                 `longboat cluster delete-group {first}` and call `fill_gaps` for an empty one",
+                 `longboat cluster delete-group {first}` and `longboat cluster fill-gaps` for an empty one",
                 router.space
             );
             return Err(Error::new(ErrorKind::Failed, detail));

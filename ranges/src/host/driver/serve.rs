@@ -1,4 +1,4 @@
-//! Runs the tasks that external clients [delegate](crate::client::delegate).
+//! Runs the tasks that external clients [delegate](crate::client::delegate), and that the admin socket asks for.
 
 use super::{Driver, check_exists};
 use crate::client::delegate::{Reply, Request, Task};
@@ -7,6 +7,7 @@ use crate::client::route::Deadline;
 use crate::model::error::{Error, ErrorKind};
 use crate::model::machine::{RangeMachine, check_boundary};
 use longboat_cluster::Node;
+use longboat_cluster::ownership::FillGaps;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +19,12 @@ pub(crate) type Runner = fn(Arc<Node>, String, Task, Duration) -> Running<'stati
 
 /// Serves the key spaces that are listed, each as its name, its factory and its runner.
 pub(crate) fn serve(node: &Node, spaces: Vec<(String, String, Runner)>) {
+    let runners = spaces.clone();
+    node.serve(move |node, FillGaps { space, hosts }, call| {
+        let runner = runners.iter().find(|known| known.0 == space).map(|known| known.2);
+        let timeout = node.rpc().until(call.deadline) / 8 * 7;
+        async move { Some(runner?(node, space, Task::FillGaps(hosts), timeout).await.map_err(|error| error.to_string())) }
+    });
     node.serve(move |node, Request { space, factory, task }, call| {
         let runner = spaces.iter().find(|known| known.0 == space && known.1 == factory).map(|known| known.2);
         // Leaves time for the reply.

@@ -6,6 +6,7 @@ mod backup;
 mod catalog;
 mod deletion;
 mod failure;
+mod gaps;
 mod progress;
 mod ranges;
 mod recovery;
@@ -33,6 +34,7 @@ pub(super) fn execute(host: &NodeHost, name: &str, line: &[u8], reply: &mut Repl
         "cleanup" => call.run(catalog::cleanup),
         "debug_bundle" => call.run(view::debug_bundle),
         "delete_group" => call.run(deletion::delete_group),
+        "fill_gaps" => call.run(gaps::fill_gaps),
         "groups" => call.run(view::groups),
         "health" => call.run(view::health),
         "hosts" => call.run(view::hosts),
