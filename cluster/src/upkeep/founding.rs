@@ -7,6 +7,7 @@
 use crate::backup::ClusterManifest;
 use crate::catalog::state::{Command, SEQUENTIAL_IDS_MAX};
 use crate::catalog::{BRIEF_TIMEOUT, Catalog, GroupRecord, PolicyChange, REQUEST_TIMEOUT, Result};
+use crate::ownership::KeySpace;
 use crate::rpc::Method;
 use crate::{ClusterError, Node};
 use longboat_raft::{GroupId, HostId};
@@ -126,7 +127,11 @@ impl Seed {
         let refuse = |problem| Err(ClusterError::Invalid(format!("host {host} {problem}; nothing was changed")));
         for (name, &needed) in &self.factories {
             match founder.factories.get(name) {
-                None => return refuse(format!("lacks the backup's factory {name:?}")),
+                None => {
+                    let remedy = KeySpace::name_in(name)
+                        .map(|space| format!(", so restart it with {space:?} in ranges.key_spaces or in its program"));
+                    return refuse(format!("lacks the backup's factory {name:?}{}", remedy.unwrap_or_default()));
+                }
                 Some(own) if *own < needed => {
                     return refuse(format!("has version {own} of the factory {name:?}, but the backup needs {needed}"));
                 }

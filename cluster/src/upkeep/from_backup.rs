@@ -7,6 +7,7 @@ use super::init::{self, InitOptions, InitReport};
 use crate::backup::{BackupDir, BackupManifest};
 use crate::catalog::{GroupRecord, REQUEST_TIMEOUT};
 use crate::error::PlacementError;
+use crate::ownership::KeySpace;
 use crate::restore::coordinator::{self, Reporter};
 use crate::restore::reader::BackupReader;
 use crate::restore::{
@@ -18,6 +19,7 @@ use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::state::registry::factories::FIRST_VERSION;
 use longboat_raft::Time;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -110,6 +112,9 @@ impl Source {
             Ok(catalog) if catalog.record().cluster.is_founded_from(Some(manifest.id)) => Founding::Resumed,
             Ok(_) => return Err(ClusterError::AlreadyFounded(node.rpc().id()).into()),
             Err(_) => {
+                if manifest.cluster.is_none() && !self.options.allows_partial {
+                    self.check_key_spaces(&manifest).await?;
+                }
                 self.verify(&manifest, &mut seed, &progress).await?;
                 Founding::Verified
             }
@@ -137,6 +142,24 @@ impl Source {
             ) => Err(error),
             Err(error) => Err(OnlineRestoreError::Interrupted(Box::new(error))),
         }
+    }
+
+    /// Fails if this host has a key space of which the exports have nothing. The new cluster would create it empty.
+    async fn check_key_spaces(&self, manifest: &BackupManifest) -> Result<()> {
+        let factories = self.node.host().factories.versions();
+        let mut lacked = BTreeSet::from_iter(factories.keys().filter_map(|factory| KeySpace::name_in(factory)));
+        for &export in &manifest.groups {
+            if lacked.is_empty() {
+                break;
+            }
+            let name = export.name();
+            let read = self.read(move |dir| Ok(dir.descriptor(name).map_err(|error| dir.unusable(name, error))?));
+            if let Some(descriptor) = read.await? {
+                lacked.remove(descriptor.space.as_str());
+            }
+        }
+        let problem = |space| format!("it has no range of the key space {space:?}, which would begin empty");
+        lacked.first().map_or(Ok(()), |space| Err(OnlineRestoreError::IncompleteBackup(problem(space))))
     }
 
     /// Checks every export, and adds its record to `seed`. The groups that the backup lacks get a record too, so that
