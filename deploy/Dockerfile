@@ -1,6 +1,7 @@
 # The image of the Kubernetes manifest. No Docker engine has built this file.
 # In the root of the repository, run: docker build --file deploy/Dockerfile --tag longboat .
 
+# This image's own GCC compiles RocksDB, which needs only C++20.
 FROM rust:1.100-trixie AS build
 RUN apt-get update && apt-get install --yes --no-install-recommends libclang-dev
 WORKDIR /source

@@ -99,8 +99,8 @@ run --bin tutorial --config "target.'cfg(all())'.runner = ['$root/scripts/tutori
 step "a front end, from the packages, without a C++ compiler or libclang"
 mkdir -p "$scratch/front-end/src"
 cd "$scratch/front-end"
-# The manual's program, for the host below: without TLS, with its endpoint as the argument, and with its key space.
-sample docs/guide/front-ends.md rust,no_run | sed -e 's/, TlsOptions//; /let tls = /d; s/"users"/"default"/' \
+# The manual's program, for the host below: without TLS, and with its endpoint as the argument.
+sample docs/guide/front-ends.md rust,no_run | sed -e 's/, TlsOptions//; /let tls = /d' \
     -e 's/ConnectOptions::new(.*/ConnectOptions::new(std::env::args().skip(1));/' >src/main.rs
 grep -q 'env::args' src/main.rs || die "the first Rust sample in docs/guide/front-ends.md opens no connection"
 cp "$root/Cargo.lock" .

@@ -8,7 +8,7 @@ use crate::text::{Out, note};
 use clap::{Args, Subcommand};
 use encoding::Encoding;
 use longboat::{ConnectOptions, Connection, TlsOptions};
-use longboat_ranges::{Kv, Ranges, Span, VALUE_BYTES_MAX};
+use longboat_ranges::{Call, Kv, Ranges, Span, VALUE_BYTES_MAX};
 use serde_json::Value;
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Read};
@@ -91,7 +91,7 @@ pub(crate) struct Options {
     /// How long to wait for the connection, and then for each request, up to 1h.
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = crate::time_within(1, 3_600_000))]
     timeout: Duration,
-    /// The endpoint of any host. The command must reach the endpoints of the other hosts too.
+    /// The endpoint of any host. The command must also reach the endpoints of the other hosts.
     #[arg(long, value_name = "NAME:PORT", env = ENDPOINT_VARIABLE, help_heading = HEADING)]
     endpoint: String,
     /// The certificate of the cluster's CA.
@@ -117,6 +117,14 @@ impl Options {
         let outcome = work(&Ranges::connect(&connection, &self.space)?.with_timeout(self.timeout));
         connection.close(CLOSE_TIMEOUT);
         outcome
+    }
+
+    /// Like [`Self::connected`], for a write. Every error says whether the write may have been applied.
+    fn write<T: Send + 'static>(&self, call: impl FnOnce(&Ranges<Kv>) -> Call<T>) -> Outcome<T> {
+        self.connected(|kv| Ok(call(kv).wait()?)).map_err(|error| match error.downcast_ref() {
+            Some(longboat_ranges::Error { may_have_applied: true, .. }) => error,
+            _ => format!("{error}; nothing was changed").into(),
+        })
     }
 }
 
@@ -155,7 +163,7 @@ fn put(key: OsString, value: Option<OsString>, options: &Options) -> Outcome<()>
     let encoding = options.encoding;
     let key = encoding.decode(key)?;
     let value = value.map_or_else(read_input, |value| encoding.decode(value))?;
-    options.connected(|kv| Ok(kv.put(key.clone(), value).wait()?))?;
+    options.write(|kv| kv.put(key.clone(), value))?;
     Out::with(|out| if encoding.json { out.json(&encoding.object([("key", &key)])) } else { out.line("stored") })
 }
 
@@ -165,6 +173,10 @@ fn read_input() -> Outcome<Vec<u8>> {
     }
     let mut value = Vec::new();
     io::stdin().take(VALUE_BYTES_MAX as u64 + 1).read_to_end(&mut value)?;
+    // A script may have left out the value by mistake, as with an unquoted variable.
+    if value.is_empty() {
+        return Err("standard input is empty; to store an empty value, pass '' as the value".into());
+    }
     if value.len() > VALUE_BYTES_MAX {
         return Err(format!("standard input exceeds the limit of a value, {VALUE_BYTES_MAX} bytes").into());
     }
@@ -174,7 +186,7 @@ fn read_input() -> Outcome<Vec<u8>> {
 fn delete(key: OsString, options: &Options) -> Outcome<()> {
     let encoding = options.encoding;
     let key = encoding.decode(key)?;
-    let existed = options.connected(|kv| Ok(kv.delete(key.clone()).wait()?))?;
+    let existed = options.write(|kv| kv.delete(key.clone()))?;
     Out::with(|out| match encoding.json {
         true => out.json(&with(encoding.object([("key", &key)]), "existed", existed.into())),
         false => out.line(if existed { "deleted" } else { "the key did not exist" }),

@@ -4,8 +4,9 @@ use crate::target::RunningHost;
 use crate::text::{Out, cell, items, note};
 use crate::{Outcome, report};
 use clap::{ArgGroup, Args, Subcommand};
-use longboat::FEATURE_LEVEL;
+use longboat::{AdminError, FEATURE_LEVEL};
 use serde_json::{Value, json};
+use std::error::Error;
 use std::time::{Duration, Instant};
 
 /// How long `status` waits for a host that is `starting`, and how often it asks.
@@ -225,10 +226,18 @@ fn drain(host: &Running, waits: bool) -> Outcome<bool> {
     let remaining = || deadline.saturating_duration_since(Instant::now());
     let mut report = loop {
         let request = json!({ "command": "drain", "timeout_ms": remaining().as_millis().max(1) as u64 });
-        let report = host.request(&request, drop)?;
+        let may_repeat = || waits && remaining() > DRAIN_PAUSE;
+        let report = match host.request(&request, drop) {
+            // A host that is busy or blocked may answer later.
+            Err(error) if may_repeat() && !is_unreachable(&*error) => {
+                std::thread::sleep(DRAIN_PAUSE);
+                continue;
+            }
+            outcome => outcome?,
+        };
         moved += report["moved"].as_u64().unwrap_or(0);
         let interrupts = ["remaining", "quorum_at_risk"].iter().any(|groups| !items(&report[groups]).is_empty());
-        if !waits || !interrupts || report["draining"] != true || remaining() <= DRAIN_PAUSE {
+        if !interrupts || report["draining"] != true || !may_repeat() {
             break report;
         }
         std::thread::sleep(DRAIN_PAUSE);
@@ -236,6 +245,13 @@ fn drain(host: &Running, waits: bool) -> Outcome<bool> {
     report["moved"] = moved.into();
     Out::with(|out| if host.json { out.json(&report) } else { report::drained(out, &report) })?;
     Ok(report["safe"] == true)
+}
+
+/// Whether a request did not reach its host, because of the arguments or because the host does not run.
+fn is_unreachable(error: &(dyn Error + 'static)) -> bool {
+    error
+        .downcast_ref()
+        .is_none_or(|error| matches!(error, AdminError::NotListening { .. } | AdminError::Connect { .. }))
 }
 
 pub(crate) fn reload_tls(host: &Running) -> Outcome<()> {

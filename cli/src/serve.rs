@@ -4,8 +4,8 @@ use crate::Outcome;
 use crate::kv::DEFAULT_SPACE;
 use crate::text::Out;
 use clap::{ArgGroup, Args};
-use longboat::{ConfigFile, HostId, NodeHost};
-use longboat_ranges::RangeStore;
+use longboat::{ConfigFile, NodeHost};
+use longboat_ranges::{Kv, RangeStore};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -26,10 +26,13 @@ pub(crate) struct Serve {
     /// For --dev: the loopback address of the endpoint. Port 0 takes any free port.
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:7100", conflicts_with = "config")]
     listen: SocketAddr,
+    /// For --dev: the key spaces.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', default_value = DEFAULT_SPACE, conflicts_with = "config")]
+    space: Vec<String>,
 }
 
 pub(crate) fn run(serve: &Serve) -> ExitCode {
-    longboat::serve(|| serve.config.as_deref().map_or_else(|| open_dev(&serve.data_dir, serve.listen), open))
+    longboat::serve(|| serve.config.as_deref().map_or_else(|| open_dev(serve), open))
 }
 
 fn open(path: &Path) -> Outcome<NodeHost> {
@@ -44,29 +47,24 @@ fn open(path: &Path) -> Outcome<NodeHost> {
     Ok(RangeStore::new().open(file)?)
 }
 
-fn open_dev(data_dir: &Path, listen: SocketAddr) -> Outcome<NodeHost> {
-    if !listen.ip().to_canonical().is_loopback() {
-        return Err(format!("anyone who reaches {listen} could read or destroy the data; use --config with TLS").into());
-    }
-    let mut file = ConfigFile::default();
-    (file.host.host_id, file.host.data_dir) = (HostId(1), data_dir.to_owned());
-    (file.options.endpoint.listen_address, file.options.endpoint.insecure) = (Some(listen), true);
-    file.options.admin.enabled = true;
-    file.options.ranges.key_spaces = vec![DEFAULT_SPACE.to_owned()];
-    let host = RangeStore::new().open(file)?;
+fn open_dev(Serve { data_dir, listen, space, .. }: &Serve) -> Outcome<NodeHost> {
+    let store = space.iter().fold(RangeStore::new(), |store, name| store.space::<Kv>(name));
+    let host = store.open_dev_at(data_dir, *listen);
+    let host = host.map_err(|error| format!("{error} (with --dev, see --data-dir, --listen and --space)"))?;
+    let space = if space[0] == DEFAULT_SPACE { String::new() } else { format!(" LONGBOAT_SPACE={}", space[0]) };
     let advice = format!(
         "
 Longboat is ready, with its data in {}. Ctrl-C stops it.
 Every user of this machine can read and change that data through the endpoint.
 In another terminal, type:
 
-  export LONGBOAT_ENDPOINT={}
+  export LONGBOAT_ENDPOINT={}{space}
   longboat kv put boat long
   longboat kv get boat
   longboat cluster health
 ",
         data_dir.display(),
-        host.endpoint_address().unwrap_or(listen),
+        host.endpoint_address().unwrap_or(*listen),
     );
     Out::with(|out| advice.split('\n').try_for_each(|line| out.line(line)))?;
     Ok(host)

@@ -33,7 +33,11 @@ impl RunningHost {
         let endpoint = match (&self.data_dir, &self.endpoint) {
             (Some(dir), None) => return Ok(AdminClient::new(dir)),
             (None, Some(endpoint)) => endpoint,
-            _ => exit(&format!(
+            (Some(_), Some(_)) => exit(&format!(
+                "both --data-dir and --endpoint name a host, or both {DATA_DIR_VARIABLE} and {ENDPOINT_VARIABLE}; pass \
+                 either flag alone, or unset either variable"
+            )),
+            (None, None) => exit(&format!(
                 "name a running host with either --data-dir <DIR> or --endpoint <NAME:PORT>, or else with either \
                  {DATA_DIR_VARIABLE} or {ENDPOINT_VARIABLE}"
             )),

@@ -20,6 +20,6 @@ admin = { enabled = true }
 # Unlike the short name above, this name resolves in every namespace.
 endpoint = { listen_address = "$ENDPOINT", advertised_address = "$POD.longboat.$NAMESPACE.svc:${ENDPOINT##*:}" }
 metrics = { listen_address = "$METRICS" }
-ranges = { key_spaces = ["redis"] }
+ranges = { key_spaces = ["default", "redis"] }
 END
 exec longboat serve --config "$DATA/host.toml"

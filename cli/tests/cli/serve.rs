@@ -4,6 +4,7 @@ use crate::{expect, json_of, said};
 use serde_json::json;
 use std::ffi::OsStr;
 use std::fs::{self, File};
+use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -78,6 +79,12 @@ fn a_development_host_serves_at_once_stops_cleanly_and_keeps_its_keys() {
     process.kill().unwrap();
     let unreachable = run(dir.path(), &format!("kv get boat --json --timeout 100ms --endpoint {endpoint}"));
     assert_eq!((unreachable.status.code(), unreachable.stdout.len()), (Some(1), 0));
+    expect(
+        &run(dir.path(), &format!("kv put a b --timeout 100ms --endpoint {endpoint}")),
+        false,
+        "nothing was changed",
+    );
+    expect(&run(dir.path(), "serve --dev --listen 127.0.0.1:0 --space other"), false, "has the key space \"default\"");
 }
 
 #[test]
@@ -91,6 +98,7 @@ fn any_bytes_are_stored_and_printed_without_ambiguity() {
     let largest = Vec::from_iter((0..longboat_ranges::VALUE_BYTES_MAX - 64).map(|at| (at % 251) as u8));
     expect(&put_file(&largest), true, "stored");
     expect(&put_file(&[&largest[..], &[0; 65]].concat()), false, "limit of a value");
+    expect(&put_file(b""), false, "standard input is empty");
     assert!(dev.command("get file").output().unwrap().stdout == largest);
 
     let row = [&b"k\xff\t"[..], "é\\xff\n\x1b ".as_bytes()].map(OsStr::from_bytes);
@@ -135,7 +143,7 @@ fn a_host_that_would_be_useless_or_exposed_is_refused() {
         fs::write(dir.path().join("host.toml"), format!("[host]\nhost_id = 1\ndata_dir = 'data'\n{tables}")).unwrap();
         expect(&run(dir.path(), "serve --config host.toml"), false, remedy);
     }
-    expect(&run(dir.path(), "serve --dev --listen 0.0.0.0:0"), false, "use --config with TLS");
+    expect(&run(dir.path(), "serve --dev --listen 0.0.0.0:0"), false, "must be on loopback");
     assert_eq!(run(dir.path(), "serve --config host.toml --data-dir data").status.code(), Some(2));
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "no data directory is made");
 }
@@ -165,7 +173,8 @@ fn key_spaces_wait_for_three_hosts_and_get_three_replicas() {
     // A cluster that is founded too early must not get key spaces with a single replica.
     let first = start(1);
     wait_for("the founding", || succeeds("cluster init --new --data-dir data-1"));
-    wait_for("the advice", || fs::read_to_string(dir.join("1.log")).unwrap().contains("cluster set --replicas"));
+    wait_for("the finding", || said(&run(dir, "cluster health --data-dir data-1")).contains("key_space_missing"));
+    expect(&run(dir, "cluster health --data-dir data-1"), false, "");
     let others = [2, 3].map(start);
     let tls = "--tls-ca tls/ca.pem --tls-cert tls/client-web.pem --tls-key tls/client-web.key";
     for space in ["users", "orders"] {
@@ -177,10 +186,112 @@ fn key_spaces_wait_for_three_hosts_and_get_three_replicas() {
         let groups = listed["groups"].as_array().unwrap();
         Vec::from_iter(groups.iter().map(|group| group["members"].as_array().unwrap().len())) == [3; 3]
     });
+    wait_for("health", || succeeds("cluster health --data-dir data-1"));
     let get = format!("kv get boat --space users --timeout 100s --endpoint {}", endpoints[1]);
     assert_eq!(run(dir, &format!("{get} {tls}")).stdout, b"users");
     assert_eq!(run(dir, &get).status.code(), Some(1), "a certificate is required");
     for host in others.into_iter().chain([first]) {
         assert!(host.terminate().unwrap().success());
     }
+}
+
+/// A lone host with a configuration file, the key spaces `a` and `b`, and the data directory `data`.
+struct Lone {
+    process: Process,
+    endpoint: SocketAddr,
+}
+
+impl Lone {
+    fn start(dir: &Path) -> Self {
+        let endpoint = free_addresses(1).unwrap()[0];
+        let file = format!(
+            "host = {{ host_id = 1, data_dir = 'data' }}
+            admin.enabled = true
+            endpoint = {{ listen_address = '{endpoint}', insecure = true }}
+            ranges.key_spaces = ['a', 'b']"
+        );
+        fs::write(dir.join("host.toml"), file).unwrap();
+        let process = Process::spawn(command(dir, "serve --config host.toml").stderr(Stdio::null()));
+        wait_for("the host", || said(&run(dir, "status --data-dir data")).starts_with("host 1"));
+        Self { process, endpoint }
+    }
+
+    fn founded(dir: &Path) -> Self {
+        let host = Self::start(dir);
+        expect(&run(dir, "cluster init --new --data-dir data"), true, "");
+        for space in ["a", "b"] {
+            wait_for(space, || host.kv(&format!("put boat {space} --space {space}")).status.success());
+        }
+        host
+    }
+
+    fn kv(&self, words: &str) -> Output {
+        run(Path::new("/"), &format!("kv {words} --timeout 100s --endpoint {}", self.endpoint))
+    }
+}
+
+#[test]
+fn a_lone_host_waits_for_its_backup_and_is_never_taken_for_a_development_host() {
+    let dir = temp_dir();
+    let (dir, host) = (dir.path(), Lone::founded(dir.path()));
+    expect(&run(dir, "cluster backup --to backup --data-dir data"), true, "");
+    assert!(host.process.terminate().unwrap().success());
+    expect(&run(dir, "serve --dev --listen 127.0.0.1:0 --data-dir data"), false, "belongs to host 1");
+
+    fs::remove_dir_all(dir.join("data")).unwrap();
+    let host = Lone::start(dir);
+    expect(&run(dir, "cluster init --new --from backup --data-dir data"), true, "");
+    assert_eq!(host.kv("get boat --space b").stdout, b"b");
+}
+
+#[test]
+fn exports_that_lack_a_key_space_found_no_cluster() {
+    let dir = temp_dir();
+    let (dir, host) = (dir.path(), Lone::founded(dir.path()));
+    let group = range_of(dir, "a");
+    expect(&run(dir, &format!("cluster backup --to backup --groups {group} --data-dir data")), true, "");
+    drop(host);
+
+    fs::remove_dir_all(dir.join("data")).unwrap();
+    let _host = Lone::start(dir);
+    let init = "cluster init --new --from backup/groups --factory ranges.a --data-dir data";
+    expect(&run(dir, init), false, "no range of the key space \"b\"");
+    expect(&run(dir, &format!("{init} --allow-partial")), true, "");
+}
+
+fn range_of(dir: &Path, space: &str) -> serde_json::Value {
+    let listed = json_of(&run(dir, "cluster ranges --json --data-dir data"));
+    listed["ranges"].as_array().unwrap().iter().find(|range| range["space"] == space).unwrap()["group"].clone()
+}
+
+#[test]
+fn the_keys_of_a_deleted_range_are_written_again_once_its_gap_is_filled() {
+    let dir = temp_dir();
+    let (dir, host) = (dir.path(), Lone::founded(dir.path()));
+    let cluster = |words: &str| run(dir, &format!("cluster {words} --data-dir data"));
+    expect(&cluster(&format!("delete-group {} --if-version any --yes", range_of(dir, "a"))), true, "");
+    wait_for("the remedy", || said(&cluster("health")).contains("longboat cluster fill-gaps"));
+    expect(&cluster("fill-gaps c --onto 1 --yes"), false, "no key space \"c\"");
+    expect(&cluster("fill-gaps a --onto 1 --yes"), true, "every key of a has a range");
+    assert_eq!(host.kv("get boat --space a").status.code(), Some(3));
+    expect(&host.kv("put boat new --space a"), true, "stored");
+    assert_eq!(host.kv("get boat --space b").stdout, b"b");
+}
+
+#[test]
+fn hosts_that_advertise_one_address_are_named() {
+    let (dir, addresses) = (temp_dir(), free_addresses(2).unwrap());
+    let _hosts = [1, 2].map(|id| {
+        let (first, own) = (addresses[0], addresses[id - 1]);
+        let file = format!(
+            "host = {{ host_id = {id}, data_dir = 'data-{id}', listen_address = '{own}' }}
+            discovery = {{ gossip = true, insecure = true, seeds = ['{first}'], advertised_address = '{first}' }}
+            admin.enabled = true
+            ranges.key_spaces = ['a']"
+        );
+        fs::write(dir.path().join(format!("{id}.toml")), file).unwrap();
+        Process::spawn(command(dir.path(), &format!("serve --config {id}.toml")).stderr(Stdio::null()))
+    });
+    let listed = || said(&run(dir.path(), "cluster hosts --data-dir data-1"));
+    wait_for("the warning", || listed().contains("hosts 1 and 2 have the same address"));
 }

@@ -139,6 +139,9 @@ named_enum! {
         /// One partition has more than four times `split_bytes`. Its range cannot split, so its moves and exports grow
         /// slow. Spread those rows over more partitions.
         PartitionLarge = "partition_large",
+        /// A host cannot create a key space that its settings name, usually because too few hosts have that key space.
+        /// Follow the printed remedy.
+        KeySpaceMissing = "key_space_missing",
     }
 }
 
@@ -156,6 +159,7 @@ impl FindingKind {
                     | Self::FilesMissing
                     | Self::StoreCorrupt
                     | Self::NoCluster
+                    | Self::KeySpaceMissing
             )
         {
             Severity::Error

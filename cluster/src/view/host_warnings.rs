@@ -49,6 +49,8 @@ pub enum HostWarning {
     PartitionLarge(GroupId, u64),
     /// At this time, the certificate of this external client expires.
     ClientExpiring(String, String),
+    /// The host is to create this key space, and cannot for this reason.
+    KeySpaceMissing(String, String),
 }
 
 /// A check of the files that an extension keeps. It runs on a thread of its own, and may block.
@@ -106,6 +108,7 @@ impl HostWarning {
                 FindingKind::CertificateExpiry
             }
             Self::PartitionLarge(..) => FindingKind::PartitionLarge,
+            Self::KeySpaceMissing(..) => FindingKind::KeySpaceMissing,
             Self::FilesMissing(_) => FindingKind::FilesMissing,
             Self::Unchecked => FindingKind::HostSlow,
             Self::RangesCorrupt(..) | Self::SnapshotCorrupt(..) => FindingKind::StoreCorrupt,
@@ -117,13 +120,20 @@ impl HostWarning {
 
     /// The feature level that a host needs to decode it.
     pub fn level(&self) -> u32 {
-        if matches!(self, Self::PartitionLarge(..) | Self::ClientExpiring(..)) { 5 } else { 0 }
+        if matches!(self, Self::PartitionLarge(..) | Self::ClientExpiring(..) | Self::KeySpaceMissing(..)) {
+            5
+        } else {
+            0
+        }
     }
 
     /// Whether a restart may lose the host or its data.
     pub fn forbids_restart(&self) -> bool {
-        use FindingKind::{CertificateExpiry, HostRebuilt, PartitionLarge, WatchExpired, WatchLag};
-        !matches!(self.kind(), CertificateExpiry | WatchExpired | WatchLag | HostRebuilt | PartitionLarge)
+        use FindingKind::{CertificateExpiry, HostRebuilt, KeySpaceMissing, PartitionLarge, WatchExpired, WatchLag};
+        !matches!(
+            self.kind(),
+            CertificateExpiry | WatchExpired | WatchLag | HostRebuilt | PartitionLarge | KeySpaceMissing
+        )
     }
 
     /// What to do on the host.
@@ -136,6 +146,10 @@ impl HostWarning {
             Self::ClientExpiring(..) => {
                 "issue a new certificate for that client, and replace its files; the finding stays until the client \
                  connects again, which it does when it restarts or the old certificate expires"
+            }
+            Self::KeySpaceMissing(..) => {
+                "start every host with that name in ranges.key_spaces; if the cluster is to have fewer than three hosts, \
+                 run `longboat cluster set --replicas N`"
             }
             Self::PartitionLarge(..) => {
                 "have the application spread those rows over more partitions, or delete some; `longboat cluster ranges` shows their keys"
@@ -190,6 +204,7 @@ impl fmt::Display for HostWarning {
             Self::PartitionLarge(group, bytes) => {
                 write!(f, "range {group} cannot split, because its {bytes} bytes are all in one partition")
             }
+            Self::KeySpaceMissing(space, why) => write!(f, "it cannot create the key space {space:?} yet: {why}"),
             Self::Unchecked => f.write_str("the check of its data and TLS files has not finished in time"),
             Self::SnapshotCorrupt(group, error) => write!(f, "its replica of group {group} could not restart: {error}"),
             Self::RangesCorrupt(dir, error) => write!(f, "the store of its ranges in {dir} is corrupt: {error}"),

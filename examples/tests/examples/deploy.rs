@@ -232,7 +232,7 @@ fn the_programs_take_the_flags_of_their_units_and_the_configuration_is_valid() {
     for unit in ["longboat.service", "range-redis.service"] {
         let unit = fs::read_to_string(Path::new(DEPLOY).join(unit)).unwrap().replace("\\\n", "");
         let line = unit.lines().find_map(|line| line.strip_prefix("ExecStart=/usr/local/bin/")).unwrap();
-        let line = line.replace("/etc/longboat/", "absent/");
+        let line = line.replace("/etc/", "absent/");
         let (program, flags) = line.split_once(' ').unwrap();
         let output = Command::new(programs().join(program)).args(flags.split_whitespace()).current_dir(&dir).output();
         assert_has(&String::from_utf8_lossy(&output.unwrap().stderr), "absent/");

@@ -71,7 +71,10 @@ fn run(start: impl FnOnce() -> Result<NodeHost, Box<dyn Error>>) -> Result<(), B
             return Err(format!("the host has stopped serving: {reason}").into());
         }
         if is_signalled.load(Ordering::SeqCst) || lifecycle.is_closing() {
-            return Ok(host.close(CLOSE_TIMEOUT)?);
+            tracing::info!("closing the host");
+            host.close(CLOSE_TIMEOUT)?;
+            tracing::info!("the host is closed");
+            return Ok(());
         }
         std::thread::sleep(CHECK_INTERVAL);
     }

@@ -1,4 +1,4 @@
-//! Creates the key spaces that a host's settings name.
+//! Creates the key spaces that a host's settings name, once its cluster is founded.
 //!
 //! Invariant: only a lone host on loopback creates a key space with fewer replicas than the cluster asks for. Later
 //! ranges inherit that number, so a cluster that is founded before all its hosts are up must wait for them.
@@ -6,10 +6,11 @@
 use crate::model::names::first_group;
 use crate::{Call, Error};
 use longboat::planner::PlanOptions;
-use longboat::{Cluster, HostId};
+use longboat::{Cluster, ClusterError, HostId};
 use longboat_cluster::Node;
-use longboat_cluster::blocking::block_on;
 use longboat_cluster::catalog::GroupState;
+use longboat_cluster::view::host_warnings::HostWarning;
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,56 +29,57 @@ pub(super) struct Wanted {
     pub(super) create: Create,
 }
 
-/// Creates the key spaces in the background. A lone host first tries once in the foreground.
-pub(super) fn start(cluster: &Cluster, mut wanted: Vec<Wanted>) {
-    if cluster.node().is_alone() {
-        wanted.retain(|space| block_on(attempt(cluster, space)).is_err());
-    }
+/// Creates the key spaces in the background. While a creation fails, the host has a warning.
+pub(super) fn start(cluster: &Cluster, wanted: Vec<Wanted>) {
     if !wanted.is_empty() {
-        cluster.node().spawn(persist(cluster.clone(), wanted));
+        let warning = Arc::<Mutex<Option<HostWarning>>>::default();
+        cluster.node().spawn(persist(cluster.clone(), wanted, Arc::clone(&warning)));
+        cluster.node().add_file_check(Arc::new(move || warning.lock().clone()));
     }
 }
 
-async fn persist(cluster: Cluster, mut wanted: Vec<Wanted>) {
-    let mut reported = String::new();
+async fn persist(cluster: Cluster, mut wanted: Vec<Wanted>, warning: Arc<Mutex<Option<HostWarning>>>) {
     while !wanted.is_empty() && cluster.node().sleep(RETRY_PAUSE).await.is_ok() {
         let mut obstacle = None;
         for space in std::mem::take(&mut wanted) {
-            if let Err(error) = attempt(&cluster, &space).await {
-                obstacle.get_or_insert_with(|| (space.name.clone(), error.to_string()));
-                wanted.push(space);
+            match is_missing(cluster.node(), &space).await {
+                Ok(false) => {}
+                Ok(true) => {
+                    if let Err(error) = create(&cluster, &space).await {
+                        obstacle.get_or_insert(HostWarning::KeySpaceMissing(space.name.clone(), error.to_string()));
+                        wanted.push(space);
+                    }
+                }
+                // The host reports by itself that it has no cluster, or that the catalog has no quorum.
+                Err(_) => wanted.push(space),
             }
         }
-        if let Some((key_space, reason)) = obstacle.filter(|(_, reason)| *reason != reported) {
-            tracing::warn!(key_space, reason, "cannot find or create a key space yet; retrying");
-            reported = reason;
+        let earlier = std::mem::replace(&mut *warning.lock(), obstacle.clone());
+        if let Some(obstacle) = obstacle.filter(|obstacle| Some(obstacle) != earlier.as_ref()) {
+            tracing::warn!(%obstacle, remedy = obstacle.remedy(), "a key space is missing");
         }
     }
 }
 
-async fn attempt(cluster: &Cluster, space: &Wanted) -> Result<(), Failure> {
-    let node = cluster.node();
-    let own = node.rpc().id();
-    node.found_for(&[own].into(), STEP_TIMEOUT).await?;
-    let catalog = node.find_catalog(STEP_TIMEOUT).await?;
-    // The catalog's leader finishes an interrupted creation, and only an operator brings back a deleted key space.
-    let first = catalog.group(first_group(&space.name), STEP_TIMEOUT).await?;
-    if first.is_some_and(|record| record.state != GroupState::Creating) {
-        return Ok(());
+async fn is_missing(node: &Arc<Node>, space: &Wanted) -> Result<bool, ClusterError> {
+    // A lone host could found a cluster too. It waits instead, because its operator may be about to restore a backup.
+    if node.founds_with_peers() {
+        node.found_for(&node.hosts(), STEP_TIMEOUT).await?;
     }
-    let hosts = match node.is_alone() {
-        true => vec![own],
-        false => choose_hosts(cluster, space, catalog.summary(STEP_TIMEOUT).await?.policy.replicas).await?,
-    };
-    (space.create)(node, &space.name, hosts)?.await?;
-    tracing::info!(key_space = space.name, "the key space is ready");
-    Ok(())
+    let first = node.find_catalog(STEP_TIMEOUT).await?.group(first_group(&space.name), STEP_TIMEOUT).await?;
+    // Only an operator brings back a key space that was deleted or lost.
+    Ok(first.is_none_or(|record| record.state == GroupState::Creating))
 }
 
-async fn choose_hosts(cluster: &Cluster, space: &Wanted, replicas: Option<usize>) -> Result<Vec<HostId>, Failure> {
-    let (mut layout, replicas) = (cluster.layout().await?, replicas.unwrap_or(DEFAULT_REPLICAS));
-    layout.place_group(first_group(&space.name), &space.factory, replicas, &PlanOptions::default()).map_err(|error| {
-        let remedy = "start more hosts with this key space, or choose fewer with `longboat cluster set --replicas N`";
-        format!("it needs a host for each of its {replicas} replicas ({error}); {remedy}").into()
-    })
+async fn create(cluster: &Cluster, space: &Wanted) -> Result<(), Failure> {
+    let node = cluster.node();
+    let hosts = if node.is_alone() { vec![node.rpc().id()] } else { choose_hosts(cluster, space).await? };
+    Ok((space.create)(node, &space.name, hosts)?.await?)
+}
+
+async fn choose_hosts(cluster: &Cluster, space: &Wanted) -> Result<Vec<HostId>, Failure> {
+    let replicas = cluster.policy(STEP_TIMEOUT).await?.replicas.unwrap_or(DEFAULT_REPLICAS);
+    let mut layout = cluster.layout().await?;
+    let hosts = layout.place_group(first_group(&space.name), &space.factory, replicas, &PlanOptions::default());
+    Ok(hosts.map_err(|error| format!("it needs a host for each of its {replicas} replicas ({error})"))?)
 }

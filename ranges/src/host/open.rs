@@ -1,21 +1,26 @@
 //! Opens a host in one call.
 
 use crate::RangeStore;
-use longboat::{ConfigFile, GroupConfig, HostId, NodeHost, OpenError};
+use longboat::{ConfigError, ConfigFile, GroupConfig, HostId, NodeHost, OpenError};
+use std::net::SocketAddr;
 use std::path::PathBuf;
+
+/// The ID of every development host. A data directory records its host's ID, so no other host's directory is opened.
+const DEV_HOST: HostId = HostId(9999);
 
 impl RangeStore {
     /// Opens a host with this store and the settings of `file`. Call this inside [`longboat::serve`].
     ///
     /// The host has the key spaces of this store, and a [`Kv`](crate::Kv) for each other name in the file's
     /// `ranges.key_spaces`. It creates the missing key spaces in the background, once the cluster is founded and has a
-    /// host for each replica. A key space gets three replicas, unless the cluster's policy has another number. A lone
-    /// host on loopback founds its own cluster, and creates one replica before the call returns.
+    /// host for each replica. A key space gets three replicas, unless the cluster's policy has another number. On a
+    /// lone host on loopback, a key space gets one replica.
     ///
     /// A `[group]` table in the file replaces the settings of [`group_config`](Self::group_config).
     ///
     /// # Errors
-    /// See [`NodeHostBuilder::open`](longboat::NodeHostBuilder::open).
+    /// See [`NodeHostBuilder::open`](longboat::NodeHostBuilder::open). Also fails if the data directory has a key space
+    /// that this host lacks.
     pub fn open(mut self, mut file: ConfigFile) -> Result<NodeHost, OpenError> {
         let default = GroupConfig::default();
         if file.group != default {
@@ -36,15 +41,36 @@ impl RangeStore {
 
     /// Opens a cluster of one host, for development and tests. Its key spaces are ready when the call returns.
     ///
-    /// The host keeps its data in `data_dir` between runs, and listens only on loopback. It has an admin socket for the
-    /// `longboat` command, and no endpoint. Dropping the host closes it.
+    /// The host has the ID 9999, and listens only on loopback. It keeps its data in `data_dir` between runs, and
+    /// reserves about 200 MB there. It has an admin socket for the `longboat` command. Dropping the host closes it.
     ///
     /// # Errors
-    /// See [`NodeHostBuilder::open`](longboat::NodeHostBuilder::open).
+    /// See [`open`](Self::open). Also fails if `data_dir` belongs to a host with another ID.
     pub fn open_dev(self, data_dir: impl Into<PathBuf>) -> Result<NodeHost, OpenError> {
+        self.open_alone(data_dir.into(), None)
+    }
+
+    /// Like [`open_dev`](Self::open_dev), with an endpoint for front ends and `longboat kv`. The endpoint has no TLS,
+    /// so every user of the machine can read and change the data.
+    ///
+    /// # Errors
+    /// See [`open_dev`](Self::open_dev). Also fails if `endpoint` is not a loopback address, or is in use.
+    pub fn open_dev_at(self, data_dir: impl Into<PathBuf>, endpoint: SocketAddr) -> Result<NodeHost, OpenError> {
+        if !endpoint.ip().to_canonical().is_loopback() {
+            let limit = "must be on loopback, because it has no TLS; use a configuration file instead".to_owned();
+            return Err(ConfigError { field: "the endpoint", value: endpoint.to_string(), limit }.into());
+        }
+        self.open_alone(data_dir.into(), Some(endpoint))
+    }
+
+    fn open_alone(self, data_dir: PathBuf, endpoint: Option<SocketAddr>) -> Result<NodeHost, OpenError> {
         let mut file = ConfigFile::default();
-        (file.host.host_id, file.host.data_dir) = (HostId(1), data_dir.into());
+        (file.host.host_id, file.host.data_dir) = (DEV_HOST, data_dir);
+        (file.options.endpoint.listen_address, file.options.endpoint.insecure) = (endpoint, endpoint.is_some());
         file.options.admin.enabled = true;
-        self.open(file)
+        let host = self.clone().open(file)?;
+        // On a lone host, the first creation founds the cluster.
+        self.create_spaces_on(&host).map_err(OpenError::Extension)?;
+        Ok(host)
     }
 }

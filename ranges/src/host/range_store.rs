@@ -20,7 +20,7 @@ use crate::model::step::MERGE_BYTES_MAX;
 use crate::model::store::Store;
 use longboat::driven::ExtensionParts;
 use longboat::{
-    Cluster, ConfigError, Extension, Factory, GroupConfig, HostOptions, MachineError, NodeHostConfig, OnDisk,
+    Cluster, ConfigError, Extension, Factory, GroupConfig, HostOptions, MachineError, NodeHost, NodeHostConfig, OnDisk,
     RangeOptions,
 };
 use longboat_cluster::Node;
@@ -43,6 +43,9 @@ const MERGE_DELAYS: RangeInclusive<Duration> = Duration::from_millis(10)..=Durat
 const SNAPSHOT_ENTRIES: u64 = 10_000;
 /// Logs are compacted by bytes. This bounds one whose replica restarts before it has counted enough.
 const LOG_ENTRIES_MAX: u64 = 100_000;
+
+/// How long an attempt to create a key space may take.
+const CREATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 type StartResult<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 /// The splitter of a key space whose ranges may split by load.
@@ -128,7 +131,7 @@ impl RangeStore {
             factory: factory::<M>,
             start: start::<M>,
             run_delegated: run_delegated::<M>,
-            create: |node, name, hosts| Ok(Ranges::<M>::on(node, name)?.create(hosts)),
+            create: |node, name, hosts| Ok(Ranges::<M>::on(node, name)?.with_timeout(CREATION_TIMEOUT).create(hosts)),
         });
         self
     }
@@ -266,6 +269,33 @@ impl RangeStore {
             .validate()
     }
 
+    /// Fails if the host has replicas of a key space that this store lacks. They would stay stopped.
+    fn check_has_stored_spaces(&self, node: &Node) -> StartResult {
+        let Some(file) = node.host().factories.catalog() else { return Ok(()) };
+        for factory in file.groups().into_iter().filter_map(|group| Some(file.replica(group)?.machine)) {
+            if let Some(name) = KeySpace::name_in(&factory)
+                && self.spaces.iter().all(|space| space.factory_name != factory)
+            {
+                let remedy = match factory == factory_name::<Kv>(name) {
+                    true => "add that name to ranges.key_spaces, or to the program's key spaces".to_owned(),
+                    false => format!("run the program that has its machine, {factory:?}"),
+                };
+                return Err(
+                    format!("the data directory has the key space {name:?}, which this host lacks; {remedy}").into()
+                );
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn create_spaces_on(&self, host: &NodeHost) -> StartResult {
+        let node = Arc::clone(host.cluster().node());
+        for Registered { name, create, .. } in &self.spaces {
+            create(&node, name, vec![node.rpc().id()])?.wait()?;
+        }
+        Ok(())
+    }
+
     fn open_storage(&self, node: &Node, data_dir: &Path, options: rocksdb::Options) -> io::Result<Storage> {
         let host = node.host();
         let garbage = Arc::<Garbage>::default();
@@ -350,8 +380,12 @@ impl RangeStore {
             (space.factory)(&space.factory_name, Arc::clone(slot)).config(move |_| config.clone())
         });
         let (factories, this, data_dir) = (factories.collect(), self.clone(), config.data_dir.clone());
+        let names_key_spaces = !options.ranges.key_spaces.is_empty();
         let start = move |cluster: &Cluster| {
             let node = Arc::clone(cluster.node());
+            if names_key_spaces {
+                this.check_has_stored_spaces(&node)?;
+            }
             let storage = Arc::new(this.open_storage(&node, &data_dir, rocks_options)?);
             lookup::serve(&node, &storage);
             split::serve(&node, &storage);

@@ -41,7 +41,7 @@ pub(crate) fn factory_name<M: RangeMachine>(space: &str) -> String {
 
 /// Whether `factory` is that of the key space, with any machine.
 pub(crate) fn is_of_space(factory: &str, space: &str) -> bool {
-    factory.strip_prefix(KeySpace::FACTORY_PREFIX).and_then(|names| names.split(':').next()) == Some(space)
+    KeySpace::name_in(factory) == Some(space)
 }
 
 /// All releases must agree on this.

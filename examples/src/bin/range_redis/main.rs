@@ -139,6 +139,7 @@ fn serve(options: &Options, password: Option<Password>, kv: Ranges<Kv>, replicas
     let listener = connection::listen(options.listen);
     let listener = listener.map_err(|error| format!("cannot listen on {}: {error}", options.listen))?;
     listener.set_nonblocking(true)?;
+    tracing::info!(address = %options.listen, "listening for Redis clients");
     let runtime = Runtime::new()?;
     let listener = runtime.block_on(async { TcpListener::from_std(listener) })?;
     let store = Box::leak(Box::new(Store::new(&kv, Duration::from_millis(options.timeout_ms), replicas)));

@@ -11,6 +11,9 @@ use longboat::{ClusterError, GroupId};
 use longboat_cluster::client::Exit;
 use std::time::Duration;
 
+const UNKNOWN_SPACE_REMEDY: &str = "check its name against `longboat cluster ranges`; to create it, add it to \
+     ranges.key_spaces on every host, and see `longboat cluster health`";
+
 impl Router {
     /// Asks the hosts until one reports a range with `target`, other than the groups that have just denied having it.
     pub(super) async fn search(
@@ -74,8 +77,7 @@ impl Router {
             if !has_asked_catalog && deadline.remaining() < deadline.brief && self.shared.cache.read().is_empty() {
                 has_asked_catalog = true;
                 if self.is_unknown(deadline.remaining() / 2).await {
-                    let detail =
-                        format!("the catalog has no key space {space:?}; check its name, or create it if it is new");
+                    let detail = format!("the catalog has no key space {space:?}; {UNKNOWN_SPACE_REMEDY}");
                     return Err(Error::new(ErrorKind::UnknownKeySpace, detail));
                 }
             }

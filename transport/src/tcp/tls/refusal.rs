@@ -10,7 +10,8 @@ pub(in crate::tcp) enum Refusal {
     #[error("the connection uses TLS, but this host has no TLS settings")]
     Disabled,
     #[error(
-        "the peer closed the connection during the handshake; if it is still running, check that it has TLS settings"
+        "the peer closed the connection during the handshake; if it is still running, check that it has TLS settings, \
+         or connect without TLS"
     )]
     Closed,
     #[error("the peer presented no certificate")]
