@@ -10,6 +10,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+/// Follows an error of `--dev`, whose text may name a setting of the configuration file.
+const DEV_FLAGS: &str = "with --dev, use --data-dir and --listen, and list all key spaces as in --space default,redis";
+
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("mode").required(true)))]
 pub(crate) struct Serve {
@@ -26,7 +29,7 @@ pub(crate) struct Serve {
     /// For --dev: the loopback address of the endpoint. Port 0 takes any free port.
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:7100", conflicts_with = "config")]
     listen: SocketAddr,
-    /// For --dev: the key spaces.
+    /// For --dev: the key spaces, with commas between them. List all that the directory already has.
     #[arg(long, value_name = "NAMES", value_delimiter = ',', default_value = DEFAULT_SPACE, conflicts_with = "config")]
     space: Vec<String>,
 }
@@ -50,7 +53,7 @@ fn open(path: &Path) -> Outcome<NodeHost> {
 fn open_dev(Serve { data_dir, listen, space, .. }: &Serve) -> Outcome<NodeHost> {
     let store = space.iter().fold(RangeStore::new(), |store, name| store.space::<Kv>(name));
     let host = store.open_dev_at(data_dir, *listen);
-    let host = host.map_err(|error| format!("{error} (with --dev, see --data-dir, --listen and --space)"))?;
+    let host = host.map_err(|error| format!("{error} ({DEV_FLAGS})"))?;
     let space = if space[0] == DEFAULT_SPACE { String::new() } else { format!(" LONGBOAT_SPACE={}", space[0]) };
     let advice = format!(
         "

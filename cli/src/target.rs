@@ -2,7 +2,7 @@
 
 use crate::{DATA_DIR_VARIABLE, Outcome};
 use clap::error::ErrorKind;
-use longboat::{AdminClient, TlsOptions};
+use longboat::{AdminClient, CertificateRole, TlsOptions};
 use std::path::{Path, PathBuf};
 
 pub(crate) const ENDPOINT_VARIABLE: &str = "LONGBOAT_ENDPOINT";
@@ -47,6 +47,11 @@ impl RunningHost {
             (None, None, None) => None,
             _ => exit("pass all of --tls-ca, --tls-cert and --tls-key, or none of them"),
         };
+        let has_role = |role| tls.as_ref().is_some_and(|tls| tls.check_role(role).is_ok());
+        if has_role(CertificateRole::Client) && !has_role(CertificateRole::Admin) {
+            let remedy = "run `longboat cert issue --role admin`, or use --data-dir on a host's machine";
+            return Err(format!("the certificate has the role client, but this command needs admin; {remedy}").into());
+        }
         Ok(AdminClient::at_endpoint(endpoint, tls.as_ref())?)
     }
 

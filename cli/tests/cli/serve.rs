@@ -174,7 +174,8 @@ fn key_spaces_wait_for_three_hosts_and_get_three_replicas() {
     let first = start(1);
     wait_for("the founding", || succeeds("cluster init --new --data-dir data-1"));
     wait_for("the finding", || said(&run(dir, "cluster health --data-dir data-1")).contains("key_space_missing"));
-    expect(&run(dir, "cluster health --data-dir data-1"), false, "");
+    // A rolling restart that adds a key space is in this state too, and must not count as unhealthy.
+    wait_for("health", || succeeds("cluster health --data-dir data-1"));
     let others = [2, 3].map(start);
     let tls = "--tls-ca tls/ca.pem --tls-cert tls/client-web.pem --tls-key tls/client-web.key";
     for space in ["users", "orders"] {
@@ -186,7 +187,8 @@ fn key_spaces_wait_for_three_hosts_and_get_three_replicas() {
         let groups = listed["groups"].as_array().unwrap();
         Vec::from_iter(groups.iter().map(|group| group["members"].as_array().unwrap().len())) == [3; 3]
     });
-    wait_for("health", || succeeds("cluster health --data-dir data-1"));
+    wait_for("the finding to end", || !said(&run(dir, "cluster health --data-dir data-1")).contains("key_space"));
+    expect(&run(dir, &format!("cluster health --endpoint {} {tls}", endpoints[0])), false, "--role admin");
     let get = format!("kv get boat --space users --timeout 100s --endpoint {}", endpoints[1]);
     assert_eq!(run(dir, &format!("{get} {tls}")).stdout, b"users");
     assert_eq!(run(dir, &get).status.code(), Some(1), "a certificate is required");
@@ -276,6 +278,25 @@ fn the_keys_of_a_deleted_range_are_written_again_once_its_gap_is_filled() {
     assert_eq!(host.kv("get boat --space a").status.code(), Some(3));
     expect(&host.kv("put boat new --space a"), true, "stored");
     assert_eq!(host.kv("get boat --space b").stdout, b"b");
+}
+
+#[test]
+fn a_development_host_starts_after_its_only_range_is_deleted() {
+    let dir = temp_dir();
+    let start = |spaces: &str| {
+        let words = format!("serve --dev --listen 127.0.0.1:0 --data-dir data --space {spaces}");
+        Dev::start_with(command(dir.path(), &words).stderr(Stdio::null()))
+    };
+    let dev = start("default,usres");
+    let delete =
+        format!("cluster delete-group {} --if-version any --yes --data-dir data", range_of(dir.path(), "usres"));
+    expect(&run(dir.path(), &delete), true, "");
+    dev.kv("put boat long");
+    drop(dev);
+    // The second start removes the key space.
+    for spaces in ["default,usres", "default"] {
+        assert_eq!(start(spaces).kv("get boat"), "long");
+    }
 }
 
 #[test]

@@ -140,7 +140,7 @@ named_enum! {
         /// slow. Spread those rows over more partitions.
         PartitionLarge = "partition_large",
         /// A host cannot create a key space that its settings name, usually because too few hosts have that key space.
-        /// Follow the printed remedy.
+        /// That is normal during the rolling restart that adds the key space. Otherwise follow the printed remedy.
         KeySpaceMissing = "key_space_missing",
     }
 }
@@ -159,7 +159,6 @@ impl FindingKind {
                     | Self::FilesMissing
                     | Self::StoreCorrupt
                     | Self::NoCluster
-                    | Self::KeySpaceMissing
             )
         {
             Severity::Error

@@ -38,6 +38,16 @@ pub(super) fn start(cluster: &Cluster, wanted: Vec<Wanted>) {
     }
 }
 
+/// Creates the missing key spaces of a lone host now. The first creation founds its cluster.
+pub(super) async fn found_with(cluster: &Cluster, wanted: &[Wanted]) -> Result<(), Failure> {
+    for space in wanted {
+        if cluster.record().is_none() || is_missing(cluster.node(), space).await? {
+            create(cluster, space).await?;
+        }
+    }
+    Ok(())
+}
+
 async fn persist(cluster: Cluster, mut wanted: Vec<Wanted>, warning: Arc<Mutex<Option<HostWarning>>>) {
     while !wanted.is_empty() && cluster.node().sleep(RETRY_PAUSE).await.is_ok() {
         let mut obstacle = None;

@@ -1,7 +1,9 @@
 //! Opens a host in one call.
 
+use super::creation;
 use crate::RangeStore;
 use longboat::{ConfigError, ConfigFile, GroupConfig, HostId, NodeHost, OpenError};
+use longboat_cluster::blocking::block_on;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -35,7 +37,7 @@ impl RangeStore {
                 *own = GroupConfig { snapshot_entries, compaction_overhead, ..file.group.clone() };
             });
         }
-        file.options.ranges.key_spaces.extend(self.space_names());
+        file.options.ranges.key_spaces.extend(self.wanted().map(|space| space.name));
         NodeHost::builder(file.host).options(file.options).extension(self).open()
     }
 
@@ -68,9 +70,9 @@ impl RangeStore {
         (file.host.host_id, file.host.data_dir) = (DEV_HOST, data_dir);
         (file.options.endpoint.listen_address, file.options.endpoint.insecure) = (endpoint, endpoint.is_some());
         file.options.admin.enabled = true;
-        let host = self.clone().open(file)?;
-        // On a lone host, the first creation founds the cluster.
-        self.create_spaces_on(&host).map_err(OpenError::Extension)?;
+        let wanted = Vec::from_iter(self.wanted());
+        let host = self.open(file)?;
+        block_on(creation::found_with(&host.cluster(), &wanted)).map_err(OpenError::Extension)?;
         Ok(host)
     }
 }

@@ -20,7 +20,7 @@ use crate::model::step::MERGE_BYTES_MAX;
 use crate::model::store::Store;
 use longboat::driven::ExtensionParts;
 use longboat::{
-    Cluster, ConfigError, Extension, Factory, GroupConfig, HostOptions, MachineError, NodeHost, NodeHostConfig, OnDisk,
+    Cluster, ConfigError, Extension, Factory, GroupConfig, HostOptions, MachineError, NodeHostConfig, OnDisk,
     RangeOptions,
 };
 use longboat_cluster::Node;
@@ -237,10 +237,6 @@ impl RangeStore {
         self
     }
 
-    pub(super) fn space_names(&self) -> impl Iterator<Item = String> {
-        self.spaces.iter().map(|space| space.name.clone())
-    }
-
     fn validate(&self) -> Result<(), ConfigError> {
         for (at, Registered { name, factory_name, .. }) in self.spaces.iter().enumerate() {
             let is_repeated = self.spaces[..at].iter().any(|earlier| earlier.name == *name);
@@ -273,27 +269,26 @@ impl RangeStore {
     fn check_has_stored_spaces(&self, node: &Node) -> StartResult {
         let Some(file) = node.host().factories.catalog() else { return Ok(()) };
         for factory in file.groups().into_iter().filter_map(|group| Some(file.replica(group)?.machine)) {
-            if let Some(name) = KeySpace::name_in(&factory)
-                && self.spaces.iter().all(|space| space.factory_name != factory)
-            {
-                let remedy = match factory == factory_name::<Kv>(name) {
-                    true => "add that name to ranges.key_spaces, or to the program's key spaces".to_owned(),
-                    false => format!("run the program that has its machine, {factory:?}"),
-                };
-                return Err(
-                    format!("the data directory has the key space {name:?}, which this host lacks; {remedy}").into()
-                );
-            }
+            let Some(name) = KeySpace::name_in(&factory) else { continue };
+            let problem = match self.spaces.iter().find(|space| space.name == name) {
+                Some(own) if own.factory_name == factory => continue,
+                None if factory == factory_name::<Kv>(name) => {
+                    "which this host lacks; add that name to ranges.key_spaces".into()
+                }
+                _ => format!("with another machine than this host's ({factory:?}); run the program that created it"),
+            };
+            return Err(format!("the data directory has the key space {name:?}, {problem}").into());
         }
         Ok(())
     }
 
-    pub(super) fn create_spaces_on(&self, host: &NodeHost) -> StartResult {
-        let node = Arc::clone(host.cluster().node());
-        for Registered { name, create, .. } in &self.spaces {
-            create(&node, name, vec![node.rpc().id()])?.wait()?;
-        }
-        Ok(())
+    /// The key spaces, as far as their creation needs them.
+    pub(super) fn wanted(&self) -> impl Iterator<Item = Wanted> {
+        self.spaces.iter().map(|it| Wanted {
+            name: it.name.clone(),
+            factory: it.factory_name.clone(),
+            create: it.create,
+        })
     }
 
     fn open_storage(&self, node: &Node, data_dir: &Path, options: rocksdb::Options) -> io::Result<Storage> {
@@ -418,10 +413,7 @@ impl RangeStore {
             reclaim::start(&node, storage);
             StartResult::Ok(())
         };
-        let named = self.spaces.iter().filter(|space| options.ranges.key_spaces.contains(&space.name));
-        let wanted =
-            named.map(|it| Wanted { name: it.name.clone(), factory: it.factory_name.clone(), create: it.create });
-        let wanted = wanted.collect();
+        let wanted = self.wanted().filter(|space| options.ranges.key_spaces.contains(&space.name)).collect();
         let opened = Box::new(|cluster: &Cluster| creation::start(cluster, wanted));
         Ok(ExtensionParts { factories, start: Box::new(start), opened })
     }

@@ -1,9 +1,10 @@
 //! Hosts that `RangeStore::open` and `open_dev` open, which create their key spaces by themselves.
 
+use crate::support::Lists;
 use longboat::{ConfigFile, HostId, InitOptions, NodeHost, PolicyChange};
 use longboat_ranges::{Kv, RangeStore, Ranges};
 use std::path::Path;
-use testkit::{TIMEOUT, temp_dir, wait_for};
+use testkit::{TIMEOUT, assert_has, temp_dir, wait_for};
 
 fn handle(host: &NodeHost, name: &str) -> Ranges<Kv> {
     Ranges::new(host, name).unwrap().with_timeout(TIMEOUT)
@@ -27,6 +28,14 @@ fn a_development_host_has_its_key_spaces_at_once_and_gains_more_at_a_restart() {
     assert_eq!(replicas(&host), [1, 1]);
     assert_eq!(handle(&host, "boats").get("longboat").wait(), Ok(Some(b"12 oars".to_vec())));
     assert_eq!(handle(&host, "crews").get("longboat").wait(), Ok(None));
+}
+
+#[test]
+fn a_key_space_is_not_opened_with_another_machine() {
+    let dir = temp_dir();
+    drop(RangeStore::new().space::<Kv>("boats").open_dev(dir.path()).unwrap());
+    let refusal = RangeStore::new().space::<Lists>("boats").open_dev(dir.path()).unwrap_err();
+    assert_has(&refusal.to_string(), "with another machine");
 }
 
 /// Opens one of two hosts, whose file names the key space `boats`.
