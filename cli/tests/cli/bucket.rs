@@ -119,7 +119,7 @@ fn a_missing_denied_or_foreign_bucket_is_named_and_no_credential_is_shown() {
         assert!(denied.contains("access is denied") && !denied.contains(CREDENTIAL_MARK), "{denied}");
         assert!(new.iter().all(|host| host.cluster().record().is_none()));
 
-        s3.inject(|_| Fault::IgnoreConditions);
+        s3.inject(|_| Fault::Ignore("if-"));
         assert_has(&refusal(dir, BACKUP), "ignores conditional writes");
 
         let bundle = out.path().join("bundle.tar");

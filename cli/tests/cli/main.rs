@@ -4,6 +4,8 @@
 mod backup;
 #[cfg(feature = "s3")]
 mod bucket;
+#[cfg(feature = "s3")]
+mod bucket_speed;
 mod catalog;
 mod cert;
 mod cluster;

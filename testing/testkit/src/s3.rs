@@ -1,41 +1,29 @@
 //! A real S3 server on loopback, SeaweedFS, behind a relay that injects faults.
 
+mod relay;
+
+pub use relay::{Fault, Link};
+
 use crate::process::free_addresses;
 use crate::{Process, temp_dir, wait_for};
+use relay::{Relay, read_head};
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::io::{self, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tempfile::TempDir;
 
 /// The bucket that exists.
 pub const BUCKET: &str = "backups";
 /// Every credential has this text, and no output may.
 pub const CREDENTIAL_MARK: &str = "CONFIDENTIAL";
+/// [`with_s3`] prints the lines of its test that begin with this text.
+pub const RESULT_MARK: &str = "measured:";
 /// The relay's address, in the child process.
 const RELAY_VARIABLE: &str = "LONGBOAT_TEST_S3_RELAY";
 const SERVICES: [&str; 4] = ["master", "volume", "filer", "s3"];
-
-/// What the relay does with a request.
-#[derive(Clone, Copy, Debug)]
-pub enum Fault {
-    /// Passes it on.
-    None,
-    /// Answers with this status and error code. Like S3, it repeats the request's headers.
-    Refuse(u16, &'static str),
-    /// Closes the connection.
-    Cut,
-    /// Answers nothing until the client leaves.
-    Silent,
-    /// Closes the connection once the server has answered.
-    LoseReply,
-    /// Passes it on without its conditions.
-    IgnoreConditions,
-}
-
-type Faults = Mutex<Box<dyn FnMut(&str) -> Fault + Send>>;
 
 /// The server. Its own methods bypass the relay.
 pub struct S3 {
@@ -44,12 +32,17 @@ pub struct S3 {
     address: SocketAddr,
     /// SeaweedFS makes these outside its directory.
     sockets: Vec<PathBuf>,
-    faults: Arc<Faults>,
+    relay: Arc<Relay>,
 }
 
 /// Runs the current test again in a child process, whose environment has the server's endpoint and static credentials,
 /// and calls `test` there. Fails if the child's log or output has a credential.
 pub fn with_s3(test: impl FnOnce(&S3)) {
+    with_s3_and(&[], test);
+}
+
+/// Like [`with_s3`], with further variables in the child's environment.
+pub fn with_s3_and(variables: &[(&str, &str)], test: impl FnOnce(&S3)) {
     if let Ok(relay) = std::env::var(RELAY_VARIABLE) {
         tracing_subscriber::fmt().with_env_filter("trace,longboat=info").with_ansi(false).init();
         return test(&S3::start(TcpListener::bind(relay).unwrap()));
@@ -58,14 +51,16 @@ pub fn with_s3(test: impl FnOnce(&S3)) {
     let mut child = Command::new(std::env::current_exe().unwrap());
     let is_inherited = |name: &str| !name.starts_with("AWS_") && !name.to_ascii_lowercase().ends_with("_proxy");
     child.env_clear().envs(std::env::vars_os().filter(|(name, _)| is_inherited(&name.to_string_lossy())));
-    child.env(RELAY_VARIABLE, relay.to_string());
+    child.env(RELAY_VARIABLE, relay.to_string()).envs(variables.iter().copied());
     child.env("AWS_ENDPOINT_URL", format!("http://{relay}")).env("AWS_ALLOW_HTTP", "true");
     child.env("AWS_ACCESS_KEY_ID", format!("{CREDENTIAL_MARK}ID"));
     child.env("AWS_SECRET_ACCESS_KEY", format!("{CREDENTIAL_MARK}SECRET"));
-    let output = child.args(["--nocapture", "--exact", std::thread::current().name().unwrap()]).output().unwrap();
+    child.args(["--nocapture", "--include-ignored", "--exact"]);
+    let output = child.arg(std::thread::current().name().unwrap()).output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && text.contains("1 passed"), "{text}");
     assert_eq!(text.lines().find(|line| line.contains(CREDENTIAL_MARK)), None);
+    text.lines().filter(|line| line.starts_with(RESULT_MARK)).for_each(|line| println!("{line}"));
 }
 
 impl S3 {
@@ -97,26 +92,29 @@ impl S3 {
         command.env_clear().env("HOME", dir.path()).env("TMPDIR", dir.path()).current_dir(&dir);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(dir.path().join("log")).unwrap());
         let process = Process(command.spawn().expect("SeaweedFS is missing; run `scripts/setup.sh seaweedfs`"));
-        let faults: Arc<Faults> = Arc::new(Mutex::new(Box::new(|_| Fault::None)));
-        let s3 = Self { _process: process, _dir: dir, address: ports[ports.len() - 2], sockets, faults };
+        let address = ports[ports.len() - 2];
+        let s3 = Self { _process: process, _dir: dir, address, sockets, relay: Relay::start(listener, address) };
         wait_for("the S3 server", || {
             _ = s3.request("PUT", "", b"");
             s3.request("PUT", "/ready", b"ready").is_ok()
-        });
-        let (address, faults) = (s3.address, Arc::clone(&s3.faults));
-        std::thread::spawn(move || {
-            for client in listener.incoming().flatten() {
-                let faults = Arc::clone(&faults);
-                std::thread::spawn(move || relay(client, address, &faults));
-            }
         });
         s3
     }
 
     /// Has `choose` decide the fate of each later request from its first line, such as
     /// `PUT /backups/p/manifest HTTP/1.1`.
-    pub fn inject(&self, choose: impl FnMut(&str) -> Fault + Send + 'static) {
-        *self.faults.lock().unwrap() = Box::new(choose);
+    pub fn inject(&self, mut choose: impl FnMut(&str) -> Fault + Send + 'static) {
+        self.inject_by_head(move |head| choose(head.lines().next().unwrap()));
+    }
+
+    /// Like [`Self::inject`], but `choose` also sees the headers, whose names are in lower case.
+    pub fn inject_by_head(&self, choose: impl FnMut(&str) -> Fault + Send + 'static) {
+        self.relay.inject(Box::new(choose));
+    }
+
+    /// Delays each later request as this link would.
+    pub fn slow_down(&self, link: Link) {
+        self.relay.slow_down(link);
     }
 
     /// Reads an object.
@@ -191,49 +189,4 @@ fn program() -> PathBuf {
     let path = variable("PATH").unwrap_or_default();
     let dirs = cache.map(|cache| cache.join("longboat/seaweedfs/bin")).into_iter().chain(std::env::split_paths(&path));
     dirs.map(|dir| dir.join("weed")).find(|file| file.exists()).unwrap_or_else(|| "weed".into())
-}
-
-/// Serves one request, and has the connection closed after it.
-fn relay(client: TcpStream, server: SocketAddr, faults: &Faults) -> io::Result<()> {
-    let mut input = BufReader::new(&client);
-    let head = read_head(&mut input)?;
-    let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
-    let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
-    input.read_exact(&mut body)?;
-    let fault = faults.lock().unwrap()(head.lines().next().unwrap());
-    match fault {
-        Fault::Cut => {}
-        Fault::Silent => _ = io::copy(&mut input, &mut io::sink())?,
-        Fault::Refuse(status, code) => {
-            let xml = format!("<Error><Code>{code}</Code><CanonicalRequest>{head}</CanonicalRequest></Error>");
-            write!(&client, "HTTP/1.1 {status} No\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{xml}", xml.len())?;
-        }
-        Fault::None | Fault::LoseReply | Fault::IgnoreConditions => {
-            let mut server = TcpStream::connect(server)?;
-            let head = format!("{}\r\nconnection: close\r\n\r\n", head.trim_end());
-            if let Fault::IgnoreConditions = fault {
-                // The signature covers the conditions.
-                let is_kept = |line: &&str| !line.starts_with("if-") && !line.starts_with("authorization:");
-                server.write_all(String::from_iter(head.split_inclusive('\n').filter(is_kept)).as_bytes())?;
-            } else {
-                server.write_all(head.as_bytes())?;
-            }
-            server.write_all(&body)?;
-            match fault {
-                Fault::LoseReply => io::copy(&mut server, &mut io::sink())?,
-                _ => io::copy(&mut server, &mut &client)?,
-            };
-        }
-    }
-    client.shutdown(Shutdown::Both)
-}
-
-fn read_head(input: &mut impl BufRead) -> io::Result<String> {
-    let mut head = String::new();
-    while !head.ends_with("\r\n\r\n") {
-        if input.read_line(&mut head)? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-    }
-    Ok(head)
 }
