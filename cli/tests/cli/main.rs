@@ -6,6 +6,8 @@ mod backup;
 mod bucket;
 #[cfg(feature = "s3")]
 mod bucket_speed;
+#[cfg(feature = "s3")]
+mod bucket_stores;
 mod catalog;
 mod cert;
 mod cluster;

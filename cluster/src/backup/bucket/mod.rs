@@ -14,6 +14,7 @@ mod download;
 mod failure;
 mod lock;
 mod settings;
+mod transport;
 mod upload;
 
 use super::directory::{LOCK, MANIFEST, RemoteDisk};

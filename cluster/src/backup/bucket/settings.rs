@@ -2,15 +2,18 @@
 //!
 //! Invariant: no error repeats the value of a credential or of an endpoint.
 
+use super::transport::Connector;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting, S3ConditionalPut};
-use object_store::client::{HttpClient, HttpConnector};
-use object_store::{BackoffConfig, ClientConfigKey, ClientOptions, RetryConfig};
-use std::error::Error;
+use object_store::{BackoffConfig, ClientConfigKey, RetryConfig};
+use rustls::RootCertStore;
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const ENCRYPTION: &str = "AWS_SERVER_SIDE_ENCRYPTION";
+const KMS_KEY: &str = "AWS_SSE_KMS_KEY_ID";
+const CUSTOMER_KEY: &str = "AWS_SSE_CUSTOMER_KEY_BASE64";
 /// Rides out some seconds of throttling or of a lost connection, and one request that times out.
 const RETRIES: RetryConfig = RetryConfig {
     backoff: BackoffConfig { init_backoff: Duration::from_millis(250), max_backoff: Duration::from_secs(4), base: 3.0 },
@@ -24,14 +27,19 @@ pub(super) fn store(bucket: &str) -> io::Result<AmazonS3> {
     let invalid = |problem: String| {
         io::Error::new(io::ErrorKind::InvalidInput, format!("invalid S3 settings in the environment: {problem}"))
     };
-    let builder = parse(variables).map_err(invalid)?.with_bucket_name(bucket).with_http_connector(Connector);
+    let builder = parse(variables).map_err(invalid)?;
+    let roots = Arc::new(trusted_roots(&builder).map_err(invalid)?);
+    let builder = builder.with_bucket_name(bucket).with_http_connector(Connector { roots });
     let builder = builder.with_conditional_put(S3ConditionalPut::ETagMatch).with_disable_bulk_delete(true);
     builder.with_retry(RETRIES).build().map_err(|error| invalid(error.to_string()))
 }
 
 fn parse(variables: impl Iterator<Item = (String, String)>) -> Result<AmazonS3Builder, String> {
+    let mut variables =
+        BTreeMap::from_iter(variables.filter(|(name, value)| name.starts_with("AWS_") && !value.is_empty()));
+    settle_encryption(&mut variables)?;
     let (mut builder, mut allows_metadata) = (AmazonS3Builder::new(), false);
-    for (name, value) in variables.filter(|(name, value)| name.starts_with("AWS_") && !value.is_empty()) {
+    for (name, value) in variables {
         allows_metadata |= name == "AWS_EC2_METADATA_DISABLED" && value == "false";
         let Ok(setting) = name.to_ascii_lowercase().parse() else { continue };
         // The library panics on a value that does not fit into a header or a URL.
@@ -57,11 +65,51 @@ fn parse(variables: impl Iterator<Item = (String, String)>) -> Result<AmazonS3Bu
                     AWS_SECRET_ACCESS_KEY there, or AWS_EC2_METADATA_DISABLED=false for the role of its instance"
             .to_owned());
     }
-    let is_http = value(Setting::S3Endpoint).or(value(Setting::Endpoint)).is_some_and(|url| url.starts_with("http:"));
-    if is_http && !is_true(value(Setting::Client(ClientConfigKey::AllowHttp))) {
+    if is_http(&builder) && !is_true(value(Setting::Client(ClientConfigKey::AllowHttp))) {
         return Err("the endpoint is not encrypted; use https, or set AWS_ALLOW_HTTP=true".to_owned());
     }
     Ok(builder)
+}
+
+/// The library ignores a key that does not fit the kind of encryption, and its own error lists invalid kinds.
+fn settle_encryption(variables: &mut BTreeMap<String, String>) -> Result<(), String> {
+    let has_kms_key = variables.contains_key(KMS_KEY);
+    let has_customer_key = variables.contains_key(CUSTOMER_KEY);
+    if has_kms_key {
+        variables.entry(ENCRYPTION.to_owned()).or_insert_with(|| "aws:kms".to_owned());
+    }
+    match variables.get(ENCRYPTION).map(String::as_str) {
+        Some(kind) if !["AES256", "aws:kms", "aws:kms:dsse", "sse-c"].contains(&kind) => {
+            Err(format!("{ENCRYPTION} must be AES256, aws:kms, aws:kms:dsse or sse-c"))
+        }
+        Some("AES256" | "sse-c") if has_kms_key => {
+            Err(format!("{KMS_KEY} needs {ENCRYPTION} to be aws:kms, aws:kms:dsse or unset"))
+        }
+        kind if has_customer_key != (kind == Some("sse-c")) => {
+            Err(format!("{CUSTOMER_KEY} and {ENCRYPTION}=sse-c need each other"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The CAs of the system, or of `SSL_CERT_FILE` and `SSL_CERT_DIR` if either is set.
+fn trusted_roots(builder: &AmazonS3Builder) -> Result<RootCertStore, String> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    if !roots.is_empty() || is_http(builder) {
+        return Ok(roots);
+    }
+    Err(match ["SSL_CERT_FILE", "SSL_CERT_DIR"].into_iter().find(|name| std::env::var_os(name).is_some()) {
+        Some(name) => format!("{name} names no readable CA certificate in the PEM format"),
+        None => "the system has no CA certificates; install them (the package is usually `ca-certificates`), or set \
+                 SSL_CERT_FILE"
+            .to_owned(),
+    })
+}
+
+fn is_http(builder: &AmazonS3Builder) -> bool {
+    let value = |setting| builder.get_config_value(&setting);
+    value(Setting::S3Endpoint).or(value(Setting::Endpoint)).is_some_and(|url| url.starts_with("http:"))
 }
 
 fn is_plain_url(text: &str) -> bool {
@@ -71,37 +119,6 @@ fn is_plain_url(text: &str) -> bool {
 
 fn is_true(value: Option<String>) -> bool {
     value.is_some_and(|value| value.eq_ignore_ascii_case("true"))
-}
-
-/// The library's own connector needs a default cryptography provider for the process, which is the application's to
-/// choose.
-#[derive(Debug)]
-struct Connector;
-
-impl HttpConnector for Connector {
-    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        http_client(options).map(HttpClient::new).map_err(|source| object_store::Error::Generic { store: "S3", source })
-    }
-}
-
-fn http_client(options: &ClientOptions) -> Result<reqwest::Client, Box<dyn Error + Send + Sync>> {
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    #[allow(deprecated, reason = "ring has no post-quantum key exchange; docs/operate/security.md says so")]
-    let tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let timeout = options.get_config_value(&ClientConfigKey::Timeout).unwrap_or_default();
-    let client = reqwest::Client::builder()
-        .tls_backend_preconfigured(
-            tls.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth(),
-        )
-        .https_only(!is_true(options.get_config_value(&ClientConfigKey::AllowHttp)))
-        .http1_only()
-        // A redirect would take the session token to another host.
-        .redirect(reqwest::redirect::Policy::none())
-        .connect_timeout(CONNECT_TIMEOUT)
-        .timeout(humantime::parse_duration(&timeout).map_err(|error| format!("AWS_TIMEOUT: {error}"))?);
-    // Another crate may enable these, and they hide the size of an object.
-    Ok(client.no_gzip().no_brotli().no_zstd().no_deflate().build()?)
 }
 
 #[cfg(test)]
