@@ -41,7 +41,7 @@ fn verify(url: &str) -> Output {
 }
 
 /// Starts a backup, which holds its lock and has exported nothing until the sender is dropped.
-fn held_backup(host: &NodeHost, url: &str) -> (PendingBackup, mpsc::Sender<()>) {
+pub(crate) fn held_backup(host: &NodeHost, url: &str) -> (PendingBackup, mpsc::Sender<()>) {
     let ((reached, has_reached), (hold, held)) = (mpsc::channel(), mpsc::channel());
     let backup = host.cluster().backup(url, BackupOptions::default(), move |at| {
         if at.phase == BackupPhase::Export && reached.send(()).is_ok() {

@@ -120,3 +120,40 @@ fn a_kms_key_alone_encrypts_every_object() {
         assert_backs_up(&cluster(&SIZES), URL);
     });
 }
+
+#[test]
+fn a_store_that_refuses_quoted_etags_takes_a_backup_and_still_keeps_two_apart() {
+    with_s3(|s3| {
+        let hosts = cluster(&SIZES);
+        // As an earlier attempt leaves it.
+        s3.put("p/LOCK", b"");
+        let refused = Fault::Refuse(412, "PreconditionFailed");
+        s3.inject_by_head(move |head| if head.contains("if-match: \"") { refused } else { Fault::None });
+        assert_backs_up(&hosts, URL);
+        assert_eq!(s3.get("p/LOCK"), b"");
+
+        let (paused, hold) = crate::bucket::held_backup(&hosts[1], "s3://backups/q");
+        assert!(matches!(back_up(&hosts, "s3://backups/q"), Err(BackupError::InUse(_))));
+        s3.put("q/manifest", b"of another backup");
+        drop(hold);
+        assert!(matches!(paused.wait(), Err(BackupError::InUse(_))));
+        assert_eq!(s3.get("q/manifest"), b"of another backup");
+    });
+}
+
+#[test]
+fn a_store_without_working_conditions_is_refused_with_the_cause() {
+    with_s3(|s3| {
+        let hosts = cluster(&[1000]);
+        for (prefix, header, fault, expected) in [
+            ("a", "if-match:", Fault::Ignore("if-match"), "ignores conditional writes (If-Match)"),
+            ("b", "if-none-match:", Fault::Ignore("if-none-match"), "ignores conditional writes (If-None-Match)"),
+            ("c", "if-match:", Fault::Refuse(412, "PreconditionFailed"), "although their condition holds"),
+            ("d", "if-match:", Fault::Refuse(501, "NotImplemented"), "does not support conditional writes"),
+        ] {
+            s3.inject_by_head(move |head| if head.contains(header) { fault } else { Fault::None });
+            assert_has(&back_up(&hosts, &format!("s3://backups/{prefix}")).unwrap_err().to_string(), expected);
+            assert_eq!(s3.keys(prefix), [format!("{prefix}/LOCK")]);
+        }
+    });
+}

@@ -130,7 +130,11 @@ async fn fetch(
     range: Range<u64>,
     etag: Option<String>,
 ) -> Result<(ObjectMeta, Bytes), Failure> {
-    let found = store.get_opts(&key, GetOptions::new().with_range(Some(range.clone())).with_if_match(etag)).await?;
+    let found = store.get_opts(&key, GetOptions::new().with_range(Some(range.clone()))).await?;
+    // Stores disagree on the form of `If-Match`, and some ignore that header.
+    if etag.is_some() && found.meta.e_tag != etag {
+        return Err(Failure::other("the object was replaced while it was read"));
+    }
     let (object, end) = (found.meta.clone(), if range.start == 0 { range.end.min(found.meta.size) } else { range.end });
     let bytes = found.bytes().await?;
     if range.start + bytes.len() as u64 != end {

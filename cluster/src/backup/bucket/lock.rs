@@ -2,7 +2,8 @@
 //!
 //! The object is empty if the lock is free. Its holder changes it every [`RENEWAL`], and every write of it is
 //! conditional on the version that the writer has seen. Another backup watches the object: it gives up if that changes,
-//! and takes over if it stays the same for [`EXPIRY`]. So no two clocks are compared.
+//! and takes over if it stays the same for [`EXPIRY`]. So no two clocks are compared. Release 0.1.4 follows the same
+//! rules, and deletes exports once it has taken over, so a holder cannot do without the renewals.
 //!
 //! Invariants: a holder begins a change only within [`TRUST`] of a renewal. It replaces the manifest only if nobody
 //! else has since it took the lock, however long it was paused.
@@ -15,6 +16,7 @@ use object_store::aws::AmazonS3;
 use object_store::path::Path as Key;
 use object_store::{ObjectStore, PutMode, UpdateVersion};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 use tokio::sync::Mutex;
@@ -29,6 +31,9 @@ const CONFIRM_ATTEMPTS: usize = 4;
 /// More than an owner's ID and its counter have.
 const LOCK_BYTES_MAX: usize = 64;
 
+/// The condition for the next write of an object, or else what has taken that object's place.
+type Swapped = Result<PutMode, Option<Object>>;
+
 pub(super) struct Lock {
     store: AmazonS3,
     key: Key,
@@ -38,6 +43,8 @@ pub(super) struct Lock {
     manifest: Key,
     /// The condition for the next write of the manifest.
     manifest_version: Mutex<PutMode>,
+    /// Whether the store takes an ETag in `If-Match` only without its quotes, as Ceph does.
+    needs_bare_etags: AtomicBool,
 }
 
 struct Lease {
@@ -62,7 +69,8 @@ pub(super) fn acquire(client: &Arc<Client>, key: Key, manifest: Key) -> io::Resu
     let owner = format!("{:032x}", u128::from_le_bytes(longboat_io::random()?));
     let lock = client.run(|store| async move {
         let lease = Mutex::new(Lease { version: await_free(&store, &key).await?, renewals: 0, renewed: None });
-        let lock = Lock { store, key, owner, lease, manifest, manifest_version: Mutex::new(PutMode::Create) };
+        let manifest_version = Mutex::new(PutMode::Create);
+        let lock = Lock { store, key, owner, lease, manifest, manifest_version, needs_bare_etags: false.into() };
         lock.renew(&mut *lock.lease.lock().await).await?;
         Ok(Arc::new(lock))
     })?;
@@ -76,11 +84,7 @@ pub(super) fn acquire(client: &Arc<Client>, key: Key, manifest: Key) -> io::Resu
         }
     })?);
     client.run(|store| async move {
-        if swap(&store, &checked.key, Bytes::new(), &PutMode::Create).await?.is_ok() {
-            return Err(Failure::other(
-                "the S3 server ignores conditional writes, so it cannot keep two backups apart",
-            ));
-        }
+        checked.check_conditions().await?;
         *checked.manifest_version.lock().await = condition(read(&store, &checked.manifest, 0).await?);
         Ok(())
     })?;
@@ -107,8 +111,43 @@ impl Lock {
 
     pub(super) async fn replace_manifest(&self, bytes: Bytes) -> Result<(), Failure> {
         let mut version = self.manifest_version.lock().await;
-        *version = swap(&self.store, &self.manifest, bytes, &version).await?.map_err(|_| in_use())?;
+        *version = self.swap(&self.manifest, bytes, &version).await?.map_err(|_| in_use())?;
         Ok(())
+    }
+
+    /// Fails unless the store refuses a write under each kind of false condition.
+    async fn check_conditions(&self) -> Result<(), Failure> {
+        let mut lease = self.lease.lock().await;
+        let outdated = lease.version.clone();
+        // This also finds the form of `If-Match` that the store takes.
+        self.renew(&mut lease).await?;
+        for (header, version) in [("If-None-Match", PutMode::Create), ("If-Match", outdated)] {
+            if self.swap(&self.key, Bytes::new(), &version).await?.is_ok() {
+                return Err(unfit(&format!("ignores conditional writes ({header})")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Like [`swap`], with the ETag in the form that the store takes.
+    async fn swap(&self, key: &Key, bytes: Bytes, version: &PutMode) -> Result<Swapped, Failure> {
+        let PutMode::Update(UpdateVersion { e_tag: seen, .. }) = version else {
+            return swap(&self.store, key, bytes, version).await;
+        };
+        let bare = |etag: &Option<String>| etag.as_ref().map(|etag| etag.trim_matches('"').to_owned());
+        let is_wrongly_refused = |outcome: &Swapped| matches!(outcome, Err(Some(it)) if bare(&it.etag) == bare(seen));
+        if !self.needs_bare_etags.load(Relaxed) {
+            let outcome = swap(&self.store, key, bytes.clone(), version).await?;
+            if !is_wrongly_refused(&outcome) {
+                return Ok(outcome);
+            }
+        }
+        let outcome = swap(&self.store, key, bytes, &update(bare(seen))).await?;
+        if is_wrongly_refused(&outcome) {
+            return Err(unfit("refuses conditional writes (If-Match) although their condition holds"));
+        }
+        self.needs_bare_etags.fetch_or(outcome.is_ok(), Relaxed);
+        Ok(outcome)
     }
 
     async fn renew(&self, lease: &mut Lease) -> Result<(), Failure> {
@@ -120,12 +159,12 @@ impl Lock {
     }
 
     async fn write(&self, lease: &mut Lease, bytes: Bytes) -> Result<(), Failure> {
-        let mut outcome = swap(&self.store, &self.key, bytes.clone(), &lease.version).await?;
+        let mut outcome = self.swap(&self.key, bytes.clone(), &lease.version).await?;
         // An earlier renewal has arrived, although its reply has not.
         if let Err(Some(Object { bytes: Some(found), etag })) = &outcome
             && found.starts_with(self.owner.as_bytes())
         {
-            outcome = swap(&self.store, &self.key, bytes, &update(etag.clone())).await?;
+            outcome = self.swap(&self.key, bytes, &update(etag.clone())).await?;
         }
         lease.version = outcome.map_err(|_| in_use())?;
         Ok(())
@@ -184,14 +223,8 @@ async fn await_free(store: &AmazonS3, key: &Key) -> Result<PutMode, Failure> {
     }
 }
 
-/// Writes an object on a condition. Returns the condition for the next write, or else what has taken the object's
-/// place.
-async fn swap(
-    store: &AmazonS3,
-    key: &Key,
-    bytes: Bytes,
-    version: &PutMode,
-) -> Result<Result<PutMode, Option<Object>>, Failure> {
+/// Writes an object on a condition.
+async fn swap(store: &AmazonS3, key: &Key, bytes: Bytes, version: &PutMode) -> Result<Swapped, Failure> {
     use object_store::Error::{AlreadyExists, Precondition};
     match store.put_opts(key, bytes.clone().into(), version.clone().into()).await {
         Ok(written) => Ok(Ok(update(written.e_tag))),
@@ -202,7 +235,12 @@ async fn swap(
                 found => Ok(Err(found)),
             }
         }
-        Err(error) => Err(error.into()),
+        Err(error) => Err(match Failure::from(error) {
+            failure if failure.refusal.status == Some(501) => {
+                unfit(&format!("does not support conditional writes ({})", failure.refusal))
+            }
+            failure => failure,
+        }),
     }
 }
 
@@ -217,4 +255,10 @@ fn update(e_tag: Option<String>) -> PutMode {
 
 fn in_use() -> Failure {
     Failure::new(io::ErrorKind::WouldBlock, "another backup has taken the prefix; wait for it or use another prefix")
+}
+
+fn unfit(fault: &str) -> Failure {
+    Failure::other(format!(
+        "the S3 server {fault}, so it cannot keep two backups apart; back up to a directory, and copy that directory"
+    ))
 }
