@@ -157,3 +157,37 @@ fn a_store_without_working_conditions_is_refused_with_the_cause() {
         }
     });
 }
+
+#[test]
+fn a_bucket_with_object_lock_gets_a_checksum_with_every_upload() {
+    with_s3(|s3| {
+        s3.inject_by_head(|head| {
+            let is_upload = head.starts_with("PUT") || head.contains("?uploads");
+            if is_upload && !head.contains("x-amz-checksum-") {
+                Fault::Refuse(400, "InvalidRequest")
+            } else {
+                Fault::None
+            }
+        });
+        assert_backs_up(&cluster(&SIZES), URL);
+        assert!(s3.keys("p").iter().all(|key| !key.contains("probe")) && s3.open_uploads().is_empty());
+    });
+}
+
+#[test]
+fn a_store_that_rejects_checksums_of_any_or_of_multipart_uploads_takes_backups() {
+    with_s3(|s3| {
+        let hosts = cluster(&SIZES);
+        for (prefix, requests, fault) in [
+            ("a", "HTTP", Fault::Refuse(501, "NotImplemented")),
+            ("b", "HTTP", Fault::Refuse(400, "InvalidArgument")),
+            ("c", "?uploads", Fault::Refuse(400, "InvalidArgument")),
+            ("d", "partNumber=", Fault::Refuse(501, "NotImplemented")),
+        ] {
+            let is_rejected = move |head: &str| head.contains(requests) && head.contains("x-amz-checksum-");
+            s3.inject_by_head(move |head| if is_rejected(head) { fault } else { Fault::None });
+            assert_backs_up(&hosts, &format!("s3://backups/{prefix}"));
+        }
+        assert_eq!(s3.open_uploads(), [""; 0]);
+    });
+}

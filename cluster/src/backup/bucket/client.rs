@@ -1,6 +1,7 @@
 //! Runs requests on a private runtime, for callers that block. It works on the threads of another runtime too.
 
 use super::failure::Failure;
+use super::settings::Stores;
 use crate::blocking::block_on;
 use bytes::Bytes;
 use object_store::ObjectStoreExt;
@@ -19,7 +20,7 @@ const THREADS: usize = 2;
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Client {
-    store: AmazonS3,
+    pub(super) stores: Stores,
     /// `None` once the client is cancelled.
     runtime: Mutex<Option<Runtime>>,
     handle: Handle,
@@ -39,10 +40,10 @@ pub(super) struct Object {
 }
 
 impl Client {
-    pub(super) fn new(store: AmazonS3) -> io::Result<Self> {
+    pub(super) fn new(stores: Stores) -> io::Result<Self> {
         let runtime = Builder::new_multi_thread().worker_threads(THREADS).thread_name("lb-s3").enable_all().build()?;
         Ok(Self {
-            store,
+            stores,
             handle: runtime.handle().clone(),
             runtime: Mutex::new(Some(runtime)),
             failure: OnceLock::new(),
@@ -65,7 +66,7 @@ impl Client {
     where
         F: Future<Output = Result<T, Failure>> + Send + 'static,
     {
-        self.check().map(|()| Request(self.handle.spawn(request(self.store.clone()))))
+        self.check().map(|()| Request(self.handle.spawn(request(self.stores.plain.clone()))))
     }
 
     pub(super) fn wait<T>(&self, mut request: Request<T>) -> io::Result<T> {
@@ -81,7 +82,7 @@ impl Client {
         &self,
         request: impl FnOnce(AmazonS3) -> F,
     ) -> bool {
-        let request = request(self.store.clone());
+        let request = request(self.stores.plain.clone());
         let task = self.handle.spawn(async { tokio::time::timeout(CLEANUP_TIMEOUT, request).await });
         matches!(block_on(task), Ok(Ok(true)))
     }

@@ -65,9 +65,9 @@ pub(super) struct Guard {
 }
 
 /// Fails with `WouldBlock` if another backup holds the lock.
-pub(super) fn acquire(client: &Arc<Client>, key: Key, manifest: Key) -> io::Result<Guard> {
+pub(super) fn acquire(client: &Arc<Client>, store: AmazonS3, key: Key, manifest: Key) -> io::Result<Guard> {
     let owner = format!("{:032x}", u128::from_le_bytes(longboat_io::random()?));
-    let lock = client.run(|store| async move {
+    let lock = client.run(|_| async move {
         let lease = Mutex::new(Lease { version: await_free(&store, &key).await?, renewals: 0, renewed: None });
         let manifest_version = Mutex::new(PutMode::Create);
         let lock = Lock { store, key, owner, lease, manifest, manifest_version, needs_bare_etags: false.into() };

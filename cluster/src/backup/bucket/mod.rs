@@ -4,11 +4,12 @@
 //! as long as an object is below it. Nothing can be renamed.
 //!
 //! Invariants:
-//! - Only the holder of the [lock](lock) changes an object.
+//! - Only the holder of the [lock](lock) changes an object, apart from the [probe](checksums).
 //! - Once a request has failed for good, every later call fails at once with that error. So a bucket that is out of
 //!   reach costs one timeout, and [`Disk::sync_dir`] tells whether an object that could not be read is to blame.
 //! - No error holds a credential: see [`failure`].
 
+mod checksums;
 mod client;
 mod download;
 mod failure;
@@ -18,6 +19,7 @@ mod transport;
 mod upload;
 
 use super::directory::{LOCK, MANIFEST, RemoteDisk};
+use checksums::{Checksums, PROBE};
 use client::{Client, read};
 use download::Download;
 use failure::Failure;
@@ -36,15 +38,22 @@ const NAMES_MAX: usize = 2_000_000;
 
 /// Reads the settings from the environment, and sends no request yet.
 pub(super) fn open(bucket: &str) -> io::Result<Arc<dyn RemoteDisk>> {
-    let client = Arc::new(Client::new(settings::store(bucket)?)?);
-    Ok(Arc::new(Bucket { client, root: format!("s3://{bucket}").into(), lock: OnceLock::new() }))
+    let client = Arc::new(Client::new(settings::stores(bucket)?)?);
+    Ok(Arc::new(Bucket { client, root: format!("s3://{bucket}").into(), writer: OnceLock::new() }))
 }
 
 #[derive(Debug)]
 struct Bucket {
     client: Arc<Client>,
     root: PathBuf,
-    lock: OnceLock<Arc<Lock>>,
+    writer: OnceLock<Writer>,
+}
+
+/// What a backup needs in order to change objects.
+#[derive(Clone, Debug)]
+struct Writer {
+    lock: Arc<Lock>,
+    checksums: Arc<Checksums>,
 }
 
 impl Bucket {
@@ -53,8 +62,8 @@ impl Bucket {
         key.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "it is not a valid key in the bucket"))
     }
 
-    fn lock(&self) -> Arc<Lock> {
-        Arc::clone(self.lock.get().expect("a backup locks its directory before it changes anything"))
+    fn writer(&self) -> Writer {
+        self.writer.get().expect("a backup locks its directory before it changes anything").clone()
     }
 }
 
@@ -98,7 +107,7 @@ impl Disk for Bucket {
 
     /// Replaces an object of that name.
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        Ok(Box::new(Upload::new(Arc::clone(&self.client), self.lock(), self.key(path)?)))
+        Ok(Box::new(Upload::new(Arc::clone(&self.client), self.writer(), self.key(path)?)))
     }
 
     fn rename(&self, _: &Path, _: &Path) -> io::Result<()> {
@@ -106,7 +115,7 @@ impl Disk for Bucket {
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        let (lock, key) = (self.lock(), self.key(path)?);
+        let (lock, key) = (self.writer().lock, self.key(path)?);
         self.client.run(|store| async move {
             lock.confirm().await?;
             Ok(store.delete(&key).await?)
@@ -131,8 +140,12 @@ impl Disk for Bucket {
     }
 
     fn lock_dir(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
-        let guard = lock::acquire(&self.client, self.key(&path.join(LOCK))?, self.key(&path.join(MANIFEST))?)?;
-        self.lock.set(guard.lock()).expect("each attempt opens the bucket anew, and locks it once");
+        let probe = self.key(&path.join(PROBE))?;
+        let checksums = Arc::new(self.client.run(|_| Checksums::probe(self.client.stores.clone(), probe))?);
+        let (key, manifest) = (self.key(&path.join(LOCK))?, self.key(&path.join(MANIFEST))?);
+        let guard = lock::acquire(&self.client, checksums.whole(), key, manifest)?;
+        let writer = Writer { lock: guard.lock(), checksums };
+        self.writer.set(writer).expect("each attempt opens the bucket anew, and locks it once");
         Ok(Box::new(guard))
     }
 

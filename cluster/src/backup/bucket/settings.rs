@@ -11,6 +11,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+const CHECKSUM: &str = "AWS_CHECKSUM_ALGORITHM";
 const ENCRYPTION: &str = "AWS_SERVER_SIDE_ENCRYPTION";
 const KMS_KEY: &str = "AWS_SSE_KMS_KEY_ID";
 const CUSTOMER_KEY: &str = "AWS_SSE_CUSTOMER_KEY_BASE64";
@@ -21,17 +22,37 @@ const RETRIES: RetryConfig = RetryConfig {
     retry_timeout: Duration::from_secs(45),
 };
 
-pub(super) fn store(bucket: &str) -> io::Result<AmazonS3> {
+/// Clients of one bucket, which share their credentials.
+#[derive(Clone)]
+pub(super) struct Stores {
+    /// Sends no checksums.
+    pub(super) plain: AmazonS3,
+    /// Sends a checksum with each upload.
+    pub(super) checked: AmazonS3,
+    /// Sends checksums that do not match the uploads, and repeats no request.
+    pub(super) damaging: AmazonS3,
+}
+
+pub(super) fn stores(bucket: &str) -> io::Result<Stores> {
     let variables = std::env::vars_os();
     let variables = variables.filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     let invalid = |problem: String| {
         io::Error::new(io::ErrorKind::InvalidInput, format!("invalid S3 settings in the environment: {problem}"))
     };
-    let builder = parse(variables).map_err(invalid)?;
+    let builder = parse(variables.filter(|(name, _)| name != CHECKSUM)).map_err(invalid)?;
     let roots = Arc::new(trusted_roots(&builder).map_err(invalid)?);
-    let builder = builder.with_bucket_name(bucket).with_http_connector(Connector { roots });
+    let connector = |damages| Connector { roots: Arc::clone(&roots), damages };
+    let build = |builder: AmazonS3Builder| builder.build().map_err(|error| invalid(error.to_string()));
+    let builder = builder.with_bucket_name(bucket).with_http_connector(connector(false)).with_retry(RETRIES);
     let builder = builder.with_conditional_put(S3ConditionalPut::ETagMatch).with_disable_bulk_delete(true);
-    builder.with_retry(RETRIES).build().map_err(|error| invalid(error.to_string()))
+    let plain = build(builder.clone())?;
+    // The signature needs SHA-256 anyway, so that checksum costs nothing.
+    let algorithm = std::env::var(CHECKSUM).ok().filter(|name| !name.is_empty()).unwrap_or_else(|| "sha256".to_owned());
+    let builder = builder.with_credentials(Arc::clone(plain.credentials())).with_config(Setting::Checksum, algorithm);
+    let checked = build(builder.clone())?;
+    let damaging =
+        build(builder.with_http_connector(connector(true)).with_retry(RetryConfig { max_retries: 0, ..RETRIES }))?;
+    Ok(Stores { plain, checked, damaging })
 }
 
 fn parse(variables: impl Iterator<Item = (String, String)>) -> Result<AmazonS3Builder, String> {

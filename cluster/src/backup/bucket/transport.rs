@@ -24,17 +24,20 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(super) struct Connector {
     pub(super) roots: Arc<RootCertStore>,
+    /// Whether to replace the body of each upload after it is signed, which tests the store's checks.
+    pub(super) damages: bool,
 }
 
 #[derive(Debug)]
 struct Transport {
     client: HttpClient,
+    damages: bool,
 }
 
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         let client = self.client(options).map_err(|source| object_store::Error::Generic { store: "S3", source })?;
-        Ok(HttpClient::new(Transport { client: HttpClient::new(client) }))
+        Ok(HttpClient::new(Transport { client: HttpClient::new(client), damages: self.damages }))
     }
 }
 
@@ -68,7 +71,10 @@ impl HttpService for Transport {
 }
 
 impl Transport {
-    async fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+    async fn send(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        if self.damages && request.method() == Method::PUT {
+            *request.body_mut() = vec![0; request.body().content_length()].into();
+        }
         let is_download = request.method() == Method::GET && request.uri().query().is_none();
         let response = self.client.execute(request).await.map_err(classify)?;
         let status = response.status();

@@ -1,8 +1,7 @@
 //! Writes an object from its start, in parts if it is large. The object appears atomically when the file is synced.
 
 use super::client::{Client, Request};
-use super::lock::Lock;
-use super::unsupported;
+use super::{Writer, unsupported};
 use longboat_io::DiskFile;
 use object_store::ObjectStoreExt;
 use object_store::multipart::{MultipartStore, PartId};
@@ -19,7 +18,7 @@ const PARTS_IN_FLIGHT: usize = 2;
 #[derive(Debug)]
 pub(super) struct Upload {
     client: Arc<Client>,
-    lock: Arc<Lock>,
+    writer: Writer,
     key: Key,
     part_bytes: usize,
     written: u64,
@@ -32,26 +31,30 @@ pub(super) struct Upload {
 }
 
 impl Upload {
-    pub(super) fn new(client: Arc<Client>, lock: Arc<Lock>, key: Key) -> Self {
+    pub(super) fn new(client: Arc<Client>, writer: Writer, key: Key) -> Self {
         // Only a single request can be conditional.
-        let part_bytes = if lock.guards(&key) { usize::MAX } else { PART_BYTES_MIN };
+        let part_bytes = if writer.lock.guards(&key) { usize::MAX } else { PART_BYTES_MIN };
         let (buffer, sent, in_flight) = Default::default();
-        Self { client, lock, key, part_bytes, written: 0, buffer, id: None, sent, in_flight }
+        Self { client, writer, key, part_bytes, written: 0, buffer, id: None, sent, in_flight }
     }
 
     fn send_part(&mut self) -> io::Result<()> {
+        let checksums = Arc::clone(&self.writer.checksums);
         let id = match self.id.clone() {
             Some(id) => id,
             None => {
-                let key = self.key.clone();
-                let id = self.client.run(|store| async move { Ok(store.create_multipart(&key).await?) })?;
+                let (key, checksums) = (self.key.clone(), Arc::clone(&checksums));
+                let id =
+                    self.client.run(|_| async move { Ok(checksums.parts().await?.create_multipart(&key).await?) })?;
                 self.id.insert(id).clone()
             }
         };
         self.await_parts(PARTS_IN_FLIGHT - 1)?;
         let (key, number) = (self.key.clone(), self.sent.len() + self.in_flight.len());
         let part = std::mem::take(&mut self.buffer).into();
-        let request = self.client.start(|store| async move { Ok(store.put_part(&key, &id, number, part).await?) })?;
+        let request = self
+            .client
+            .start(|_| async move { Ok(checksums.parts().await?.put_part(&key, &id, number, part).await?) })?;
         self.in_flight.push_back(request);
         Ok(())
     }
@@ -100,23 +103,24 @@ impl DiskFile for Upload {
 
     /// Call this once, after the last write.
     fn sync_data(&mut self) -> io::Result<()> {
-        let (lock, key) = (Arc::clone(&self.lock), self.key.clone());
+        let Writer { lock, checksums, .. } = self.writer.clone();
+        let key = self.key.clone();
         let Some(id) = self.id.clone() else {
             let bytes = std::mem::take(&mut self.buffer);
-            return self.client.run(|store| async move {
+            return self.client.run(|_| async move {
                 lock.confirm().await?;
                 match lock.guards(&key) {
                     true => lock.replace_manifest(bytes.into()).await,
-                    false => Ok(store.put(&key, bytes.into()).await.map(drop)?),
+                    false => Ok(checksums.whole().put(&key, bytes.into()).await.map(drop)?),
                 }
             });
         };
         self.send_part()?;
         self.await_parts(0)?;
         let parts = std::mem::take(&mut self.sent);
-        self.client.run(|store| async move {
+        self.client.run(|_| async move {
             lock.confirm().await?;
-            Ok(store.complete_multipart(&key, &id, parts).await?)
+            Ok(checksums.parts().await?.complete_multipart(&key, &id, parts).await?)
         })?;
         self.id = None;
         Ok(())
