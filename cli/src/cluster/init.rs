@@ -28,7 +28,7 @@ pub(super) struct Init {
     /// The hosts that are off, and need not answer. They stop serving if they return.
     #[arg(long, value_name = "HOSTS", value_delimiter = ',', requires = "rebuild")]
     lost: Vec<u64>,
-    /// The time limit: at most 1h, or 7 days with --from. [default: 1m, or 24h with --from]
+    /// The time limit, at most 1h. With --from, the time without progress, at most 7 days. [default: 1m, or 24h]
     #[arg(long, value_name = "TIME", value_parser = crate::time_within(1, 604_800_000))]
     timeout: Option<Duration>,
 }

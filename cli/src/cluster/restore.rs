@@ -27,7 +27,7 @@ pub(super) struct Restore {
     overwrite_storage: bool,
     #[command(flatten)]
     source: Source,
-    /// How long the restore may take.
+    /// How long the restore may go without progress.
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = time_within(1, 604_800_000))]
     timeout: Duration,
 }

@@ -221,3 +221,25 @@ fn verify_names_each_missing_empty_or_changed_object() {
         expect(&verify("s3://backups/p"), false, "3 intact, 3 corrupt");
     });
 }
+
+#[test]
+fn a_restore_outlasts_its_timeout_while_it_reads_and_times_out_once_it_stalls() {
+    with_s3(|s3| {
+        let (hosts, new) = (cluster(), empty_hosts());
+        text(hosts.dir(1), BACKUP);
+        text(hosts.dir(1), "cluster delete-group 2 --yes");
+        s3.inject(|request| if request.contains("snapshot") { Fault::Silent } else { Fault::None });
+        let stalled = refusal(hosts.dir(1), "cluster restore --from s3://backups/p --groups 2 --timeout 1s");
+        assert_has(&stalled, "no progress for 1s");
+
+        // The relay passes one request at a time. The twelve requests of the verification alone outlast the timeout.
+        let mut delayed = 0..2 * GROUPS;
+        s3.inject(move |request| {
+            if request.contains("snapshot") && delayed.next().is_some() {
+                std::thread::sleep(Duration::from_secs(2));
+            }
+            Fault::None
+        });
+        text(new.dir(1), "cluster init --new --from s3://backups/p --timeout 20s");
+    });
+}

@@ -84,7 +84,7 @@ impl BackupDir {
     }
 
     /// Passes all calls through another disk.
-    pub(super) fn wrapped(self, wrap: impl FnOnce(&SharedDisk) -> SharedDisk) -> Self {
+    pub(crate) fn wrapped(self, wrap: impl FnOnce(&SharedDisk) -> SharedDisk) -> Self {
         Self { disk: wrap(&self.disk), ..self }
     }
 

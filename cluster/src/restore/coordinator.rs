@@ -22,7 +22,6 @@ use crate::{ClusterError, Node};
 use longboat_raft::{GroupEpoch, GroupId, History, HostId, ReplicaId, StoreId, Time};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 type Result<T> = std::result::Result<T, OnlineRestoreError>;
 
@@ -44,7 +43,6 @@ struct Coordinator {
     options: OnlineRestoreOptions,
     progress: Reporter,
     is_wanted: IsWanted,
-    deadline: Time,
     effect: parking_lot::Mutex<Effect>,
 }
 
@@ -70,29 +68,20 @@ pub(crate) async fn restore(
     node: Arc<Node>,
     backup: BackupReader,
     options: OnlineRestoreOptions,
-    deadline: Time,
     progress: Reporter,
     is_wanted: IsWanted,
 ) -> Result<OnlineRestoreReport> {
     let effect = Effect::None.into();
-    let mut coordinator =
-        Coordinator { node: Arc::clone(&node), backup, options, progress, is_wanted, deadline, effect };
-    let outcome = within(&node, node.rpc().until(deadline), coordinator.run()).await;
+    let patience = backup.patience().clone();
+    patience.note_progress();
+    let mut coordinator = Coordinator { node: Arc::clone(&node), backup, options, progress, is_wanted, effect };
+    let outcome = patience.limit(&node, coordinator.run()).await;
     outcome.map_err(|error| match *coordinator.effect.lock() {
         _ if matches!(error, OnlineRestoreError::Closed) => error,
         Effect::None => error,
         Effect::Begun => OnlineRestoreError::Interrupted(Box::new(error)),
         Effect::Rollback => OnlineRestoreError::RollbackUnfinished(Box::new(error)),
     })
-}
-
-/// Ends `work` after `timeout`. Any step can outlast its deadline, since the backup's volume may hang.
-pub(crate) async fn within<T>(node: &Node, timeout: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
-    let expiry = async {
-        node.sleep(timeout).await?;
-        Err(ClusterError::Timeout("the restore needs more time".to_owned()).into())
-    };
-    futures_lite::future::or(work, expiry).await
 }
 
 impl Coordinator {
@@ -170,7 +159,7 @@ impl Coordinator {
         let mut work = self.check(wanted, census).await?;
         if options.is_rollback {
             for (host, needs) in work.needs() {
-                ask(node, host, needs, self.deadline).await?;
+                ask(node, host, needs, self.deadline()).await?;
             }
         }
         let (groups, mut kept) = match lock.map(|lock| Turn { catalog, lock, stores }) {
@@ -339,9 +328,9 @@ impl Coordinator {
     async fn stage(&self, plans: &[&Planned], done: usize, total: usize) -> Result<()> {
         for (at, few) in plans.chunks(BATCH_GROUPS).enumerate() {
             self.report(OnlineRestorePhase::Restore, done + at * BATCH_GROUPS, total);
-            let sent =
-                Vec::from_iter(few.iter().map(|plan| send::stage(&self.node, &self.backup, plan, self.deadline)));
+            let sent = Vec::from_iter(few.iter().map(|plan| send::stage(&self.node, &self.backup, plan)));
             at_a_time(GROUPS_AT_ONCE, sent).await.into_iter().collect::<Result<()>>()?;
+            self.backup.patience().note_progress();
         }
         Ok(())
     }
@@ -367,6 +356,8 @@ impl Coordinator {
     /// Replaces the groups by their staged exports. They have served, split and moved since the plan, so it is made
     /// again.
     async fn roll_back(&self, turn: &Turn, work: &mut Work) -> Result<BTreeMap<GroupId, KeptState>> {
+        // Each plan reads the backup, which is no progress here.
+        let deadline = self.deadline();
         let rollback = loop {
             let census = self.census(&turn.catalog).await?;
             check_stores(turn, &census)?;
@@ -394,9 +385,13 @@ impl Coordinator {
                     }
                 }
             }
+            if self.node.rpc().now() >= deadline {
+                return Err(self.backup.patience().exhausted());
+            }
             self.node.sleep(RETRY_PAUSE).await?;
         };
-        let kept = rollback::switch(&turn.catalog, &rollback, self.options.overwrites_storage, self.deadline).await?;
+        let kept = rollback::switch(&turn.catalog, &rollback, self.options.overwrites_storage, self.deadline()).await?;
+        self.backup.patience().note_progress();
         let outcome = self.check_recorded(turn, &Vec::from_iter(&work.plans)).await;
         if matches!(outcome, Err(OnlineRestoreError::Cluster(ClusterError::Invalid(_)))) {
             *self.effect.lock() = Effect::Begun;
@@ -442,6 +437,7 @@ impl Coordinator {
         for group in groups.iter().filter(|group| group.stored.is_empty()) {
             self.node.placement().locate_group(group.group, REQUEST_TIMEOUT).await?;
         }
+        self.backup.patience().note_progress();
         Ok(groups)
     }
 
@@ -452,7 +448,7 @@ impl Coordinator {
             by_host.entry(host).or_default().push((group, replica, epoch));
         }
         for (host, replicas) in by_host {
-            ask(&self.node, host, Clear(replicas), self.deadline).await?;
+            ask(&self.node, host, Clear(replicas), self.deadline()).await?;
         }
         Ok(())
     }
@@ -479,8 +475,12 @@ impl Coordinator {
         hosts: impl IntoIterator<Item = HostId>,
         request: impl Fn() -> M,
     ) -> Result<BTreeMap<HostId, T>> {
-        let answers = FanOut::new(hosts, |host| ask(&self.node, host, request(), self.deadline)).all().await;
+        let answers = FanOut::new(hosts, |host| ask(&self.node, host, request(), self.deadline())).all().await;
         answers.into_iter().map(|(host, answer)| Ok((host, answer?))).collect()
+    }
+
+    fn deadline(&self) -> Time {
+        self.backup.patience().deadline()
     }
 
     fn report(&self, phase: OnlineRestorePhase, done: usize, total: usize) {

@@ -21,6 +21,7 @@ mod error;
 mod gaps;
 pub(crate) mod lineage;
 mod members;
+mod patience;
 mod plan;
 pub(crate) mod reader;
 mod report;
@@ -161,7 +162,8 @@ impl OnlineRestoreOptions {
         Self { allows_partial, ..self }
     }
 
-    /// Sets the time limit of the whole call. The default is one hour.
+    /// Sets how long the call may go without progress. The default is one hour. Each read of the backup is progress,
+    /// and so is each batch of groups that the hosts have stored or started.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
@@ -214,11 +216,9 @@ impl Cluster {
         is_wanted: impl Fn() -> bool + Send + Sync + 'static,
     ) -> PendingRestore<OnlineRestoreReport> {
         let (node, dir) = (Arc::clone(&self.node), dir.as_ref().to_owned());
-        let deadline = node.rpc().after(options.timeout);
         PendingRestore::spawn(&self.node.host().calls, async move {
-            let backup =
-                coordinator::within(&node, options.timeout, BackupReader::open(Arc::clone(&node), dir)).await?;
-            coordinator::restore(node, backup, options, deadline, Box::new(progress), Box::new(is_wanted)).await
+            let backup = BackupReader::open(&node, dir, options.timeout).await?;
+            coordinator::restore(node, backup, options, Box::new(progress), Box::new(is_wanted)).await
         })
     }
 }

@@ -3,8 +3,10 @@
 //! Invariant: a bucket that does not answer holds only a part of the pool, and none of it once its restores have ended.
 
 use super::OnlineRestoreError;
+use super::patience::Patience;
 use crate::Node;
 use crate::backup::{BackupDir, BackupError, BackupManifest};
+use longboat_io::Interceptor;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -20,6 +22,7 @@ type Result<T> = std::result::Result<T, OnlineRestoreError>;
 pub(crate) struct BackupReader {
     dir: Opened,
     manifest: Arc<BackupManifest>,
+    patience: Patience,
 }
 
 /// Dropping it ends the jobs that wait for its bucket.
@@ -36,14 +39,24 @@ struct BucketJobs(AtomicUsize);
 struct Turn(Arc<BucketJobs>);
 
 impl BackupReader {
-    /// Locates the backup, and reads its manifest.
-    pub(crate) async fn open(node: Arc<Node>, path: PathBuf) -> Result<Self> {
-        // On the pool, since the client of a bucket reads files as it starts.
-        let located = node.placement().on_pool(move |_, starter| Ok(BackupDir::locate(starter.export_disk(), &path)));
-        let dir = Arc::new(located.await?.map_err(BackupError::from)?);
-        let dir = Opened { node, dir };
-        let manifest = Arc::new(dir.read(|dir| Ok(dir.read_source()?)).await?);
-        Ok(Self { dir, manifest })
+    /// Locates the backup, and reads its manifest. The restore's `timeout` begins here.
+    pub(crate) async fn open(node: &Arc<Node>, path: PathBuf, timeout: Duration) -> Result<Self> {
+        let patience = Patience::new(node, timeout);
+        let opening = async {
+            // On the pool, since the client of a bucket reads files as it starts.
+            let located =
+                node.placement().on_pool(move |_, starter| Ok(BackupDir::locate(starter.export_disk(), &path)));
+            let dir = located.await?.map_err(BackupError::from)?.wrapped(|disk| patience.clone().intercept(disk));
+            let dir = Opened { node: Arc::clone(node), dir: Arc::new(dir) };
+            let manifest = Arc::new(dir.read(|dir| Ok(dir.read_source()?)).await?);
+            Ok(Self { dir, manifest, patience: patience.clone() })
+        };
+        patience.limit(node, opening).await
+    }
+
+    /// The restore's timeout, which each read of the backup renews.
+    pub(crate) fn patience(&self) -> &Patience {
+        &self.patience
     }
 
     /// The backup's manifest, or a description of the plain exports.

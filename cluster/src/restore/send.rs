@@ -9,7 +9,7 @@ use crate::Node;
 use crate::backup::{BackupError, FILES};
 use crate::rpc::FanOut;
 use bytes::Bytes;
-use longboat_raft::{HostId, Time};
+use longboat_raft::HostId;
 
 type Result<T> = std::result::Result<T, OnlineRestoreError>;
 
@@ -19,24 +19,18 @@ const PART_BYTES: usize = 256 << 10;
 const WINDOW_BYTES: u64 = 2 << 20;
 
 /// Resolves once each host has verified its copy, and made it durable.
-pub(super) async fn stage(node: &Node, backup: &BackupReader, plan: &Planned, deadline: Time) -> Result<()> {
+pub(super) async fn stage(node: &Node, backup: &BackupReader, plan: &Planned) -> Result<()> {
     let imports = plan.imports();
     let full = Vec::from_iter(imports.iter().filter(|(_, import)| !import.is_witness()).map(|(host, _)| *host));
     for file in 0..FILES.len() {
-        send_file(node, backup, plan, file, &full, deadline).await?;
+        send_file(node, backup, plan, file, &full).await?;
     }
+    let deadline = backup.patience().deadline();
     let seals = FanOut::new(imports.keys().copied(), |host| ask(node, host, Seal(imports[&host].clone()), deadline));
     Ok(seals.all().await.into_values().collect::<std::result::Result<_, _>>()?)
 }
 
-async fn send_file(
-    node: &Node,
-    backup: &BackupReader,
-    plan: &Planned,
-    file: usize,
-    hosts: &[HostId],
-    deadline: Time,
-) -> Result<()> {
+async fn send_file(node: &Node, backup: &BackupReader, plan: &Planned, file: usize, hosts: &[HostId]) -> Result<()> {
     let (name, group, history) = (plan.export.name(), plan.life.group, plan.life.history.0);
     let opened = backup.read(move |dir| {
         let source = dir.open_file(name, FILES[file]).map_err(BackupError::from)?;
@@ -51,6 +45,7 @@ async fn send_file(
         });
         let window;
         (source, window) = read.await?;
+        let deadline = backup.patience().deadline();
         let parts = (0..window.len()).step_by(PART_BYTES).flat_map(|at| hosts.iter().map(move |host| (*host, at)));
         let sent = parts.map(|(host, at)| {
             let bytes = window.slice(at..window.len().min(at + PART_BYTES));

@@ -16,7 +16,6 @@ use crate::restore::{
 use crate::{Cluster, ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::state::registry::factories::FIRST_VERSION;
-use longboat_raft::Time;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::sync::Arc;
@@ -48,7 +47,8 @@ impl Cluster {
     ///
     /// `dir` may be the URL of a [bucket](crate::backup::BackupLocation::Bucket), which this host alone reads.
     ///
-    /// `progress` is called on one of the host's threads, and must not block.
+    /// `timeout` limits the [time without progress](OnlineRestoreOptions::timeout). `progress` is called on one of the
+    /// host's threads, and must not block.
     pub fn init_from_backup(
         &self,
         dir: impl AsRef<Path>,
@@ -67,15 +67,13 @@ impl Cluster {
         progress: impl Fn(OnlineRestoreProgress) + Send + Sync + 'static,
     ) -> PendingRestore<InitFromBackupReport> {
         let (node, dir) = (Arc::clone(&self.node), dir.as_ref().to_owned());
-        let deadline = node.rpc().after(options.timeout);
         PendingRestore::spawn(&self.node.host().calls, async move {
             if options.groups.is_some() || options.dry_run || options.is_rollback {
                 let text = "a new cluster gets all groups of its backup, and has no dry run or rollback";
                 return Err(ClusterError::Invalid(text.to_owned()).into());
             }
-            let backup =
-                coordinator::within(&node, options.timeout, BackupReader::open(Arc::clone(&node), dir)).await?;
-            Source { node, backup, options, deadline }.run(Box::new(progress)).await
+            let backup = BackupReader::open(&node, dir, options.timeout).await?;
+            Source { node, backup, options }.run(Box::new(progress)).await
         })
     }
 }
@@ -84,7 +82,6 @@ struct Source {
     node: Arc<Node>,
     backup: BackupReader,
     options: OnlineRestoreOptions,
-    deadline: Time,
 }
 
 impl Source {
@@ -122,7 +119,7 @@ impl Source {
             raised.map_err(|error| OnlineRestoreError::Interrupted(Box::new(error.into())))?;
         }
         let options = self.options.founding(founding);
-        match coordinator::restore(self.node, self.backup, options, self.deadline, progress, Box::new(|| true)).await {
+        match coordinator::restore(self.node, self.backup, options, progress, Box::new(|| true)).await {
             Ok(restore) => Ok(InitFromBackupReport { init, restore }),
             // The backup has no group, or a concurrent call has restored them.
             Err(OnlineRestoreError::AlreadyRestored) if founding == Founding::Verified => {
@@ -165,11 +162,11 @@ impl Source {
 
     /// Runs blocking work on the snapshot pool, until the deadline.
     async fn read<T: Send + 'static>(&self, work: impl FnOnce(&BackupDir) -> Result<T> + Send + 'static) -> Result<T> {
-        coordinator::within(&self.node, self.remaining(), self.backup.read(work)).await
+        self.backup.patience().limit(&self.node, self.backup.read(work)).await
     }
 
     fn remaining(&self) -> Duration {
-        self.node.rpc().until(self.deadline)
+        self.node.rpc().until(self.backup.patience().deadline())
     }
 }
 
