@@ -35,7 +35,8 @@ mod writer;
 pub use digest::export_digest;
 pub use error::SnapshotError;
 pub use export::{
-    Inspection, export_lineage, export_path, inspect_export, open_export, open_export_anywhere, verify_export,
+    Inspection, export_lineage, export_path, inspect_export, open_export, open_export_anywhere, open_export_with,
+    verify_export,
 };
 pub use format::{
     BLOCK_BYTES, BLOCK_BYTES_MAX, Compression, Content, HEADER_BYTES_MAX, MachineKind, SESSION_TABLE_BYTES_MAX,

@@ -1,12 +1,13 @@
-//! The speed of backups and restores with a distant bucket. The ignored tests measure it:
+//! Backups and restores keep many requests to a bucket in flight. The ignored tests measure their speed:
 //! `cargo test --release -p longboat-cli --test cli bucket_speed -- --ignored --nocapture --test-threads 1`.
 
 use longboat::*;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, Read, Write};
 use std::ops::ControlFlow;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use testkit::s3::{Link, RESULT_MARK, with_s3};
+use testkit::s3::{Fault, Link, RESULT_MARK, with_s3};
 use testkit::*;
 
 pub(crate) const URL: &str = "s3://backups/p";
@@ -86,6 +87,72 @@ fn restore(new: &Hosts) {
     assert!(report.unwrap().restore.is_complete());
 }
 
+#[test]
+fn a_backup_uploads_many_small_exports_or_parts_at_once() {
+    with_s3(|s3| {
+        s3.inject(
+            |request| {
+                if request.starts_with("PUT") && request.contains(".bin") { Fault::Gather(16) } else { Fault::None }
+            },
+        );
+        assert!(back_up(&cluster(&[1000; 20]), URL).unwrap().manifest.is_complete());
+        s3.inject(|request| if request.contains(".bin?partNumber=") { Fault::Gather(8) } else { Fault::None });
+        assert!(back_up(&cluster(&[65 << 20]), "s3://backups/q").unwrap().manifest.is_complete());
+    });
+}
+
+#[test]
+fn an_export_is_read_back_only_if_the_store_would_take_a_damaged_upload() {
+    with_s3(|s3| {
+        // Some of these end within a few bytes of a chunk's end, so their last chunk overlaps their first.
+        let sizes = Vec::from_iter([0, 9 << 20].into_iter().chain((0..24).map(|step| (256 << 10) - 20 * step)));
+        let hosts = cluster(&sizes);
+        for (prefix, unchecked, expected) in [("a", "nothing", 0), ("b", "partNumber=", 1), ("c", "PUT", sizes.len())] {
+            let downloads = Arc::new(Mutex::new(std::collections::BTreeSet::new()));
+            let seen = Arc::clone(&downloads);
+            s3.inject(move |request| {
+                seen.lock()
+                    .unwrap()
+                    .extend((request.starts_with("GET") && request.contains(".bin")).then(|| request.to_owned()));
+                if request.contains(unchecked) { Fault::Ignore("x-amz-") } else { Fault::VerifyChecksum }
+            });
+            let url = format!("s3://backups/{prefix}");
+            assert!(back_up(&hosts, &url).unwrap().manifest.is_complete());
+            assert_eq!(downloads.lock().unwrap().len(), expected, "{prefix}");
+            assert!(verify_backup(&url, |_| ControlFlow::Continue(())).unwrap().corrupt.is_empty());
+        }
+        s3.inject(|request| match request.starts_with("PUT") {
+            true if request.contains("snapshot-1-") && request.contains(".bin") => Fault::Corrupt,
+            true => Fault::Ignore("x-amz-"),
+            false => Fault::None,
+        });
+        let skipped = back_up(&hosts, URL).unwrap().manifest.skipped;
+        assert_eq!(
+            Vec::from_iter(skipped.iter().map(|it| (it.group, it.cause))),
+            [(GroupId(1), SkipCause::ExportFailed)]
+        );
+    });
+}
+
+#[test]
+fn an_export_that_is_damaged_in_its_spool_is_never_uploaded() {
+    with_s3(|s3| {
+        let hosts = cluster(&[1 << 20]);
+        let spools = Vec::from_iter((1..=3).map(|id| hosts.dir(id).join("exports/0")));
+        // A host asks whether the bucket has the export once the export is in the spool.
+        s3.inject(move |request| {
+            let exports = spools.iter().flat_map(std::fs::read_dir).flatten().flatten();
+            for export in exports.filter(|_| request.contains("snapshot.meta")) {
+                let file = std::fs::File::options().write(true).open(export.path().join("snapshot.bin"));
+                _ = file.and_then(|file| std::os::unix::fs::FileExt::write_all_at(&file, b"damage", 600 << 10));
+            }
+            Fault::None
+        });
+        assert_has(&back_up(&hosts, URL).unwrap().manifest.skipped[0].reason, "checksum mismatch");
+        assert_eq!(s3.keys("p/groups"), [""; 0]);
+    });
+}
+
 fn measure(what: &str, work: impl FnOnce()) {
     let start = Instant::now();
     work();
@@ -114,5 +181,8 @@ fn one_large_group() {
         let hosts = cluster(&[1 << 30]);
         s3.slow_down(DISTANT);
         measure("backup of 1 GiB", || assert!(back_up(&hosts, URL).unwrap().manifest.is_complete()));
+        s3.inject(|_| Fault::VerifyChecksum);
+        let backup = || assert!(back_up(&hosts, "s3://backups/q").unwrap().manifest.is_complete());
+        measure("backup of 1 GiB to a store that verifies checksums", backup);
     });
 }

@@ -10,7 +10,7 @@ use crate::ownership::{OwnershipFault, ownership_faults};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_raft::{GroupId, Membership};
 use longboat_rsm::lineage::{Lineage, SplitChild, SplitParent};
-use longboat_rsm::snapshot::SnapshotError;
+use longboat_rsm::snapshot::{SnapshotError, SnapshotReader};
 use longboat_rsm::{RangeDescriptor, RangeState};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +26,12 @@ pub(super) struct Export {
 
 impl Export {
     pub(super) fn read(dir: &BackupDir, name: ExportName) -> Result<Self, SnapshotError> {
-        let (mut reader, entry) = dir.open_named(name)?;
+        Self::verify(dir.open_export(name)?, name)
+    }
+
+    /// Reads all of a newly opened export.
+    pub(super) fn verify(mut reader: SnapshotReader, name: ExportName) -> Result<Self, SnapshotError> {
+        let entry = name.entry(&reader)?;
         let (lineage, descriptor) = reader.lineage_and_descriptor()?;
         reader.drain()?;
         let members = reader.header().meta.membership.clone();

@@ -12,7 +12,7 @@
 use super::contents::{Contents, Export};
 use super::continuity::{SeenStores, Verdict, superseded};
 use super::directory::BackupDir;
-use super::exports::{ExportSpec, Exporter, Task};
+use super::exports::{ExportSpec, Exporter, Task, at_once};
 use super::inventory::Inventory;
 use super::manifest::{ClusterGroup, ClusterManifest};
 use super::progress::Reporter;
@@ -126,6 +126,7 @@ impl BackupSource {
         mut waiter: Waiter<'_>,
     ) -> Result<BackupReport, BackupError> {
         let dir = &self.target(path)?;
+        dir.expect_uploads(at_once(self.node.host()));
         let _lock = dir.lock()?;
         let manifest = self.begin(dir, &cluster)?;
         let contents = Contents::resume(&manifest, earlier_exports(dir, &cluster, &mut waiter.reporter)?);
@@ -478,7 +479,7 @@ impl Attempt<'_, '_> {
         self.stores.observe(host, survey);
         self.stores.save(self.dir)?;
         let exporter = Exporter::new(host, self.dir);
-        for result in exporter.run(tasks, host.config.snapshot_saves_max, &mut self.waiter).await? {
+        for result in exporter.run(tasks, &mut self.waiter).await? {
             match result {
                 Ok(export) => {
                     current.insert(export.entry.group);

@@ -32,6 +32,22 @@ pub struct ExportName {
     pub(super) stale: bool,
 }
 
+impl ExportName {
+    /// The manifest entry of an export that is to have this name.
+    pub(super) fn entry(self, reader: &SnapshotReader) -> Result<BackupGroup, SnapshotError> {
+        let Self { group, index, stale } = self;
+        let header = reader.header();
+        let (found_group, found_index, epoch) = (header.group, header.meta.pos.index, header.epoch);
+        if (found_group, found_index) != (group, index) {
+            return Err(SnapshotError::Mismatch { group, index, found_group, found_index });
+        }
+        if header.content != Content::Full {
+            return Err(SnapshotError::Stateless);
+        }
+        Ok(BackupGroup { group, epoch, index, stale, bytes: reader.file_bytes(), checksum: reader.whole_crc() })
+    }
+}
+
 impl BackupGroup {
     #[doc(hidden)]
     pub fn name(&self) -> ExportName {
@@ -52,10 +68,16 @@ fn parent_of_exports(backup_dir: &Path, stale: bool) -> PathBuf {
 pub(super) trait RemoteDisk: Disk {
     /// Fails the calls in progress, and all later ones.
     fn cancel(&self);
+
+    /// Lets the uploads together take the memory of this many large uploads. Call it once, before the first upload.
+    fn expect_uploads(&self, count: usize);
+
+    /// Whether the server is known to refuse damaged uploads of up to this size.
+    fn verifies_uploads(&self, bytes: u64) -> bool;
 }
 
 /// A backup directory, or a prefix in a bucket.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct BackupDir {
     disk: SharedDisk,
     path: PathBuf,
@@ -95,6 +117,16 @@ impl BackupDir {
     /// Fails the calls that wait for the bucket, and all later ones.
     pub(crate) fn cancel(&self) {
         self.bucket.iter().for_each(|bucket| bucket.cancel());
+    }
+
+    /// See [`RemoteDisk::expect_uploads`].
+    pub(super) fn expect_uploads(&self, count: usize) {
+        self.bucket.iter().for_each(|bucket| bucket.expect_uploads(count));
+    }
+
+    /// See [`RemoteDisk::verifies_uploads`].
+    pub(super) fn verifies_uploads(&self, bytes: u64) -> bool {
+        self.bucket.as_ref().is_some_and(|bucket| bucket.verifies_uploads(bytes))
     }
 
     /// Fails if the bucket has failed as a whole. An export that could not be read or written is then not to blame.
@@ -239,13 +271,13 @@ impl BackupDir {
     }
 
     pub(super) fn remove_incoming(&self, group: GroupId) -> io::Result<()> {
-        if self.is_bucket() { Ok(()) } else { self.disk.remove_dir_all(&self.incoming(group)) }
+        self.disk.remove_dir_all(&self.incoming(group))
     }
 
     /// Whether a bucket has a complete copy of this export. The export must not be written again, since a manifest may
     /// list it.
     pub(super) fn has_uploaded(&self, name: ExportName) -> io::Result<bool> {
-        Ok(self.is_bucket() && self.disk.exists(&self.export(name).join(FILES[FILES.len() - 1]))?)
+        self.disk.exists(&self.export(name).join(FILES[FILES.len() - 1]))
     }
 
     /// Creates a file that is to get `bytes` bytes, in order.
@@ -260,9 +292,7 @@ impl BackupDir {
 
     /// Durably gives an incoming export its name. One that has this name already stays, since a manifest may list it.
     pub(super) fn publish_incoming(&self, name: ExportName) -> io::Result<()> {
-        if self.is_bucket() {
-            return Ok(());
-        } else if self.disk.exists(&self.export(name))? {
+        if self.disk.exists(&self.export(name))? {
             self.remove_incoming(name.group)?;
         } else {
             self.disk.sync_dir(&self.incoming(name.group))?;
@@ -305,18 +335,18 @@ impl BackupDir {
 
     /// The parent and the children that an export names.
     pub fn lineage(&self, name: ExportName) -> Result<Lineage, SnapshotError> {
-        open_export_anywhere(&self.disk, &self.export(name))?.lineage()
+        self.open_export(name)?.lineage()
     }
 
     /// The keys that an export holds, if its state machine reports them.
     pub fn descriptor(&self, name: ExportName) -> Result<Option<longboat_rsm::RangeDescriptor>, SnapshotError> {
-        Ok(open_export_anywhere(&self.disk, &self.export(name))?.lineage_and_descriptor()?.1)
+        Ok(self.open_export(name)?.lineage_and_descriptor()?.1)
     }
 
     /// Opens an export, and checks by its header and footer that it is the one in the manifest.
     pub fn open(&self, listed: &BackupGroup) -> Result<SnapshotReader, BackupError> {
-        match self.open_named(listed.name()) {
-            Ok((reader, found)) if found == *listed => Ok(reader),
+        match self.open_export(listed.name()).and_then(|reader| Ok((listed.name().entry(&reader)?, reader))) {
+            Ok((found, reader)) if found == *listed => Ok(reader),
             Ok(_) => Err(SnapshotError::Corrupt("it is not the export that the manifest lists".to_owned())),
             Err(error) => Err(error),
         }
@@ -333,21 +363,8 @@ impl BackupDir {
         BackupError::Export { group: name.group, dir: self.export(name), source }
     }
 
-    /// Opens an export, and returns it with its manifest entry.
-    pub(super) fn open_named(&self, name: ExportName) -> Result<(SnapshotReader, BackupGroup), SnapshotError> {
-        let ExportName { group, index, stale } = name;
-        let reader = open_export_anywhere(&self.disk, &self.export(name))?;
-        let header = reader.header();
-        let (found_group, found_index, epoch) = (header.group, header.meta.pos.index, header.epoch);
-        if (found_group, found_index) != (group, index) {
-            return Err(SnapshotError::Mismatch { group, index, found_group, found_index });
-        }
-        if header.content != Content::Full {
-            return Err(SnapshotError::Stateless);
-        }
-        let entry =
-            BackupGroup { group, epoch, index, stale, bytes: reader.file_bytes(), checksum: reader.whole_crc() };
-        Ok((reader, entry))
+    pub(super) fn open_export(&self, name: ExportName) -> Result<SnapshotReader, SnapshotError> {
+        open_export_anywhere(&self.disk, &self.export(name))
     }
 }
 

@@ -1,9 +1,10 @@
-//! Exports replicas into a backup directory, a few at a time, and reads each export back.
+//! Exports replicas into a backup directory, a few at a time, and verifies each export.
 
 use super::barrier;
 use super::contents::Export;
 use super::directory::{BackupDir, ExportName};
-use super::remote::{Remote, Sources};
+use super::remote::{Remote, Sources, Stored};
+use super::turns::Turns;
 use super::wait::{RETRY_DELAY, Waiter};
 use super::{BackupError, BackupPhase, SkipCause, SkippedGroup};
 use longboat_engine::{HostShared, SnapshotOptions, SnapshotOutcome};
@@ -12,6 +13,7 @@ use longboat_rsm::RequestError;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -44,27 +46,29 @@ pub(super) struct Task<'a> {
 pub(super) struct Exporter<'a> {
     host: &'a HostShared,
     dir: &'a BackupDir,
-    cancelled: AtomicBool,
+    cancelled: Arc<AtomicBool>,
+    turns: Turns,
 }
 
 impl<'a> Exporter<'a> {
     pub(super) fn new(host: &'a HostShared, dir: &'a BackupDir) -> Self {
-        Self { host, dir, cancelled: AtomicBool::new(false) }
+        Self { host, dir, cancelled: Arc::default(), turns: Turns::new(at_once(host)) }
     }
 
     /// Returns one result per task, in any order.
     pub(super) async fn run(
         &self,
         tasks: Vec<Task<'_>>,
-        at_once: usize,
         waiter: &mut Waiter<'_>,
     ) -> Result<Vec<Result<Export, SkippedGroup>>, BackupError> {
         waiter.reporter.begin(BackupPhase::Export, tasks.len())?;
         let (mut waiting, mut in_flight, mut results) = (tasks.into_iter(), Vec::new(), Vec::new());
         let mut running = BTreeMap::<GroupId, Task<'_>>::new();
+        // Small exports wait for a bucket without a turn.
+        let in_flight_max = if self.dir.is_bucket() { EXPORTS_MAX } else { at_once(self.host) };
         let outcome = async {
             loop {
-                for task in waiting.by_ref().take(at_once.clamp(1, EXPORTS_MAX) - in_flight.len()) {
+                for task in waiting.by_ref().take(in_flight_max - in_flight.len()) {
                     running.insert(task.spec.group, task.clone());
                     in_flight.push(Box::pin(async move { (self.request(&task).await, task) }));
                 }
@@ -74,7 +78,7 @@ impl<'a> Exporter<'a> {
                 let ended = waiter.any(&mut in_flight).await?;
                 running.retain(|group, _| ended.iter().all(|(_, task)| task.spec.group != *group));
                 for (outcome, task) in ended {
-                    let result = outcome.and_then(|index| self.read_back(&task, index));
+                    let result = outcome.and_then(|stored| self.check(&task, stored));
                     self.dir.check_available()?;
                     waiter.reporter.group_done(result.as_ref().map_or(0, |export| export.entry.bytes))?;
                     results.push(result);
@@ -83,8 +87,10 @@ impl<'a> Exporter<'a> {
         }
         .await;
         self.cancelled.store(true, Ordering::Relaxed);
-        // Another host aborts its export when the fetch ends.
-        for task in running.values().filter(|task| task.sources.holders.first() == Some(&self.host.config.host)) {
+        // A host aborts an export to its spool when the fetch ends.
+        let is_direct =
+            |task: &&Task<'_>| !self.dir.is_bucket() && task.sources.holders.first() == Some(&self.host.config.host);
+        for task in running.values().filter(is_direct) {
             _ = self.host.group(task.spec.group).map(|replica| replica.abort_snapshots());
         }
         for _ in 0..ABORT_TICKS + in_flight.len() {
@@ -95,11 +101,16 @@ impl<'a> Exporter<'a> {
         outcome
     }
 
-    async fn request(&self, Task { spec, remote, sources }: &Task<'_>) -> Result<Index, SkippedGroup> {
-        remote.export(*spec, sources, self.dir, &self.cancelled).await
+    async fn request(&self, Task { spec, remote, sources }: &Task<'_>) -> Result<Stored, SkippedGroup> {
+        let mut turn = Some(self.turns.take().await);
+        remote.export(*spec, sources, self.dir, &self.cancelled, &mut turn).await
     }
 
-    fn read_back(&self, task: &Task<'_>, index: Index) -> Result<Export, SkippedGroup> {
+    fn check(&self, task: &Task<'_>, stored: Stored) -> Result<Export, SkippedGroup> {
+        let index = match &stored {
+            Stored::Unverified(index) => *index,
+            Stored::Verified(export) => export.entry.index,
+        };
         let (group, stale) = (task.spec.group, task.spec.barrier.is_none());
         let failed = |reason: String| SkippedGroup::new(group, SkipCause::ExportFailed, reason);
         let name = ExportName { group, index, stale };
@@ -108,9 +119,17 @@ impl<'a> Exporter<'a> {
             let removal = self.dir.remove_export(name).map_or_else(|error| format!("; {error}"), |()| String::new());
             return Err(failed(format!("the export ends at index {index}, before the barrier at {barrier}{removal}")));
         }
+        if let Stored::Verified(export) = stored {
+            return Ok(*export);
+        }
         Export::read(self.dir, name)
             .map_err(|error| failed(format!("cannot read back {}: {error}", self.dir.export(name).display())))
     }
+}
+
+/// How many exports of any size a backup takes at a time.
+pub(super) fn at_once(host: &HostShared) -> usize {
+    host.config.snapshot_saves_max.clamp(1, EXPORTS_MAX)
 }
 
 /// Exports the host's replica to `dir`. It need not be the one that has passed the barrier.

@@ -18,7 +18,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 impl Cluster {
     /// Backs up every group of the cluster, and its catalog, to `dir` on this host. Writes, splits and moves continue.
     ///
-    /// Each group passes a read barrier on one of its replicas. That replica's export is then fetched and read back. So
+    /// Each group passes a read barrier on one of its replicas. That replica's export is then fetched and verified. So
     /// a complete backup holds every write that was acknowledged before the backup began, in exactly one export. A
     /// group that cannot be backed up does not fail the call: check
     /// [`is_complete`](super::BackupManifest::is_complete). To back up only some groups, set [`BackupOptions::groups`].

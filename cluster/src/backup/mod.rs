@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - A finished manifest lists every group that a host or an export names, as exported or as skipped. It lists only
-//!   exports that are durable and were read back, and it is replaced atomically.
+//!   exports that are durable and were verified, and it is replaced atomically.
 //! - A backup never holds a split's child beside its parent from before the split.
 //! - The number of open files does not depend on the number of groups.
 
@@ -18,6 +18,7 @@ mod error;
 mod exports;
 mod handle;
 mod inventory;
+mod lease;
 mod location;
 mod manifest;
 mod plain;
@@ -26,6 +27,8 @@ mod remote;
 mod scope;
 mod service;
 mod supervise;
+mod transfer;
+mod turns;
 mod verify;
 mod wait;
 

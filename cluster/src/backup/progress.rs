@@ -13,7 +13,7 @@ pub enum BackupPhase {
     Verify,
     /// Waiting until the local replicas have applied every acknowledged write.
     Barrier,
-    /// Writing exports and reading them back.
+    /// Writing exports and verifying them.
     Export,
 }
 

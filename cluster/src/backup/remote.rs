@@ -2,14 +2,19 @@
 //!
 //! Replicas move and split meanwhile, so the hosts that the survey found are only asked first.
 
+use super::contents::Export;
 use super::directory::{BackupDir, ExportName};
 use super::exports::{ExportSpec, export_here};
-use super::service::{Barrier, CHUNK_BYTES, Chunk, FILES, Passed, Read, Release, Start, Token};
+use super::lease::{CALL_TIMEOUT, FetchError, Lease, WINDOW};
+use super::service::{Barrier, CHUNK_BYTES, FILES, Passed, Start, Token};
+use super::transfer::{SMALL_BYTES, Transfer};
+use super::turns::Turn;
 use super::wait::TICK;
 use super::{SkipCause, SkippedGroup};
 use crate::Node;
 use crate::survey::Inspect;
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, Index, Relation, stable_hash};
+use parking_lot::Mutex;
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::error::Error;
@@ -19,15 +24,20 @@ use std::time::Duration;
 
 /// The time of a host's first turn at a barrier. It doubles with each round that a replica has answered.
 const FIRST_TURN: Duration = Duration::from_secs(2);
-const EXPORT_CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// The attempts at each chunk, and the chunks in flight per export.
-const READ_ATTEMPTS: usize = 3;
-const WINDOW: usize = 4;
 
 /// The other hosts, as one attempt at a backup uses them.
 pub(super) struct Remote {
     node: Arc<Node>,
     last_token: Cell<Token>,
+    /// See [`Transfer::large_download`].
+    large_download: Arc<Mutex<()>>,
+}
+
+/// An export that is in the backup.
+pub(super) enum Stored {
+    /// It has this index, and must still be read back.
+    Unverified(Index),
+    Verified(Box<Export>),
 }
 
 /// Where to look for a group.
@@ -41,18 +51,9 @@ pub(super) struct Sources {
     pub(super) life: Option<GroupIdentity>,
 }
 
-/// Releases a spool when dropped. If that request is lost, the spool expires.
-struct Lease<'a>(&'a Node, HostId, Token);
-
-impl Drop for Lease<'_> {
-    fn drop(&mut self) {
-        drop(self.0.rpc().call(self.1, &Release(self.2), EXPORT_CALL_TIMEOUT));
-    }
-}
-
 impl Remote {
     pub(super) fn new(node: Arc<Node>, seed: u64) -> Self {
-        Self { node, last_token: Cell::new(seed) }
+        Self { node, last_token: Cell::new(seed), large_download: Arc::default() }
     }
 
     /// `first`, and then the other known hosts.
@@ -113,28 +114,32 @@ impl Remote {
         }
     }
 
-    /// Puts an export into `dir`, from the first host that can provide one. Returns its index.
+    /// Puts an export into `dir`, from the first host that can provide one. A small export gives up its `turn`
+    /// before it goes to a bucket.
     pub(super) async fn export(
         &self,
         spec: ExportSpec,
         sources: &Sources,
         dir: &BackupDir,
-        cancelled: &AtomicBool,
-    ) -> Result<Index, SkippedGroup> {
+        cancelled: &Arc<AtomicBool>,
+        turn: &mut Option<Turn<'_>>,
+    ) -> Result<Stored, SkippedGroup> {
         let mut failure = None;
         let is_wanted = |_: &HostId| !cancelled.load(Ordering::Relaxed) && dir.check_available().is_ok();
         for host in self.hosts(&sources.holders).into_iter().take_while(is_wanted) {
             let is_excluded = spec.barrier.is_some() && sources.excluded.contains(&host);
-            if is_excluded || !self.may_have(host, sources, EXPORT_CALL_TIMEOUT).await {
+            if is_excluded || !self.may_have(host, sources, CALL_TIMEOUT).await {
                 continue;
             }
             // A replica exports only to its host's disk, so a bucket gets this host's exports from the spool too.
             let outcome = match host == self.node.rpc().id() && !dir.is_bucket() {
-                true => export_here(self.node.host(), spec, &dir.exports(spec.barrier.is_none()), cancelled).await,
-                false => self.fetch(host, spec, dir, cancelled).await,
+                true => export_here(self.node.host(), spec, &dir.exports(spec.barrier.is_none()), cancelled)
+                    .await
+                    .map(Stored::Unverified),
+                false => self.fetch(host, spec, dir, cancelled, turn).await,
             };
             match outcome {
-                Ok(index) => return Ok(index),
+                Ok(stored) => return Ok(stored),
                 Err(skipped) if skipped.cause.needs_other_host() => {}
                 Err(skipped) => failure = failure.or(Some(at(host, &skipped))),
             }
@@ -147,86 +152,64 @@ impl Remote {
         host: HostId,
         spec: ExportSpec,
         dir: &BackupDir,
-        cancelled: &AtomicBool,
-    ) -> Result<Index, SkippedGroup> {
+        cancelled: &Arc<AtomicBool>,
+        turn: &mut Option<Turn<'_>>,
+    ) -> Result<Stored, SkippedGroup> {
         let failed = |error: &dyn Error| {
             SkippedGroup::new(spec.group, SkipCause::ExportFailed, format_args!("cannot fetch the export: {error}"))
         };
         self.last_token.set(stable_hash([self.last_token.get()]));
-        let lease = Lease(&self.node, host, self.last_token.get());
-        self.node
-            .rpc()
-            .call(host, &Start(lease.2, spec), EXPORT_CALL_TIMEOUT)
-            .await
-            .map_err(|error| failed(&error))??;
-        let copied = self.copy(&lease, spec, dir, cancelled).await;
+        let token = self.last_token.get();
+        let lease = Lease { node: Arc::clone(&self.node), host, token, cancelled: Arc::clone(cancelled) };
+        self.node.rpc().call(host, &Start(token, spec), CALL_TIMEOUT).await.map_err(|error| failed(&error))??;
+        if dir.is_bucket() {
+            return self.upload(lease, spec, dir, turn).await.map_err(|error| failed(&*error));
+        }
+        let copied = copy(&lease, spec, dir).await;
         if copied.is_err() {
             // The end of the attempt removes it otherwise.
             let _ = dir.remove_incoming(spec.group);
         }
-        copied.map_err(|error| failed(&*error))
+        copied.map(Stored::Unverified).map_err(|error| failed(&*error))
     }
 
-    async fn copy(
+    async fn upload(
         &self,
-        lease: &Lease<'_>,
+        lease: Lease,
         spec: ExportSpec,
         dir: &BackupDir,
-        cancelled: &AtomicBool,
-    ) -> Result<Index, Box<dyn Error>> {
-        let mut export = ExportName { group: spec.group, index: Index::ZERO, stale: spec.barrier.is_none() };
-        dir.remove_incoming(spec.group)?;
-        for (number, name) in FILES.into_iter().enumerate() {
-            let first = self.read(lease, number, 0, cancelled).await?;
-            export.index = first.index;
-            if number == 0 && dir.has_uploaded(export)? {
-                break;
-            }
-            let mut file = dir.create_incoming(export, name, first.file_bytes)?;
-            file.write_all_at(&first.bytes, 0)?;
-            let mut offsets = (CHUNK_BYTES..first.file_bytes).step_by(CHUNK_BYTES as usize);
-            let mut window = VecDeque::new();
-            loop {
-                let room = WINDOW - window.len();
-                window.extend(offsets.by_ref().take(room).map(|at| (at, self.read(lease, number, at, cancelled))));
-                let Some((offset, chunk)) = window.pop_front() else { break };
-                file.write_all_at(&chunk.await?.bytes, offset)?;
-            }
-            file.sync_data()?;
-        }
-        dir.publish_incoming(export)?;
-        Ok(export.index)
+        turn: &mut Option<Turn<'_>>,
+    ) -> Result<Stored, FetchError> {
+        let first = lease.read(0, 0).await?;
+        drop(turn.take_if(|_| first.file_bytes <= SMALL_BYTES));
+        let name = ExportName { group: spec.group, index: first.index, stale: spec.barrier.is_none() };
+        let large_download = Arc::clone(&self.large_download);
+        let transfer = Transfer { lease: Arc::new(lease), dir: dir.clone(), name, first, large_download };
+        Ok(Stored::Verified(Box::new(transfer.run().await?)))
     }
+}
 
-    /// Requests a chunk at once. The future waits for the export, and repeats a request that was lost.
-    fn read<'a>(
-        &self,
-        lease: &'a Lease<'_>,
-        file: usize,
-        offset: u64,
-        cancelled: &'a AtomicBool,
-    ) -> impl Future<Output = Result<Chunk, Box<dyn Error>>> + use<'a> {
-        let (node, host, token): (&'a Node, _, _) = (lease.0, lease.1, lease.2);
-        let ask = move || node.rpc().call(host, &Read { token, file, offset }, EXPORT_CALL_TIMEOUT);
-        let mut call = ask();
-        async move {
-            let mut failures = 0;
-            loop {
-                match call.await {
-                    _ if cancelled.load(Ordering::Relaxed) => return Err("the backup was cancelled".into()),
-                    Ok(Ok(Some(chunk))) => return Ok(chunk),
-                    Ok(Ok(None)) => failures = 0,
-                    Ok(Err(reason)) => return Err(reason.into()),
-                    Err(error) if failures + 1 == READ_ATTEMPTS => return Err(error.into()),
-                    Err(_) => {
-                        failures += 1;
-                        node.sleep(TICK).await?;
-                    }
-                }
-                call = ask();
-            }
+/// Copies an export from its spool into a directory, and returns its index.
+async fn copy(lease: &Lease, spec: ExportSpec, dir: &BackupDir) -> Result<Index, FetchError> {
+    let mut export = ExportName { group: spec.group, index: Index::ZERO, stale: spec.barrier.is_none() };
+    dir.remove_incoming(spec.group)?;
+    for (number, name) in FILES.into_iter().enumerate() {
+        let first = lease.read(number, 0).await?;
+        export.index = first.index;
+        let mut file = dir.create_incoming(export, name, first.file_bytes)?;
+        file.write_all_at(&first.bytes, 0)?;
+        let mut offsets = (CHUNK_BYTES..first.file_bytes).step_by(CHUNK_BYTES as usize);
+        let mut window = VecDeque::new();
+        loop {
+            let room = WINDOW - window.len();
+            window.extend(offsets.by_ref().take(room).map(|at| (at, lease.read(number, at))));
+            let Some((offset, chunk)) = window.pop_front() else { break };
+            file.write_all_at(&chunk.await?.bytes, offset)?;
         }
+        file.sync_data()?;
     }
+    dir.publish_incoming(export)?;
+    Ok(export.index)
 }
 
 fn is_running(skipped: &SkippedGroup) -> bool {

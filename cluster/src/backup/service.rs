@@ -7,6 +7,7 @@ use super::exports::{ExportSpec, export_here};
 use super::{SkipCause, SkippedGroup, barrier};
 use crate::Node;
 use crate::rpc::Method;
+use bytes::Bytes;
 use longboat_io::SharedDisk;
 use longboat_raft::{GroupEpoch, GroupId, Index, Time};
 use longboat_rsm::snapshot::export_path;
@@ -77,7 +78,7 @@ pub(super) struct Chunk {
     /// The export's index.
     pub(super) index: Index,
     pub(super) file_bytes: u64,
-    pub(super) bytes: Vec<u8>,
+    pub(super) bytes: Bytes,
 }
 
 impl Method for Read {
@@ -199,7 +200,7 @@ impl Service {
             let file_bytes = file.len()?;
             let mut bytes = vec![0; file_bytes.saturating_sub(read.offset).min(CHUNK_BYTES) as usize];
             file.read_exact_at(&mut bytes, read.offset)?;
-            Ok(Some(Chunk { index, file_bytes, bytes }))
+            Ok(Some(Chunk { index, file_bytes, bytes: bytes.into() }))
         };
         on_pool(&node, read_chunk).await
     }

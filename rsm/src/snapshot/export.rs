@@ -10,7 +10,7 @@ use super::store::FILE_NAME;
 use crate::cursor::check_tables;
 use crate::lineage::Lineage;
 use crc32c::crc32c;
-use longboat_io::disk::{NamedDisk, SharedDisk};
+use longboat_io::disk::{DiskFile, NamedDisk, SharedDisk};
 use longboat_raft::{GroupId, Index};
 use std::path::{Path, PathBuf};
 
@@ -80,8 +80,18 @@ pub fn open_export(disk: &SharedDisk, dir: &Path) -> Result<SnapshotReader, Snap
 /// As [`open_export`].
 pub fn open_export_anywhere(disk: &SharedDisk, dir: &Path) -> Result<SnapshotReader, SnapshotError> {
     let disk = NamedDisk::wrap(disk);
-    let reader = SnapshotReader::new(disk.open_read(&dir.join(FILE_NAME))?)?;
-    let file = disk.open_read(&dir.join(METADATA_NAME))?;
+    open_export_with(|name| disk.open_read(&dir.join(name)))
+}
+
+/// Like [`open_export`], with a function that opens each file of the export by its name.
+///
+/// # Errors
+/// As [`open_export`].
+pub fn open_export_with(
+    mut open: impl FnMut(&str) -> std::io::Result<Box<dyn DiskFile>>,
+) -> Result<SnapshotReader, SnapshotError> {
+    let reader = SnapshotReader::new(open(FILE_NAME)?)?;
+    let file = open(METADATA_NAME)?;
     let expected = encode_metadata(&reader)?;
     if file.len()? != expected.len() as u64 {
         return Err(SnapshotError::corrupt("snapshot.meta has the wrong length"));

@@ -64,6 +64,11 @@ impl Checksums {
         Ok(self.store(*self.parts.get_or_try_init(|| self.probe_parts()).await?))
     }
 
+    /// Whether the store verifies uploads in one request, and also multipart uploads if `has_parts`.
+    pub(super) fn are_verified(&self, has_parts: bool) -> bool {
+        self.whole == Support::Verifies && (!has_parts || self.parts.get() == Some(&Support::Verifies))
+    }
+
     fn store(&self, support: Support) -> AmazonS3 {
         if support == Support::Rejects { self.stores.plain.clone() } else { self.stores.checked.clone() }
     }

@@ -31,7 +31,7 @@ use object_store::path::Path as Key;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
-use upload::Upload;
+use upload::{PART_BYTES_MIN, Parts, Upload};
 
 /// The most names in a directory. A manifest has no room for that many exports.
 const NAMES_MAX: usize = 2_000_000;
@@ -39,7 +39,12 @@ const NAMES_MAX: usize = 2_000_000;
 /// Reads the settings from the environment, and sends no request yet.
 pub(super) fn open(bucket: &str) -> io::Result<Arc<dyn RemoteDisk>> {
     let client = Arc::new(Client::new(settings::stores(bucket)?)?);
-    Ok(Arc::new(Bucket { client, root: format!("s3://{bucket}").into(), writer: OnceLock::new() }))
+    Ok(Arc::new(Bucket {
+        client,
+        root: format!("s3://{bucket}").into(),
+        writer: OnceLock::new(),
+        parts: OnceLock::new(),
+    }))
 }
 
 #[derive(Debug)]
@@ -47,6 +52,7 @@ struct Bucket {
     client: Arc<Client>,
     root: PathBuf,
     writer: OnceLock<Writer>,
+    parts: OnceLock<Parts>,
 }
 
 /// What a backup needs in order to change objects.
@@ -70,6 +76,14 @@ impl Bucket {
 impl RemoteDisk for Bucket {
     fn cancel(&self) {
         self.client.cancel();
+    }
+
+    fn expect_uploads(&self, count: usize) {
+        self.parts.get_or_init(|| Parts::new(count));
+    }
+
+    fn verifies_uploads(&self, bytes: u64) -> bool {
+        self.writer().checksums.are_verified(bytes > PART_BYTES_MIN as u64)
     }
 }
 
@@ -107,7 +121,8 @@ impl Disk for Bucket {
 
     /// Replaces an object of that name.
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        Ok(Box::new(Upload::new(Arc::clone(&self.client), self.writer(), self.key(path)?)))
+        let parts = self.parts.get_or_init(|| Parts::new(1)).clone();
+        Ok(Box::new(Upload::new(Arc::clone(&self.client), self.writer(), parts, self.key(path)?)))
     }
 
     fn rename(&self, _: &Path, _: &Path) -> io::Result<()> {

@@ -2,6 +2,7 @@
 
 use super::client::{Client, Request};
 use super::{Writer, unsupported};
+use crate::blocking::block_on;
 use longboat_io::DiskFile;
 use object_store::ObjectStoreExt;
 use object_store::multipart::{MultipartStore, PartId};
@@ -9,16 +10,37 @@ use object_store::path::Path as Key;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
+use tokio::sync::Semaphore;
 
-const PART_BYTES_MIN: usize = 8 << 20;
+pub(super) const PART_BYTES_MIN: usize = 8 << 20;
 /// S3's limit. The parts of a larger object grow instead.
 const PARTS_MAX: u64 = 10_000;
-const PARTS_IN_FLIGHT: usize = 2;
+const PARTS_PER_UPLOAD: usize = 2;
+
+/// The parts that may be in flight. The uploads of a backup share them, so a lone upload uses many connections.
+#[derive(Clone, Debug)]
+pub(super) struct Parts {
+    count: usize,
+    free: Arc<Semaphore>,
+}
+
+impl Parts {
+    pub(super) fn new(uploads: usize) -> Self {
+        let count = uploads * PARTS_PER_UPLOAD;
+        Self { count, free: Arc::new(Semaphore::new(count)) }
+    }
+
+    /// How many parts of this size one upload may have in flight.
+    fn share(&self, part_bytes: usize) -> usize {
+        (self.count * PART_BYTES_MIN / part_bytes).max(PARTS_PER_UPLOAD)
+    }
+}
 
 #[derive(Debug)]
 pub(super) struct Upload {
     client: Arc<Client>,
     writer: Writer,
+    parts: Parts,
     key: Key,
     part_bytes: usize,
     written: u64,
@@ -31,11 +53,11 @@ pub(super) struct Upload {
 }
 
 impl Upload {
-    pub(super) fn new(client: Arc<Client>, writer: Writer, key: Key) -> Self {
+    pub(super) fn new(client: Arc<Client>, writer: Writer, parts: Parts, key: Key) -> Self {
         // Only a single request can be conditional.
         let part_bytes = if writer.lock.guards(&key) { usize::MAX } else { PART_BYTES_MIN };
         let (buffer, sent, in_flight) = Default::default();
-        Self { client, writer, key, part_bytes, written: 0, buffer, id: None, sent, in_flight }
+        Self { client, writer, parts, key, part_bytes, written: 0, buffer, id: None, sent, in_flight }
     }
 
     fn send_part(&mut self) -> io::Result<()> {
@@ -49,12 +71,14 @@ impl Upload {
                 self.id.insert(id).clone()
             }
         };
-        self.await_parts(PARTS_IN_FLIGHT - 1)?;
+        self.await_parts(self.parts.share(self.part_bytes) - 1)?;
+        let permit = block_on(Arc::clone(&self.parts.free).acquire_owned()).expect("the semaphore is never closed");
         let (key, number) = (self.key.clone(), self.sent.len() + self.in_flight.len());
         let part = std::mem::take(&mut self.buffer).into();
-        let request = self
-            .client
-            .start(|_| async move { Ok(checksums.parts().await?.put_part(&key, &id, number, part).await?) })?;
+        let request = self.client.start(|_| async move {
+            let _permit = permit;
+            Ok(checksums.parts().await?.put_part(&key, &id, number, part).await?)
+        })?;
         self.in_flight.push_back(request);
         Ok(())
     }

@@ -25,6 +25,8 @@ pub enum Fault {
     Ignore(&'static str),
     /// Changes the last byte of its body, and passes it on without the checksums that would reveal the change.
     Corrupt,
+    /// Refuses it if its body does not match its SHA-256 checksum, as Amazon S3 does. SeaweedFS 4.18 does not.
+    VerifyChecksum,
     /// Passes it on once this many different requests have met this fault. So a client that waits for each reply before
     /// its next request gets no reply.
     Gather(usize),
@@ -86,8 +88,12 @@ impl Relay {
         let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
         input.read_exact(&mut body)?;
         let fault = self.choose.lock().unwrap()(&head);
+        let fault = match fault {
+            Fault::VerifyChecksum if has_wrong_checksum(&head, &body) => Fault::Refuse(400, "BadDigest"),
+            other => other,
+        };
         match fault {
-            Fault::None => client.write_all(&self.forward(&head, &body)?)?,
+            Fault::None | Fault::VerifyChecksum => client.write_all(&self.forward(&head, &body)?)?,
             Fault::Refuse(status, code) => {
                 let xml = format!("<Error><Code>{code}</Code><CanonicalRequest>{head}</CanonicalRequest></Error>");
                 let length = xml.len();
@@ -131,6 +137,12 @@ impl Relay {
         }
         Ok(reply)
     }
+}
+
+/// Compares with the hash in the signature, which is the checksum in hexadecimal.
+fn has_wrong_checksum(head: &str, body: &[u8]) -> bool {
+    let hash = || hex::encode(ring::digest::digest(&ring::digest::SHA256, body));
+    head.contains("x-amz-checksum-sha256: ") && !head.contains(&format!("x-amz-content-sha256: {}", hash()))
 }
 
 /// Also removes the signature, which covers the removed headers.
