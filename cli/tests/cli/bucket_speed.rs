@@ -153,6 +153,28 @@ fn an_export_that_is_damaged_in_its_spool_is_never_uploaded() {
     });
 }
 
+#[test]
+fn each_step_of_a_verification_and_of_a_restore_downloads_many_exports_at_once() {
+    const GROUPS: usize = 20;
+    with_s3(|s3| {
+        assert!(back_up(&cluster(&[1000; GROUPS]), URL).unwrap().manifest.is_complete());
+        s3.inject(|request| if request.contains(".bin") { Fault::Gather(GROUPS) } else { Fault::None });
+        assert!(verify_backup(URL, |_| ControlFlow::Continue(())).unwrap().corrupt.is_empty());
+        // The plan of a new cluster, in the phase `Check`, reads the header of each export.
+        for slow in [OnlineRestorePhase::Verify, OnlineRestorePhase::Check, OnlineRestorePhase::Restore] {
+            let phase = Arc::new(Mutex::new(None));
+            let seen = Arc::clone(&phase);
+            let is_held = move |request: &str| request.contains(".bin") && *seen.lock().unwrap() == Some(slow);
+            s3.inject(move |request| if is_held(request) { Fault::Gather(GROUPS) } else { Fault::None });
+            let new = empty_hosts();
+            let progress = move |at: OnlineRestoreProgress| *phase.lock().unwrap() = Some(at.phase);
+            let report = new[1].cluster().init_from_backup_with(URL, OnlineRestoreOptions::default(), progress).wait();
+            assert!(report.unwrap().restore.is_complete());
+            assert_eq!(new.read::<Bulk>(1, GroupId(GROUPS as u64)), 1000);
+        }
+    });
+}
+
 fn measure(what: &str, work: impl FnOnce()) {
     let start = Instant::now();
     work();

@@ -11,13 +11,14 @@
 
 use super::contents::{Contents, Export};
 use super::continuity::{SeenStores, Verdict, superseded};
-use super::directory::BackupDir;
+use super::directory::{BackupDir, ExportName};
 use super::exports::{ExportSpec, Exporter, Task, at_once};
 use super::inventory::Inventory;
 use super::manifest::{ClusterGroup, ClusterManifest};
 use super::progress::Reporter;
 use super::remote::{Sources, nowhere};
 use super::scope::{ClusterScope, check_cluster};
+use super::transfer::SMALL_BYTES;
 use super::wait::{TICK, Waiter, check_running, deadline};
 use super::{
     BackupError, BackupLocation, BackupManifest, BackupPhase, BackupProgress, SkipCause, SkippedGroup, barrier,
@@ -27,6 +28,7 @@ use crate::identity::ClusterId;
 use crate::{ClusterError, Node};
 use longboat_io::SharedDisk;
 use longboat_raft::{GroupId, HostId, Index};
+use longboat_rsm::snapshot::SnapshotError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::ControlFlow;
@@ -242,8 +244,13 @@ fn earlier_exports(
     names.sort_unstable_by_key(|name| (name.group, !name.stale, name.index));
     reporter.begin(BackupPhase::Verify, names.len())?;
     let mut found = BTreeMap::new();
-    for name in names {
-        let read = Export::read(dir, name);
+    // The size of an export is unknown until it is opened, so only small exports are read ahead.
+    let read_ahead = |&name: &ExportName| {
+        let reader = dir.is_bucket().then(|| dir.open_export(name))?.ok()?;
+        (reader.file_bytes() <= SMALL_BYTES).then(|| Export::verify(reader, name))
+    };
+    let done = |&name: &ExportName, read: Option<Result<Export, SnapshotError>>| {
+        let read = read.unwrap_or_else(|| Export::read(dir, name));
         let bytes = read.as_ref().map_or(0, |export| export.entry.bytes);
         let record = cluster.record(name.group).filter(|record| !record.is_displaced());
         match read {
@@ -259,8 +266,9 @@ fn earlier_exports(
             }
             Err(error) => return Err(dir.unusable(name, error)),
         }
-        reporter.group_done(bytes)?;
-    }
+        reporter.group_done(bytes)
+    };
+    dir.read_each(&names, |_| SMALL_BYTES, read_ahead, done)?;
     Ok(found)
 }
 

@@ -252,11 +252,9 @@ impl BackupDir {
                 let (group, index) = name.to_str()?.strip_prefix("snapshot-")?.split_once('-')?;
                 Some(ExportName { group: GroupId(group.parse().ok()?), index: Index(index.parse().ok()?), stale })
             };
-            for name in self.disk.list(&self.exports(stale))?.iter().filter_map(parse) {
-                if !self.is_bucket() || self.has_uploaded(name)? {
-                    found.push(name);
-                }
-            }
+            let names = Vec::from_iter(self.disk.list(&self.exports(stale))?.iter().filter_map(parse));
+            let keep = |name: &ExportName| Ok((!self.is_bucket() || self.has_uploaded(*name)?).then_some(*name));
+            found.extend(self.read_all::<_, _, io::Error>(&names, |_| 0, keep)?.into_iter().flatten());
         }
         Ok(found)
     }

@@ -21,6 +21,7 @@ mod inventory;
 mod lease;
 mod location;
 mod manifest;
+mod overlap;
 mod plain;
 mod progress;
 mod remote;

@@ -2,7 +2,7 @@
 
 use super::directory::BackupDir;
 use super::progress::Reporter;
-use super::{BackupError, BackupManifest, BackupPhase, BackupProgress};
+use super::{BackupError, BackupGroup, BackupManifest, BackupPhase, BackupProgress};
 use longboat_raft::GroupId;
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -44,10 +44,11 @@ pub fn verify_backup(
     let mut reporter = Reporter::new(&mut progress);
     reporter.begin(BackupPhase::Verify, manifest.groups.len())?;
     let mut corrupt = Vec::new();
-    for export in &manifest.groups {
-        corrupt.extend(dir.verify(export).err().map(|error| (export.group, error)));
+    let done = |export: &BackupGroup, outcome: Result<(), BackupError>| {
+        corrupt.extend(outcome.err().map(|error| (export.group, error)));
         dir.check_available()?;
-        reporter.group_done(export.bytes)?;
-    }
+        reporter.group_done(export.bytes)
+    };
+    dir.read_each(&manifest.groups, |export| export.bytes, |export| dir.verify(export), done)?;
     Ok(BackupVerification { manifest, corrupt })
 }

@@ -6,9 +6,9 @@ use super::service::{Clear, Revive, ask};
 use super::staging::Install;
 use super::work::{Wanted, Work, unfinished};
 use super::{
-    Founding, GROUPS_AT_ONCE, KeptState, OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase,
-    OnlineRestoreProgress, OnlineRestoreReport, REQUEST_TIMEOUT, RETRY_PAUSE, ReplacedGroup, RestoreOutcome,
-    RestoredGroup, at_a_time, rollback, send, turn,
+    Founding, KeptState, OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase, OnlineRestoreProgress,
+    OnlineRestoreReport, REQUEST_TIMEOUT, RETRY_PAUSE, ReplacedGroup, RestoreOutcome, RestoredGroup, first_batch,
+    rollback, send, turn,
 };
 use crate::backup::{BackupGroup, BackupManifest, check_cluster};
 use crate::catalog::rollback::ROLLBACK_LEVEL;
@@ -251,11 +251,8 @@ impl Coordinator {
 
     async fn verify(&self, is_needed: impl Fn(&BackupGroup) -> bool) -> Result<()> {
         let exports = Vec::from_iter(self.backup.manifest().groups.iter().copied().filter(is_needed));
-        for (done, &export) in exports.iter().enumerate() {
-            self.report(OnlineRestorePhase::Verify, done, exports.len());
-            self.backup.read(move |dir| Ok(dir.verify(&export)?)).await?;
-        }
-        Ok(())
+        let report = |done| self.report(OnlineRestorePhase::Verify, done, exports.len());
+        self.backup.verify_each(&exports, |dir, export| Ok(dir.verify(export)?), report).await.map(drop)
     }
 
     async fn carry_out(
@@ -274,7 +271,8 @@ impl Coordinator {
             let _ = self.clear(work.replaced.leftovers.iter().copied()).await;
         }
         while groups.len() < total {
-            let batch = first_batch(&work.plans[groups.len()..]);
+            let next = &work.plans[groups.len()..total.min(groups.len() + BATCH_GROUPS)];
+            let batch = first_batch(next, BATCH_BYTES, |plan| plan.export.bytes);
             let new = Vec::from_iter(batch.iter().filter(|plan| plan.record.is_some()));
             self.stage(&new, groups.len(), total).await?;
             self.record(&turn, &new).await?;
@@ -328,9 +326,7 @@ impl Coordinator {
     async fn stage(&self, plans: &[&Planned], done: usize, total: usize) -> Result<()> {
         for (at, few) in plans.chunks(BATCH_GROUPS).enumerate() {
             self.report(OnlineRestorePhase::Restore, done + at * BATCH_GROUPS, total);
-            let sent = Vec::from_iter(few.iter().map(|plan| send::stage(&self.node, &self.backup, plan)));
-            at_a_time(GROUPS_AT_ONCE, sent).await.into_iter().collect::<Result<()>>()?;
-            self.backup.patience().note_progress();
+            send::stage(&self.node, &self.backup, few).await?;
         }
         Ok(())
     }
@@ -512,15 +508,6 @@ async fn merged_groups(catalog: &Catalog, manifest: &BackupManifest) -> Result<B
     let (mut records, groups) = (BTreeMap::new(), manifest.groups.iter().map(|export| export.group).collect());
     catalog.add_merged(&mut records, groups, REQUEST_TIMEOUT).await?;
     Ok(records.into_keys().collect())
-}
-
-fn first_batch(plans: &[Planned]) -> &[Planned] {
-    let (mut count, mut bytes) = (0, 0);
-    while count < plans.len().min(BATCH_GROUPS) && bytes < BATCH_BYTES {
-        bytes += plans[count].export.bytes;
-        count += 1;
-    }
-    &plans[..count]
 }
 
 fn overtaken(group: GroupId) -> OnlineRestoreError {

@@ -76,6 +76,16 @@ async fn at_a_time<F: Future>(limit: usize, tasks: Vec<F>) -> Vec<F::Output> {
     results
 }
 
+/// The first items, up to the item with which they reach `bytes_max`.
+fn first_batch<T>(items: &[T], bytes_max: u64, bytes: impl Fn(&T) -> u64) -> &[T] {
+    let mut total = 0_u64;
+    let last = items.iter().position(|item| {
+        total = total.saturating_add(bytes(item));
+        total >= bytes_max
+    });
+    last.map_or(items, |last| &items[..=last])
+}
+
 /// The options of [`Cluster::restore`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "pass it to `Cluster::restore`"]

@@ -290,7 +290,7 @@ impl Planner<'_> {
         voters.filter(|host| !has_it(host)).collect()
     }
 
-    /// Plans the selected groups. `headers` is parallel to them, and `lineage` reads that of any export of a backup.
+    /// Plans the selected groups. `headers` is parallel to them, and `lineage` reads lineages from a backup.
     /// Plain exports have no such function, since they need not have existed side by side. `current` has the members of
     /// the groups that a rollback replaces.
     pub(super) fn plan(
@@ -298,13 +298,14 @@ impl Planner<'_> {
         selected: &[Selected],
         headers: &[Header],
         current: &BTreeMap<GroupId, Membership>,
-        lineage: Option<impl Fn(&BackupGroup) -> Option<Lineage>>,
+        lineage: Option<impl Fn(&[BackupGroup]) -> BTreeMap<GroupId, Lineage>>,
     ) -> Result<Vec<Planned>> {
         let new = selected.iter().zip(headers).filter(|(one, _)| one.is_new());
         let restored: BTreeMap<_, _> = new.map(|(one, header)| (one.export.group, header.links.clone())).collect();
-        let orphans = BTreeSet::from_iter(self.orphans().map(|export| export.group));
+        let orphans = Vec::from_iter(self.orphans().copied());
         let sources = Vec::from_iter(lineage.map(|lineage| {
-            let lineage = |export: &BackupGroup| orphans.contains(&export.group).then(|| lineage(export))?;
+            let lineages = lineage(&orphans);
+            let lineage = |export: &BackupGroup| lineages.get(&export.group).cloned();
             SourceBackup::new(self.manifest, restored.keys().copied().collect(), lineage)
         }));
         let family = Family::new(self.census, self.manifest, &sources, &restored);

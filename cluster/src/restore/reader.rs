@@ -5,7 +5,7 @@
 use super::OnlineRestoreError;
 use super::patience::Patience;
 use crate::Node;
-use crate::backup::{BackupDir, BackupError, BackupManifest};
+use crate::backup::{BackupDir, BackupError, BackupGroup, BackupManifest};
 use longboat_io::Interceptor;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,6 +15,9 @@ use std::time::Duration;
 /// The jobs of a host that may wait for buckets. The pool has at least four threads by default.
 const BUCKET_JOBS_MAX: usize = 2;
 const TURN_PAUSE: Duration = Duration::from_millis(20);
+/// One job verifies at most this many exports of a bucket, or stops once they have this many bytes.
+const JOB_EXPORTS: usize = 128;
+const JOB_BYTES: u64 = 256 << 20;
 
 type Result<T> = std::result::Result<T, OnlineRestoreError>;
 
@@ -62,6 +65,29 @@ impl BackupReader {
     /// The backup's manifest, or a description of the plain exports.
     pub(crate) fn manifest(&self) -> &Arc<BackupManifest> {
         &self.manifest
+    }
+
+    pub(super) fn is_bucket(&self) -> bool {
+        self.dir.dir.is_bucket()
+    }
+
+    /// Runs `verify`, which reads a whole export, on each of `exports`. `report` gets the number that are done.
+    pub(crate) async fn verify_each<T: Send + 'static>(
+        &self,
+        exports: &[BackupGroup],
+        verify: fn(&BackupDir, &BackupGroup) -> Result<T>,
+        report: impl Fn(usize),
+    ) -> Result<Vec<T>> {
+        let count_max = if self.is_bucket() { JOB_EXPORTS } else { 1 };
+        let mut all = Vec::new();
+        while all.len() < exports.len() {
+            report(all.len());
+            let rest = &exports[all.len()..];
+            let batch =
+                super::first_batch(&rest[..rest.len().min(count_max)], JOB_BYTES, |export| export.bytes).to_vec();
+            all.extend(self.read(move |dir| dir.read_all(&batch, |it| it.bytes, |it| verify(dir, it))).await?);
+        }
+        Ok(all)
     }
 
     /// See [`Opened::read`].

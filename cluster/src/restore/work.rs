@@ -15,6 +15,7 @@ use longboat_engine::EPOCH_MAX;
 use longboat_raft::{GroupEpoch, GroupId, HostId, Membership, ReplicaId};
 use longboat_rsm::MachineKind;
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 
 type Result<T> = std::result::Result<T, OnlineRestoreError>;
 
@@ -53,8 +54,9 @@ pub(super) struct Replaced {
 impl Replaced {
     fn find(dir: &BackupDir, planner: &Planner<'_>, named: &BTreeSet<GroupId>) -> Result<Self> {
         let exports = planner.manifest.groups.iter().filter(|export| named.contains(&export.group));
-        let lineages = exports.map(|export| Ok((export.group, read_header(dir, export)?.links)));
-        let lineages = lineages.collect::<Result<BTreeMap<_, _>>>()?;
+        let exports = Vec::from_iter(exports);
+        let read = |export: &&BackupGroup| read_header(dir, export).map(|header| (export.group, header.links));
+        let lineages = BTreeMap::from_iter(dir.read_all(&exports, |_| 0, read)?);
         lineages.keys().try_for_each(|group| planner.check_lineage(*group, &lineages))?;
         let keys = Vec::from_iter(lineages.into_values().filter_map(|links| links.keys));
         let (census, groups) = (planner.census, planner.replaced(named, &keys));
@@ -71,8 +73,9 @@ impl Replaced {
             export
                 .is_none_or(|at| dir.open(&exports[at]).is_ok_and(|reader| reader.header().kind == MachineKind::OnDisk))
         };
+        let Ok(on_disk) = dir.read_all(&groups, |_| 0, |it| Ok::<_, Infallible>(is_on_disk(it).then_some(*it)));
         let (at_risk, on_disk): (BTreeSet<_>, _) =
-            groups.iter().copied().filter(is_on_disk).partition(|group| census.is_silent(*group));
+            on_disk.into_iter().flatten().partition(|group| census.is_silent(*group));
         let managed = replicas().filter(|own| is_removable(own.replica));
         Ok(Self {
             unknown: groups.iter().copied().find(|group| census.version(*group).is_none() && census.merges(*group)),
@@ -97,17 +100,17 @@ impl Work {
         (manifest, own, options): (&BackupManifest, HostId, &OnlineRestoreOptions),
     ) -> Result<Self> {
         let named = wanted.named();
-        let read = |export: &BackupGroup| read_header(dir, export);
         let (before, mut replaced) = (Owners::of(&census), Replaced::default());
         if let Some(named) = named.filter(|_| options.is_rollback) {
             replaced = Replaced::find(dir, &Planner { census: &census, manifest, own, options }, named)?;
             replaced.groups.iter().for_each(|group| census.assume_deleted(*group));
         }
         let planner = Planner { census: &census, manifest, own, options };
-        let Selection { selected, headers, deleted } = match select(&planner, wanted, read) {
+        let Selection { selected, headers, deleted } = match select(dir, &planner, wanted) {
             Err(OnlineRestoreError::NothingToRestore) => {
-                let keys = |export: &BackupGroup| Some((export.group, read(export).ok()?.links.keys?));
-                return Err(before.refusal(manifest.groups.iter().filter_map(keys)));
+                let keys = |export: &BackupGroup| Some((export.group, read_header(dir, export).ok()?.links.keys?));
+                let Ok(keys) = dir.read_all(&manifest.groups, |_| 0, |export| Ok::<_, Infallible>(keys(export)));
+                return Err(before.refusal(keys.into_iter().flatten()));
             }
             selection => selection?,
         };
@@ -115,7 +118,11 @@ impl Work {
         let keys = Vec::from_iter(new.filter_map(|(one, header)| Some((one.export.group, header.links.keys.clone()?))));
         let plan = |census: &Census| {
             // The backup need not be intact in what is not restored.
-            let lineage = (!dir.is_plain()).then_some(|export: &BackupGroup| dir.lineage(export.name()).ok());
+            let lineage = (!dir.is_plain()).then_some(|exports: &[BackupGroup]| {
+                let read = |export: &BackupGroup| dir.lineage(export.name()).ok().map(|it| (export.group, it));
+                let Ok(found) = dir.read_all(exports, |_| 0, |export| Ok::<_, Infallible>(read(export)));
+                found.into_iter().flatten().collect()
+            });
             let plans =
                 Planner { census, manifest, own, options }.plan(&selected, &headers, &replaced.members, lineage)?;
             before.check_kept(&replaced.groups, &keys).map(|()| plans)
@@ -240,9 +247,9 @@ struct Selection {
 }
 
 /// Selects the `wanted` groups. A deleted group returns only by its ID.
-fn select(planner: &Planner<'_>, wanted: &Wanted, read: impl Fn(&BackupGroup) -> Result<Header>) -> Result<Selection> {
+fn select(dir: &BackupDir, planner: &Planner<'_>, wanted: &Wanted) -> Result<Selection> {
     let selected = planner.select(wanted.named())?;
-    let headers = selected.iter().map(|one| read(&one.export)).collect::<Result<Vec<_>>>()?;
+    let headers = dir.read_all(&selected, |_| 0, |one| read_header(dir, &one.export))?;
     let Wanted::Lost { merged } = wanted else { return Ok(Selection { selected, headers, deleted: Vec::new() }) };
     let mut all = without_merged(planner, selected, headers);
     let deleted = all.extract_if(.., |(one, _)| planner.was_deleted(one, merged));

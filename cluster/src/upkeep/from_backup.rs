@@ -4,7 +4,7 @@
 
 use super::founding::{Origin, Seed};
 use super::init::{self, InitOptions, InitReport};
-use crate::backup::{BackupDir, BackupManifest};
+use crate::backup::{BackupDir, BackupGroup, BackupManifest};
 use crate::catalog::{GroupRecord, REQUEST_TIMEOUT};
 use crate::error::PlacementError;
 use crate::restore::coordinator::{self, Reporter};
@@ -16,6 +16,7 @@ use crate::restore::{
 use crate::{Cluster, ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::state::registry::factories::FIRST_VERSION;
+use longboat_raft::GroupId;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::sync::Arc;
@@ -140,14 +141,11 @@ impl Source {
     /// none of them begins empty.
     async fn verify(&self, manifest: &BackupManifest, seed: &mut Seed, progress: &Reporter) -> Result<()> {
         let total = manifest.groups.len();
-        for (done, &export) in manifest.groups.iter().enumerate() {
-            progress(OnlineRestoreProgress { phase: OnlineRestorePhase::Verify, done, total });
-            let header = self.read(move |dir| {
-                dir.verify(&export)?;
-                let parent = dir.lineage(export.name()).map_err(|error| dir.unusable(export.name(), error))?.parent();
-                Ok((dir.open(&export)?.header().meta.membership.voters.len(), parent.map(|split| split.parent)))
-            });
-            let ((voters, parent), described) = (header.await?, manifest.cluster.as_ref().map(|it| &it.groups[done]));
+        let report = |done| progress(OnlineRestoreProgress { phase: OnlineRestorePhase::Verify, done, total });
+        let verifying = self.backup.verify_each(&manifest.groups, verify_export, report);
+        let found = self.backup.patience().limit(&self.node, verifying).await?;
+        for (at, (export, (voters, parent))) in manifest.groups.iter().zip(found).enumerate() {
+            let described = manifest.cluster.as_ref().map(|it| &it.groups[at]);
             let (factory, parent) =
                 (described.and_then(|it| it.factory.clone()), described.and_then(|it| it.parent).or(parent));
             let mut record = GroupRecord::live(factory, export.epoch, parent, vec![self.node.rpc().id()]);
@@ -160,14 +158,17 @@ impl Source {
         Ok(())
     }
 
-    /// Runs blocking work on the snapshot pool, until the deadline.
-    async fn read<T: Send + 'static>(&self, work: impl FnOnce(&BackupDir) -> Result<T> + Send + 'static) -> Result<T> {
-        self.backup.patience().limit(&self.node, self.backup.read(work)).await
-    }
-
     fn remaining(&self) -> Duration {
         self.node.rpc().until(self.backup.patience().deadline())
     }
+}
+
+/// Checks every byte of an export, and returns its number of voters and its parent.
+fn verify_export(dir: &BackupDir, export: &BackupGroup) -> Result<(usize, Option<GroupId>)> {
+    let mut reader = dir.open(export)?;
+    let lineage = reader.lineage().and_then(|lineage| reader.drain().map(|()| lineage));
+    let parent = lineage.map_err(|error| dir.unusable(export.name(), error))?.parent();
+    Ok((reader.header().meta.membership.voters.len(), parent.map(|split| split.parent)))
 }
 
 fn check_complete(manifest: &BackupManifest) -> Result<()> {

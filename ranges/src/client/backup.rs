@@ -124,8 +124,11 @@ fn find_parts(dir: &BackupDir, manifest: &BackupManifest, space: &str, span: &Sp
         return Err(Error::new(ErrorKind::UnknownKeySpace, format_args!("the backup has no key space {space:?}")));
     }
     let (mut parts, mut unreadable) = (Vec::new(), None);
-    for (&export, _) in ranges {
-        match dir.descriptor(export.name()) {
+    let exports = Vec::from_iter(ranges.map(|(export, _)| *export));
+    let Ok(descriptors) =
+        dir.read_all(&exports, |_| 0, |it| Ok::<_, std::convert::Infallible>(dir.descriptor(it.name())));
+    for (export, descriptor) in exports.into_iter().zip(descriptors) {
+        match descriptor {
             Ok(Some(range)) => {
                 let span = span.intersection(&Span::new(range.start, range.end));
                 match range.state {

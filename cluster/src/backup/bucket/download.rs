@@ -16,9 +16,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 const FIRST_BLOCK_BYTES: u64 = 256 << 10;
-const BLOCK_BYTES_MAX: u64 = 4 << 20;
+const BLOCK_BYTES_MAX: u64 = 1 << 20;
 /// The blocks that are requested before they are needed, once they have their full size.
-const BLOCKS_AHEAD: usize = 3;
+const BLOCKS_AHEAD: usize = 18;
 
 #[derive(Debug)]
 pub(super) struct Download {
