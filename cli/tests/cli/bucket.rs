@@ -41,7 +41,7 @@ fn verify(url: &str) -> Output {
 }
 
 /// Starts a backup, which holds its lock and has exported nothing until the sender is dropped.
-fn held_backup(host: &NodeHost, url: &str) -> (PendingBackup, mpsc::Sender<()>) {
+pub(crate) fn held_backup(host: &NodeHost, url: &str) -> (PendingBackup, mpsc::Sender<()>) {
     let ((reached, has_reached), (hold, held)) = (mpsc::channel(), mpsc::channel());
     let backup = host.cluster().backup(url, BackupOptions::default(), move |at| {
         if at.phase == BackupPhase::Export && reached.send(()).is_ok() {
@@ -119,7 +119,7 @@ fn a_missing_denied_or_foreign_bucket_is_named_and_no_credential_is_shown() {
         assert!(denied.contains("access is denied") && !denied.contains(CREDENTIAL_MARK), "{denied}");
         assert!(new.iter().all(|host| host.cluster().record().is_none()));
 
-        s3.inject(|_| Fault::IgnoreConditions);
+        s3.inject(|_| Fault::Ignore("if-"));
         assert_has(&refusal(dir, BACKUP), "ignores conditional writes");
 
         let bundle = out.path().join("bundle.tar");
@@ -219,5 +219,27 @@ fn verify_names_each_missing_empty_or_changed_object() {
         s3.put(&files[1], b"");
         s3.put(&files[2], &changed);
         expect(&verify("s3://backups/p"), false, "3 intact, 3 corrupt");
+    });
+}
+
+#[test]
+fn a_restore_outlasts_its_timeout_while_it_reads_and_times_out_once_it_stalls() {
+    with_s3(|s3| {
+        let (hosts, new) = (cluster(), empty_hosts());
+        text(hosts.dir(1), BACKUP);
+        text(hosts.dir(1), "cluster delete-group 2 --yes");
+        s3.inject(|request| if request.contains("snapshot") { Fault::Silent } else { Fault::None });
+        let stalled = refusal(hosts.dir(1), "cluster restore --from s3://backups/p --groups 2 --timeout 1s");
+        assert_has(&stalled, "no progress for 1s");
+
+        // The relay passes one request at a time. The twelve requests of the verification alone outlast the timeout.
+        let mut delayed = 0..2 * GROUPS;
+        s3.inject(move |request| {
+            if request.contains("snapshot") && delayed.next().is_some() {
+                std::thread::sleep(Duration::from_secs(2));
+            }
+            Fault::None
+        });
+        text(new.dir(1), "cluster init --new --from s3://backups/p --timeout 20s");
     });
 }

@@ -4,6 +4,10 @@
 mod backup;
 #[cfg(feature = "s3")]
 mod bucket;
+#[cfg(feature = "s3")]
+mod bucket_speed;
+#[cfg(feature = "s3")]
+mod bucket_stores;
 mod catalog;
 mod cert;
 mod cluster;

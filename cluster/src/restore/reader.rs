@@ -3,8 +3,10 @@
 //! Invariant: a bucket that does not answer holds only a part of the pool, and none of it once its restores have ended.
 
 use super::OnlineRestoreError;
+use super::patience::Patience;
 use crate::Node;
-use crate::backup::{BackupDir, BackupError, BackupManifest};
+use crate::backup::{BackupDir, BackupError, BackupGroup, BackupManifest};
+use longboat_io::Interceptor;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -13,6 +15,9 @@ use std::time::Duration;
 /// The jobs of a host that may wait for buckets. The pool has at least four threads by default.
 const BUCKET_JOBS_MAX: usize = 2;
 const TURN_PAUSE: Duration = Duration::from_millis(20);
+/// One job verifies at most this many exports of a bucket, or stops once they have this many bytes.
+const JOB_EXPORTS: usize = 128;
+const JOB_BYTES: u64 = 256 << 20;
 
 type Result<T> = std::result::Result<T, OnlineRestoreError>;
 
@@ -20,6 +25,7 @@ type Result<T> = std::result::Result<T, OnlineRestoreError>;
 pub(crate) struct BackupReader {
     dir: Opened,
     manifest: Arc<BackupManifest>,
+    patience: Patience,
 }
 
 /// Dropping it ends the jobs that wait for its bucket.
@@ -36,19 +42,52 @@ struct BucketJobs(AtomicUsize);
 struct Turn(Arc<BucketJobs>);
 
 impl BackupReader {
-    /// Locates the backup, and reads its manifest.
-    pub(crate) async fn open(node: Arc<Node>, path: PathBuf) -> Result<Self> {
-        // On the pool, since the client of a bucket reads files as it starts.
-        let located = node.placement().on_pool(move |_, starter| Ok(BackupDir::locate(starter.export_disk(), &path)));
-        let dir = Arc::new(located.await?.map_err(BackupError::from)?);
-        let dir = Opened { node, dir };
-        let manifest = Arc::new(dir.read(|dir| Ok(dir.read_source()?)).await?);
-        Ok(Self { dir, manifest })
+    /// Locates the backup, and reads its manifest. The restore's `timeout` begins here.
+    pub(crate) async fn open(node: &Arc<Node>, path: PathBuf, timeout: Duration) -> Result<Self> {
+        let patience = Patience::new(node, timeout);
+        let opening = async {
+            // On the pool, since the client of a bucket reads files as it starts.
+            let located =
+                node.placement().on_pool(move |_, starter| Ok(BackupDir::locate(starter.export_disk(), &path)));
+            let dir = located.await?.map_err(BackupError::from)?.wrapped(|disk| patience.clone().intercept(disk));
+            let dir = Opened { node: Arc::clone(node), dir: Arc::new(dir) };
+            let manifest = Arc::new(dir.read(|dir| Ok(dir.read_source()?)).await?);
+            Ok(Self { dir, manifest, patience: patience.clone() })
+        };
+        patience.limit(node, opening).await
+    }
+
+    /// The restore's timeout, which each read of the backup renews.
+    pub(crate) fn patience(&self) -> &Patience {
+        &self.patience
     }
 
     /// The backup's manifest, or a description of the plain exports.
     pub(crate) fn manifest(&self) -> &Arc<BackupManifest> {
         &self.manifest
+    }
+
+    pub(super) fn is_bucket(&self) -> bool {
+        self.dir.dir.is_bucket()
+    }
+
+    /// Runs `verify`, which reads a whole export, on each of `exports`. `report` gets the number that are done.
+    pub(crate) async fn verify_each<T: Send + 'static>(
+        &self,
+        exports: &[BackupGroup],
+        verify: fn(&BackupDir, &BackupGroup) -> Result<T>,
+        report: impl Fn(usize),
+    ) -> Result<Vec<T>> {
+        let count_max = if self.is_bucket() { JOB_EXPORTS } else { 1 };
+        let mut all = Vec::new();
+        while all.len() < exports.len() {
+            report(all.len());
+            let rest = &exports[all.len()..];
+            let batch =
+                super::first_batch(&rest[..rest.len().min(count_max)], JOB_BYTES, |export| export.bytes).to_vec();
+            all.extend(self.read(move |dir| dir.read_all(&batch, |it| it.bytes, |it| verify(dir, it))).await?);
+        }
+        Ok(all)
     }
 
     /// See [`Opened::read`].

@@ -4,7 +4,7 @@
 
 use super::founding::{Origin, Seed};
 use super::init::{self, InitOptions, InitReport};
-use crate::backup::{BackupDir, BackupManifest};
+use crate::backup::{BackupDir, BackupGroup, BackupManifest};
 use crate::catalog::{GroupRecord, REQUEST_TIMEOUT};
 use crate::error::PlacementError;
 use crate::ownership::KeySpace;
@@ -17,7 +17,7 @@ use crate::restore::{
 use crate::{Cluster, ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::state::registry::factories::FIRST_VERSION;
-use longboat_raft::Time;
+use longboat_raft::GroupId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -50,7 +50,8 @@ impl Cluster {
     ///
     /// `dir` may be the URL of a [bucket](crate::backup::BackupLocation::Bucket), which this host alone reads.
     ///
-    /// `progress` is called on one of the host's threads, and must not block.
+    /// `timeout` limits the [time without progress](OnlineRestoreOptions::timeout). `progress` is called on one of the
+    /// host's threads, and must not block.
     pub fn init_from_backup(
         &self,
         dir: impl AsRef<Path>,
@@ -69,15 +70,13 @@ impl Cluster {
         progress: impl Fn(OnlineRestoreProgress) + Send + Sync + 'static,
     ) -> PendingRestore<InitFromBackupReport> {
         let (node, dir) = (Arc::clone(&self.node), dir.as_ref().to_owned());
-        let deadline = node.rpc().after(options.timeout);
         PendingRestore::spawn(&self.node.host().calls, async move {
             if options.groups.is_some() || options.dry_run || options.is_rollback {
                 let text = "a new cluster gets all groups of its backup, and has no dry run or rollback";
                 return Err(ClusterError::Invalid(text.to_owned()).into());
             }
-            let backup =
-                coordinator::within(&node, options.timeout, BackupReader::open(Arc::clone(&node), dir)).await?;
-            Source { node, backup, options, deadline }.run(Box::new(progress)).await
+            let backup = BackupReader::open(&node, dir, options.timeout).await?;
+            Source { node, backup, options }.run(Box::new(progress)).await
         })
     }
 }
@@ -86,7 +85,6 @@ struct Source {
     node: Arc<Node>,
     backup: BackupReader,
     options: OnlineRestoreOptions,
-    deadline: Time,
 }
 
 impl Source {
@@ -127,7 +125,7 @@ impl Source {
             raised.map_err(|error| OnlineRestoreError::Interrupted(Box::new(error.into())))?;
         }
         let options = self.options.founding(founding);
-        match coordinator::restore(self.node, self.backup, options, self.deadline, progress, Box::new(|| true)).await {
+        match coordinator::restore(self.node, self.backup, options, progress, Box::new(|| true)).await {
             Ok(restore) => Ok(InitFromBackupReport { init, restore }),
             // The backup has no group, or a concurrent call has restored them.
             Err(OnlineRestoreError::AlreadyRestored) if founding == Founding::Verified => {
@@ -166,14 +164,11 @@ impl Source {
     /// none of them begins empty.
     async fn verify(&self, manifest: &BackupManifest, seed: &mut Seed, progress: &Reporter) -> Result<()> {
         let total = manifest.groups.len();
-        for (done, &export) in manifest.groups.iter().enumerate() {
-            progress(OnlineRestoreProgress { phase: OnlineRestorePhase::Verify, done, total });
-            let header = self.read(move |dir| {
-                dir.verify(&export)?;
-                let parent = dir.lineage(export.name()).map_err(|error| dir.unusable(export.name(), error))?.parent();
-                Ok((dir.open(&export)?.header().meta.membership.voters.len(), parent.map(|split| split.parent)))
-            });
-            let ((voters, parent), described) = (header.await?, manifest.cluster.as_ref().map(|it| &it.groups[done]));
+        let report = |done| progress(OnlineRestoreProgress { phase: OnlineRestorePhase::Verify, done, total });
+        let verifying = self.backup.verify_each(&manifest.groups, verify_export, report);
+        let found = self.backup.patience().limit(&self.node, verifying).await?;
+        for (at, (export, (voters, parent))) in manifest.groups.iter().zip(found).enumerate() {
+            let described = manifest.cluster.as_ref().map(|it| &it.groups[at]);
             let (factory, parent) =
                 (described.and_then(|it| it.factory.clone()), described.and_then(|it| it.parent).or(parent));
             let mut record = GroupRecord::live(factory, export.epoch, parent, vec![self.node.rpc().id()]);
@@ -186,14 +181,17 @@ impl Source {
         Ok(())
     }
 
-    /// Runs blocking work on the snapshot pool, until the deadline.
-    async fn read<T: Send + 'static>(&self, work: impl FnOnce(&BackupDir) -> Result<T> + Send + 'static) -> Result<T> {
-        coordinator::within(&self.node, self.remaining(), self.backup.read(work)).await
-    }
-
     fn remaining(&self) -> Duration {
-        self.node.rpc().until(self.deadline)
+        self.node.rpc().until(self.backup.patience().deadline())
     }
+}
+
+/// Checks every byte of an export, and returns its number of voters and its parent.
+fn verify_export(dir: &BackupDir, export: &BackupGroup) -> Result<(usize, Option<GroupId>)> {
+    let mut reader = dir.open(export)?;
+    let lineage = reader.lineage().and_then(|lineage| reader.drain().map(|()| lineage));
+    let parent = lineage.map_err(|error| dir.unusable(export.name(), error))?.parent();
+    Ok((reader.header().meta.membership.voters.len(), parent.map(|split| split.parent)))
 }
 
 fn check_complete(manifest: &BackupManifest) -> Result<()> {
