@@ -151,8 +151,9 @@ impl Source {
                 break;
             }
             let name = export.name();
-            let read = self.read(move |dir| Ok(dir.descriptor(name).map_err(|error| dir.unusable(name, error))?));
-            if let Some(descriptor) = read.await? {
+            let read =
+                self.backup.read(move |dir| Ok(dir.descriptor(name).map_err(|error| dir.unusable(name, error))?));
+            if let Some(descriptor) = self.backup.patience().limit(&self.node, read).await? {
                 lacked.remove(descriptor.space.as_str());
             }
         }
