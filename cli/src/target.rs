@@ -49,7 +49,7 @@ impl RunningHost {
         };
         let has_role = |role| tls.as_ref().is_some_and(|tls| tls.check_role(role).is_ok());
         if has_role(CertificateRole::Client) && !has_role(CertificateRole::Admin) {
-            let remedy = "run `longboat cert issue --role admin`, or use --data-dir on a host's machine";
+            let remedy = "issue a certificate with `longboat cert issue` and --role admin, or use --data-dir on a host's machine";
             return Err(format!("the certificate has the role client, but this command needs admin; {remedy}").into());
         }
         Ok(AdminClient::at_endpoint(endpoint, tls.as_ref())?)

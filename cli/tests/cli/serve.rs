@@ -67,6 +67,7 @@ fn a_development_host_serves_at_once_stops_cleanly_and_keeps_its_keys() {
     assert!(dev.process.terminate().unwrap().success());
 
     let dev = Dev::start(&dir);
+    assert!(!said(&run(dir.path(), "cluster health --data-dir longboat-data")).contains("no_leader"));
     assert_eq!(dev.kv("get boat"), "long");
     assert_eq!(dev.kv("delete boat"), "deleted\n");
     assert_eq!(dev.kv("delete boat --json"), "{\"existed\":false,\"key\":\"boat\"}\n");

@@ -6,9 +6,12 @@ use longboat::{ConfigError, ConfigFile, GroupConfig, HostId, NodeHost, OpenError
 use longboat_cluster::blocking::block_on;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// The ID of every development host. A data directory records its host's ID, so no other host's directory is opened.
 const DEV_HOST: HostId = HostId(9999);
+/// How long a development host waits for the leaders of its stored ranges.
+const ELECTION_WAIT: Duration = Duration::from_secs(30);
 
 impl RangeStore {
     /// Opens a host with this store and the settings of `file`. Call this inside [`longboat::serve`].
@@ -73,6 +76,8 @@ impl RangeStore {
         let wanted = Vec::from_iter(self.wanted());
         let host = self.open(file)?;
         block_on(creation::found_with(&host.cluster(), &wanted)).map_err(OpenError::Extension)?;
+        // A range that finds no leader must not keep the host from opening, because its remedy needs the host.
+        let _ = host.wait_ready(ELECTION_WAIT);
         Ok(host)
     }
 }
