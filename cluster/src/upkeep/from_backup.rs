@@ -146,6 +146,8 @@ impl Source {
     async fn check_key_spaces(&self, manifest: &BackupManifest) -> Result<()> {
         let factories = self.node.host().factories.versions();
         let mut lacked = BTreeSet::from_iter(factories.keys().filter_map(|factory| KeySpace::name_in(factory)));
+        // The factory that the caller names is for exports without a descriptor.
+        lacked.retain(|space| self.options.factory.as_deref().and_then(KeySpace::name_in) != Some(*space));
         for &export in &manifest.groups {
             if lacked.is_empty() {
                 break;
