@@ -70,7 +70,8 @@ def range_redis(binary: Path, directory: Path) -> Cluster:
     commands = []
     for host in (1, 2, 3):
         table = f"host_id = {host}\ndata_dir = 'host-{host}'\nlisten_address = '127.0.0.1:{ports[host + 2]}'\n"
-        (directory / f"{host}.toml").write_text(f"[host]\n{table}[host.peers]\n{peers}")
+        # Hosts that are not strict found their cluster by themselves.
+        (directory / f"{host}.toml").write_text(f"[cluster]\nstrict = false\n[host]\n{table}[host.peers]\n{peers}")
         flags = [f"--config={host}.toml", f"--listen=127.0.0.1:{ports[host - 1]}", "--timeout-ms=60000"]
         commands.append([str(binary), *flags] + ["--create=1,2,3"] * (host == 1))
 
