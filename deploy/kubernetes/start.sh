@@ -20,6 +20,7 @@ admin = { enabled = true }
 # Unlike the short name above, this name resolves in every namespace.
 endpoint = { listen_address = "$ENDPOINT", advertised_address = "$POD.longboat.$NAMESPACE.svc:${ENDPOINT##*:}" }
 metrics = { listen_address = "$METRICS" }
-ranges = { key_spaces = ["default", "redis"] }
+# Add your own key spaces. In a cluster of 0.1.4, finalize the upgrade first, since a rollback could not run them.
+ranges = { key_spaces = ["redis"] }
 END
 exec longboat serve --config "$DATA/host.toml"
