@@ -4,6 +4,7 @@ use crate::view::{DEFAULT_TIMEOUT, FindingKind};
 use crate::{Cluster, Node};
 use longboat_raft::Time;
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -34,12 +35,26 @@ pub struct StoreStats {
     pub is_throttled: bool,
 }
 
+/// The events that the machine of one key space has counted on a host, by name.
+#[derive(Debug, Default)]
+pub struct EventCounts(Mutex<BTreeMap<&'static str, u64>>);
+
+impl EventCounts {
+    /// Counts `amount` events.
+    pub fn add(&self, event: &'static str, amount: u64) {
+        let mut counts = self.0.lock();
+        let count = counts.entry(event).or_default();
+        *count = count.wrapping_add(amount);
+    }
+}
+
 type StoreSource = Box<dyn Fn() -> Option<StoreStats> + Send + Sync>;
 
 /// The sources of those metrics on one host.
 #[derive(Default)]
 pub struct Monitor {
     store: OnceLock<StoreSource>,
+    events: Mutex<BTreeMap<String, Arc<EventCounts>>>,
     last_backup_s: AtomicU64,
     health: Mutex<HealthChecks>,
 }
@@ -60,6 +75,20 @@ impl Monitor {
     /// The figures of the range store, if the host has one open. Blocks.
     pub fn store(&self) -> Option<StoreStats> {
         self.store.get()?()
+    }
+
+    /// Sets where the event counts of a key space come from.
+    pub fn watch_events(&self, key_space: &str, counts: Arc<EventCounts>) {
+        self.events.lock().insert(key_space.to_owned(), counts);
+    }
+
+    /// Lists each key space with each of its events and that event's count.
+    pub fn events(&self) -> Vec<(String, &'static str, u64)> {
+        let mut events = Vec::new();
+        for (key_space, counts) in self.events.lock().iter() {
+            events.extend(counts.0.lock().iter().map(|(event, count)| (key_space.clone(), *event, *count)));
+        }
+        events
     }
 
     pub(crate) fn note_backup(&self, unix_s: u64) {

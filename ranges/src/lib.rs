@@ -74,7 +74,8 @@ pub use bytes::Bytes;
 pub use client::call::Call;
 pub use client::{BATCH_ITEMS_MAX, BackupRows, Change, Outcomes, Ranges, Scan, Watch, WatchInfo};
 #[cfg(feature = "host")]
-pub use host::{range_store::RangeStore, store::memory::MemoryStore};
+pub use host::{local::LedRange, local::LocalRanges, range_store::RangeStore, store::memory::MemoryStore};
+pub use model::context::Position;
 pub use model::descriptor::RangeInfo;
 pub use model::error::{Error, ErrorKind};
 pub use model::kv::{Kv, KvCommand, KvOutput};

@@ -11,10 +11,13 @@ use std::path::PathBuf;
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct RangeOptions {
-    /// The key spaces to create once the cluster is founded, such as `["users", "orders"]`. Each has plain keys and
-    /// values (`Kv`), unless the program registers another machine under its name. Give every host the same list.
+    /// The key spaces to create once the cluster is founded, such as `["users", "orders"]`. `longboat serve` gives each
+    /// of them transactions. Any other program must add each of them to its store. Give every host the same list.
     /// Default: empty. Maximum: 1,000 names.
     pub key_spaces: Vec<String>,
+    /// Like `key_spaces`, for plain keys and values without transactions (`Kv`). The store adds these key spaces by
+    /// itself. Default: empty. Maximum: 1,000 names.
+    pub plain_key_spaces: Vec<String>,
     /// A range splits near its middle once its keys and values exceed this size. A range may overshoot the size by
     /// about an eighth before it splits.
     /// Default: 256 MiB. Range: 1 KiB to 1 PiB.
@@ -63,6 +66,7 @@ impl RangeOptions {
             value.map_or(Ok(()), |value| within(field, value, low, high))?;
         }
         within("ranges.key_spaces", self.key_spaces.len() as u64, 0, 1_000)?;
+        within("ranges.plain_key_spaces", self.plain_key_spaces.len() as u64, 0, 1_000)?;
         if let Some(options) = &self.rocksdb_options {
             let invalid = |limit| ConfigError { field: "ranges.rocksdb_options", value: "invalid".to_owned(), limit };
             super::rocksdb_options::check(options).map_err(invalid)?;

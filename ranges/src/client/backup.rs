@@ -3,7 +3,8 @@
 //! Invariant: the rows end without an error only if exactly one export holds each key of the span.
 
 use crate::model::error::{Error, ErrorKind, Result};
-use crate::model::names::is_of_space;
+use crate::model::machine::RangeMachine;
+use crate::model::names::{factory_name, is_of_space};
 use crate::model::snapshot::{read_row, read_span};
 use crate::model::span::Span;
 use crate::model::store::Row;
@@ -60,8 +61,24 @@ impl BackupRows {
     /// cannot be read, or if some key of the span is in no export, in two exports, or in an export whose range did not
     /// serve.
     pub fn open(backup: impl AsRef<Path>, space: &str, span: impl Into<Span>) -> Result<Self> {
-        let dir = BackupDir::at(backup.as_ref()).map_err(failed)?;
-        let parts = find_parts(&dir, &dir.read_finished_manifest().map_err(failed)?, space, &span.into())?;
+        Self::open_checked(backup.as_ref(), space, &span.into(), None)
+    }
+
+    /// Like [`open`](Self::open), but fails with [`ErrorKind::Invalid`] unless the key space's machine is `M`.
+    pub fn open_of<M: RangeMachine>(backup: impl AsRef<Path>, space: &str, span: impl Into<Span>) -> Result<Self> {
+        Self::open_checked(backup.as_ref(), space, &span.into(), Some(&factory_name::<M>(space)))
+    }
+
+    fn open_checked(backup: &Path, space: &str, span: &Span, factory: Option<&str>) -> Result<Self> {
+        let dir = BackupDir::at(backup).map_err(failed)?;
+        let manifest = dir.read_finished_manifest().map_err(failed)?;
+        let groups = manifest.cluster.iter().flat_map(|cluster| &cluster.groups);
+        let mut stored = groups.filter_map(|group| group.factory.as_deref()).filter(|it| is_of_space(it, space));
+        if let Some(other) = stored.find(|stored| factory.is_some_and(|factory| factory != *stored)) {
+            let detail = format_args!("in the backup, the key space {space:?} has another machine ({other:?})");
+            return Err(Error::new(ErrorKind::Invalid, detail));
+        }
+        let parts = find_parts(&dir, &manifest, space, span)?;
         let is_stale = parts.iter().any(|part| part.export.stale);
         Ok(Self { dir, space: space.to_owned(), parts: parts.into(), input: None, is_stale })
     }
@@ -70,6 +87,18 @@ impl BackupRows {
     /// writes.
     pub fn is_stale(&self) -> bool {
         self.is_stale
+    }
+
+    /// Skips the remaining rows before `key`. An export that has only such rows is not read.
+    pub fn skip_to(&mut self, key: impl AsRef<[u8]>) {
+        while let Some(part) = self.parts.front_mut() {
+            part.span = part.span.starting_at(key.as_ref());
+            if !part.span.is_empty() {
+                return;
+            }
+            self.input = None;
+            self.parts.pop_front();
+        }
     }
 
     fn read(&mut self) -> Result<Option<Row>> {

@@ -6,6 +6,7 @@
 mod backup;
 mod batch;
 mod boundaries;
+mod building_blocks;
 pub(crate) mod call;
 mod create;
 pub(crate) mod delegate;

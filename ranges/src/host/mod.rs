@@ -5,6 +5,7 @@
 mod creation;
 mod driver;
 mod load;
+pub(crate) mod local;
 mod lookup;
 pub(crate) mod machine;
 pub(crate) mod merge;

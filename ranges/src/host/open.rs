@@ -17,9 +17,9 @@ impl RangeStore {
     /// Opens a host with this store and the settings of `file`. Call this inside [`longboat::serve`].
     ///
     /// The host has the key spaces of this store, and a [`Kv`](crate::Kv) for each other name in the file's
-    /// `ranges.key_spaces`. It creates the missing key spaces in the background, once the cluster is founded and has a
-    /// host for each replica. A key space gets three replicas, unless the cluster's policy has another number. On a
-    /// lone host on loopback, a key space gets one replica.
+    /// `ranges.plain_key_spaces`. It creates the missing key spaces in the background, once the cluster is founded and
+    /// has a host for each replica. A key space gets three replicas, unless the cluster's policy has another number. On
+    /// a lone host on loopback, a key space gets one replica.
     ///
     /// A `[group]` table in the file replaces the settings of [`group_config`](Self::group_config).
     ///

@@ -3,8 +3,9 @@
 use super::creation::{self, Create, Wanted};
 use super::driver::{self, Driver, Runner, run_delegated};
 use super::load::{self, Meters};
+use super::local::LocalRanges;
 use super::machine::{Limits, Replica, Space};
-use super::split::Splitter;
+use super::split::{Partition, Splitter};
 use super::store::memory::MemoryStore;
 use super::store::pairing::{Marker, Pairing};
 use super::store::rocks::Rocks;
@@ -26,6 +27,7 @@ use longboat::{
 use longboat_cluster::Node;
 use longboat_cluster::ownership::KeySpace;
 use longboat_cluster::view::host_warnings::OpenDirectory;
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -50,6 +52,8 @@ const CREATION_TIMEOUT: Duration = Duration::from_secs(60);
 type StartResult<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 /// The splitter of a key space whose ranges may split by load.
 type Started = Option<Arc<Splitter>>;
+/// Starts a task of the application.
+type StartTask = Arc<dyn Fn(&Arc<Node>, LocalRanges) -> StartResult + Send + Sync>;
 /// A key space, once the store is open.
 type Slot = Arc<OnceLock<Arc<Space>>>;
 
@@ -73,6 +77,8 @@ type Slot = Arc<OnceLock<Arc<Space>>>;
 #[must_use = "call `open`, or pass it to `NodeHostBuilder::extension`"]
 pub struct RangeStore {
     spaces: Vec<Registered>,
+    /// By the name of a key space, which the host's options may add later.
+    extras: BTreeMap<String, Extras>,
     location: Location,
     tuning: Tuning,
     limits: Limits,
@@ -94,9 +100,17 @@ struct Registered {
     name: String,
     factory_name: String,
     factory: fn(&str, Slot) -> Factory,
-    start: fn(&Arc<Node>, Arc<Space>) -> StartResult<Started>,
+    start: fn(&Arc<Node>, Arc<Space>, Extras) -> StartResult<Started>,
     run_delegated: Runner,
     create: Create,
+}
+
+/// The settings of one key space that its machine does not determine.
+#[derive(Clone, Default)]
+struct Extras {
+    partition: Option<Partition>,
+    splits_by_load: bool,
+    tasks: Vec<StartTask>,
 }
 
 impl RangeStore {
@@ -104,6 +118,7 @@ impl RangeStore {
     pub fn new() -> Self {
         Self {
             spaces: Vec::new(),
+            extras: BTreeMap::new(),
             location: Location::DataDirectory,
             tuning: Tuning::default(),
             limits: Limits {
@@ -133,6 +148,38 @@ impl RangeStore {
             run_delegated: run_delegated::<M>,
             create: |node, name, hosts| Ok(Ranges::<M>::on(node, name)?.with_timeout(CREATION_TIMEOUT).create(hosts)),
         });
+        self
+    }
+
+    /// Keeps automatic splits of the key space `name` from separating keys that have the same prefix under
+    /// `partition`. The function follows the rules of [`RangeMachine::partition`], and must not divide the machine's
+    /// own partitions.
+    ///
+    /// Use this setting for speed: a transaction within one range is cheaper. The setting guarantees nothing, so it may
+    /// change at a restart.
+    pub fn keep_together(mut self, name: &str, partition: fn(&[u8]) -> &[u8]) -> Self {
+        self.extras.entry(name.to_owned()).or_default().partition = Some(partition);
+        self
+    }
+
+    /// Lets the busy ranges of the key space `name` split, even if its machine does not
+    /// [ask for that](RangeMachine::SPLITS_BY_LOAD).
+    pub fn split_by_load(mut self, name: &str) -> Self {
+        self.extras.entry(name.to_owned()).or_default().splits_by_load = true;
+        self
+    }
+
+    /// Starts `task` when the host opens, for the upkeep of the key space `name`. The task runs like a
+    /// [spawned](Ranges::spawn) task: it must not block, and it is dropped when the host closes.
+    pub fn task<M: RangeMachine, F: Future<Output = ()> + Send + 'static>(
+        mut self,
+        name: &str,
+        task: impl Fn(Ranges<M>, LocalRanges) -> F + Send + Sync + 'static,
+    ) -> Self {
+        self.extras.entry(name.to_owned()).or_default().tasks.push(Arc::new(move |node, local| {
+            node.spawn(task(Ranges::on(node, &local.0.name)?, local));
+            Ok(())
+        }));
         self
     }
 
@@ -244,6 +291,10 @@ impl RangeStore {
                 if is_repeated { Err("must be added only once".to_owned()) } else { check_names(name, factory_name) };
             checked.map_err(|limit| ConfigError { field: "key space", value: format!("{name:?}"), limit })?;
         }
+        if let Some(name) = self.extras.keys().find(|name| self.spaces.iter().all(|space| space.name != **name)) {
+            let limit = "has settings, so it must be added to the store".to_owned();
+            return Err(ConfigError { field: "key space", value: format!("{name:?}"), limit });
+        }
         let Limits { split_bytes, log_bytes, merge_bytes, merge_delay } = self.limits;
         if merge_bytes > MERGE_BYTES_MAX {
             let limit = format!("must be at most {MERGE_BYTES_MAX}");
@@ -273,9 +324,18 @@ impl RangeStore {
             let problem = match self.spaces.iter().find(|space| space.name == name) {
                 Some(own) if own.factory_name == factory => continue,
                 None if factory == factory_name::<Kv>(name) => {
-                    "which this host lacks; add that name to ranges.key_spaces".into()
+                    "which this host lacks; add that name to ranges.plain_key_spaces".into()
                 }
-                _ => format!("with another machine than this host's ({factory:?}); run the program that created it"),
+                Some(_) if factory == factory_name::<Kv>(name) => {
+                    "which has plain keys and values; move that name to ranges.plain_key_spaces".into()
+                }
+                None => format!(
+                    "which this host lacks ({factory:?}); add that name to ranges.key_spaces, and run the program that \
+                     created the key space"
+                ),
+                Some(_) => {
+                    format!("with another machine than this host's ({factory:?}); run the program that created it")
+                }
             };
             return Err(format!("the data directory has the key space {name:?}, {problem}").into());
         }
@@ -340,7 +400,7 @@ impl Extension for RangeStore {
 impl RangeStore {
     /// Replaces the settings that the host's options have.
     fn with_options(mut self, options: RangeOptions) -> Self {
-        for name in &options.key_spaces {
+        for name in &options.plain_key_spaces {
             if self.spaces.iter().all(|space| space.name != *name) {
                 self = self.space::<Kv>(name);
             }
@@ -361,6 +421,16 @@ impl RangeStore {
 
     fn parts(&self, config: &NodeHostConfig, options: &mut HostOptions) -> Result<ExtensionParts, ConfigError> {
         self.validate()?;
+        let named = [&options.ranges.key_spaces[..], &options.ranges.plain_key_spaces].concat();
+        if let Some(name) = named.iter().find(|name| self.spaces.iter().all(|space| space.name != **name)) {
+            let limit = "must name only key spaces that the program adds to its store; for plain keys and values, use \
+                         ranges.plain_key_spaces";
+            return Err(ConfigError {
+                field: "ranges.key_spaces",
+                value: format!("{name:?}"),
+                limit: limit.to_owned(),
+            });
+        }
         let invalid =
             |limit| ConfigError { field: "rocksdb_options", value: format!("{:?}", self.tuning.overrides), limit };
         let rocks_options = self.tuning.options().map_err(invalid)?;
@@ -375,7 +445,7 @@ impl RangeStore {
             (space.factory)(&space.factory_name, Arc::clone(slot)).config(move |_| config.clone())
         });
         let (factories, this, data_dir) = (factories.collect(), self.clone(), config.data_dir.clone());
-        let names_key_spaces = !options.ranges.key_spaces.is_empty();
+        let names_key_spaces = !named.is_empty();
         let start = move |cluster: &Cluster| {
             let node = Arc::clone(cluster.node());
             if names_key_spaces {
@@ -398,7 +468,9 @@ impl RangeStore {
                 };
                 let space = slot.get_or_init(new);
                 spaces.push(Arc::downgrade(space));
-                started.push((Arc::clone(space), start(&node, Arc::clone(space))?));
+                node.monitor().watch_events(name, Arc::clone(&space.events));
+                let extras = this.extras.get(name).cloned().unwrap_or_default();
+                started.push((Arc::clone(space), start(&node, Arc::clone(space), extras)?));
             }
             let expected = this.spaces.iter().map(|Registered { name, factory_name, .. }| KeySpace {
                 name: name.clone(),
@@ -413,7 +485,7 @@ impl RangeStore {
             reclaim::start(&node, storage);
             StartResult::Ok(())
         };
-        let wanted = self.wanted().filter(|space| options.ranges.key_spaces.contains(&space.name)).collect();
+        let wanted = self.wanted().filter(|space| named.contains(&space.name)).collect();
         let opened = Box::new(|cluster: &Cluster| creation::start(cluster, wanted));
         Ok(ExtensionParts { factories, start: Box::new(start), opened })
     }
@@ -433,11 +505,12 @@ pub(crate) fn factory<M: RangeMachine>(name: &str, slot: Slot) -> Factory {
     })
 }
 
-fn start<M: RangeMachine>(node: &Arc<Node>, space: Arc<Space>) -> StartResult<Started> {
+fn start<M: RangeMachine>(node: &Arc<Node>, space: Arc<Space>, extras: Extras) -> StartResult<Started> {
     merge::start(Driver::<M>::new(node, &space.name)?, &space);
     rest::start(node, Arc::clone(&space));
-    let splitter = Splitter::start(node, space, M::partition);
-    Ok(M::SPLITS_BY_LOAD.then_some(splitter))
+    extras.tasks.iter().try_for_each(|start| start(node, LocalRanges(Arc::clone(&space))))?;
+    let splitter = Splitter::start(node, space, extras.partition.unwrap_or(M::partition));
+    Ok((M::SPLITS_BY_LOAD || extras.splits_by_load).then_some(splitter))
 }
 
 impl Default for RangeStore {

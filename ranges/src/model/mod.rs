@@ -4,6 +4,7 @@
 //! This layer makes no calls, and knows neither `client` nor `host`.
 
 pub(crate) mod codec;
+pub(crate) mod context;
 pub(crate) mod descriptor;
 pub(crate) mod error;
 pub(crate) mod kv;

@@ -3,12 +3,14 @@
 //! Invariants: a request reaches no key outside its span. The first fault decides its outcome, even if the machine
 //! ignores the error. Writes stay in memory until the command has succeeded.
 
+use crate::model::context::{Context, Position};
 use crate::model::error::{Error, ErrorKind};
 use crate::model::span::{Shown, Span};
 use crate::model::store::overlay::overlay;
 use crate::model::store::{Batch, Order, Prefix, ReadStore, Row};
 use crate::model::writes::Writes;
 use std::cell::OnceCell;
+use std::time::SystemTime;
 use std::{fmt, io};
 
 /// The maximum size of a key, in bytes.
@@ -59,6 +61,7 @@ pub struct Rows<'a> {
     store: &'a dyn ReadStore,
     prefix: Prefix,
     span: Span,
+    context: &'a dyn Context,
     /// The deleted spans. They hide stored rows, but no row in `writes`.
     deleted: Vec<Span>,
     writes: Writes,
@@ -88,11 +91,12 @@ pub(crate) struct Effects {
 }
 
 impl<'a> Rows<'a> {
-    pub(crate) fn new(store: &'a dyn ReadStore, prefix: Prefix, span: Span) -> Self {
+    pub(crate) fn new(store: &'a dyn ReadStore, prefix: Prefix, span: Span, context: &'a dyn Context) -> Self {
         Self {
             store,
             prefix,
             span,
+            context,
             deleted: Vec::new(),
             writes: Writes::default(),
             written: 0,
@@ -169,6 +173,44 @@ impl<'a> Rows<'a> {
             keys.into_iter().for_each(|key| self.writes.insert(key, None));
         }
         Ok(has_rows)
+    }
+
+    /// The position of this command, or of the last command that this query sees. Every replica gives a command the
+    /// same position, so a machine can store it as a row's version.
+    pub fn position(&self) -> Result<Position, Abort> {
+        self.context.position().map_err(|error| self.store_failed(error))
+    }
+
+    /// Raises the replica's [mark](Self::mark) to `position`, unless the mark is higher.
+    pub fn raise_mark(&mut self, position: Position) {
+        self.context.raise_mark(position);
+    }
+
+    /// The replica's *mark*: an upper bound of the positions that the commands before this query have passed to
+    /// [`raise_mark`](Self::raise_mark). The bound holds for positions up to a command's own position.
+    ///
+    /// The mark is only in memory. It starts at the replica's position after a restart, a snapshot or a split, so
+    /// replicas differ in it. A command that reads the mark therefore fails.
+    pub fn mark(&self) -> Result<Position, Abort> {
+        self.check_is_query("mark").map(|()| self.context.mark())
+    }
+
+    /// The date on the host that answers this query. A command that reads the date fails, because hosts differ in it.
+    pub fn date(&self) -> Result<SystemTime, Abort> {
+        self.check_is_query("date").map(|()| self.context.date())
+    }
+
+    /// Adds to the metric `longboat_range_events_total`, even if the request fails afterwards. A command counts on
+    /// its leader's host, and a query on the host that answers it.
+    pub fn count(&self, event: &'static str, amount: u64) {
+        self.context.count(event, amount);
+    }
+
+    fn check_is_query(&self, what: &str) -> Result<(), Abort> {
+        if self.context.is_query() {
+            return Ok(());
+        }
+        Err(self.refuse(ErrorKind::Invalid, format!("a command has read the {what}, which only a query may read")))
     }
 
     fn write(&mut self, key: Vec<u8>, value: Option<Vec<u8>>) -> Result<(), Abort> {

@@ -96,8 +96,9 @@ impl Span {
         Self::between(self.start().max(other.start()), end)
     }
 
-    /// The smallest span that covers both.
-    pub(crate) fn hull(&self, other: &Self) -> Self {
+    /// The smallest span that covers both spans.
+    #[must_use]
+    pub fn hull(&self, other: &Self) -> Self {
         Self::between(self.start().min(other.start()), self.end().zip(other.end()).map(|(own, other)| own.max(other)))
     }
 

@@ -51,6 +51,10 @@ fn ranges(node: &Node, out: &mut Exposition) {
     let count = |wanted| states.iter().filter(|state| **state == wanted).count() as u64;
     out.gauge("ranges", "Local replicas of ranges by state.")
         .by("state", names.map(|(name, state)| (name, count(state))));
+    let mut family = out.counter("range_events_total", "What the machine of a key space has counted on this host.");
+    for (key_space, event, count) in node.monitor().events() {
+        family.series(&[("key_space", &key_space), ("event", event)], count as f64);
+    }
 }
 
 fn streams(backlogs: &Backlogs, out: &mut Exposition) {

@@ -4,7 +4,7 @@ mod reference;
 
 use super::{get, listening};
 use longboat::*;
-use longboat_cluster::monitor::StoreStats;
+use longboat_cluster::monitor::{EventCounts, StoreStats};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -62,6 +62,9 @@ fn start() -> Groups {
     first.node().monitor().watch_store(move || {
         Some(StoreStats { cache_hits: lookups.fetch_add(1, Ordering::Relaxed), ..StoreStats::default() })
     });
+    let events = std::sync::Arc::<EventCounts>::default();
+    events.add("commits", 1);
+    first.node().monitor().watch_events("main", events);
     let dir = temp_dir();
     let backup = first.backup(dir.path().join("backup"), BackupOptions::default(), |_| ControlFlow::Continue(()));
     assert!(backup.wait().unwrap().manifest.is_complete());

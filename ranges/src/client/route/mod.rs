@@ -221,6 +221,11 @@ impl Router {
         self.shared.cache.read().find(target).map(|route| route.group)
     }
 
+    /// The last known route of `target`.
+    pub(crate) fn cached_route(&self, target: &Target) -> Option<Route> {
+        self.shared.cache.read().find(target).cloned()
+    }
+
     /// The first key of the first known range that begins after `key`.
     pub(crate) fn cached_start_after(&self, key: &[u8]) -> Option<Key> {
         self.shared.cache.read().start_after(key).cloned()
@@ -302,8 +307,7 @@ impl Router {
     /// The range that probably has `target`.
     pub(crate) async fn locate(&self, target: &Target, deadline: &mut Deadline<'_>) -> Result<Route> {
         check_length(target)?;
-        let cached = self.shared.cache.read().find(target).cloned();
-        match cached {
+        match self.cached_route(target) {
             Some(route) => Ok(route),
             None => self.search(target, &mut Vec::new(), deadline).await,
         }

@@ -1,13 +1,13 @@
 //! Runs the application's commands of one log entry, and collects their writes.
 
-use crate::host::load::Meter;
-use crate::host::store::{Staged, StoredRange};
+use super::request::Request;
+use crate::host::store::Staged;
 use crate::model::codec::{Blob, encode, encode_output};
 use crate::model::error::{Error, ErrorKind};
 use crate::model::machine::RangeMachine;
 use crate::model::message::{ItemResult, Reply};
-use crate::model::rows::{Effects, Rows};
-use crate::model::store::{Batch, ReadStore};
+use crate::model::rows::Effects;
+use crate::model::store::Batch;
 use std::io;
 
 /// The largest encoded output. Sessions keep outputs in memory.
@@ -18,18 +18,14 @@ const BATCH_WRITTEN_BYTES: u64 = 1 << 20;
 const BATCH_OUTPUT_BYTES: usize = 64 << 10;
 const REFUSAL_BYTES: usize = 256;
 
-pub(super) fn write<M: RangeMachine>(
-    store: &dyn ReadStore,
-    range: &StoredRange,
-    meter: &Meter,
-    command: M::Command,
-) -> io::Result<(Reply, Effects)> {
+pub(super) fn write<M: RangeMachine>(request: Request<'_>, command: M::Command) -> io::Result<(Reply, Effects)> {
+    let descriptor = &request.range.descriptor;
     let span = M::command_span(&command);
-    if !range.descriptor.owns(&span) {
-        return Ok((Reply::NotOwner(Some(Box::new(range.descriptor.clone()))), Effects::default()));
+    if !descriptor.owns(&span) {
+        return Ok((Reply::NotOwner(Some(Box::new(descriptor.clone()))), Effects::default()));
     }
-    meter.count_write(span.start());
-    let mut rows = Rows::new(store, range.prefix, span);
+    request.replica.meter.count_write(span.start());
+    let mut rows = request.rows(span);
     let output = M::apply(&mut rows, command);
     let outcome = rows.finish(output)?.and_then(|(output, effects)| match encode_output(&output)? {
         output if output.len() > OUTPUT_BYTES_MAX => {
@@ -44,15 +40,13 @@ pub(super) fn write<M: RangeMachine>(
 
 /// Runs the commands in order, up to one that the range does not own or until their outputs or writes are large.
 pub(super) fn write_many<M: RangeMachine>(
-    store: &dyn ReadStore,
-    range: &StoredRange,
-    meter: &Meter,
+    request: Request<'_>,
     commands: Vec<M::Command>,
 ) -> io::Result<(Reply, Effects)> {
-    let (mut staged, mut results) = (Staged::new(store), Vec::<ItemResult>::with_capacity(commands.len()));
+    let (mut staged, mut results) = (Staged::new(request.store), Vec::<ItemResult>::with_capacity(commands.len()));
     let (mut bytes, mut output_bytes, mut last) = (0, 0, Batch::default());
     for command in commands {
-        let (reply, effects) = write::<M>(&staged, range, meter, command)?;
+        let (reply, effects) = write::<M>(Request { store: &staged, ..request }, command)?;
         let result = match reply {
             Reply::Changed(output) | Reply::Unchanged(output) => Ok(output),
             Reply::Refused(kind, detail) => Err((kind, detail)),

@@ -4,6 +4,7 @@ mod command;
 mod log_size;
 mod query;
 mod replica;
+mod request;
 mod snapshot;
 mod space;
 

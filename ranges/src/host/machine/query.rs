@@ -1,6 +1,6 @@
 //! Answers the queries of a range, from one view of the store.
 
-use super::Space;
+use super::request::{Request, Shared};
 use crate::host::load::Meter;
 use crate::host::store::{StoredRange, TrackedView};
 use crate::model::codec::{Blob, decode, encode, encode_output};
@@ -9,11 +9,9 @@ use crate::model::error::Result;
 use crate::model::machine::RangeMachine;
 use crate::model::message::{Description, ItemResult, Query, Redundancy, Reply, Target, Weight};
 use crate::model::page::{PAGE_BYTES, PageWriter};
-use crate::model::rows::Rows;
 use crate::model::span::Span;
 use crate::model::step::MERGE_BYTES_MAX;
 use crate::model::store::{Order, ReadStore, Row, size_of_rows};
-use longboat::GroupId;
 use std::io;
 use std::time::Duration;
 
@@ -22,12 +20,15 @@ const LOOKUPS_TIME: Duration = Duration::from_millis(100);
 /// Scanning this many rows counts as one request.
 const ROWS_PER_REQUEST: usize = 32;
 
-pub(super) fn answer<M: RangeMachine>(space: &Space, group: GroupId, meter: &Meter, query: Query) -> io::Result<Reply> {
+pub(super) fn answer<M: RangeMachine>(replica: &Shared, query: Query) -> io::Result<Reply> {
+    let Shared { space, meter, .. } = replica;
+    let group = replica.group;
     let Some((view, range)) = TrackedView::of_range(&space.storage, &space.storage_reads, group)? else {
         return Ok(Reply::NotOwner(None));
     };
     let (store, not_owner) = (&view, || Ok(Reply::NotOwner(Some(Box::new(range.descriptor.clone())))));
     let descriptor = &range.descriptor;
+    let request = Request { replica, store, range: &range, index: None };
     let answer = match (query, Reply::unless_serving(descriptor)) {
         (Query::Status, _) => encode_output(descriptor),
         (Query::Weigh(bytes_max), _) => {
@@ -45,11 +46,11 @@ pub(super) fn answer<M: RangeMachine>(space: &Space, group: GroupId, meter: &Met
             encode_output(&rows.map(blobs))
         }
         (_, Some(refusal)) => return Ok(refusal),
-        (Query::Lookup(Blob(query)), None) => match lookup::<M>(store, &range, meter, &query)? {
+        (Query::Lookup(Blob(query)), None) => match lookup::<M>(request, &query)? {
             Some(answer) => answer,
             None => return not_owner(),
         },
-        (Query::LookupMany(queries), None) => match lookup_many::<M>(space, store, &range, meter, &queries)? {
+        (Query::LookupMany(queries), None) => match lookup_many::<M>(request, &queries)? {
             results if results.is_empty() => return not_owner(),
             results => encode_output(&results),
         },
@@ -66,37 +67,27 @@ pub(super) fn answer<M: RangeMachine>(space: &Space, group: GroupId, meter: &Met
 }
 
 /// Returns the encoded answer, or `None` if the range does not own the query's span.
-fn lookup<M: RangeMachine>(
-    store: &dyn ReadStore,
-    range: &StoredRange,
-    meter: &Meter,
-    query: &[u8],
-) -> io::Result<Option<Result<Vec<u8>>>> {
+fn lookup<M: RangeMachine>(request: Request<'_>, query: &[u8]) -> io::Result<Option<Result<Vec<u8>>>> {
     let query = match decode::<M::Query>(query) {
         Ok(query) => query,
         Err(error) => return Ok(Some(Err(error))),
     };
     let span = M::query_span(&query);
-    if !range.descriptor.owns(&span) {
+    if !request.range.descriptor.owns(&span) {
         return Ok(None);
     }
-    meter.count_read(span.start());
-    let rows = Rows::new(store, range.prefix, span);
+    request.replica.meter.count_read(span.start());
+    let rows = request.rows(span);
     let answer = M::lookup(&rows, query);
     Ok(Some(rows.finish(answer)?.and_then(|(answer, _)| encode_output(&answer))))
 }
 
 /// Answers the queries in order, up to one that the range does not own or until the answers are large or slow.
-fn lookup_many<M: RangeMachine>(
-    space: &Space,
-    store: &dyn ReadStore,
-    range: &StoredRange,
-    meter: &Meter,
-    queries: &[Blob],
-) -> io::Result<Vec<ItemResult>> {
+fn lookup_many<M: RangeMachine>(request: Request<'_>, queries: &[Blob]) -> io::Result<Vec<ItemResult>> {
+    let space = &request.replica.space;
     let (mut results, mut bytes, end) = (Vec::new(), 0, space.now() + LOOKUPS_TIME);
     for Blob(query) in queries {
-        let Some(answer) = lookup::<M>(store, range, meter, query)? else { break };
+        let Some(answer) = lookup::<M>(request, query)? else { break };
         bytes += answer.as_ref().map_or_else(|error| error.detail.len(), Vec::len);
         results.push(answer.map(Blob).map_err(|error| (error.kind, error.detail)));
         if bytes >= PAGE_BYTES || space.now() >= end {

@@ -4,9 +4,9 @@
 //! and its reply, so a retry gets the same reply after a restart. No reply and no row depends on a measured size.
 
 use super::log_size::LogSize;
+use super::request::{Request, Shared};
 use super::snapshot::{self, View};
 use super::{Space, command, query};
-use crate::host::load::Meter;
 use crate::host::rest;
 use crate::host::store::{Progress, Size, StoredRange};
 use crate::model::codec::{Blob, decode, encode};
@@ -34,7 +34,7 @@ const DELETION_WEIGHT: u64 = 2;
 pub(crate) struct Replica<M> {
     space: Arc<Space>,
     group: GroupId,
-    meter: Arc<Meter>,
+    shared: Arc<Shared>,
     /// `None` until the group's first command or snapshot. Its size is not kept current.
     range: Option<StoredRange>,
     published: Option<RangeDescriptor>,
@@ -52,14 +52,27 @@ pub(crate) struct Replica<M> {
 impl<M: RangeMachine> Replica<M> {
     pub(crate) fn new(space: Arc<Space>, group: GroupId) -> Self {
         let (range, published, progress, noted, log, forgotten, active_at) = Default::default();
-        let meter = space.meters.meter(group);
-        Self { space, group, meter, range, published, progress, noted, log, forgotten, active_at, machine: PhantomData }
+        let shared = Arc::new(Shared::new(Arc::clone(&space), group));
+        Self {
+            space,
+            group,
+            shared,
+            range,
+            published,
+            progress,
+            noted,
+            log,
+            forgotten,
+            active_at,
+            machine: PhantomData,
+        }
     }
 
     /// Continues from a stored state.
     fn resume(&mut self, range: Option<StoredRange>, progress: Progress) {
         (self.progress, self.log, self.forgotten) = (progress, LogSize::after(progress.applied), Index::ZERO);
         self.noted = progress.written;
+        self.shared.start_mark(range.as_ref(), progress.applied);
         self.set_range(range);
         self.note_active();
     }
@@ -88,11 +101,12 @@ impl<M: RangeMachine> Replica<M> {
             };
         };
         let is_fixed = matches!(operation, Operation::FixStart(_));
+        let request = Request { replica: &self.shared, store: self.space.storage.latest(), range, index: Some(index) };
         match (operation, Reply::unless_serving(descriptor)) {
             (Operation::Step(step), _) => self.step(range.clone(), *step),
             (_, Some(refusal)) => self.refuse(refusal),
             (Operation::Write(command), None) => {
-                let (reply, effects) = command::write::<M>(self.space.storage.latest(), range, &self.meter, command)?;
+                let (reply, effects) = command::write::<M>(request, command)?;
                 self.store(reply, effects)
             }
             // A watch's consumer tells changes apart by their log index.
@@ -100,8 +114,7 @@ impl<M: RangeMachine> Replica<M> {
                 self.refuse(Reply::Refused(ErrorKind::Failed, "a range with a watch takes single commands".to_owned()))
             }
             (Operation::WriteMany(commands), None) => {
-                let (reply, effects) =
-                    command::write_many::<M>(self.space.storage.latest(), range, &self.meter, commands)?;
+                let (reply, effects) = command::write_many::<M>(request, commands)?;
                 self.store(reply, effects)
             }
             (Operation::FixStart(key) | Operation::ReleaseStart(key), None) if descriptor.span.start() == key => {
@@ -237,7 +250,7 @@ impl<M: RangeMachine> DiskMachine for Replica<M> {
     type Output = Postcard<Reply>;
     type Query = Postcard<Query>;
     type Answer = Postcard<Reply>;
-    type Reader = (Arc<Space>, GroupId, Arc<Meter>);
+    type Reader = Arc<Shared>;
     type View = View;
     const MERGES: bool = true;
 
@@ -249,15 +262,12 @@ impl<M: RangeMachine> DiskMachine for Replica<M> {
     }
 
     fn reader(&self) -> Self::Reader {
-        (Arc::clone(&self.space), self.group, Arc::clone(&self.meter))
+        Arc::clone(&self.shared)
     }
 
-    fn lookup(
-        (space, group, meter): &Self::Reader,
-        Postcard(query): Self::Query,
-    ) -> Result<Self::Answer, MachineError> {
-        let answer = query::answer::<M>(space, *group, meter, query);
-        Ok(Postcard(answer.inspect_err(|error| space.lookup_failed(*group, error))?))
+    fn lookup(replica: &Self::Reader, Postcard(query): Self::Query) -> Result<Self::Answer, MachineError> {
+        let answer = query::answer::<M>(replica, query);
+        Ok(Postcard(answer.inspect_err(|error| replica.space.lookup_failed(replica.group, error))?))
     }
 
     fn apply_batch(
@@ -290,6 +300,7 @@ impl<M: RangeMachine> DiskMachine for Replica<M> {
     }
 
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError> {
+        self.shared.suspend_mark();
         let (range, progress) = snapshot::recover(&self.space, self.group, input)?.unzip();
         self.resume(range, progress.unwrap_or_default());
         Ok(())

@@ -7,6 +7,7 @@ use crate::model::descriptor::{Descriptor, State, Version};
 use crate::model::names::first_group;
 use crate::model::notes::Notes;
 use longboat::{GroupId, Index, SnapshotOptions};
+use longboat_cluster::monitor::EventCounts;
 use longboat_engine::state::storage_reads::StorageReads;
 use longboat_engine::{GroupShared, HostShared};
 use parking_lot::Mutex;
@@ -41,6 +42,7 @@ pub(crate) struct Space {
     pub(crate) storage: Arc<Storage>,
     pub(super) storage_reads: Arc<StorageReads>,
     pub(super) meters: Arc<Meters>,
+    pub(crate) events: Arc<EventCounts>,
     host: Weak<HostShared>,
     /// The stored replicas of which the `placement` file had no record when the host opened, as after its loss.
     unrecorded: BTreeSet<GroupId>,
@@ -91,6 +93,7 @@ impl Space {
             limits,
             storage,
             meters,
+            events: Arc::default(),
             storage_reads: host.upgrade().map(|host| host.storage_reads()).unwrap_or_default(),
             host,
             open,
@@ -120,7 +123,17 @@ impl Space {
         Duration::from_nanos(self.host.upgrade().map_or(0, |host| host.clock.now().0))
     }
 
-    pub(super) fn replica(&self, group: GroupId) -> Option<Arc<GroupShared>> {
+    /// The date on the host's clock.
+    pub(super) fn unix_nanos(&self) -> u64 {
+        self.host.upgrade().map_or(0, |host| host.clock.unix_nanos())
+    }
+
+    /// The groups whose storage is open and has a range.
+    pub(crate) fn groups(&self) -> Vec<GroupId> {
+        self.open.lock().keys().copied().collect()
+    }
+
+    pub(crate) fn replica(&self, group: GroupId) -> Option<Arc<GroupShared>> {
         self.host.upgrade()?.group(group)
     }
 

@@ -23,7 +23,7 @@ const PAUSE_DIVISOR: u64 = 1_024;
 const POSTPONEMENTS_MAX: u32 = 30;
 
 /// [`RangeMachine::partition`](crate::RangeMachine::partition).
-pub(super) type Partition = fn(&[u8]) -> &[u8];
+pub(crate) type Partition = fn(&[u8]) -> &[u8];
 
 pub(super) enum Measured {
     /// The replica has no state, or its state has been replaced meanwhile.

@@ -5,6 +5,7 @@
 mod measure;
 mod sync;
 
+pub(crate) use measure::Partition;
 pub(crate) use sync::serve;
 
 use crate::host::machine::Space;
@@ -14,7 +15,7 @@ use longboat::{Cluster, GroupId};
 use longboat_cluster::Node;
 use longboat_cluster::split::split_range;
 use longboat_cluster::view::host_warnings::HostWarning;
-use measure::{Earlier, Measured, Measurement, Partition, Postponement};
+use measure::{Earlier, Measured, Measurement, Postponement};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
