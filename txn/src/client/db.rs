@@ -1,0 +1,219 @@
+//! `Db`: the handle to a key space with transactions.
+
+use super::reader::Reader;
+use super::sender::Sender;
+use super::transact::transact;
+use super::{Request, Scan, Tx};
+use crate::entry::Entry;
+use crate::error::{Error, Result};
+use crate::limits;
+use crate::machine::Machine;
+use longboat::{Connection, HostId};
+use longboat_ranges::{Bytes, Call, RangeInfo, Ranges, Span};
+use std::fmt;
+use std::future::ready;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A handle to a key space with transactions. It works on any host of the cluster, and in a front end.
+///
+/// Every call except [`scan`](Self::scan) and [`delete_span`](Self::delete_span) is one transaction. Transactions are
+/// strictly serializable: each takes effect at one instant between its start and its end. Handles are cheap to clone,
+/// and keep neither their host nor their connection open.
+#[derive(Clone)]
+pub struct Db {
+    pub(super) ranges: Ranges<Machine>,
+    pub(super) timeout: Duration,
+    /// Counts the pauses after conflicts, so that two pauses at the same time differ.
+    pub(super) pauses: Arc<AtomicU64>,
+    #[cfg(feature = "steps")]
+    pub(super) hook: Option<super::steps::Hook>,
+}
+
+impl Db {
+    /// Returns a handle to the key space `name` in a front end.
+    ///
+    /// # Errors
+    /// Fails if `name` is invalid. If the key space has no transactions, the handle's calls fail instead, with
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid).
+    pub fn connect(connection: &Connection, name: &str) -> Result<Self> {
+        Ok(Self::over(Ranges::connect(connection, name)?))
+    }
+
+    pub(crate) fn over(ranges: Ranges<Machine>) -> Self {
+        Self {
+            ranges,
+            timeout: DEFAULT_TIMEOUT,
+            pauses: Arc::default(),
+            #[cfg(feature = "steps")]
+            hook: None,
+        }
+    }
+
+    /// Returns a handle whose transactions time out after `timeout`, with all their attempts. The default is 10
+    /// seconds. A commit that has begun may take up to two seconds more to learn its outcome.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { ranges: self.ranges.with_timeout(timeout), timeout, ..self.clone() }
+    }
+
+    /// Runs `closure` as a transaction, and commits its writes if it returns `Ok`.
+    ///
+    /// After a conflict with another transaction, **the closure is run again**, so it should have no effect outside its
+    /// [`Tx`]. A closure that returns an error, panics or is dropped writes nothing.
+    ///
+    /// # Errors
+    /// The closure's own error, or an [`Error`]. Check [`Error::may_have_applied`] before you repeat the transaction.
+    pub fn transact<T, E, F, C>(&self, closure: C) -> Request<impl Future<Output = Result<T, E>> + use<T, E, F, C>>
+    where
+        E: From<Error>,
+        F: Future<Output = Result<T, E>>,
+        C: FnMut(Tx) -> F,
+    {
+        let db = self.clone();
+        Request::new(async { Ok(transact(db, closure, false).await?.0) })
+    }
+
+    /// Returns a key's value.
+    pub fn get<K: Into<Vec<u8>>>(
+        &self,
+        key: K,
+    ) -> Request<impl Future<Output = Result<Option<Vec<u8>>>> + Send + use<K>> {
+        let entry = read_entry(self.clone(), key.into().into());
+        Request::new(async { Ok(entry.await?.map(|entry| entry.value)) })
+    }
+
+    /// Returns a key's value, versions and expiry.
+    pub fn entry<K: Into<Vec<u8>>>(
+        &self,
+        key: K,
+    ) -> Request<impl Future<Output = Result<Option<Entry>>> + Send + use<K>> {
+        Request::new(read_entry(self.clone(), key.into().into()))
+    }
+
+    /// Returns the values that the keys have at one instant.
+    pub fn get_many<K: Into<Vec<u8>>, I: IntoIterator<Item = K>>(
+        &self,
+        keys: I,
+    ) -> Request<impl Future<Output = Result<Vec<Option<Vec<u8>>>>> + Send + use<K, I>> {
+        let keys: Vec<Vec<u8>> = keys.into_iter().map(Into::into).collect();
+        self.transact(move |tx| {
+            let keys = keys.clone();
+            async move { tx.get_many(keys).await }
+        })
+    }
+
+    /// Sets a key's value. The key does not expire, even if it had a deadline.
+    pub fn put<K: Into<Vec<u8>>, V: Into<Vec<u8>>>(
+        &self,
+        key: K,
+        value: V,
+    ) -> Request<impl Future<Output = Result<()>> + Send + use<K, V>> {
+        let key = Bytes::from(key.into());
+        let value = Bytes::from(value.into());
+        self.transact(move |tx| {
+            tx.set(key.clone(), value.clone(), None);
+            ready(Ok(()))
+        })
+    }
+
+    /// Sets a key's value, and lets the key expire after `lifetime`, by the hosts' date.
+    pub fn put_for<K: Into<Vec<u8>>, V: Into<Vec<u8>>>(
+        &self,
+        key: K,
+        value: V,
+        lifetime: Duration,
+    ) -> Request<impl Future<Output = Result<()>> + Send + use<K, V>> {
+        let row: (Vec<u8>, Vec<u8>) = (key.into(), value.into());
+        self.transact(move |tx| {
+            let (key, value) = row.clone();
+            async move { tx.put_for(key, value, lifetime).await }
+        })
+    }
+
+    /// Deletes a key, if it exists.
+    pub fn delete<K: Into<Vec<u8>>>(&self, key: K) -> Request<impl Future<Output = Result<()>> + Send + use<K>> {
+        let key: Vec<u8> = key.into();
+        self.transact(move |tx| {
+            tx.delete(key.clone());
+            ready(Ok(()))
+        })
+    }
+
+    /// Returns the entries of `span` page by page, outside a transaction, so the span may have any size.
+    pub fn scan(&self, span: impl Into<Span>) -> Scan {
+        Scan::new(self.clone(), span.into())
+    }
+
+    /// Deletes the keys of `span`, with one transaction for each page of a [`scan`](Self::scan). After an error, the
+    /// first pages may have been deleted.
+    pub fn delete_span<S: Into<Span>>(&self, span: S) -> Request<impl Future<Output = Result<()>> + Send + use<S>> {
+        let db = self.clone();
+        let mut scan = self.scan(span);
+        Request::new(async move {
+            let mut has_deleted = false;
+            let in_part =
+                |error: Error, has_deleted| Error { may_have_applied: error.may_have_applied || has_deleted, ..error };
+            while let Some(page) = scan.next_page().await.map_err(|error| in_part(error, has_deleted))? {
+                let longest = page.iter().map(|entry| entry.key.len()).fold(1, usize::max);
+                for entries in page.chunks(limits::KEYS_BYTES_MAX / longest) {
+                    let deletion = db.transact(|tx| {
+                        entries.iter().for_each(|entry| tx.delete(entry.key.clone()));
+                        ready(Ok(()))
+                    });
+                    deletion.await.map_err(|error| in_part(error, has_deleted))?;
+                    has_deleted = true;
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Creates the key space. `RangeStore::open` and `longboat serve` do that by themselves. See [`Ranges::create`].
+    pub fn create(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
+        self.ranges.create(hosts)
+    }
+
+    /// Lists the ranges that overlap `span`. See [`Ranges::list`].
+    pub fn list(&self, span: impl Into<Span>) -> Call<Vec<RangeInfo>> {
+        self.ranges.list(span)
+    }
+
+    /// Makes a range start at `key`, to spread a load before the data has grown. See [`Ranges::split_at`].
+    pub fn split_at(&self, key: impl Into<Vec<u8>>) -> Call<()> {
+        self.ranges.split_at(key)
+    }
+
+    /// Undoes [`split_at`](Self::split_at), so that the ranges may merge. See [`Ranges::release_boundary`].
+    pub fn release_boundary(&self, key: impl Into<Vec<u8>>) -> Call<()> {
+        self.ranges.release_boundary(key)
+    }
+
+    /// Merges the range that starts at `key` into its left neighbour. See [`Ranges::merge_at`].
+    pub fn merge_at(&self, key: impl Into<Vec<u8>>) -> Call<()> {
+        self.ranges.merge_at(key)
+    }
+}
+
+/// A read of one key needs no stamp.
+async fn read_entry(db: Db, key: Bytes) -> Result<Option<Entry>> {
+    limits::check_key(&key)?;
+    let sender = Sender::new(db);
+    let mut reader = Reader::plain(&sender);
+    let mut keys = vec![key];
+    loop {
+        let mut heads = reader.some_keys(&mut keys).await?;
+        if keys.is_empty() {
+            return Ok(heads.pop().map(|(key, head)| Entry::stored(key, head)));
+        }
+    }
+}
+
+impl fmt::Debug for Db {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Db").field("ranges", &self.ranges).finish_non_exhaustive()
+    }
+}

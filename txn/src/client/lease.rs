@@ -1,0 +1,92 @@
+//! `Lease`: a key that expires unless its holder renews it.
+
+use super::transact::transact;
+use super::{Db, Request, Tx};
+use crate::entry::Version;
+use crate::error::{Error, ErrorKind, Result};
+use std::time::Duration;
+
+/// A lock that expires, from [`Db::acquire`]. Dropping the value does not release the lease.
+///
+/// A holder can lose its lease without noticing, for example while its process is paused. So let each transaction of
+/// the holder [require](Tx::require) the lease. Send the [token](Self::token) with requests to other systems, so that
+/// they can refuse a token that is lower than a token they have seen.
+#[derive(Clone, Debug)]
+pub struct Lease {
+    db: Db,
+    key: Vec<u8>,
+    value: Vec<u8>,
+    lifetime: Duration,
+    token: Version,
+}
+
+impl Db {
+    /// Creates `key` with `value`, for `lifetime` by the hosts' date. Returns `None` if the key exists.
+    ///
+    /// # Errors
+    /// After an unknown outcome, the key may exist without a holder until it expires.
+    pub fn acquire<K: Into<Vec<u8>>, V: Into<Vec<u8>>>(
+        &self,
+        key: K,
+        value: V,
+        lifetime: Duration,
+    ) -> Request<impl Future<Output = Result<Option<Lease>>> + Send + use<K, V>> {
+        let lease =
+            Lease { db: self.clone(), key: key.into(), value: value.into(), lifetime, token: Version::UNCOMMITTED };
+        Request::new(async move {
+            let create = |tx: Tx| {
+                let lease = lease.clone();
+                async move { if tx.get(lease.key()).await?.is_none() { lease.put(&tx).await } else { Ok(()) } }
+            };
+            let ((), created) = transact(lease.db.clone(), create, true).await?;
+            Ok(created.map(|created| Lease { token: Version::of(created), ..lease }))
+        })
+    }
+}
+
+impl Lease {
+    /// The lease's key.
+    pub fn key(&self) -> &[u8] {
+        &self.key
+    }
+
+    /// The fencing token, which is higher for each later holder of the key. It is the key's
+    /// [`created`](crate::Entry::created).
+    pub fn token(&self) -> Version {
+        self.token
+    }
+
+    /// Lets the lease last for its lifetime from now. Call this a few times per lifetime.
+    ///
+    /// # Errors
+    /// [`ErrorKind::LeaseLost`] if the lease has expired or was released.
+    pub fn renew(&self) -> Request<impl Future<Output = Result<()>> + Send + use<>> {
+        let lease = self.clone();
+        self.db.transact(move |tx| {
+            let lease = lease.clone();
+            async move {
+                tx.require(lease.key(), lease.token).await?;
+                lease.put(&tx).await
+            }
+        })
+    }
+
+    /// Deletes the key, unless the lease is already lost. Returns whether the lease was still held.
+    pub fn release(self) -> Request<impl Future<Output = Result<bool>> + Send> {
+        let Self { db, key, token, .. } = self;
+        let deletion = db.transact(move |tx| {
+            let key = key.clone();
+            async move { tx.require(key.clone(), token).await.map(|()| tx.delete(key)) }
+        });
+        Request::new(async {
+            match deletion.await {
+                Err(Error { kind: ErrorKind::LeaseLost, .. }) => Ok(false),
+                result => result.map(|()| true),
+            }
+        })
+    }
+
+    async fn put(&self, tx: &Tx) -> Result<()> {
+        tx.put_for(self.key(), &self.value[..], self.lifetime).await
+    }
+}

@@ -1,0 +1,24 @@
+//! The client: transactions as ordinary code over the commands and queries of the machine. It runs on a host and in a
+//! front end alike, and must not know `host`.
+
+mod backup;
+mod commit;
+mod db;
+mod lease;
+mod reader;
+mod request;
+pub(crate) mod resolve;
+mod scan;
+pub(crate) mod sender;
+#[cfg(feature = "steps")]
+pub mod steps;
+mod transact;
+mod tx;
+mod workspace;
+
+pub use backup::BackupEntries;
+pub use db::Db;
+pub use lease::Lease;
+pub use request::Request;
+pub use scan::Scan;
+pub use tx::Tx;

@@ -1,0 +1,175 @@
+//! `Reader`: one read of keys or of a span, which may take several queries.
+//!
+//! Invariant: once [`Reader::confirm`] has succeeded, all stamps have held at one instant during the read.
+
+use super::resolve::clear;
+use super::sender::Sender;
+use crate::error::{Error, Result};
+use crate::machine::queries::{Answer, Found, Query, Read, Wanted};
+use crate::machine::{Date, Head, Obstacles, Stamp, TxnId};
+use futures_util::future::join_all;
+use longboat_ranges::{Bytes, Span};
+
+pub(super) struct Reader<'a> {
+    sender: &'a Sender,
+    /// The stamps of the transaction's earlier reads, followed by the stamps of this read. `None` outside a
+    /// transaction.
+    stamps: Option<Vec<Stamp>>,
+    /// The stamps from this index on have held at one moment, which is after the moments of all other stamps.
+    newest: usize,
+    /// The date in the last answer.
+    today: Option<Date>,
+}
+
+impl<'a> Reader<'a> {
+    /// A reader whose queries are each linearizable, but not atomic together.
+    pub(super) fn plain(sender: &'a Sender) -> Self {
+        Self { sender, stamps: None, newest: 0, today: None }
+    }
+
+    /// A reader for a transaction whose earlier reads have left `stamps`.
+    pub(super) fn stamped(sender: &'a Sender, stamps: Vec<Stamp>) -> Self {
+        Self { stamps: Some(stamps), ..Self::plain(sender) }
+    }
+
+    pub(super) fn today(&self) -> Option<Date> {
+        self.today
+    }
+
+    /// Reads some of the ascending `keys`, and removes them from the list. Returns the heads of the keys that exist.
+    pub(super) async fn some_keys(&mut self, keys: &mut Vec<Bytes>) -> Result<Vec<(Bytes, Head)>> {
+        let parts = self.sender.divide(std::mem::take(keys), |key| Span::key(key)).await?;
+        let checked = match &parts[..] {
+            [part] if self.has_stamps() => self.stamps_within(&self.sender.range_at(&part[0]).await?),
+            _ => Vec::new(),
+        };
+        let queries = join_all(parts.iter().map(|part| self.ask(Wanted::Keys(part.clone()), checked.clone())));
+        let answers = queries.await;
+        let is_parallel = parts.len() > 1;
+        let mut heads = Vec::new();
+        let mut obstacles = Vec::new();
+        for (mut part, answer) in parts.into_iter().zip(answers) {
+            let Some(found) = answer? else {
+                keys.extend(part);
+                continue;
+            };
+            let covered = part.partition_point(|key| found.boundary.as_ref().is_none_or(|boundary| key < boundary));
+            keys.extend(part.drain(covered..));
+            let exists = |key: &Bytes| found.heads.binary_search_by(|(other, _)| other.cmp(key)).is_ok();
+            let stamps = part.into_iter().map(|key| Stamp::Key { exists: exists(&key), at: found.at, key });
+            self.note(&found, !checked.is_empty(), stamps);
+            heads.extend(found.heads);
+            obstacles.push(found.obstacles);
+        }
+        if is_parallel {
+            self.newest = self.stamps.as_ref().map_or(0, Vec::len);
+        }
+        self.clear(obstacles).await.map(|()| heads)
+    }
+
+    /// Reads up to `rows_max` heads from one end of `span`, and shrinks the span to the keys that remain.
+    pub(super) async fn page(
+        &mut self,
+        span: &mut Span,
+        is_reverse: bool,
+        rows_max: usize,
+    ) -> Result<Vec<(Bytes, Head)>> {
+        let range = self.sender.first_range(span, is_reverse).await?;
+        let part = span.intersection(&range);
+        let checked = self.stamps_within(&range);
+        let has_checked = !checked.is_empty();
+        let wanted = Wanted::Page { span: part.clone(), is_reverse, rows_max };
+        let Some(found) = self.ask(wanted, checked).await? else { return Ok(Vec::new()) };
+        let edge = found.boundary.as_deref().or(if is_reverse { Some(part.start()) } else { part.end() });
+        let (covered, rest) = match edge {
+            Some(edge) if is_reverse => (Span::from(edge..), Span::from(..edge)),
+            Some(edge) => (Span::from(..edge), Span::from(edge..)),
+            None => (Span::ALL, Span::from(..[])),
+        };
+        let stamp = Stamp::Span { span: part.intersection(&covered), at: found.at, heads: found.heads.len() };
+        self.note(&found, has_checked, Some(stamp).filter(|stamp| !stamp.span().is_empty()));
+        self.clear(vec![found.obstacles]).await?;
+        *span = span.intersection(&rest);
+        Ok(found.heads)
+    }
+
+    /// Proves that all stamps have held at one instant, and returns them.
+    pub(super) async fn confirm(self) -> Result<Vec<Stamp>> {
+        let mut stamps = self.stamps.unwrap_or_default();
+        confirm(self.sender, &mut stamps, self.newest, None).await.map(|()| stamps)
+    }
+
+    fn has_stamps(&self) -> bool {
+        self.stamps.as_ref().is_some_and(|stamps| !stamps.is_empty())
+    }
+
+    /// All stamps if they are all in `range`, so that the next query can test them at its own moment. Otherwise none.
+    fn stamps_within(&self, range: &Span) -> Vec<Stamp> {
+        let stamps = self.stamps.as_ref().filter(|stamps| stamps.iter().all(|stamp| range.covers(&stamp.span())));
+        stamps.cloned().unwrap_or_default()
+    }
+
+    fn ask(&self, wanted: Wanted, stamps: Vec<Stamp>) -> impl Future<Output = Result<Option<Found>>> + use<'a> {
+        ask(self.sender, Read { wanted, stamps, own: None, is_stamped: self.stamps.is_some() })
+    }
+
+    fn note(&mut self, found: &Found, has_checked: bool, new: impl IntoIterator<Item = Stamp>) {
+        self.today = Some(found.today);
+        let Some(stamps) = &mut self.stamps else { return };
+        if has_checked {
+            stamps.iter_mut().for_each(|stamp| stamp.refresh(found.at));
+        }
+        self.newest = if has_checked { 0 } else { stamps.len() };
+        stamps.extend(new);
+    }
+
+    async fn clear(&self, mut obstacles: Vec<Obstacles>) -> Result<()> {
+        obstacles.retain(|obstacles| !obstacles.is_empty());
+        if obstacles.is_empty() {
+            return Ok(());
+        }
+        let cleared = join_all(obstacles.into_iter().map(|obstacles| clear(self.sender, obstacles)));
+        cleared.await.into_iter().collect()
+    }
+}
+
+/// Proves that all `stamps` have held at one instant, or fails with a conflict. The stamps from `newest` on have held
+/// at one moment after all other stamps, so the first round need not test them.
+///
+/// Ranges answer at different moments. A stamp that has held from its read until its test also held when the round
+/// began. An unsure stamp may not have, so all stamps are then tested again from their new positions.
+pub(super) async fn confirm(
+    sender: &Sender,
+    stamps: &mut [Stamp],
+    mut newest: usize,
+    own: Option<&TxnId>,
+) -> Result<()> {
+    while newest > 0 {
+        let mut tested = Vec::from_iter(stamps[..newest].iter().map(Stamp::span).enumerate());
+        tested.sort_by(|(_, one), (_, other)| one.start().cmp(other.start()));
+        let test = |part: &[(usize, Span)]| {
+            let stamps = part.iter().map(|(index, _)| stamps[*index].clone()).collect();
+            ask(sender, Read { wanted: Wanted::Keys(Vec::new()), stamps, own: own.cloned(), is_stamped: true })
+        };
+        let answers = sender.scatter(tested, |(_, span)| span.clone(), test).await?;
+        for (part, found) in &answers {
+            part.iter().for_each(|(index, _)| stamps[*index].refresh(found.at));
+        }
+        let is_one_moment = answers.len() == 1 && newest == stamps.len();
+        if is_one_moment || answers.iter().all(|(_, found)| !found.is_unsure) {
+            break;
+        }
+        newest = stamps.len();
+    }
+    Ok(())
+}
+
+/// Returns `None` if the range has split.
+async fn ask(sender: &Sender, read: Read) -> Result<Option<Found>> {
+    match sender.read(Query::Read(read)).await? {
+        Some(Answer::Found(found)) => Ok(Some(found)),
+        Some(Answer::Changed) => Err(Error::conflict()),
+        Some(_) => Err(Error::unexpected_reply().without_effect()),
+        None => Ok(None),
+    }
+}

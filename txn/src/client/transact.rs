@@ -1,0 +1,65 @@
+//! Runs the closure of a transaction until an attempt commits.
+//!
+//! Invariant: the closure is rerun only after an attempt that certainly has no effect.
+
+use super::commit::{Outcome, commit};
+use super::resolve::clear;
+use super::sender::Sender;
+use super::{Db, Tx};
+use crate::error::{Error, ErrorKind, Result};
+use crate::machine::{Locks, Obstacles};
+use longboat_ranges::Position;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// The longest pause after the first conflict is the time of the attempt, but at least this.
+const BACKOFF_MIN: Duration = Duration::from_micros(500);
+/// The longest pause doubles this many times, but never exceeds [`BACKOFF_MAX`].
+const DOUBLINGS_MAX: u32 = 5;
+const BACKOFF_MAX: Duration = Duration::from_millis(250);
+
+/// Returns the closure's value, and the commit's position if `reports_position`.
+pub(super) async fn transact<T, E: From<Error>, F: Future<Output = Result<T, E>>>(
+    db: Db,
+    mut closure: impl FnMut(Tx) -> F,
+    reports_position: bool,
+) -> Result<(T, Option<Position>), E> {
+    let sender = Sender::new(db);
+    let mut conflicts = 0;
+    loop {
+        let began = sender.now();
+        let tx = Tx::new(sender.clone());
+        let result = closure(tx.clone()).await;
+        let locks = match (tx.end(), result) {
+            (Err(error), _) if error.kind == ErrorKind::Conflict => Locks::new(),
+            (_, Err(error)) => return Err(error),
+            (Err(error), Ok(_)) => return Err(error.into()),
+            (Ok(plan), Ok(value)) => match commit(&sender, plan, reports_position).await {
+                Ok(Outcome::Committed(position)) => return Ok((value, position)),
+                Ok(Outcome::Conflict(locks)) => locks,
+                Err(error) => return Err(after_conflicts(error, conflicts).into()),
+            },
+        };
+        let attempt = sender.now().saturating_sub(began);
+        let waited = Box::pin(back_off(&sender, locks, attempt, conflicts));
+        conflicts += 1;
+        waited.await.map_err(|error| after_conflicts(error, conflicts))?;
+    }
+}
+
+/// Waits for the locks, and then for a random time, so that the same transactions do not meet again.
+async fn back_off(sender: &Sender, locks: Locks, attempt: Duration, conflicts: u32) -> Result<()> {
+    clear(sender, Obstacles { locks, expired: Vec::new() }).await?;
+    let longest = BACKOFF_MAX.min(attempt.max(BACKOFF_MIN) * (1 << conflicts.min(DOUBLINGS_MAX)));
+    // The clock is the seed, so that a simulation repeats its pauses.
+    let seed = (sender.now().as_nanos() as u64).rotate_left(32) ^ sender.db().pauses.fetch_add(1, Ordering::Relaxed);
+    sender.pause(longest.mul_f64(fastrand::Rng::with_seed(seed).f64())).await?;
+    sender.remaining().map(drop)
+}
+
+fn after_conflicts(mut error: Error, conflicts: u32) -> Error {
+    if error.kind == ErrorKind::Timeout && conflicts > 0 {
+        error.detail += &format!("; {conflicts} of its attempts have conflicted with other transactions");
+    }
+    error
+}

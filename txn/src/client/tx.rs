@@ -1,0 +1,243 @@
+//! `Tx`: the reads and writes of one attempt of a transaction.
+//!
+//! Invariant: a read returns only once it and all earlier reads are known to have held at one instant.
+
+use super::reader::{Reader, confirm};
+use super::sender::Sender;
+use super::workspace::{Plan, Workspace};
+use crate::entry::{Entry, Version};
+use crate::error::{Error, ErrorKind, Result};
+use crate::machine::{Date, Head, Value};
+use longboat_ranges::{Bytes, Span};
+use parking_lot::{Mutex, MutexGuard};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+/// One attempt of a transaction, which [`Db::transact`](crate::Db::transact) passes to its closure.
+///
+/// Reads see the attempt's own writes. Apart from these writes, all reads together see one state that has existed, even
+/// in an attempt that is rerun. Writes stay in memory until the closure returns. A write that exceeds a
+/// [limit](crate::limits) makes the transaction fail then.
+///
+/// Pass the errors of reads on with `?`. A write panics if the closure has already returned.
+#[derive(Clone)]
+pub struct Tx(Arc<Attempt>);
+
+struct Attempt {
+    sender: Sender,
+    workspace: Mutex<Workspace>,
+}
+
+impl Tx {
+    pub(super) fn new(sender: Sender) -> Self {
+        Self(Arc::new(Attempt { sender, workspace: Mutex::default() }))
+    }
+
+    pub(super) fn end(&self) -> Result<Plan> {
+        self.workspace().end(self.0.sender.now())
+    }
+
+    /// Returns a key's value.
+    pub async fn get(&self, key: impl Into<Vec<u8>>) -> Result<Option<Vec<u8>>> {
+        Ok(self.entry(key).await?.map(|entry| entry.value))
+    }
+
+    /// Returns a key's value, versions and expiry.
+    pub async fn entry(&self, key: impl Into<Vec<u8>>) -> Result<Option<Entry>> {
+        Ok(self.entries([key]).await?.pop().flatten())
+    }
+
+    /// Returns the value of each key. The keys are read in parallel, so this is much faster than a `get` per key.
+    pub fn get_many<K: Into<Vec<u8>>, I: IntoIterator<Item = K>>(
+        &self,
+        keys: I,
+    ) -> impl Future<Output = Result<Vec<Option<Vec<u8>>>>> + Send + use<'_, K, I> {
+        let entries = self.entries(keys);
+        async { Ok(entries.await?.into_iter().map(|entry| entry.map(|entry| entry.value)).collect()) }
+    }
+
+    /// Like [`get_many`](Self::get_many), with versions and expiry.
+    pub fn entries<K: Into<Vec<u8>>, I: IntoIterator<Item = K>>(
+        &self,
+        keys: I,
+    ) -> impl Future<Output = Result<Vec<Option<Entry>>>> + Send + use<'_, K, I> {
+        let keys = Vec::from_iter(keys.into_iter().map(|key| Bytes::from(key.into())));
+        async { self.noting(self.read_entries(keys).await) }
+    }
+
+    /// Returns the first `limit` entries of `span`, in ascending order. The transaction conflicts with any insertion,
+    /// change or deletion up to the last returned key, or in the whole span if it has fewer entries.
+    pub async fn scan(&self, span: impl Into<Span>, limit: usize) -> Result<Vec<Entry>> {
+        self.noting(self.read_span(span.into(), false, limit).await)
+    }
+
+    /// Like [`scan`](Self::scan), for the last `limit` entries of `span`, in descending order.
+    pub async fn scan_back(&self, span: impl Into<Span>, limit: usize) -> Result<Vec<Entry>> {
+        self.noting(self.read_span(span.into(), true, limit).await)
+    }
+
+    /// Sets a key's value. The key does not expire, even if it had a deadline.
+    pub fn put(&self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) {
+        self.put_until(key, value, None);
+    }
+
+    /// Sets a key's value, and when the key expires. The deadline is by the hosts' date, so compute it from
+    /// [`now`](Self::now), or pass on an [`Entry::expires_at`].
+    pub fn put_until(
+        &self,
+        key: impl Into<Vec<u8>>,
+        value: impl Into<Vec<u8>>,
+        deadline: impl Into<Option<SystemTime>>,
+    ) {
+        self.set(key.into().into(), value.into().into(), deadline.into().map(Date::of));
+    }
+
+    /// Sets a key's value, and lets the key expire `lifetime` from [`now`](Self::now).
+    pub async fn put_for(&self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>, lifetime: Duration) -> Result<()> {
+        let key = Bytes::from(key.into());
+        let deadline = self.date(key.clone()).await?.plus(lifetime);
+        self.set(key, value.into().into(), Some(deadline));
+        Ok(())
+    }
+
+    /// Deletes a key, if it exists.
+    pub fn delete(&self, key: impl Into<Vec<u8>>) {
+        self.workspace().write(key.into().into(), None);
+    }
+
+    /// Returns the date of a host, by which keys expire. The call sends nothing if the attempt has read a key.
+    pub async fn now(&self) -> Result<SystemTime> {
+        let key = self.workspace().some_key();
+        self.date(key).await.map(Date::system_time)
+    }
+
+    /// Lets the transaction commit only while the [lease](crate::Lease) on `key` has this `token`. Renewals of the
+    /// lease do not conflict with the transaction.
+    ///
+    /// # Errors
+    /// [`ErrorKind::LeaseLost`] if the lease has expired or was released. The transaction then cannot commit.
+    pub async fn require(&self, key: impl Into<Vec<u8>>, token: Version) -> Result<()> {
+        self.noting(self.read_lease(key.into().into(), token).await)
+    }
+
+    async fn read_lease(&self, key: Bytes, token: Version) -> Result<()> {
+        let (heads, index) = self.read_stored(vec![key.clone()]).await?;
+        let Some(head) = heads.get(&key).filter(|head| Version::of(head.created) == token) else {
+            let detail = format_args!("the key \"{}\" no longer has the token {token}", key.escape_ascii());
+            return Err(Error::new(ErrorKind::LeaseLost, detail));
+        };
+        self.workspace().weaken(index, key, head.created);
+        Ok(())
+    }
+
+    async fn read_entries(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Entry>>> {
+        let mut unwritten = keys.clone();
+        unwritten.retain(|key| self.workspace().written(key).is_none());
+        unwritten.sort();
+        unwritten.dedup();
+        let heads = if unwritten.is_empty() { BTreeMap::new() } else { self.read_stored(unwritten).await?.0 };
+        let workspace = self.workspace();
+        workspace.check_is_live()?;
+        let entry = |key: Bytes| match workspace.written(&key) {
+            Some(value) => value.clone().map(|value| Entry::uncommitted(key, value)),
+            None => heads.get(&key).map(|head| Entry::stored(key, head.clone())),
+        };
+        Ok(keys.into_iter().map(entry).collect())
+    }
+
+    /// Returns the heads of the ascending `keys`, and the index of the read's first stamp.
+    async fn read_stored(&self, mut keys: Vec<Bytes>) -> Result<(BTreeMap<Bytes, Head>, usize)> {
+        let stamps = self.workspace().begin_read(&keys)?;
+        let earlier = stamps.len();
+        let mut reader = Reader::stamped(&self.0.sender, stamps);
+        let mut heads = BTreeMap::new();
+        while !keys.is_empty() {
+            let found = reader.some_keys(&mut keys).await?;
+            self.workspace().count(&found, false)?;
+            heads.extend(found);
+        }
+        Ok((heads, self.end_read(earlier, reader).await?))
+    }
+
+    async fn read_span(&self, mut span: Span, is_reverse: bool, limit: usize) -> Result<Vec<Entry>> {
+        let stamps = self.workspace().begin_read(&[])?;
+        let earlier = stamps.len();
+        let mut reader = Reader::stamped(&self.0.sender, stamps);
+        let mut entries = Vec::new();
+        let mut rows_max = limit;
+        while entries.len() < limit && !span.is_empty() {
+            let before = span.clone();
+            let heads = reader.page(&mut span, is_reverse, rows_max).await?;
+            let mut workspace = self.workspace();
+            workspace.count(&heads, true)?;
+            let stored = heads.len();
+            let page = overlay(&workspace, heads, &before, &span, is_reverse);
+            // The attempt's own deletions hide stored keys. Without growing pages, each would cost a query.
+            let growth = if page.len() < stored { 2 * stored } else { 0 };
+            entries.extend(page);
+            rows_max = limit.saturating_sub(entries.len()).max(growth);
+        }
+        entries.truncate(limit);
+        self.end_read(earlier, reader).await.map(|_| entries)
+    }
+
+    /// Confirms a read, and keeps its stamps. Returns the index of its first stamp.
+    async fn end_read(&self, earlier: usize, reader: Reader<'_>) -> Result<usize> {
+        let sender = &self.0.sender;
+        if let Some(today) = reader.today() {
+            self.workspace().learn_date(today, sender.now());
+        }
+        let stamps = reader.confirm().await?;
+        let added = stamps.len() - earlier;
+        let Some(mut all) = self.workspace().end_read(earlier, stamps)? else { return Ok(earlier) };
+        let count = all.len();
+        confirm(sender, &mut all, count, None).await.map(|()| count - added)
+    }
+
+    /// The date of the last answer, or else of a host that has `key`.
+    async fn date(&self, key: Bytes) -> Result<Date> {
+        let sender = &self.0.sender;
+        let known = self.workspace().date(sender.now());
+        if let Some(date) = known {
+            return Ok(date);
+        }
+        let date = sender.date(key).await?;
+        self.workspace().learn_date(date, sender.now());
+        Ok(date)
+    }
+
+    pub(super) fn set(&self, key: Bytes, bytes: Bytes, deadline: Option<Date>) {
+        self.workspace().write(key, Some(Value { bytes, deadline }));
+    }
+
+    fn noting<T>(&self, result: Result<T>) -> Result<T> {
+        result.inspect_err(|error| self.workspace().note_error(error))
+    }
+
+    fn workspace(&self) -> MutexGuard<'_, Workspace> {
+        self.0.workspace.lock()
+    }
+}
+
+/// Lays the attempt's writes over a page, which covers the keys of `span` that are not in `rest`.
+fn overlay(workspace: &Workspace, heads: Vec<(Bytes, Head)>, span: &Span, rest: &Span, is_reverse: bool) -> Vec<Entry> {
+    let covered = match (rest.is_empty(), is_reverse) {
+        (true, _) => span.clone(),
+        (false, false) => Span::from(span.start()..rest.start()),
+        (false, true) => rest.end().map_or(Span::from(..[]), |end| span.intersection(&Span::from(end..))),
+    };
+    let stored = heads.into_iter().filter(|(key, _)| workspace.written(key).is_none());
+    let mut entries = Vec::from_iter(stored.map(|(key, head)| Entry::stored(key, head)));
+    let own = workspace.written_in(&covered);
+    entries.extend(own.filter_map(|(key, value)| Some(Entry::uncommitted(key.clone(), value.clone()?))));
+    entries.sort_by(|one, other| if is_reverse { other.key.cmp(&one.key) } else { one.key.cmp(&other.key) });
+    entries
+}
+
+impl fmt::Debug for Tx {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tx").finish_non_exhaustive()
+    }
+}

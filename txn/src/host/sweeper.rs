@@ -1,0 +1,143 @@
+//! Clears the abandoned locks, the abandoned records and the expired keys that no reader meets.
+//!
+//! Each host sweeps the ranges that it leads, a page of each range in turn. It begins a pass over a range only if the
+//! range has changed or has something due. No read depends on the sweeper.
+
+use crate::client::Db;
+use crate::client::resolve::{clear, complete};
+use crate::client::sender::Sender;
+use crate::error::{Error, Result};
+use crate::machine::Machine;
+use crate::machine::queries::{Answer, Query, Swept};
+use futures_util::future::join_all;
+use longboat::{GroupId, Index};
+use longboat_ranges::{LedRange, LocalRanges, Ranges, Span};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+/// How often the sweeper looks for ranges that need a pass.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout of a page with its clearing, so that an unavailable range delays the other ranges only briefly.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
+/// When a range is swept again after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// When a range with a later deadline is swept again, in case the date has jumped.
+const DUE_DELAY_MAX: Duration = Duration::from_secs(3600);
+/// The pause after a page is the sum of these: a host sweeps at most 100 pages, 5,000 rows or 2 MiB per second.
+const PAGE_PAUSE: Duration = Duration::from_millis(10);
+const ROW_PAUSE: Duration = Duration::from_micros(200);
+const MIB_PAUSE: Duration = Duration::from_millis(500);
+/// A cleared row waives the pause for this many rows. So the sweeper keeps up with any rate of expiry, once about a
+/// fifth of the rows have expired.
+const ROWS_PER_CLEARED_ROW: usize = 5;
+
+/// The last pass over a range.
+struct Pass {
+    /// The range's applied index when the pass began.
+    applied: Index,
+    is_running: bool,
+    /// When the range needs a pass even without a change, on the host's clock.
+    due_at: Option<Duration>,
+}
+
+struct Sweeper {
+    ranges: Ranges<Machine>,
+    passes: BTreeMap<GroupId, Pass>,
+    /// The keys that each running pass has yet to visit.
+    queue: VecDeque<(GroupId, Span)>,
+}
+
+/// Runs until the host closes.
+pub(super) async fn run(ranges: Ranges<Machine>, local: LocalRanges) {
+    let mut sweeper = Sweeper { ranges: ranges.clone(), passes: BTreeMap::new(), queue: VecDeque::new() };
+    let mut surveyed_at = ranges.now();
+    let mut pause = SURVEY_INTERVAL;
+    while ranges.sleep(pause).await.is_ok() {
+        if ranges.now() >= surveyed_at + SURVEY_INTERVAL {
+            surveyed_at = ranges.now();
+            sweeper.survey(local.led());
+        }
+        pause = match sweeper.queue.pop_front() {
+            Some((group, span)) => sweeper.advance(group, span).await,
+            None => SURVEY_INTERVAL,
+        };
+    }
+}
+
+impl Sweeper {
+    /// Forgets the ranges that the host no longer leads, and begins the passes that are needed.
+    fn survey(&mut self, led: Vec<LedRange>) {
+        let now = self.ranges.now();
+        let mut earlier = std::mem::take(&mut self.passes);
+        for LedRange { group, span, applied, .. } in led {
+            let is_current = |pass: &Pass| pass.applied == applied && pass.due_at.is_none_or(|due_at| now < due_at);
+            let pass = earlier.remove(&group).filter(|pass| pass.is_running || is_current(pass)).unwrap_or_else(|| {
+                self.queue.push_back((group, span));
+                Pass { applied, is_running: true, due_at: None }
+            });
+            self.passes.insert(group, pass);
+        }
+        self.queue.retain(|(group, _)| self.passes.contains_key(group));
+    }
+
+    /// Sweeps the first page of `span`, and returns the pause that the page has earned.
+    async fn advance(&mut self, group: GroupId, mut span: Span) -> Duration {
+        let sender = Sender::new(Db::over(self.ranges.clone()).with_timeout(PAGE_TIMEOUT));
+        let (pause, due_in) = match read_page(&sender, &mut span).await {
+            Ok(swept) => {
+                let pause = pause_after(&swept);
+                let due_in = swept.due_in;
+                match clear_page(&sender, swept).await {
+                    Ok(()) => (pause, due_in),
+                    Err(error) => failed(group, &error),
+                }
+            }
+            Err(error) => {
+                span = Span::from(..[]);
+                failed(group, &error)
+            }
+        };
+        if let Some(pass) = self.passes.get_mut(&group) {
+            let due_at = due_in.map(|due_in| self.ranges.now() + due_in.min(DUE_DELAY_MAX));
+            pass.due_at = pass.due_at.into_iter().chain(due_at).min();
+            pass.is_running = !span.is_empty();
+            self.queue.extend(pass.is_running.then_some((group, span)));
+        }
+        pause
+    }
+}
+
+/// Shrinks `span` to the keys after the page.
+async fn read_page(sender: &Sender, span: &mut Span) -> Result<Swept> {
+    let part = span.intersection(&sender.first_range(span, false).await?);
+    match sender.read(Query::Sweep(part.clone())).await? {
+        Some(Answer::Swept(swept)) => {
+            let next = swept.boundary.as_deref().or(part.end());
+            *span = span.intersection(&next.map_or(Span::from(..[]), |next| Span::from(next..)));
+            Ok(swept)
+        }
+        Some(_) => Err(Error::unexpected_reply()),
+        // The range has split.
+        None => Ok(Swept::default()),
+    }
+}
+
+async fn clear_page(sender: &Sender, swept: Swept) -> Result<()> {
+    let cleared = clear(sender, swept.obstacles).await;
+    let completed = join_all(swept.records.into_iter().map(|(id, keys)| complete(sender, id, keys, false)));
+    completed.await.into_iter().chain([cleared]).collect()
+}
+
+fn pause_after(swept: &Swept) -> Duration {
+    let locks = swept.obstacles.locks.values().map(Vec::len).sum::<usize>();
+    let cleared = locks + swept.obstacles.expired.len() + swept.records.len();
+    let whole = PAGE_PAUSE + ROW_PAUSE * swept.rows as u32 + MIB_PAUSE.mul_f64(swept.bytes as f64 / f64::from(1 << 20));
+    let waived = (ROWS_PER_CLEARED_ROW * cleared) as f64 / swept.rows.max(1) as f64;
+    whole.mul_f64(1.0 - waived.min(1.0))
+}
+
+/// Returns the pause, and when the range is due again.
+fn failed(group: GroupId, error: &Error) -> (Duration, Option<Duration>) {
+    tracing::debug!(%group, %error, "a sweep has failed, and will be repeated");
+    (PAGE_PAUSE, Some(RETRY_DELAY))
+}

@@ -1,0 +1,41 @@
+//! The conditions that [`Commit`](super::Commit) and [`Prepare`](super::Prepare) share. Neither command ever waits.
+
+use super::Output;
+use crate::limits::REPLACED_BYTES_MAX;
+use crate::machine::{CONFLICTS, Cell, Locks, Stamp, Write};
+use longboat_ranges::{Abort, Rows};
+
+/// The size at which a conflict lists no further locks. Outputs are replicated, so it must never change.
+const LISTED_BYTES: usize = 64 << 10;
+/// What a listed lock counts besides its keys.
+const LOCK_BYTES: usize = 24;
+
+/// Returns the cell of each write if all are unlocked and the stamps hold, or else the command's output.
+pub(super) fn admit(rows: &Rows<'_>, writes: &[Write], stamps: &[Stamp]) -> Result<Result<Vec<Cell>, Output>, Abort> {
+    let mut cells = Vec::with_capacity(writes.len());
+    let mut locks = Locks::new();
+    let mut listed_bytes = 0;
+    let mut replaced_bytes = 0;
+    for Write { key, .. } in writes {
+        let cell = Cell::load(rows, key)?;
+        replaced_bytes += cell.value_bytes();
+        if replaced_bytes > REPLACED_BYTES_MAX {
+            return Ok(Err(Output::ReplacesTooMuch(replaced_bytes)));
+        }
+        let Some(lock) = cell.lock else {
+            cells.push(cell);
+            continue;
+        };
+        listed_bytes += key.len() + lock.id.primary.len() + LOCK_BYTES;
+        locks.entry(lock.id).or_default().push(key.clone());
+        if listed_bytes >= LISTED_BYTES {
+            break;
+        }
+    }
+    if !locks.is_empty() {
+        rows.count(CONFLICTS, 1);
+        return Ok(Err(Output::Conflict(locks)));
+    }
+    let holds = Stamp::all_hold(stamps, rows, rows.position()?, None)?;
+    Ok(if holds { Ok(cells) } else { Err(Output::Conflict(locks)) })
+}

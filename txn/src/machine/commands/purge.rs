@@ -1,0 +1,22 @@
+//! `Purge`: deletes the record of a commit. It is sent only after every key of the record has been finished.
+
+use super::Output;
+use crate::machine::{Cell, TxnId};
+use longboat_ranges::{Abort, Rows};
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Purge {
+    pub(crate) id: TxnId,
+}
+
+impl Purge {
+    pub(super) fn apply(self, rows: &mut Rows<'_>) -> Result<Output, Abort> {
+        let mut primary = Cell::load(rows, &self.id.primary)?;
+        if primary.has_record(&self.id) {
+            primary.remove_record(&self.id);
+            primary.save(rows, &self.id.primary)?;
+        }
+        Ok(Output::Done)
+    }
+}

@@ -1,0 +1,68 @@
+//! `Swept`: the old locks, old records and expired keys in one page of a range.
+
+use super::{PAGE_BYTES, PAGE_ROWS};
+use crate::machine::{Cell, Date, Locks, Obstacles, TxnId, successor};
+use longboat_ranges::{Abort, Bytes, Rows, Span};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// The age until which a lock or a record is left to its transaction's client.
+const GRACE: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Swept {
+    pub(crate) obstacles: Obstacles,
+    /// The keys that each committed transaction may still have locked.
+    pub(crate) records: Locks,
+    /// The number and the size of the visited rows.
+    pub(crate) rows: usize,
+    pub(crate) bytes: usize,
+    /// The first key that the page does not cover, unless the page covers its whole span.
+    pub(crate) boundary: Option<Bytes>,
+    /// How soon another of these rows will need a sweep, even if nothing is written.
+    pub(crate) due_in: Option<Duration>,
+}
+
+impl Swept {
+    pub(super) fn of(rows: &Rows<'_>, span: Span) -> Result<Self, Abort> {
+        let today = Date::today(rows)?;
+        let mut swept = Self::default();
+        for row in rows.scan(span) {
+            let (key, row) = row?;
+            let key = Bytes::from(key);
+            swept.visit(&key, &Cell::decode(&row)?, today);
+            swept.rows += 1;
+            swept.bytes += key.len() + row.len();
+            if swept.rows >= PAGE_ROWS || swept.bytes >= PAGE_BYTES {
+                swept.boundary = Some(successor(&key).into());
+                break;
+            }
+        }
+        Ok(swept)
+    }
+
+    fn visit(&mut self, key: &Bytes, cell: &Cell, today: Date) {
+        if let Some(lock) = &cell.lock {
+            // A lock may also outlast its clearing, if another client has just ended its transaction.
+            self.postpone(GRACE);
+            if today.distance(lock.date) >= GRACE {
+                self.obstacles.note(key, cell, today);
+            }
+        } else if !self.obstacles.note(key, cell, today)
+            && let Some(deadline) = cell.head.as_ref().and_then(|head| head.value.deadline)
+        {
+            self.postpone(today.distance(deadline));
+        }
+        for record in cell.records() {
+            if today.distance(record.date) < GRACE {
+                self.postpone(GRACE);
+            } else {
+                self.records.insert(TxnId { primary: key.clone(), locked_at: record.locked_at }, record.keys.clone());
+            }
+        }
+    }
+
+    fn postpone(&mut self, delay: Duration) {
+        self.due_in = Some(self.due_in.map_or(delay, |due_in| due_in.min(delay)));
+    }
+}
