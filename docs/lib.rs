@@ -12,6 +12,8 @@ mod pages {
     struct Tutorial;
     #[doc = include_str!("guide/ranges.md")]
     struct Ranges;
+    #[doc = include_str!("guide/transactions.md")]
+    struct Transactions;
     #[doc = include_str!("reference/metrics.md")]
     struct Metrics;
     #[doc = include_str!("guide/client.md")]
