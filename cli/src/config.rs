@@ -23,6 +23,7 @@ pub(crate) enum Config {
 pub(crate) fn run(Config::Check { file: path, json }: Config) -> Outcome<()> {
     let file = ConfigFile::check(&path)?;
     let ConfigFile { host, options, .. } = &file;
+    crate::serve::check_names(&path, &options.ranges)?;
     let expires = options.tls.as_ref().map(|tls| tls.check(host.host_id, host.deployment_id)).transpose()?;
     let (id, address) = (host.host_id, host.listen_address);
     let peers = host.peers.len() + options.discovery.peers.len();
