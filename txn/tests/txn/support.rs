@@ -19,6 +19,7 @@ pub(crate) fn db(host: &NodeHost) -> Db {
 pub(crate) fn start(count: u64, store: RangeStore, boundaries: &[&str]) -> (Hosts, Db) {
     let hosts = Hosts::start(count, move |setup| {
         let store = store.clone();
+        setup.config.payload_bytes_max = longboat::NodeHostConfig::default().payload_bytes_max;
         setup.builder(|builder| builder.extension(store));
     });
     hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
