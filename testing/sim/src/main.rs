@@ -4,7 +4,7 @@
 
 use clap::{Parser, Subcommand};
 use longboat_raft::{GroupId, sometimes};
-use longboat_sim::model::{merge, split};
+use longboat_sim::model::{merge, split, txn};
 use longboat_sim::runner::campaign;
 use longboat_sim::runner::reduce::{Reduction, run_reduced, shrink};
 use longboat_sim::{Totals, Trace, model};
@@ -68,7 +68,7 @@ struct Arguments {
 /// What to do instead of running seeds.
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Model-check small groups running the production Raft core, and abstract models of splits and merges.
+    /// Model-check small groups running the production Raft core, and models of splits, merges and transactions.
     Model {
         /// The configuration to check [default: all]
         #[arg(long)]
@@ -252,19 +252,20 @@ fn check_models(
     if list {
         let splits = split::all().into_iter().map(|config| (config.name, config.about));
         let merges = merge::all().into_iter().map(|config| (config.name, config.about));
-        for (name, about) in model::all().iter().map(|config| (config.name, config.about)).chain(splits).chain(merges) {
+        let txns = txn::all().into_iter().map(|config| (config.name, config.about));
+        let protocols = splits.chain(merges).chain(txns);
+        for (name, about) in model::all().iter().map(|config| (config.name, config.about)).chain(protocols) {
             println!("{name:<22} {about}");
         }
         return ExitCode::SUCCESS;
     }
-    let (configs, splits, merges) = match config {
-        None if plant.is_some() => (model::all(), Vec::new(), Vec::new()),
-        None => (model::all(), split::all(), merge::all()),
-        Some(name) => {
-            (Vec::from_iter(model::named(name)), Vec::from_iter(split::named(name)), Vec::from_iter(merge::named(name)))
-        }
-    };
-    if configs.is_empty() && splits.is_empty() && merges.is_empty() {
+    // No planted bug is in an abstract model.
+    let is_selected = |name: &str| config.map_or(plant.is_none(), |config| config == name);
+    let configs = config.map_or_else(model::all, |name| Vec::from_iter(model::named(name)));
+    let splits = Vec::from_iter(split::all().into_iter().filter(|config| is_selected(config.name)));
+    let merges = Vec::from_iter(merge::all().into_iter().filter(|config| is_selected(config.name)));
+    let txns = Vec::from_iter(txn::all().into_iter().filter(|config| is_selected(config.name)));
+    if configs.is_empty() && splits.is_empty() && merges.is_empty() && txns.is_empty() {
         eprintln!("unknown configuration {}: see --list", config.unwrap_or_default());
         return ExitCode::from(2);
     }
@@ -294,6 +295,9 @@ fn check_models(
     }
     for config in merges {
         violations += usize::from(!check_protocol(config.name, &merge::RULES, |without| config.check(without), json));
+    }
+    for config in txns {
+        violations += usize::from(!check_protocol(config.name, &txn::RULES, |without| config.check(without), json));
     }
     if (violations > 0) == plant.is_some() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

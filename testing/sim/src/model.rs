@@ -17,7 +17,7 @@
 //! For speed, replicas and packets are interned and a state is a few integers. An action changes one replica, so the
 //! core runs once per pair of replica state and input, and the result is cached.
 //!
-//! [`split`] and [`merge`] have separate, abstract models of those protocols.
+//! [`split`], [`merge`] and [`txn`] have separate, abstract models of those protocols.
 //!
 //! The model must not depend on hosts, workers or the rest of the simulator.
 
@@ -36,6 +36,7 @@ mod search;
 pub mod split;
 mod state;
 mod trace;
+pub mod txn;
 
 pub use configs::{Config, all, named};
 pub use explore::{Found, Limits, Outcome, explore};

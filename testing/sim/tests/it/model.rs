@@ -1,6 +1,6 @@
 //! A shallow search of every model configuration. For a deeper one, run `longboat-sim model --states N`.
 
-use longboat_sim::model::{self, Limits, merge, split};
+use longboat_sim::model::{self, Limits, merge, split, txn};
 
 /// The number of distinct states to visit per configuration.
 const STATES: usize = 300_000;
@@ -64,6 +64,25 @@ fn the_merge_protocol_is_safe_and_settles() {
 fn every_rule_of_the_merge_protocol_is_needed() {
     for (rule, name) in merge::RULES {
         let outcome = merge::named(name).expect("it is one of them").check(Some(rule));
+        assert!(outcome.counterexample.is_some(), "{name} has no counterexample without {rule:?}");
+    }
+}
+
+/// `longboat-sim model` checks the larger configurations too.
+#[test]
+fn transactions_are_strictly_serializable_and_settle() {
+    for name in ["outcomes", "audit", "skew", "phantom", "reshape", "recovery", "lease", "fencing"] {
+        let config = txn::named(&format!("txn-{name}")).expect("it is one of them");
+        if let Some(found) = config.check(None).counterexample {
+            panic!("{name}: {found}");
+        }
+    }
+}
+
+#[test]
+fn every_rule_of_the_transaction_protocol_is_needed() {
+    for (rule, name) in txn::RULES {
+        let outcome = txn::named(name).expect("it is one of them").check(Some(rule));
         assert!(outcome.counterexample.is_some(), "{name} has no counterexample without {rule:?}");
     }
 }
