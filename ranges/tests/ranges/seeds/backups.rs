@@ -1,20 +1,18 @@
 //! Backs up the cluster. A complete backup must have every key once, and is checked as a read that began with it.
 
 use super::checker::Contents;
-use super::workload::{MILLI, RETRY_NANOS, Workload};
+use super::workload::Workload;
 use crate::support::key;
 use longboat::GroupId;
+use longboat_range_sim::MILLI;
 use longboat_ranges::{Row, Span};
 use longboat_sim::workload::mixed::Feature;
 use longboat_sim::workload::splits::Backup;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::rc::Rc;
 
 /// The mean time between two backups.
 const PAUSE_NANOS: u64 = 1_000 * MILLI;
-/// The attempts in one directory.
-const ATTEMPTS_MAX: usize = 3;
 
 /// A complete backup.
 pub(super) struct Saved {
@@ -49,24 +47,13 @@ impl Workload {
         }
     }
 
-    /// Resumes a backup that was cancelled, interrupted or incomplete.
     async fn back_up(&self) -> Option<Rc<Saved>> {
-        self.sim.pause(RETRY_NANOS).await;
-        let (id, began) = (self.sim.any_host()?.shared.config.host, self.now());
-        let (dir, mut complete) = (PathBuf::from(format!("/backup-{}", self.sim.fresh_number())), None);
-        for _ in 0..ATTEMPTS_MAX {
-            let Some(host) = self.sim.hosts().into_iter().find(|host| host.shared.config.host == id) else { break };
-            complete = self.sim.attempt(host, &dir).await.filter(|backup| backup.manifest.is_complete());
-            if complete.is_some() {
-                break;
-            }
-            self.sim.awaits(format!("the backup in {} is not complete", dir.display()));
-            self.sim.pause(RETRY_NANOS).await;
-        }
-        self.sim.remove_backup(id, &dir);
+        let (backup, began) = self.try_backup().await?;
         // A recovery that loses the catalog and every range leaves no trace of the key space.
-        let complete = complete.filter(|backup| !backup.manifest.groups.is_empty() || !self.has_lost_all(backup));
-        let saved = Rc::new(self.check_backup(complete?, began));
+        if backup.manifest.groups.is_empty() && self.has_lost_all(&backup) {
+            return None;
+        }
+        let saved = Rc::new(self.check_backup(backup, began));
         self.count("backups", 1);
         self.backups.borrow_mut().push(Rc::clone(&saved));
         Some(saved)

@@ -1,8 +1,9 @@
 //! The clients: they write, read and scan at random hosts and front ends, and never pause.
 
 use super::checker::{Contents, KEYS, Outcome};
-use super::workload::{Caller, MILLI, RETRY_NANOS, Workload};
+use super::workload::{Caller, Workload};
 use crate::support::{items, key};
+use longboat_range_sim::{MILLI, RETRY_NANOS};
 use longboat_ranges::{Error, Row};
 use longboat_sim::workload::mixed::Feature;
 use longboat_sim::workload::splits::all;
@@ -25,7 +26,7 @@ impl Workload {
                 10 if self.sim.has(Feature::Reads) => self.scan().await.map(drop),
                 11 if self.sim.has(Feature::Reads) => self.read_many().await,
                 12..15 => self.write_many().await,
-                _ => self.write(self.any_key()).await,
+                _ => self.write(self.key_to_write()).await,
             };
             self.rest(PAUSE_NANOS).await;
         }
@@ -34,14 +35,14 @@ impl Workload {
     /// Returns `None` unless the write is acknowledged.
     async fn write(&self, number: usize) -> Option<()> {
         let (caller, item, began) = (self.any_caller()?, self.sim.fresh_number(), self.now());
-        let result = self.at(&caller, caller.lists.write((key(number), item))).await?;
+        let result = self.at(&caller, caller.handle.write((key(number), item))).await?;
         self.record_write(&caller, (number, item), began, result)
     }
 
     async fn write_many(&self) -> Option<()> {
         let (caller, began) = (self.any_caller()?, self.now());
-        let items = [(); BATCH_ITEMS].map(|()| (self.any_key(), self.sim.fresh_number()));
-        let call = caller.lists.write_many(items.map(|(number, item)| (key(number), item)));
+        let items = [(); BATCH_ITEMS].map(|()| (self.key_to_write(), self.sim.fresh_number()));
+        let call = caller.handle.write_many(items.map(|(number, item)| (key(number), item)));
         let mut lengths = [0; KEYS];
         for (item @ (number, _), result) in items.into_iter().zip(self.at(&caller, call).await?.ok()?) {
             // A restore or a recovery may shorten a list between two items.
@@ -57,7 +58,7 @@ impl Workload {
 
     async fn read_many(&self) -> Option<()> {
         let (caller, began, numbers) = (self.any_caller()?, self.now(), [(); BATCH_ITEMS].map(|()| self.any_key()));
-        let lists = self.at(&caller, caller.lists.read_many(numbers.map(key))).await?.ok()?;
+        let lists = self.at(&caller, caller.handle.read_many(numbers.map(key))).await?.ok()?;
         for (number, list) in numbers.into_iter().zip(lists).filter_map(|(number, list)| Some((number, list.ok()?))) {
             self.checker.borrow_mut().record(number, (began, self.now()), Outcome::Read(list));
         }
@@ -78,17 +79,20 @@ impl Workload {
             Err(_) => Outcome::Denied { item },
         };
         self.checker.borrow_mut().record(number, (began, self.now()), outcome);
-        result.ok().map(|_| self.count("writes", 1))
+        result.ok()?;
+        self.note_acknowledged(number, item);
+        self.count("writes", 1);
+        Some(())
     }
 
     async fn read(&self, number: usize, is_bounded: bool) -> Option<()> {
         let caller = self.any_caller()?;
         let (lists, began) = match is_bounded {
             true => {
-                let lists = caller.lists.with_staleness(Duration::from_nanos(STALENESS_NANOS));
+                let lists = caller.handle.with_staleness(Duration::from_nanos(STALENESS_NANOS));
                 (lists, self.now().saturating_sub(GLOBAL_STALENESS_NANOS))
             }
-            false => (caller.lists.clone(), self.now()),
+            false => (caller.handle.clone(), self.now()),
         };
         let list = self.at(&caller, lists.read(key(number))).await?.ok()?;
         self.checker.borrow_mut().record(number, (began, self.now()), Outcome::Read(list));
@@ -98,7 +102,7 @@ impl Workload {
 
     async fn scan(&self) -> Option<Contents> {
         let scan = async |caller: &Caller| {
-            let (mut scan, mut rows) = (caller.lists.scan(..), Vec::new());
+            let (mut scan, mut rows) = (caller.handle.scan(..), Vec::new());
             while let Some(page) = scan.next_page().await? {
                 rows.extend(page);
             }

@@ -2,9 +2,10 @@
 //! guide says.
 
 use super::checker::Contents;
-use super::workload::{MILLI, RETRY_NANOS, Workload};
+use super::workload::Workload;
 use crate::history::Watched;
 use crate::support::key;
+use longboat_range_sim::{MILLI, RETRY_NANOS};
 use longboat_ranges::ErrorKind;
 use longboat_sim::workload::splits::until;
 use std::time::Duration;
@@ -55,11 +56,11 @@ impl Workload {
     async fn subscribe(&self, names: &mut Vec<String>) -> Option<()> {
         let since = self.undisturbed_since.get();
         for name in names.iter() {
-            self.insist("the watch's removal", async |host| host.lists.unwatch(name, ..).await).await;
+            self.insist("the watch's removal", async |host| host.handle.unwatch(name, ..).await).await;
         }
         let name = format!("watch-{}", names.len());
         names.push(name.clone());
-        self.attempt("the watch's creation", async |host| host.lists.watch(&name, ..).await).await?;
+        self.attempt("the watch's creation", async |host| host.handle.watch(&name, ..).await).await?;
         let subscription = Subscription { watched: Watched::default(), last_item: self.sim.fresh_number() };
         self.subscription.replace((self.undisturbed_since.get() == since).then_some(subscription));
         Some(())
@@ -71,7 +72,7 @@ impl Workload {
             self.subscription.borrow_mut().iter_mut().for_each(|subscription| what(&mut subscription.watched));
         };
         let caller = self.any_caller()?;
-        let opened = self.at(&caller, caller.lists.watch(name, ..)).await?;
+        let opened = self.at(&caller, caller.handle.watch(name, ..)).await?;
         let mut watch = opened.inspect_err(|error| self.sim.say(format!("opening {name} gave {error:?}"))).ok()?;
         record(&Watched::reopened);
         while self.is_watch_wanted() {

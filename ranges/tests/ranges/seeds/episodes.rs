@@ -4,9 +4,9 @@ use super::backups::Saved;
 use super::checker::Start;
 use super::losses::Losses;
 use super::owners::Owners;
-use super::workload::{Host, MILLI, RETRY_NANOS, VOTERS, Workload};
+use super::workload::Workload;
 use longboat::{GroupId, HostId, OnlineRestoreError, OnlineRestoreOptions, RangeState};
-use longboat_ranges::ErrorKind;
+use longboat_range_sim::{MILLI, RETRY_NANOS};
 use longboat_sim::workload::mixed::Feature;
 use longboat_sim::workload::splits::{Episode, both};
 use std::cell::Cell;
@@ -22,7 +22,7 @@ impl Workload {
         self.sim.say(format!("-- {episode:?} --"));
         self.busy_since.set(self.now());
         match episode {
-            Episode::Lag => _ = self.lag().await,
+            Episode::Lag => _ = self.lag(self.write_all_keys()).await,
             Episode::OnlineRestore => self.delete_and_restore().await,
             Episode::Rollback => self.roll_back().await,
             Episode::Rebuild => self.count("rejoined hosts", self.sim.rebuild_and_rejoin().await),
@@ -30,18 +30,6 @@ impl Workload {
             Episode::Recovery => return self.lose_and_recover().await,
         }
         BTreeSet::new()
-    }
-
-    /// A host misses splits, merges and compactions. An outage of another then makes it part of the only majority.
-    async fn lag(&self) -> Option<()> {
-        let mut hosts = self.sim.voter_hosts(self.sim.any_group());
-        let victim = self.sim.pick(&hosts)?;
-        self.sim.keep_away(victim, async || self.change_boundary().await).await;
-        hosts.retain(|host| *host != victim && self.sim.has(Feature::Outages));
-        let down = self.sim.pick(&hosts)?;
-        self.sim.pause(RETRY_NANOS).await;
-        self.sim.without_host(down, self.write_all_keys()).await;
-        Some(())
     }
 
     /// Returns a backup, some of whose ranges may have split or merged since.
@@ -81,7 +69,7 @@ impl Workload {
             both(restore(), restore()).await;
             obstacle = found.get();
         }
-        self.fill_gaps().await;
+        self.fill_gaps(|| self.take_ranges()).await;
         losses.end();
         self.end_disturbance("online restores").await;
     }
@@ -136,27 +124,15 @@ impl Workload {
         self.sim.resume_after_recovery().await;
         self.sim.restart_empty(&lost).await;
         self.owners.borrow_mut().set_lost(BTreeSet::new());
-        self.fill_gaps().await;
+        self.fill_gaps(|| self.take_ranges()).await;
         losses.end();
         self.end_disturbance("recoveries").await;
         lost
     }
 
-    /// Creates the key space anew if all its ranges were lost, and the catalog too. Its first group then has a second
-    /// history.
-    async fn fill_gaps(&self) {
-        let fill = async |host: &Host| {
-            let hosts = self.sim.draw_hosts(VOTERS);
-            match host.lists.fill_gaps(hosts.clone()).await {
-                Err(error) if error.kind == ErrorKind::Invalid => {
-                    let lost = std::mem::take(&mut self.owners.borrow_mut().ranges);
-                    lost.into_keys().for_each(|group| self.sim.exempt(group));
-                    host.lists.create(hosts).await
-                }
-                filled => filled,
-            }
-        };
-        self.insist("filling the gaps", fill).await;
+    /// Forgets all ranges, and returns their groups.
+    fn take_ranges(&self) -> Vec<GroupId> {
+        std::mem::take(&mut self.owners.borrow_mut().ranges).into_keys().collect()
     }
 
     /// Checks what has happened so far, and returns the time.
@@ -172,7 +148,7 @@ impl Workload {
     async fn end_disturbance(&self, event: &'static str) {
         self.look_at_owners();
         let before = self.owners.borrow().ranges.clone();
-        let listed = self.insist("the list of ranges", async |host| host.lists.list(..).await).await;
+        let listed = self.insist("the list of ranges", async |host| host.handle.list(..).await).await;
         self.look_at_owners();
         for (group, range) in before.iter().filter(|(_, range)| range.state != RangeState::Retired) {
             let mut owners = self.owners.borrow_mut();

@@ -9,8 +9,9 @@
 
 use super::backups::Saved;
 use super::checker::{KEYS, Start};
-use super::workload::{Host, RETRY_NANOS, TIMEOUT, Workload};
+use super::workload::{Host, Workload};
 use longboat::{GroupEpoch, GroupId, HostId, RangeState};
+use longboat_range_sim::{RETRY_NANOS, TIMEOUT};
 use longboat_sim::workload::splits::both;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -81,7 +82,7 @@ impl<'a> Losses<'a> {
             let delete = async |host: &Host| host.running.cluster().delete_range(group, version, TIMEOUT).await;
             is_deleted.set(workload.attempt("the deletion of a range", delete).await.is_some());
         };
-        both(delete, async { _ = workload.attempt("a merge", async |host| host.lists.merge_at(end).await).await })
+        both(delete, async { _ = workload.attempt("a merge", async |host| host.handle.merge_at(end).await).await })
             .await;
         if is_deleted.get() {
             workload.look_at_owners();

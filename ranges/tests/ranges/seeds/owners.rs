@@ -4,10 +4,11 @@
 //! permits.
 
 use super::checker::KEYS;
-use super::workload::{MILLI, Workload};
+use super::workload::Workload;
 use crate::support::key;
 use longboat::{GroupEpoch, GroupId, HostId, RangeDescriptor, RangeState};
 use longboat_engine::GroupShared;
+use longboat_range_sim::MILLI;
 use longboat_ranges::Span;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,7 +1,6 @@
 //! The operators, who split, merge and move ranges. Splits and merges go on during restores and recoveries.
 
-use super::workload::{Caller, MILLI, TIMEOUT, Workload};
-use crate::support::key;
+use crate::{Caller, Handle, Harness, MILLI, TIMEOUT};
 use longboat_ranges::Span;
 use longboat_sim::workload::mixed::Feature;
 use longboat_sim::workload::splits::{all, both};
@@ -9,8 +8,9 @@ use longboat_sim::workload::splits::{all, both};
 /// The mean time between two requests of an operator.
 const PAUSE_NANOS: u64 = 300 * MILLI;
 
-impl Workload {
-    pub(super) async fn run_operators(&self) {
+impl<H: Handle> Harness<H> {
+    /// Returns once the run has stopped.
+    pub async fn run_operators(&self) {
         let boundaries = self.repeat(async || self.change_boundary().await);
         let moves = self.repeat(async || _ = self.sim.request(self.move_replica()).await);
         // A disk fault may have kept replicas from starting.
@@ -28,7 +28,7 @@ impl Workload {
     }
 
     /// Tries to split or merge.
-    pub(super) async fn change_boundary(&self) {
+    pub async fn change_boundary(&self) {
         let ranges = self.sim.live_groups().len() as u32;
         // This keeps about five ranges.
         if self.chance(125 * (ranges.clamp(1, 8) - 1)) {
@@ -38,24 +38,24 @@ impl Workload {
         };
     }
 
-    pub(super) async fn split(&self) -> Option<()> {
-        let key = key(self.any_key());
-        let split = async |caller: &Caller| {
-            caller.lists.split_at(key.clone()).await?;
-            caller.lists.release_boundary(key.clone()).await
+    pub(crate) async fn split(&self) -> Option<()> {
+        let key = self.keys[self.any_key()].as_bytes();
+        let split = async |caller: &Caller<H>| {
+            caller.handle.split_at(key).await?;
+            caller.handle.release_boundary(key).await
         };
         self.attempt_anywhere("a split", split).await
     }
 
     async fn merge(&self) -> Option<()> {
-        let key = key(self.any_key());
-        let merge = async |caller: &Caller| {
-            let span = caller.lists.list(Span::key(&key)).await?.remove(0).span;
+        let key = self.keys[self.any_key()].as_bytes();
+        let merge = async |caller: &Caller<H>| {
+            let span = caller.handle.list(Span::key(key)).await?.remove(0).span;
             let Some(boundary) = Some(span.start()).filter(|start| !start.is_empty()).or(span.end()) else {
                 return Ok(());
             };
-            caller.lists.release_boundary(boundary).await?;
-            caller.lists.merge_at(boundary).await
+            caller.handle.release_boundary(boundary).await?;
+            caller.handle.merge_at(boundary).await
         };
         self.attempt_anywhere("a merge", merge).await
     }

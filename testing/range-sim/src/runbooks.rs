@@ -1,0 +1,103 @@
+//! The steps that the episodes of all workloads share, and the final check of the cluster.
+
+use crate::{Handle, Harness, Host, RETRY_NANOS, TIMEOUT, VOTERS};
+use longboat::view::{Finding, FindingKind, Severity};
+use longboat::{GroupId, HostId, RangeState, VerifyOptions, VerifyOutcome};
+use longboat_ranges::ErrorKind;
+use longboat_sim::workload::mixed::Feature;
+use longboat_sim::workload::splits::{Backup, RunningHost};
+use std::path::PathBuf;
+
+/// The attempts of a backup in one directory.
+const ATTEMPTS_MAX: usize = 3;
+
+impl<H: Handle> Harness<H> {
+    /// Creates the key space, and tries two splits.
+    pub async fn create(&self) {
+        // A recovery loses hosts from the third on.
+        let first = 1 + u64::from(self.sim.has(Feature::Recovery));
+        let hosts = Vec::from_iter((first..first + VOTERS).map(HostId));
+        self.insist("the creation", async |host| host.handle.create(hosts.clone()).await).await;
+        for _ in 0..2 {
+            self.split().await;
+        }
+    }
+
+    /// A host misses splits, merges and compactions. An outage of another host then makes the first host part of the
+    /// only majority, until `meanwhile` has ended.
+    pub async fn lag(&self, meanwhile: impl Future<Output = ()>) -> Option<()> {
+        let mut hosts = self.sim.voter_hosts(self.sim.any_group());
+        let victim = self.sim.pick(&hosts)?;
+        self.sim.keep_away(victim, async || self.change_boundary().await).await;
+        hosts.retain(|host| *host != victim && self.sim.has(Feature::Outages));
+        let down = self.sim.pick(&hosts)?;
+        self.sim.pause(RETRY_NANOS).await;
+        self.sim.without_host(down, meanwhile).await;
+        Some(())
+    }
+
+    /// Tries to take a complete backup, and returns it with the time of its beginning. Resumes a backup that was
+    /// cancelled, interrupted or incomplete.
+    pub async fn try_backup(&self) -> Option<(Backup, u64)> {
+        self.sim.pause(RETRY_NANOS).await;
+        let id = self.sim.any_host()?.shared.config.host;
+        let began = self.now();
+        let dir = PathBuf::from(format!("/backup-{}", self.sim.fresh_number()));
+        let mut complete = None;
+        for _ in 0..ATTEMPTS_MAX {
+            let Some(host) = self.sim.hosts().into_iter().find(|host| host.shared.config.host == id) else { break };
+            complete = self.sim.attempt(host, &dir).await.filter(|backup| backup.manifest.is_complete());
+            if complete.is_some() {
+                break;
+            }
+            self.sim.awaits(format!("the backup in {} is not complete", dir.display()));
+            self.sim.pause(RETRY_NANOS).await;
+        }
+        self.sim.remove_backup(id, &dir);
+        Some((complete?, began))
+    }
+
+    /// Gives every key a range again. Creates the key space anew if all its ranges were lost, and the catalog too. The
+    /// groups that `lost` then returns may get a second history.
+    pub async fn fill_gaps(&self, lost: impl Fn() -> Vec<GroupId>) {
+        let fill = async |host: &Host<H>| {
+            let hosts = Vec::from_iter(self.sim.draw_hosts(VOTERS));
+            match host.handle.fill_gaps(hosts.clone()).await {
+                Err(error) if error.kind == ErrorKind::Invalid => {
+                    lost().into_iter().for_each(|group| self.sim.exempt(group));
+                    host.handle.create(hosts).await
+                }
+                filled => filled,
+            }
+        };
+        self.insist("filling the gaps", fill).await;
+    }
+
+    /// Returns once no range is frozen or checking, every merged range is deleted, the replicas are equal, and the
+    /// health is clean.
+    pub async fn come_to_rest(&self) {
+        while self.attempt("the final check", async |host| check_at_rest(&host.running).await).await.is_none() {
+            self.sim.pause(4 * RETRY_NANOS).await;
+        }
+    }
+}
+
+async fn check_at_rest(host: &RunningHost) -> Result<(), String> {
+    let cluster = host.cluster();
+    let map = cluster.ranges(TIMEOUT).await.map_err(|error| error.to_string())?;
+    assert!(map.faults.is_empty(), "{map:?}");
+    if let Some(range) = map.ranges.iter().find(|range| range.descriptor.state != RangeState::Serving) {
+        return Err(format!("{range:?}"));
+    }
+    let health = cluster.health(TIMEOUT).await.map_err(|error| error.to_string())?;
+    // A controller that balances has yet to spread a crowded group, which then could not quiesce.
+    let balances = cluster.catalog(TIMEOUT).await.map_err(|error| error.to_string())?.summary.policy.balance;
+    let is_open = |it: &&Finding| it.severity == Severity::Error || (balances && it.kind == FindingKind::ZoneCrowded);
+    if let Some(finding) = health.findings.iter().find(is_open) {
+        return Err(format!("{finding:?}"));
+    }
+    let options = VerifyOptions::default().groups(map.ranges.iter().map(|range| range.group)).timeout(TIMEOUT);
+    let report = cluster.verify(options).await.map_err(|error| error.to_string())?;
+    assert!(report.groups.iter().all(|group| group.outcome == VerifyOutcome::Incomplete), "{report:?}");
+    if report.verified { Ok(()) } else { Err(format!("{report:?}")) }
+}
