@@ -47,6 +47,8 @@ pub struct HostClock {
     latest: AtomicU64,
     /// The time that the current round has spent in slow calls.
     spent_nanos: AtomicU64,
+    /// How far [`Clock::unix_nanos`] is ahead of global time.
+    skew_nanos: AtomicU64,
 }
 
 impl HostClock {
@@ -59,6 +61,7 @@ impl HostClock {
             sets: AtomicU64::new(0),
             latest: AtomicU64::new(0),
             spent_nanos: AtomicU64::new(0),
+            skew_nanos: AtomicU64::new(0),
         })
     }
 
@@ -77,6 +80,11 @@ impl HostClock {
     pub fn set(&self, nanos: i64) {
         self.set_nanos.fetch_add(nanos, Ordering::Relaxed);
         self.sets.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Puts [`Clock::unix_nanos`] this far ahead of global time.
+    pub fn skew(&self, nanos: u64) {
+        self.skew_nanos.store(nanos, Ordering::Relaxed);
     }
 
     /// Lets a clock that stands still run again. After many steps back it would stand for longer than the checks wait.
@@ -130,9 +138,9 @@ impl HostClock {
 }
 
 impl Clock for HostClock {
-    /// Hosts agree on the order of an operator's commands.
+    /// Without a skew, hosts agree on the order of an operator's commands.
     fn unix_nanos(&self) -> u64 {
-        self.world.now().0
+        self.world.now().0 + self.skew_nanos.load(Ordering::Relaxed)
     }
 
     fn now(&self) -> Time {
