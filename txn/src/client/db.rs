@@ -177,6 +177,11 @@ impl Db {
         self.ranges.create(hosts)
     }
 
+    /// Gives up the keys of lost ranges, which may leave transactions half present. See [`Ranges::fill_gaps`].
+    pub fn fill_gaps(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
+        self.ranges.fill_gaps(hosts)
+    }
+
     /// Lists the ranges that overlap `span`. See [`Ranges::list`].
     pub fn list(&self, span: impl Into<Span>) -> Call<Vec<RangeInfo>> {
         self.ranges.list(span)
