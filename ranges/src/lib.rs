@@ -11,6 +11,7 @@
 //! | Define commands and queries of your own | [`RangeMachine`], over [`Rows`] |
 //! | Open a host with key spaces | [`RangeStore::open`], or [`RangeStore::open_dev`] to try it out |
 //! | Write, read, scan and watch a key space | [`Ranges::new`] on a host, [`Ranges::connect`] in a front end |
+//! | Keep a cache current | [`Ranges::subscribe`] |
 //! | Read rows from a backup | [`BackupRows`] |
 //! | Test your machine | the `testing` module (feature `testing`) |
 //!
@@ -72,7 +73,7 @@ pub mod testing;
 /// but serde copies it in one step instead of byte by byte.
 pub use bytes::Bytes;
 pub use client::call::Call;
-pub use client::{BATCH_ITEMS_MAX, BackupRows, Change, Outcomes, Ranges, Scan, Watch, WatchInfo};
+pub use client::{BATCH_ITEMS_MAX, BackupRows, Change, Outcomes, Ranges, Scan, Subscription, Watch, WatchInfo};
 #[cfg(feature = "host")]
 pub use host::{local::LedRange, local::LocalRanges, range_store::RangeStore, store::memory::MemoryStore};
 pub use model::context::Position;

@@ -57,7 +57,7 @@ pub fn simulation<M: RangeMachine<Command: Debug>>(
         let limits =
             Limits { split_bytes: u32::MAX.into(), log_bytes: u64::MAX, merge_bytes: 0, merge_delay: Duration::ZERO };
         let name = factory_name::<M>(SPACE);
-        let space = Arc::new(Space::new(SPACE, &name, limits, storage, Arc::default(), Weak::new()));
+        let space = Arc::new(Space::new(SPACE, &name, limits, storage, Arc::default(), Arc::default(), Weak::new()));
         Ok(factory::<Strict<M>>(&name, Arc::new(OnceLock::from(space))))
     };
     let (command, entry) = (Rc::new(command), |operation| Entry::new(&operation).expect("a generated command"));

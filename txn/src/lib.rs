@@ -8,6 +8,7 @@
 //! | Read and write several keys atomically | [`Db::transact`], with a [`Tx`] |
 //! | Let a key expire | [`Db::put_for`], [`Tx::put_until`] |
 //! | Hold a lock with a fencing token | [`Db::acquire`], [`Tx::require`] |
+//! | Keep a cache current | [`Db::subscribe`] |
 //! | Read more than a transaction may | [`Db::scan`], [`BackupEntries`] |
 //!
 //! [`limits`] lists the limits of a transaction.
@@ -53,4 +54,4 @@ pub use entry::{Entry, Version};
 pub use error::{Error, ErrorKind};
 #[cfg(feature = "host")]
 pub use host::Transactional;
-pub use longboat_ranges::Span;
+pub use longboat_ranges::{Span, Subscription};

@@ -14,11 +14,13 @@ pub(crate) mod home;
 mod kv;
 pub(crate) mod route;
 mod scan;
+pub(crate) mod subscription;
 mod watch;
 
 pub use backup::BackupRows;
 pub use batch::{BATCH_ITEMS_MAX, Outcomes};
 pub use scan::Scan;
+pub use subscription::Subscription;
 pub use watch::{Change, Watch, WatchInfo};
 
 use crate::model::codec::{Blob, decode_output, try_encode};
@@ -59,9 +61,9 @@ pub struct Ranges<M: RangeMachine> {
 impl<M: RangeMachine> Ranges<M> {
     /// Like [`Ranges::new`], for a process that is not a host. The handle does not keep the connection open.
     ///
-    /// Writes, reads, batches, scans and watches go straight to the ranges. The handle delegates splits, merges and the
-    /// creation of the key space to a host that has the key space and reaches the catalog. Only [`Ranges::fill_gaps`]
-    /// is refused.
+    /// Writes, reads, batches, scans, subscriptions and watches go straight to the ranges. The handle delegates splits,
+    /// merges and the creation of the key space to a host that has the key space and reaches the catalog. Only
+    /// [`Ranges::fill_gaps`] is refused.
     ///
     /// # Errors
     /// Fails if `name` is invalid, or if this connection already uses `name` with another Rust type of the same machine

@@ -2,6 +2,7 @@
 //!
 //! This layer is behind the feature `host`. It uses `client` for its own requests to ranges.
 
+mod changes;
 mod creation;
 mod driver;
 mod load;
@@ -15,3 +16,4 @@ mod reclaim;
 mod rest;
 mod split;
 pub(crate) mod store;
+mod stored;

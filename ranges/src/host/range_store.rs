@@ -1,5 +1,6 @@
 //! `RangeStore`: the settings of a host's ranges, and what they add to its opening.
 
+use super::changes::{self, Recorders};
 use super::creation::{self, Create, Wanted};
 use super::driver::{self, Driver, Runner, run_delegated};
 use super::load::{self, Meters};
@@ -454,6 +455,7 @@ impl RangeStore {
             let storage = Arc::new(this.open_storage(&node, &data_dir, rocks_options)?);
             lookup::serve(&node, &storage);
             split::serve(&node, &storage);
+            let recorders = Recorders::start(&node);
             let (mut spaces, mut started, meters) = (Vec::new(), Vec::new(), Arc::<Meters>::default());
             for (Registered { name, factory_name, start, .. }, slot) in this.spaces.iter().zip(slots) {
                 let new = || {
@@ -463,6 +465,7 @@ impl RangeStore {
                         this.limits,
                         Arc::clone(&storage),
                         Arc::clone(&meters),
+                        Arc::clone(&recorders),
                         Arc::downgrade(node.host()),
                     ))
                 };
@@ -478,6 +481,7 @@ impl RangeStore {
                 first: first_group(name),
             });
             KeySpace::announce(&node, expected.collect());
+            changes::serve(&node, &recorders, spaces.clone());
             merge::serve(&node, spaces);
             let runners = this.spaces.iter().map(|it| (it.name.clone(), it.factory_name.clone(), it.run_delegated));
             driver::serve(&node, runners.collect());

@@ -12,6 +12,7 @@ mod scan;
 pub(crate) mod sender;
 #[cfg(feature = "steps")]
 pub mod steps;
+mod subscribe;
 mod transact;
 mod tx;
 mod workspace;

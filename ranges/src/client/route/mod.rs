@@ -17,6 +17,7 @@ pub(crate) use cache::Route;
 use crate::client::call::Access;
 use crate::client::delegate::Task;
 use crate::client::home::{Home, Running};
+use crate::client::subscription::Followers;
 use crate::model::codec::Blob;
 use crate::model::descriptor::Descriptor;
 use crate::model::error::{Error, ErrorKind, Result};
@@ -67,6 +68,7 @@ pub(crate) struct Router {
 struct Shared {
     cache: RwLock<Cache>,
     queues: Queues,
+    followers: Followers,
     /// On the host's clock.
     lacks_space_until_nanos: AtomicU64,
     next_space_check_nanos: AtomicU64,
@@ -148,6 +150,10 @@ impl Router {
         let rpc = home.rpc().clone();
         let shared = Arc::clone(home.routes().0.lock().entry(factory.clone()).or_default());
         Self { home, rpc, space: space.to_owned(), factory, shared }
+    }
+
+    pub(super) fn followers(&self) -> &Followers {
+        &self.shared.followers
     }
 
     /// See [`Home::run`].
@@ -319,7 +325,7 @@ pub(crate) fn lacks_space(host: &HostShared, other: HostId) -> bool {
     host.health_of(other).cause() == Some(HealthCause::LowDiskSpace)
 }
 
-fn check_length(target: &Target) -> Result<()> {
+pub(super) fn check_length(target: &Target) -> Result<()> {
     let bytes = target.key().unwrap_or_default().len();
     // One more, for the end of the longest key's span.
     if bytes > KEY_BYTES_MAX + 1 {

@@ -7,6 +7,7 @@ use super::log_size::LogSize;
 use super::request::{Request, Shared};
 use super::snapshot::{self, View};
 use super::{Space, command, query};
+use crate::host::changes::Recorder;
 use crate::host::rest;
 use crate::host::store::{Progress, Size, StoredRange};
 use crate::model::codec::{Blob, decode, encode};
@@ -35,6 +36,7 @@ pub(crate) struct Replica<M> {
     space: Arc<Space>,
     group: GroupId,
     shared: Arc<Shared>,
+    recorder: Arc<Recorder>,
     /// `None` until the group's first command or snapshot. Its size is not kept current.
     range: Option<StoredRange>,
     published: Option<RangeDescriptor>,
@@ -57,6 +59,7 @@ impl<M: RangeMachine> Replica<M> {
             space,
             group,
             shared,
+            recorder: Arc::default(),
             range,
             published,
             progress,
@@ -88,6 +91,7 @@ impl<M: RangeMachine> Replica<M> {
             Some(range) => self.space.changed(self.group, &range.descriptor),
             None => self.space.closed(self.group),
         }
+        self.space.recorders.reset(self.group, &self.recorder, range.as_ref().map(|range| &range.descriptor));
         self.range = range;
     }
 
@@ -145,6 +149,9 @@ impl<M: RangeMachine> Replica<M> {
         self.progress.written = self.progress.written.wrapping_add(effects.bytes).wrapping_add(deleted);
         let stored = (reply != Reply::DEFAULT).then(|| encode(&reply));
         self.log.add_reply(stored.as_ref().map_or(0, Vec::len));
+        if let Some(range) = &self.range {
+            self.recorder.record(range.prefix, &effects.batch);
+        }
         space.storage.apply(self.group, effects.batch, self.progress, stored)?;
         if let Some((deletions, range)) = deletions.zip(self.range.as_ref()) {
             space.storage.garbage.add_deleted(
@@ -378,6 +385,7 @@ impl<M: RangeMachine> DiskMachine for Replica<M> {
 
     fn close_state_machine(&mut self) -> Result<(), MachineError> {
         self.space.closed(self.group);
+        self.space.recorders.reset(self.group, &self.recorder, None);
         Ok(())
     }
 }

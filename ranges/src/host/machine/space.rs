@@ -1,6 +1,7 @@
 //! What the replicas of one key space share on a host.
 
 use crate::client::route::lacks_space;
+use crate::host::changes::Recorders;
 use crate::host::load::Meters;
 use crate::host::store::Storage;
 use crate::model::descriptor::{Descriptor, State, Version};
@@ -42,6 +43,7 @@ pub(crate) struct Space {
     pub(crate) storage: Arc<Storage>,
     pub(super) storage_reads: Arc<StorageReads>,
     pub(super) meters: Arc<Meters>,
+    pub(super) recorders: Arc<Recorders>,
     pub(crate) events: Arc<EventCounts>,
     host: Weak<HostShared>,
     /// The stored replicas of which the `placement` file had no record when the host opened, as after its loss.
@@ -74,6 +76,7 @@ impl Space {
         limits: Limits,
         storage: Arc<Storage>,
         meters: Arc<Meters>,
+        recorders: Arc<Recorders>,
         host: Weak<HostShared>,
     ) -> Self {
         let (open, held_until, resized, shrunk, written, unsettled) = Default::default();
@@ -93,6 +96,7 @@ impl Space {
             limits,
             storage,
             meters,
+            recorders,
             events: Arc::default(),
             storage_reads: host.upgrade().map(|host| host.storage_reads()).unwrap_or_default(),
             host,

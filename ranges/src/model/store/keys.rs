@@ -79,6 +79,17 @@ impl Prefix {
         Span::from(self.key(span.start())..end)
     }
 
+    /// The inverse of [`Prefix::key`].
+    pub(crate) fn user_key(stored: &[u8]) -> &[u8] {
+        &stored[HEAD_BYTES..]
+    }
+
+    /// The inverse of [`Prefix::span`].
+    pub(crate) fn user_span(self, start: &[u8], end: &[u8]) -> Span {
+        let end = end.strip_prefix(&self.key(&[])[..]);
+        Span::new(Self::user_key(start).to_vec(), end.map(<[u8]>::to_vec))
+    }
+
     pub(crate) fn get(self, store: &dyn ReadStore, user_key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         store.get(&self.key(user_key))
     }

@@ -1,0 +1,76 @@
+//! The calls with which subscribers follow the rings of a host's replicas. A host keeps nothing about a subscriber
+//! between two calls.
+
+use crate::model::span::Span;
+use longboat::GroupId;
+use longboat_cluster::rpc::Method;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// The most [`weight`] of the spans in a request, in the reply to [`Open`], and of the exact changes in a reply.
+pub(crate) const MESSAGE_BYTES_MAX: usize = 1 << 20;
+/// The longest time for which a host holds a [`Poll`] that has no changes.
+pub(crate) const WAIT_MAX: Duration = Duration::from_millis(2_500);
+/// How long a host waits for the read barriers of a call.
+pub(crate) const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
+/// What a span counts besides its bounds.
+const SPAN_BYTES: usize = 128;
+
+/// A point in the ring of one replica. The point means nothing at another replica.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Place {
+    pub(crate) group: GroupId,
+    /// A replica gets a new ring whenever its rows or its keys may change without a command.
+    pub(crate) ring: u64,
+    /// The number of the first write that the subscriber has yet to hear of.
+    pub(crate) next: u64,
+}
+
+/// Asks for a place at each replica that serves some keys of the spans, and that passes a read barrier.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Open {
+    pub(crate) space: String,
+    pub(crate) spans: Vec<Span>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Opened {
+    /// The index of the span in the request.
+    pub(crate) at: usize,
+    /// The keys of that span that the replica serves.
+    pub(crate) span: Span,
+    pub(crate) place: Place,
+}
+
+/// Asks for the writes to each span since its place. The host replies once it has any news, or after `wait`.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Poll {
+    pub(crate) space: String,
+    pub(crate) wait: Duration,
+    pub(crate) parts: Vec<(Span, Place)>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Polled {
+    /// The new [`Place::next`].
+    pub(crate) next: u64,
+    pub(crate) changed: Vec<Span>,
+}
+
+impl Method for Open {
+    const ID: u8 = 190;
+    const IS_FOR_CLIENTS: bool = true;
+    type Reply = Vec<Opened>;
+}
+
+impl Method for Poll {
+    const ID: u8 = 191;
+    const IS_FOR_CLIENTS: bool = true;
+    /// An item per part. `None` means that the ring is gone, or that the replica has failed the read barrier.
+    type Reply = Vec<Option<Polled>>;
+}
+
+/// The size of a span in memory or in a message, roughly.
+pub(crate) fn weight(span: &Span) -> usize {
+    SPAN_BYTES + span.start().len() + span.end().map_or(0, <[u8]>::len)
+}
