@@ -48,7 +48,7 @@ compat: ## compare with release 0.1.4: documented samples, command lines, stored
 	@scripts/compat.sh
 
 chaos: setup ## kill, pause and partition processes and fill disks for MINUTES (default 10); check linearizability; ARGS=--tls uses TLS
-	@scripts/setup.sh strace
+	@scripts/setup.sh strace porcupine
 	@scripts/cargo.sh build --bin chaos --bin range_redis --bin test_host --bin longboat
 	@$(BIN)/chaos --minutes $(MINUTES) $(ARGS)
 
@@ -66,10 +66,10 @@ package: ## build the packages, run the tutorial and the README's example from t
 minimal: ## check that the code compiles with the lowest version of each direct dependency
 	@scripts/minimal.sh
 
-lint: ## rustfmt, clippy, rustdoc, shellcheck, ruff, mypy, Biome and tsc, with warnings as errors
+lint: ## rustfmt, clippy, rustdoc, shellcheck, ruff, mypy, Biome, tsc, gofmt and go vet, with warnings as errors
 	@scripts/lint.sh
 
-fmt: ## format the Rust, Python and TypeScript code
+fmt: ## format the Rust, Go, Python and TypeScript code
 	@scripts/lint.sh format
 
 # Built with -p on purpose: a workspace build enables the simulator's coverage counters in the engine.

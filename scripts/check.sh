@@ -2,7 +2,7 @@
 # check.sh [BASE]: format, clippy, the tests of the crates that differ from BASE, and 20 simulator seeds.
 # BASE defaults to the merge base with the upstream branch, or to HEAD if there is none.
 source "$(dirname "$0")/common.sh"
-scripts/setup.sh rust_linters git jq
+scripts/setup.sh rust_linters git jq porcupine
 
 base=${1:-$(git merge-base HEAD '@{upstream}' 2>/dev/null || echo HEAD)}
 changed=$({ git diff --name-only --no-renames "$base" -- && git ls-files --others --exclude-standard; } | grep -oE '^(testing/)?[^/]+' | sed 's,testing/,,' | sort -u || true)

@@ -9,8 +9,8 @@ target_dir=${CARGO_TARGET_DIR:-target}
 venv=$cache/venv
 node_clients=examples/tests/node_clients
 node_modules=$cache/node_clients/node_modules
-# Set-up installs Node.js only if the machine's version is too old, so that directory comes first.
-PATH="$cache/nodejs/bin:$PATH:$cache/nextest/bin:$cache/seaweedfs/bin"
+# Set-up installs Node.js and Go only if the machine's version is too old, so those directories come first.
+PATH="$cache/nodejs/bin:$cache/go/bin:$PATH:$cache/nextest/bin:$cache/seaweedfs/bin"
 # Where set-up installs conda-forge's build of the RocksDB version that Cargo.lock names.
 rocksdb_version=$(sed -n '/^name = "librocksdb-sys"/{n;s/.*+\(.*\)"/\1/p;}' Cargo.lock)
 prebuilt_rocksdb=$cache/rocksdb-$rocksdb_version

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# setup.sh [rust_linters|script_linters|btrfs|git|go|jq|nextest|node|openssl|prometheus|python3|seaweedfs|strace|valgrind]...: installs what a build needs, then the named extras.
+# setup.sh [rust_linters|script_linters|btrfs|git|go|jq|nextest|node|openssl|porcupine|prometheus|python3|seaweedfs|strace|valgrind]...: installs what a build needs, then the named extras.
 # Does nothing, and needs no privileges, when nothing is missing.
 #
 # A build needs a C++ compiler, and libclang with its headers for RocksDB's bindings. RocksDB comes from conda-forge if
@@ -110,6 +110,21 @@ seaweedfs() {
         say "SeaweedFS could not be installed from conda-forge. To test backups in S3, put its program weed on PATH."
 }
 
+# Since 1.21, Go downloads the version that a module requires. Debian 12 has an older Go.
+go_toolchain() {
+    has_go() { [[ $(go env GOVERSION 2>/dev/null) =~ ^go1\.([0-9]+) ]] && [ "${BASH_REMATCH[1]}" -ge 21 ]; }
+    has_go || from_conda_forge "$cache/go" go-nocgo || install_packages golang-go
+    hash -r
+    has_go || die "Go 1.21 or later was not found. Install it (https://go.dev/dl), then try again."
+}
+
+# The checker of the chaos run's transactions, which the run looks for beside its own program.
+porcupine() {
+    go_toolchain
+    CGO_ENABLED=0 GOTOOLCHAIN=auto go -C testing/drivers/porcupine build -buildvcs=false \
+        -o "$(readlink -m "$target_dir/release/porcupine")" .
+}
+
 program() { command -v "$1" >/dev/null || install_packages "$1"; }
 
 component() {
@@ -175,7 +190,8 @@ for extra in "$@"; do
     case $extra in
         rust_linters) component fmt rustfmt; component clippy clippy ;;
         script_linters) script_linters ;;
-        go) command -v go >/dev/null || install_packages golang-go ;;
+        go) go_toolchain ;;
+        porcupine) porcupine ;;
         # Only root can mount the volume that the tests make with it.
         btrfs) [ "$(id -u)" != 0 ] || ! grep -qw btrfs /proc/filesystems || command -v mkfs.btrfs >/dev/null || install_packages btrfs-progs ;;
         nextest) nextest ;;

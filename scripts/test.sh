@@ -13,7 +13,7 @@ job() {
     { printf '\n== %s: exit %d after %d s\n' "$1" $status $((SECONDS - started)); cat "$log"; } >"$log.report"
 }
 
-scripts/setup.sh rust_linters script_linters btrfs nextest node openssl prometheus strace
+scripts/setup.sh rust_linters script_linters btrfs nextest node openssl porcupine prometheus strace
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 bin=$(readlink -m "$target_dir/release")

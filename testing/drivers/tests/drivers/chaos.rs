@@ -19,6 +19,12 @@ fn the_range_store_loses_no_key_while_it_splits_and_moves() {
 }
 
 #[test]
+fn porcupine_accepts_the_transactions_and_rejects_planted_anomalies() {
+    let output = run(&["--minutes", "0.1", "--seed", "11", "--only", "transactions"]);
+    assert!(output.contains("Porcupine accepts") && output.contains("rejects half a transaction"), "{output}");
+}
+
+#[test]
 fn reads_at_a_follower_that_installs_snapshots_are_linearizable() {
     let output = chaos(&["--minutes", "0.05", "--seed", "11", "--only", "installs"]);
     assert!(output.contains("installs with a read in progress"), "{output}");

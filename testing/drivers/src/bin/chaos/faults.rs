@@ -38,6 +38,8 @@ pub(crate) enum Only {
     RangeStore,
     /// Short partitions after which a follower installs a snapshot, under a stream of reads.
     Installs,
+    /// Kills, pauses and partitions of hosts and clients that run transactions, while ranges split and merge.
+    Transactions,
 }
 
 /// A fault with a duration.

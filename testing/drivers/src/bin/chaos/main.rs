@@ -8,10 +8,12 @@ mod gray;
 mod hosts;
 mod installs;
 mod losses;
+mod mesh;
 mod network;
 mod proxy;
 mod ranges;
 mod runbooks;
+mod transactions;
 
 use clap::Parser;
 use faults::{FAULT_MS_MAX, Faults, Only, SMALL};
@@ -29,15 +31,15 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 /// Inject faults into a cluster of test_host processes and check linearizability.
 #[derive(Debug, Parser)]
 struct Options {
-    /// How long to inject faults, in minutes. From one minute on, gray faults, snapshot installs and range_redis
-    /// follow, each for 40% of that time.
+    /// How long to inject faults, in minutes. From one minute on, gray faults, snapshot installs, range_redis and
+    /// transactions follow, each for 30% of that time.
     #[arg(long, default_value_t = 10.0)]
     minutes: f64,
     /// Seed of the fault schedule [default: the current time]
     #[arg(long)]
     seed: Option<u64>,
     /// Number of concurrent clients.
-    #[arg(long, default_value_t = 12)]
+    #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u64).range(1..))]
     clients: u64,
     /// Parent directory for host data, which is kept only if the run fails [default: the temporary directory]
     #[arg(long)]
@@ -55,6 +57,9 @@ struct Options {
     /// The process is already in its own network and mount namespaces.
     #[arg(long, hide = true)]
     inside: bool,
+    /// The process is a client that runs transactions through these endpoints.
+    #[arg(long, hide = true, value_delimiter = ',')]
+    transaction_client: Vec<String>,
 }
 
 /// The polling interval of the fault schedule.
@@ -68,16 +73,18 @@ const JUDGED_FROM: f64 = 1.0;
 /// The minimum run length, in minutes, for the fault coverage check.
 const ALL_KINDS_FROM: f64 = 10.0;
 /// The length of each later phase, relative to the first.
-const LATER_SHARE: f64 = 0.4;
+const LATER_SHARE: f64 = 0.3;
 /// The capacity of the small disk.
 const SMALL_DISK_BYTES: u64 = 2 << 30;
 
 fn main() -> ExitCode {
     let options = Options::parse();
-    if !options.inside {
+    let is_client = !options.transaction_client.is_empty();
+    if !options.inside && !is_client {
         network::enter();
     }
-    match chaos(&options) {
+    let result = if is_client { transactions::client::serve(&options.transaction_client) } else { chaos(&options) };
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("chaos: {error}");
@@ -105,10 +112,10 @@ fn chaos(options: &Options) -> Result<(), Box<dyn Error>> {
         None if options.only == Some(Only::Gray) => run_gray(options, options.minutes, seed, dir.path()),
         None if options.only == Some(Only::RangeStore) => run_ranges(options, options.minutes, seed, dir.path()),
         None if options.only == Some(Only::Installs) => run_installs(options, options.minutes, seed, dir.path()),
-        None if options.only.is_none() && options.minutes >= JUDGED_FROM => run(options, seed, dir.path())
-            .and_then(|()| run_gray(options, LATER_SHARE * options.minutes, seed, &dir.path().join("gray")))
-            .and_then(|()| run_installs(options, LATER_SHARE * options.minutes, seed, &dir.path().join("installs")))
-            .and_then(|()| run_ranges(options, LATER_SHARE * options.minutes, seed, &dir.path().join("range-store"))),
+        None if options.only == Some(Only::Transactions) => {
+            run_transactions(options, options.minutes, seed, dir.path())
+        }
+        None if options.only.is_none() && options.minutes >= JUDGED_FROM => run_all(options, seed, dir.path()),
         None => run(options, seed, dir.path()),
     };
     dir.disable_cleanup(run.is_err());
@@ -116,6 +123,15 @@ fn chaos(options: &Options) -> Result<(), Box<dyn Error>> {
         eprintln!("{} was kept, except any tmpfs in it; to rerun, add --seed {seed}", dir.path().display());
     }
     run
+}
+
+fn run_all(options: &Options, seed: u64, dir: &std::path::Path) -> Result<(), Box<dyn Error>> {
+    let minutes = LATER_SHARE * options.minutes;
+    run(options, seed, dir)?;
+    run_gray(options, minutes, seed, &dir.join("gray"))?;
+    run_installs(options, minutes, seed, &dir.join("installs"))?;
+    run_ranges(options, minutes, seed, &dir.join("range-store"))?;
+    run_transactions(options, minutes, seed, &dir.join("transactions"))
 }
 
 fn run(options: &Options, seed: u64, dir: &std::path::Path) -> Result<(), Box<dyn Error>> {
@@ -199,6 +215,13 @@ fn run_ranges(options: &Options, minutes: f64, seed: u64, dir: &std::path::Path)
         network::raise_loopback()?;
     }
     ranges::run(dir, Duration::from_secs_f64(60.0 * minutes), options.clients, seed)
+}
+
+fn run_transactions(options: &Options, minutes: f64, seed: u64, dir: &std::path::Path) -> Result<(), Box<dyn Error>> {
+    if options.inside {
+        network::raise_loopback()?;
+    }
+    transactions::run(dir, Duration::from_secs_f64(60.0 * minutes), options.clients, seed)
 }
 
 /// Rejects a vacuous run: a cluster that serves no requests is trivially linearizable.

@@ -6,7 +6,7 @@ mod fillers;
 mod owners;
 mod server;
 
-use crate::proxy::{LinkFaults, Proxy};
+use crate::mesh::Mesh;
 use fillers::Fillers;
 use longboat::driven::Rng;
 use longboat_drivers::history::{self, ABSENT, OPEN, Operation};
@@ -15,7 +15,7 @@ use longboat_drivers::{Result, retry};
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -159,39 +159,20 @@ impl Load {
     }
 }
 
-/// The processes, and a proxy for each direction between two hosts and before each endpoint.
+/// The processes and their links.
 struct Hosts<'a> {
     dir: &'a Path,
     addresses: &'a [SocketAddr],
-    proxies: BTreeMap<(usize, usize), Proxy>,
-    endpoints: Vec<Proxy>,
+    mesh: Mesh,
     /// The hosts, and then the front ends.
     processes: Servers<usize>,
 }
 
 impl<'a> Hosts<'a> {
     fn start(dir: &'a Path, addresses: &'a [SocketAddr]) -> Result<Self> {
-        let (listen, processes) = (free_addresses(2 * HOSTS)?, Servers::default());
-        let mut hosts = Self { dir, addresses, proxies: BTreeMap::new(), endpoints: Vec::new(), processes };
-        for host in 0..HOSTS {
-            let (id, address) = (host + 1, listen[host]);
-            let mut config = format!("[host]\nhost_id = {id}\ndata_dir = 'host-{id}'\nlisten_address = '{address}'\n");
-            config += "journal_segment_bytes = '16MiB'\npayload_bytes_max = '1MiB'\n[admin]\nenabled = true\n";
-            config += "[cluster]\nstrict = false\n";
-            let (endpoint, proxy) =
-                (listen[HOSTS + host], Proxy::start(Ipv4Addr::LOCALHOST.into(), listen[HOSTS + host])?);
-            config += &format!("[endpoint]\nlisten_address = '{endpoint}'\ninsecure = true\n");
-            config += &format!("advertised_address = '{}'\n[host.peers]\n", proxy.address());
-            hosts.endpoints.push(proxy);
-            for peer in (0..HOSTS).filter(|peer| *peer != host) {
-                let proxy = Proxy::start(Ipv4Addr::LOCALHOST.into(), listen[peer])?;
-                config += &format!("{} = '{}'\n", peer + 1, proxy.address());
-                hosts.proxies.insert((host, peer), proxy);
-            }
-            std::fs::write(dir.join(format!("host-{id}.toml")), config)?;
-            hosts.restart(host)?;
-        }
-        (HOSTS..addresses.len()).try_for_each(|front_end| hosts.restart(front_end))?;
+        let mesh = Mesh::start(dir, HOSTS, "[cluster]\nstrict = false\n")?;
+        let mut hosts = Self { dir, addresses, mesh, processes: Servers::default() };
+        (0..addresses.len()).try_for_each(|host| hosts.restart(host))?;
         Ok(hosts)
     }
 
@@ -201,21 +182,11 @@ impl<'a> Hosts<'a> {
         let arguments = match host.checked_sub(HOSTS) {
             None => format!("--config host-{id}.toml {HOST_FLAGS} --listen {address} --split-bytes {bytes}"),
             Some(front_end) => {
-                format!("--endpoints {} --listen {address}", self.endpoints[front_end % HOSTS].address())
+                format!("--endpoints {} --listen {address}", self.mesh.endpoints[front_end % HOSTS].address())
             }
         };
         let (mut command, log) = (Command::new(sibling("range_redis")?), self.dir.join(format!("host-{id}.log")));
         Ok(self.processes.start(host, command.args(arguments.split(' ')).current_dir(self.dir), Some(&log))?)
-    }
-
-    /// Cuts a host off from its peers, from its external clients, or from both.
-    fn isolate(&self, host: usize, (from_peers, from_clients): (bool, bool)) {
-        let links = self.proxies.iter().filter(|((from, to), _)| *from == host || *to == host);
-        for (proxy, held) in links.map(|(_, proxy)| (proxy, from_peers)).chain([(&self.endpoints[host], from_clients)])
-        {
-            proxy.set_towards(LinkFaults { held, ..LinkFaults::default() });
-            proxy.set_back(LinkFaults { held, ..LinkFaults::default() });
-        }
     }
 
     /// Injects one fault, and ends it.
@@ -237,13 +208,13 @@ impl<'a> Hosts<'a> {
                 Ok(self.processes.signal(host, Signal::CONT)?)
             }
             8 => {
-                self.endpoints[host].cut();
+                self.mesh.endpoints[host].cut();
                 self.restart(HOSTS + rng.below(FRONT_ENDS as u64) as usize)
             }
             kind => {
-                self.isolate(host, (kind != 7, kind != 5));
+                self.mesh.isolate(host, (kind != 7, kind != 5));
                 std::thread::sleep(lasts);
-                self.isolate(host, (false, false));
+                self.mesh.isolate(host, (false, false));
                 Ok(())
             }
         }
