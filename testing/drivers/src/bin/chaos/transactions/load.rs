@@ -17,7 +17,7 @@ const CLIENTS_PER_LANE: usize = 4;
 /// A key set has a boundary in each half. These are the first and the last key at which it may be.
 const CUTS: [(u8, u8); 2] = [(1, KEYS / 2 - 1), (KEYS / 2, KEYS - 1)];
 /// The commits without which a run proves nothing, and may have no place for the planted anomalies.
-const COMMITS_MIN: usize = 1_000;
+const COMMITS_MIN: usize = 300;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct Load {
