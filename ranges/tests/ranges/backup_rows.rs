@@ -4,7 +4,7 @@ use crate::merge_recovery::back_up;
 use crate::strict::founded;
 use crate::support::*;
 use longboat::*;
-use longboat_ranges::{BackupRows, Error, ErrorKind, Row, Span};
+use longboat_ranges::{BackupRows, Error, ErrorKind, Kv, Row, Span};
 use std::path::Path;
 use std::time::Duration;
 use testkit::*;
@@ -32,6 +32,14 @@ fn deleted_rows_are_read_from_a_backup_and_written_back() {
     assert_eq!(read(&dir, ..).unwrap(), rows);
     assert_eq!(read(&dir, key(300)..).unwrap(), []);
     assert_eq!(BackupRows::open(&dir, "k", ..).unwrap_err().kind, ErrorKind::UnknownKeySpace);
+    assert_eq!(BackupRows::open_of::<Lists>(&dir, "kv", ..).unwrap_err().kind, ErrorKind::Invalid);
+
+    let mut skipping = BackupRows::open_of::<Kv>(&dir, "kv", ..).unwrap();
+    // Within an export, backwards, past an export, and past the end.
+    for (to, next) in [(10, Some(10)), (50, Some(50)), (20, Some(51)), (250, Some(250)), (300, None)] {
+        skipping.skip_to(key(to));
+        assert_eq!(skipping.next().transpose().unwrap().as_ref(), next.map(|next| &rows[next]));
+    }
 
     rows[95..105].iter().for_each(|(key, _)| assert!(kv.delete(key.clone()).wait().unwrap()));
     let lost = BackupRows::open(&dir, "kv", key(95)..key(105)).unwrap();

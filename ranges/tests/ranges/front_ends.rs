@@ -8,13 +8,13 @@ use longboat_sim::{Trace, World};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-const MILLI: u64 = 1_000_000;
-const SECOND: u64 = 1_000 * MILLI;
-const FOREVER: u64 = 3_600 * SECOND;
-const HOSTS: [HostId; 3] = [HostId(1), HostId(2), HostId(3)];
+pub(crate) const MILLI: u64 = 1_000_000;
+pub(crate) const SECOND: u64 = 1_000 * MILLI;
+pub(crate) const FOREVER: u64 = 3_600 * SECOND;
+pub(crate) const HOSTS: [HostId; 3] = [HostId(1), HostId(2), HostId(3)];
 
 /// Three hosts without random faults, and a front end's handle to their key space, which merges only on request.
-fn start() -> (World, Ranges<Kv>) {
+pub(crate) fn start() -> (World, Ranges<Kv>) {
     let mut worlds = (0..).map(|seed| World::for_extension(seed, Trace::default()));
     let mut world = worlds.find(|world| world.hosts.len() == HOSTS.len()).unwrap();
     let timing = world.around.swarm.replica(GroupId(1), ReplicaId(1), false);
@@ -32,13 +32,13 @@ fn start() -> (World, Ranges<Kv>) {
     (world, kv)
 }
 
-fn pass(world: &mut World, nanos: u64) {
+pub(crate) fn pass(world: &mut World, nanos: u64) {
     world.run_until(world.now().plus_nanos(nanos), |_| false);
     assert_eq!(world.around.oracle.violation(), None);
 }
 
 #[track_caller]
-fn finish<T: Send + 'static>(world: &mut World, mut call: Call<T>) -> T {
+pub(crate) fn finish<T: Send + 'static>(world: &mut World, mut call: Call<T>) -> T {
     loop {
         match Pin::new(&mut call).poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(result) => return result.unwrap(),
@@ -47,7 +47,7 @@ fn finish<T: Send + 'static>(world: &mut World, mut call: Call<T>) -> T {
     }
 }
 
-fn cut_off(world: &mut World, host: HostId, nanos: u64) {
+pub(crate) fn cut_off(world: &mut World, host: HostId, nanos: u64) {
     HOSTS.into_iter().filter(|other| *other != host).for_each(|other| world.inject(GrayFault::Cut(host, other), nanos));
 }
 

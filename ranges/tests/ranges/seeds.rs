@@ -1,6 +1,7 @@
 //! The whole crate in the simulator's mixed workload. See `docs/internals/simulation.md`.
 
 mod backups;
+mod caches;
 mod checker;
 mod clients;
 mod consumer;
@@ -30,6 +31,7 @@ fn every_key_has_one_owner_with_every_acknowledged_write() {
         "faults",
         "calls at front ends",
         "notices",
+        "current lists in caches",
     ];
     run_seeds(SEEDS, &events, Workload::start);
 }

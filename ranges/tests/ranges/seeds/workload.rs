@@ -1,6 +1,7 @@
 //! Sets up one run, and holds what its tasks share.
 
 use super::backups::Saved;
+use super::caches::{CACHES, Cache};
 use super::checker::{Checker, KEYS};
 use super::consumer::Subscription;
 use super::owners::Owners;
@@ -23,6 +24,7 @@ pub(super) type Caller = longboat_range_sim::Caller<Ranges<Lists>>;
 pub(super) struct Workload {
     harness: Harness<Ranges<Lists>>,
     pub(super) checker: RefCell<Checker>,
+    pub(super) caches: RefCell<[Cache; CACHES]>,
     pub(super) owners: RefCell<Owners>,
     /// The watch, while its changes are checked.
     pub(super) subscription: RefCell<Option<Subscription>>,
@@ -54,6 +56,7 @@ impl Workload {
         let this = Self {
             harness,
             checker: RefCell::default(),
+            caches: RefCell::default(),
             owners: RefCell::default(),
             subscription: RefCell::default(),
             backups: RefCell::default(),
@@ -87,7 +90,8 @@ impl Workload {
             self.check_convergence(has_watch).await;
             self.is_finished.set(true);
         };
-        both(load, all(has_watch.then(|| self.run_consumer()))).await;
+        let subscribers = all((0..CACHES).map(|at| self.run_subscriber(at)));
+        both(load, both(subscribers, all(has_watch.then(|| self.run_consumer())))).await;
     }
 }
 
