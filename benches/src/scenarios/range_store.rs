@@ -1,10 +1,11 @@
 //! The loads of `longboat-ranges`: writes to many ranges, reads through new handles, the move and split of a large one,
-//! many snapshots, a restore, and merges.
+//! many snapshots, a restore, merges, and subscriptions.
 
 mod merges;
 mod queue;
 mod restore;
 mod snapshots;
+mod subscriptions;
 
 use crate::harness::cluster::BoxError;
 use crate::harness::process;
@@ -65,6 +66,12 @@ pub struct Options {
     /// The store's merge delay, in seconds.
     #[arg(long, value_name = "S", default_value_t = 30.0, value_parser = seconds)]
     pub merge_delay: f64,
+    /// The subscriptions of one front end.
+    #[arg(long, default_value_t = 1_000, value_parser = value_parser!(u32).range(1..=100_000))]
+    pub subscriptions: u32,
+    /// Front ends with one subscription each. Each takes eight open files.
+    #[arg(long, default_value_t = 1_000, value_parser = value_parser!(u32).range(1..=4_000))]
+    pub front_ends: u32,
     /// RocksDB's options, as an option string.
     #[arg(long, default_value = "")]
     pub rocksdb_options: String,
@@ -93,6 +100,8 @@ pub enum Load {
     Queue,
     /// The queue load while one host is down, and that host's return.
     QueueWithoutHost,
+    /// Puts to one range beside subscriptions of unwritten spans, and then an idle subscription of all ranges.
+    Subscriptions,
 }
 
 impl Load {
@@ -146,6 +155,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<RangeStoreReport, BoxError> 
         Load::Shrink => bench.shrink(),
         Load::Queue => bench.queue(),
         Load::QueueWithoutHost => bench.queue_without_host(),
+        Load::Subscriptions => bench.subscriptions(),
     }?;
     Ok(bench.report)
 }
@@ -179,10 +189,14 @@ fn open_hosts(options: &Options, dir: &Path) -> Result<Hosts, BoxError> {
         _ => store.split_bytes(u64::MAX / 2).merge_bytes(0),
     };
     let (root, is_queue) = (dir.to_owned(), options.load.is_queue());
+    let has_endpoints = options.load == Load::Subscriptions;
     let mut hosts = Hosts::start(0, move |setup| {
         let (data_dir, store) = (root.join(format!("host-{}", setup.id)), store.clone());
         let config = NodeHostConfig { data_dir, host_id: HostId(setup.id), ..Default::default() };
         setup.config = if is_queue { queue::config(config) } else { config };
+        if has_endpoints {
+            setup.endpoint();
+        }
         setup.builder(|builder| builder.extension(store));
     });
     // A spare host would replace one that is down.

@@ -17,6 +17,7 @@ fn each_load_reports_its_figures() {
         ("shrink", "merged_ms"),
         ("queue", "catalog_records_end"),
         ("queue-without-host", "catch_up_ms"),
+        ("subscriptions --subscriptions 5 --front-ends 2", "front_ends_inside_puts_percent"),
     ] {
         let report = report(&format!("range-store {sizes} --load {load}"));
         assert!(report[figure].as_f64().is_some_and(|value| value > 0.0), "{report}");
