@@ -53,7 +53,7 @@ chaos: setup ## kill, pause and partition processes and fill disks for MINUTES (
 	@$(BIN)/chaos --minutes $(MINUTES) $(ARGS)
 
 soak: MINUTES = 30
-soak: setup ## run the range store for MINUTES (default 30) on more data than memory, while hosts restart, join and leave; needs 25 GiB of disk
+soak: setup ## run the range store for MINUTES (default 30) on more data than memory, while hosts restart, join and leave; needs 25 GiB of disk; ARGS=--transactions soaks transactions instead
 	@scripts/cargo.sh build --bin longboat-bench
 	@$(BIN)/longboat-bench soak --minutes $(MINUTES) --plot $(BIN)/../soak.svg $(ARGS)
 
@@ -79,7 +79,7 @@ bench: setup ## measure this machine, then run every load scenario: about a quar
 bench-report: setup ## the same, written to docs/bench with plots; each plotted load runs three times
 	@cargo run --locked --release -p longboat-bench -- all --runs 3 --out docs/bench
 
-bench-compare: ## compare with raft-rs, openraft, dragonboat and etcd (needs Go 1.27): over an hour; ARGS=--help lists the options; ARGS="--only etcd" runs only that
+bench-compare: ## compare with raft-rs, openraft, dragonboat and etcd (needs Go 1.27): over an hour; ARGS=--help lists the options; ARGS="--only etcd" or "--only stm" runs one comparison with etcd
 	@scripts/bench-compare.sh $(ARGS)
 
 bench-ycsb: ## run YCSB's workloads on the range store of this checkout and of release 0.1.3; ARGS go to `longboat-bench ycsb`

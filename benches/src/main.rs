@@ -27,6 +27,7 @@ use longboat_bench::scenarios::restart::{CreateReport, RestartReport};
 use longboat_bench::scenarios::snapshot::SnapshotReport;
 use longboat_bench::scenarios::soak::{self, SoakReport};
 use longboat_bench::scenarios::split::{self, SplitReport};
+use longboat_bench::scenarios::transactions::{self, TransactionsReport};
 use longboat_bench::scenarios::ycsb::{self, YcsbReport};
 use longboat_bench::scenarios::{all, contrast, idle, interference, journal, links, restart, snapshot, throughput};
 use longboat_io::RealDisk;
@@ -117,6 +118,11 @@ enum Command {
     Ranges(Run<ranges::Options>),
     /// Measure longboat-ranges: puts to many ranges, reads through new handles, or the move and split of a large range.
     RangeStore(Run<range_store::Options>),
+    /// Measure longboat-txn: transfers and single keys beside a `Kv`, hot accounts, and large transactions.
+    ///
+    /// A transfer reads two accounts with `get_many`, and writes both. Both key spaces have the same hosts, clients,
+    /// keys and ranges; splits by load are off. The run fails if the total of the balances changes.
+    Transactions(Run<transactions::Options>),
     /// Load rows into the range store or a bare RocksDB, and run YCSB's workloads on them.
     #[command(after_long_help = YCSB_FIELDS)]
     Ycsb(Run<ycsb::Options>),
@@ -407,6 +413,9 @@ fn run(command: Command) -> Result<(), BoxError> {
         Command::BusyNeighbour(run) => run.report("busy-neighbour", busy_neighbour::run, BusyNeighbourReport::table),
         Command::Ranges(run) => run.report("ranges", ranges::run, RangesReport::table),
         Command::RangeStore(run) => run.report("range-store", range_store::run, RangeStoreReport::table),
+        Command::Transactions(run) => run.in_dir(|options, dir| {
+            transactions::run(options, dir, |report| run.print("transactions", report, TransactionsReport::table))
+        }),
         Command::Ycsb(run) => run.report("ycsb", ycsb::run, YcsbReport::table),
         Command::Soak(run) => run.in_dir(|options, dir| {
             let Some(report) = soak::run(options, dir)? else { return Ok(()) };

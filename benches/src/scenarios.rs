@@ -23,4 +23,5 @@ pub mod snapshot;
 pub mod soak;
 pub mod split;
 pub mod throughput;
+pub mod transactions;
 pub mod ycsb;

@@ -2,7 +2,7 @@
 //! their recovery from an outage.
 
 mod outage;
-mod processes;
+pub(crate) mod processes;
 
 use crate::BoxError;
 use crate::report::rows;
@@ -116,7 +116,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<Option<ExternalReport>, BoxE
     if options.child.run(dir)? {
         return Ok(None);
     }
-    let mut hosts = Hosts::start(dir)?;
+    let mut hosts = Hosts::start(dir, false)?;
     let own = Client::open(hosts.endpoint())?;
     (1..options.ranges).try_for_each(|range| own.kv.split_at((range * ROWS / options.ranges).to_be_bytes()).wait())?;
     // This fills the memtables and caches, which would otherwise pass for a leak.

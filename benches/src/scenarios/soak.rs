@@ -5,14 +5,19 @@
 
 mod hosts;
 mod load;
+mod meter;
 mod rows;
+#[cfg(feature = "steps")]
+mod transactions;
 
 use crate::BoxError;
 use crate::report::timeline;
 use clap::Args;
 use hosts::{Hosts, Usage};
 use load::Load;
+use meter::Meter;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,8 +33,31 @@ const DATA_PER_MEMORY: f64 = 4.0 * 4.0 / 3.0;
 const GROWTH_MAX: f64 = 1.15;
 /// A shorter run ends before the journal and the caches are full.
 const LEVELLING_MINUTES_MIN: u64 = 15;
+/// The same for the disk and the leftovers in a run with transactions, which has small journals and little data.
+const TRANSACTIONS_LEVELLING_MINUTES_MIN: u64 = 6;
+/// Leftovers have levelled off if their median in the last third of the run is at most twice their median in the first
+/// third, plus this number. A steady leak would make it five times as high.
+const LEFTOVERS_SLACK: usize = 20;
 
 type Operation = fn(&Hosts, u64) -> Result<(), BoxError>;
+/// Numbers of rows, by kind.
+type Counts = BTreeMap<&'static str, usize>;
+
+/// The soak's clients and their data.
+trait Workload: Sync {
+    /// Runs all clients until `is_over`, which the first error also sets.
+    fn run(&self, is_over: &AtomicBool) -> Result<(), BoxError>;
+
+    /// Checks all data, once the clients have ended.
+    fn check_all(&self) -> Result<(), BoxError>;
+
+    /// Counts what the hosts must clear by themselves.
+    fn leftovers(&self) -> Result<Counts, BoxError> {
+        Ok(Counts::new())
+    }
+
+    fn meter(&self) -> &Meter;
+}
 
 /// The options of `soak`.
 #[derive(Args, Clone, Debug)]
@@ -43,6 +71,12 @@ pub struct Options {
     /// The size of the rows [default: enough for four times the memory limit on each host]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=1 << 22))]
     pub data_mib: Option<u64>,
+    /// Send transactions instead: transfers with scans, keys that expire unread, and clients that die between steps.
+    ///
+    /// The run also fails if locks, records or expired keys remain at its end. From 6 minutes on, it fails if their
+    /// numbers or the disk keep growing. It needs the feature `steps`, which `make soak` enables.
+    #[arg(long, conflicts_with = "data_mib")]
+    pub transactions: bool,
     /// Where to write the plot, as SVG.
     #[arg(long)]
     pub plot: Option<PathBuf>,
@@ -68,12 +102,14 @@ pub struct Sample {
     pub p99_ms: f64,
     /// The running hosts.
     pub hosts: Vec<Usage>,
+    /// With transactions: the locks, the records, and the keys that have a deadline, whether or not it has passed.
+    pub leftovers: Counts,
 }
 
 /// The result of `soak`.
 #[derive(Clone, Debug, Serialize)]
 pub struct SoakReport {
-    /// The size of the rows that were loaded.
+    /// The size of the rows that were loaded; 0 with transactions.
     pub data_mib: u64,
     /// Each planned operation, with its start in seconds.
     pub operations: Vec<(f64, String)>,
@@ -99,7 +135,7 @@ impl SoakReport {
         let median = |figures: &[f64]| figures.get(figures.len() / 2).copied().unwrap_or_default();
         let peak_disk_mib = self.samples.iter().flat_map(|sample| &sample.hosts).map(|host| host.disk_mib).max();
         let mut lines = vec![
-            format!("rows                {} MiB, all as expected", self.data_mib),
+            format!("data                {}, all as expected", self.data()),
             format!("planned operations  {}", self.operations.len()),
             format!("requests per second {:.0} in the median interval", median(&rates)),
             format!(
@@ -114,8 +150,13 @@ impl SoakReport {
                 peak_disk_mib.unwrap_or(0)
             ),
         ];
+        lines.extend(levels(&self.samples).map(|(kind, thirds)| format!("{kind:19} {thirds:?}, the median by third")));
         lines.extend(self.problems.iter().map(|problem| format!("FAILED: {problem}")));
         lines.join("\n")
+    }
+
+    fn data(&self) -> String {
+        if self.data_mib == 0 { "transactions".to_owned() } else { format!("{} MiB of rows", self.data_mib) }
     }
 
     fn plot(&self) -> Result<String, BoxError> {
@@ -132,10 +173,7 @@ impl SoakReport {
             ("Resident memory in MiB", by_host(|host| host.memory_mib)),
             ("Disk in MiB", by_host(|host| host.disk_mib)),
         ];
-        let title = format!(
-            "The range store with {} MiB of rows; grey lines mark restarts, joins and departures",
-            self.data_mib
-        );
+        let title = format!("The range store with {}; grey lines mark restarts, joins and departures", self.data());
         timeline::draw(&title, &panels, &Vec::from_iter(self.operations.iter().map(|(seconds, _)| seconds / 60.0)))
     }
 }
@@ -146,26 +184,30 @@ impl SoakReport {
 /// If a host or a planned operation fails, or any data is wrong.
 pub fn run(options: &Options, dir: &Path) -> Result<Option<SoakReport>, BoxError> {
     if let (Some(id), Some(listen), Some(seed)) = (options.host, options.listen, options.seed) {
-        return hosts::serve(id, dir, listen, seed).map(|()| None);
+        return hosts::serve(id, dir, listen, seed, options.transactions).map(|()| None);
+    }
+    #[cfg(not(feature = "steps"))]
+    if options.transactions {
+        return Err(super::transactions::NEEDS_STEPS.into());
     }
     let data_mib = options.data_mib.unwrap_or((options.memory_mib as f64 * DATA_PER_MEMORY) as u64);
-    let hosts = Hosts::start(dir, options.memory_mib)?;
-    eprintln!("loading {data_mib} MiB");
-    let load = Load::new(hosts.create_key_space()?, data_mib << 20)?;
+    let data_mib = if options.transactions { 0 } else { data_mib };
+    let hosts = Hosts::start(dir, options.memory_mib, options.transactions)?;
+    let load = &*workload(&hosts, data_mib)?;
     let (start, is_over) = (Instant::now(), AtomicBool::new(false));
     let (operations, samples) = std::thread::scope(|scope| {
-        let sampler = scope.spawn(|| sample(&hosts, &load, start, &is_over));
+        let sampler = scope.spawn(|| sample(&hosts, load, start, &is_over));
         let clients = scope.spawn(|| load.run(&is_over));
         let operations = operate(&hosts, start, Duration::from_secs(60 * options.minutes), &is_over);
         is_over.store(true, Ordering::Relaxed);
         clients.join().map_err(|_| "a client has panicked")??;
-        Ok::<_, BoxError>((operations?, sampler.join().map_err(|_| "the sampler has panicked")?))
+        Ok::<_, BoxError>((operations?, sampler.join().map_err(|_| "the sampler has panicked")??))
     })?;
     eprintln!("checking all rows");
     load.check_all()?;
     let mut problems = Vec::from_iter(hosts.verify().err().map(|error| error.to_string()));
 
-    let (peak_memory_mib, requests_failed) = (hosts.stop()?, load.failures());
+    let (peak_memory_mib, requests_failed) = (hosts.stop()?, load.meter().failures());
     if requests_failed > 0 {
         problems.push(format!("{requests_failed} requests have failed"));
     }
@@ -175,13 +217,27 @@ pub fn run(options: &Options, dir: &Path) -> Result<Option<SoakReport>, BoxError
     }
     if options.minutes >= LEVELLING_MINUTES_MIN {
         problems.extend(growth(&samples, "memory", |host| host.memory_mib));
+    }
+    if options.minutes >= if options.transactions { TRANSACTIONS_LEVELLING_MINUTES_MIN } else { LEVELLING_MINUTES_MIN }
+    {
         problems.extend(growth(&samples, "disk", |host| host.disk_mib));
+        problems.extend(leaks(&samples));
     }
     let report = SoakReport { data_mib, operations, samples, peak_memory_mib, requests_failed, problems };
     if let Some(path) = &options.plot {
         std::fs::write(path, report.plot()?).map_err(|error| format!("cannot write {}: {error}", path.display()))?;
     }
     Ok(Some(report))
+}
+
+/// Creates the key space, and loads its data.
+fn workload(hosts: &Hosts, data_mib: u64) -> Result<Box<dyn Workload>, BoxError> {
+    #[cfg(feature = "steps")]
+    if hosts.has_transactions {
+        return Ok(Box::new(transactions::Transactions::new(hosts.create_db()?)?));
+    }
+    eprintln!("loading {data_mib} MiB");
+    Ok(Box::new(Load::new(hosts.create_key_space()?, data_mib << 20)?))
 }
 
 /// Restarts a host, adds one, restarts another and retires it, again and again. Host 1 always runs, so that a leak
@@ -217,18 +273,39 @@ fn operate(
     Ok(operations)
 }
 
-fn sample(hosts: &Hosts, load: &Load, start: Instant, is_over: &AtomicBool) -> Vec<Sample> {
+fn sample(hosts: &Hosts, load: &dyn Workload, start: Instant, is_over: &AtomicBool) -> Result<Vec<Sample>, BoxError> {
     let (mut samples, mut before) = (Vec::new(), 0.0);
     while !is_over.load(Ordering::Relaxed) {
         std::thread::sleep(SAMPLE_INTERVAL);
-        let (seconds, latencies) = (start.elapsed().as_secs_f64(), load.take_latencies());
+        let (seconds, latencies) = (start.elapsed().as_secs_f64(), load.meter().take_latencies());
         let per_s = latencies.len() as f64 / (seconds - std::mem::replace(&mut before, seconds));
         let p99_ms = latencies.value_at_quantile(0.99) as f64 / 1e3;
-        samples.push(Sample { seconds, per_s, p99_ms, hosts: hosts.usage() });
+        let leftovers = load.leftovers().inspect_err(|_| is_over.store(true, Ordering::Relaxed))?;
+        samples.push(Sample { seconds, per_s, p99_ms, hosts: hosts.usage(), leftovers });
     }
     // The load has ended during the last one.
     samples.pop();
-    samples
+    Ok(samples)
+}
+
+/// Each kind of leftover, with its median in each third of the run.
+fn levels(samples: &[Sample]) -> impl Iterator<Item = (&'static str, [usize; 3])> {
+    let kinds = samples.get(2).into_iter().flat_map(|sample| sample.leftovers.keys());
+    kinds.map(|&kind| {
+        let median = |third: usize| {
+            let part = &samples[third * samples.len() / 3..(third + 1) * samples.len() / 3];
+            let mut counts = Vec::from_iter(part.iter().map(|sample| sample.leftovers[kind]));
+            counts.sort_unstable();
+            counts[counts.len() / 2]
+        };
+        (kind, [0, 1, 2].map(median))
+    })
+}
+
+/// Describes each kind of leftover that has not levelled off.
+fn leaks(samples: &[Sample]) -> impl Iterator<Item = String> {
+    let growing = levels(samples).filter(|(_, [first, _, last])| *last > 2 * first + LEFTOVERS_SLACK);
+    growing.map(|(kind, [first, _, last])| format!("the {kind} have grown from {first} to {last}"))
 }
 
 /// Describes the growth of a resource on host 1, unless it has levelled off.
@@ -253,11 +330,24 @@ mod tests {
     fn a_resource_that_keeps_growing_is_a_problem() {
         let run = |mib: fn(u64) -> u64| {
             let host = |at| Usage { id: 1, memory_mib: mib(at), disk_mib: 0 };
-            let sample = |at| Sample { seconds: 0.0, per_s: 0.0, p99_ms: 0.0, hosts: vec![host(at)] };
+            let sample =
+                |at| Sample { seconds: 0.0, per_s: 0.0, p99_ms: 0.0, hosts: vec![host(at)], leftovers: Counts::new() };
             growth(&Vec::from_iter((0..30).map(sample)), "memory", |host| host.memory_mib)
         };
         assert_eq!(run(|at| 100 + 10 * at.min(15) + at % 4), None);
         assert_eq!(run(|at| if at == 25 { 200 } else { 100 }), None);
         assert_eq!(run(|at| 100 + 10 * at).as_deref(), Some("the memory of host 1 has grown from 270 to 380 MiB"));
+    }
+
+    #[test]
+    fn leftovers_that_keep_growing_are_a_problem() {
+        let sample = |at: usize| {
+            let leftovers =
+                Counts::from([("locks", 30 + 10 * at), ("records", if at == 25 { 900 } else { 30 + at % 7 })]);
+            Sample { seconds: 0.0, per_s: 0.0, p99_ms: 0.0, hosts: Vec::new(), leftovers }
+        };
+        let samples = Vec::from_iter((0..30).map(sample));
+        assert_eq!(Vec::from_iter(leaks(&samples)), ["the locks have grown from 80 to 280"]);
+        assert_eq!(leaks(&samples[..2]).count(), 0);
     }
 }

@@ -11,6 +11,7 @@ mod load;
 mod processes;
 mod range_store;
 mod snapshot;
+mod transactions;
 
 use serde_json::Value;
 use std::path::Path;

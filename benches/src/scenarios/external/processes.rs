@@ -7,6 +7,7 @@ use longboat::{
     AdminClient, ConnectOptions, Connection, HostId, HostOptions, NodeHost, NodeHostBuilder, NodeHostConfig,
 };
 use longboat_ranges::{Kv, RangeStore, Ranges};
+use longboat_txn::Transactional;
 use serde_json::json;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -15,6 +16,8 @@ use std::time::{Duration, Instant};
 use testkit::process::{Process, free_addresses, retry};
 
 const SPACE: &str = "bench";
+/// A second key space, which has transactions.
+pub(crate) const TXN_SPACE: &str = "bank";
 const HOSTS: u64 = 3;
 /// It only turns a hang into a failure.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -25,6 +28,9 @@ pub(super) struct Child {
     /// Run the host with this ID.
     #[arg(long, hide = true, requires_all = ["seed", "listen", "endpoint"])]
     host: Option<u64>,
+    /// Give this host the key space with transactions as well.
+    #[arg(long, hide = true)]
+    transactions: bool,
     /// The address of host 1.
     #[arg(long, hide = true)]
     seed: Option<SocketAddr>,
@@ -45,8 +51,9 @@ impl Child {
         let wait = || std::io::stdin().lines().map_while(Result::ok).count();
         if let Self { host: Some(id), seed: Some(seed), listen: Some(listen), endpoint: Some(endpoint), .. } = *self {
             let is_new = !data_dir(dir, id).exists();
-            let host =
-                builder(id, dir, seed, [listen, endpoint]).extension(RangeStore::new().space::<Kv>(SPACE)).open()?;
+            let store = RangeStore::new().space::<Kv>(SPACE);
+            let store = if self.transactions { store.transactional(TXN_SPACE) } else { store };
+            let host = builder(id, dir, seed, [listen, endpoint]).extension(store).open()?;
             if id == HOSTS && is_new {
                 host.cluster().init(longboat::InitOptions::default().new_cluster()).wait()?;
             }
@@ -115,7 +122,8 @@ impl Doomed {
     }
 }
 
-pub(super) struct Hosts {
+pub(crate) struct Hosts {
+    has_transactions: bool,
     processes: Vec<Process>,
     dir: PathBuf,
     /// Of each host, the address for its peers and then its endpoint.
@@ -123,13 +131,13 @@ pub(super) struct Hosts {
 }
 
 impl Hosts {
-    /// Starts the hosts, and creates the key space.
-    pub(super) fn start(dir: &Path) -> Result<Self, BoxError> {
+    /// Starts the hosts, and creates the `Kv`.
+    pub(crate) fn start(dir: &Path, has_transactions: bool) -> Result<Self, BoxError> {
         if data_dir(dir, 1).exists() {
             return Err(format!("{} has the data of an earlier run", dir.display()).into());
         }
         let addresses = free_addresses(2 * HOSTS as usize)?;
-        let mut hosts = Self { processes: Vec::new(), dir: dir.to_owned(), addresses };
+        let mut hosts = Self { has_transactions, processes: Vec::new(), dir: dir.to_owned(), addresses };
         hosts.start_missing()?;
         let client = Client::open(hosts.endpoint())?;
         let create = || Ok(client.kv.create((1..=HOSTS).map(HostId)).wait()?);
@@ -140,7 +148,8 @@ impl Hosts {
     fn start_missing(&mut self) -> Result<(), BoxError> {
         for (id, addresses) in (1..=HOSTS).zip(self.addresses.chunks(2)).skip(self.processes.len()) {
             let (seed, listen, endpoint) = (self.addresses[0], addresses[0], addresses[1]);
-            let arguments = format!("--host {id} --seed {seed} --listen {listen} --endpoint {endpoint}");
+            let flag = if self.has_transactions { " --transactions" } else { "" };
+            let arguments = format!("--host {id} --seed {seed} --listen {listen} --endpoint {endpoint}{flag}");
             let mut process = Child::spawn(&arguments, &self.dir)?;
             process.read_line().ok_or_else(|| format!("host {id} has not started"))?;
             self.processes.push(process);
@@ -155,7 +164,7 @@ impl Hosts {
         self.start_missing()
     }
 
-    pub(super) fn endpoint(&self) -> SocketAddr {
+    pub(crate) fn endpoint(&self) -> SocketAddr {
         self.addresses[1]
     }
 

@@ -4,6 +4,7 @@ use crate::BoxError;
 use crate::harness::process::{disk_bytes, memory_of};
 use longboat::{HostId, HostOptions, NodeHost, NodeHostConfig, RebalanceOptions, VerifyOptions, VerifyOutcome};
 use longboat_ranges::{Kv, RangeStore, Ranges};
+use longboat_txn::Transactional;
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -21,6 +22,8 @@ const CLIENT: u64 = 1_000_000;
 /// This timeout only turns a hang into a failure.
 const TIMEOUT: Duration = Duration::from_secs(600);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// With transactions, the journal has four segments of this size, so that it is full within the first minute.
+const SMALL_SEGMENT_BYTES: u64 = 16 << 20;
 
 /// What a host uses at one moment.
 #[derive(Clone, Debug, Serialize)]
@@ -38,6 +41,7 @@ pub(super) struct Hosts {
     client: NodeHost,
     dir: PathBuf,
     memory_mib: u64,
+    pub(super) has_transactions: bool,
     /// Of the processes that have ended.
     peak_memory_kb: AtomicU64,
 }
@@ -46,9 +50,11 @@ fn data_dir(dir: &Path, id: u64) -> PathBuf {
     dir.join(format!("host-{id}"))
 }
 
-fn builder(id: u64, dir: &Path, listen_address: SocketAddr, seed: Option<SocketAddr>) -> longboat::NodeHostBuilder {
-    let config =
-        NodeHostConfig { data_dir: data_dir(dir, id), host_id: HostId(id), listen_address, ..Default::default() };
+fn config(id: u64, dir: &Path, listen_address: SocketAddr) -> NodeHostConfig {
+    NodeHostConfig { data_dir: data_dir(dir, id), host_id: HostId(id), listen_address, ..Default::default() }
+}
+
+fn builder(config: NodeHostConfig, seed: Option<SocketAddr>) -> longboat::NodeHostBuilder {
     let mut options = HostOptions::default();
     options.admin.enabled = true;
     (options.discovery.gossip, options.discovery.insecure) = (true, true);
@@ -68,8 +74,22 @@ fn retry<T>(mut attempt: impl FnMut() -> Result<T, BoxError>) -> Result<T, BoxEr
 
 /// Runs a host. It prints a line once it has caught up, and closes when its standard input ends. The line `drain`
 /// has it drain first.
-pub(super) fn serve(id: u64, dir: &Path, listen: SocketAddr, seed: SocketAddr) -> Result<(), BoxError> {
-    let host = builder(id, dir, listen, Some(seed)).extension(RangeStore::new().space::<Kv>(SPACE)).open()?;
+pub(super) fn serve(
+    id: u64,
+    dir: &Path,
+    listen: SocketAddr,
+    seed: SocketAddr,
+    has_transactions: bool,
+) -> Result<(), BoxError> {
+    let mut config = config(id, dir, listen);
+    let store = if has_transactions {
+        config.journal_segment_bytes = SMALL_SEGMENT_BYTES;
+        config.journal_bytes_max = 4 * SMALL_SEGMENT_BYTES;
+        RangeStore::new().transactional(SPACE)
+    } else {
+        RangeStore::new().space::<Kv>(SPACE)
+    };
+    let host = builder(config, Some(seed)).extension(store).open()?;
     host.wait_caught_up(TIMEOUT).map_err(|behind| format!("{} groups have not caught up", behind.len()))?;
     println!("ready");
     let mut lines = std::io::stdin().lines().map_while(Result::ok);
@@ -85,14 +105,14 @@ pub(super) fn serve(id: u64, dir: &Path, listen: SocketAddr, seed: SocketAddr) -
 
 impl Hosts {
     /// Starts hosts 1 to 3.
-    pub(super) fn start(dir: &Path, memory_mib: u64) -> Result<Self, BoxError> {
+    pub(super) fn start(dir: &Path, memory_mib: u64, has_transactions: bool) -> Result<Self, BoxError> {
         if data_dir(dir, CLIENT).exists() {
             return Err(format!("{} has the data of an earlier run", dir.display()).into());
         }
-        let client = builder(CLIENT, dir, free_addresses(1)?[0], None).open()?;
+        let client = builder(config(CLIENT, dir, free_addresses(1)?[0]), None).open()?;
         client.cluster().init(longboat::InitOptions::default().new_cluster()).wait()?;
         let (running, peak_memory_kb) = Default::default();
-        let hosts = Self { running, client, dir: dir.to_owned(), memory_mib, peak_memory_kb };
+        let hosts = Self { running, client, dir: dir.to_owned(), memory_mib, has_transactions, peak_memory_kb };
         (1..=3).try_for_each(|id| hosts.spawn(id, free_addresses(1)?[0]))?;
         Ok(hosts)
     }
@@ -101,6 +121,7 @@ impl Hosts {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["soak", "--host", &id.to_string(), "--listen", &listen.to_string()]);
         command.args(["--seed", &self.client.local_address().to_string(), "--dir"]).arg(&self.dir);
+        command.args(self.has_transactions.then_some("--transactions"));
         command.env("LONGBOAT_MEMORY_LIMIT", format!("{}MiB", self.memory_mib));
         let mut process = Process(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
         process.read_line().ok_or_else(|| format!("host {id} has not started"))?;
@@ -123,6 +144,13 @@ impl Hosts {
         let kv = Ranges::<Kv>::new(&self.client, SPACE)?;
         retry(|| Ok(kv.create([1, 2, 3].map(HostId)).wait()?))?;
         Ok(kv)
+    }
+
+    #[cfg(feature = "steps")]
+    pub(super) fn create_db(&self) -> Result<longboat_txn::Db, BoxError> {
+        let db = longboat_txn::Db::new(&self.client, SPACE)?;
+        retry(|| Ok(db.create([1, 2, 3].map(HostId)).wait()?))?;
+        Ok(db)
     }
 
     pub(super) fn restart(&self, id: u64) -> Result<(), BoxError> {
