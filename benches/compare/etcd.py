@@ -6,6 +6,8 @@ their reads are linearizable. A failed request fails the comparison.
 
 A row is one field of 1,000 bytes, so that an update is one write in both drivers. The Redis driver takes one address,
 so it calls the first host, whether or not that leads. The etcd driver calls the leader, which spares etcd a hop.
+
+The key space of `range_redis` has transactions, as by default, unless --plain is given.
 """
 
 import argparse
@@ -64,14 +66,16 @@ class Cluster:
     probe: Callable[[], Properties | None]
 
 
-def range_redis(binary: Path, directory: Path) -> Cluster:
+def range_redis(binary: Path, directory: Path, is_plain: bool) -> Cluster:
     ports = free_ports(6)
     peers = "".join(f"{host} = '127.0.0.1:{ports[host + 2]}'\n" for host in (1, 2, 3))
+    ranges = "[ranges]\nplain_key_spaces = ['redis']\n" if is_plain else ""
     commands = []
     for host in (1, 2, 3):
         table = f"host_id = {host}\ndata_dir = 'host-{host}'\nlisten_address = '127.0.0.1:{ports[host + 2]}'\n"
         # Hosts that are not strict found their cluster by themselves.
-        (directory / f"{host}.toml").write_text(f"[cluster]\nstrict = false\n[host]\n{table}[host.peers]\n{peers}")
+        config = f"[cluster]\nstrict = false\n{ranges}[host]\n{table}[host.peers]\n{peers}"
+        (directory / f"{host}.toml").write_text(config)
         flags = [f"--config={host}.toml", f"--listen=127.0.0.1:{ports[host - 1]}", "--timeout-ms=60000"]
         commands.append([str(binary), *flags] + ["--create=1,2,3"] * (host == 1))
 
@@ -171,6 +175,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--etcd", type=executable, required=True)
     parser.add_argument("--ycsb", type=executable, required=True, help="go-ycsb")
     parser.add_argument("--only", choices=["etcd"], help="without it, the other options of compare.py are ignored")
+    parser.add_argument("--plain", action="store_true", help="give range_redis a key space without transactions")
     parser.add_argument("--runs", type=count, default=3, help="runs of each system (default: 3)")
     parser.add_argument("--rows", type=int, default=ROWS, help=f"rows to load (default: {ROWS})")
     parser.add_argument("--operations", type=int, default=OPERATIONS, help=f"per workload (default: {OPERATIONS})")
@@ -188,7 +193,7 @@ def parse_arguments() -> argparse.Namespace:
 def main() -> None:
     args = parse_arguments()
     systems: dict[str, Callable[[Path], Cluster]] = {
-        "range_redis": lambda directory: range_redis(args.range_redis, directory),
+        "range_redis": lambda directory: range_redis(args.range_redis, directory, args.plain),
         "etcd": lambda _: etcd(args.etcd),
     }
     results: dict[str, list[dict[str, Figures]]] = {name: [] for name in systems}
@@ -202,7 +207,8 @@ def main() -> None:
                 sys.exit(f"{name}: {error}")
 
     version = subprocess.run([args.etcd, "--version"], capture_output=True, text=True, check=True).stdout.split()[2]
-    print(f"\n## range_redis and etcd {version}: go-ycsb, {THREADS} threads, {args.rows:,} rows of 1 KB\n")
+    name = "range_redis without transactions" if args.plain else "range_redis"
+    print(f"\n## {name} and etcd {version}: go-ycsb, {THREADS} threads, {args.rows:,} rows of 1 KB\n")
     header = ["Workload", "Requests/s (range)", "etcd's", "Rate over etcd's"]
     header += ["p99.9, ms (range)", "etcd's", "p99.9 over etcd's"]
     row(*header)
