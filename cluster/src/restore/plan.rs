@@ -366,9 +366,14 @@ impl Planner<'_> {
         }
         let known = described.as_ref().and_then(|described| described.factory.as_deref());
         let known = known.or_else(|| self.census.factory(export.group)).or(self.options.factory.as_deref());
-        let is_offered = |name: &String| self.census.offers.values().any(|offer| offer.setup.machines.contains(name));
-        let of_range = header.links.keys.as_ref().map(|keys| format!("{}{}", KeySpace::FACTORY_PREFIX, keys.space));
-        known.map(str::to_owned).or(of_range.filter(is_offered))
+        let of_range = || {
+            let space = header.links.keys.as_ref()?.space.as_str();
+            let offered = self.census.offers.values().flat_map(|offer| &offer.setup.machines);
+            let mut offered = offered.filter(|name| KeySpace::name_in(name) == Some(space));
+            // An export does not name its machine, so the hosts must agree on the machine.
+            offered.next().filter(|first| offered.all(|name| name == *first)).cloned()
+        };
+        known.map(str::to_owned).or_else(of_range)
     }
 
     /// Fails if a group is being created with the ID of an ancestor.

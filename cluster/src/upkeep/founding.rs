@@ -128,8 +128,10 @@ impl Seed {
         for (name, &needed) in &self.factories {
             match founder.factories.get(name) {
                 None => {
+                    // Only the factory of plain keys and values has no machine's name after a colon.
+                    let list = if name.contains(':') { "key_spaces" } else { "plain_key_spaces" };
                     let remedy = KeySpace::name_in(name)
-                        .map(|space| format!(", so restart it with {space:?} in ranges.key_spaces or in its program"));
+                        .map(|space| format!(", so restart it with {space:?} in ranges.{list} or in its program"));
                     return refuse(format!("lacks the backup's factory {name:?}{}", remedy.unwrap_or_default()));
                 }
                 Some(own) if *own < needed => {

@@ -148,8 +148,8 @@ impl HostWarning {
                  connects again, which it does when it restarts or the old certificate expires"
             }
             Self::KeySpaceMissing(..) => {
-                "start every host with that name in ranges.key_spaces; if the cluster is to have fewer than three hosts, \
-                 run `longboat cluster set --replicas N`"
+                "start every host with that name in the same list, ranges.key_spaces or ranges.plain_key_spaces; if the \
+                 cluster is to have fewer than three hosts, run `longboat cluster set --replicas N`"
             }
             Self::PartitionLarge(..) => {
                 "have the application spread those rows over more partitions, or delete some; `longboat cluster ranges` shows their keys"
