@@ -13,6 +13,7 @@ mod cert;
 mod cluster;
 mod config;
 mod config_file;
+mod copy;
 mod endpoint;
 mod health;
 mod live;

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
+use std::time::UNIX_EPOCH;
 use tempfile::TempDir;
 use testkit::process::{Process, free_addresses, tied};
 use testkit::{assert_has, temp_dir, until, wait_for};
@@ -33,6 +34,11 @@ struct Dev {
 impl Dev {
     fn start(dir: &TempDir) -> Self {
         Self::start_with(command(dir.path(), "serve --dev --listen 127.0.0.1:0").stderr(Stdio::null()))
+    }
+
+    fn start_plain(dir: &TempDir) -> Self {
+        let words = "serve --dev --listen 127.0.0.1:0 --plain-space default";
+        Self::start_with(command(dir.path(), words).stderr(Stdio::null()))
     }
 
     fn start_with(command: &mut Command) -> Self {
@@ -89,16 +95,66 @@ fn a_development_host_serves_at_once_stops_cleanly_and_keeps_its_keys() {
 }
 
 #[test]
+fn keys_have_versions_and_expire() {
+    let dir = temp_dir();
+    let dev = Dev::start(&dir);
+    let try_kv = |words: &str| dev.command(words).output().unwrap();
+    expect(&try_kv("put boat long --if-version 7"), false, "the key does not exist; nothing was changed");
+    dev.kv("put boat long --if-version 0");
+    let first = json_of(&try_kv("get boat --json"));
+    let version = first["version"].as_str().unwrap();
+    assert_eq!((&first["created"], &first["expires_at_ms"]), (&json!(version), &json!(null)));
+    expect(&try_kv("put boat short --if-version 0"), false, &format!("the key has the version {version}, not 0"));
+
+    let now_ms = || UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
+    let before_ms = now_ms();
+    dev.kv(&format!("put boat longer --ttl 1h --if-version {version}"));
+    let second = json_of(&try_kv("scan --json"));
+    assert_eq!((&second["value"], &second["created"]), (&json!("longer"), &json!(version)));
+    assert!((before_ms..=now_ms()).contains(&(second["expires_at_ms"].as_u64().unwrap() - 3_600_000)), "{second}");
+    expect(&try_kv(&format!("delete boat --if-version {version}")), false, "the key has the version");
+    assert_eq!(dev.kv(&format!("delete boat --if-version {}", second["version"].as_str().unwrap())), "deleted\n");
+
+    dev.kv("put boat brief --ttl 1ms");
+    wait_for("the expiry", || try_kv("get boat").status.code() == Some(3));
+}
+
+#[test]
+fn a_plain_key_space_has_no_versions_and_never_changes_its_kind() {
+    let dir = temp_dir();
+    let dev = Dev::start_plain(&dir);
+    dev.kv("put boat long");
+    for words in ["put boat short --ttl 1h", "put boat short --if-version 0", "delete boat --if-version 1"] {
+        expect(&dev.command(words).output().unwrap(), false, "needs transactions");
+    }
+    assert_eq!(dev.kv("get boat --json"), "{\"key\":\"boat\",\"value\":\"long\"}\n");
+    assert_eq!(dev.kv("delete boat") + &dev.kv("delete boat"), "deleted\nthe key did not exist\n");
+    assert_eq!(dev.command("get boat").output().unwrap().status.code(), Some(3));
+    drop(dev);
+    expect(&run(dir.path(), "serve --dev --listen 127.0.0.1:0"), false, "--plain-space");
+}
+
+#[test]
 fn any_bytes_are_stored_and_printed_without_ambiguity() {
     let dir = temp_dir();
-    let (dev, file) = (Dev::start(&dir), dir.path().join("value"));
+    assert_any_bytes(&dir, &Dev::start(&dir), longboat_txn::limits::VALUE_BYTES_MAX);
+}
+
+#[test]
+fn any_bytes_are_stored_in_a_plain_key_space() {
+    let dir = temp_dir();
+    assert_any_bytes(&dir, &Dev::start_plain(&dir), longboat_ranges::VALUE_BYTES_MAX - 64);
+}
+
+fn assert_any_bytes(dir: &TempDir, dev: &Dev, value_bytes_max: usize) {
+    let file = dir.path().join("value");
     let put_file = |bytes: &[u8]| {
         fs::write(&file, bytes).unwrap();
         dev.command("put file").stdin(File::open(&file).unwrap()).output().unwrap()
     };
-    let largest = Vec::from_iter((0..longboat_ranges::VALUE_BYTES_MAX - 64).map(|at| (at % 251) as u8));
+    let largest = Vec::from_iter((0..value_bytes_max).map(|at| (at % 251) as u8));
     expect(&put_file(&largest), true, "stored");
-    expect(&put_file(&[&largest[..], &[0; 65]].concat()), false, "limit of a value");
+    expect(&put_file(&[&largest[..], &[0; 65]].concat()), false, " of a value");
     expect(&put_file(b""), false, "standard input is empty");
     assert!(dev.command("get file").output().unwrap().stdout == largest);
 
@@ -106,7 +162,8 @@ fn any_bytes_are_stored_and_printed_without_ambiguity() {
     expect(&dev.command("put").args(row).output().unwrap(), true, "stored");
     assert_eq!(dev.kv("scan --prefix k"), "k\\xff\\t\té\\\\xff\\n\\u{1b} \n");
     let line: serde_json::Value = serde_json::from_str(&dev.kv("scan --prefix k --json")).unwrap();
-    assert_eq!(line, json!({ "key_hex": "6bff09", "value": "é\\xff\n\x1b " }));
+    assert_eq!([&line["key"], &line["key_hex"]], [&json!(null), &json!("6bff09")]);
+    assert_eq!(line["value"], "é\\xff\n\x1b ");
     dev.kv("put --hex 00 ff00");
     assert_eq!(dev.kv("get --hex 00"), "ff00\n");
     expect(&dev.command("get --hex 0").output().unwrap(), false, "hexadecimal");
@@ -138,12 +195,15 @@ fn a_host_that_would_be_useless_or_exposed_is_refused() {
     let dir = temp_dir();
     for (tables, remedy) in [
         ("[admin]\nenabled = true", "key_spaces = "),
-        ("[ranges]\nkey_spaces = ['a']", "[admin]"),
+        ("[ranges]\nplain_key_spaces = ['a']", "[admin]"),
         ("[admin]\nenabled = true\n[ranges]\nkey_spaces = ['a b']", "\"a b\""),
+        ("[admin]\nenabled = true\n[ranges]\nkey_spaces = ['a']\nplain_key_spaces = ['a']", "\"a\" twice"),
     ] {
         fs::write(dir.path().join("host.toml"), format!("[host]\nhost_id = 1\ndata_dir = 'data'\n{tables}")).unwrap();
         expect(&run(dir.path(), "serve --config host.toml"), false, remedy);
     }
+    expect(&run(dir.path(), "config check host.toml"), false, "\"a\" twice");
+    expect(&run(dir.path(), "serve --dev --listen 127.0.0.1:0 --space a --plain-space a"), false, "only once");
     expect(&run(dir.path(), "serve --dev --listen 0.0.0.0:0"), false, "must be on loopback");
     assert_eq!(run(dir.path(), "serve --config host.toml --data-dir data").status.code(), Some(2));
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "no data directory is made");
@@ -163,7 +223,7 @@ fn key_spaces_wait_for_three_hosts_and_get_three_replicas() {
             tls = {{ ca_file = 'tls/ca.pem', certificate_file = 'tls/host-{id}.pem', key_file = 'tls/host-{id}.key' }}
             admin.enabled = true
             endpoint.listen_address = '{endpoint}'
-            ranges.key_spaces = ['users', 'orders']"
+            ranges = {{ key_spaces = ['users'], plain_key_spaces = ['orders'] }}"
         );
         fs::write(dir.join(format!("{id}.toml")), file).unwrap();
         let log = File::create(dir.join(format!("{id}.log"))).unwrap();
@@ -198,7 +258,7 @@ fn key_spaces_wait_for_three_hosts_and_get_three_replicas() {
     }
 }
 
-/// A lone host with a configuration file, the key spaces `a` and `b`, and the data directory `data`.
+/// A lone host with a configuration file, the key space `a`, the plain key space `b`, and the data directory `data`.
 struct Lone {
     process: Process,
     endpoint: SocketAddr,
@@ -211,7 +271,7 @@ impl Lone {
             "host = {{ host_id = 1, data_dir = 'data' }}
             admin.enabled = true
             endpoint = {{ listen_address = '{endpoint}', insecure = true }}
-            ranges.key_spaces = ['a', 'b']"
+            ranges = {{ key_spaces = ['a'], plain_key_spaces = ['b'] }}"
         );
         fs::write(dir.join("host.toml"), file).unwrap();
         let process = Process::spawn(command(dir, "serve --config host.toml").stderr(Stdio::null()));
@@ -244,7 +304,7 @@ fn a_lone_host_waits_for_its_backup_and_is_never_taken_for_a_development_host() 
     fs::remove_dir_all(dir.join("data")).unwrap();
     let host = Lone::start(dir);
     expect(&run(dir, "cluster init --new --from backup --data-dir data"), true, "");
-    assert_eq!(host.kv("get boat --space b").stdout, b"b");
+    assert_eq!(["a", "b"].map(|space| host.kv(&format!("get boat --space {space}")).stdout), [b"a", b"b"]);
 }
 
 #[test]
@@ -256,10 +316,11 @@ fn exports_that_lack_a_key_space_found_no_cluster() {
     drop(host);
 
     fs::remove_dir_all(dir.join("data")).unwrap();
-    let _host = Lone::start(dir);
-    let init = "cluster init --new --from backup/groups --factory ranges.a --data-dir data";
+    let host = Lone::start(dir);
+    let init = "cluster init --new --from backup/groups --data-dir data";
     expect(&run(dir, init), false, "no range of the key space \"b\"");
     expect(&run(dir, &format!("{init} --allow-partial")), true, "");
+    assert_eq!(host.kv("get boat --space a").stdout, b"a", "the hosts' factory of the key space manages the range");
 }
 
 fn range_of(dir: &Path, space: &str) -> serde_json::Value {
@@ -274,6 +335,8 @@ fn the_keys_of_a_deleted_range_are_written_again_once_its_gap_is_filled() {
     let cluster = |words: &str| run(dir, &format!("cluster {words} --data-dir data"));
     expect(&cluster(&format!("delete-group {} --if-version any --yes", range_of(dir, "a"))), true, "");
     wait_for("the remedy", || said(&cluster("health")).contains("longboat cluster fill-gaps"));
+    let lost = run(dir, &format!("kv get boat --space a --timeout 200ms --endpoint {}", host.endpoint));
+    assert_eq!(lost.status.code(), Some(1), "a key without a range is not known to be missing");
     expect(&cluster("fill-gaps c --onto 1 --yes"), false, "no key space \"c\"");
     expect(&cluster("fill-gaps a --onto 1 --yes"), true, "every key of a has a range");
     assert_eq!(host.kv("get boat --space a").status.code(), Some(3));
