@@ -20,7 +20,8 @@ admin = { enabled = true }
 # Unlike the short name above, this name resolves in every namespace.
 endpoint = { listen_address = "$ENDPOINT", advertised_address = "$POD.longboat.$NAMESPACE.svc:${ENDPOINT##*:}" }
 metrics = { listen_address = "$METRICS" }
-# Add your own key spaces. In a cluster of 0.1.4, finalize the upgrade first, since a rollback could not run them.
-ranges = { key_spaces = ["redis"] }
+# In a cluster that 0.1.4 has created, "redis" has no transactions: move it to plain_key_spaces. Add other key spaces
+# only after you have finalized that upgrade, since a rollback could not run them.
+ranges = { key_spaces = ["redis"], plain_key_spaces = [] }
 END
 exec longboat serve --config "$DATA/host.toml"

@@ -15,7 +15,7 @@ pub(crate) fn run(Builds { old, new }: &Builds) -> Result {
         load.wait_for_writes(None)?;
         cluster.send(0, "SPLIT 5")?;
         cluster.send(0, "SET boat long")?;
-        cluster.settings = "[ranges]\nkey_spaces = ['redis']\n".to_owned();
+        cluster.settings = "[ranges]\nplain_key_spaces = ['redis']\n".to_owned();
         for host in 0..HOSTS {
             cluster.processes.terminate(host)?;
             let mut serve = tied(new.dir.join("longboat"));
