@@ -13,7 +13,7 @@ root=$PWD
 cargo=${CARGO:-cargo}
 profile=${PROFILE:-release}
 version=$(sed -n '/^version = /{s/.*"\(.*\)"/\1/p;q;}' Cargo.toml)
-libraries=(longboat-{raft,tracing,io,rsm,logdb,transport,engine,cluster} longboat longboat-ranges)
+libraries=(longboat-{raft,tracing,io,rsm,logdb,transport,engine,cluster} longboat longboat-{ranges,txn})
 packages=("${libraries[@]}" longboat-cli)
 CARGO_TARGET_DIR=$(readlink -m "$target_dir")
 export CARGO_TARGET_DIR
@@ -39,7 +39,7 @@ patches() {
     done
 }
 
-# new_project NAME DEPENDENCY: a workspace with the README's example, in which `longboat-ranges` is DEPENDENCY.
+# new_project NAME DEPENDENCY: a workspace with the README's example, whose two crates come from DEPENDENCY.
 # It has this repository's lock file and third-party profile settings, so that the compiled RocksDB is reused.
 new_project() {
     mkdir -p "$scratch/$1/src"
@@ -54,6 +54,7 @@ edition = "2024"
 
 [dependencies]
 longboat-ranges = $2
+longboat-txn = $2
 
 $(sed -n '/^\[profile/,${/^longboat/!p;}' "$root/Cargo.toml")
 
@@ -111,7 +112,7 @@ edition = "2024"
 
 [dependencies]
 longboat = { version = "$version", default-features = false }
-longboat-ranges = { version = "$version", default-features = false }
+longboat-txn = { version = "$version", default-features = false }
 
 [workspace]
 $(patches)

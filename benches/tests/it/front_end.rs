@@ -1,4 +1,4 @@
-//! What a front end has to compile: both public crates, without their default features.
+//! What a front end has to compile: the public crates, without their default features.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -9,7 +9,9 @@ const HOST_ONLY: [&str; 3] = ["librocksdb-sys", "bindgen", "clang-sys"];
 #[test]
 fn a_front_end_builds_without_rocksdb_and_libclang() {
     let dependencies = dependencies(&["--no-default-features"]);
-    assert!(dependencies.contains("longboat-cluster"), "the list is incomplete: {dependencies:?}");
+    for name in ["longboat-cluster", "longboat-txn"] {
+        assert!(dependencies.contains(name), "the list is incomplete: {dependencies:?}");
+    }
     let found = Vec::from_iter(HOST_ONLY.into_iter().filter(|name| dependencies.contains(*name)));
     assert!(found.is_empty(), "a front end depends on {found:?}");
 }
@@ -24,7 +26,7 @@ fn dependencies(features: &[&str]) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .args(["tree", "--offline", "--locked", "--edges=normal,build", "--prefix=none", "--color=never"])
-        .args(["--package=longboat", "--package=longboat-ranges"])
+        .args(["--package=longboat", "--package=longboat-ranges", "--package=longboat-txn"])
         .args(features)
         .output()
         .expect("cargo starts");
