@@ -52,6 +52,12 @@ pub fn db(home: &impl Home, name: &str) -> Result<Db> {
     Ok(Db::over(home.ranges::<Machine>(name)?))
 }
 
+/// Adds the key space `name` without its sweeper, so that locks and records stay until a reader meets them.
+#[cfg(feature = "host")]
+pub fn without_sweeper(store: longboat_ranges::RangeStore, name: &str) -> longboat_ranges::RangeStore {
+    store.space::<Machine>(name)
+}
+
 /// Returns a handle that awaits `hook` before each step, with the step's keys.
 pub fn before_each<F: Future<Output = ()> + Send + 'static>(
     db: &Db,
