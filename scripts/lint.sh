@@ -42,7 +42,7 @@ lint_code() {
 
     step "clippy, a front end"
     # Only the libraries: the dev-dependencies would enable `host` again.
-    scripts/clippy.sh --locked --release --package longboat --package longboat-ranges --no-default-features --lib
+    scripts/clippy.sh --locked --release --package=longboat{,-ranges,-txn} --no-default-features --lib
 
     step "clippy, fuzz targets"
     scripts/clippy.sh --locked --manifest-path testing/fuzz/Cargo.toml --target-dir "$cache/fuzz/target"
