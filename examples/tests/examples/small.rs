@@ -67,3 +67,17 @@ fn the_tls_example_ends_without_plaintext() {
     assert!(output.status.success(), "{said}");
     testkit::assert_has(&said, "Require: the counter is 4; connection ends in plaintext: 0");
 }
+
+#[test]
+fn file_system_refuses_a_loop_an_orphan_and_an_expired_lock() {
+    let expected = [
+        r#"the cache lists ["boats", "docks"] in /"#,
+        "no loop forms: /docks/boats/docks is inside /docks",
+        r#"after a rename, the cache lists ["docks"] in /"#,
+        "a write under the expired lock is refused: true",
+        "the file has 42 bytes",
+        "no file is orphaned: /docks/boats is not empty",
+        "/docks has 0 entries",
+    ];
+    assert_eq!(lines(env!("CARGO_BIN_EXE_file_system")), expected);
+}
