@@ -3,9 +3,11 @@
 
 mod deploy;
 mod disk_kv;
+mod file_system;
 mod power;
 mod range_redis;
 mod ranges;
+mod redis_transactions;
 mod resources;
 mod shared;
 mod small;

@@ -8,19 +8,19 @@ use std::process::Command;
 use testkit::process::{Process, check_log, free_addresses};
 use testkit::{TIMEOUT, temp_dir, until, wait_for};
 
-const CONFIG: &str =
+pub const CONFIG: &str =
     "[host]\nhost_id = 1\ndata_dir = 'data'\njournal_segment_bytes = '16MiB'\npayload_bytes_max = '1MiB'\n";
 
-fn ask(client: &mut Client, command: &str) -> Reply {
+pub fn ask(client: &mut Client, command: &str) -> Reply {
     client.ask(&command.split(' ').map(str::as_bytes).collect::<Vec<_>>()).unwrap()
 }
 
-fn bulk(text: &str) -> Reply {
+pub fn bulk(text: &str) -> Reply {
     Reply::Bulk(Some(text.into()))
 }
 
 /// Starts a server in `dir`, and waits for its store.
-fn start(dir: &Path, address: SocketAddr, flags: &str) -> (Process, Client) {
+pub fn start(dir: &Path, address: SocketAddr, flags: &str) -> (Process, Client) {
     std::fs::write(dir.join("host.toml"), format!("{CONFIG}[admin]\nenabled = true\n")).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_range_redis"));
     let arguments = format!("--config host.toml --listen {address} --create 1 --timeout-ms 3600000 {flags}");
@@ -30,7 +30,7 @@ fn start(dir: &Path, address: SocketAddr, flags: &str) -> (Process, Client) {
     (process.unwrap(), client)
 }
 
-fn ok() -> Reply {
+pub fn ok() -> Reply {
     Reply::Simple("OK".into())
 }
 
@@ -53,11 +53,9 @@ fn it_serves_redis_commands_across_ranges_and_a_restart() {
         ("KEYS ?o*t", Reply::Array(vec![bulk("boat")])),
         ("KEYS b?t", Reply::Array(Vec::new())),
         ("SET boat short nx", Reply::Bulk(None)),
-        ("SET boat short EX 1", Reply::Error("ERR the only option of SET is NX; keys do not expire".into())),
-        ("MSET a 1 d", Reply::Error("ERR unknown command, or wrong number of arguments".into())),
-        ("DECRBY count -9223372036854775808", Reply::Error("ERR increment would overflow".into())),
+        ("DECRBY count -9223372036854775808", Reply::Error("ERR decrement would overflow".into())),
         ("SCAN 7", Reply::Error("ERR invalid cursor".into())),
-        ("GET", Reply::Error("ERR unknown command, or wrong number of arguments".into())),
+        ("ROW", Reply::Error("ERR unknown command 'ROW', or wrong number of arguments".into())),
     ] {
         assert_eq!(ask(&mut client, command), reply, "{command}");
     }
@@ -98,7 +96,7 @@ fn a_pipeline_of_inline_commands_is_answered_in_order_until_quit() {
         ("AUTH default unneeded", ok()),
         ("AUTH admin unneeded", Reply::Error("WRONGPASS invalid username-password pair".into())),
         ("MULTI", ok()),
-        ("SET n 1", Reply::Error("ERR transactions are not supported; use a plain pipeline".into())),
+        ("SET n 1", Reply::Simple("QUEUED".into())),
         ("DISCARD", ok()),
         ("QUIT", ok()),
     ];

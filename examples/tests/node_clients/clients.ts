@@ -21,6 +21,7 @@ export interface Client extends Disposable {
   getBuffer(key: Buffer | string): Promise<Buffer | null>;
   info(): Promise<string>;
   pipeline(commands: string[][]): Promise<unknown[] | undefined>;
+  transaction(commands: string[][]): Promise<unknown[] | undefined>;
   scan(match?: string, count?: number): AsyncIterable<string[]>;
   quit(): Promise<unknown>;
 }
@@ -50,6 +51,10 @@ function fromIoredis(client: Redis): Client {
       const replies = await client.pipeline(commands).exec();
       return replies?.map(([error, reply]) => error ?? reply);
     },
+    async transaction(commands) {
+      const replies = await client.multi(commands).exec();
+      return replies?.map(([error, reply]) => error ?? reply);
+    },
     scan: (match, count) => client.scanStream({ match, count }),
     quit: () => client.quit(),
     [Symbol.dispose]: () => client.disconnect(),
@@ -70,6 +75,11 @@ function nodeRedis({ port, password, name }: Options, RESP?: 2): Client {
       const pipeline = client.multi();
       for (const [command, ...words] of commands) pipeline.addCommand([command, ...words]);
       return pipeline.execAsPipeline();
+    },
+    transaction(commands) {
+      const transaction = client.multi();
+      for (const [command, ...words] of commands) transaction.addCommand([command, ...words]);
+      return transaction.exec();
     },
     scan: (MATCH, COUNT) => client.scanIterator({ MATCH, COUNT }),
     quit: () => client.quit(),

@@ -86,6 +86,22 @@ for (const [library, create] of Object.entries(CLIENTS)) {
       assert.deepEqual(await client.pipeline(commands), replies);
     });
 
+    test("runs a transaction across ranges, unless a watched key has changed", async () => {
+      using client = await open({ port: frontEnd.port, password: PASSWORD });
+      const [left, right] = [`a:${library}`, `z:${library}`];
+      const commands = [
+        ["set", left, "1", "EX", "100000"],
+        ["rename", left, right],
+        ["incr", right],
+      ];
+      assert.deepEqual(await client.transaction(commands), ["OK", "OK", 2]);
+      await client.call("WATCH", right);
+      await client.set(right, "changed");
+      // node-redis throws where ioredis returns nothing.
+      assert.equal(await client.transaction(commands).catch(() => undefined), undefined);
+      assert.equal(await client.call("GET", right), "changed");
+    });
+
     test("scans across ranges", async () => {
       using client = await open({ port: host.port });
       assert.equal((await keysOf(client.scan())).length, await client.call("DBSIZE"));

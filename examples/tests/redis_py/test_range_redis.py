@@ -52,11 +52,27 @@ class Defaults(unittest.TestCase):
         self.assertEqual(client.delete(*keys, "never"), 100)
         self.assertEqual(list(client.scan_iter("row*")), [b"rowboat"])
 
-    def test_a_transaction_is_refused_without_effect(self) -> None:
+    def test_a_transaction_runs_unless_a_command_is_refused(self) -> None:
+        self.client.execute_command("SPLIT", "tx:m")  # type: ignore[no-untyped-call]
         pipeline = self.client.pipeline()
-        pipeline.set("refused", 1)
-        self.assertRaisesRegex(redis.ResponseError, "transactions are not supported", pipeline.execute)
-        self.assertIsNone(self.client.get("refused"))
+        pipeline.set("tx:a", 1, ex=100_000)
+        pipeline.incr("tx:z")
+        pipeline.mget("tx:a", "tx:z")
+        self.assertEqual(pipeline.execute(), [True, 1, [b"1", b"1"]])
+        self.assertIn(self.client.ttl("tx:a"), range(90_000, 100_001))
+        pipeline.delete("tx:a")
+        pipeline.set("tx:z", b"x" * (2 << 20))
+        self.assertRaisesRegex(redis.ResponseError, "limit of 1048576 bytes", pipeline.execute)
+        self.assertEqual(self.client.get("tx:a"), b"1")
+
+    def test_a_transaction_fails_if_a_watched_key_has_changed(self) -> None:
+        with self.client.pipeline() as pipeline:
+            pipeline.execute_command("WATCH", "watched")  # type: ignore[no-untyped-call]
+            self.client.set("watched", "theirs")
+            pipeline.multi()
+            pipeline.set("watched", "ours")
+            self.assertRaises(redis.WatchError, pipeline.execute)
+        self.assertEqual(self.client.get("watched"), b"theirs")
 
     def test_a_large_pipeline_is_written_before_it_is_read(self) -> None:
         pipeline, values = self.client.pipeline(transaction=False), [b"%010d" % n * 10_000 for n in range(500)]

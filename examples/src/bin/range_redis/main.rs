@@ -1,36 +1,42 @@
-//! A sharded key-value server that speaks the Redis protocol, on the ready-made store of `longboat-ranges`.
+//! A sharded key-value server that speaks the Redis protocol, on the transactions of `longboat-txn`.
 //! `examples/README.md` lists its commands.
 
 mod commands;
 mod connection;
 mod cursors;
+mod host;
+mod keys;
 mod memory;
+mod multi;
 mod parser;
 mod password;
 mod replicas;
 mod session;
+mod space;
 
 use clap::Parser;
 use commands::Store;
-use longboat::{ConfigFile, ConnectError, ConnectOptions, Connection, HostId, NodeHost, TlsOptions};
-use longboat_ranges::{Kv, RangeStore, Ranges};
+use longboat::{ConnectError, ConnectOptions, Connection, HostId, TlsOptions};
 use password::Password;
 use replicas::Replicas;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
+use space::{Finder, with_handle};
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
+use tokio::time::Instant;
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 type Result<T = ()> = std::result::Result<T, Error>;
 
-const SPACE: &str = "redis";
 /// For moving a replica, and for closing.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// For one attempt to create the key space.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A key-value server for redis-cli, whose ranges split as they grow, and merge as they shrink.
 #[derive(Parser)]
@@ -60,7 +66,10 @@ struct Options {
     /// Listen beyond loopback without a password, so that anyone who reaches the port can read or destroy the data.
     #[arg(long, conflicts_with = "password_file")]
     insecure: bool,
-    /// Create the store on these hosts, unless it exists.
+    /// The key space to serve.
+    #[arg(long, value_name = "NAME", default_value = "redis")]
+    space: String,
+    /// Create the key space on these hosts, with transactions, unless it exists.
     #[arg(long, value_name = "HOST,...", value_delimiter = ',')]
     create: Vec<u64>,
     /// The size at which a range splits.
@@ -78,9 +87,13 @@ struct Options {
     die_with_parent: bool,
 }
 
-/// Creates the store, for which the other hosts may have yet to start.
-async fn create(kv: Ranges<Kv>, hosts: Vec<HostId>) {
-    while let Err(error) = kv.create(hosts.clone()).await {
+/// Creates the key space, for which the other hosts may have yet to start.
+async fn create(finder: &Finder, hosts: Vec<HostId>) {
+    let space = finder.to_create();
+    while let Err(error) = with_handle!(&space, CREATE_TIMEOUT, |handle| handle.create(hosts.clone())).await {
+        if finder.has_found_plain(Instant::now() + CREATE_TIMEOUT).await {
+            return;
+        }
         tracing::warn!(%error, "cannot create the store; retrying");
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
@@ -98,16 +111,6 @@ fn prepare(options: &Options) -> Result<Option<Password>> {
     Ok(password)
 }
 
-/// Opens a host that serves Redis clients itself.
-fn open_host(options: &Options, config: &Path) -> Result<(NodeHost, Runtime)> {
-    let (password, file) = (prepare(options)?, ConfigFile::load(config)?);
-    let store = RangeStore::new().space::<Kv>(SPACE).split_bytes(options.split_bytes);
-    let store = store.merge_delay(Duration::from_millis(options.merge_delay_ms));
-    let host = NodeHost::builder(file.host).options(file.options).extension(store).open()?;
-    let runtime = serve(options, password, Ranges::new(&host, SPACE)?, Some(Replicas(host.clone())))?;
-    Ok((host, runtime))
-}
-
 /// Serves Redis clients as a front end, until a signal arrives.
 fn run_front_end(options: &Options) -> Result {
     let (password, mut signals) = (prepare(options)?, Signals::new([SIGTERM, SIGINT])?);
@@ -116,7 +119,7 @@ fn run_front_end(options: &Options) -> Result {
             Err(error @ ConnectError::Timeout(_)) => tracing::warn!(%error, "waiting for the cluster"),
             opened => {
                 let connection = opened?;
-                let _runtime = serve(options, password, Ranges::connect(&connection, SPACE)?, None)?;
+                let _runtime = serve(options, password, Finder::connect(&connection, &options.space)?, None)?;
                 signals.forever().next();
                 connection.close(TIMEOUT);
                 break;
@@ -135,17 +138,18 @@ fn connect(options: &Options) -> std::result::Result<Connection, ConnectError> {
 }
 
 /// Serves clients until the runtime is dropped.
-fn serve(options: &Options, password: Option<Password>, kv: Ranges<Kv>, replicas: Option<Replicas>) -> Result<Runtime> {
+fn serve(options: &Options, password: Option<Password>, finder: Finder, replicas: Option<Replicas>) -> Result<Runtime> {
     let listener = connection::listen(options.listen);
     let listener = listener.map_err(|error| format!("cannot listen on {}: {error}", options.listen))?;
     listener.set_nonblocking(true)?;
     tracing::info!(address = %options.listen, "listening for Redis clients");
     let runtime = Runtime::new()?;
     let listener = runtime.block_on(async { TcpListener::from_std(listener) })?;
-    let store = Box::leak(Box::new(Store::new(&kv, Duration::from_millis(options.timeout_ms), replicas)));
+    let finder = &*Box::leak(Box::new(finder));
+    let store = Box::leak(Box::new(Store::new(finder, Duration::from_millis(options.timeout_ms), replicas)));
     runtime.spawn(connection::accept(listener, store, password.map(|password| &*Box::leak(Box::new(password)))));
     if !options.create.is_empty() {
-        runtime.spawn(create(kv, options.create.iter().copied().map(HostId).collect()));
+        runtime.spawn(create(finder, options.create.iter().copied().map(HostId).collect()));
     }
     Ok(runtime)
 }
@@ -154,13 +158,7 @@ fn serve(options: &Options, password: Option<Password>, kv: Ranges<Kv>, replicas
 fn main() -> ExitCode {
     let options = Options::parse();
     if let Some(config) = &options.config {
-        // The runtime outlives the host, so that the clients get their last replies.
-        let mut runtime = None;
-        return longboat::serve(|| {
-            let (host, started) = open_host(&options, config).map_err(|error| error as Box<dyn std::error::Error>)?;
-            runtime = Some(started);
-            Ok(host)
-        });
+        return host::run(&options, config);
     }
     longboat::log_to_stderr();
     let Err(error) = run_front_end(&options) else { return ExitCode::SUCCESS };

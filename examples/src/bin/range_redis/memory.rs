@@ -19,7 +19,12 @@ const CONFIRMED_BYTES: usize = 96 << 20;
 const SCARCE_BYTES: usize = 2 << 20;
 const HARMLESS_BYTES_MAX: usize = 64 << 10;
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// What a connection's transaction may always hold, what it may hold at most, and what all hold beyond the first.
+const HELD_BYTES_MIN: usize = 64 << 10;
+const HELD_BYTES_MAX: usize = 4 << 20;
+const HELD_TOTAL_BYTES: usize = 64 << 20;
 
+static HELD: Semaphore = Semaphore::const_new(HELD_TOTAL_BYTES);
 static FREE: Semaphore = Semaphore::const_new(TOTAL_BYTES);
 static CONFIRMED: Semaphore = Semaphore::const_new(CONFIRMED_BYTES);
 static OVERDRAFT: Semaphore = Semaphore::const_new(1);
@@ -126,6 +131,34 @@ impl Account {
                 }
             }
         }
+    }
+}
+
+/// The memory of a connection's watched keys and queued commands. A client may keep them for any time, so they have a
+/// total of their own, and nothing waits for it.
+#[derive(Default)]
+pub(crate) struct Held {
+    bytes: usize,
+    granted: Option<SemaphorePermit<'static>>,
+}
+
+impl Held {
+    pub(crate) fn grow(&mut self, bytes: usize) -> Result<(), String> {
+        let total = self.bytes + bytes;
+        if total > HELD_BYTES_MAX {
+            return Err(format!("the queued commands and watched keys exceed {HELD_BYTES_MAX} bytes; divide them"));
+        }
+        if total > HELD_BYTES_MIN {
+            let missing = total - self.bytes.max(HELD_BYTES_MIN);
+            let more = HELD.try_acquire_many(missing as u32);
+            let more = more.map_err(|_| "the open transactions of all connections have used up their memory")?;
+            match &mut self.granted {
+                Some(granted) => granted.merge(more),
+                None => self.granted = Some(more),
+            }
+        }
+        self.bytes = total;
+        Ok(())
     }
 }
 

@@ -4,8 +4,11 @@
 //! - A command starts only after each earlier command of the connection that may have the same key has ended.
 //! - If the server has a password, only `AUTH`, `HELLO` and `QUIT` run before the client has sent it.
 
-use crate::commands::{Store, VALUE_REPLY_BYTES, error_reply, is};
+use crate::Error;
+use crate::commands::table::{Command, Reads, wrong_arguments};
+use crate::commands::{Store, VALUE_REPLY_BYTES, error_reply, is, shown};
 use crate::memory::{Account, Buffer};
+use crate::multi::Multi;
 use crate::parser::Request;
 use crate::password::Password;
 use bytes::Bytes;
@@ -14,11 +17,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// The commands whose first argument is their only key, unless they take several.
-const WITH_ONE_KEY: [&str; 7] = ["GET", "SET", "SETNX", "INCR", "DECR", "INCRBY", "DECRBY"];
-const WITH_KEYS: [&str; 3] = ["DEL", "EXISTS", "MGET"];
-/// The commands that read the values of their keys.
-const READS: [&str; 3] = ["GET", "EXISTS", "MGET"];
 /// The reads that start together are expected to return this much, so that a slow client holds little.
 const READ_AHEAD_BYTES: usize = 3 << 20;
 pub(crate) const NOT_AUTHENTICATED: &[u8] = b"-NOAUTH Authentication required.\r\n";
@@ -43,8 +41,7 @@ pub(crate) struct Session {
     password: Option<&'static Password>,
     is_authenticated: bool,
     protocol: Protocol,
-    /// Clients send a transaction without waiting for the reply to `MULTI`, so each of its commands must be refused.
-    is_in_transaction: bool,
+    multi: Multi,
     pub(crate) has_quit: bool,
     /// The requests that have not started.
     pub(crate) waiting: VecDeque<Request>,
@@ -63,7 +60,7 @@ impl Session {
             password,
             is_authenticated: password.is_none(),
             protocol: Protocol::Two,
-            is_in_transaction: false,
+            multi: Multi::default(),
             has_quit: false,
             waiting: VecDeque::new(),
             waited: Duration::ZERO,
@@ -82,7 +79,7 @@ impl Session {
             return None;
         }
         // A command that is alone needs no task.
-        if self.running.is_empty() && self.waiting.len() > 1 && self.is_authenticated && !self.is_in_transaction {
+        if self.running.is_empty() && self.waiting.len() > 1 && self.is_authenticated && !self.multi.is_open() {
             self.start_together();
         }
         if let Some(reply) = self.running.pop_front() {
@@ -95,9 +92,9 @@ impl Session {
         let request = self.waiting.pop_front()?;
         let bytes = match &request {
             Ok(command) => self.execute(command, account).await,
-            Err(problem) => error_reply(&problem.as_str().into()),
+            Err(problem) => self.refuse_unread(problem),
         };
-        if request.is_ok_and(|command| is_any(&command, &READS)) {
+        if request.is_ok_and(|command| parse(&command).is_some_and(|command| command.reads == Reads::Values)) {
             self.read_bytes = bytes.len();
         }
         account.settle(Buffer::Reply, bytes.len());
@@ -109,9 +106,9 @@ impl Session {
         let mut by_key = BTreeMap::<Bytes, Vec<_>>::new();
         let mut reads = 0..READ_AHEAD_BYTES / self.read_bytes;
         while let Some(Ok(command)) = self.waiting.front()
-            && has_one_key(command)
+            && let Some(access) = parse(command).filter(Command::is_independent).map(|command| command.reads)
         {
-            let is_read = is_any(command, &READS);
+            let is_read = access == Reads::Values;
             let account = if is_read { reads.next().and_then(|_| Account::ahead(VALUE_REPLY_BYTES)) } else { None };
             if is_read && account.is_none() {
                 break;
@@ -137,16 +134,20 @@ impl Session {
                 resp::write_simple(out, "OK");
             }
             _ if !self.is_authenticated && name != b"AUTH" && name != b"HELLO" => out.extend(NOT_AUTHENTICATED),
-            (b"MULTI", _) | (b"DISCARD", []) => {
-                self.is_in_transaction = name == b"MULTI";
+            (b"MULTI" | b"EXEC" | b"DISCARD" | b"WATCH", _) => {
+                let reply = self.control_transaction(&name, &arguments, account).await;
+                return reply.unwrap_or_else(|error| error_reply(&error));
+            }
+            _ if self.multi.is_open() => match self.queue(command, &name, &arguments) {
+                Ok(()) => resp::write_simple(out, "QUEUED"),
+                Err(error) => {
+                    self.multi.has_refused_command = true;
+                    return error_reply(&error);
+                }
+            },
+            (b"UNWATCH", []) => {
+                self.multi = Multi::default();
                 resp::write_simple(out, "OK");
-            }
-            (b"EXEC", []) if self.is_in_transaction => {
-                self.is_in_transaction = false;
-                resp::write_error(out, "EXECABORT transactions are not supported; nothing was applied");
-            }
-            _ if self.is_in_transaction => {
-                resp::write_error(out, "ERR transactions are not supported; use a plain pipeline");
             }
             (b"AUTH", [_]) if self.password.is_none() => resp::write_error(out, NO_PASSWORD),
             (b"AUTH", &[password]) => write_outcome(out, self.log_in(b"default", password)),
@@ -157,14 +158,67 @@ impl Session {
                 Ok(()) => out.extend(NOT_AUTHENTICATED),
                 Err(error) => resp::write_error(out, error),
             },
-            (b"CLIENT", [verb, ..]) if is(verb, "SETINFO") || is(verb, "SETNAME") => resp::write_simple(out, "OK"),
-            (b"INFO", sections) => resp::write_bulk(out, Some(info(sections).as_bytes())),
-            (b"SELECT", [b"0"]) => resp::write_simple(out, "OK"),
-            (b"PING", []) => resp::write_simple(out, "PONG"),
-            (b"PING" | b"ECHO", &[text]) => resp::write_bulk(out, Some(text)),
-            _ => return self.store.reply(command, self.protocol, account, self.waited).await,
+            _ => match constant_reply(&name, &arguments) {
+                Some(reply) => return reply,
+                None => return self.store.reply(command, self.protocol, account, self.waited).await,
+            },
         }
         reply
+    }
+
+    async fn control_transaction(
+        &mut self,
+        name: &[u8],
+        arguments: &[&[u8]],
+        account: &mut Account,
+    ) -> Result<Vec<u8>, Error> {
+        let deadline = self.store.deadline(self.waited);
+        let is_open = self.multi.is_open();
+        match (name, arguments) {
+            (b"MULTI", []) if is_open => return Err("MULTI calls can not be nested".into()),
+            (b"MULTI", []) => self.multi.queue = Some(Vec::new()),
+            (b"EXEC" | b"DISCARD", []) if !is_open => return Err(format!("{} without MULTI", shown(name)).into()),
+            (b"DISCARD", []) => self.multi = Multi::default(),
+            (b"EXEC", _) => {
+                let multi = std::mem::take(&mut self.multi);
+                if !arguments.is_empty() {
+                    let problem = wrong_arguments("EXEC");
+                    return Ok(format!("-EXECABORT Transaction discarded because of: {problem}\r\n").into_bytes());
+                }
+                if multi.has_refused_command {
+                    return Ok(b"-EXECABORT Transaction discarded because of previous errors.\r\n".to_vec());
+                }
+                let null: &[u8] = if self.protocol == Protocol::Two { b"*-1\r\n" } else { b"_\r\n" };
+                let replies = self.store.exec(&multi, self.protocol, account, deadline).await?;
+                return Ok(replies.unwrap_or_else(|| null.to_vec()));
+            }
+            (b"WATCH", [_, ..]) if is_open => return Err("WATCH inside MULTI is not allowed".into()),
+            (b"WATCH", keys @ [_, ..]) => {
+                let versions = self.store.versions(keys, account, deadline).await;
+                let watched = versions.and_then(|versions| self.multi.watch(keys, versions));
+                watched.inspect_err(|_| self.multi.has_failed_watch = true)?;
+            }
+            _ => {
+                self.multi.has_refused_command |= is_open;
+                return Err(wrong_arguments(&shown(name)).into());
+            }
+        }
+        Ok(b"+OK\r\n".to_vec())
+    }
+
+    fn queue(&mut self, command: &[Bytes], name: &[u8], arguments: &[&[u8]]) -> Result<(), Error> {
+        if let Some(reply) = constant_reply(name, arguments) {
+            return self.multi.queue_reply(reply);
+        }
+        let unknown = || format!("unknown command '{}', or not allowed inside a transaction", shown(&command[0]));
+        Command::parse(command).ok_or_else(unknown)??;
+        self.multi.queue_command(command)
+    }
+
+    /// Answers a command that the parser has skipped.
+    fn refuse_unread(&mut self, problem: &str) -> Vec<u8> {
+        self.multi.has_refused_command |= self.multi.is_open();
+        error_reply(&problem.into())
     }
 
     /// As in Redis, a server without a password admits the user `default` with any password.
@@ -199,6 +253,21 @@ impl Session {
         }
         Ok(())
     }
+}
+
+/// Answers the commands that need neither the key space nor the state of the connection.
+fn constant_reply(name: &[u8], arguments: &[&[u8]]) -> Option<Vec<u8>> {
+    let mut reply = Vec::new();
+    let out = &mut reply;
+    match (name, arguments) {
+        (b"CLIENT", [verb, ..]) if is(verb, "SETINFO") || is(verb, "SETNAME") => resp::write_simple(out, "OK"),
+        (b"INFO", sections) => resp::write_bulk(out, Some(info(sections).as_bytes())),
+        (b"SELECT", [b"0"]) => resp::write_simple(out, "OK"),
+        (b"PING", []) => resp::write_simple(out, "PONG"),
+        (b"PING" | b"ECHO", &[text]) => resp::write_bulk(out, Some(text)),
+        _ => return None,
+    }
+    Some(reply)
 }
 
 /// The text of `INFO [SECTION...]`, which ioredis needs before it sends any command. It has no `redis_version`, from
@@ -245,10 +314,6 @@ async fn run_in_turn(store: &Store, protocol: Protocol, waited: Duration, starte
     }
 }
 
-fn has_one_key(command: &[Bytes]) -> bool {
-    command.len() >= 2 && is_any(command, &WITH_ONE_KEY) || command.len() == 2 && is_any(command, &WITH_KEYS)
-}
-
-fn is_any(command: &[Bytes], names: &[&str]) -> bool {
-    names.iter().any(|name| is(&command[0], name))
+fn parse(words: &[Bytes]) -> Option<Command<'_>> {
+    Command::parse(words)?.ok()
 }

@@ -1,6 +1,5 @@
 //! Clients that write unique keys, each with itself as the value.
 
-use crate::cluster::ask;
 use longboat_drivers::client::{Client, Reply};
 use std::net::SocketAddr;
 use std::sync::Mutex;
@@ -80,10 +79,17 @@ impl Load {
 
 fn expect_keys(address: SocketAddr, keys: &[String]) -> Result {
     for keys in keys.chunks(500) {
-        let command: Vec<_> = ["MGET"].into_iter().chain(keys.iter().map(String::as_str)).collect();
-        let values = retry(&format!("a read at {address}"), || match ask(address, &command)? {
-            Reply::Array(values) if values.len() == keys.len() => Ok(values),
-            other => Err(format!("unexpected reply {other:?}").into()),
+        // A plain key space refuses an `MGET` that spans ranges.
+        let mut commands = Vec::new();
+        keys.iter().for_each(|key| Client::write_command(&mut commands, &[b"GET", key.as_bytes()]));
+        let values: Vec<_> = retry(&format!("a read at {address}"), || {
+            let mut client = Client::connect(address, DEADLINE)?;
+            client.send(&commands)?;
+            let value = |_| match client.reply()? {
+                value @ Reply::Bulk(_) => Ok(value),
+                other => Err(format!("unexpected reply {other:?}").into()),
+            };
+            keys.iter().map(value).collect()
         })?;
         for (key, value) in keys.iter().zip(values) {
             if value != Reply::Bulk(Some(key.clone().into_bytes())) {
