@@ -74,7 +74,8 @@ impl Store {
             Some(Err(error)) => Err(error),
             // A count is of use for a key space of any size, so outside `MULTI` it is no transaction.
             Some(Ok(command)) if command.name != "DBSIZE" => self.run(&command, protocol, account, deadline).await,
-            _ => self.run_without_transaction(words, account, deadline).await,
+            // Boxed, because each command of a pipeline copies this function's future.
+            _ => Box::pin(self.run_without_transaction(words, account, deadline)).await,
         };
         let mut out = result.unwrap_or_else(|error| error_reply(&error));
         out.shrink_to(SHRUNK_BYTES_MIN);
@@ -179,6 +180,12 @@ impl Store {
             }
         };
         let (space, _permit) = self.admit(&names, bytes, account, deadline).await?;
+        // One read is atomic by itself, and much cheaper outside a transaction.
+        if let (Space::Transactional(db), "GET") = (space, command.name) {
+            let mut out = Vec::new();
+            protocol.write_value(&mut out, db.with_timeout(remaining(deadline)?).get(names[0]).await?.as_deref());
+            return Ok(out);
+        }
         let transaction = space.run(deadline, |mut keys| async move {
             let mut out = Vec::new();
             strings::run(&mut keys, command, protocol, &mut out).await.map(|()| out)
