@@ -1,4 +1,5 @@
-//! The problems that a replica can have, and their remedies. A test copies them to `docs/reference/findings.md`.
+//! The problems that a replica can have, and their remedies. A test copies the doc comments of the problems to
+//! `docs/reference/findings.md`.
 
 use super::{named_enum, optional_number};
 use longboat_raft::{HostId, ReplicaId};

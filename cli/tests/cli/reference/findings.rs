@@ -13,15 +13,13 @@ fn the_tables_of_findings_and_problems_have_the_doc_comment_of_each() {
         let kinds = FindingKind::ALL.iter().filter(|kind| kind.severity() == severity);
         String::from_iter(kinds.map(|kind| format!("| `{kind}` | {} |\n", doc_comment(FINDINGS, kind.name()))))
     };
-    let problems = Problem::ALL.iter().map(|problem| {
-        let (first, rest) = problem.remedy().split_at(1);
-        format!("| `{problem}` | {} | {}{rest}. |\n", doc_comment(PROBLEMS, problem.name()), first.to_uppercase())
-    });
+    let problems =
+        Problem::ALL.iter().map(|problem| format!("| `{problem}` | {} |\n", doc_comment(PROBLEMS, problem.name())));
     let mut page = std::fs::read_to_string(reference().join("findings.md")).unwrap();
     for (marker, head, rows) in [
         ("errors", "| Error | Meaning |\n| --- | --- |", findings(Severity::Error)),
         ("warnings", "| Warning | Meaning and remedy |\n| --- | --- |", findings(Severity::Warning)),
-        ("problems", "| Problem | Cause | Remedy |\n| --- | --- | --- |", problems.collect()),
+        ("problems", "| Problem | Cause |\n| --- | --- |", problems.collect()),
     ] {
         let begin = format!("<!-- generated: {marker} -->");
         let (before, rest) = page.split_once(&begin).expect(&begin);
