@@ -1,4 +1,4 @@
-//! Calls with many items. They divide the items among the ranges, and send each range's *share* in a task of its own.
+//! Calls with many items. A call divides its items among the ranges, and sends each range's *share* in a separate task.
 //!
 //! Invariants: items whose spans overlap are in the same share, in their order. An item is divided again only if it was
 //! not sent, or its range has reported that it did not run.
@@ -30,7 +30,7 @@ use std::time::Duration;
 pub const BATCH_ITEMS_MAX: usize = 10_000;
 /// The most ranges that a call uses at a time.
 const SHARES_MAX: usize = 64;
-/// Once a search for a range has timed out, each further one has this part of the handle's timeout.
+/// Once a search for a range has timed out, each further search gets the handle's timeout divided by this number.
 const LATER_SEARCH_DIVISOR: u32 = 20;
 
 impl<M: RangeMachine> Ranges<M> {
@@ -121,8 +121,8 @@ impl<M: RangeMachine> Ranges<M> {
                         Err(error) => {
                             let mut failed = 1;
                             if error.kind != ErrorKind::TooLarge {
-                                // The search has cached the next ranges that any host has. It would fail for all keys
-                                // before them.
+                                // The search has cached the next ranges that any host has. Another search would fail
+                                // for every key before those ranges.
                                 let next = self.router.cached_start_after(items[0].span.start());
                                 failed = items.partition_point(|item| {
                                     next.as_ref().is_none_or(|next| item.span.start() < &next[..])
@@ -143,7 +143,7 @@ impl<M: RangeMachine> Ranges<M> {
         Ok(())
     }
 
-    /// Takes the first of the sorted `items`, and the others that are in its range or overlap one that is.
+    /// Takes the first of the sorted `items`, the other items in its range, and the items that overlap any of these.
     async fn take_share(
         &self,
         items: &mut VecDeque<Item<M>>,
@@ -171,7 +171,7 @@ impl<M: RangeMachine> Ranges<M> {
     }
 }
 
-/// Waits for any of `calls`, and removes it.
+/// Waits until any of `calls` ends, and removes that call.
 async fn first_to_end<T: Send + 'static>(calls: &mut Vec<Call<T>>) -> Result<T> {
     std::future::poll_fn(|cx| {
         for at in 0..calls.len() {

@@ -1,5 +1,5 @@
-//! Sends overlapping commands together to a range that takes only single commands. Each command has a log entry of its
-//! own, and their session keeps their order.
+//! Sends overlapping commands together to a range that takes only single commands. Each command has its own log entry,
+//! and the commands' session keeps them in order.
 //!
 //! Invariant: a command that has not run is sent again only if no later command that overlaps it can have run.
 
@@ -21,7 +21,7 @@ const BYTES_MAX: usize = 128 << 10;
 /// The encoded output of each command, or `None` for a command that must be sent again.
 type Results = Vec<Option<Result<Vec<u8>>>>;
 
-/// Sends the first `items`, if two of them overlap and their range is known.
+/// Sends the first `items` as a series, if at least two items overlap and their range is known.
 pub(super) fn send<M: RangeMachine>(
     ranges: &Ranges<M>,
     items: &VecDeque<Item<M>>,

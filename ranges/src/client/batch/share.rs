@@ -1,7 +1,7 @@
 //! Sends the items of a batch that are probably in one range, in *waves* of messages that are in flight together.
 //!
-//! A range runs the first items of a message, and reports how many. If it refuses the whole message, as one with a
-//! watch does, the items go in messages of their own, or in a [series](super::series).
+//! A range runs the first items of a message, and reports how many it has run. A range with a watch refuses the whole
+//! message. The items then go in separate messages, or in a [series](super::series).
 //!
 //! Invariant: commands that overlap are in flight together only within one message or series.
 
@@ -19,20 +19,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// The size of a message with several items. Its range takes no other request meanwhile.
+/// The maximum size of a message with several items. A range takes no other request while it runs a message.
 const MESSAGE_BYTES_MAX: usize = 256 << 10;
-/// The expected size of a full reply to queries: a megabyte, and the answer that exceeds it.
+/// The expected size of a full reply to queries: a megabyte, plus the answer that crosses that limit.
 const REPLY_BYTES: usize = 2 << 20;
 /// The limits of a wave.
 const WAVE_ITEMS_MAX: usize = 1_024;
 const WRITE_MESSAGES_MAX: usize = 16;
 const READ_MESSAGES_MAX: usize = 8;
 /// The time that a wave should take. A replica cannot stop by the clock, so the sender begins with [`WRITES_MAX`]
-/// commands, and sizes each further wave by the last.
+/// commands. The duration of each wave then decides the size of the next wave.
 const WAVE_TIME: Duration = Duration::from_millis(500);
-/// A wave or message has at most this many times the items of the last, since later items may be slower.
+/// A wave or message has at most this many times the items of its predecessor, since later items may be slower.
 const GROWTH_MAX: usize = 4;
-/// The most items that are in flight in messages of their own.
+/// The most items that are in flight in separate messages.
 const WRITES_MAX: usize = 64;
 const READS_MAX: usize = 8;
 /// The size of a call's results beyond which it sends no more items.
@@ -54,7 +54,7 @@ pub(super) enum Request<M: RangeMachine> {
 }
 
 pub(super) struct Sent<M: RangeMachine, T> {
-    /// With the places of their items.
+    /// The results, each with its item's position in the batch.
     pub(super) results: Vec<(usize, Result<T>)>,
     /// The items that have not run, and belong to other ranges.
     pub(super) rest: Vec<Item<M>>,
@@ -95,7 +95,7 @@ impl<M: RangeMachine> Share<M> {
         answered_bytes: Arc<AtomicUsize>,
     ) -> Self {
         let rpc = &ranges.router.rpc;
-        // This only spares a refusal.
+        // Checking for a watch here only avoids a refusal by the range.
         let is_watched =
             || rpc.local().and_then(|host| host.group(group)?.cursors()).is_some_and(|all| !all.is_empty());
         let items_max = match access {
@@ -116,7 +116,7 @@ impl<M: RangeMachine> Share<M> {
         Sent { results: results.collect(), rest: self.items.into() }
     }
 
-    /// Stops at an item of another range. An error is that of all remaining items, which were not sent.
+    /// Stops at an item of another range. An error applies to all remaining items, which were not sent.
     async fn send_items(&mut self) -> Result<()> {
         while !self.items.is_empty() {
             if self.answered_bytes.load(Ordering::Relaxed) > ANSWERED_BYTES_MAX {
@@ -197,13 +197,13 @@ impl<M: RangeMachine> Share<M> {
         unrun.into_iter().rev().for_each(|item| self.items.push_front(item));
         let elapsed = Duration::from_nanos(self.ranges.router.rpc.now().nanos_since(sent_at));
         self.items_max = if is_refused { 1 } else { next_items_max(ran, elapsed) };
-        // Large results would otherwise have the later items sent again and again.
+        // Otherwise large results would cause the later items to be sent again and again.
         let grown = WAVE_ITEMS_MAX.min(GROWTH_MAX * self.message_items_max);
         self.message_items_max = stopped_after.map_or(grown, |count| 2 * count);
         outcome
     }
 
-    /// Resolves to the group that has run the first of `items`, and the results of the items that it has run.
+    /// Sends `items` in one message. Resolves to the group that ran the first items, and to the results of those items.
     fn send_together(&self, items: &[Item<M>]) -> Call<(GroupId, Vec<ItemResult>)> {
         let (ranges, access, count) = (self.ranges.clone(), self.access, items.len());
         let (target, requests) = (Target::of(&items[0].span, false), items.iter().map(|item| &item.request));
@@ -222,7 +222,8 @@ impl<M: RangeMachine> Share<M> {
         })
     }
 
-    /// Sends the first commands as a series, if that is quicker. Returns whether it has given each of them its result.
+    /// Sends the first commands as a series, if a series is quicker. Returns whether each command that was sent has its
+    /// result.
     async fn send_series(&mut self) -> Result<bool> {
         let Some(results) = series::send(&self.ranges, &self.items) else { return Ok(false) };
         let (mut outcome, mut unrun) = (Ok(true), Vec::new());
@@ -288,7 +289,7 @@ fn next_items_max(ran: usize, elapsed: Duration) -> usize {
     in_time.min(ran * GROWTH_MAX)
 }
 
-/// Whether later items could overtake a command, or would only fail in the same way.
+/// Whether the error must end the share: later items could overtake the failed command, or would fail in the same way.
 fn ends_share(error: &Error) -> bool {
     error.may_have_applied || matches!(error.kind, ErrorKind::Timeout | ErrorKind::Closed | ErrorKind::UnknownKeySpace)
 }

@@ -1,4 +1,4 @@
-//! The ranges of a key space that a host knows. They are only hints: a wrong one costs an attempt.
+//! The ranges of a key space that a host knows. Routes are only hints: a wrong route costs one attempt.
 //!
 //! Invariant: the cached spans do not overlap.
 
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// The most cached routes. One more empties the cache.
+/// The most cached routes. A further route empties the cache.
 const ROUTES_MAX: usize = 256 << 10;
 
 /// A group, and the keys that it had at some time.
@@ -24,7 +24,7 @@ pub(crate) struct Route {
 struct Entry {
     route: Route,
     learned_at: Time,
-    /// Whether its group has failed to answer since.
+    /// Whether the route's group has failed to answer since the route was learned.
     is_doubted: bool,
 }
 
@@ -33,7 +33,7 @@ struct Entry {
 pub(super) struct Cache(BTreeMap<Key, Entry>);
 
 impl Cache {
-    /// Whether it has no route that is beyond doubt.
+    /// Whether the cache has no routes, or only doubted routes.
     pub(super) fn is_empty(&self) -> bool {
         self.0.values().all(|entry| entry.is_doubted)
     }
@@ -82,14 +82,14 @@ impl Cache {
         Some(self.0.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded)).next()?.0)
     }
 
-    /// Takes what some replica has reported, unless the cache has later news.
+    /// Stores a route that some replica has reported, unless the cache has a later route.
     pub(super) fn suggest(&mut self, route: Route, now: Time) {
         if self.overlapping(&route.span).all(|known| known.is_doubted || known.route.generation < route.generation) {
             self.replace(route, now);
         }
     }
 
-    /// Takes a route whatever its generation, which a restore may have lowered.
+    /// Stores a route whatever its generation, because a restore may have lowered the generation.
     pub(super) fn replace(&mut self, route: Route, now: Time) {
         for start in Vec::from_iter(self.overlapping(&route.span).map(|known| known.route.span.start().to_vec())) {
             self.0.remove(&start[..]);
@@ -100,14 +100,14 @@ impl Cache {
         self.0.insert(Key::from(route.span.start()), Entry { route, learned_at: now, is_doubted: false });
     }
 
-    /// Forgets that `group` has `target`, unless that was learned after `asked_at`.
+    /// Forgets that `group` has `target`, unless that route was learned after `asked_at`.
     pub(super) fn evict(&mut self, target: &Target, group: GroupId, asked_at: Time) {
         if let Some(start) = self.start_of(target, group, asked_at) {
             self.0.remove(&start);
         }
     }
 
-    /// Doubts that `group` has `target`, unless that was learned after `asked_at`.
+    /// Doubts that `group` has `target`, unless that route was learned after `asked_at`.
     pub(super) fn doubt(&mut self, target: &Target, group: GroupId, asked_at: Time) {
         if let Some(entry) = self.start_of(target, group, asked_at).and_then(|start| self.0.get_mut(&start)) {
             entry.is_doubted = true;

@@ -6,7 +6,7 @@ use longboat::HostId;
 use longboat_cluster::rpc::Method;
 use serde::{Deserialize, Serialize};
 
-/// Asks for the range at the target, and for the next ones in its direction.
+/// Asks for the range at the target, and for the next ranges in the target's direction.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct FindRanges {
     pub(crate) space: String,
@@ -16,7 +16,7 @@ pub(crate) struct FindRanges {
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Hint {
     pub(crate) route: Route,
-    /// A replica that knows none may be far behind.
+    /// A replica that knows no leader may be far behind.
     pub(crate) leader: Option<HostId>,
 }
 

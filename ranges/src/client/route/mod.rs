@@ -1,6 +1,6 @@
 //! Takes a request to the group that owns its keys.
 //!
-//! On a miss it asks all hosts at once, so no request depends on the catalog or on another range.
+//! On a cache miss the router asks all hosts at once, so no request depends on the catalog or on another range.
 //!
 //! The client of `longboat-cluster` decides when to repeat a request within a group. This module only chooses the group
 //! again, after a refusal or once no replica has begun to work on the request.
@@ -37,8 +37,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// How long a lookup waits for the hosts, and a request for a replica that works on it, before the group is chosen
-/// again. It doubles each time.
+/// How long a lookup waits for the hosts, and how long a request waits for a replica to begin work on it. The group is
+/// then chosen again. The timeout doubles each time.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause between attempts grows by a quarter, so a call waits at most about a quarter longer than its obstacle
 /// lasts.
@@ -46,11 +46,12 @@ const BACKOFF_MIN: Duration = Duration::from_millis(2);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 /// The least time for which a paused request asks the hosts for a new owner.
 const NEW_OWNER_TIMEOUT_MIN: Duration = Duration::from_millis(20);
-/// An attempt that has less than this, and less than half of the call's time, may fail only for lack of time.
+/// An attempt is *brief* if it has less than this time, and less than half of the call's time. A brief attempt may fail
+/// merely for lack of time.
 const BRIEF_ATTEMPT: Duration = Duration::from_secs(1);
 /// How long a host assumes that other hosts still lack space.
 const LACK_OF_SPACE: Duration = Duration::from_secs(30);
-/// The least time between two questions about space.
+/// The least time between two checks of the hosts' disk space.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The routes of one key space.
@@ -62,7 +63,7 @@ pub(crate) struct Router {
     shared: Arc<Shared>,
 }
 
-/// What the handles of a key space share. Their home owns it, so it must not own that.
+/// The state that the handles of a key space share. Their home owns this state, so the state must not own the home.
 #[derive(Default)]
 struct Shared {
     cache: RwLock<Cache>,
@@ -85,7 +86,7 @@ pub(crate) struct Deadline<'a> {
     attempt_timeout: Duration,
     /// See [`BRIEF_ATTEMPT`].
     brief: Duration,
-    /// The error of the last attempt that was not brief, once only brief ones remain.
+    /// The error of the last attempt that was not brief. The field is set once only brief attempts remain.
     reason: Option<Error>,
 }
 
@@ -106,8 +107,8 @@ impl<'a> Deadline<'a> {
         Duration::from_nanos(self.at.nanos_since(self.rpc.now()))
     }
 
-    /// Pauses before another attempt. Returns `error` instead unless it is a timeout, and the deadline has not passed.
-    /// The timeout of a brief attempt does not hide why the earlier ones have failed.
+    /// Pauses before another attempt. Returns the error instead if it is not a timeout, or if the deadline has passed.
+    /// The timeout of a brief attempt does not hide why the earlier attempts have failed.
     pub(crate) async fn retry(&mut self, error: Error) -> Result<()> {
         if error.kind != ErrorKind::Timeout {
             return Err(error);
@@ -211,7 +212,7 @@ impl Router {
         }
     }
 
-    /// Has the calls that have queued for `group` before `time` choose their way again.
+    /// Makes the calls that queued for `group` before `time` choose their route again.
     pub(crate) fn reroute_queued(&self, group: GroupId, time: Time) {
         self.home.clients().dismiss_queued(&self.factory, group, time);
     }
@@ -226,8 +227,8 @@ impl Router {
         self.shared.cache.read().start_after(key).cloned()
     }
 
-    /// Pauses, and then learns whether another group has taken over from a frozen or checking one. A silent host delays
-    /// that only briefly, since the group itself will tell in the end.
+    /// Pauses, and then checks whether another group has taken over from a frozen or checking group. A silent host
+    /// delays the check only briefly, since the paused group will eventually name the new owner itself.
     async fn wait_for_paused(
         &self,
         target: &Target,
@@ -254,7 +255,8 @@ impl Router {
         Ok(())
     }
 
-    /// Whether the group may take only deletions. Its leader would have moved to a member with space.
+    /// Whether the group may be taking only deletions. Only its leader's host matters, because the leadership would
+    /// have moved if any member had space.
     pub(crate) fn may_lack_space(&self, group: GroupId) -> bool {
         let replica = self.rpc.local().and_then(|host| host.group(group));
         match replica.as_ref().and_then(|it| Some((&it.host, it.membership().host_of(it.leader()?.1)?))) {
@@ -263,30 +265,33 @@ impl Router {
         }
     }
 
-    /// A group has reported it. Only hosts that share a group know each other's health.
+    /// Records that a group has reported a lack of disk space. The report is needed because a host knows the health
+    /// only of the hosts with which it shares a group.
     pub(crate) fn note_lack_of_space(&self) {
         self.shared.lacks_space_until_nanos.store(self.rpc.after(LACK_OF_SPACE).0, Ordering::Relaxed);
     }
 
-    /// When a group has reported a lack of space, unless that is long ago.
+    /// The time at which a group last reported a lack of space, unless that report has expired.
     pub(crate) fn lack_of_space_noted_at(&self) -> Option<Time> {
         let until = self.shared.lacks_space_until_nanos.load(Ordering::Relaxed);
         (self.rpc.now().0 < until).then(|| Time(until - nanos(LACK_OF_SPACE)))
     }
 
-    /// Whether it is time for another question about space.
+    /// Whether it is time for another check of disk space.
     pub(crate) fn may_check_space(&self) -> bool {
         let (now, next) = (self.rpc.now().0, self.rpc.after(SPACE_CHECK_INTERVAL).0);
         let advance = |due| (due <= now).then_some(next);
         self.shared.next_space_check_nanos.try_update(Ordering::Relaxed, Ordering::Relaxed, advance).is_ok()
     }
 
-    /// Whether the local replica has retired. A write that met its deletion would end with an unknown outcome.
+    /// Whether the local replica has retired. A write that raced with the replica's deletion would end with an unknown
+    /// outcome.
     pub(crate) fn has_retired(&self, group: GroupId) -> bool {
         self.rpc.local().and_then(|host| host.group(group)).is_some_and(|replica| replica.has_retired())
     }
 
-    /// Takes a group's own word for its keys. Fails if it has the target, and so only a part of the request's span.
+    /// Updates the cache from the descriptor with which a group has refused a request. Fails if the group does have the
+    /// target, because the request's span then crosses the end of the range.
     fn correct(&self, target: &Target, group: GroupId, descriptor: Option<Box<Descriptor>>) -> Result<()> {
         let mut cache = self.shared.cache.write();
         cache.evict(target, group, self.rpc.now());
@@ -317,7 +322,7 @@ pub(crate) fn lacks_space(host: &HostShared, other: HostId) -> bool {
 
 fn check_length(target: &Target) -> Result<()> {
     let bytes = target.key().unwrap_or_default().len();
-    // One more, for the end of the longest key's span.
+    // The end of the longest key's span is one byte longer than that key.
     if bytes > KEY_BYTES_MAX + 1 {
         return Err(Error::new(
             ErrorKind::TooLarge,

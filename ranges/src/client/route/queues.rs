@@ -44,14 +44,14 @@ impl Queues {
     }
 }
 
-/// A request's part in a queue.
+/// A request's membership in a queue.
 pub(super) struct Turn {
     retries: Arc<Retries>,
     place: Option<Place>,
 }
 
 impl Turn {
-    /// Whether the request is one of the few that keep trying. Takes a place if one is free.
+    /// Whether the request is among the few requests that keep trying. Takes a free place if there is any.
     pub(super) fn has_place(&mut self) -> bool {
         self.place = self.place.take().or_else(|| self.retries.place());
         self.place.is_some()

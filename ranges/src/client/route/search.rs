@@ -15,7 +15,8 @@ const UNKNOWN_SPACE_REMEDY: &str = "check its name against `longboat cluster ran
      ranges.key_spaces on every host, and see `longboat cluster health`";
 
 impl Router {
-    /// Asks the hosts until one reports a range with `target`, other than the groups that have just denied having it.
+    /// Asks the hosts until a host reports a range with `target`. Ignores the groups that have just denied having
+    /// `target`.
     pub(super) async fn search(
         &self,
         target: &Target,
@@ -31,8 +32,8 @@ impl Router {
         found
     }
 
-    /// Only a few requests search in each gap of the cache. The others wait for the routes that those searches bring,
-    /// or keep to a doubted route, so that they wait in the queue of its group and in no second queue.
+    /// Only a few requests search in each gap of the cache. The other requests wait for the routes that those searches
+    /// find. A request with a doubted route follows that route instead, so that it waits only in its group's queue.
     async fn search_in_turn(
         &self,
         target: &Target,
@@ -73,7 +74,8 @@ impl Router {
                 }
                 return Ok(route);
             }
-            // Not earlier, because a program may use a key space while another host creates it.
+            // The catalog is asked only near the deadline, because a program may use a key space while another host
+            // creates it.
             if !has_asked_catalog && deadline.remaining() < deadline.brief && self.shared.cache.read().is_empty() {
                 has_asked_catalog = true;
                 if self.is_unknown(deadline.remaining() / 2).await {
@@ -105,8 +107,8 @@ impl Router {
         checked.is_err_and(|error| error.kind == ErrorKind::UnknownKeySpace)
     }
 
-    /// Makes one round to all hosts, and caches their answers. Returns the first accepted route whose replica knows a
-    /// leader, or else the latest one.
+    /// Asks all hosts once, and caches their answers. Returns the first accepted route whose replica knows a leader, or
+    /// else the latest accepted route.
     pub(crate) async fn ask_hosts(
         &self,
         target: &Target,

@@ -1,4 +1,4 @@
-//! `Feed`: the change stream of one range in a watch. It ends without an error if the range has merged.
+//! `Feed`: the change stream of one range in a watch. A feed ends without an error if its range has merged.
 
 use crate::client::Ranges;
 use crate::client::call::{Access, Call};
@@ -16,7 +16,7 @@ use std::time::Duration;
 pub(super) struct Feed<M: RangeMachine> {
     source: Arc<Source>,
     stream: ChangeStream<Entry<M>>,
-    /// An error that a merge would explain, and the call that finds out.
+    /// An error that a merge would explain, and the call that checks whether the range has merged.
     doubt: Option<(StreamError, Call<bool>)>,
     /// The stream's position before the last poll. A stream that fails forgets its position.
     reached: Option<StreamPosition>,
@@ -31,14 +31,14 @@ struct Source {
     start: Vec<u8>,
     /// A position that the cursor is known to have reached.
     acked: Mutex<StreamPosition>,
-    /// Another range that has returned, and has its first key.
+    /// Another range that has returned, and now starts at `start`.
     replaced_by: Mutex<Option<GroupId>>,
 }
 
 pub(super) enum Event<M: RangeMachine> {
     Change(Change<Entry<M>>),
     Failed(Error),
-    /// Another range has its keys, and had them only once all its changes were acknowledged.
+    /// Another range has this range's keys, and took them only after all changes were acknowledged.
     Merged,
     /// An earlier error was final.
     Ended,
@@ -60,12 +60,12 @@ impl<M: RangeMachine> Feed<M> {
         self.source.cursor.name()
     }
 
-    /// The position through which it has yielded all changes.
+    /// The position through which the feed has yielded all changes.
     pub(super) fn position(&self) -> Option<StreamPosition> {
         self.stream.position(self.group()).or(self.reached)
     }
 
-    /// Whether it follows the returned range that has replaced the one of `other`.
+    /// Whether this feed follows a returned range that has replaced the range of `other`.
     pub(super) fn replaces(&self, other: &Self) -> bool {
         self.doubt.is_none() && *other.source.replaced_by.lock() == Some(self.group())
     }
@@ -103,7 +103,7 @@ impl<M: RangeMachine> Feed<M> {
                 return Poll::Ready(match (is_merged, error) {
                     (Ok(true), _) => Event::Merged,
                     (Err(gap), _) if gap.kind == ErrorKind::Gap => Event::Failed(gap),
-                    // The stream has ended, so the question stays open.
+                    // The stream has ended, and the check has timed out. So the check must be repeated.
                     (Err(open), error @ StreamError::UnknownGroup(_)) if open.kind == ErrorKind::Timeout => {
                         self.inquire(error, ranges);
                         Event::Failed(open)
@@ -128,10 +128,11 @@ impl<M: RangeMachine> Feed<M> {
 }
 
 impl Source {
-    /// Fails with a gap if the keys have moved to a range without the cursor, which no merge allows.
+    /// Whether the range has merged. Fails with a gap if the keys have moved to a range without the cursor, which no
+    /// merge allows.
     async fn is_merged<M: RangeMachine>(&self, ranges: &Ranges<M>) -> Result<bool> {
         let (mut owner, range) = ranges.describe(&self.start).await?;
-        // An earlier range of these keys has come back. No split leads the watch to it, so it must be reopened.
+        // An earlier range of these keys has come back. No split leads to that range, so the watch must be reopened.
         if range.descriptor.span.start() == self.start && range.descriptor.has_returned() {
             *self.replaced_by.lock() = Some(owner).filter(|owner| *owner != self.cursor.group());
             return Ok(false);

@@ -1,4 +1,5 @@
-//! `Feeds`: the feeds that a watch follows. Each has its own waker, so an idle one is neither polled nor acknowledged.
+//! `Feeds`: the feeds that a watch follows. Each feed has its own waker, so an idle feed is neither polled nor
+//! acknowledged.
 //!
 //! Invariant: a feed is awake unless its last poll was pending or final.
 
@@ -55,7 +56,8 @@ impl<M: RangeMachine> Feeds<M> {
         self.polled.iter().map(|id| &self.all[id].0)
     }
 
-    /// Polls the next feed that is awake, and returns it with its event, if any. Returns `None` once all have ended.
+    /// Polls the next feed that is awake, and returns that feed with its event, if any. Returns `None` once all feeds
+    /// have ended.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, ranges: &Ranges<M>) -> Poll<Option<(FeedId, Poll<Event<M>>)>> {
         while self.ended.len() < self.all.len() {
             let id = std::task::ready!(self.awake.poll_after(cx, self.last_polled));

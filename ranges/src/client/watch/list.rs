@@ -8,7 +8,7 @@ use crate::model::span::Span;
 use longboat_cluster::stream::{cursors, watch_name};
 use std::collections::BTreeMap;
 
-/// One entry of [`Ranges::watches`].
+/// An entry of [`Ranges::watches`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WatchInfo {

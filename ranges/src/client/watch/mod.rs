@@ -1,7 +1,7 @@
 //! Watches: the commands that change a span, from the change streams of its ranges.
 //!
-//! Invariants: a child's feed begins only once its parent's has passed their split, and is acknowledged after that
-//! split. A range merges only once all its changes are acknowledged. So the changes of a key come in order, and once.
+//! Invariants: a child's feed begins only once its parent's feed has passed their split, and is acknowledged after that
+//! split. A range merges only once all its changes are acknowledged. So the changes of a key arrive in order, and once.
 
 mod feed;
 mod feeds;
@@ -43,7 +43,7 @@ pub struct Watch<M: RangeMachine> {
     notice: Option<(GroupId, StreamPosition)>,
 }
 
-/// One item of a [`Watch`].
+/// An item of a [`Watch`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Change<C> {
@@ -89,7 +89,7 @@ impl<M: RangeMachine> Watch<M> {
             if feed.has_unacked_split() { &mut splits } else { &mut others }.extend(feed.ack(&ranges));
         }
         self.ranges.call(Access::Write, async move {
-            // Otherwise a restart could repeat a parent's old commands, but not its child's newer ones.
+            // Otherwise a restart could repeat a parent's old commands, but not its child's newer commands.
             for ack in splits {
                 ack.await.map_err(|error| error.after_effects(true))?;
             }
@@ -126,14 +126,14 @@ impl<M: RangeMachine> Watch<M> {
         Poll::Ready(None)
     }
 
-    /// Whether the watch follows a range that has returned in place of the one at `at`.
+    /// Whether the watch follows a range that has returned in place of the range of the feed `at`.
     fn is_replaced(&self, at: FeedId) -> bool {
         let waiting = self.waiting.values().flatten().map(|(_, feed)| feed);
         self.feeds.iter().chain(waiting).any(|feed| feed.replaces(&self.feeds[at]))
     }
 
-    /// Begins the feeds that have waited for the one at `at`. It need not yield their splits, which may be acknowledged
-    /// late.
+    /// Begins the feeds that have waited for the feed `at`. That feed need not yield their splits, so the splits may be
+    /// acknowledged late.
     fn release_children(&mut self, at: FeedId, has_merged: bool) {
         let (parent, position) = (self.feeds[at].group(), self.feeds[at].position());
         let Some(mut children) = self.waiting.remove(&parent) else { return };
@@ -144,7 +144,8 @@ impl<M: RangeMachine> Watch<M> {
         self.waiting.extend((!children.is_empty()).then_some((parent, children)));
     }
 
-    /// A merge that raced with the watch's creation may have added keys beyond its end.
+    /// Converts a range's change to an item of the watch. A merge that raced with the watch's creation may have added
+    /// keys beyond the end of the watch's span.
     fn accept(&mut self, at: FeedId, change: longboat::Change<Entry<M>>) -> Option<Change<M::Command>> {
         let longboat::Change { group, position, kind, .. } = change;
         match kind {
@@ -160,7 +161,7 @@ impl<M: RangeMachine> Watch<M> {
                 let cursor = Cursor::at(rpc, child, self.feeds[at].name()).expect("the parent's name is valid");
                 if !self.span.contains(&start) {
                     let (ranges, name) = (self.ranges.clone(), self.feeds[at].name().to_owned());
-                    // After a failure, `unwatch` removes them.
+                    // If this removal fails, `unwatch` removes the remaining cursors.
                     rpc.calls().spawn(async move { _ = ranges.remove_beyond(&name, &start).await });
                 } else if self.feeds.iter().all(|feed| feed.group() != child) {
                     self.feeds[at].last_split = position;

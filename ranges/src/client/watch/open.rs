@@ -1,7 +1,7 @@
 //! Creates, opens and removes the cursors of a watch.
 //!
-//! A watch first splits at both ends of its span, and only the ranges inside have its cursor. Their children inherit
-//! it, and two ranges merge only if both have it or neither does.
+//! A watch first splits at both ends of its span, and only the ranges inside the span have its cursor. Their children
+//! inherit the cursor. Two ranges merge only if both have the cursor or neither has it.
 //!
 //! Invariant: no range that starts before the span gets the cursor.
 
@@ -19,7 +19,7 @@ use siphasher::sip::SipHasher13;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Whether a walk over the ranges of a span splits those that exceed it.
+/// Whether a walk over the ranges of a span splits the ranges that extend beyond the span.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Ends {
     Divide,
@@ -56,7 +56,7 @@ impl<M: RangeMachine> Ranges<M> {
 
     /// Removes a watch, and the commands that it has not acknowledged. After an error, repeat the call.
     ///
-    /// Returns whether it found a watch with this name and span. [`Ranges::watches`] lists them.
+    /// Returns whether the call found a watch with this name and span. [`Ranges::watches`] lists all watches.
     pub fn unwatch(&self, name: &str, span: impl Into<Span>) -> Call<bool> {
         let (span, this) = (span.into(), self.clone());
         let name = cursor_name::<M>(name, &span);
@@ -94,7 +94,7 @@ impl<M: RangeMachine> Ranges<M> {
     /// Deletes the cursors that the ranges from `start` on have inherited, because a merge raced with the watch's
     /// creation.
     pub(super) async fn remove_beyond(&self, name: &str, start: &[u8]) -> Result<()> {
-        // From the right, so that a repeated call finds the rest.
+        // Deleting from the right lets a repeated call find the remaining cursors.
         let mut found = self.cursors_from(name, start).await;
         while let Some((cursor, span)) = found.pop() {
             self.delete_cursor(cursor).await.map_err(Error::of_stream)?;
@@ -107,8 +107,8 @@ impl<M: RangeMachine> Ranges<M> {
         Ok(())
     }
 
-    /// The consecutive ranges from `start` on that have the cursor. They are outside the watch's span, so one that does
-    /// not answer only ends the search.
+    /// The consecutive ranges from `start` on that have the cursor. These ranges are outside the watch's span, so a
+    /// range that does not answer only ends the search.
     async fn cursors_from(&self, name: &str, start: &[u8]) -> Vec<(Cursor, Span)> {
         let (mut found, mut next) = (Vec::new(), Some(start.to_vec()));
         while let Some(key) = next
@@ -117,7 +117,7 @@ impl<M: RangeMachine> Ranges<M> {
         {
             let span = range.descriptor.span;
             next = span.end().map(<[u8]>::to_vec);
-            // An earlier one has keys of the watch.
+            // A range that starts earlier has keys of the watch.
             if span.start() >= start {
                 let Ok(_) = cursor.info(self.timeout).await else { break };
                 found.push((cursor, span));
@@ -137,7 +137,7 @@ impl<M: RangeMachine> Ranges<M> {
                 }
             };
             visited = match self.each_cursor(name, &span, Ends::Divide, open).await {
-                // The ranges before the one with too many watches would keep their commands for nobody.
+                // A range has too many watches. The ranges before that range would keep their commands for no consumer.
                 Err(refusal) if refusal.kind == ErrorKind::TooLarge => {
                     self.remove_watch(name, &span).await?;
                     return Err(refusal);
@@ -148,7 +148,7 @@ impl<M: RangeMachine> Ranges<M> {
             watch.notice = restored.map(|(cursor, _, info)| (cursor.group(), info.position));
         }
         let mut positions = BTreeMap::<GroupId, _>::new();
-        // A parent precedes its children. One that has merged had acknowledged their splits.
+        // A parent precedes its children. A parent that has merged had already acknowledged their splits.
         for (cursor, descriptor, info) in visited {
             positions.insert(cursor.group(), info.position);
             let feed = Feed::new(cursor, descriptor.span.start(), info.position, timeout);
@@ -160,7 +160,7 @@ impl<M: RangeMachine> Ranges<M> {
         Ok(watch)
     }
 
-    /// The cursors of all ranges in `span`, or none if the watch has yet to be created in some.
+    /// The cursors of all ranges in `span`. The list is empty if the watch has yet to be created in some range.
     async fn existing_cursors(&self, name: &str, span: &Span) -> Result<Vec<(Cursor, Descriptor, CursorInfo)>> {
         let timeout = self.timeout;
         let find = |cursor: Cursor| async move {
@@ -172,7 +172,8 @@ impl<M: RangeMachine> Ranges<M> {
         loop {
             let visited = self.each_cursor(name, span, Ends::Divide, find).await?;
             let Some(last_found) = visited.iter().rposition(|(.., info)| info.is_some()) else { return Ok(Vec::new()) };
-            // An interrupted creation leaves the cursor in the first ranges. So can a loss, but a check follows that.
+            // An interrupted creation leaves the cursor only in the first ranges. A loss can look the same, but the
+            // ranges have then checked their keys.
             let mut missing = visited.iter().enumerate().filter(|(_, (.., info))| info.is_none());
             let Some((_, (_, lost, _))) =
                 missing.find(|(at, (_, range, _))| *at < last_found || range.has_checked_keys())
@@ -208,14 +209,15 @@ impl<M: RangeMachine> Ranges<M> {
             }
             let cursor = Cursor::at(&self.router.rpc, group, name).map_err(Error::of_stream)?;
             let result = visit(cursor.clone()).await;
-            // Only a child that splits off after this has inherited what the visit did, and only a later merge has seen
-            // it.
+            // The range is read again after the visit. Only later splits inherit what the visit did, and only later
+            // merges take it into account.
             let (owner, range) = self.describe(rest.start()).await?;
             if owner != group {
                 continue;
             }
             let result = result.map_err(Error::of_stream)?;
-            // Otherwise keys could pass from here to a range that was split off behind the walk.
+            // The left neighbour must be unchanged. Otherwise keys could pass from this range to a range that was split
+            // off behind the walk.
             if let Some((left, version)) = visited.last().map(|(cursor, last, _)| (cursor.group(), last.version())) {
                 let status = self.describe_before(rest.start(), &mut self.deadline()).await?;
                 if (status.0, status.1.descriptor.version()) != (left, version) {
@@ -229,7 +231,7 @@ impl<M: RangeMachine> Ranges<M> {
     }
 }
 
-/// Validates a watch. All releases must agree on the result.
+/// Validates a watch, and returns the name of its cursors. All releases must compute the same name.
 fn cursor_name<M: RangeMachine>(name: &str, span: &Span) -> Result<String> {
     let invalid = |problem| Error::new(ErrorKind::Invalid, problem);
     check_name(name).map_err(|limit| invalid(format!("the name of a watch {limit}")))?;

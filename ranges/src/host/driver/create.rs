@@ -1,6 +1,6 @@
 //! Creates a key space.
 //!
-//! The ID of its first group follows from its name, so the catalog lets only one of several creations win.
+//! The ID of the first group follows from the key space's name, so the catalog lets only one of several creations win.
 
 use super::Driver;
 use crate::client::route::Deadline;
@@ -16,7 +16,7 @@ use longboat_cluster::catalog::GroupRecord;
 impl<M: RangeMachine> Driver<M> {
     pub(super) async fn create(&self, hosts: &[HostId], deadline: &mut Deadline<'_>) -> Result<()> {
         while let Err(error) = self.try_create(hosts, deadline).await {
-            // Invalid hosts may leave a catalog, but never a key space.
+            // A call with invalid hosts may create a catalog, but never a key space.
             let has_effects = error.kind != ErrorKind::Invalid && self.node.catalog_record().is_some();
             deadline.retry(error.after_effects(has_effects)).await?;
         }
@@ -78,13 +78,14 @@ impl<M: RangeMachine> Driver<M> {
         }
     }
 
-    /// Only for a key space that has never had a replica, so that no host can need an older build for it.
+    /// Finalizes the machine's version. Call this only for a key space that has never had a replica, so that no host
+    /// can need an older build for it.
     async fn prepare_cluster(&self, cluster: &Cluster, deadline: &Deadline<'_>) -> Result<(), ClusterError> {
         if M::VERSION <= 1 {
             return Ok(());
         }
         match cluster.finalize_factory(&self.ranges.router.factory, deadline.remaining()).await {
-            // Hosts that differ must finalize later.
+            // If the hosts have different versions, an operator must finalize later.
             Ok(_) | Err(ClusterError::OlderBuild(_) | ClusterError::Invalid(_)) => Ok(()),
             Err(error) => Err(error),
         }

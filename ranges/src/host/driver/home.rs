@@ -27,7 +27,7 @@ impl<M: RangeMachine> Ranges<M> {
         Self::on(host.cluster().node(), name)
     }
 
-    /// Like [`Ranges::new`], for the simulator. It also serves the key space's replicas to other hosts.
+    /// Like [`Ranges::new`], for the simulator. The call also serves the key space's replicas to other hosts.
     #[doc(hidden)]
     pub fn on(node: &Arc<Node>, name: &str) -> Result<Self> {
         let home = LocalHost::<M> { node: Arc::clone(node), machine: PhantomData };
@@ -35,7 +35,8 @@ impl<M: RangeMachine> Ranges<M> {
     }
 }
 
-/// The home of a host's handles. It makes a driver for each task: a driver has a handle, which owns its home.
+/// The home of a host's handles. The home makes a driver for each task. It cannot keep a driver, because a driver has a
+/// handle, and a handle owns its home.
 struct LocalHost<M> {
     node: Arc<Node>,
     machine: PhantomData<fn() -> M>,

@@ -61,7 +61,7 @@ impl<M: RangeMachine> Driver<M> {
         Cluster::new(Arc::clone(&self.node))
     }
 
-    /// Reads the catalog. It fails if the key space has ranges of another machine, which a search by factory would
+    /// Reads the catalog. Fails if the key space has ranges of another machine, which a search by factory would
     /// overlook.
     pub(super) async fn catalog(&self, timeout: Duration) -> Result<Contents> {
         let Router { space, factory, .. } = &*self.ranges.router;
@@ -86,7 +86,7 @@ async fn check_exists(node: &Arc<Node>, space: &str, timeout: Duration) -> Resul
     }
 }
 
-/// Whether the catalog has never had a group of the key space. `None` if it does not answer.
+/// Whether the catalog has never had a group of the key space. Returns `None` if the catalog does not answer.
 async fn is_unknown(node: &Arc<Node>, space: &str, timeout: Duration) -> Option<bool> {
     let (cluster, deadline) = (Cluster::new(Arc::clone(node)), node.rpc().after(timeout));
     if cluster.group_record(first_group(space), timeout).await.ok()?.is_some() {

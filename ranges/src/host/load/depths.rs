@@ -8,16 +8,16 @@ use std::time::Duration;
 
 /// The depth up to which a range splits without a further wait. That gives four ranges.
 const FREE_DEPTH: u32 = 1;
-/// The ticks that the next split waits, and the most that any does.
+/// The bounds of the number of ticks that a deeper split waits.
 const PATIENCE_MIN: usize = 10;
 const PATIENCE_MAX: usize = 3_600;
-/// How long a split counts.
+/// How long a split counts towards a range's depth.
 const MEMORY: Duration = Duration::from_secs(24 * 3_600);
 
 /// A range's first key and its generation. So any other change of the range, such as a merge, resets its depth.
 pub(super) type RangeId = (Vec<u8>, u64);
 
-/// The depths of one key space's ranges, and since when they have them.
+/// The depth of each range in one key space, and the time at which the range got that depth.
 #[derive(Default)]
 pub(super) struct Depths(BTreeMap<RangeId, (u32, Duration)>);
 

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 /// The ticks for which a range must have been busy before it splits.
 const TICKS: usize = 10;
-/// The ticks among those that need not have been. The report of another host may arrive a tick late.
+/// How many of the [`TICKS`] may have been quiet. The report of another host may arrive a tick late.
 const LULLS_MAX: usize = 2;
-/// The most keys that a replica samples in a tick, of its writes and of its reads each.
+/// The most keys that a replica samples in a tick. Writes and reads each have this limit.
 pub(super) const SAMPLES_MAX: usize = 32;
 /// The least part of the requests that each half of a split must get.
 const FAIR_SHARE: f64 = 0.25;
 
-/// Requests, and the keys of some.
+/// A number of requests, and a sample of their keys.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Usage {
     requests: u64,
@@ -28,7 +28,7 @@ pub(super) struct History {
     /// The last ticks of that generation, oldest first.
     ticks: VecDeque<Tick>,
     open: Tick,
-    /// The ticks since the leader last moved or was asked to, as far as this host knows.
+    /// The ticks since the leadership last moved or a move was requested, as far as this host knows.
     settled_ticks: usize,
     /// A boundary that divides the requests, and for how many further ticks it has done so.
     candidate: Option<(Vec<u8>, usize)>,
@@ -40,7 +40,7 @@ pub(super) struct History {
 struct Tick {
     elapsed: Duration,
     requests: u64,
-    /// Keys, each with the requests that it stands for. A tick that was not busy keeps none.
+    /// Sampled keys, each with the number of requests that it stands for. A tick that was not busy keeps no samples.
     samples: Vec<(Key, f64)>,
 }
 
@@ -61,8 +61,10 @@ impl History {
         self.open.samples.extend(keys.into_iter().take(SAMPLES_MAX).map(|key| (key, weight)));
     }
 
-    /// A range begins anew in each generation, because its keys may have changed. Returns the previous generation if a
-    /// split by load seems to have ended it. Only the leader's host would know that for certain.
+    /// Ends the tick. The history starts again in each generation, because the range's keys may have changed.
+    ///
+    /// Returns the previous generation if a split by load seems to have ended that generation. Only the leader's host
+    /// would know for certain.
     pub(super) fn end_tick(&mut self, elapsed: Duration, generation: u64, busy_rate: u64) -> Option<u64> {
         let mut tick = Tick { elapsed, ..std::mem::take(&mut self.open) };
         if (tick.requests as f64) < busy_rate as f64 * elapsed.as_secs_f64() {
@@ -98,7 +100,7 @@ impl History {
         self.ticks.iter().all(|tick| tick.requests == 0)
     }
 
-    /// Whether its rate is known well enough, and its leader has stayed long enough, for a move.
+    /// Whether the range's rate is known well enough, and its leader has stayed long enough, for a move.
     pub(super) fn is_settled(&self) -> bool {
         self.settled_ticks >= TICKS / 2
     }
@@ -107,9 +109,11 @@ impl History {
         self.settled_ticks = 0;
     }
 
-    /// The boundary that divides the requests most evenly, if it gives both sides a fair share in the earlier ticks and
-    /// in the later ones, and has kept doing so for `patience` calls. Call it once per tick. One hot key has no such
+    /// The boundary that divides the requests most evenly. The boundary must give both sides a fair share, in the
+    /// earlier and in the later ticks, and must have done so for `patience` calls. A range with one hot key has no such
     /// boundary.
+    ///
+    /// Call this method once per tick.
     pub(super) fn divider(&mut self, patience: usize, boundary: impl Fn(&[u8]) -> Option<Vec<u8>>) -> Option<Vec<u8>> {
         let candidate = self.candidate.take();
         if self.ticks.len() < TICKS || self.ticks.iter().filter(|tick| tick.samples.is_empty()).count() > LULLS_MAX {
@@ -122,7 +126,7 @@ impl History {
     }
 }
 
-/// The requests of the earlier ticks, and those of the later ones.
+/// The requests of the earlier ticks, and the requests of the later ticks.
 struct Halves<'a> {
     earlier: Distribution<'a>,
     later: Distribution<'a>,
@@ -138,7 +142,7 @@ impl<'a> Halves<'a> {
         self.earlier.smaller_share(boundary).min(self.later.smaller_share(boundary))
     }
 
-    /// The boundary that divides both most evenly, if it is fair.
+    /// The boundary that divides both halves most evenly, if that boundary is fair.
     fn best(&self, boundary: impl Fn(&[u8]) -> Option<Vec<u8>>) -> Option<Vec<u8>> {
         let candidates =
             self.later.0.iter().filter_map(|(key, _)| boundary(key)).map(|key| (self.smaller_share(&key), key));
@@ -147,7 +151,7 @@ impl<'a> Halves<'a> {
     }
 }
 
-/// Sampled keys in order, each with the requests up to and including it.
+/// Sampled keys in order, each with the number of requests up to and including that key.
 struct Distribution<'a>(Vec<(&'a [u8], f64)>);
 
 impl<'a> Distribution<'a> {
@@ -171,7 +175,7 @@ mod tests {
     use super::*;
     use crate::host::load::depths::Depths;
 
-    /// The divider after `ticks` with the keys that `key` draws for each.
+    /// The divider after `ticks` ticks, in which `key` draws the keys of the requests.
     fn divider(ticks: u32, mut key: impl FnMut(u32, &mut fastrand::Rng) -> u32) -> Option<u32> {
         let (mut history, mut rng) = (History::default(), fastrand::Rng::with_seed(1));
         for tick in 0..ticks {

@@ -1,6 +1,7 @@
 //! Gives the leadership of busy ranges to hosts that lead less load.
 //!
-//! Invariant: after a move, its target has less load than its source had before, by a margin. So moves end.
+//! Invariant: after a move, the target has less load than the source had before the move, by a margin. So leaders
+//! cannot move back and forth for ever.
 
 use super::history::History;
 use longboat::{GroupId, HostId};
@@ -31,7 +32,7 @@ pub(super) fn led_rate(host: &HostShared, histories: &BTreeMap<GroupId, History>
     histories.iter().filter(|(group, _)| is_led(group)).map(|(_, history)| history.rate()).sum()
 }
 
-/// `peers` has the same figure for other hosts.
+/// Moves leaders to less busy hosts. `peers` has the [`led_rate`] of each other host.
 pub(super) fn balance(
     host: &HostShared,
     histories: &mut BTreeMap<GroupId, History>,

@@ -1,6 +1,6 @@
 //! Counts the requests of each replica, and samples their keys.
 //!
-//! A request costs one atomic addition. Only a sampled one takes a lock, and the first one of a tick.
+//! A request costs one atomic addition. Only a sampled request and the first request of a tick take a lock.
 
 use super::history::{SAMPLES_MAX, Usage};
 use crate::model::notes::Notes;
@@ -30,13 +30,13 @@ pub(crate) struct Meter {
     group: GroupId,
     own: Weak<Self>,
     all: Arc<Meters>,
-    /// Whether it is among the active ones.
+    /// Whether the meter is in the list of active meters.
     is_listed: AtomicBool,
     writes: Counter,
     reads: Counter,
 }
 
-/// Keeps the key of every n-th request. It doubles n whenever it has too many.
+/// Keeps the key of every n-th request. The counter doubles n whenever it has too many keys.
 #[derive(Default)]
 struct Counter {
     requests: AtomicU64,
@@ -45,12 +45,12 @@ struct Counter {
     keys: Mutex<Vec<Key>>,
 }
 
-/// What a replica's range has had in a tick.
+/// The requests of a replica's range in one tick.
 #[derive(Default)]
 pub(super) struct Counted {
     pub(super) writes: Usage,
     pub(super) own_reads: Usage,
-    /// Of the other replicas.
+    /// The reads that the other replicas have reported.
     pub(super) reported_reads: Vec<Usage>,
 }
 

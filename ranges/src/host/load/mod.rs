@@ -1,9 +1,11 @@
 //! Splits busy ranges, and spreads their leaders over the hosts.
 //!
-//! Every replica counts the writes that it applies and the reads that it answers. Once per tick a host tells the others
-//! of its busy replicas' reads, so each knows a range's total load. The leader's host acts on it.
+//! Every replica counts the writes that it applies and the reads that it answers. Once per tick, a host reports the
+//! reads of its busy replicas to the other hosts. So each host knows a range's total load, and the leader's host acts
+//! on that load.
 //!
-//! Invariants: a load is only a hint. A host without requests has no timer, and one without a busy range sends nothing.
+//! Invariants: a load is only a hint. A host without requests has no timer, and a host without a busy range sends
+//! nothing.
 
 mod depths;
 mod history;
@@ -27,16 +29,18 @@ use std::time::Duration;
 
 /// The default of `split_requests_per_second`.
 pub(crate) const SPLIT_RATE: u64 = 2_500;
-/// A range is *busy* from this part of that rate on. Both halves of a split by load are, so they do not merge again.
+/// A range is *busy* once its rate reaches the split rate divided by this number. Both halves of a split by load are
+/// busy, so they do not merge again.
 const BUSY_DIVISOR: u64 = 10;
-/// A replica reports its reads from this part of a busy range's rate on.
+/// A replica reports its reads once their rate reaches the busy rate divided by this number.
 const REPORTED_DIVISOR: u64 = 4;
 /// The most replicas in a report.
 const REPORTED_MAX: usize = 256;
-/// A range does not split by load once it has less than one of this many parts of a voter's or a step worker's share.
+/// A *share* is the host's load divided by the number of voters or of step workers, whichever is larger. A range does
+/// not split by load if its rate is below a share divided by this number.
 const RANGES_PER_SHARE: u64 = 2;
-/// On a host with that rate in all, a range also splits if it has this part of it. Two ranges cannot occupy three
-/// hosts.
+/// If the host's total load reaches the split rate, a range with this fraction of the load splits too. The reason is
+/// that two ranges cannot keep three hosts busy.
 const DOMINANT_SHARE: f64 = 0.4;
 
 #[derive(Clone, Copy, Debug)]
@@ -63,9 +67,9 @@ struct Loads {
     settings: Settings,
     meters: Arc<Meters>,
     spaces: Vec<(Arc<Space>, Option<Arc<Splitter>>)>,
-    /// Of the replicas that have had requests of late.
+    /// The histories of the replicas that have had requests recently.
     histories: Mutex<BTreeMap<GroupId, History>>,
-    /// By the name of the key space. It is locked after `histories`.
+    /// The depths, by the name of the key space. Lock `histories` first.
     depths: Mutex<BTreeMap<String, Depths>>,
 }
 
@@ -110,7 +114,7 @@ impl Loads {
         Some(self.settings.split_rate).filter(|rate| *rate > 0).unwrap_or(SPLIT_RATE).div_ceil(BUSY_DIVISOR)
     }
 
-    /// Moves the counts to the histories. Returns the reads that are worth a report.
+    /// Moves the counts to the histories. Returns the reads that should be reported.
     fn end_tick(&self, elapsed: Duration) -> Vec<(GroupId, Usage)> {
         let (mut histories, mut reported) = (self.histories.lock(), Vec::new());
         let reported_min = (self.busy_rate() / REPORTED_DIVISOR) as f64 * elapsed.as_secs_f64();
@@ -183,7 +187,7 @@ impl Loads {
         }
     }
 
-    /// Reports to the other hosts of the busy ranges, and gives leaders to those that have less load.
+    /// Reports reads to the other hosts of the busy ranges, and gives leaders to the hosts that have less load.
     async fn exchange(self: Arc<Self>, reads: Vec<(GroupId, Usage)>, busy: Vec<GroupId>) {
         let (host, rpc) = (self.node.host(), self.node.rpc());
         let replicas = busy.iter().chain(reads.iter().map(|(group, _)| group)).filter_map(|group| host.group(*group));

@@ -1,4 +1,4 @@
-//! One attempt to merge two ranges, and the requests that drivers send to a given group.
+//! A single attempt to merge two ranges, and the requests that drivers send to a given group.
 //!
 //! Invariant: only the target's log decides. The source is told of a decision only after the target has applied it.
 
@@ -15,16 +15,16 @@ use crate::model::step::{MERGE_BYTES_MAX, Step};
 use longboat::{CatalogLock, CursorInfo, GroupId};
 use std::time::Duration;
 
-/// How long a driver waits for a step at first. It also aborts a merge whose source was frozen for longer before
-/// Commit.
+/// How long a driver waits for a step at first. A driver also aborts a merge if the source has been frozen for longer
+/// than this before Commit.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time for a step doubles whenever one was too slow, up to this. The source stays frozen that long if its driver
-/// dies.
+/// The time for a step doubles whenever a step was too slow, up to this limit. If the driver dies, the source stays
+/// frozen for that long.
 const STEP_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 
 #[derive(Clone, Copy)]
 pub(crate) struct Terms {
-    /// The only group that may be the source. Any other group at its key has begun after it has merged.
+    /// The only group that may be the source. Any other group at that key began after this group had merged.
     pub(crate) source: Option<GroupId>,
     pub(crate) bytes_max: u64,
     pub(crate) needs_calm: bool,
@@ -48,7 +48,7 @@ pub(crate) enum Obstacle {
     /// This cursor has not acknowledged all changes of the source.
     WatchLags(String),
     Busy,
-    /// One of the two ranges has changed meanwhile, or is in another merge.
+    /// Either range has changed meanwhile, or is in another merge.
     Conflict,
     /// A request has failed within the time for a step.
     Step(Error),
@@ -65,7 +65,7 @@ impl Terms {
 }
 
 impl Obstacle {
-    /// The error of a merge at `key`. It is a timeout if another attempt may succeed.
+    /// The error of a merge at `key`. The error is a timeout if another attempt may succeed.
     pub(crate) fn at(self, key: &[u8]) -> Error {
         let (kind, reason) = match self {
             Self::Step(error) | Self::Failed(error) => return error,
@@ -106,7 +106,8 @@ impl<M: RangeMachine> Driver<M> {
         }
     }
 
-    /// Succeeds if no range starts at `key` afterwards, or only a successor of the source in `terms`.
+    /// Succeeds if no range starts at `key` afterwards. Also succeeds if the range there is a successor of the source
+    /// that `terms` names.
     pub(super) async fn try_merge(
         &self,
         key: &[u8],
@@ -130,7 +131,7 @@ impl<M: RangeMachine> Driver<M> {
         }
     }
 
-    /// Reads both ranges. What it checks only spares the source a pause.
+    /// Reads both ranges. The checks here only keep the source from pausing for a merge that would fail.
     pub(super) async fn plan(
         &self,
         key: &[u8],
@@ -210,7 +211,7 @@ impl<M: RangeMachine> Driver<M> {
         }
     }
 
-    /// Checks that the source's keys lose neither replicas nor watches. No version covers those.
+    /// Checks that the source's keys lose neither replicas nor watches. A range's version covers neither.
     async fn check_handover(&self, merge: &Merge, timeout: Duration) -> Result<(), Obstacle> {
         let [target, source] = [merge.target, merge.source]
             .map(|group| self.ranges.query::<Redundancy>(group, Query::Redundancy, timeout));
@@ -219,8 +220,8 @@ impl<M: RangeMachine> Driver<M> {
         if target.covers(source) { Ok(()) } else { Err(Obstacle::LessRedundant { target, source }) }
     }
 
-    /// The source's backlog of changes ends with it, and the target's cursors take over. A cursor that has expired on
-    /// the source alone must stay, to report its gap.
+    /// The source's backlog of changes ends with the source, and the target's cursors take over. A cursor that has
+    /// expired only on the source must stay, to report its gap.
     async fn check_watches(&self, merge: &Merge, timeout: Duration) -> Result<(), Obstacle> {
         let list = |group| longboat_cluster::stream::cursors(&self.ranges.router.rpc, group, timeout);
         let failed = |error| Obstacle::Step(Error { kind: ErrorKind::Timeout, ..Error::of_stream(error) });
@@ -235,7 +236,7 @@ impl<M: RangeMachine> Driver<M> {
         lagging.map_or(Ok(()), |(cursor, _)| Err(Obstacle::WatchLags(cursor.name.clone())))
     }
 
-    /// Ends the merge of a target that has had this descriptor. It is aborted unless it was decided.
+    /// Ends the merge of a target that has had this descriptor. The merge is aborted unless it was already decided.
     pub(super) async fn conclude(&self, target: &Descriptor, timeout: Duration) -> Result<()> {
         let decided = match target.state() {
             State::Reserved(merge) => self.step(merge.target, Step::Abort((**merge).clone()), timeout).await?,
@@ -252,7 +253,8 @@ impl<M: RangeMachine> Driver<M> {
         self.step(merge.target, finish, timeout).await.map(drop)
     }
 
-    /// No key's ownership depends on the lock. It lets backups succeed, and keeps a range as it is for its deletion.
+    /// Takes the catalog's lock. No key's ownership depends on the lock. The lock lets backups succeed, and keeps a
+    /// range unchanged while it is being deleted.
     pub(super) async fn exclude_backups(&self, timeout: Duration) -> Result<CatalogLock> {
         let holder = format!("a merge in {}", self.ranges.router.space);
         self.cluster().exclude_backups(&holder, timeout).await.map_err(Error::of_cluster)
@@ -269,7 +271,7 @@ impl<M: RangeMachine> Driver<M> {
     }
 }
 
-/// Proposes a step at once. Resolves to the descriptor after it, or `None` if no known host has the group.
+/// Proposes a step at once. Resolves to the descriptor after the step, or to `None` if no known host has the group.
 pub(super) fn propose_step<M: RangeMachine>(
     ranges: &Ranges<M>,
     group: GroupId,
@@ -286,7 +288,7 @@ pub(super) fn propose_step<M: RangeMachine>(
     })
 }
 
-/// The result of a step, or of a query that had the time of one. A deleted group was in another merge.
+/// The result of a step, or of a query with a step's timeout. A deleted group was in another merge.
 fn answered<T>(result: Result<Option<T>>) -> Result<T, Obstacle> {
     result.map_err(Obstacle::Step)?.ok_or(Obstacle::Conflict)
 }

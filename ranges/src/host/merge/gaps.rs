@@ -1,7 +1,7 @@
-//! Gives an owner to the keys that have none, at an operator's request.
+//! Gives an owner to the keys that have no owner, at an operator's request.
 //!
-//! Invariant: the owner begins as `Checking`, so only the check lets it serve. It takes no key from a range that
-//! exists.
+//! Invariant: the new owner begins as `Checking`, so only the check lets it serve. The new owner takes no key from a
+//! range that exists.
 
 use super::STEP_TIMEOUT;
 use crate::client::route::Deadline;
@@ -30,7 +30,7 @@ impl<M: RangeMachine> Driver<M> {
         Ok(())
     }
 
-    /// Succeeds if there is no gap. Otherwise it begins to close one.
+    /// Succeeds if there is no gap. Otherwise the call begins to close a gap.
     async fn try_fill(&self, hosts: &[HostId], deadline: &Deadline<'_>, has_effects: &mut bool) -> Result<()> {
         let (view, cluster) = (self.view().await?, self.cluster());
         if let Some((group, _)) = view.iter().find(|(_, range)| *range.state() == State::Checking) {
@@ -57,7 +57,7 @@ impl<M: RangeMachine> Driver<M> {
         Err(Error::new(ErrorKind::Timeout, format_args!("the keys {gap} have no owner yet")))
     }
 
-    /// Fails if the new range would survive fewer failures than its neighbours, and need not.
+    /// Fails if the new range would survive fewer failures than its neighbours, although more voters are possible.
     async fn check_voters(&self, hosts: &[HostId], deadline: &Deadline<'_>) -> Result<()> {
         let node = &self.node;
         let groups = self.catalog(deadline.remaining()).await?.groups;
@@ -75,7 +75,7 @@ impl<M: RangeMachine> Driver<M> {
         Ok(())
     }
 
-    /// Fails if the catalog expects a range that the view lacks. That could return beside the empty one.
+    /// Fails if the catalog expects a range that the view lacks. That range could return beside the new, empty range.
     async fn check_catalog(&self, view: &BTreeMap<GroupId, Descriptor>, deadline: &Deadline<'_>) -> Result<()> {
         let (space, groups) = (&self.ranges.router.space, self.catalog(deadline.remaining()).await?.groups);
         if view.is_empty() && !groups.contains_key(&first_group(space)) {

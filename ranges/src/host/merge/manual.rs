@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// One attempt to merge two ranges.
+/// A single attempt to merge two ranges.
 #[derive(Debug)]
 pub struct ManualMerge {
     /// The left range.
@@ -24,7 +24,7 @@ pub struct ManualMerge {
     /// The right range.
     pub source: GroupId,
     merge: Merge,
-    /// What was read after Freeze.
+    /// The source's rows, as read after Freeze.
     rows: Arc<Mutex<Vec<(Blob, Blob)>>>,
 }
 

@@ -27,7 +27,7 @@ use crate::model::machine::RangeMachine;
 use attempt::{Obstacle, STEP_TIMEOUT, Terms};
 use std::sync::Arc;
 
-/// Starts the tasks of one key space. They run until the host closes.
+/// Starts the tasks of one key space. The tasks run until the host closes.
 pub(crate) fn start<M: RangeMachine>(driver: Driver<M>, space: &Arc<Space>) {
     let driver = Arc::new(driver);
     shrink::start(Arc::clone(&driver), Arc::clone(space));

@@ -1,5 +1,5 @@
-//! The duties of the leader of a range that is not idle: it ends a merge whose driver has failed, checks the range's
-//! keys, and deletes it once it is merged.
+//! The duties of a range's leader while the range is not idle. The leader ends a merge whose driver has failed, checks
+//! the range's keys, and deletes the range once it is merged.
 
 use super::STEP_TIMEOUT;
 use super::tasks::{Permits, for_each_noted};
@@ -18,9 +18,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// A request also gets as long as its range is overdue, so that a slow group answers in the end. This bounds the sum.
+/// The limit of a request's timeout. The timeout grows by the time for which the range is overdue, so that a slow group
+/// can eventually answer.
 const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(30);
-/// The bounds of the interval at which a task looks at its replica. It grows with the age of the replica's state.
+/// The bounds of the interval at which a task looks at its replica. The interval grows with the age of the replica's
+/// state.
 const POLL_MIN: Duration = Duration::from_millis(10);
 const POLL_MAX: Duration = Duration::from_millis(500);
 /// The longest pause between two attempts.
@@ -29,8 +31,9 @@ const BACKOFF_MAX: Duration = Duration::from_secs(4);
 const DELETIONS_MAX: usize = 16;
 /// The most verdicts in flight.
 const VERDICTS_MAX: usize = 256;
-/// A check reads every range, and each batch of a restore asks for another check. So the pause after a check grows from
-/// its duration by as much again for each this many ranges, up to a factor.
+/// A check reads every range, and each batch of a restore asks for another check. So the pause after a check is a
+/// multiple of the check's duration. The factor is one plus the number of ranges divided by this constant, up to
+/// [`PAUSE_FACTOR_MAX`].
 const RANGES_PER_PAUSE: usize = 64;
 const PAUSE_FACTOR_MAX: usize = 16;
 
@@ -38,7 +41,7 @@ struct Settler<M: RangeMachine> {
     driver: Arc<Driver<M>>,
     space: Arc<Space>,
     deletions: Permits,
-    /// When the next check may begin. One serves all ranges.
+    /// When the next check may begin. A single check serves all ranges.
     next_check: Mutex<Duration>,
 }
 
@@ -91,7 +94,7 @@ impl<M: RangeMachine> Settler<M> {
         };
         match state {
             State::Frozen(merge) => {
-                // A check needs every range, and a target that remembers the merge needs only the source.
+                // A check needs every range. But a target that remembers the merge can end it with the source alone.
                 match self.status(merge.target, timeout).await? {
                     Some(target) if target.state().merge() == Some(merge) => Ok(()),
                     Some(_) => self.obey(group, &range, Verdict::Doubt).await,
@@ -119,8 +122,8 @@ impl<M: RangeMachine> Settler<M> {
         self.driver.step(group, Step::Obey(range.version(), verdict), REQUEST_TIMEOUT).await.map(drop)
     }
 
-    /// Succeeds if other ranges serve all keys of a retired one. Each key's copy is then obsolete, so they need not do
-    /// so at one moment.
+    /// Succeeds if other ranges serve all keys of a retired range. Seeing a key served once proves its retired copy
+    /// obsolete, so the ranges need not all serve at the same moment.
     async fn confirm_served(&self, retired: &Descriptor) -> Result<()> {
         let mut last = None;
         while let Some(rest) = retired.span.rest_after(last.as_ref()) {
@@ -140,7 +143,7 @@ impl<M: RangeMachine> Settler<M> {
         node.delete_merged(own.identity(), REQUEST_TIMEOUT).await.map_err(Error::of_cluster)
     }
 
-    /// Sends the verdicts of one view, unless another task is at it.
+    /// Sends the verdicts of one view, unless another task is already checking.
     async fn check(&self) -> Result<()> {
         let began = self.space.now();
         {

@@ -1,8 +1,8 @@
 //! Merges small ranges without a request.
 //!
-//! A replica is looked at once it has been calm for a while after a deletion, a small measurement or its start. If it
-//! is small, it tries both of its boundaries. So two ranges that are too large together cost nothing until one of them
-//! changes.
+//! A replica is examined once it has been calm for a while after a deletion, a small measurement or its start. A small
+//! replica tries to merge at both of its boundaries. So two ranges that are too large together cost nothing until
+//! either range changes.
 
 use super::tasks::{Permits, for_each_noted};
 use super::{Obstacle, STEP_TIMEOUT, Terms};
@@ -59,7 +59,8 @@ impl<M: RangeMachine> Shrinker<M> {
             if !pause.is_zero() {
                 continue;
             }
-            // A follower acts only in case its leader has failed to, so it need not remember the range for good.
+            // A follower acts only if its leader has failed to act, so the follower need not remember the range for
+            // ever.
             has_deferred = !has_deferred && !space.leads(group);
             if has_deferred {
                 pause = delay;
@@ -71,7 +72,7 @@ impl<M: RangeMachine> Shrinker<M> {
         }
     }
 
-    /// Returns the pause before another attempt, unless none can succeed until a range changes.
+    /// Returns the pause before another attempt, or `None` if no attempt can succeed until a range changes.
     async fn try_boundaries(&self, group: GroupId, terms: &mut Terms) -> Option<Duration> {
         let (node, space, limits) = (&self.driver.node, Arc::clone(&self.space), self.space.limits);
         let weighed = node.on_pool(move || weigh(&space, group)).await.ok()?;
@@ -84,7 +85,7 @@ impl<M: RangeMachine> Shrinker<M> {
         for key in start.into_iter().chain(range.span.end()) {
             let next = match self.driver.try_merge(key, *terms, &mut Deadline::after(node.rpc(), ATTEMPT_TIMEOUT)).await
             {
-                // The replica may have yet to apply that.
+                // The local replica may have yet to apply the merge.
                 Ok(()) => {
                     terms.step_timeout = STEP_TIMEOUT;
                     return Some(CONFLICT_PAUSE / 4);

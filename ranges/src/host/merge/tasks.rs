@@ -1,4 +1,4 @@
-//! Runs one task for each noted replica, and limits how many of them work at a time.
+//! Runs one task for each noted replica, and limits how many tasks work at a time.
 
 use crate::host::machine::Space;
 use crate::model::notes::Notes;
@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The pause after taking notes, so that a replica which adds one per command wakes this task seldom.
+/// The pause after taking notes. A replica may add a note per command, and must not wake this task each time.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Starts `task` for each group in `notes`. If the group is noted while its task runs, the task is repeated.
@@ -44,7 +44,7 @@ pub(super) fn for_each_noted<F: Future<Output = Option<()>> + Send + 'static>(
     });
 }
 
-/// The free permits, and the tasks that wait for one.
+/// The free permits, and the tasks that wait for a permit.
 pub(super) struct Permits(Mutex<(usize, VecDeque<Reply<()>>)>);
 
 pub(super) struct Permit<'a>(&'a Permits);

@@ -1,7 +1,8 @@
-//! The check: what becomes of the ranges that do not serve, given all descriptors of one moment. Makes no calls.
+//! The check: decides what becomes of the ranges that do not serve, given all descriptors of one moment. This module
+//! makes no calls.
 //!
-//! Invariants: a range announces its claim before it looks for others, and serves only once they have withdrawn theirs.
-//! A retired range revives only while another is checking.
+//! Invariants: a range announces its claim before it looks for rival claims, and serves only once its rivals have
+//! withdrawn their claims. A retired range revives only while another range is checking.
 
 use crate::model::descriptor::{CHECKED_TENURE, Descriptor, Merge, State};
 use crate::model::message::Target;
@@ -13,30 +14,31 @@ use std::collections::{BTreeMap, BTreeSet};
 struct Member<'a> {
     group: GroupId,
     range: &'a Descriptor,
-    /// The places of the members whose spans or reservations meet its own.
+    /// The positions of the members whose spans or reservations overlap this member's.
     rivals: Vec<usize>,
     /// The range was merged, and the checking range before it has reverted to a state from before the merge.
     follows_older: bool,
 }
 
 impl Member<'_> {
-    /// Of two ranges with equal tenure, the later first key wins: a range starts after each of its ancestors, and has
-    /// the newer rows.
+    /// If two ranges have equal tenure, the range with the later first key wins. A range starts after each of its
+    /// ancestors, and has the newer rows.
     fn rank(&self, key: &[u8]) -> (u64, &[u8], GroupId) {
         (self.range.tenure_of(key), self.range.span.start(), self.group)
     }
 }
 
-/// By first key.
+/// The members, ordered by their first key.
 struct View<'a>(Vec<Member<'a>>);
 
-/// The ranges that need not wait, as of the date `unix_micros`. A retired range is sealed without a view.
+/// The verdicts for the ranges that need not wait, as of the date `unix_micros`. A retired range is sealed without a
+/// view.
 pub(super) fn verdicts(ranges: &BTreeMap<GroupId, Descriptor>, unix_micros: u64) -> Vec<(GroupId, Verdict)> {
     let view = View::of(ranges);
     // A stale replica of any range may claim keys whose owner was lost, so no rival in the view shows whom to outrank.
     // The date also outranks a lost range that only a backup still has, since merges raise a tenure more slowly.
     let tenure = ranges.values().map(Descriptor::highest_tenure).fold(CHECKED_TENURE + unix_micros, u64::max);
-    // Only the check of their left neighbour can revive them. A frozen range may be about to retire.
+    // Only the check of the left neighbour can revive these ranges. A frozen range may be about to retire.
     let undecided = view.0.iter().filter(|own| own.follows_older || matches!(own.range.state(), State::Frozen(_)));
     let undecided = BTreeSet::from_iter(undecided.map(|own| own.range.span.start()));
     let has_revivals = view.0.iter().any(|own| view.can_revive(own));
@@ -88,7 +90,8 @@ impl<'a> View<'a> {
             return None;
         }
         if let Some(key) = self.first_lost(own) {
-            // A rival that loses an earlier key gives this one up too, and a range that revives may make it lose one.
+            // A rival that loses an earlier key also gives up this key. A range that revives may make the rival lose
+            // such a key.
             let keeps_it = |winner: &Member<'_>| {
                 *winner.range.state() != State::Checking
                     || !(has_revivals || self.is_in_merge(winner) || self.first_lost(winner).is_some_and(|it| it < key))
@@ -100,7 +103,7 @@ impl<'a> View<'a> {
         resume.filter(|_| !is_contested)
     }
 
-    /// Whether a Commit or a Thaw of some of its keys may be on its way.
+    /// Whether a Commit or a Thaw may be on its way for some keys of `own`.
     fn is_in_merge(&self, own: &Member<'_>) -> bool {
         let overlaps = |other: &Span| !own.range.span.intersection(other).is_empty();
         self.rivals(own).any(|other| match other.range.state() {
@@ -142,8 +145,8 @@ impl<'a> View<'a> {
         is_retired && self.is_missed(own) && !self.rivals(own).any(freezes) && !self.loses(own, start)
     }
 
-    /// Whether another range shows a state from before this range retired. If the owner of its keys is merely gone, a
-    /// backup may have newer rows.
+    /// Whether another range shows a state from before this range retired. The mere absence of the keys' owner does not
+    /// count, because a backup may have newer rows.
     fn is_missed(&self, own: &Member<'_>) -> bool {
         let is_outranked = |other: &Member<'_>| {
             let shared = own.range.span.intersection(&other.range.span);
@@ -156,7 +159,7 @@ impl<'a> View<'a> {
         self.winners(own, key).next().is_some()
     }
 
-    /// The ranges to which it loses `key`.
+    /// The ranges to which `own` loses `key`.
     fn winners(&self, own: &Member<'_>, key: &[u8]) -> impl Iterator<Item = &Member<'a>> {
         self.rivals(own).filter(move |other| other.range.span.contains(key)).filter(move |other| {
             match other.range.state() {

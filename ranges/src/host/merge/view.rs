@@ -1,8 +1,8 @@
-//! Reads the descriptors of a key space as of one moment: it reads all groups until two passes are equal.
+//! Reads the descriptors of a key space as of one moment, by reading all groups until two passes are equal.
 //!
 //! Invariant: a group is left out only if it is sealed, the catalog records its deletion, or every host denies having
-//! it. The catalog speaks for the hosts that do not answer. A recovery has it list their ranges before any range starts
-//! a check.
+//! it. The catalog speaks for the hosts that do not answer. A recovery makes the catalog list the ranges of those hosts
+//! before any range starts a check.
 
 use crate::host::driver::Driver;
 use crate::host::machine::Space;
@@ -25,10 +25,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most reads in flight.
 const READS_MAX: usize = 256;
 const PASSES_MAX: u32 = 8;
-/// How long a pass after two unequal ones keeps the hosts from splitting and merging, for each earlier pass.
+/// After two unequal passes, each further pass keeps the hosts from splitting and merging. The hold lasts this long for
+/// each earlier pass.
 const HOLD: Duration = Duration::from_secs(1);
 
-/// Each group's descriptor. It is `None` for a group that may exist, and of which no replica runs.
+/// Each group's descriptor, or `None` for a group that may exist but has no running replica.
 type Pass = BTreeMap<GroupId, Option<Descriptor>>;
 
 /// Asks a host for the groups of a key space that it has any state of.
@@ -58,7 +59,7 @@ pub(crate) fn serve(node: &Node, spaces: Vec<Weak<Space>>) {
     });
 }
 
-/// A split creates the child's rows before its replica, and an import the replica before its rows.
+/// A split creates the child's rows before its replica, whereas an import creates the replica before its rows.
 fn list(host: &HostShared, space: &Space) -> Vec<(GroupId, GroupEpoch)> {
     let mut groups = BTreeMap::new();
     let stored = |((name, _, group), range): (&(String, _, GroupId), &Descriptor)| {
@@ -90,7 +91,8 @@ impl<M: RangeMachine> Driver<M> {
         Err(Error::new(ErrorKind::Timeout, "the ranges keep changing"))
     }
 
-    /// Fails while a host lists `group`, or the catalog records it as live. It may be on a host that nobody knows.
+    /// Fails while a host lists `group`, or the catalog records it as live. The group may be on a host that nobody
+    /// knows.
     pub(super) async fn confirm_deleted(&self, group: GroupId) -> Result<()> {
         if self.groups(&Pass::new(), Duration::ZERO).await?.contains_key(&group) {
             let remedy = format!(
@@ -121,7 +123,7 @@ impl<M: RangeMachine> Driver<M> {
     async fn groups(&self, previous: &Pass, hold: Duration) -> Result<BTreeMap<GroupId, bool>> {
         let (node, space) = (&self.node, &self.ranges.router.space);
         let mut catalog = self.catalog(REQUEST_TIMEOUT).await?;
-        // A host that has just started may not have discovered the others.
+        // A host that has just started may not have discovered the other hosts.
         let mut hosts = node.hosts();
         hosts.extend(catalog.summary.hosts.keys());
         let is_retired = |host| catalog.summary.hosts.get(&host).is_some_and(|it| it.state == HostState::Retired);

@@ -1,8 +1,9 @@
 //! Measures a replica in short steps, and finds the boundary that is nearest to its middle.
 //!
 //! While writes go on, a replica is scanned again only once it may have doubled, or passed the limit by an eighth. So
-//! scans cost a bounded share of the writes. Once those have paused, or after half a minute, a smaller change is worth
-//! a scan too. A span deletion may change any size at no cost, so the scans that it causes are paced instead.
+//! scans cost a bounded share of the writes. Once the writes have paused, or after half a minute, a smaller change also
+//! justifies a scan. A span deletion is cheap and may change the size by any amount, so the scans that it causes are
+//! paced instead.
 
 use crate::host::machine::Space;
 use crate::host::store::{Progress, Size, StoredRange};
@@ -17,7 +18,8 @@ use std::sync::Arc;
 const STEP_BYTES: u64 = 4 << 20;
 /// The boundaries that are considered within `split_bytes`.
 const SAMPLES: u64 = 32;
-/// Writes have paused if those during a postponement are at most this part of the range.
+/// Writes count as paused if the bytes written during a postponement are at most the range's size divided by this
+/// number.
 const PAUSE_DIVISOR: u64 = 1_024;
 /// The most postponements in a row.
 const POSTPONEMENTS_MAX: u32 = 30;
@@ -44,14 +46,14 @@ pub(super) struct Postponement {
     number: u32,
 }
 
-/// What earlier measurements of a replica have left.
+/// The state that earlier measurements of a replica have left.
 #[derive(Clone, Copy)]
 pub(super) struct Earlier {
     /// The generation in which a scan has found the range too large.
     pub(super) oversized: Option<u64>,
     /// The replica's measurements are paused, after a scan or a postponement.
     pub(super) is_paced: bool,
-    /// The pause that has just ended, if that was a postponement.
+    /// The pause that has just ended, if that pause was a postponement.
     pub(super) postponement: Option<Postponement>,
 }
 
@@ -68,9 +70,10 @@ struct Scan {
     written: u64,
     rest: Span,
     bytes: u64,
-    /// The partition of the last row, and the bytes before it.
+    /// The number of bytes before the partition of the last row, and that partition.
     current: Option<(u64, Vec<u8>)>,
-    /// Partitions in the same form. They include both ends of each one that spans a sampling point.
+    /// The candidate boundaries, in the same form as `current`. The list has both ends of each partition that spans a
+    /// sampling point.
     boundaries: Vec<(u64, Vec<u8>)>,
 }
 
@@ -163,7 +166,8 @@ mod tests {
 
     const SPLIT_BYTES: u64 = 256 << 20;
 
-    /// Whether a range of `mib` is scanned after writes of `written_mib`, and whether it is once those have paused.
+    /// Whether a range of `mib` is scanned after writes of `written_mib`, and whether it is scanned once the writes
+    /// have paused.
     fn scans(mib: u64, written_mib: u64) -> [bool; 2] {
         let (size, written) = (Size { bytes: mib << 20, written: 0 }, written_mib << 20);
         [written - (1 << 20), written].map(|postponed_at| {

@@ -1,6 +1,6 @@
 //! Splits ranges that have grown. Every host measures its replicas, and the leader's host proposes the split.
 //!
-//! Sizes only nominate a key. The replicas accept or refuse it by their descriptors alone.
+//! Sizes only nominate a key. The replicas accept or refuse that key by their descriptors alone.
 
 mod measure;
 mod sync;
@@ -22,12 +22,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The pause before each pass over the replicas that were written. A scan would prolong the split that has caused it.
+/// The pause before each pass over the replicas that were written. A split causes a scan, and an immediate scan would
+/// prolong that split.
 const MEASURE_PAUSE: Duration = Duration::from_millis(100);
 /// The pause before a large range is considered again, after a failure or on a follower.
 const SPLIT_PAUSE: Duration = Duration::from_secs(1);
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The rate at which span deletions have a range scanned again and again. Smaller ranges are not paced.
+/// The highest rate at which repeated span deletions cause a range to be scanned. Smaller ranges are not paced.
 const PACED_BYTES_PER_SECOND: u64 = 16 << 20;
 /// How long a scan that is not urgent waits to see whether writes go on.
 const POSTPONEMENT: Duration = Duration::from_secs(1);
@@ -52,7 +53,7 @@ pub(crate) async fn split(
     pending.map_err(Error::of_split)?.await.map(drop).map_err(Error::of_split)
 }
 
-/// The upkeep of one key space on one host. It has no timer while no range is written or too large.
+/// The upkeep of one key space on one host. The splitter has no timer while no range is written or too large.
 pub(crate) struct Splitter {
     node: Arc<Node>,
     space: Arc<Space>,
@@ -64,11 +65,11 @@ pub(crate) struct Splitter {
 struct State {
     oversized: BTreeMap<GroupId, Oversized>,
     splitting: BTreeSet<GroupId>,
-    /// The large replicas that were scanned a moment ago, and those whose scan was postponed a moment ago.
+    /// The large replicas that were scanned a moment ago, and the replicas whose scan was postponed a moment ago.
     paced: BTreeSet<GroupId>,
     /// See [`Earlier::postponement`].
     postponed: BTreeMap<GroupId, Postponement>,
-    /// The group after which the next pass begins, so that failing splits do not keep others waiting.
+    /// The group after which the next pass begins, so that failing splits do not keep other splits waiting.
     turn: GroupId,
     is_polling: bool,
 }
@@ -76,7 +77,7 @@ struct State {
 struct Oversized {
     generation: u64,
     bytes: u64,
-    /// Where to split it. A range with one partition has no such key.
+    /// The key at which to split the range. A range with one partition has no such key.
     middle: Option<Vec<u8>>,
 }
 
@@ -108,7 +109,7 @@ impl Splitter {
         Some(HostWarning::PartitionLarge(*group, range.bytes))
     }
 
-    /// The start of the partition of `key`, unless the machine fails to name a valid one.
+    /// The start of the partition of `key`, unless the machine fails to name a valid partition.
     pub(crate) fn boundary(&self, key: &[u8]) -> Option<Vec<u8>> {
         let start = || Some((self.partition)(key)).filter(|start| (self.partition)(start) == *start);
         catch_unwind(AssertUnwindSafe(start)).ok()?.map(<[u8]>::to_vec)
@@ -213,7 +214,7 @@ impl Splitter {
         true
     }
 
-    /// Any replica may become the leader, so each tries until its range has split.
+    /// Any replica may become the leader, so each replica tries until its range has split.
     async fn poll_oversized(self: Arc<Self>) {
         loop {
             self.start_splits();
@@ -230,7 +231,8 @@ impl Splitter {
         let (host, mut state) = (self.node.host(), self.state.lock());
         let State { oversized, splitting, turn, .. } = &mut *state;
         let generation = |group| Some(host.group(group)?.descriptor()?.generation);
-        // The engine learns a generation after the store does, so a lower one only has to catch up.
+        // The engine learns a generation after the store does, so a lower generation in the engine only has to catch
+        // up.
         oversized.retain(|group, range| {
             let is_current = generation(*group).is_some_and(|generation| generation <= range.generation);
             if !is_current {

@@ -1,5 +1,5 @@
-//! Has a range's hosts sync their stores before it splits. The split syncs them too, and its range takes no command
-//! meanwhile, so little should be left for that. Nothing depends on the outcome.
+//! Asks a range's hosts to sync their stores before the range splits. The split also syncs the stores, and the range
+//! takes no command meanwhile. An earlier sync shortens that pause. Nothing depends on the outcome.
 
 use crate::host::store::Storage;
 use longboat::GroupId;

@@ -1,7 +1,7 @@
 //! `Buffer`: puts and deletions that wait in memory, in the order of their arrival.
 //!
-//! Invariant: a buffer only grows, so its size names a state, and a view copies nothing. Reads bring the index that
-//! they need up to date, so a write only appends.
+//! Invariant: a buffer only grows, so its size identifies a state, and a view copies nothing. A write only appends.
+//! Each read first updates the index that it needs.
 
 use crate::model::span::{Key, Span};
 use crate::model::store::overlay::{Overlay, Written};
@@ -12,13 +12,13 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// How much a scan indexes while writers wait.
+/// The number of bytes that a scan indexes while writers wait.
 const INDEX_STEP_BYTES: usize = 16 << 10;
 
-/// Its locks are taken in the order of its fields.
+/// The locks must be taken in the order of the fields.
 #[derive(Default)]
 pub(super) struct Buffer {
-    /// It deletes no span.
+    /// The mutations, which never include a span deletion.
     log: RwLock<Batch>,
     keys: Mutex<SortedKeys>,
     versions: Mutex<Versions>,
@@ -57,7 +57,7 @@ impl Buffer {
         Self { log: RwLock::new(Batch::with_capacity(bytes)), ..Self::default() }
     }
 
-    /// Returns its size afterwards.
+    /// Returns the buffer's new size.
     pub(super) fn append(&self, batch: &Batch) -> usize {
         let mut log = self.log.write();
         log.append(batch);
@@ -68,7 +68,7 @@ impl Buffer {
         BufferView { buffer: Arc::clone(self), bytes: self.log.read().bytes() }
     }
 
-    /// Indexes some more of the first `bytes` for scans, and returns how many bytes are indexed.
+    /// Indexes another part of the log's first `bytes` for scans. Returns how many bytes are indexed.
     fn index_keys(&self, bytes: usize) -> usize {
         let (log, mut index) = (self.log.read(), self.keys.lock());
         let end = bytes.min(index.indexed_bytes + INDEX_STEP_BYTES);
@@ -80,7 +80,7 @@ impl Buffer {
         index.indexed_bytes
     }
 
-    /// Passes on the last mutation of each key, in ascending order.
+    /// Calls `write` with the last mutation of each key, in ascending order.
     pub(super) fn with_sorted<T>(&self, write: impl FnOnce(&[Mutation<'_>]) -> T) -> T {
         let log = self.log.read();
         let mut order = Vec::from_iter(log.iter_from(0).map(|(at, it)| (head(it.key()), it.key(), Reverse(at))));
@@ -89,7 +89,7 @@ impl Buffer {
         write(&Vec::from_iter(order.into_iter().map(|(_, _, Reverse(offset))| mutation_at(&log, offset))))
     }
 
-    /// Its mutations, in the order of their arrival.
+    /// The buffer's mutations, in the order of their arrival.
     pub(super) fn to_batch(&self) -> Batch {
         self.log.read().clone()
     }
@@ -121,7 +121,7 @@ impl Versions {
 }
 
 impl BufferView {
-    /// `None` if it does not change the key, and `Some(None)` if it deletes it.
+    /// Returns `None` if the view does not change the key, and `Some(None)` if the view deletes the key.
     pub(super) fn get(&self, key: &[u8]) -> Option<Option<Vec<u8>>> {
         self.find(&self.buffer.log.read(), key)
     }

@@ -1,5 +1,5 @@
-//! Combines the batches of many commands into one, sorted by key, which a thread of its own writes. That costs a store
-//! far less than one write per command, and leaves only the last version of each range's progress row.
+//! Combines the batches of many commands into one sorted batch, which a dedicated thread writes. A combined write costs
+//! far less than one write per command, and contains only the last version of each range's progress row.
 //!
 //! Invariants: a read sees every accepted batch, and never waits for a write to the store. Batches reach the store
 //! atomically and in order. A batch that fails changes nothing, and the held batches stay readable. The thread only
@@ -17,16 +17,16 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// A larger batch is not held, since it is worth a sync of its own.
+/// A larger batch is not held, since it is large enough to justify its own sync.
 const BATCH_BYTES_MAX: usize = FULL_BYTES;
-/// The size at which a buffer is written: about ten thousand small commands. More would delay a sync.
+/// The size at which a buffer is written: about ten thousand small commands. A larger buffer would delay a sync.
 const FULL_BYTES: usize = 2 << 20;
 /// The size at which writers wait for the store.
 const OVERFULL_BYTES: usize = 2 * FULL_BYTES;
 
 pub(crate) struct Combined<S: Store> {
     shared: Arc<Shared<S>>,
-    /// Keeps later batches from being held while one goes straight to the store.
+    /// Keeps later batches from being held while a batch goes straight to the store.
     turn: Mutex<()>,
     thread: Option<JoinHandle<()>>,
 }
@@ -46,7 +46,7 @@ struct Held {
     /// The buffer that takes new batches, and its size.
     open: Arc<Buffer>,
     open_bytes: usize,
-    /// The one before it, until the store has that.
+    /// The previous buffer, until it has been written to the store.
     sealed: Option<Arc<Buffer>>,
     /// The store's own view, which all views share until the next write to the store has ended.
     stored: Option<Arc<dyn ReadStore>>,
@@ -55,7 +55,7 @@ struct Held {
     is_closed: bool,
 }
 
-/// The held rows at one moment: the older buffer, and the newer one.
+/// The held rows at one moment: the older buffer, and then the newer buffer.
 #[derive(Clone)]
 struct HeldRows([Option<BufferView>; 2]);
 
@@ -118,7 +118,7 @@ impl<S: Store> Shared<S> {
         written.map(|()| held.sealed = None)
     }
 
-    /// Writes to the store, and ends the sharing of its earlier view.
+    /// Writes to the store, and discards the shared view that predates the write.
     fn change(&self, write: impl FnOnce(&S) -> io::Result<()>) -> io::Result<()> {
         let written = write(&self.store);
         let outdated = self.held.lock().stored.take();
@@ -153,7 +153,7 @@ impl<S: Store + 'static> Combined<S> {
     }
 }
 
-/// The held rows are taken before the store is read, because rows move from the first to the second.
+/// A read looks at the held rows before the store, because rows move from the buffers to the store.
 impl<S: Store> ReadStore for Combined<S> {
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         let held = self.shared.held.lock().rows();
@@ -173,7 +173,7 @@ impl<S: Store> ReadStore for Combined<S> {
 
 impl<S: Store> Store for Combined<S> {
     fn view(self: Arc<Self>) -> Box<dyn ReadStore> {
-        // The lock keeps later batches out of the store. It may have the sealed ones already.
+        // The lock keeps later batches out of the store. The store may already have the sealed batches.
         let mut held = self.shared.held.lock();
         let store = Arc::clone(held.stored.get_or_insert_with(|| Arc::clone(&self.shared.store).view().into()));
         Box::new(View { store, held: held.rows() })
@@ -182,7 +182,7 @@ impl<S: Store> Store for Combined<S> {
     fn write(&self, batch: Batch) -> io::Result<()> {
         let shared = &self.shared;
         if batch.bytes() > BATCH_BYTES_MAX || batch.deletes_spans() {
-            // Other writers then wait only for what has arrived meanwhile.
+            // The first write runs without the lock, so other writers wait only for the rows that arrive meanwhile.
             shared.write_held()?;
             let _turn = self.turn.lock();
             shared.write_held()?;
@@ -300,7 +300,7 @@ mod tests {
         batch
     }
 
-    /// Some differ only in trailing zeros, or after the bytes that sorting compares as a number.
+    /// Some keys differ only in trailing zeros, or only after the bytes that sorting compares as a number.
     fn random_key(rng: &mut fastrand::Rng) -> Vec<u8> {
         [vec![rng.u8(..4)], vec![0; [0, 1, 15, 40][rng.usize(..4)]], vec![rng.u8(..2)]].concat()
     }
@@ -317,7 +317,7 @@ mod tests {
     fn compare_with_a_plain_store(delay: Duration) {
         let (mut rng, inner, model) = (fastrand::Rng::with_seed(1), MemoryStore::default(), MemoryStore::default());
         let combined = combine(&inner, delay);
-        // The states since the last sync. The inner store must always have one of them.
+        // The states since the last sync. The inner store must always be in one of these states.
         let (mut states, mut old_view, mut failures) = (vec![Vec::new()], None, 0);
         for _ in 0..2_000 {
             match rng.u8(..20) {

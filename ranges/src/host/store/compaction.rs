@@ -1,4 +1,5 @@
-//! Compacts spans of RocksDB on request. The bindings return no error for that, so its files show the result.
+//! Compacts spans of RocksDB on request. The bindings return no error from a compaction, so this module checks whether
+//! the files have changed.
 
 use super::rocks::Db;
 use crate::model::span::Span;
@@ -9,7 +10,7 @@ use std::collections::VecDeque;
 pub(super) fn reclaim(db: &Db, spans: &mut VecDeque<Span>) -> Result<(), Span> {
     let Some(mut span) = spans.pop_front() else { return Ok(()) };
     let before = last_level(db);
-    // A compaction rewrites whole files, so the spans in one file share it.
+    // A compaction rewrites whole files, so the spans in one file share a compaction.
     let is_near = |span: &Span, next: &Span| {
         let gap = |end: &[u8]| Span::from(end..next.start());
         span.end().map(gap).is_none_or(|gap| gap.is_empty() || before.iter().any(|(_, keys)| keys.covers(&gap)))
@@ -23,8 +24,8 @@ pub(super) fn reclaim(db: &Db, spans: &mut VecDeque<Span>) -> Result<(), Span> {
     // A file that only moves to the last level keeps its deletions.
     options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
     db.compact_range_opt(Some(span.start()), span.end(), &options);
-    // The last level is compacted last. Its files also remain if the span has no garbage left, which only costs a
-    // retry.
+    // The last level is compacted last, so an unchanged file there suggests a failure. A file also stays unchanged if
+    // the span has no garbage left. That false alarm only costs a retry.
     let is_left = |file: &(String, Span)| !file.1.intersection(&span).is_empty() && before.contains(file);
     if last_level(db).iter().any(is_left) { Err(span) } else { Ok(()) }
 }

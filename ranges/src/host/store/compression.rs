@@ -14,13 +14,13 @@ const MARKER_NAME: &str = "COMPRESSED";
 
 pub(super) enum Compression {
     Off,
-    /// Wanted, but the store has no marker yet.
+    /// Compression is wanted, but the store has no marker yet.
     Unmarked,
     On,
 }
 
 impl Compression {
-    /// Unless it `is_wanted`, new tables are not compressed.
+    /// New tables are compressed only if `is_wanted` is set.
     pub(super) fn open(dir: &Path, is_wanted: bool) -> io::Result<Self> {
         Self::with_codec(dir, is_wanted, has_lz4())
     }
@@ -50,7 +50,7 @@ impl Compression {
         options
     }
 
-    /// Turns it on in a store that has just opened. After a failure the next opening tries again.
+    /// Turns compression on in a store that has just opened. After a failure, the next opening tries again.
     pub(super) fn begin(&mut self, db: &Db) {
         if matches!(self, Self::Unmarked) {
             match start(db) {
@@ -67,7 +67,7 @@ fn start(db: &Db) -> io::Result<()> {
     db.set_options(&[("compression", "kLZ4Compression")]).map_err(io::Error::other)
 }
 
-/// A prebuilt RocksDB may lack it, and then refuses to open a database with that option.
+/// A prebuilt RocksDB may lack LZ4, and then refuses to open a database that asks for LZ4.
 fn has_lz4() -> bool {
     static HAS_LZ4: OnceLock<bool> = OnceLock::new();
     let probe = || {

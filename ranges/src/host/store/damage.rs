@@ -1,7 +1,7 @@
 //! Notices that the files of a store on RocksDB are corrupt or missing.
 //!
 //! Invariant: corruption is recorded in the store's own directory, so it is reported until that directory is replaced.
-//! A rebuilt replica does not help, because its corrupt file can hold the rows of others.
+//! Rebuilding a replica does not help, because the corrupt file can also hold the rows of other replicas.
 
 use super::rocks::Db;
 use longboat_cluster::monitor::StoreStats;
@@ -43,13 +43,13 @@ impl Files {
         *self.0.lock() = db;
     }
 
-    /// The figures of the store, while it is open.
+    /// The store's statistics, while the store is open.
     pub(crate) fn stats(&self) -> Option<StoreStats> {
         self.0.lock().as_deref().map(super::stats::read)
     }
 
-    /// Those without which the store in `dir` would not open again, with their least lengths. The log is not among
-    /// them.
+    /// The files that the store in `dir` needs in order to open again, each with its minimum length. The list omits the
+    /// write-ahead log.
     fn needed(&self, dir: &Path) -> Vec<(PathBuf, u64)> {
         let (current, tables) = (dir.join("CURRENT"), self.0.lock().as_ref().and_then(|db| db.live_files().ok()));
         let manifest = longboat_io::read_short_text(&current).ok().map(|name| (dir.join(name.trim_end()), 1));
@@ -73,7 +73,7 @@ impl Files {
         fs::read_dir(dir).is_ok_and(|entries| !entries.flatten().map(|entry| entry.path()).any(is_log))
     }
 
-    /// RocksDB replaces its files at any time, so one counts only if a second look agrees.
+    /// RocksDB may replace its files at any time, so a file counts as missing only if a second check agrees.
     fn missing(&self, dir: &Path) -> Option<PathBuf> {
         let cut =
             self.needed(dir).into_iter().find(|file| is_shorter(&file.0, file.1) && self.needed(dir).contains(file));
@@ -92,7 +92,7 @@ pub(crate) fn check(files: &Files, dir: &Path, marker: &Path) -> Option<HostWarn
         return Some(HostWarning::FilesMissing(gone.display().to_string()));
     }
     let (record, mut error) = (fs::File::open(dir.join(RECORD_NAME)).ok()?, Vec::new());
-    // The file alone says that it is corrupt.
+    // The record's existence shows the corruption, even if its text cannot be read.
     drop(record.take(RECORD_BYTES_MAX).read_to_end(&mut error));
     Some(HostWarning::RangesCorrupt(dir.display().to_string(), error.escape_ascii().to_string()))
 }

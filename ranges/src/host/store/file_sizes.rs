@@ -1,17 +1,18 @@
 //! Shrinks RocksDB's files as its disk fills up.
 //!
-//! A compaction deletes its inputs only once it has written all its outputs, and one of level 0 cannot be divided. With
-//! RocksDB's default sizes it can need twice the default disk reserve, and then no deletion ever frees space.
+//! A compaction deletes its inputs only once it has written all its outputs, and a compaction of level 0 cannot be
+//! divided. With RocksDB's default sizes, a compaction can need twice the default disk reserve. No deletion would then
+//! ever free space.
 //!
 //! Invariant: the next compaction needs about a quarter of the free space, unless the application has set the sizes.
 
 use super::rocks::Db;
 use super::tuning::Tuning;
 
-/// The bounds of a file's size. The upper one is RocksDB's default.
+/// The bounds of a file's size. The upper bound is RocksDB's default.
 const FILE_BYTES_MIN: u64 = 1 << 20;
 pub(super) const FILE_BYTES_MAX: u64 = 64 << 20;
-/// The files in one compaction. For level 0 they are its own four, and the four of the next level.
+/// The number of files in one compaction. A compaction of level 0 takes four files from each of two levels.
 pub(super) const COMPACTION_FILES: u64 = 8;
 const FREE_BYTES_PER_FILE_BYTE: u64 = 4 * COMPACTION_FILES;
 
@@ -50,7 +51,7 @@ impl FileSizes {
     }
 }
 
-/// Grows only at twice the free space at which it shrinks, because compactions make that fluctuate.
+/// The size grows only at twice the free space at which it shrinks, because compactions make the free space fluctuate.
 fn next_size(file_bytes: u64, free_bytes: u64) -> u64 {
     let fitting = |free: u64| 1 << (free / FREE_BYTES_PER_FILE_BYTE).clamp(FILE_BYTES_MIN, FILE_BYTES_MAX).ilog2();
     file_bytes.clamp(fitting(free_bytes / 2), fitting(free_bytes))

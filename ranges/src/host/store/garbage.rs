@@ -1,9 +1,10 @@
 //! `Garbage`: the deleted rows that still take disk space, and which of them are worth a compaction.
 //!
-//! RocksDB drops a deleted row only when later writes happen to compact it. Its collector for tombstones does not help
-//! here, since it ignores span deletions, and would count the tombstones of replies and batch numbers in every file.
+//! RocksDB drops a deleted row only when later writes happen to compact it. RocksDB's collector for tombstones does not
+//! help here. That collector ignores span deletions, and would count the tombstones of replies and batch numbers in
+//! every file.
 //!
-//! Invariant: this is only a hint. A crash forgets it, and no row depends on it.
+//! Invariant: the recorded garbage is only a hint. A crash may lose the record, and no row depends on it.
 
 use crate::model::codec::{decode, encode};
 use crate::model::notes::Notes;
@@ -16,9 +17,10 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// A range with less garbage is not compacted, unless the disk is nearly full.
 const GARBAGE_BYTES_MIN: u64 = 1 << 20;
-/// However small its span, a compaction can rewrite RocksDB's first level, which is all of a store of up to this size.
+/// Even the compaction of a small span can rewrite RocksDB's whole first level. Up to this size, that level holds the
+/// whole store.
 const REWRITTEN_BYTES_MAX: u64 = 256 << 20;
-/// A compaction waits until it frees this part of what it may rewrite.
+/// A compaction waits until it would free one byte for this many bytes that it may rewrite.
 const REWRITTEN_PER_FREED_BYTE: u64 = 8;
 /// The deleted rows that scans step over in about a second. Waiting any longer would cost more than a compaction.
 const SKIPPED_ROWS_MAX: u64 = 4 << 20;
@@ -37,16 +39,16 @@ pub(crate) struct Garbage {
 struct State {
     /// The spans to compact next.
     due: Vec<Span>,
-    /// What that would free, or `u64::MAX` if they must not wait for more.
+    /// The bytes that compacting `due` would free, or `u64::MAX` if those spans must not wait for more garbage.
     due_bytes: u64,
-    /// Those that have slowed scans down, and the rows that the scans have stepped over.
+    /// The spans whose deleted rows have slowed scans down, and the number of rows that the scans have stepped over.
     scanned: Vec<Span>,
     skipped_rows: u64,
-    /// What each replica's commands have deleted, until that is due.
+    /// The rows that each replica's commands have deleted, until their compaction is due.
     deleted: BTreeMap<GroupId, Deleted>,
     /// The spans whose compaction has failed.
     failed: VecDeque<Span>,
-    /// Those that were taken, until their compactions have ended.
+    /// The spans that are being compacted.
     taken: Vec<Span>,
 }
 
@@ -61,7 +63,7 @@ struct Deleted {
 }
 
 impl Garbage {
-    /// What the next opening should know, if there is anything.
+    /// Encodes the garbage for the next opening of the store, if there is any garbage.
     pub(super) fn save(&self) -> Option<Vec<u8>> {
         let state = self.state.lock();
         let due = Vec::from_iter(state.due.iter().chain(&state.taken).chain(&state.failed));
@@ -69,7 +71,7 @@ impl Garbage {
         (!due.is_empty() || !deleted.is_empty()).then(|| encode(&(VERSION, due, deleted)))
     }
 
-    /// Continues from [`Garbage::save`], unless that is damaged or of another version.
+    /// Restores the result of [`Garbage::save`], unless `saved` is damaged or has another version.
     pub(super) fn load(&self, saved: &[u8]) {
         let Ok((VERSION, due, deleted)) = decode::<(u8, Vec<Span>, Vec<(u64, Deleted)>)>(saved) else { return };
         let mut state = self.state.lock();
@@ -94,8 +96,9 @@ impl Garbage {
         self.added.add(());
     }
 
-    /// Records that a command has deleted rows of about `bytes` within `span`, which includes the prefix. If it has
-    /// deleted whole spans too, `size_before` is the replica's size before that, and otherwise zero.
+    /// Records that a command has deleted rows of about `bytes` within `span`, which includes the prefix. If the
+    /// command has also deleted whole spans, `size_before` is the replica's earlier size. Otherwise `size_before` is
+    /// zero.
     pub(crate) fn add_deleted(&self, group: GroupId, prefix: Prefix, span: Span, bytes: u64, size_before: u64) {
         let mut state = self.state.lock();
         if let Some(earlier) = state.deleted.get_mut(&group).filter(|earlier| earlier.prefix == prefix) {
@@ -109,7 +112,7 @@ impl Garbage {
         self.added.add(());
     }
 
-    /// Makes a replica's deleted rows due if they are half as large as its `live_bytes`.
+    /// Makes a replica's deleted rows due if they are at least half as large as its `live_bytes`.
     pub(super) fn weigh(&self, group: GroupId, live_bytes: u64) {
         let mut state = self.state.lock();
         let Some(deleted) = state.deleted.get(&group) else { return };
@@ -121,7 +124,7 @@ impl Garbage {
         }
     }
 
-    /// The replica's whole claim has ended.
+    /// Forgets the deleted rows of a replica whose whole claim has ended.
     pub(super) fn forget(&self, group: GroupId) {
         self.state.lock().deleted.remove(&group);
     }
@@ -140,7 +143,7 @@ impl Garbage {
         }
     }
 
-    /// The number of spans that are due. It only grows until they are taken.
+    /// The number of spans that are due. The number only grows until the spans are taken.
     pub(crate) fn due_count(&self) -> usize {
         let state = self.state.lock();
         state.due.len() + state.scanned.len()

@@ -1,7 +1,7 @@
 //! A store on a simulated file system: rows in memory, and a log of their batches.
 //!
-//! A crash may tear the unsynced end of the log. Opening keeps the batches before the first invalid one, and rewrites
-//! the log, so that none after it can return.
+//! A crash may tear the unsynced end of the log. Opening keeps the batches that precede the first invalid batch.
+//! Opening also rewrites the log, so that no later batch can reappear.
 
 use super::memory::MemoryStore;
 use crate::model::codec::{decode, encode};

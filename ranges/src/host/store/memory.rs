@@ -13,7 +13,7 @@ type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 /// A store in memory that stands in for one host's RocksDB in tests. See
 /// [`RangeStore::in_memory`](crate::RangeStore::in_memory).
 ///
-/// Clones share their contents, so it outlives a restart of the host.
+/// Clones share their contents, so the store outlives a restart of the host.
 #[derive(Clone, Default)]
 pub struct MemoryStore(Arc<Mutex<Contents>>);
 
@@ -46,7 +46,7 @@ impl MemoryStore {
         self.0.lock().is_full = is_full;
     }
 
-    /// Makes the next compaction last until the host closes. Returns whether it has begun.
+    /// Makes the next compaction last until the host closes. Returns whether that compaction has begun.
     #[doc(hidden)]
     pub fn stall_compaction(&self) -> bool {
         let mut contents = self.0.lock();
@@ -129,7 +129,7 @@ impl Store for MemoryStore {
         Ok(())
     }
 
-    /// Durable at once, like a file that RocksDB ingests.
+    /// The rows are durable at once, like a file that RocksDB ingests.
     fn ingest(&self, rows: Vec<Row>) -> io::Result<()> {
         let batch = Batch::of_rows(rows);
         let mut contents = self.0.lock();

@@ -1,4 +1,5 @@
-//! Keeps a store with its host's data directory. Either one beside another version of the other could serve wrong rows.
+//! Pairs a store with its host's data directory. If the store and the directory came from different copies, the host
+//! could serve wrong rows.
 //!
 //! The store records its host's store ID, and counts its openings and the new epochs of its ranges. A marker file in
 //! the data directory has the same count. Whatever a crash leaves behind passes the check.
@@ -25,22 +26,22 @@ struct Owner {
     version: u8,
     store: StoreId,
     count: u32,
-    /// The marker's count, until it has been raised.
+    /// The marker's previous count, until the marker has been updated.
     previous: Option<u32>,
 }
 
-/// The file in the data directory.
+/// The marker file in the data directory.
 pub(crate) struct Marker {
     path: PathBuf,
-    /// Zero without a file.
+    /// Zero if the file does not exist.
     count: u32,
 }
 
-/// A store's bond with its host.
+/// The link between a store and its host's data directory.
 pub(crate) struct Pairing {
     id: StoreId,
     count: u32,
-    /// A store for tests has none.
+    /// A store for tests has no marker.
     marker: Option<Marker>,
 }
 
@@ -106,12 +107,12 @@ impl Pairing {
         pairing.raise(store).map(|()| pairing)
     }
 
-    /// It is durable, and no other opening has had it.
+    /// The current count, which is durable. No other opening has had this count.
     pub(crate) fn count(&self) -> u32 {
         self.count
     }
 
-    /// No copy of the store from before this call passes the check afterwards.
+    /// Raises the count, so that no earlier copy of the store passes the check.
     pub(crate) fn raise(&mut self, store: &dyn Store) -> io::Result<()> {
         let (id, count) = (self.id, self.count + 1);
         let write = |previous| {

@@ -151,7 +151,7 @@ fn replicas_keep_every_row_through_flushes_ingests_splits_and_merges() {
         cluster.write(16);
         cluster.cut_and_restart(&[3]);
 
-        // It loses power again while it catches up.
+        // Host 3 loses power again while it catches up.
         let power = &cluster.powers[3];
         power.stop_after(power.changes() + cluster.rng.u64(..30));
         cluster.write(12);

@@ -1,4 +1,4 @@
-//! The replicas in a host's store. Each *claims* its span under its prefix.
+//! The replicas in a host's store. Each replica *claims* its span under its prefix.
 //!
 //! Invariants: claims never overlap, even if spans do. A claim changes only in a *switch*, which holds one lock,
 //! rereads the stored row, and deletes the rows that it gives up in the same batch. Rows outside all claims are deleted
@@ -30,20 +30,20 @@ pub(crate) struct StoredRange {
     pub(crate) size: Option<Size>,
 }
 
-/// A measurement. Replicas differ in it.
+/// A measured size, which may differ between the replicas of a range.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Size {
     pub(crate) bytes: u64,
-    /// [`Progress::written`] at that time.
+    /// [`Progress::written`] at the time of the measurement.
     pub(crate) written: u64,
 }
 
 /// The row that each command rewrites.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Progress {
-    /// The last command.
+    /// The index of the last applied command.
     pub(crate) applied: Index,
-    /// About how many bytes the commands have written and deleted on this host. It wraps.
+    /// About how many bytes the commands have written and deleted on this host. The counter wraps.
     pub(crate) written: u64,
 }
 
@@ -56,13 +56,13 @@ pub(crate) struct Storage {
     switching: Mutex<()>,
     /// Never locked during I/O, because the poller reads it.
     directory: RwLock<Directory>,
-    /// Copies of the replicas' rows, which spare each lookup a read. A row has none while it is being changed.
+    /// Copies of the replicas' rows, which spare each lookup a read. A row has no copy while it is being changed.
     copies: RwLock<AHashMap<GroupId, Arc<StoredRange>>>,
     pairing: Mutex<Pairing>,
     pub(crate) garbage: Arc<Garbage>,
 }
 
-/// One batch that changes claims.
+/// A batch that changes claims.
 #[derive(Default)]
 struct Switch {
     batch: Batch,
@@ -75,7 +75,7 @@ impl StoredRange {
         store.get(&keys::range(group))?.map(|row| parse(&row)).transpose()
     }
 
-    /// All its rows, unless their keys and values exceed `bytes_max`.
+    /// All rows of the range, unless their keys and values exceed `bytes_max`.
     pub(crate) fn rows(&self, store: &dyn ReadStore, bytes_max: u64) -> io::Result<Option<Vec<Row>>> {
         let (mut rows, mut bytes) = (Vec::new(), 0);
         for row in self.prefix.scan(store, &self.descriptor.span, Order::Bulk) {
@@ -126,8 +126,9 @@ impl Switch {
 }
 
 impl Storage {
-    /// Deletes the replicas that `is_known` denies, as a restore leaves them behind. The state of one that
-    /// `is_replaced` replays no split.
+    /// Opens the storage, and deletes the replicas for which `is_known` is false. A restore leaves such replicas
+    /// behind. An unknown child is kept if its parent will replay the split, which a parent that `is_replaced` does not
+    /// do.
     pub(crate) fn open(
         store: Arc<dyn Store>,
         pairing: Pairing,
@@ -156,13 +157,13 @@ impl Storage {
         Ok(storage)
     }
 
-    /// Whether the parent stands at the split, whose replay will start this replica.
+    /// Whether the parent's last command is the split that created `range`. Replaying that split will start the child.
     fn is_being_split_off(&self, range: &StoredRange, replays: impl Fn(GroupId) -> bool) -> io::Result<bool> {
         let Some((parent, index)) = range.descriptor.parent else { return Ok(false) };
         Ok(replays(parent) && Progress::read(&*self.store, parent)?.applied == index)
     }
 
-    /// The gaps between the claims that have rows, as an interrupted snapshot leaves them.
+    /// The gaps between the claims that still have rows, such as the rows of an interrupted snapshot.
     fn unclaimed(&self, mut claims: Vec<Span>) -> io::Result<Vec<Span>> {
         claims.sort_by(|one, other| one.start().cmp(other.start()));
         let (mut gaps, mut rest) = (Vec::new(), keys::data());
@@ -179,7 +180,7 @@ impl Storage {
         Ok(unclaimed)
     }
 
-    /// The latest state. Only a replica's own apply path sees its rows stand still there.
+    /// The latest state of the store. A replica's rows may change during a read, except on that replica's apply path.
     pub(crate) fn latest(&self) -> &dyn ReadStore {
         &*self.store
     }
@@ -188,7 +189,7 @@ impl Storage {
         Arc::clone(&self.store).view()
     }
 
-    /// A view, and the replica's row in it unless that must be read.
+    /// A view, and the cached copy of the replica's row in that view. Without a copy, the caller must read the row.
     pub(crate) fn view_of(&self, group: GroupId) -> (Box<dyn ReadStore>, Option<Arc<StoredRange>>) {
         let copies = self.copies.read();
         (self.view(), copies.get(&group).cloned())
@@ -212,7 +213,7 @@ impl Storage {
         self.store.stop_compactions();
     }
 
-    /// Whether the garbage that is due repays a compaction. May block.
+    /// Whether enough garbage is due to justify a compaction. May block.
     pub(crate) fn is_worth_reclaiming(&self) -> bool {
         self.garbage.is_worth_compacting(self.store.table_bytes())
     }
@@ -255,7 +256,7 @@ impl Storage {
         self.store.ingest(rows.into_iter().map(|(key, value)| (prefix.key(&key).to_vec(), value)).collect())
     }
 
-    /// Deletes what was loaded under a prefix that no replica will claim.
+    /// Deletes the rows that were loaded under a prefix that no replica will claim.
     pub(crate) fn discard(&self, prefix: Prefix) -> io::Result<()> {
         let mut switch = Switch::default();
         switch.batch.delete_span(&prefix.span(&Span::ALL));
@@ -274,8 +275,10 @@ impl Storage {
         self.commit(switch)
     }
 
-    /// Changes a replica's descriptor, and deletes the rows that it gives up. `rows` replace its own, under a new
-    /// prefix: a lagging replica of another group may still claim their keys under the old one.
+    /// Changes a replica's descriptor, and deletes the rows that the replica gives up.
+    ///
+    /// If `rows` are given, they replace all of the replica's rows, under a new prefix. A lagging replica of another
+    /// group may still claim their keys under the old prefix.
     pub(crate) fn amend(
         &self,
         group: GroupId,
@@ -303,8 +306,8 @@ impl Storage {
         self.commit(switch).map(|()| range)
     }
 
-    /// Applies a split, and returns the parent's row. The child's keys stay under their prefix. They are deleted unless
-    /// this host `keeps_child`, or if a snapshot has given it a state already.
+    /// Applies a split, and returns the parent's row. The child's keys stay under their prefix. They are deleted
+    /// instead if `keeps_child` is false, or if a snapshot has already given the child a state.
     pub(crate) fn split(
         &self,
         parent: GroupId,
@@ -330,7 +333,7 @@ impl Storage {
         self.commit(switch).map(|()| left)
     }
 
-    /// Records a measurement of `measured`, unless its claim has changed since. Returns whether it did.
+    /// Records a measurement of `measured`, unless its claim has changed since. Returns whether the size was recorded.
     pub(crate) fn set_size(&self, group: GroupId, measured: &StoredRange, size: Size) -> io::Result<bool> {
         let _switching = self.switching.lock();
         let current = StoredRange::read(&*self.store, group)?.filter(|current| current.claim() == measured.claim());

@@ -1,8 +1,8 @@
-//! The store on RocksDB. It uses only calls that every supported version of `rocksdb` has.
+//! The store on RocksDB. This module uses only calls that every supported version of `rocksdb` has.
 //!
-//! Invariant: every batch is synced before the next one is written. RocksDB does not sync a write-ahead log (WAL) when
-//! it starts the next one, and does not notice an older WAL that ends early. A power cut could otherwise lose a batch
-//! and keep later batches, whose applied index would stop Raft from replaying the lost commands.
+//! Invariant: every batch is synced before the next batch is written. RocksDB does not sync a write-ahead log (WAL)
+//! when it starts a new WAL, and does not notice an older WAL that ends early. A power cut could otherwise lose a batch
+//! and keep later batches. Their applied index would then stop Raft from replaying the lost commands.
 
 use super::combined::Combined;
 use super::compression::Compression;
@@ -33,9 +33,9 @@ type Snapshot<'a> = SnapshotWithThreadMode<'a, Db>;
 const WRITE_DELAY: Duration = Duration::from_millis(250);
 /// The file in which a store that closes leaves its [`Garbage`].
 const GARBAGE_NAME: &str = "GARBAGE";
-/// That file is only a hint, so a larger file is ignored.
+/// The garbage file is only a hint, so a larger file is ignored.
 const GARBAGE_BYTES_MAX: u64 = 64 << 20;
-/// Fewer bytes are not worth a file of their own.
+/// Fewer bytes do not justify a separate file.
 const INGEST_BYTES_MIN: usize = 1 << 20;
 
 pub(crate) struct Rocks {
@@ -209,7 +209,8 @@ impl Store for Rocks {
         }
         let path = self.incoming.join(format!("{}.sst", self.files.fetch_add(1, Ordering::Relaxed)));
         let ingested = self.ingest_through(&path, rows).map_err(|error| self.failed(error));
-        // A success has removed it, and the next opening does if this fails.
+        // A successful ingestion has already removed the file. If this removal fails, the next opening removes the
+        // file.
         drop(fs::remove_file(&path));
         ingested
     }

@@ -1,4 +1,4 @@
-//! Scans of RocksDB. They report the deleted rows that slow them down, as at the head of a queue.
+//! Scans of RocksDB. A scan reports the deleted rows that slow it down, as at the head of a queue.
 
 use super::rocks::Db;
 use super::{Garbage, damage};
@@ -75,7 +75,7 @@ impl<'a> Scan<'a> {
         Ok(row)
     }
 
-    /// The keys between the last row and the `next` one.
+    /// The keys between the last row and the row at `next`.
     fn gap(&self, next: Option<&[u8]>) -> Span {
         let last = self.last_key.as_deref();
         let (lower, upper) = if self.is_descending { (next, last) } else { (last, next) };

@@ -1,5 +1,5 @@
-//! `Staged`: the writes of several commands of one log entry. Each command reads those of the earlier ones, and the
-//! store gets them all in one batch.
+//! `Staged`: the writes of several commands of one log entry. Each command sees the writes of the earlier commands, and
+//! the store gets all writes in one batch.
 
 use super::buffer::Buffer;
 use crate::model::span::Span;

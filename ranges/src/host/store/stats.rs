@@ -1,4 +1,4 @@
-//! Reads RocksDB's own figures.
+//! Reads RocksDB's own statistics.
 
 use super::rocks::Db;
 use longboat_cluster::monitor::StoreStats;

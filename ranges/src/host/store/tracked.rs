@@ -16,7 +16,7 @@ pub(crate) struct TrackedView<'a> {
 }
 
 impl<'a> TrackedView<'a> {
-    /// Returns `None` if the group has no range in it.
+    /// Returns `None` if the view has no range of the group.
     pub(crate) fn of_range(
         storage: &Storage,
         reads: &'a StorageReads,
@@ -40,7 +40,7 @@ impl ReadStore for TrackedView<'_> {
     }
 
     fn visit(&self, span: &Span, order: Order, visitor: &mut Visitor<'_>) -> io::Result<ControlFlow<()>> {
-        // Each row counts as a finished read, so a slow disk is not taken for a hung one.
+        // Each row counts as a finished read, so a slow disk is not mistaken for a hung disk.
         let mut counted = |key: &[u8], value: &[u8]| self.reads.track(self.group, || visitor(key, value));
         self.reads.track(self.group, || self.view.visit(span, order, &mut counted))
     }

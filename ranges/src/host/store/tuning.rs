@@ -1,4 +1,4 @@
-//! RocksDB's options, and those that an application may change.
+//! RocksDB's options: the defaults, and the application's overrides.
 
 use super::file_sizes::{COMPACTION_FILES, FILE_BYTES_MAX};
 use longboat::driven::{check_rocksdb_options, memory_share};
@@ -11,11 +11,12 @@ const TABLE_FORMAT: i32 = 6;
 const FILTER_BITS_PER_KEY: f64 = 10.0;
 /// The part of a memtable that its Bloom filter takes: ten bits for each row of 64 bytes.
 const MEMTABLE_FILTER_RATIO: f64 = 0.02;
-/// Scans and compactions pay for each block, so larger is faster. But a large row begins a new block only once the
-/// previous one has a hundredth of this size, which a row of 100 bytes must reach.
+/// Scans and compactions pay for each block, so larger blocks are faster. But a large row begins a new block only if
+/// the current block already has a hundredth of this size. A single row of 100 bytes must reach that threshold.
 const BLOCK_BYTES: usize = 12 << 10;
 const OPEN_FILES_MAX: i32 = 4096;
-/// The store takes this part of the process's memory limit: two thirds for its cache, and the rest for two memtables.
+/// The store takes the process's memory limit divided by this number. The cache gets two thirds of that memory, and two
+/// memtables get the rest.
 const MEMORY_DIVISOR: u64 = 4;
 const MEMORY_BYTES: RangeInclusive<u64> = 24 << 20..=384 << 20;
 
@@ -57,15 +58,16 @@ impl Tuning {
         options.set_max_compaction_bytes(FILE_BYTES_MAX * COMPACTION_FILES);
         options.set_memtable_whole_key_filtering(true);
         options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);
-        // Both files grow with every flush and compaction, by default without a limit and to a gigabyte.
+        // RocksDB's info log and manifest grow with every flush and compaction. By default the log has no limit, and
+        // the manifest grows to a gigabyte.
         options.set_keep_log_file_num(4);
         options.set_max_log_file_size(1 << 20);
         options.set_max_manifest_file_size(16 << 20);
         // The default depends on how RocksDB was built. `Compression` turns LZ4 on.
         options.set_compression_type(DBCompressionType::None);
-        // Otherwise the journal's syncs wait behind that of a whole SST file.
+        // Otherwise the journal's syncs wait behind the sync of a whole SST file.
         options.set_bytes_per_sync(1 << 20);
-        // With this option a failed write to the WAL is final, so no batch follows a torn one.
+        // With this option a failed write to the WAL is final, so no batch follows a torn batch.
         options.set_manual_wal_flush(true);
         options.enable_statistics();
         options.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
@@ -96,7 +98,7 @@ impl Tuning {
         memory_share(MEMORY_DIVISOR, MEMORY_BYTES) / 6
     }
 
-    /// Whether the application has neither opted out of compression nor chosen its own.
+    /// Whether the application has neither turned compression off nor chosen its own codec.
     pub(super) fn wants_lz4(&self) -> bool {
         self.compresses && !self.overrides("compression") && !self.overrides("compression_per_level")
     }
@@ -112,7 +114,7 @@ fn background_jobs() -> i32 {
     std::thread::available_parallelism().map_or(0, |cores| cores.get() / 2).clamp(2, 16) as i32
 }
 
-/// From `rocksdb` 0.25 on, the method of `Options` shadows this one.
+/// From `rocksdb` 0.25 on, a method of `Options` shadows the method of this trait.
 #[allow(dead_code)]
 trait OptionString {
     fn get_options_from_string(&mut self, _text: &str) -> Result<Options, &'static str> {

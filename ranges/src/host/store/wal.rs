@@ -19,13 +19,13 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 const FILE_NAME: &str = "SYNCED";
-/// The extension of a WAL file that is kept from RocksDB.
+/// The extension of a damaged WAL file's second name, which RocksDB does not delete.
 const KEPT_EXTENSION: &str = "damaged";
 const ONLY_COPY: &str = "if it has the only copy of a range, see \"A corrupt store\" in docs/guide/ranges.md";
 
 /// Writes numbered batches.
 pub(super) struct Wal {
-    /// `SYNCED`. It is locked, because the check runs before RocksDB locks the directory.
+    /// The file `SYNCED`. The file is locked, because the check runs before RocksDB locks the directory.
     file: File,
     marks: Marks,
 }
@@ -47,8 +47,8 @@ struct Recovered {
 }
 
 impl Wal {
-    /// Checks the store in `dir`, which must not be open yet. After a success, RocksDB recovers a prefix of the batches
-    /// that includes the required ones.
+    /// Checks the store in `dir`, which must not be open yet. After a success, RocksDB recovers a prefix of the
+    /// batches, and that prefix includes every required batch.
     pub(super) fn check(dir: &Path, options: &Options) -> io::Result<Self> {
         let file = open_locked(dir)?;
         let mut wal = Self { marks: Marks::read(&file)?, file };
@@ -109,7 +109,7 @@ impl Wal {
         synced.set_sync(true);
         db.write_opt(batch, &synced)?;
         self.marks.written += 1;
-        // The batch is written, so this must not fail it. `require_all` reports a lasting error.
+        // The batch is already written, so an error here must not fail it. `require_all` reports a lasting error.
         drop(self.marks.write(&self.file));
         Ok(())
     }
@@ -134,7 +134,7 @@ impl Drop for Wal {
 }
 
 impl Marks {
-    /// A new store has an empty file, and so has a store of release 0.1.3. Neither requires any batch.
+    /// The file is empty in a new store, and in a store of release 0.1.3. Such a store requires no batch.
     fn read(file: &File) -> io::Result<Self> {
         let mut words = [[0; 8]; 3];
         file.read_at(words.as_flattened_mut(), 0)?;
@@ -181,8 +181,8 @@ impl Recovered {
     }
 }
 
-/// For a store of release 0.1.3, whose batches have no numbers. A power cut can cause this too, so it justifies no
-/// refusal.
+/// Checks a store of release 0.1.3, whose batches have no numbers. A power cut can also leave a corrupt record, so the
+/// result does not justify refusing the store.
 fn has_corrupt_record(dir: &Path, options: &Options) -> bool {
     let mut strict = options.clone();
     strict.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
@@ -198,7 +198,7 @@ fn open_locked(dir: &Path) -> io::Result<File> {
         TryLockError::WouldBlock => io::Error::other("another host has it open; correct the path"),
         TryLockError::Error(error) => error,
     })?;
-    // A parent that the host may not read was not changed by it.
+    // If the host may not read the parent directory, the host has not changed that directory.
     [dir, &dir.join("..")].into_iter().flat_map(File::open).try_for_each(|dir| dir.sync_all())?;
     Ok(file)
 }
