@@ -40,7 +40,7 @@ patches() {
 }
 
 # new_project NAME DEPENDENCY: a workspace with the README's example, in which `longboat-ranges` is DEPENDENCY.
-# It has this repository's lock file and third-party profile settings, so that the compiled RocksDB is reused.
+# The workspace has this repository's lock file and third-party profile settings, so the compiled RocksDB is reused.
 new_project() {
     mkdir -p "$scratch/$1/src"
     cd "$scratch/$1"

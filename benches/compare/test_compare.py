@@ -82,7 +82,7 @@ class PeerSettings(unittest.TestCase):
         self.assertEqual({"heartbeat_ms": heartbeat * tick_ms, "election_ms": election * tick_ms}, longboat_timing())
 
     def test_rust_peers_read_every_setting(self) -> None:
-        # They ignore an unknown one, so a misspelled setting would silently leave its default.
+        # The peers ignore an unknown setting, so a misspelled setting would silently keep its default.
         for peer, case in PEER_CASES:
             with self.subTest(peer=peer, case=case):
                 source = "".join(path.read_text() for path in (HERE / peer / "src").glob("*.rs"))

@@ -70,7 +70,7 @@ pub struct Rates {
 pub struct ExternalReport {
     /// The clients that were connected to every host at once, and have each written and read then.
     pub connected: u32,
-    /// One more client's puts meanwhile.
+    /// The rate of an additional client's puts while those clients are connected.
     pub puts_beside_them_per_s: f64,
     /// The clients that have come and gone.
     pub churned: u32,

@@ -103,7 +103,7 @@ pub struct Reply {
     pub history: History,
     /// The leader's host, if the replica knows it and has caught up.
     pub leader: Option<HostId>,
-    /// One per result, or one failure for the whole request.
+    /// An outcome for each result, or a single failure for the whole request.
     pub outcomes: Outcomes,
 }
 

@@ -53,7 +53,7 @@ use std::time::Duration;
 
 /// A state machine whose outputs, queries and answers can travel between hosts.
 ///
-/// It is implemented for every [`Machine`] whose three types implement [`Codec`].
+/// The trait is implemented for every [`Machine`] whose three types implement [`Codec`].
 pub trait RemoteMachine: Machine<Output: Codec, Query: Codec, Answer: Codec> {}
 
 impl<S: Machine<Output: Codec, Query: Codec, Answer: Codec>> RemoteMachine for S {}

@@ -67,7 +67,7 @@ pub enum ClusterError {
     /// Two hosts were initialized as parts of different clusters.
     #[error("hosts {host} and {other} belong to different clusters; check their peers and data directories")]
     ClusterMismatch {
-        /// One of the two hosts.
+        /// The first host.
         host: HostId,
         /// The other host.
         other: HostId,

@@ -90,7 +90,7 @@ pub enum RebalanceError {
     OnlyCopy {
         /// The host.
         host: HostId,
-        /// One of the groups that may have such writes.
+        /// A group that may have such writes.
         group: GroupId,
     },
 }

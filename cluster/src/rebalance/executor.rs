@@ -218,7 +218,7 @@ impl Executor {
             let started = now(&self.host);
             if started >= if self.steps.is_idle() { idle_survey } else { busy_survey } {
                 if let Some(end) = self.replan().await? {
-                    // It is too late to cancel.
+                    // The operation has ended, so the callback can no longer cancel it.
                     let _ = report(&self.steps.progress());
                     return Ok(end);
                 }

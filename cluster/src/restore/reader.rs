@@ -38,7 +38,7 @@ struct Opened {
 #[derive(Default)]
 struct BucketJobs(AtomicUsize);
 
-/// One of the jobs that `BucketJobs` counts.
+/// A job that `BucketJobs` counts.
 struct Turn(Arc<BucketJobs>);
 
 impl BackupReader {

@@ -131,8 +131,8 @@ async fn current_parent(
     if epoch < latest { Err(RequestError::Superseded) } else { Ok(found) }
 }
 
-/// The voters that the parent and so its child must regain, if the catalog has yet to hear of the parent's new epoch.
-/// It may hear of the child first.
+/// The voters that the parent, and so its child, must regain if the catalog has yet to hear of the parent's new epoch.
+/// The catalog may hear of the child first.
 async fn unreported_regrowth(node: &Arc<Node>, catalog: &Catalog, parent: GroupId, timeout: Duration) -> Option<u8> {
     let (epoch, voters) = match splittable(node.host(), parent) {
         Some(own) => (own.epoch(), own.membership().voters.len()),

@@ -69,7 +69,7 @@ pub(crate) enum Difference {
     /// The host has a former member that has fenced every quorum of the voters that it knows.
     OnlyCopy {
         host: HostId,
-        /// One of the fenced voters is still a member, so those voters were not repaired one by one.
+        /// A fenced voter is still a member, so the fenced voters were not repaired one by one.
         is_contested: bool,
     },
 }

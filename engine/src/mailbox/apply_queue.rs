@@ -117,7 +117,7 @@ pub(crate) struct Call {
 pub(crate) struct Backlog {
     /// Changes whenever the worker finishes a task.
     pub(crate) progress: u64,
-    /// One of the worker's threads is in a call to a state machine.
+    /// Whether a thread of the worker is in a call to a state machine.
     pub(crate) is_in_call: bool,
     /// The calls that have stalled since it last finished a task.
     pub(crate) stalled_calls: u64,

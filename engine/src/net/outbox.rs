@@ -4,7 +4,7 @@
 //! is sent at once if a follower's own request waits for it, or if it commits a membership change, a control entry or a
 //! check.
 //!
-//! Those urgent commit indexes, acknowledgements and the messages of reads are *lane-free*: they need no ordering. They
+//! Urgent commit indexes, acknowledgements and the messages of reads are *lane-free*: they need no ordering. They
 //! normally take the control lane. They share the system call of a small bulk frame instead if the control lane has no
 //! other messages and the link is clear.
 //!
@@ -70,7 +70,7 @@ impl OutFrame {
         })
     }
 
-    /// Its destination, with the control lane ordered first.
+    /// The frame's destination, with the control lane ordered first.
     fn route(&self) -> (u8, HostId) {
         (self.lane as u8, self.to)
     }

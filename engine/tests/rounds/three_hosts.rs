@@ -135,7 +135,7 @@ impl Transport for Wire {
     fn close(&self) {}
 }
 
-/// One of the three hosts.
+/// A host of the three-host fixture.
 pub struct One {
     pub host: Host<SharedLog>,
     pub jobs: Arc<Jobs>,

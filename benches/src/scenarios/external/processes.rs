@@ -16,7 +16,7 @@ use testkit::process::{Process, free_addresses, retry};
 
 const SPACE: &str = "bench";
 const HOSTS: u64 = 3;
-/// It only turns a hang into a failure.
+/// This timeout only turns a hang into a failure.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The options that make this process a child.

@@ -5,7 +5,7 @@
 //! out.
 //!
 //! Invariants: held frames are delivered in order, and only after the incarnation that sent them has passed the check.
-//! They are bounded per host; the excess is dropped.
+//! The held frames are bounded per host, and the excess is dropped.
 
 use crate::events::HostEvent;
 use crate::mailbox::InFrame;

@@ -112,9 +112,10 @@
 //!
 //! # Gaps
 //!
-//! An online restore admits an export that begins in a gap and meets no other. It skips one whose keys all have owners.
-//! It refuses if such an owner or its ancestor has begun a new epoch, and has no higher generation, had merged by the
-//! time of the backup, or is another range of the backup although the exported one is lost and not merged.
+//! An online restore admits an export that begins in a gap and meets no other export. The restore skips an export whose
+//! keys all have owners. It refuses instead if such an owner or its ancestor has begun a new epoch, and any of three
+//! conditions holds. First, the owner has no higher generation. Second, it had merged by the time of the backup. Third,
+//! it is another range of the backup, although the exported range is lost and not merged.
 //!
 //! `fill_gaps` waits until no range is `Checking`. It sends Revive to the retired ranges that begin in the first gap.
 //! If there are none, it creates an empty range from there to the last key, which is `Checking` with tenure 0.

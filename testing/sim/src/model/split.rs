@@ -141,7 +141,7 @@ pub struct Config {
     subject: Subject,
 }
 
-/// One of the models.
+/// The model that a configuration checks.
 #[derive(Clone, Copy, Debug)]
 enum Subject {
     Replicas(Storage, Setting),

@@ -20,7 +20,7 @@ const REJOIN: &str = "rejoin";
 const REASON: &str = "the catalog was rebuilt without this data directory, so other groups may have the keys of its own; stop \
     the host, keep the directory, and see \"A host has missed a rebuild\" in docs/operate/lost-quorum.md";
 
-/// One of the catalogs that a cluster has had.
+/// Identifies a present or former catalog of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CatalogId {
     /// The cluster's ID.

@@ -18,7 +18,7 @@ pub struct Config {
     subject: Subject,
 }
 
-/// One of the models.
+/// The model that a configuration checks.
 #[derive(Clone, Copy, Debug)]
 enum Subject {
     Groups(Setting),

@@ -1,9 +1,10 @@
 //! One host on which a parent and its child share a store, while the other hosts split in place.
 //!
-//! The parent owns the *wide* range before the split and the *narrow* one after it. The child owns the *upper* keys
-//! that make the difference. This host's parent may reach the split by its log or by a snapshot, or may be new here.
-//! Its child may get a snapshot at any time, and either may be removed. The third host is dead, so the split settles
-//! only once this host's child has acknowledged it, and the parent's leader sends no later snapshot until then.
+//! The parent owns the *wide* range before the split, and the *narrow* range after the split. The child owns the
+//! *upper* keys that make the difference. This host's parent may reach the split by its log or by a snapshot, or may be
+//! new here. This host's child may get a snapshot at any time, and either replica may be removed. The third host is
+//! dead, so the split settles only once this host's child has acknowledged it. The parent's leader sends no later
+//! snapshot until then.
 
 use super::{Rule, Rules};
 use crate::model::search::Model;
