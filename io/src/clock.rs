@@ -8,21 +8,21 @@ pub trait Clock: Send + Sync + 'static {
     /// The current moment, in nanoseconds since an arbitrary start.
     fn now(&self) -> Time;
 
-    /// The date in nanoseconds since 1970, or zero if it is unknown. It may jump, and differs between hosts.
+    /// The date in nanoseconds since 1970, or zero if it is unknown. The date may jump, and differs between hosts.
     fn unix_nanos(&self) -> u64 {
         0
     }
 }
 
-/// The machine's monotonic clock; its start is when it was made. It runs while the machine is suspended, as leases
-/// need.
+/// The machine's monotonic clock, counted from this value's creation. The clock keeps running while the machine is
+/// suspended, as leases require.
 #[derive(Clone, Copy, Debug)]
 pub struct MonotonicClock {
     start_nanos: u64,
 }
 
 impl MonotonicClock {
-    /// A clock that starts one second above zero, so that "long ago" can be expressed.
+    /// A clock that starts one second above zero, so that times before its creation can be expressed.
     pub fn new() -> Self {
         Self { start_nanos: platform::uptime_nanos() }
     }

@@ -1,4 +1,4 @@
-//! File descriptors set aside for the time when the rest of the process has used them all.
+//! File descriptors that are held in reserve, for use when the process has no other descriptor left.
 
 use crate::disk::{Disk, os_error};
 use parking_lot::Mutex;
@@ -21,7 +21,8 @@ impl DescriptorReserve {
         reserve
     }
 
-    /// Repeats `open` while it lacks descriptors and spares are left. Another thread may take a released one first.
+    /// Calls `open`. While the call fails for lack of descriptors, closes one spare descriptor and retries. Another
+    /// thread may take the freed descriptor first.
     ///
     /// # Errors
     /// The error of the last attempt.

@@ -1,7 +1,7 @@
 //! The file system interface used by the journal and snapshots.
 //!
 //! Metadata calls are synchronous. The latency-critical operation, write and sync, is submitted and polled. A real file
-//! blocks in the submit call; a simulated one completes later, so that events during an fsync can be simulated.
+//! blocks in the submit call; a simulated file completes later, so that events during an fsync can be simulated.
 
 use crate::platform::DATA_LOSS;
 use rustix::io::Errno;
@@ -39,7 +39,7 @@ pub trait Disk: Send + Sync + fmt::Debug + 'static {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file.
     fn remove_file(&self, path: &Path) -> io::Result<()>;
-    /// Removes a directory and all in it; no error when it does not exist.
+    /// Removes a directory and its contents. Succeeds if the directory does not exist.
     fn remove_dir_all(&self, path: &Path) -> io::Result<()>;
     /// Whether the name exists, even as a dangling link. Fails if that cannot be determined.
     fn exists(&self, path: &Path) -> io::Result<bool>;
@@ -56,11 +56,11 @@ pub trait Disk: Send + Sync + fmt::Debug + 'static {
     fn lock_dir(&self, path: &Path) -> io::Result<Box<dyn DiskLock>>;
     /// Free bytes on the file system that holds `path`. Fails with `Unsupported` if it reports no sizes.
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
-    /// Makes overwrites of a file, or of a directory's future files, need no new space. Returns whether that takes an
-    /// attribute, which existing files may lack; most file systems need none.
+    /// Makes overwrites of a file, or of a directory's future files, need no new space. Returns whether the file system
+    /// needs a file attribute for this purpose. Most file systems do not. Existing files may lack the attribute.
     ///
     /// # Errors
-    /// `Unsupported` if they stay copy-on-write.
+    /// `Unsupported` if the files stay copy-on-write.
     fn overwrite_in_place(&self, _path: &Path) -> io::Result<bool> {
         Ok(false)
     }
@@ -128,7 +128,7 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     /// Fills `buf` from `offset`.
     ///
     /// # Errors
-    /// `UnexpectedEof` when the file ends before.
+    /// `UnexpectedEof` when the file ends before `buf` is full.
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
     /// Hints that the whole file will soon be read sequentially. Never blocks for long, and may do nothing.
     fn will_read(&self) {}
@@ -137,8 +137,8 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     /// Hints that this range will be synced, so that writeback can start. Does not wait, guarantees no durability, and
     /// may do nothing.
     fn will_sync(&self, _offset: u64, _len: u64) {}
-    /// Writes zeros, so that later writes are overwrites. Leaves few dirty pages to slow other syncs. Durable after
-    /// [`DiskFile::sync_data`]. Blocks.
+    /// Writes zeros, so that later writes are overwrites. Leaves few dirty pages, which would slow other syncs. Durable
+    /// after [`DiskFile::sync_data`]. Blocks.
     fn write_zeros(&mut self, offset: u64, len: u64) -> io::Result<()> {
         self.write_all_at(&vec![0; len as usize], offset)?;
         self.sync_data()
@@ -185,7 +185,7 @@ mod tests {
         for passing in [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOSPC, Errno::INTR, Errno::ACCESS] {
             assert!(!says_lost_on_disk(&message(passing)), "{}", message(passing));
         }
-        // Only what is at the end is the system's.
+        // Only the end of a message counts as the system's error text.
         assert!(!says_lost_on_disk(&format!("{}: it is in use", message(Errno::IO))));
         assert!(!says_lost_on_disk(""));
     }

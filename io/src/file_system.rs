@@ -1,4 +1,4 @@
-//! The file system that an application can supply, and the operating system's as a base for wrappers.
+//! The file system trait that an application can implement, and an implementation for the operating system's files.
 
 use crate::disk::{Disk, DiskFile, RealDisk};
 use std::ffi::OsString;
@@ -19,8 +19,8 @@ const ZEROS_BYTES: u64 = 1 << 20;
 ///
 /// # Durability
 /// A file's contents and size must survive a crash once [`FileHandle::sync`] has returned. A name that was created,
-/// renamed or removed must do so once [`sync_dir`](Self::sync_dir) of its directory has returned. Raft's safety depends
-/// on both: a host that forgets a synced write may lose acknowledged commands.
+/// renamed or removed must survive a crash once [`sync_dir`](Self::sync_dir) of its directory has returned. Raft's
+/// safety depends on both: a host that forgets a synced write may lose acknowledged commands.
 pub trait FileSystem: Send + Sync + 'static {
     /// Creates a directory and its missing ancestors. Succeeds if it exists.
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
@@ -61,8 +61,8 @@ pub trait FileSystem: Send + Sync + 'static {
 
 /// An open file of a [`FileSystem`].
 ///
-/// A file may have several handles. Each sees the writes of the others at once, and stays usable when the file is
-/// renamed or removed.
+/// A file may have several handles. Each handle sees the writes of the other handles at once, and stays usable when the
+/// file is renamed or removed.
 pub trait FileHandle: Send + Sync {
     /// Returns the file's size in bytes.
     fn size(&self) -> io::Result<u64>;
@@ -82,7 +82,7 @@ pub trait FileHandle: Send + Sync {
     /// Makes the file's contents and size durable. Must fail if any write since the last sync may be lost.
     fn sync(&mut self) -> io::Result<()>;
 
-    /// Extends the file with zeros to at least `size` bytes, so that writes within them cannot run out of space. The
+    /// Extends the file with zeros to at least `size` bytes, so that writes below `size` cannot run out of space. The
     /// default implementation writes the zeros.
     fn allocate(&mut self, size: u64) -> io::Result<()> {
         let start = self.size()?;

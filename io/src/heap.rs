@@ -1,6 +1,6 @@
 //! Memory hints to the operating system: huge pages and heap trimming. Also the process's use of its memory limit.
 //!
-//! Callers decide when to use them; this module must not know who uses the memory.
+//! Callers decide when to give the hints; this module must not know who uses the memory.
 
 pub use crate::platform::{prefer_huge_pages, trim_heap as trim};
 
@@ -14,7 +14,7 @@ pub fn set_limit(bytes: u64) {
     LIMIT_BYTES.get_or_init(|| bytes);
 }
 
-/// The resident memory of the process and its limit, in bytes, if it has a limit and the system tells.
+/// The process's resident memory and its limit, in bytes. `None` if there is no limit, or the system reports no usage.
 pub fn usage() -> Option<(u64, u64)> {
     let limit = *LIMIT_BYTES.get()?;
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
@@ -39,7 +39,7 @@ mod tests {
         prefer_huge_pages(&bytes.spare_capacity_mut()[5..6]);
         prefer_huge_pages::<u8>(&[]);
         prefer_huge_pages(&[(), ()]);
-        // Few bytes: the test beside this one counts pages.
+        // Uses little memory, because another test in this module counts resident pages.
         bytes.extend((0..50_000).map(|i| i as u8));
         assert!(bytes.iter().enumerate().all(|(i, b)| *b == i as u8));
     }
@@ -48,7 +48,8 @@ mod tests {
     fn free_memory_below_used_memory_is_returned() {
         const BLOCK: usize = 8 << 10;
         let mut blocks: Vec<_> = (0..8 << 10).map(|i| vec![i as u8; BLOCK]).collect();
-        // The allocator trims the top of a heap and empty heaps by itself, so keep blocks throughout.
+        // The allocator trims the top of a heap and empty heaps by itself, so keep some blocks allocated throughout the
+        // heap.
         let mut number = 0;
         blocks.retain(|_| {
             number += 1;

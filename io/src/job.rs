@@ -10,7 +10,8 @@ pub use crate::line::Replaced;
 pub enum JobState {
     /// There is more to do now.
     Again,
-    /// Waiting for something outside (a full queue, a sync in flight): worth another step a little later.
+    /// The job waits for something external, such as a full queue or a sync in flight. Step the job again a little
+    /// later.
     Blocked,
     /// Finished; the job is dropped.
     Done,
@@ -22,7 +23,8 @@ pub trait Job: Send + 'static {
     /// Does about `budget` bytes of work. Must return; must not wait for other jobs.
     fn step(&mut self, budget: usize) -> JobState;
 
-    /// The stall detector of a job that calls user code, which may never return. Must be the same forevery step.
+    /// The stall detector of a job that calls user code, which may never return. The detector must be the same for
+    /// every step.
     fn progress(&self) -> Option<&Arc<Progress>> {
         None
     }
@@ -43,7 +45,7 @@ pub trait Spawner: Send + Sync + 'static {
     /// Takes a job. Never blocks.
     fn spawn(&self, job: Box<dyn Job>);
 
-    /// Like [`Self::spawn`], for a job that may block for any time: it takes no thread from the others.
+    /// Like [`Self::spawn`], for a job that may block indefinitely. The job takes no thread from other jobs.
     fn spawn_apart(&self, job: Box<dyn Job>) {
         self.spawn(job);
     }
@@ -64,12 +66,13 @@ pub trait Spawner: Send + Sync + 'static {
     }
 }
 
-/// Tracks whether a thread is in user code and making progress. Written by that thread, read by a watchdog.
+/// Tracks whether a thread is in user code and making progress. That thread writes the counter, and a watchdog reads
+/// it.
 ///
 /// Each entry or exit costs one store and no clock read.
 #[derive(Debug, Default)]
 pub struct Progress {
-    /// The number of entries and exits; odd while inside.
+    /// The number of times that the thread has entered or left user code. Odd while the thread is in user code.
     passes: AtomicU64,
 }
 

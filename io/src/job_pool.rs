@@ -3,8 +3,9 @@
 //! Invariant: all jobs take turns in one FIFO queue. Rayon is given turns rather than jobs, because its threads prefer
 //! local work to injected work, so a few long or blocked jobs would starve new ones.
 //!
-//! A step that stalls in user code keeps its thread. When the watchdog reports it, a thread from a spare pool takes
-//! over its slot. That pool is created on the first stall. A job that is expected to block gets a thread of its own.
+//! A step that stalls in user code keeps its thread. When the watchdog reports the stall, a thread from a spare pool
+//! takes over the step's slot. The spare pool is created on the first stall. A job that is expected to block gets a
+//! thread of its own.
 
 use crate::job::{Job, JobState, Progress, Replaced, Spawner};
 use crate::line::Line;
@@ -22,9 +23,9 @@ pub const SPARES_MAX: usize = 4;
 
 /// The nice value of background threads: requests have priority over snapshots.
 const NICENESS: i32 = 5;
-/// How long a thread naps when all jobs wait.
+/// How long a thread sleeps when all jobs are blocked.
 const NAP: Duration = Duration::from_micros(500);
-/// How long a thread sleeps for another turn before it returns to rayon. An idle rayon thread spins first, which costs
+/// How long a thread waits for another turn before it returns to rayon. An idle rayon thread spins first, which costs
 /// far more than a short job.
 const LINGER: Duration = Duration::from_millis(100);
 
@@ -39,7 +40,7 @@ struct Inner {
     /// Spare threads, created on the first stall.
     spares: Mutex<Option<Arc<ThreadPool>>>,
     line: Line<Box<dyn Job>>,
-    /// The turns in the queue of `pool`. No thread lingers while there are any.
+    /// The number of turns queued in `pool`. No thread sleeps waiting for a new turn while any turn is queued.
     queued: Mutex<usize>,
     lingering: Condvar,
     /// Jobs that were spawned and are not done.
@@ -48,9 +49,9 @@ struct Inner {
     detached: AtomicUsize,
     /// The progress IDs of the jobs that have threads of their own.
     apart: Mutex<Vec<usize>>,
-    /// Steps in a row that found their job waiting.
+    /// The number of consecutive steps whose job was blocked.
     waiting: AtomicUsize,
-    /// No step begins any more.
+    /// Once set, no new step begins.
     closed: AtomicBool,
 }
 
@@ -106,11 +107,11 @@ impl RayonSpawner {
         &self.0.name
     }
 
-    /// Drops the queued jobs, which notify their owners. They might otherwise wait forever behind stalled steps.
+    /// Drops the queued jobs, which notify their owners. The owners might otherwise wait forever behind stalled steps.
     /// Running jobs are dropped when their step ends, and then the threads end.
     pub fn close(&self) {
         self.0.closed.store(true, Ordering::SeqCst);
-        // A thread that has yet to linger sees the flag.
+        // Taking the lock ensures that a thread which is about to sleep sees `closed`.
         drop(self.0.queued.lock());
         self.0.lingering.notify_all();
         self.drop_waiting();
@@ -125,7 +126,7 @@ impl RayonSpawner {
         }
     }
 
-    /// Takes a queued turn, and then those that wake this thread.
+    /// Runs a queued turn, and then runs another turn each time that this thread is woken.
     fn take_turns(self) {
         *self.0.queued.lock() -= 1;
         loop {
@@ -149,7 +150,7 @@ impl RayonSpawner {
         let Some((mut job, id)) = begun else { return };
         // The address of the job's progress is the step's ID, so the address must not be reused before the step ends.
         let _progress = job.progress().cloned();
-        // A job that panics ends like one that is dropped: it tells its owner in its `drop`, and the pool goes on.
+        // A job that panics is dropped, and its `drop` notifies its owner. The pool keeps running.
         let state = std::panic::catch_unwind(AssertUnwindSafe(|| job.step(STEP_BYTES)));
         let again = match state.unwrap_or(JobState::Done) {
             JobState::Done => {
@@ -174,7 +175,8 @@ impl RayonSpawner {
         }
     }
 
-    /// Jobs wait for disks and sockets: when all of them do, a short nap is cheaper than a wake list.
+    /// Sleeps briefly if all jobs are blocked on disks or sockets. Sleeping is cheaper than keeping a list of jobs to
+    /// wake.
     fn nap(&self) {
         let waiting = self.0.waiting.fetch_add(1, Ordering::Relaxed) + 1;
         if waiting >= self.running() {
@@ -194,7 +196,8 @@ impl RayonSpawner {
                     pool.spawn_fifo(move || spawner.take_turns());
                 }
             }
-            // The turn drops a late job, which notifies its owner. The caller may hold the owner's lock.
+            // The pool is closed, so the turn drops the job, which notifies its owner. The turn runs on a new thread,
+            // because the caller may hold the owner's lock.
             None => drop(std::thread::Builder::new().spawn(move || spawner.turn())),
         }
         let spares = self.0.spares.lock().as_ref().filter(|_| self.0.line.replaced() > 0).cloned();
@@ -204,7 +207,7 @@ impl RayonSpawner {
         }
     }
 
-    /// Runs `job` on a new thread and counts it in `count`, or else on the pool.
+    /// Runs `job` on a new thread and counts the job in `count`. Uses the pool if no thread can be started.
     fn spawn_thread(&self, job: Box<dyn Job>, count: fn(&Inner) -> &AtomicUsize) {
         let (inner, (sender, jobs)) = (Arc::clone(&self.0), std::sync::mpsc::channel());
         let run = move || {
@@ -338,7 +341,8 @@ mod tests {
         }
     }
 
-    /// Waits until another job has set the flag, if it does not set it.
+    /// A job that sets the flag if its second field is true. Otherwise the job is blocked until another job sets the
+    /// flag.
     struct Flag(Arc<AtomicUsize>, bool);
 
     impl Job for Flag {
@@ -368,7 +372,7 @@ mod tests {
         }
     }
 
-    /// Waits until this is so, or for long.
+    /// Waits until `is_so` returns true, or until a long timeout passes.
     fn wait(mut is_so: impl FnMut() -> bool) -> bool {
         for _ in 0..30_000 {
             if is_so() {
@@ -397,7 +401,7 @@ mod tests {
         for _ in 0..3 {
             spawner.spawn(Box::new(Flag(Arc::clone(&flag), false)));
         }
-        // The threads are with the jobs that wait.
+        // Let the blocked jobs occupy the threads.
         std::thread::sleep(Duration::from_millis(5));
         spawner.spawn(Box::new(Flag(Arc::clone(&flag), true)));
         let ended = wait(|| spawner.running() == 0);
@@ -440,7 +444,8 @@ mod tests {
         assert_eq!(dropped.load(Ordering::SeqCst), 3);
     }
 
-    /// Two threads, and six steps that hang: four are replaced, two hold the pool until they return.
+    /// The pool has two threads, and six steps stall. Spare threads replace four steps, and the other two block the
+    /// pool.
     #[test]
     fn stalled_steps_block_no_job_while_there_are_spares() {
         let spawner = RayonSpawner::new("test", 2).expect("threads");
@@ -470,7 +475,7 @@ mod tests {
         assert_eq!(spawner.replace(&held[0]), Replaced::Ended);
     }
 
-    /// Never done; each step waits at the gate.
+    /// A job that never finishes. Each step waits at the gate.
     struct Endless(Hangs);
 
     impl Job for Endless {

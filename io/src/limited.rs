@@ -1,4 +1,4 @@
-//! Reads a small file, whatever has been put in its place.
+//! Reads a small file with a size limit, in case the path names something unexpected.
 
 use std::fs::File;
 use std::io::{self, Read};

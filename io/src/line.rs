@@ -1,7 +1,7 @@
 //! The job pool's run queue and concurrency limit.
 //!
-//! A step may stall in user code and keep its thread. The watchdog then *replaces* it: the step stops counting against
-//! the limit, and a spare thread, if one is left, takes its slot.
+//! A step may stall in user code and keep its thread. The watchdog then *replaces* the step: the step stops counting
+//! against the limit, and a spare thread, if one is left, takes its slot.
 //!
 //! Invariants:
 //! - At most `slots` steps are counted and at most `spares` are replaced, so `slots + spares` threads are enough.
@@ -17,7 +17,7 @@ use std::collections::VecDeque;
 /// The result of replacing a stalled step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Replaced {
-    /// A spare thread has taken over its slot, now or earlier.
+    /// A spare thread has taken over the step's slot, in this call or an earlier call.
     Yes,
     /// No spare thread is left, so the step keeps its slot.
     NoSpare,
@@ -109,7 +109,7 @@ impl<J> Line<J> {
         Replaced::Yes
     }
 
-    /// Whether every slot is held by a step that should have been replaced: no job has a turn before one of them ends.
+    /// Whether every slot is held by a stalled step that could not be replaced. No job can run until such a step ends.
     pub(crate) fn is_stuck(&self) -> bool {
         self.state.lock().steps.iter().filter(|s| s.stuck).count() >= self.slots
     }

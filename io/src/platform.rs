@@ -4,7 +4,7 @@
 //! both on Linux, and the `portable` feature makes a Linux build use the fallbacks.
 //!
 //! Syncs need no fallback: on Apple's systems, `File::sync_data` and `File::sync_all` issue `F_FULLFSYNC`, which
-//! flushes the drive's cache. Always sync through them, never through a raw `fsync`.
+//! flushes the drive's cache. Always sync through these methods, never through a raw `fsync`.
 
 #[cfg(all(target_os = "linux", not(feature = "portable")))]
 mod linux;

@@ -1,6 +1,7 @@
 //! Keeps stored data private to the user of the process, whatever the umask is.
 //!
-//! RocksDB creates its files with mode 0644, and its C API cannot change that. So its directories protect them.
+//! RocksDB creates its files with mode 0644, and its C API cannot change that mode. The modes of RocksDB's directories
+//! therefore protect the files.
 
 use std::fs::{self, DirBuilder, OpenOptions, Permissions};
 use std::io;
@@ -25,10 +26,11 @@ pub fn file_options() -> OpenOptions {
     options
 }
 
-/// Closes a directory or a file to other users, if it exists. Releases up to 0.1.4 have left the modes to the umask.
+/// Denies other users access to a directory or a file, if the path exists. Releases up to 0.1.4 left the modes to the
+/// umask.
 ///
 /// # Errors
-/// Fails with the path and the remedy, for example if it belongs to another user.
+/// Fails with the path and the remedy, for example if the path belongs to another user.
 pub fn restrict(path: &Path) -> io::Result<()> {
     let restricted = fs::metadata(path).and_then(|metadata| match metadata.permissions().mode() {
         mode if mode & SHARED_BITS == 0 => Ok(()),

@@ -6,8 +6,8 @@
 //!   drops them unless they are rewritten.
 //!
 //! Submitted writes complete in simulated time: see [`SimDisk::set_now`] and [`SimDisk::next_completion`]. Blocking
-//! calls take no time. Each simulated host has one disk. It uses no real clock or randomness, so equal seeds and calls
-//! give equal results.
+//! calls take no time. Each simulated host has one disk. The disk uses no real clock or randomness, so equal seeds and
+//! calls give equal results.
 
 use crate::disk::SharedDisk;
 use longboat_raft::{Rng, Time};
@@ -90,7 +90,7 @@ struct State {
     faults_fired: u64,
     /// The number of mutating calls so far.
     changes: u64,
-    /// After this many mutating calls, the machine stops partway through the next.
+    /// After this many mutating calls, the machine stops partway through the next call.
     stop_after: Option<u64>,
     /// The limit on open files.
     handles_max: usize,
@@ -153,8 +153,8 @@ impl SimDisk {
         Self { state: Arc::new(Mutex::new(state)) }
     }
 
-    /// Returns the current process's view of the disk. A kill or power loss invalidates it, and the next process needs
-    /// a new one.
+    /// Returns the current process's view of the disk. A kill or power loss invalidates the view, and the next process
+    /// needs a new view.
     pub fn process(&self) -> SharedDisk {
         let process = self.state.lock().process;
         Arc::new(SimProcess { state: Arc::clone(&self.state), process })
@@ -194,7 +194,7 @@ impl SimDisk {
         self.state.lock().files.values().filter_map(Content::completes_at).min()
     }
 
-    /// The earliest completion time of a submitted write that is later than `now`.
+    /// The earliest time after `now` at which a submitted write completes.
     pub fn next_completion_after(&self, now: Time) -> Option<Time> {
         self.state.lock().files.values().filter_map(Content::completes_at).filter(|at| *at > now).min()
     }
@@ -208,7 +208,7 @@ impl SimDisk {
         }
     }
 
-    /// Fails one `op` call with `kind`, after `skip` successful ones.
+    /// Fails one `op` call with `kind`, after `skip` successful calls.
     pub fn inject(&self, op: SimOp, skip: u64, kind: io::ErrorKind) {
         self.state.lock().faults.push(Fault { op, skip, error: Injected::Kind(kind) });
     }
@@ -279,8 +279,8 @@ impl SimDisk {
         self.state.lock().changes
     }
 
-    /// Allows `changes` more mutating calls. The next one fails partway, and all later calls fail until a kill or power
-    /// loss.
+    /// Allows `changes` more mutating calls. The next call fails partway, and all later calls fail until a kill or
+    /// power loss.
     pub fn stop_after(&self, changes: u64) {
         let mut state = self.state.lock();
         state.stop_after = Some(state.changes + changes);
@@ -368,7 +368,8 @@ impl SimDisk {
         Ok(())
     }
 
-    /// Makes the sectors of this range fail with EIO until they are rewritten. They are assumed not to be cached.
+    /// Makes the sectors of this range fail with EIO until they are rewritten. The sectors are assumed not to be
+    /// cached.
     ///
     /// # Errors
     /// `NotFound` when there is no such file.

@@ -1,7 +1,7 @@
 //! CRC-32C, the checksum of runs and the journal, chosen for its hardware support.
 //!
-//! Most inputs are headers of a few dozen bytes, where call overhead dominates, so they are handled here a word at a
-//! time. Long inputs go to the `crc32c` crate, which processes three streams in parallel.
+//! Most inputs are headers of a few dozen bytes, where call overhead dominates, so short inputs are handled here a word
+//! at a time. Long inputs go to the `crc32c` crate, which processes three streams in parallel.
 
 /// The length in bytes from which the `crc32c` crate is faster.
 #[cfg(target_arch = "x86_64")]
@@ -12,32 +12,32 @@ const LONG_BYTES: usize = 1024;
 pub fn crc32c(sum: u32, bytes: &[u8]) -> u32 {
     #[cfg(target_arch = "x86_64")]
     if bytes.len() < LONG_BYTES && is_x86_feature_detected!("sse4.2") {
-        // SAFETY: the processor has the instructions that the function is compiled for; it asks for nothing else.
+        // SAFETY: the processor has the instructions that the function is compiled for, which is its only requirement.
         return unsafe { short(sum, bytes) };
     }
     crc32c::crc32c_append(sum, bytes)
 }
 
-/// The CRC-32C of some bytes, and that continued over two more strings of them.
+/// Returns the CRC-32C of `first`, and the CRC-32C of `first` followed by both slices of `then`.
 #[inline]
 pub(crate) fn crc32c_through(first: &[u8], then: [&[u8]; 2]) -> (u32, u32) {
     #[cfg(target_arch = "x86_64")]
     if first.len() + then[0].len() + then[1].len() < LONG_BYTES && is_x86_feature_detected!("sse4.2") {
-        // SAFETY: the processor has the instructions that the function is compiled for; it asks for nothing else.
+        // SAFETY: the processor has the instructions that the function is compiled for, which is its only requirement.
         return unsafe { short_through(first, then) };
     }
     let sum = crc32c(0, first);
     (sum, crc32c(crc32c(sum, then[0]), then[1]))
 }
 
-/// The CRC-32C of a few bytes, and that continued over words, each as its bytes in little-endian order.
+/// Returns the CRC-32C of `first`, and the CRC-32C of `first` followed by the little-endian bytes of `then`.
 ///
-/// Words that were just computed are summed without being read back from where they will be.
+/// Passing words lets the caller checksum values that it has just computed, without reading them back from memory.
 #[inline]
 pub(crate) fn crc32c_words(first: &[u8], then: &[u64; 8]) -> (u32, u32) {
     #[cfg(target_arch = "x86_64")]
     if is_x86_feature_detected!("sse4.2") {
-        // SAFETY: the processor has the instructions that the function is compiled for; it asks for nothing else.
+        // SAFETY: the processor has the instructions that the function is compiled for, which is its only requirement.
         return unsafe { short_words(first, then) };
     }
     let sum = crc32c(0, first);
@@ -67,7 +67,7 @@ fn short(sum: u32, bytes: &[u8]) -> u32 {
     use std::arch::x86_64::{_mm_crc32_u8, _mm_crc32_u32, _mm_crc32_u64};
     let word = |state, word: &[u8; 8]| _mm_crc32_u64(state, u64::from_le_bytes(*word));
     let (mut state, mut rest) = (u64::from(!sum), bytes);
-    // Pieces of fixed sizes need no loop over their words, which would take more instructions than the sum.
+    // Pieces of fixed sizes need no loop over their words. Such a loop would take more instructions than the checksum.
     while let Some((piece, after)) = rest.split_first_chunk::<64>() {
         (state, rest) = (piece.as_chunks().0.iter().fold(state, word), after);
     }
@@ -94,7 +94,7 @@ fn short(sum: u32, bytes: &[u8]) -> u32 {
 mod tests {
     use super::*;
 
-    /// The definition, a bit at a time.
+    /// A reference implementation that follows the definition, one bit at a time.
     fn by_bits(sum: u32, bytes: &[u8]) -> u32 {
         let mut state = !sum;
         for byte in bytes {

@@ -12,7 +12,7 @@ pub enum Violation {
     CommittedOverwritten {
         /// The leader.
         from: ReplicaId,
-        /// The first index that it overwrites.
+        /// The first index that the leader overwrites.
         index: Index,
         /// This replica's commit index.
         commit: Index,
@@ -33,7 +33,7 @@ pub enum Violation {
     LeaderRewroteLog {
         /// The leader.
         from: ReplicaId,
-        /// The first index that it overwrites.
+        /// The first index that the leader overwrites.
         index: Index,
         /// The leader's term.
         term: Term,
@@ -43,7 +43,7 @@ pub enum Violation {
     CommitPastLog {
         /// The leader.
         from: ReplicaId,
-        /// The commit index that it sent.
+        /// The commit index that the leader sent.
         commit: Index,
         /// The last index of the local log.
         last: Index,

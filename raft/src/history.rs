@@ -7,7 +7,7 @@ use crate::{GroupEpoch, Membership, ReplicaKind, Rng};
 
 const EPOCH_BITS: u32 = 16;
 
-/// A 48-bit hash of a group's origin: its initial members, and the export that it began from, if any.
+/// A 48-bit hash of a group's origin: its initial members, and the export that the group began from, if any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Fingerprint(u64);
 
@@ -39,7 +39,7 @@ impl Fingerprint {
     }
 }
 
-/// An epoch (low 16 bits) and a fingerprint (high 48 bits). Every message carries its sender's.
+/// An epoch (low 16 bits) and a fingerprint (high 48 bits). Every message carries its sender's history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct History(pub u64);
 
@@ -65,7 +65,7 @@ impl History {
         self.fingerprint() != Fingerprint::UNKNOWN
     }
 
-    /// Whether the two claim the same epoch and are known to have different origins.
+    /// Whether the two histories have the same epoch and are known to have different origins.
     pub fn conflicts_with(self, other: Self) -> bool {
         self != other && self.epoch() == other.epoch() && self.has_fingerprint() && other.has_fingerprint()
     }

@@ -1,12 +1,11 @@
-//! Names one *incarnation* of a group: its ID, epoch and origin. Identifiers in the code call an incarnation a `life`.
-//! An ID alone is not enough: imports, restores and recoveries begin new incarnations under the same ID, and a rollback
-//! lets an unrelated group take the ID.
+//! The *identity* of a group: its ID, epoch and origin. An ID alone is not enough: imports, restores and recoveries
+//! begin new epochs under the same ID, and a rollback lets an unrelated group take the ID.
 //!
 //! Invariant: records of groups are compared only through [`Relation`].
 
 use crate::{Fingerprint, GroupEpoch, GroupId, History, LogPos, Membership, stable_hash};
 
-/// One incarnation of a group: its ID, epoch and origin.
+/// The identity of a group: its ID, epoch and origin.
 #[derive(Clone, Copy, Debug)]
 pub struct GroupIdentity {
     /// The ID.
@@ -15,27 +14,27 @@ pub struct GroupIdentity {
     pub history: History,
 }
 
-/// How one incarnation of a group relates to another.
+/// How one group identity relates to another identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Relation {
-    /// The two incarnations have the same epoch, and are not known to have different origins.
+    /// The two identities have the same epoch, and are not known to have different origins.
     Same,
-    /// The first incarnation has the later epoch.
+    /// The first identity has the later epoch.
     Supersedes,
-    /// The first incarnation has the earlier epoch.
+    /// The first identity has the earlier epoch.
     Superseded,
-    /// The two incarnations have different IDs, or different origins in the same epoch.
+    /// The two identities have different IDs, or different origins in the same epoch.
     Unrelated,
 }
 
 impl GroupIdentity {
-    /// The incarnation of `group` that has this history.
+    /// The identity of `group` that has this history.
     pub fn new(group: GroupId, history: impl Into<History>) -> Self {
         Self { group, history: history.into() }
     }
 
-    /// The first incarnation of the child that the entry at `split` in this incarnation's log creates with these
-    /// members.
+    /// The initial identity of a child of this group. The entry at `split` in this group's log creates the child with
+    /// `members`.
     #[must_use]
     pub fn child(self, child: GroupId, split: LogPos, members: &Membership) -> Self {
         let origin = stable_hash([self.group.0, self.epoch().0, split.term.0, split.index.0]);
@@ -47,12 +46,12 @@ impl GroupIdentity {
         self.history.epoch()
     }
 
-    /// How it relates to `other`.
+    /// How this identity relates to `other`.
     pub fn relation_to(self, other: Self) -> Relation {
         if self.group == other.group { Relation::of(self.history, other.history) } else { Relation::Unrelated }
     }
 
-    /// Whether deleting the incarnation `deleted` also ends this incarnation.
+    /// Whether deleting the group with the identity `deleted` also ends the group with this identity.
     pub fn ends_with(self, deleted: Self) -> bool {
         matches!(self.relation_to(deleted), Relation::Same | Relation::Superseded)
     }

@@ -56,7 +56,8 @@ id! {
     Index(u64)
 }
 id! {
-    /// The incarnation of a group's history. An import raises it, and messages from a lower epoch are dropped.
+    /// The number that identifies one history of a group. An import raises the epoch, and messages from a lower epoch
+    /// are dropped.
     GroupEpoch(u64)
 }
 id! {
@@ -64,7 +65,7 @@ id! {
     SessionId(u64)
 }
 id! {
-    /// A random ID created with a data directory. A host that restarts with a different one has lost its votes and
+    /// A random ID created with a data directory. A host that restarts with a different store ID has lost its votes and
     /// logs.
     StoreId(u128)
 }
@@ -154,7 +155,7 @@ impl fmt::Debug for Time {
 
 /// A replica's persistent protocol state (paper figure 2).
 ///
-/// `commit` is a hint that makes recovery and membership changes safe. It is saved along with other writes.
+/// `commit` is a hint that makes recovery and membership changes safe. The hint is saved along with other writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct HardState {
     /// The latest term this replica has seen.

@@ -8,10 +8,10 @@ use std::ops::{Deref, DerefMut};
 
 /// A type with a constant empty value that can be borrowed without allocating.
 pub trait Emptied: Default + Sized + 'static {
-    /// The empty value; equal to the default one.
+    /// The empty value; equal to the default value.
     const EMPTY: &'static Self;
 
-    /// Whether this value is as good as the empty one.
+    /// Whether this value is equivalent to the empty value.
     fn is_emptied(&self) -> bool;
 }
 
@@ -47,14 +47,14 @@ impl<T: Emptied> LazyBox<T> {
         }
     }
 
-    /// Takes the value and leaves the empty one.
+    /// Takes the value and leaves the empty value in its place.
     pub fn take(&mut self) -> T {
         self.0.take().map_or_else(T::default, |held| *held)
     }
 }
 
-/// Allocations that move between the boxes in use. With thousands of mostly empty boxes, that keeps few allocations,
-/// and those in the CPU cache.
+/// A pool of allocations that move between the boxes in use. With thousands of mostly empty boxes, the pool keeps the
+/// allocations few, so that they stay in the CPU cache.
 #[derive(Debug, Default)]
 pub struct BoxPool<T>(Vec<Box<T>>);
 
@@ -118,7 +118,7 @@ impl<T: Emptied + std::fmt::Debug> std::fmt::Debug for LazyBox<T> {
     }
 }
 
-/// Whether the memory is there makes no difference.
+/// Compares the values, whether or not they are allocated.
 impl<T: Emptied + PartialEq> PartialEq for LazyBox<T> {
     fn eq(&self, other: &Self) -> bool {
         **self == **other

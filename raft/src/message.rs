@@ -12,9 +12,9 @@ use smallvec::SmallVec;
 /// A message between two replicas of one group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Message {
-    /// The replica that sent it.
+    /// The sender.
     pub from: ReplicaId,
-    /// The replica that it is for.
+    /// The receiver.
     pub to: ReplicaId,
     /// The sender's term, or the proposed term in a pre-vote request. Zero for forwarded proposals and reads, their
     /// responses, and removal notices.
@@ -26,26 +26,26 @@ pub struct Message {
 /// The kinds of message.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Body {
-    /// AppendEntries (paper section 5.3). Empty `runs` probe.
+    /// AppendEntries (paper section 5.3). An append with empty `runs` is a probe.
     Append {
-        /// The entry just before the first one sent.
+        /// The entry just before the first entry sent.
         prev: LogPos,
         /// The leader's commit index.
         commit: Index,
         /// Contiguous runs that start right after `prev`.
         runs: SmallVec<Run, 1>,
     },
-    /// The append was taken: the log matches the leader's through `matched`, durably.
+    /// The follower accepted the append. Its log durably matches the leader's log through `matched`.
     AppendAccepted {
         /// The last index that is known to match.
         matched: Index,
     },
-    /// The append was refused: there is no entry like `prev`.
+    /// The follower rejected the append, because its log has no entry that matches `prev`.
     AppendRejected {
         /// The `prev` index that was refused.
         rejected: Index,
-        /// The largest position at or before `rejected` that can match, found by term: from it a diverged log is found
-        /// in few round trips.
+        /// The largest position at or before `rejected` at which the logs can match, judging by terms. The hint lets
+        /// the leader find the point of divergence in few round trips.
         hint: LogPos,
     },
     /// The follower's host has no capacity for the entries. Its log durably matches through `matched`, and its
@@ -56,11 +56,11 @@ pub enum Body {
     },
     /// A leader's heartbeat. Carries the follower's safe commit index and confirms reads (thesis section 6.4).
     Heartbeat {
-        /// min(leader's commit, what is known to match at this follower).
+        /// The leader's commit index, capped at the index through which this follower's log is known to match.
         commit: Index,
         /// The leader's newest read round, 0 if none is in progress.
         read_round: u64,
-        /// Offers the follower to stop its election timer, and leave failure detection to its host.
+        /// Offers delegation: the follower may stop its election timer, and leave failure detection to its host.
         delegate: bool,
     },
     /// The answer to a heartbeat. Also sent unprompted, to revoke a delegation.
@@ -72,10 +72,10 @@ pub enum Body {
         /// Whether the follower has left failure detection to its host.
         delegated: bool,
     },
-    /// The commit index moved and nothing else did.
+    /// Tells a follower that the commit index has advanced, when there are no entries to send.
     Commit {
-        /// The leader's commit index. The follower takes it as far as it knows its log to be the leader's, and
-        /// remembers the rest for the appends that are on their way: this may overtake them.
+        /// The leader's commit index. The follower adopts the index as far as its log is known to match the leader's
+        /// log. The follower also remembers the full index, because this message may overtake appends.
         commit: Index,
     },
     /// RequestVote (paper section 5.2), and pre-vote (thesis section 9.6).
@@ -94,8 +94,8 @@ pub enum Body {
         /// Whether the vote was given.
         granted: bool,
     },
-    /// The leader's log does not reach back far enough: a snapshot follows it. Sent to a replica when the
-    /// snapshot's files are durable there, so that its core can install them.
+    /// A snapshot that replaces entries which the leader's log no longer has. The core gets this message once the
+    /// snapshot's files are durable on its host, so that the core can install the snapshot.
     Snapshot(Box<SnapshotMeta>),
     /// A snapshot for a witness, which has no state machine: only a position and a membership.
     WitnessSnapshot(Box<SnapshotMeta>),
@@ -106,19 +106,18 @@ pub enum Body {
     },
     /// Asks the leader for an index to read at (thesis section 6.4).
     ReadIndex {
-        /// The asking replica's unique number of this request.
+        /// The number of this request, unique for the requesting replica.
         context: u64,
     },
     /// The leader's answer.
     ReadIndexResponse {
         /// The number of the request.
         context: u64,
-        /// The index that a read must have applied; `None` when the addressee cannot serve reads: ask again, under a
-        /// new number.
+        /// The index that must be applied before reading. `None` if the responder cannot serve reads: retry with a new
+        /// context.
         index: Option<Index>,
     },
-    /// Proposals made at a follower, for the leader of the run's term to append, and for no other. The run's index is
-    /// zero.
+    /// Proposals that a follower forwards. Only the leader of the run's term may append them. The run's index is zero.
     Forward(Run),
     /// The leader did not append a forwarded run, and never will.
     ForwardRefused {
@@ -131,21 +130,22 @@ pub enum Body {
     },
     /// Asks the leader of a term to stop accepting the sender's forwarded proposals up to a sequence number.
     CloseForwards {
-        /// The term in which they were forwarded.
+        /// The term in which the proposals were forwarded.
         term: Term,
         /// The proposals concerned.
         forwards: Forwards,
     },
-    /// The leader's reply: those that are not in its log by now will never be appended.
+    /// The leader's reply to `CloseForwards`. Closed proposals that are not in the leader's log by now will never be
+    /// appended.
     ForwardsClosed {
-        /// The term in which it leads.
+        /// The leader's term.
         term: Term,
         /// The proposals concerned.
         forwards: Forwards,
-        /// The last index of its log.
+        /// The last index of the leader's log.
         end: Index,
     },
-    /// Campaign now (thesis section 3.10).
+    /// Tells the receiver to campaign now (thesis section 3.10).
     TimeoutNow,
     /// Requests a leader transfer. Handled by the engine, not the core.
     Transfer {
@@ -165,12 +165,12 @@ pub enum Body {
     },
     /// Requests the receiver's state hash at a consistency check. Handled by the engine, not the core.
     Check {
-        /// The check's entry.
+        /// The index of the check's entry.
         index: Index,
     },
     /// The response to `Check`. Handled by the engine, not the core.
     CheckAnswer {
-        /// The check's entry.
+        /// The index of the check's entry.
         index: Index,
         /// The result.
         answer: CheckAnswer,
@@ -179,9 +179,9 @@ pub enum Body {
     Quiesce {
         /// The number of the attempt within the leader's term.
         round: u64,
-        /// The last entry of the leader's log: the follower's must be the same.
+        /// The last entry of the leader's log. The follower's last entry must be the same.
         last: LogPos,
-        /// The leader's commit index: the follower's must be the same.
+        /// The leader's commit index. The follower's commit index must be the same.
         commit: Index,
     },
     /// The response to `Quiesce`.
@@ -193,7 +193,7 @@ pub enum Body {
     },
     /// The addressee was removed, and will never be needed again.
     Removed {
-        /// The index of the change that removed it, or of a later change.
+        /// The index of the change that removed the receiver, or of a later change.
         change: Index,
     },
 }
@@ -204,9 +204,9 @@ pub enum Body {
 pub struct Forwards {
     /// The random number of the proposing replica's incarnation, as in [`crate::Origin`].
     pub start: u64,
-    /// Commands with sequence numbers below this one.
+    /// Includes the commands whose sequence numbers are below this value.
     pub commands: u64,
-    /// Membership changes with sequence numbers below this one.
+    /// Includes the membership changes whose sequence numbers are below this value.
     pub changes: u64,
 }
 
@@ -215,8 +215,8 @@ pub struct Forwards {
 pub enum TransferOutcome {
     /// The target leads.
     Done,
-    /// The target was asked to campaign, and nobody else was heard to lead within an election timeout. If this replica
-    /// still leads, it goes on; the target may win yet.
+    /// The target was told to campaign, but no new leader was heard within an election timeout. If this replica still
+    /// leads, it keeps leading. The target may still win.
     TimedOut,
     /// The target's log was still not complete after an election timeout. This replica goes on leading.
     TooFarBehind {
@@ -227,7 +227,7 @@ pub enum TransferOutcome {
     },
     /// The target is no longer a voter.
     TargetGone,
-    /// Somebody else leads, or this replica lost its quorum or was removed.
+    /// A replica other than the target leads, or this replica lost its quorum or was removed.
     LostLeadership,
 }
 
@@ -244,7 +244,7 @@ pub enum TransferRefused {
     /// The target is a witness.
     #[error("replica {0} is a witness and cannot lead")]
     Witness(ReplicaId),
-    /// The target leads: nothing is to be done.
+    /// The target is already the leader.
     #[error("the transfer target is already the leader")]
     AlreadyLeader,
     /// A transfer to another replica is in progress.
@@ -299,13 +299,14 @@ impl TransferAnswer {
 /// A replica's result for a consistency check, which is an entry of kind [`crate::EntryKind::Check`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CheckAnswer {
-    /// The hash of the state there.
+    /// The hash of the replica's state at the check's index.
     Hash(u64),
     /// The replica's state machine has no hash.
     NoHash,
     /// The replica has applied only through this index.
     Behind(Index),
-    /// No hash is or will be available: a snapshot or its on-disk state skipped the entry, or the check is too old.
+    /// No hash is or will be available. Either the replica skipped the entry because of a snapshot or its on-disk
+    /// state, or the check is too old.
     Skipped,
 }
 

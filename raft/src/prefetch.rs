@@ -1,7 +1,8 @@
 //! Hints that bring memory into the CPU cache.
 //!
-//! With many groups, a replica has left the cache between two of its messages, and its cache misses dominate the cost
-//! of a request. Prefetching a batch of replicas, one level of pointers at a time, lets those misses overlap.
+//! With many groups, a replica's state leaves the cache between two of its messages. The resulting cache misses
+//! dominate the cost of a request. Prefetching a batch of replicas, one level of pointers at a time, lets those misses
+//! overlap.
 
 const LINE_BYTES: usize = 64;
 
@@ -11,8 +12,8 @@ pub fn prefetch<T: ?Sized>(value: &T) {
     prefetch_range(std::ptr::from_ref(value).addr(), size_of_val(value));
 }
 
-/// Prefetches `bytes` from `address` on, which need not be valid. A constant length costs one instruction per line,
-/// because the loop does not depend on the address.
+/// Prefetches `bytes` bytes starting at `address`. The address need not be valid. A constant length costs one
+/// instruction per cache line, because the loop does not depend on the address.
 #[inline(always)]
 pub fn prefetch_range(address: usize, bytes: usize) {
     for line in 0..bytes.div_ceil(LINE_BYTES) {

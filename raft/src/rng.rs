@@ -13,12 +13,12 @@ impl Rng {
         Self(seed)
     }
 
-    /// Derives an independent generator, so that one component's draws do not shift another's.
+    /// Derives an independent generator, so that one component's draws do not shift the draws of another component.
     pub fn fork(&mut self) -> Self {
         Self(self.next() ^ 0x5851_F42D_4C95_7F2D)
     }
 
-    /// Any number.
+    /// A random number from the whole range of `u64`.
     #[allow(clippy::should_implement_trait)]
     pub fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
@@ -28,7 +28,7 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// A number below `bound`, which is above zero.
+    /// A number below `bound`. The bound must be above zero.
     pub fn below(&mut self, bound: u64) -> u64 {
         assert!(bound > 0, "bound must be positive");
         ((u128::from(self.next()) * u128::from(bound)) >> 64) as u64
@@ -39,7 +39,7 @@ impl Rng {
         low + self.below(high - low + 1)
     }
 
-    /// A number from `low` to `high` whose magnitude is uniform: small ones are as likely as large ones.
+    /// A number from `low` to `high` whose magnitude is uniform: small numbers are as likely as large numbers.
     pub fn magnitude(&mut self, low: u64, high: u64) -> u64 {
         let (low_log, high_log) = ((low.max(1) as f64).ln(), (high.max(1) as f64).ln());
         let at = low_log + (high_log - low_log) * (self.below(1 << 20) as f64 / (1u64 << 20) as f64);
@@ -77,7 +77,7 @@ mod tests {
         assert_eq!(rng.jittered(0), 0);
     }
 
-    /// The numbers that the authors' program prints for this seed.
+    /// The expected numbers are those that the reference implementation of SplitMix64 prints for this seed.
     #[test]
     fn it_is_the_generator_that_it_is_named_for() {
         let mut rng = Rng::new(1_234_567);

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 const PIECE: usize = 256 << 10;
 
-/// Writes so many pieces, each of which says its number, and checks them when they come back.
+/// A state machine that saves a given number of numbered pieces, and checks those pieces when it recovers.
 struct Pieces {
     pieces: u64,
 }

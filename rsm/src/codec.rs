@@ -118,8 +118,8 @@ impl<O> OutputCodec<O> {
 /// `decode(encode(x))` must equal `x` on every replica and across versions of your application: entries are stored on
 /// disk, replayed after a restart, and exchanged between old and new hosts during an upgrade.
 ///
-/// Implemented for [`Bytes`], `Vec<u8>`, `String` (UTF-8), `u64` (little-endian) and `()`. The features
-/// `postcard` and `prost` add wrappers of those names for serde types and Protocol Buffers messages.
+/// Implemented for [`Bytes`], `Vec<u8>`, `String` (UTF-8), `u64` (little-endian) and `()`. The features `postcard` and
+/// `prost` add the wrappers `Postcard` and `Prost` for serde types and Protocol Buffers messages.
 pub trait Codec: Sized + Send + 'static {
     /// Appends the encoded value to `out`. Must not modify the bytes already in `out`.
     fn encode(&self, out: &mut BytesMut);

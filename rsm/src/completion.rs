@@ -1,10 +1,10 @@
 //! Delivery of request results to waiting clients.
 //!
 //! The requests of a chunk share one [`Completion`], which costs one allocation per chunk and one lock acquisition per
-//! batch of results. Each [`Pending`] refers to one of its slots.
+//! batch of results. Each [`Pending`] refers to one slot of a completion.
 //!
 //! Invariants: the first outcome of a slot is final; dropping an unresolved `Pending` releases its waker; wakers are
-//! woken and dropped outside the lock, and a panic in one does not reach the thread that resolves its slot.
+//! woken and dropped outside the lock, and a panic in a waker does not reach the thread that resolves the slot.
 
 use crate::error::RequestError;
 use crate::measure::Measured;
@@ -69,7 +69,7 @@ pub struct Completion<T> {
     inner: Mutex<Slots<T>>,
     ready: Condvar,
     measured: Option<Measured>,
-    /// Whether [`AnyCompletion::fail`] was called. It saves [`Completion::begin`] the lock.
+    /// Whether [`AnyCompletion::fail`] was called. The flag lets [`Completion::begin`] avoid the lock.
     has_failures: AtomicBool,
     /// The slot whose work began last, plus one.
     begun: AtomicU32,
@@ -168,7 +168,7 @@ impl<T: Send + 'static> Completion<T> {
         }
     }
 
-    /// Registers `waker` on the first slot of `range` that is not resolved; false when all are.
+    /// Registers `waker` on the first slot of `range` that is not resolved; returns false if all slots are resolved.
     fn register(&self, range: Range<u32>, waker: &Waker) -> bool {
         let mut inner = self.inner.lock();
         for slot in inner.range(range) {
@@ -195,7 +195,7 @@ impl<T: Send + 'static> Completion<T> {
 }
 
 impl<T> Completion<T> {
-    /// Releases the waker of `range`, which can only be on its first unresolved slot.
+    /// Releases the waker of `range`, which can only be on the range's first unresolved slot.
     fn unregister(&self, range: Range<u32>) {
         let waker = self.inner.lock().range(range).iter_mut().find_map(|slot| match slot {
             Slot::Waiting(waker) => Some(waker.take()),
@@ -229,7 +229,7 @@ pub trait AnyCompletion: Send + Sync + fmt::Debug {
         None
     }
 
-    /// Whether all of `slots` have an outcome. Only reads need to tell.
+    /// Whether all of `slots` have an outcome. Only the completions of reads need to implement this method.
     fn is_resolved(&self, _slots: Range<u32>) -> bool {
         false
     }
@@ -280,13 +280,13 @@ impl<T: Send + 'static> AnyCompletion for Completion<T> {
 
 /// The future result of a request. `.await` it on any executor, or block with [`Pending::wait`].
 ///
-/// The request is already submitted: it runs without being polled, and dropping this handle does not cancel it. It
-/// always resolves, at the latest with an error at its deadline.
+/// The request is already submitted: it runs without being polled, and dropping this handle does not cancel it. The
+/// request always resolves, at the latest with an error at its deadline.
 #[must_use = "the request may fail; use `.await` or `.wait()` to get its result"]
 pub struct Pending<T> {
     completion: Arc<Completion<T>>,
     slot: u32,
-    /// The last poll left a waker. Other handles are dropped without taking the lock.
+    /// Whether the last poll left a waker in the slot. A handle that left no waker is dropped without taking the lock.
     registered: bool,
 }
 
@@ -373,7 +373,7 @@ impl<T: Send + 'static> PendingBatch<T> {
         self.len() == 0
     }
 
-    /// Blocks the current thread until all requests resolve. Each one succeeds or fails individually.
+    /// Blocks the current thread until all requests resolve. Each request succeeds or fails individually.
     pub fn wait(self) -> Vec<Result<T, RequestError>> {
         for (completion, range) in &self.parts {
             completion.wait_ready(range.clone(), None);

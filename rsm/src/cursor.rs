@@ -30,7 +30,8 @@ use table::Table;
 pub const CURSORS_MAX: usize = 64;
 /// The longest cursor name, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
-/// The largest lag bound, in bytes. With the session table, a backlog of this size fits a snapshot's first section.
+/// The largest lag bound, in bytes. A backlog of this size and the session table together fit in a snapshot's first
+/// section.
 pub const LAG_BYTES_LIMIT: u64 = 128 << 20;
 /// The most changes in one page.
 pub const PAGE_CHANGES_MAX: usize = 4096;
@@ -64,20 +65,21 @@ impl fmt::Display for StreamPosition {
 pub struct CursorInfo {
     /// The cursor's name.
     pub name: String,
-    /// The last acknowledged position, or the one at which the cursor was created.
+    /// The last acknowledged position, or the position at which the cursor was created.
     pub position: StreamPosition,
     /// The number of changes after `position`. Zero once the cursor has expired.
     pub lag_changes: u64,
-    /// The size of those changes.
+    /// The size of the changes after `position`, in bytes.
     pub lag_bytes: u64,
     /// The lag above which the cursor expires.
     pub lag_bytes_max: u64,
     /// Whether the lag has exceeded its bound, so that the changes after `position` were discarded.
     pub expired: bool,
-    /// The children of the splits that the cursor has acknowledged. Each inherited the cursor.
+    /// The children of the splits that the cursor has acknowledged. Each child inherited the cursor.
     pub children: Vec<GroupId>,
-    /// Tells the cursor from a deleted one of the same name, whose generation is lower. It is the position at which the
-    /// cursor was created, or zero if it was inherited, imported, or created by [`Update::Create`].
+    /// Distinguishes the cursor from a deleted cursor of the same name, whose generation is lower. The generation is
+    /// the position at which the cursor was created, or zero if the cursor was inherited, imported, or created by
+    /// [`Update::Create`].
     pub generation: StreamPosition,
 }
 
@@ -87,7 +89,7 @@ pub struct CursorInfo {
 pub enum ChangeKind<C> {
     /// The state machine applied this command.
     Command(C),
-    /// The group split. The child has inherited the cursor, and its changes follow this one.
+    /// The group split. The child has inherited the cursor, and the child's changes follow this split.
     Split {
         /// The new group.
         child: GroupId,
@@ -100,7 +102,7 @@ pub enum ChangeKind<C> {
 }
 
 impl<C> ChangeKind<C> {
-    /// Converts the command, if this is one.
+    /// Converts the command, if this change is a command.
     ///
     /// # Errors
     /// The error of `convert`.
@@ -129,8 +131,8 @@ pub struct Page {
 /// An update of a cursor, replicated as a control entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Update {
-    /// Creates the cursor at the entry's position. An existing cursor only takes the new bound. Only older
-    /// releases propose this and [`Update::Delete`].
+    /// Creates the cursor at the entry's position. An existing cursor only takes the new bound. Only releases without
+    /// `CreateOnce` propose this update and [`Update::Delete`].
     Create {
         /// The lag above which the cursor expires.
         lag_bytes_max: u64,
@@ -142,7 +144,7 @@ pub enum Update {
     /// Like [`Update::Create`], but gives a new cursor a generation.
     ///
     /// An attempt that arrives after its call has returned could bring back a deleted cursor. A retry therefore moves
-    /// the table's *fence* to its own position, which makes the attempts that were prepared before it stale.
+    /// the table's *fence* to its own position, so attempts that were prepared before the retry become stale.
     CreateOnce {
         /// The lag above which the cursor expires.
         lag_bytes_max: u64,
@@ -153,18 +155,18 @@ pub enum Update {
     },
     /// Like [`Update::Ack`], unless the cursor has a later generation.
     AckGeneration {
-        /// The generation that the caller has read from.
+        /// The generation of the cursor from which the caller has read.
         generation: StreamPosition,
         /// The new position.
         through: StreamPosition,
     },
-    /// Like [`Update::Delete`], unless the cursor has a later generation than this.
+    /// Like [`Update::Delete`], unless the cursor has a later generation than the given value.
     DeleteGeneration(StreamPosition),
     /// Discards the changes of a cursor that is still at this position, as if it had exceeded its bound.
     Expire(StreamPosition),
 }
 
-/// The reason why an operation on a cursor changed or returned nothing.
+/// The reason why a cursor operation was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// There is no cursor of that name.
@@ -184,7 +186,7 @@ pub enum Refusal {
     },
 }
 
-/// The result of an [`Update`]: the cursor after it, or before its deletion.
+/// The result of an [`Update`]: the cursor's state after the update, or its last state if the update deleted it.
 pub type Updated = Result<CursorInfo, Refusal>;
 
 /// Whether `name` has 1 to [`NAME_BYTES_MAX`] ASCII letters, digits, dots, hyphens and underscores.
@@ -216,12 +218,12 @@ impl Cursors {
         self.0.lock().fence()
     }
 
-    /// The children of the splits that any cursor has acknowledged or has yet to.
+    /// The children of all splits that the cursors know of, whether or not a cursor has acknowledged the split.
     pub(crate) fn children(&self) -> BTreeSet<GroupId> {
         self.0.lock().children()
     }
 
-    /// Has each cursor forget all but the last `count` children that it has acknowledged.
+    /// Makes each cursor forget all but the last `count` children that it has acknowledged.
     pub(crate) fn keep_last_children(&self, count: usize) {
         self.0.lock().keep_last_children(count);
     }
@@ -239,8 +241,8 @@ impl Cursors {
         self.0.lock().read(name, after, changes_max)
     }
 
-    /// The session section of the first snapshot of a child that splits off at `index`. It has every cursor at that
-    /// index, and no client session.
+    /// The session section for the first snapshot of a child that splits off at `index`. The section has every cursor,
+    /// positioned at that index, and no client session.
     pub fn for_child(&self, index: Index) -> Vec<u8> {
         let child = self.0.lock().for_child(index);
         join_tables(Vec::new(), Some(&Self::new(child)))
@@ -251,8 +253,9 @@ impl Cursors {
         self.0.lock().accept_split(index);
     }
 
-    /// Takes the entries of `run` in `(after, last]`, which the state machine has applied, except for those at the
-    /// ascending indexes `omitted`. Its storage was at `stored`. Returns the result of a cursor update.
+    /// Records the entries of `run` in `(after, last]`, which the state machine has applied. Skips the entries at the
+    /// ascending indexes `omitted`. `stored` is the index that the state machine's storage had reached. Returns the
+    /// result of a cursor update.
     pub(crate) fn applied(
         slot: &mut Option<Self>,
         run: &Run,

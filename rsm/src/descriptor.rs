@@ -1,7 +1,7 @@
 //! The keys that a group owns, as its state machine reports them.
 //!
-//! The state machine is the only source of a descriptor. The engine publishes it and copies it into full snapshots,
-//! ahead of their session section, but never gives it back.
+//! The state machine is the only source of a descriptor. The engine publishes the descriptor, and copies it into full
+//! snapshots ahead of their session section. The engine never passes a descriptor back to the state machine.
 
 use crate::machine::MachineError;
 use bytes::{Buf, BufMut};
@@ -13,7 +13,7 @@ const VERSION: [u8; 4] = 7u32.to_le_bytes();
 /// The span of keys that a group owns in a key space. See
 /// [`StateMachine::range_descriptor`](crate::StateMachine::range_descriptor).
 ///
-/// The groups of a key space must cover it exactly once. Keys are ordered as byte strings.
+/// The groups of a key space must cover that key space exactly once. Keys are ordered as byte strings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RangeDescriptor {
@@ -21,12 +21,12 @@ pub struct RangeDescriptor {
     pub space: String,
     /// The first key.
     pub start: Vec<u8>,
-    /// The first key after the span, or `None` if it has no end.
+    /// The first key after the span, or `None` if the span has no end.
     pub end: Option<Vec<u8>>,
-    /// Rises with each change of the span or the state. Of two descriptors that overlap, the later one has the higher
-    /// generation.
+    /// Rises with each change of the span or the state. Of two descriptors that overlap, the later descriptor has the
+    /// higher generation.
     pub generation: u64,
-    /// Whether the group serves those keys.
+    /// Whether the group serves the keys of the span.
     pub state: RangeState,
 }
 
@@ -70,7 +70,7 @@ impl RangeDescriptor {
         Self { state, ..self }
     }
 
-    /// The session section that has this descriptor before `section`.
+    /// Builds a session section that has this descriptor, followed by `section`.
     pub(crate) fn prepend_to(&self, section: &[u8]) -> Vec<u8> {
         let mut out = VERSION.to_vec();
         out.put_u64_le(self.generation);
@@ -83,7 +83,7 @@ impl RangeDescriptor {
         out
     }
 
-    /// The descriptor of a session section, and the rest of it.
+    /// Splits a session section into its descriptor and the remaining bytes.
     pub(crate) fn split_off(section: &[u8]) -> Result<(Option<Self>, &[u8]), MachineError> {
         let Some(mut rest) = section.strip_prefix(&VERSION) else { return Ok((None, section)) };
         let descriptor =

@@ -18,7 +18,8 @@ pub enum Stage {
     Apply,
     /// Waiting for the disk.
     Disk,
-    /// Waiting for the new replica of a replacement to catch up. The group has a leader, and the replacement continues.
+    /// Waiting for the new replica to catch up while a member is replaced. The group has a leader, and the replacement
+    /// continues.
     CatchUp,
 }
 
@@ -39,13 +40,14 @@ impl std::fmt::Display for Stage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransferError {
-    /// The target was told to campaign but did not win within an election timeout. It may still win.
+    /// The target was told to campaign but did not win within an election timeout. The target may still win.
     #[error("the target did not take over within an election timeout")]
     TimedOut,
     /// The target did not catch up within an election timeout. The current leader keeps leading.
     #[error("the target is too far behind (at index {matched} of {last}); retry when it has caught up")]
     TooFarBehind {
-        /// The target's applied index or, if it has not reported one, the last index replicated to it.
+        /// The target's applied index. If the target has reported no applied index, the last index replicated to the
+        /// target.
         matched: Index,
         /// The leader's last log index.
         last: Index,
@@ -120,7 +122,7 @@ pub enum SnapshotRefusal {
     #[error("the replica has not applied anything yet")]
     NothingApplied,
     /// All snapshot threads, including the spares, are blocked in stalled state machines. The host's statistics list
-    /// them. Restart the host if they do not resume.
+    /// those state machines. Restart the host if they do not resume.
     #[error("all snapshot threads are blocked by stalled state machines; restart the host if they do not resume")]
     PoolStalled,
     /// The requested compaction index is beyond the snapshot.
@@ -147,7 +149,7 @@ pub enum RequestError {
     /// A queue is full, or the replica is overloaded. The request was not accepted; retry after a short delay.
     #[error("the group's queue is full, try again later")]
     Busy,
-    /// The batch is larger than the group's queue. Split it.
+    /// The batch is larger than the group's queue. Split the batch.
     #[error("batch of {asked} requests exceeds the limit of {limit}; split it")]
     TooMany {
         /// The number of requests in the batch.
@@ -175,7 +177,7 @@ pub enum RequestError {
     /// The group has no replica on this host, or its replica is not running.
     #[error("group {0} has no running replica on this host")]
     GroupNotFound(GroupId),
-    /// The replica was started with a different state machine type than the one requested.
+    /// The replica was started with a different state machine type than the requested type.
     #[error("state machine type mismatch: group {group} was not started with {asked}")]
     MachineMismatch {
         /// The group.
@@ -183,10 +185,11 @@ pub enum RequestError {
         /// The name of the requested type.
         asked: &'static str,
     },
-    /// The group has no leader to accept the request. It was not applied and is safe to retry.
+    /// The group has no leader to accept the request. The request was not applied and is safe to retry.
     #[error("the group has no leader, try again later")]
     NoLeader,
-    /// The leader rejected the request, or a new leader overwrote its entry. It will never be applied.
+    /// The leader rejected the request, or a new leader overwrote the request's entry. The request will never be
+    /// applied.
     #[error("the request was dropped and not applied, try again")]
     Dropped,
     /// The request's deadline passed.
@@ -197,11 +200,11 @@ pub enum RequestError {
         /// Whether the request is a proposal that had left the queue, and so may still take effect.
         may_have_applied: bool,
     },
-    /// The replica lost track of the request because it restarted, stopped, or installed a snapshot that covers the
-    /// entry. A proposal may have been applied.
+    /// The replica lost track of the request because the replica restarted, stopped, or installed a snapshot that
+    /// covers the entry. A proposal may have been applied.
     #[error("the outcome is unknown: the request may have been applied")]
     OutcomeUnknown,
-    /// The replica stopped or the host closed before the request was processed. It was not applied.
+    /// The replica stopped or the host closed before the request was processed. The request was not applied.
     #[error("the replica was stopped")]
     Stopped,
     /// The host's log store failed, and the host accepts no more requests. A pending proposal may have been applied.
@@ -223,13 +226,13 @@ pub enum RequestError {
         /// The error or panic message.
         reason: String,
     },
-    /// This replica is not the leader, and the request does not allow forwarding. It was not applied.
+    /// This replica is not the leader, and the request does not allow forwarding. The request was not applied.
     #[error("this replica is not the leader; send the request to the leader")]
     NotLeader {
         /// The current leader, if this replica knows it.
         leader: Option<ReplicaId>,
     },
-    /// The request was restricted to a term other than the current one. It was not applied.
+    /// The request was restricted to a term other than the current term. The request was not applied.
     #[error("the request was not applied: the group's term has changed to {current}")]
     TermChanged {
         /// The current term.
@@ -245,7 +248,7 @@ pub enum RequestError {
     #[error("the replica was removed from its group; use another replica")]
     Removed,
     /// The group was imported from a snapshot elsewhere and continues in a later epoch without this replica; use one of
-    /// its new members. A pending request may have been applied in the abandoned epoch.
+    /// the group's new members. A pending request may have been applied in the abandoned epoch.
     #[error("the replica was superseded by a snapshot import; use one of the group's new members")]
     Superseded,
     /// The replica has stopped because its initial members or its initial export differ from those of its peers. The
@@ -283,7 +286,8 @@ pub enum RequestError {
     /// new session cannot detect the duplicate.
     #[error("the session is unknown, closed or evicted; register a new one")]
     SessionExpired,
-    /// The client already acknowledged this command, so its result is no longer cached. It was not applied again.
+    /// The client already acknowledged this command, so its result is no longer cached. The command was not applied
+    /// again.
     #[error("the command was already acknowledged, so its result is no longer cached")]
     SessionAnswered,
     /// The session has too many unacknowledged results, or the sequence number is invalid. The command was not applied.
@@ -348,8 +352,8 @@ pub enum RequestError {
         /// host is connected.
         waiting_for: Option<HostId>,
     },
-    /// The replica was started before the catalog could be asked, and has since stopped. The text gives the reason. The
-    /// replica has stored nothing.
+    /// The replica was started while its host could not yet ask the catalog, and has since stopped. The text gives the
+    /// reason. The replica has stored nothing.
     #[error("the replica was not begun: {0}")]
     NotBegun(String),
 }

@@ -74,7 +74,8 @@ impl RecoveredFile {
         self.id
     }
 
-    /// The file's temporary path. Rename the file to keep it. It has been synced only for an on-disk state machine.
+    /// The file's temporary path. Rename the file to keep it. The file has been synced only for an on-disk state
+    /// machine.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -118,7 +119,7 @@ impl RecoveredFiles {
     /// Checks that the snapshot has no external files. This is the default behaviour of `recover_files`.
     ///
     /// # Errors
-    /// Fails if there are any, which means that a different state machine saved the snapshot.
+    /// Fails if the snapshot has external files, which means that a different state machine saved the snapshot.
     pub fn none_expected(&self) -> Result<(), MachineError> {
         match self.files.len() {
             0 => Ok(()),

@@ -1,11 +1,11 @@
-//! The splits that link a group to its parent and its children, and the group's lease setting, which is stored with
-//! them.
+//! A group's lineage: the splits that link the group to its parent and its children. The group's lease setting is
+//! stored with the lineage.
 //!
-//! Like the cursors, the lineage is replicated state that snapshots include: it precedes their session section. It may
-//! lack the splits that a cluster made below feature level 2, which stored none.
+//! Like the cursors, the lineage is replicated state that snapshots include. In a snapshot, the lineage precedes the
+//! session section. The lineage may lack splits made below feature level 2, because those levels stored no splits.
 //!
 //! Invariant: children are sorted by the index of their split. A child stays listed after its deletion, unless the
-//! group merges and has split often since.
+//! group supports merges and has split many times since that child's split.
 
 mod remains;
 #[cfg(test)]
@@ -19,28 +19,29 @@ use bytes::{Buf, BufMut};
 use longboat_raft::{GroupId, Index, LEASE_NANOS_MAX};
 use std::sync::Arc;
 
-/// The number of children at which a group refuses to split again. They take 1.25 MiB in each snapshot.
+/// The number of children at which a group refuses to split again. That many children take 1.25 MiB in each snapshot.
 pub const CHILDREN_MAX: usize = 65_536;
 /// The most ancestors that a group remembers beyond its parent.
 pub const ANCESTORS_MAX: usize = 32;
 /// The most [prior splits](Lineage::prior_splits) that a group remembers.
 pub const PRIOR_SPLITS_MAX: usize = 256;
-/// The children that a group remembers if it [merges](crate::DiskMachine::MERGES). It may split and merge without end.
+/// The number of children that a group remembers if it [merges](crate::DiskMachine::MERGES). Such a group may split and
+/// merge any number of times.
 pub const MERGING_CHILDREN_MAX: usize = 64;
 /// The first bytes of a session section that starts with a lineage.
 const VERSION: [u8; 4] = 3u32.to_le_bytes();
 /// Replaces `VERSION` if a lease setting precedes the links.
 const LEASE_VERSION: [u8; 4] = 4u32.to_le_bytes();
-/// Replaces `VERSION` if the lease setting may be zero, earlier ancestors follow that setting, and each link ends with
-/// a nonce.
+/// Replaces `VERSION` in the format with nonces. In that format the lease setting may be zero, the earlier ancestors
+/// follow the lease setting, and each link ends with a nonce.
 const NONCE_VERSION: [u8; 4] = 8u32.to_le_bytes();
 /// Replaces `NONCE_VERSION` if the prior splits follow the lease setting.
 const PRIOR_VERSION: [u8; 4] = 9u32.to_le_bytes();
-/// The size of an encoded group ID and index, and that of a nonce.
+/// The encoded size of a link: a group ID and an index. The next constant is the size of a nonce.
 const LINK_BYTES: usize = 16;
 const NONCE_BYTES: usize = 4;
 
-/// A group that split off another one.
+/// The child of a split.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SplitChild {
@@ -52,32 +53,33 @@ pub struct SplitChild {
     pub nonce: u32,
 }
 
-/// The group that another one split off.
+/// The parent of a split.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SplitParent {
     /// The group that split.
     pub parent: GroupId,
-    /// The index of the split in its log.
+    /// The index of the split in the parent's log.
     pub index: Index,
     /// A random number that the parent has too, or zero if the split preceded feature level 3.
     pub nonce: u32,
 }
 
-/// Whether two records of a split into one ID may be of the same split. A restored parent can repeat the ID and the
-/// index.
+/// Whether two split records with the same child ID may describe the same split. A restored parent can repeat both the
+/// ID and the index, so only the nonces can distinguish the splits.
 pub fn nonces_agree(one: u32, other: u32) -> bool {
     one == other || one == 0 || other == 0
 }
 
-/// A group's parent and children. Cheap to clone, and one word for a group that has neither.
+/// A group's parent and children. Cheap to clone, and only one word in size for a group without either.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lineage(Option<Arc<Links>>);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Links {
     parent: Option<SplitParent>,
-    /// The parent's own ancestors, nearest first. A restore or a deletion can erase every other record of them.
+    /// The parent's own ancestors, nearest first. A restore or a deletion can erase every other record of these
+    /// ancestors.
     earlier: Vec<SplitParent>,
     prior_splits: Vec<u32>,
     children: Vec<SplitChild>,
@@ -91,9 +93,10 @@ impl Links {
 }
 
 impl Lineage {
-    /// The lineage with which a child begins, if this is that of `parent`.
+    /// The lineage with which a new child begins. `self` is the lineage of `parent`.
     pub(crate) fn of_child(&self, parent: GroupId, index: Index, nonce: u32) -> Self {
-        // A split without a nonce may precede the feature level of ancestors.
+        // A split without a nonce may have been made below the feature level that stores ancestors, so its child
+        // records no further ancestors.
         let earlier = self.ancestors().filter(|_| nonce != 0).take(ANCESTORS_MAX).collect();
         let own = self.children().iter().filter(|split| split.index < index).map(|split| split.nonce);
         let all = self.prior_splits().iter().copied().chain(own).chain([nonce]);
@@ -103,8 +106,9 @@ impl Lineage {
         Self(Some(Arc::new(Links { parent, earlier, prior_splits, ..Links::default() })))
     }
 
-    /// The nonces of the splits that each ancestor had made up to and including the one towards this group, oldest
-    /// first. Only the last [`PRIOR_SPLITS_MAX`] are kept, and a group with a descriptor has none.
+    /// The nonces of the ancestors' splits, oldest first. For each ancestor, the list ends with the split that led
+    /// towards this group. Only the last [`PRIOR_SPLITS_MAX`] nonces are kept, and a group with a descriptor keeps no
+    /// nonces.
     pub fn prior_splits(&self) -> &[u32] {
         self.0.as_ref().map_or(&[], |links| &links.prior_splits)
     }
@@ -115,33 +119,35 @@ impl Lineage {
         }
     }
 
-    /// Whether it names no group and has no lease setting.
+    /// Whether the lineage names no group and has no lease setting.
     pub fn is_empty(&self) -> bool {
         self.0.is_none()
     }
 
-    /// The group that this one split off.
+    /// The group from which this group was split off.
     pub fn parent(&self) -> Option<SplitParent> {
         self.0.as_ref()?.parent
     }
 
-    /// The splits that led to this group, nearest first. They end early after one without a nonce, or [`ANCESTORS_MAX`]
-    /// beyond the parent.
+    /// The splits that led to this group, nearest first. The list ends after a split without a nonce, or after
+    /// [`ANCESTORS_MAX`] ancestors beyond the parent.
     pub fn ancestors(&self) -> impl Iterator<Item = SplitParent> + '_ {
         self.0.iter().flat_map(|links| links.parent.iter().chain(&links.earlier).copied())
     }
 
-    /// The [ancestors](Self::ancestors) of `group`, whose lineage this is, each with the child that it has split off.
+    /// The [ancestors](Self::ancestors) of `group`, each with the child that the ancestor split off. `self` must be the
+    /// lineage of `group`.
     pub fn descent(&self, group: GroupId) -> impl Iterator<Item = (SplitParent, GroupId)> + '_ {
         self.ancestors().scan(group, |child, link| Some((link, std::mem::replace(child, link.parent))))
     }
 
-    /// Whether the group has made the split `link` into `child`, and not merely one into that ID.
+    /// Whether the group has made exactly the split `link` into `child`. Another split into the same child ID does not
+    /// count.
     pub fn has_split(&self, link: SplitParent, child: GroupId) -> bool {
         self.children().iter().any(|split| split.child == child && nonces_agree(split.nonce, link.nonce))
     }
 
-    /// The groups that split off this one, oldest first.
+    /// The groups that were split off this group, oldest first.
     pub fn children(&self) -> &[SplitChild] {
         self.0.as_ref().map_or(&[], |links| &links.children)
     }
@@ -156,7 +162,7 @@ impl Lineage {
         self.0.take_if(|links| **links == Links::default());
     }
 
-    /// Records an accepted split. Replaying it changes nothing.
+    /// Records an accepted split. Replaying the split changes nothing.
     pub fn add(&mut self, child: GroupId, index: Index, nonce: u32) {
         if let Err(at) = self.find(index) {
             Arc::make_mut(self.0.get_or_insert_default()).children.insert(at, SplitChild { child, index, nonce });
@@ -182,7 +188,7 @@ impl Lineage {
         self.children().binary_search_by_key(&index, |child| child.index)
     }
 
-    /// The session section that has this lineage before `tables`. An empty lineage adds nothing.
+    /// Builds a session section that has this lineage, followed by `tables`. An empty lineage adds no bytes.
     pub(crate) fn prepend_to(&self, mut tables: Vec<u8>) -> Vec<u8> {
         let Some(links) = &self.0 else { return tables };
         let has_nonces = links.has_nonces();

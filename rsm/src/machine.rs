@@ -67,7 +67,7 @@ pub enum MachineError {
     #[error("session table: {0}")]
     Sessions(String),
     /// For [`DiskMachine::recover`]: another group on this host still holds the snapshot's keys, because that group has
-    /// yet to apply the split that gave them away. The engine repeats the recovery until it succeeds.
+    /// yet to apply the split that gave them away. The engine repeats the recovery until the recovery succeeds.
     /// [`DiskMachine::apply_batch`] may also return this error for a group's first command, which the engine then
     /// repeats too. The text names the other group.
     #[error("the recovery is deferred: {0}")]
@@ -116,7 +116,7 @@ pub enum SavePart {
 }
 
 /// A cancellation flag that long-running calls such as [`DiskMachine::open`] and
-/// [`StateMachine::save_with_stop_signal`] should poll. Once set, it stays set. The default is never set.
+/// [`StateMachine::save_with_stop_signal`] should poll. Once set, the flag stays set. The default signal is never set.
 #[derive(Clone, Debug, Default)]
 pub struct StopSignal(Arc<AtomicBool>);
 
@@ -169,7 +169,7 @@ pub trait Lookups: Send + Sync {
         self.lookup_slice(reads, TimeSlice::UNLIMITED);
     }
 
-    /// Like [`Lookups::lookup`], but returns the batch if `slice` ends before all of it is answered.
+    /// Like [`Lookups::lookup`], but returns the batch if `slice` ends before all queries are answered.
     fn lookup_slice(&self, reads: Box<dyn AnyReads>, slice: TimeSlice<'_>) -> Option<Box<dyn AnyReads>>;
 }
 
@@ -196,14 +196,15 @@ pub trait DynMachine: Send {
         MachineKind::Exclusive
     }
 
-    /// Applies the entries of `run` that follow `after`, until `slice` ends. Returns the last one applied. Results are
-    /// held until [`DynMachine::deliver`], so that the caller can publish that index first.
+    /// Applies the entries of `run` that follow `after`, until `slice` ends. Returns the index of the last entry
+    /// applied. Results are held until [`DynMachine::deliver`], so that the caller can publish that index first.
     ///
     /// # Errors
-    /// Stops at the first error. The commands before it have been applied and have results.
+    /// Stops at the first error. The commands before the error have been applied and have results.
     fn apply_slice(&mut self, run: &Run, after: Index, slice: TimeSlice<'_>) -> Result<Index, MachineError>;
 
-    /// Resolves one slot per entry of the last slice, from the given slot on, or discards its results.
+    /// Delivers the results of the last slice, one slot per entry from the given slot on. With `None`, discards the
+    /// results.
     fn deliver(&mut self, _results: Option<(&dyn AnyCompletion, u32)>) {}
 
     /// Applies all of `run` and delivers its results.
@@ -216,7 +217,7 @@ pub trait DynMachine: Send {
     /// Answers queries while the caller holds the state machine's lock.
     fn lookup(&self, reads: Box<dyn AnyReads>);
 
-    /// Like [`DynMachine::lookup`], but returns the batch if `slice` ends before all of it is answered.
+    /// Like [`DynMachine::lookup`], but returns the batch if `slice` ends before all queries are answered.
     fn lookup_slice(&self, reads: Box<dyn AnyReads>, _slice: TimeSlice<'_>) -> Option<Box<dyn AnyReads>> {
         self.lookup(reads);
         None
@@ -321,7 +322,7 @@ pub trait DynMachine: Send {
         Ok(())
     }
 
-    /// See [`DiskMachine::request_sync`]. Returns the future outcome, unless the sync has ended.
+    /// See [`DiskMachine::request_sync`]. Returns the sync's pending result, or `None` if the sync has already ended.
     fn request_sync(&mut self, _is_awaited: bool) -> Result<Option<Pending<()>>, MachineError> {
         self.sync().map(|()| None)
     }
@@ -331,8 +332,8 @@ pub trait DynMachine: Send {
         None
     }
 
-    /// The last durable command, if the storage reports it and only commands follow it. A metadata snapshot at that
-    /// index needs no sync, and has the current term, membership and tables.
+    /// The last durable command, if the storage reports that command and all later entries are commands. A metadata
+    /// snapshot at that index needs no sync, and has the current term, membership and tables.
     fn durable_command(&self) -> Option<Index> {
         None
     }
@@ -347,8 +348,8 @@ pub trait DynMachine: Send {
 
     /// Completes a recovery from the snapshot at `index`, whose last command is `last_command`.
     ///
-    /// Invariant: from [`DynMachine::recover`] until this call the state is partial, so lookups do not see it and
-    /// nothing resumes from it. A failed recovery leaves it partial.
+    /// Invariant: from [`DynMachine::recover`] until this call the state is partial, so lookups do not see the state
+    /// and nothing resumes from it. A failed recovery leaves the state partial.
     fn recovered_at(&mut self, _index: Index, _last_command: Index) {}
 
     /// See [`DiskMachine::enter_epoch`].
@@ -356,7 +357,7 @@ pub trait DynMachine: Send {
         Ok(())
     }
 
-    /// See [`StateMachine::close_state_machine`]. The caller makes this call once, and no other after it.
+    /// See [`StateMachine::close_state_machine`]. The caller makes this call once, and no further call afterwards.
     fn close_state_machine(&mut self) -> Result<(), MachineError> {
         Ok(())
     }
@@ -367,7 +368,7 @@ pub trait DynMachine: Send {
 pub struct StorageState {
     /// The last applied entry, including entries that are not commands.
     pub applied: Index,
-    /// The last applied command. Once it is durable, [`DiskMachine::open`] must return at least this index.
+    /// The last applied command. Once that command is durable, [`DiskMachine::open`] must return at least this index.
     pub last_command: Index,
     /// The last entry that would survive a power loss.
     pub durable: Index,

@@ -1,4 +1,4 @@
-//! What a chunk of requests carries for metrics: the times of its stages, and the counters for its failures.
+//! The metrics data of a chunk of requests: the times of its stages, and the counters for its failures.
 
 use crate::error::{RequestError, Stage};
 use longboat_raft::Time;
@@ -8,12 +8,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Marks the requests of a [`Completion`](crate::Completion) as measured.
 #[derive(Debug)]
 pub struct Measured {
-    /// When the first of them was submitted.
+    /// When the first request was submitted.
     submitted: Time,
-    /// When the step worker gave them to the core, and to the apply worker. The apply queue's lock orders the accesses.
+    /// When the step worker gave the requests to the core, and when it gave them to the apply worker. The apply queue's
+    /// lock orders the accesses.
     started: AtomicU64,
     handed: AtomicU64,
-    /// Counts those that resolve to an error.
+    /// Counts the requests that resolve to an error.
     pub failures: Arc<FailureCounters>,
 }
 
@@ -29,7 +30,7 @@ pub struct StageTimes {
 }
 
 impl Measured {
-    /// Marks requests whose first was submitted at `submitted`.
+    /// Creates the measurement for requests. `submitted` is when the first request was submitted.
     pub fn new(submitted: Time, failures: Arc<FailureCounters>) -> Self {
         Self { submitted, started: AtomicU64::new(0), handed: AtomicU64::new(0), failures }
     }
@@ -39,7 +40,7 @@ impl Measured {
         self.started.store(now.0, Ordering::Relaxed);
     }
 
-    /// Records that they were queued for the state machine, in the round that began at `now`.
+    /// Records that the requests were queued for the state machine, in the round that began at `now`.
     pub fn hand_over(&self, now: Time) {
         self.handed.store(now.0, Ordering::Relaxed);
     }

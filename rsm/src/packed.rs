@@ -20,7 +20,7 @@ const LENGTH_BYTES: usize = 4;
 const ZSTD_LEVEL: i32 = 1;
 
 thread_local! {
-    /// Contexts are large and slow to make.
+    /// Compression contexts are large and slow to create, so each thread keeps its own.
     static ZSTD: RefCell<(Option<zstd::bulk::Compressor<'static>>, Option<zstd::bulk::Decompressor<'static>>)> =
         const { RefCell::new((None, None)) };
 }
@@ -52,7 +52,8 @@ impl PackedBatch {
     }
 }
 
-/// Appends the compressed payload to `out`. Returns `None` if it does not shrink; the caller then truncates `out`.
+/// Appends the compressed payload to `out`. Returns `None` if the payload does not shrink; the caller then truncates
+/// `out`.
 fn pack(compression: Compression, raw: &[u8], out: &mut Vec<u8>) -> Option<PayloadCodec> {
     let (codec, bound) = match compression {
         Compression::None => return None,
@@ -77,7 +78,7 @@ fn pack(compression: Compression, raw: &[u8], out: &mut Vec<u8>) -> Option<Paylo
     (LENGTH_BYTES + packed < raw.len()).then_some(codec)
 }
 
-/// Decompresses the entry's payload. Returns `None` if it is not compressed.
+/// Decompresses the entry's payload. Returns `None` if the payload is not compressed.
 ///
 /// # Errors
 /// Fails if the payload is invalid for its codec or exceeds [`UNPACKED_BYTES_MAX`].

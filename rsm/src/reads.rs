@@ -58,13 +58,14 @@ impl<S: Machine> Reads<S> {
         (Arc::clone(&self.completion), first)
     }
 
-    /// Delivers each answer before the next lookup begins, so that it cannot time out behind a slow lookup.
+    /// Delivers each answer before the next lookup begins, so that an answered query cannot time out behind a slow
+    /// lookup.
     pub fn deliver_singly(&mut self) {
         self.delivers_singly = true;
     }
 
-    /// Resolves queries by calling `answer` until `slice` ends, and skips those that have timed out. Returns the batch
-    /// if any are left.
+    /// Resolves queries by calling `answer` until `slice` ends, and skips queries that have timed out. Returns the
+    /// batch if any queries are left.
     pub(crate) fn answer(
         mut batch: Box<dyn AnyReads>,
         mut slice: TimeSlice<'_>,
@@ -131,7 +132,7 @@ pub trait AnyReads: Send + fmt::Debug {
         self.len() == 0
     }
 
-    /// Resolves all of them with an error.
+    /// Resolves all queries with an error.
     fn fail(&self, error: &RequestError);
 
     /// The completion that receives the answers, starting at slot 0.

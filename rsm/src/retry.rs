@@ -10,7 +10,7 @@ use crate::session::SESSION_WINDOW;
 use longboat_raft::{SessionCall, SessionId, plant};
 use std::collections::BTreeSet;
 
-/// Milliseconds before the first retry; each later one waits twice as long.
+/// Milliseconds before the first retry; each later retry waits twice as long as the retry before it.
 pub const BACKOFF_MS_MIN: u64 = 2;
 /// The maximum backoff: about one election, after which a retry can have a different outcome.
 pub const BACKOFF_MS_MAX: u64 = 256;
@@ -20,19 +20,19 @@ pub const BACKOFF_MS_MAX: u64 = 256;
 /// For each command, call [`begin`](Self::begin) once, use its [`Series`] for every attempt, and then call
 /// [`end`](Self::end).
 ///
-/// To resume a session after a client restart, serialize it after each `begin` and before the command's first attempt.
-/// An older copy would assign a used number to a new command, which would then not be applied.
+/// To resume a session after a client restart, serialize the session after each `begin` and before the command's first
+/// attempt. An older copy would assign a used number to a new command, which would then not be applied.
 #[derive(Debug)]
 pub struct ClientSession {
     id: SessionId,
     next: u64,
     /// The results through this number have arrived.
     responded_to: u64,
-    /// Results after that which have arrived out of order.
+    /// The numbers above `responded_to` whose results have arrived out of order.
     arrived: BTreeSet<u64>,
 }
 
-/// The sequence number of a command in its session. Retries reuse it, which lets the group detect duplicates.
+/// The sequence number of a command in its session. Retries reuse the number, which lets the group detect duplicates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Series(u64);
 
@@ -42,8 +42,8 @@ impl ClientSession {
         Self { id, next: 1, responded_to: 0, arrived: BTreeSet::new() }
     }
 
-    /// Creates a no-op session, for code that expects a session. Its commands are not deduplicated, so only those that
-    /// were certainly not applied may be retried.
+    /// Creates a no-op session, for code that expects a session. Its commands are not deduplicated, so only commands
+    /// that were certainly not applied may be retried.
     pub fn noop() -> Self {
         Self::new(SessionId::ZERO)
     }
@@ -63,8 +63,8 @@ impl ClientSession {
         if self.is_noop() { Attempts::without_session() } else { Attempts::in_session() }
     }
 
-    /// Assigns a sequence number to a new command. Returns `None` while the window is full: it spans 64 commands,
-    /// starting at the oldest that has not [ended](Self::end).
+    /// Assigns a sequence number to a new command. Returns `None` while the window is full. The window spans 64
+    /// commands, starting at the oldest command that has not [ended](Self::end).
     pub fn begin(&mut self) -> Option<Series> {
         if !self.is_noop() && self.next - self.responded_to > SESSION_WINDOW as u64 {
             return None;
@@ -74,7 +74,7 @@ impl ClientSession {
         Some(series)
     }
 
-    /// Like [`begin`](Self::begin), for `count` commands with consecutive numbers. Returns the first.
+    /// Like [`begin`](Self::begin), for `count` commands with consecutive numbers. Returns the first number.
     #[doc(hidden)]
     pub fn begin_many(&mut self, count: usize) -> Option<Series> {
         let first = Series(self.next);
@@ -101,7 +101,8 @@ impl ClientSession {
         (!self.is_noop()).then_some(SessionCall::Propose { session: self.id, series: series.0, responded_to })
     }
 
-    /// Marks a command as answered or abandoned, so that the group can discard its cached result. Do not retry it.
+    /// Marks a command as answered or abandoned, so that the group can discard its cached result. Do not retry the
+    /// command afterwards.
     pub fn end(&mut self, series: Series) {
         if series.0 <= self.responded_to || series.0 >= self.next || self.is_noop() {
             return;
@@ -111,7 +112,7 @@ impl ClientSession {
         } else {
             self.arrived.insert(series.0);
         }
-        // An empty set may still have a node, which is not worth a cache miss.
+        // An empty set may still have an allocated node. Checking for emptiness first avoids a cache miss on that node.
         while !self.arrived.is_empty() && self.arrived.remove(&(self.responded_to + 1)) {
             self.responded_to += 1;
         }
@@ -179,7 +180,7 @@ impl Attempts {
     }
 }
 
-/// Whether another attempt, here or through another host, may fare better.
+/// Whether another attempt, on this host or through another host, may succeed.
 fn is_transient(error: &RequestError) -> bool {
     matches!(
         error,
@@ -234,7 +235,7 @@ mod tests {
             let NextStep::Retry { after_ms } = attempts.failed(&TIMEOUT) else { panic!("worth another attempt") };
             assert!((BACKOFF_MS_MIN..=BACKOFF_MS_MAX).contains(&after_ms));
         }
-        // These errors concern one replica; another may succeed.
+        // These errors concern one replica; another replica may succeed.
         for gone in [RequestError::StateLost, RequestError::Removed, RequestError::Superseded] {
             assert!(matches!(attempts.failed(&gone), NextStep::Retry { .. }), "{gone}");
         }

@@ -1,8 +1,8 @@
 //! Client sessions: a table of applied commands and their results, used to deduplicate retries.
 //!
 //! The table is replicated state. Only log entries change it, the registration entries carry its size limit, and
-//! snapshots include it. Every replica therefore has the same table at the same index, except that one with an on-disk
-//! state machine may lack results.
+//! snapshots include it. Every replica therefore has the same table at the same index, except that a replica with an
+//! on-disk state machine may lack results.
 //!
 //! Invariants: each (session, series) is applied at most once; session IDs are never reused, so an evicted session
 //! cannot return without its history; the table's size is bounded.
@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 pub const SESSIONS_LIMIT: u32 = 65_536;
 /// The maximum number of unacknowledged results per session. Further commands are rejected.
 pub const SESSION_WINDOW: usize = 64;
-/// The maximum size of a group's cached results. Above it, the least recently used sessions are evicted.
+/// The maximum size of a group's cached results. Above this size, the least recently used sessions are evicted.
 pub const SESSION_RESULT_BYTES_MAX: u64 = 64 << 20;
 
 /// The result of registering or closing a session.
@@ -73,10 +73,10 @@ impl Verdict {
     }
 }
 
-/// An encoded result. With many groups each pointer costs a cache miss, so a short one is inline.
+/// An encoded result. With many groups each pointer costs a cache miss, so a short result is inline.
 pub(crate) type EncodedResult = SmallVec<u8, 16>;
 
-/// What a table keeps of an applied command. Only an on-disk state machine's may lack the result.
+/// What a table keeps of an applied command. The result can be missing only for an on-disk state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Kept {
     /// The encoded result.
@@ -103,7 +103,7 @@ struct Session {
     used: Index,
     /// The session's key in [`SessionTable::by_use`]: the index of its last entry or of an earlier entry.
     listed: Index,
-    /// The client has the results through this number; they are not kept.
+    /// The client has the results through this number, so the table does not keep them.
     responded_to: u64,
     /// The applied commands after `responded_to`, in ascending order.
     results: SmallVec<(u64, Kept), 1>,
@@ -118,7 +118,7 @@ impl Session {
         self.results.binary_search_by_key(&series, |(series, _)| *series)
     }
 
-    /// Returns the size of the result that it replaces.
+    /// Stores the record of a command. Returns the size of the result that the record replaces, if any.
     fn keep(&mut self, series: u64, kept: Kept) -> u64 {
         match self.position(series) {
             Ok(at) => std::mem::replace(&mut self.results[at].1, kept).bytes().len() as u64,
@@ -170,7 +170,7 @@ impl SessionTable {
         self.len() == 0
     }
 
-    /// Registers a session at `index`, evicting the least recently used ones above `sessions_max`.
+    /// Registers a session at `index`, evicting the least recently used sessions above `sessions_max`.
     pub(crate) fn register(table: &mut Option<Box<Self>>, index: Index, history: u64, sessions_max: u32) -> SessionId {
         let table = table.get_or_insert_default();
         let id = SessionId::registered(index, history);
@@ -233,8 +233,8 @@ impl SessionTable {
         let Some(session) = table.sessions.get_mut(id) else { return };
         table.result_bytes += result.len() as u64;
         table.result_bytes -= session.keep(series, Kept::Result(result));
-        // This session was just used, so it is evicted last. If its results alone exceed the limit it must go too, or
-        // snapshots could hold a table too large to read back.
+        // This session was just used, so it is evicted last. If its results alone exceed the limit, it must be evicted
+        // too. Otherwise snapshots could hold a table too large to read back.
         while table.result_bytes > SESSION_RESULT_BYTES_MAX && !table.is_empty() {
             table.evict_oldest();
         }
@@ -243,7 +243,8 @@ impl SessionTable {
         }
     }
 
-    /// Drops the results of the least recently used sessions, if another of `bytes` would not fit. The sessions stay.
+    /// Drops the results of the least recently used sessions, if a new result of size `bytes` would not fit. The
+    /// sessions themselves are kept.
     pub(crate) fn make_room(slot: &mut Option<Box<Self>>, bytes: usize, is_refusal: impl Fn(&[u8]) -> bool) {
         let (Some(table), Some(room)) = (slot, SESSION_RESULT_BYTES_MAX.checked_sub(bytes as u64)) else { return };
         if table.result_bytes <= room {
@@ -264,9 +265,10 @@ impl SessionTable {
         }
     }
 
-    /// Records a command that an on-disk state machine has applied, with its result if that is known and fits.
+    /// Records a command that an on-disk state machine has applied, with its result if the result is known and fits.
     ///
-    /// A replica that rebuilds the table from the log lacks the results. So their size must not evict a session.
+    /// A replica that rebuilds the table from the log lacks the results. So the size of the results must not evict a
+    /// session.
     pub(crate) fn keep_applied(
         slot: &mut Option<Box<Self>>,
         id: SessionId,
@@ -282,7 +284,7 @@ impl SessionTable {
         table.result_bytes -= session.keep(series, kept);
     }
 
-    /// The sessions, from the least recently used one on.
+    /// The sessions, least recently used first.
     fn eviction_order(&self) -> Vec<SessionId> {
         self.sessions.by_last_use().into_iter().map(|(id, _)| *id).collect()
     }

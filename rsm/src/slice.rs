@@ -6,9 +6,10 @@ use longboat_io::Clock;
 use longboat_raft::Time;
 use std::fmt;
 
-/// The most operations between two clock reads. A read costs as much as a few cheap commands.
+/// The most operations between two clock reads. A clock read costs as much as a few cheap commands.
 const STRIDE_MAX: u32 = 16;
-/// After a stride that took longer than this, the clock is read for the next operation.
+/// If the operations between two clock reads took longer than this time, the clock is read again for the next
+/// operation.
 const SLOW_STRIDE_NANOS: u64 = 100_000;
 
 /// A budget of time and operations (entries or queries). A single operation reads no clock.
@@ -19,9 +20,9 @@ pub struct TimeSlice<'a> {
     /// The first and the latest clock read.
     times: Option<(Time, Time)>,
     stride: u32,
-    /// The operations left in this stride.
+    /// The operations left before the next clock read.
     unchecked: u32,
-    /// The operations left after this stride.
+    /// The operations left after the next clock read.
     left: u32,
 }
 
@@ -75,7 +76,7 @@ mod tests {
     use super::*;
     use std::sync::atomic::{AtomicU64, Ordering};
 
-    /// Advances by a nanosecond per read.
+    /// A clock that advances by one nanosecond per read.
     struct Counting(AtomicU64);
 
     impl Clock for Counting {

@@ -1,4 +1,4 @@
-//! Splits: what a state machine sees of one, and why one is refused.
+//! The types that describe a split to a state machine, and the reasons for refusing a split.
 //!
 //! The engine runs the protocol. This module knows neither where the child is stored nor when it starts.
 
@@ -22,7 +22,7 @@ pub struct Split {
     pub(crate) nonce: HiddenNonce,
 }
 
-/// A [`SplitBegin::nonce`]. All are equal, because a state machine can neither see nor set one.
+/// A [`SplitBegin::nonce`]. All values compare equal, because a state machine can neither see nor set a nonce.
 #[derive(Clone, Debug, Eq)]
 pub(crate) struct HiddenNonce(pub(crate) u32);
 
@@ -38,7 +38,7 @@ impl Split {
         Self { index, child, argument: argument.into(), nonce: HiddenNonce(0) }
     }
 
-    /// The index of the split in the parent's log. The child's log continues from it.
+    /// The index of the split in the parent's log. The child's log continues from this index.
     pub fn index(&self) -> Index {
         self.index
     }
@@ -60,7 +60,7 @@ impl Split {
 pub enum SplitMethod {
     /// Nothing has changed yet. `save_split` writes the child's state, and `apply_split` drops it from the parent.
     Copy,
-    /// The storage now has both states.
+    /// The storage now has the states of both the parent and the child.
     InPlace,
 }
 
@@ -110,7 +110,7 @@ pub enum SplitError {
     ChildExists {
         /// The requested ID.
         child: GroupId,
-        /// A host that knows it.
+        /// A host that knows the ID.
         host: HostId,
     },
     /// The parent's state machine refused.
@@ -139,7 +139,7 @@ pub enum SplitError {
     /// A member's host has no space for the child.
     #[error("the disk of host {0} is full; free some space")]
     DiskFull(HostId),
-    /// Fewer than a majority of the voters' hosts answered. This is one of those that did not.
+    /// Fewer than a majority of the voters' hosts answered. The value is a host that did not answer.
     #[error("a majority of the voters must be reachable, and host {0} is not")]
     Unreachable(HostId),
     /// The cluster's catalog, which decides the child's ID, has no quorum.
@@ -171,7 +171,8 @@ pub fn is_stored(machine: &dyn DynMachine, split: &Split) -> bool {
     machine.storage().is_some_and(|storage| storage.applied >= split.index)
 }
 
-/// Replays a run that a recorded snapshot covers. The child of a split in it exists, so only the parent changes.
+/// Replays a run that a recorded snapshot covers. If the run has a split, the child already exists, so only the parent
+/// changes.
 ///
 /// # Errors
 /// The state machine's error.

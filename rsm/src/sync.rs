@@ -1,3 +1,3 @@
-//! The synchronization primitives that `tests/interleavings` replaces with model-checked ones.
+//! The synchronization primitives that `tests/interleavings` replaces with model-checked primitives.
 
 pub(crate) use parking_lot::{Condvar, Mutex};

@@ -1,12 +1,12 @@
-//! The `tracing` crate, with event macros that escape control characters and never panic. The workspace depends on it
-//! as `tracing`.
+//! The `tracing` crate, with event macros that escape control characters and never panic. The workspace depends on this
+//! crate under the name `tracing`.
 //!
 //! Errors, panics and paths carry text from applications and peers, and subscribers print a `%` or `?` field as it is.
 //!
 //! Invariants:
 //! - The message and the formatted fields of an event are [`Printable`], so they cannot forge a log line or drive a
 //!   terminal. Other fields keep their types; subscribers quote strings themselves.
-//! - A panic of the subscriber loses only its event. The usual one panics if it cannot write to standard error.
+//! - A panic of the subscriber loses only its event. The usual subscriber panics if it cannot write to standard error.
 //! - A warning that repeats is summarized, so it cannot flood the log.
 
 #![forbid(unsafe_code)]
@@ -20,7 +20,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 pub use repeats::Repeats;
 pub use tracing::*;
 
-/// Formats a value with the characters escaped that a terminal would interpret.
+/// Formats a value, and escapes the characters that a terminal would interpret.
 pub struct Printable<T>(pub T);
 
 impl<T: fmt::Display> fmt::Display for Printable<T> {
@@ -40,7 +40,7 @@ struct Escaping<W>(W);
 impl<W: Write> Write for Escaping<W> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         text.chars().try_for_each(|c| {
-            // The ranges separate lines or reorder text.
+            // The characters in these Unicode ranges separate lines or reorder text.
             if c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}') {
                 write!(self.0, "{}", c.escape_default())
             } else {
@@ -57,7 +57,8 @@ pub fn contain(emit: impl FnOnce()) {
     drop(catch_unwind(AssertUnwindSafe(emit)));
 }
 
-/// Moves the fields into the brackets one by one, and emits the event when only its message is left.
+/// Moves the event's fields into the macro's bracketed list one by one, and emits the event when only the message is
+/// left.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! escaped_event {

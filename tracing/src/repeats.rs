@@ -1,12 +1,12 @@
 //! Decides which repetitions of a warning are logged.
 //!
-//! A *streak* is the warnings of one call site and thread until a pause. Hosts have threads of their own, so one host's
-//! warnings never hide another's.
+//! A *streak* is a series of warnings from one call site and thread, which ends at a pause. Hosts have threads of their
+//! own, so one host's warnings never hide the warnings of another host.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-/// The warnings of a streak that are all logged.
+/// The number of warnings at the start of a streak that are all logged.
 const BURST: u64 = 10;
 /// The time between two summaries.
 const INTERVAL: Duration = Duration::from_secs(30);
@@ -25,16 +25,17 @@ struct Streak {
 }
 
 impl Repeats {
-    /// No streak.
+    /// Creates the state of a call site that has no streak.
     pub const fn new() -> Self {
         Self(Cell::new(None))
     }
 
-    /// Counts a warning. Returns `None` to omit it, and otherwise the length of its streak if it is a summary.
+    /// Counts a warning. Returns `None` if the warning must be omitted. Otherwise the inner value is the streak's
+    /// length if the warning is a summary.
     pub fn count(&self, now: Instant) -> Option<Option<u64>> {
         let current = self.0.get().filter(|streak| now < streak.last + PAUSE);
         let (count, logged) = current.map_or((1, now), |streak| (streak.count + 1, streak.logged));
-        // No timer reports the end of a burst, so the powers of ten tell its size.
+        // No timer reports the end of a streak. Logging at each power of ten shows the streak's approximate length.
         let is_logged = count <= BURST || count == 10u64.pow(count.ilog10()) || now >= logged + INTERVAL;
         self.0.set(Some(Streak { count, last: now, logged: if is_logged { now } else { logged } }));
         is_logged.then_some((count >= BURST).then_some(count))

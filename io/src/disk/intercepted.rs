@@ -1,4 +1,4 @@
-//! A disk wrapper that passes each call on a path, or on a file that was opened by one, through a function.
+//! A disk wrapper that passes every call on a path or on an open file through an interceptor.
 
 use super::{Disk, DiskFile, DiskLock, SharedDisk};
 use std::os::fd::OwnedFd;

@@ -21,7 +21,7 @@ impl NamedDisk {
 
 impl Interceptor for NamedDisk {
     fn call<T>(&self, action: &'static str, path: &Path, call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        // In that error, the real disk names the path itself.
+        // The real disk already names the path in the errors of `exists`.
         if action == EXISTS { call() } else { named(action, path, call()) }
     }
 }

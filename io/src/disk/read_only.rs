@@ -63,7 +63,7 @@ impl Disk for ReadOnlyDisk {
                 rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockShared)?;
                 Ok(Box::new(SharedLock(Some(file))))
             }
-            // A copy of a directory may lack the file. A running host would have created it.
+            // A copy of a directory may lack the lock file. A running host would have created that file.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Box::new(SharedLock(None))),
             Err(error) => Err(named(&path, &error)),
         }
@@ -81,7 +81,8 @@ impl DiskLock for SharedLock {}
 
 impl Drop for SharedLock {
     fn drop(&mut self) {
-        // A child process may have a copy of the descriptor. If this fails, closing the last copy unlocks.
+        // A child process may have a copy of the descriptor. If the unlock fails, closing the last copy releases the
+        // lock.
         let _ = self.0.as_ref().map(File::unlock);
     }
 }

@@ -1,9 +1,9 @@
 //! The real file system.
 //!
 //! Submitting a write blocks until it is synced; the caller is the log writer's thread. Aligned writes use `O_DIRECT`
-//! where supported. Copying into the page cache and finding the dirty pages for the sync cost half the CPU time of a
-//! small synced write, and 2 to 30 times that of a multi-megabyte write, depending on whether the pages are cached.
-//! Reads use the page cache, which the kernel invalidates on direct writes.
+//! where supported. A buffered write must copy into the page cache, and its sync must find the dirty pages. This work
+//! is half the CPU time of a small synced write. For a multi-megabyte write, it costs 2 to 30 times the CPU time,
+//! depending on whether the pages are cached. Reads use the page cache, which the kernel invalidates on direct writes.
 
 use super::{Disk, DiskFile, DiskLock};
 use crate::heap::{HUGE_PAGE_BYTES, prefer_huge_pages};
@@ -16,13 +16,13 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The file whose lock stands for its directory.
+/// The file that is locked in order to lock its directory.
 pub(super) const LOCK_FILE: &str = "LOCK";
 /// Alignment of a direct write's offset, length and address. No disk has larger sectors.
 const DIRECT_ALIGNMENT: usize = 4096;
-/// Bytes of one write of zeros: large enough that its cost is the disk's.
+/// The size of one write of zeros, in bytes. At this size, the disk dominates the cost of the write.
 const ZEROS_BYTES: usize = 1 << 20;
-/// Slices that one `pwritev` takes: the smallest limit of the systems that this runs on.
+/// The most slices in one `pwritev` call: the smallest limit among the supported systems.
 const SLICES_MAX: usize = 1024;
 
 /// Zeros for direct writes, contiguous in one huge page. Never written, so the kernel need not allocate memory for
@@ -125,7 +125,7 @@ impl Disk for RealDisk {
     }
 }
 
-/// A lock that the operating system takes back when the process ends, however it ends.
+/// A lock that the operating system releases when the process ends, however it ends.
 #[derive(Debug)]
 struct RealLock {
     file: File,
@@ -134,8 +134,8 @@ struct RealLock {
 impl DiskLock for RealLock {}
 
 impl Drop for RealLock {
-    /// Closing the file is not enough. The lock lasts until the last copy of its descriptor is closed (flock(2)), and a
-    /// child process that any thread starts has a copy from its `fork` to its `exec`.
+    /// Closing the file is not enough. The lock lasts until the last copy of its descriptor is closed (flock(2)). A
+    /// child process, whichever thread starts it, has a copy from its `fork` to its `exec`.
     fn drop(&mut self) {
         if let Err(error) = rustix::fs::flock(&self.file, FlockOperation::Unlock) {
             tracing::warn!(%error, "failed to unlock a directory; it stays locked until all copies of the lock file descriptor are closed");
@@ -169,14 +169,14 @@ impl RealFile {
         Self { file: file.into(), path: path.to_path_buf(), direct: Direct::Untried, outcome: None, zeros: None }
     }
 
-    /// Writes whole blocks past the page cache; `None` if that can't be done here.
+    /// Writes whole blocks, bypassing the page cache. Returns `None` if a direct write is not possible.
     fn write_direct(&mut self, offset: u64, bytes: &[u8]) -> Option<io::Result<()>> {
         let whole = |n: usize| n.is_multiple_of(DIRECT_ALIGNMENT);
         if !(whole(offset as usize) && whole(bytes.len()) && whole(bytes.as_ptr() as usize)) {
             return None;
         }
         if let Direct::Untried = self.direct {
-            // The name may be another file's by now.
+            // The path may name a different file by now.
             let inode = |f: &File| f.metadata().map(|m| (m.dev(), m.ino())).ok();
             let same = |f: &File| inode(f) == inode(&self.file);
             self.direct = platform::open_direct(&self.path).filter(same).map_or(Direct::Impossible, Direct::Open);

@@ -31,7 +31,7 @@ pub struct PollTimer {
 impl PollTimer {
     /// Longer timeouts are left to the poll, so that they cost no system call.
     const SHORT: Duration = Duration::from_millis(1);
-    /// Deadlines this close count as the same. It is the kernel's default timer slack.
+    /// Deadlines this close count as the same. The value is the kernel's default timer slack.
     const SLACK: Duration = Duration::from_micros(50);
 
     /// Creates a timer that is not armed.
@@ -43,7 +43,8 @@ impl PollTimer {
         Ok(Self { timer, deadline: None })
     }
 
-    /// The descriptor to register for edge-triggered reads. Each expiry is an edge, so it need never be read.
+    /// The descriptor to register for edge-triggered reads. Each expiry is an edge, so the descriptor need never be
+    /// read.
     pub fn descriptor(&self) -> Option<BorrowedFd<'_>> {
         Some(self.timer.as_fd())
     }
@@ -78,18 +79,19 @@ pub fn open_direct(path: &Path) -> Option<File> {
 /// The file system's, such as a full disk.
 pub fn allocate(file: &File, len: u64) -> io::Result<()> {
     match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len) {
-        // A file system without reservation still works: its blocks come with the first write.
+        // A file system without reservation still works: the first write allocates the blocks.
         Err(Errno::OPNOTSUPP) => file.set_len(len.max(file.metadata()?.len())),
         result => Ok(result?),
     }
 }
 
-/// Turns off copy-on-write for a file, or for a directory's future files. Returns whether that takes an attribute.
+/// Turns off copy-on-write for a file, or for a directory's future files. Returns whether the file system needs a file
+/// attribute for this purpose.
 ///
 /// # Errors
-/// `Unsupported` if the file system always copies, or it is btrfs and the file has contents.
+/// `Unsupported` if the file system always copies, or if the file is on btrfs and has contents.
 pub fn overwrite_in_place(path: &Path) -> io::Result<bool> {
-    // The type's width and sign depend on the architecture. If it is unknown, nothing calls for a warning.
+    // The width and sign of `f_type` depend on the architecture. An unknown file system gives no reason for a warning.
     rustix::fs::statfs(path).map_or(Ok(false), |found| overwrite_in_place_on(found.f_type as u32, path))
 }
 
@@ -121,8 +123,8 @@ fn set_nocow(file: &File) -> io::Result<bool> {
 
 /// Announces that a file will be read from start to end.
 pub fn will_read(file: &File) {
-    // Only a hint: the read itself reports any error. `WillNeed` fetches no more than one request's worth, and
-    // repeating it is slower than this, because it uses small pages.
+    // Only a hint: the read itself reports any error. `WillNeed` fetches no more than one request's worth, and repeated
+    // `WillNeed` hints are slower than `Sequential`, because they use small pages.
     let _ = rustix::fs::fadvise(file, 0, None, Advice::Sequential);
 }
 
@@ -130,7 +132,7 @@ pub fn will_read(file: &File) {
 pub fn start_writeback(file: &File, offset: u64, len: u64) {
     let (Ok(offset), Ok(len)) = (i64::try_from(offset), i64::try_from(len)) else { return };
     // SAFETY: the call takes numbers and a descriptor, which is open as long as `file` is borrowed; it touches no
-    // memory of ours. What it returns is of no interest: a sync comes later and tells what went wrong.
+    // memory of ours. The result is ignored, because a later sync reports any error.
     let _ = unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, libc::SYNC_FILE_RANGE_WRITE) };
 }
 
@@ -157,7 +159,7 @@ pub fn set_unacknowledged_timeout(socket: BorrowedFd<'_>, timeout: Duration) -> 
 }
 
 /// Requests huge pages for this memory, where entire huge pages fit. Meant for untouched direct I/O buffers: devices
-/// transfer contiguous ranges, and a megabyte of small pages is 256 of them.
+/// transfer contiguous ranges, and a megabyte of small pages is 256 ranges.
 ///
 /// This is only a hint. It reports no result and does not populate the memory.
 pub fn prefer_huge_pages<T>(memory: &[T]) {
@@ -165,9 +167,8 @@ pub fn prefer_huge_pages<T>(memory: &[T]) {
         let page_bytes = rustix::param::page_size();
         let start = memory.as_ptr() as usize / page_bytes * page_bytes;
         let end = (memory.as_ptr() as usize + size_of_val(memory)).next_multiple_of(page_bytes);
-        // SAFETY: each page of the range has some of `memory` in it, so all are mapped. The call changes no byte of
-        // them, nor who may use them, but only how large the pages are with which the kernel provides what is touched
-        // later.
+        // SAFETY: each page of the range contains part of `memory`, so all the pages are mapped. The call changes
+        // neither their contents nor their permissions. It only selects the page size for memory that is touched later.
         unsafe { libc::madvise(start as *mut libc::c_void, end - start, libc::MADV_HUGEPAGE) };
     }
 }
@@ -214,7 +215,8 @@ mod tests {
         timer.prepare(Duration::ZERO);
         timer.prepare(PollTimer::SHORT);
         assert_eq!(timer.deadline, None);
-        // The time, the timeout and the expected deadline. The last finds the timer expired.
+        // Each case has the time, the timeout and the expected deadline. In the last case the timer has already
+        // expired.
         for (now, timeout, deadline) in
             [(0, 250, 250), (100, 160, 250), (110, 20, 130), (120, 500, 620), (620, 10, 630)]
         {

@@ -78,7 +78,7 @@ pub fn spare_descriptor() -> io::Result<OwnedFd> {
 /// Does nothing: outside Linux, the nice value belongs to the whole process.
 pub fn set_thread_niceness(_niceness: i32) {}
 
-/// Leaves it to keepalive probes and the transport's receipts to detect a dead peer.
+/// Does nothing: keepalive probes and the transport's receipts detect a dead peer.
 ///
 /// # Errors
 /// None.

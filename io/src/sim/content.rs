@@ -1,6 +1,6 @@
 //! A simulated file's contents, in the page cache and on the disk.
 //!
-//! Invariant: up to the length on disk, the two agree except in `dirty` and `lost` sectors.
+//! Invariant: up to the length on disk, the page cache and the disk agree except in `dirty` and `lost` sectors.
 
 use super::pages::{PAGE_BYTES, Pages};
 use super::sectors::Sectors;
@@ -29,11 +29,11 @@ pub(super) struct Content {
 #[derive(Clone, Debug)]
 struct InFlight {
     offset: usize,
-    /// The previous contents of its pages.
+    /// The contents of the written pages before the write.
     before: Pages,
     length: usize,
     completes_at: Time,
-    /// The error that it will complete with, if any.
+    /// The error that the write will complete with, if any.
     fails: Option<Injected>,
 }
 

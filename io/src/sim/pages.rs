@@ -92,7 +92,7 @@ impl Pages {
         }
     }
 
-    /// Copies a range from `from`, up to its length.
+    /// Copies a range from `from`, up to the length of `from`.
     pub(super) fn take_over(&mut self, from: &Self, bytes: Range<usize>) {
         let end = bytes.end.min(from.len);
         if bytes.start >= end {

@@ -1,5 +1,6 @@
-//! A disk wrapper that fails all changes after a given number, as if the process were killed there. It can wrap the
-//! real file system, for stores that also access files directly. Earlier changes remain.
+//! A disk wrapper that allows a given number of changes and then fails all further changes, as if the process had been
+//! killed. Earlier changes remain. The wrapper can wrap the real file system, for stores that also access files
+//! directly.
 
 use crate::disk::{Disk, DiskFile, DiskLock, SharedDisk};
 use std::io;
@@ -7,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A disk that fails all changes after a set number.
+/// A disk that allows a set number of changes, and fails all further changes.
 #[derive(Clone, Debug)]
 pub struct StoppingDisk {
     inner: SharedDisk,

@@ -1,7 +1,7 @@
 //! The simulated directory tree, both current and durable.
 //!
 //! A change is durable once its directory is synced. Until then a power loss keeps or drops each change independently.
-//! An entry is lost if its directory is.
+//! An entry is lost if its directory is lost.
 
 use super::chance;
 use longboat_raft::Rng;
@@ -44,7 +44,7 @@ impl Name {
         }
     }
 
-    /// Whether this is `above` or one of its descendants.
+    /// Whether this name is `above` or one of its descendants.
     fn is_in(&self, above: &str) -> bool {
         self.rest_after(above).is_some()
     }
@@ -114,7 +114,7 @@ impl Change {
                     let rest = name.rest_after(&from.0).expect("the name is a descendant");
                     names.insert(Name(format!("{}{rest}", to.0)), node);
                 }
-                // Last, because `from` may still name an earlier file, whose removal was lost.
+                // Insert `to` last, because `from` may still name an earlier file whose removal was lost.
                 names.insert(to.clone(), *node);
             }
         }
@@ -227,14 +227,14 @@ impl Tree {
         Ok(below.map(|name| PathBuf::from(name.last())).collect())
     }
 
-    /// Makes this directory's changes durable. Returns whether any of them removed a name.
+    /// Makes this directory's changes durable. Returns whether any of the changes removed a name.
     pub(super) fn sync(&mut self, dir: &Path) -> io::Result<bool> {
         let dir = Name::of(dir);
         if !self.is_dir(&dir.0) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        // First apply removals of earlier directories with this name, or they would later remove the entries synced
-        // now.
+        // First apply removals of earlier directories with this name, or those removals would later remove the entries
+        // synced now.
         let mut removed = false;
         for change in self.pending.extract_if(.., |c| c.removes(&dir)) {
             change.apply(&mut self.durable);

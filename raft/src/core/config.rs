@@ -21,12 +21,13 @@ pub struct CoreConfig {
     pub inflight_appends_max: usize,
     /// The most unacknowledged bytes to one member; `u64::MAX` for no bound.
     pub inflight_bytes_max: u64,
-    /// About the most bytes of entries that one member is sent in one round; what is left waits for the next.
+    /// The approximate limit on the bytes of entries sent to one member in one round. The rest waits for the next
+    /// round.
     pub peer_round_bytes_max: usize,
-    /// About the most bytes of entries that all members together are sent in one round.
+    /// The approximate limit on the bytes of entries sent to all members together in one round.
     pub round_bytes_max: usize,
-    /// Proposals are refused while more bytes of log than this are in memory. What is applied is dropped from memory
-    /// first, so this much means that the majority, the disk or the state machine is far behind.
+    /// Proposals are refused while more bytes of log than this are in memory. Applied entries are evicted first, so
+    /// reaching the limit means that the majority, the disk or the state machine is far behind.
     pub unapplied_bytes_max: usize,
     /// Runs in memory beyond this many bytes are dropped by [`Core::trim`](crate::Core::trim) once durable and applied.
     pub log_cache_bytes_max: usize,
@@ -35,26 +36,27 @@ pub struct CoreConfig {
     /// A leader without an active quorum steps down, and a follower with a live leader ignores candidates.
     pub check_quorum: bool,
     /// The disk timeout, in nanoseconds; 0 disables it. A replica with a write pending this long does not campaign, and
-    /// steps down as leader if the others can elect one.
+    /// steps down as leader if the other members can elect a new leader.
     pub disk_timeout_nanos: u64,
     /// The idle time after which a leader quiesces its group, in nanoseconds; 0 disables quiescing.
     pub quiesce_after_nanos: u64,
     /// A leader steps down when a change that removes it, or makes it non-voting, takes effect.
     pub step_down_on_removal: bool,
     /// Notifies removed replicas when they can be deleted, which may cost an empty entry per change. Replicas that
-    /// cannot campaign query their removal when the leader times out, and a removed leader transfers leadership.
+    /// cannot campaign ask whether they were removed when the leader times out, and a removed leader transfers
+    /// leadership.
     pub see_off_removed: bool,
     /// The preferred leader. Any other leader transfers leadership to it when possible.
     pub preferred: Option<ReplicaId>,
     /// Whether this replica is a witness. Must be set on every start, unless the restored membership says so.
     pub witness: bool,
-    /// The most bytes of committed entries that one [`Core::take_output`](crate::Core::take_output) hands out, and at
-    /// least one entry; the rest comes with the next ones.
+    /// The most bytes of committed entries that one [`Core::take_output`](crate::Core::take_output) hands out. A single
+    /// entry may exceed the limit. Later calls hand out the remaining entries.
     pub handout_bytes_max: usize,
     /// How a leader validates a membership change before proposing it.
     pub change_checks: ChangeChecks,
-    /// Sends a commit index update as an empty append, which also detects lost appends. Otherwise it is a cheaper
-    /// `Commit` message, and the next heartbeat detects losses.
+    /// Sends a commit index update as an empty append, which also detects lost appends. Otherwise the update is a
+    /// cheaper `Commit` message, and the next heartbeat detects losses.
     pub commit_by_append: bool,
     /// The caller paces all but small appends, through [`Core::demand`](crate::Core::demand). Repeated probes are then
     /// empty, a member that makes no progress is retried with backoff, and witnesses wait for the other voters.
@@ -117,12 +119,13 @@ impl Default for CoreConfig {
 /// caller that orders changes itself can check less.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum ChangeChecks {
-    /// Every earlier change is in effect, the configuration allows it, and each of its steps makes sense.
+    /// Checks that every earlier change is in effect, that the configuration allows the new change, and that each of
+    /// its steps is valid.
     #[default]
     Full,
-    /// Every earlier change is in effect, and the change enters a joint configuration only from one that is not, and
-    /// leaves only one that is. Steps that change nothing are let through.
+    /// Checks that every earlier change is in effect. A change may enter a joint configuration only if the current
+    /// configuration is not joint, and may leave only if it is joint. Steps that change nothing are accepted.
     Order,
-    /// Nothing.
+    /// Checks nothing.
     Nothing,
 }

@@ -4,15 +4,17 @@ use super::{Core, Role};
 use crate::ids::{ReplicaId, Time};
 use std::hash::{Hash, Hasher};
 
-/// The bits of a time in nanoseconds that are dropped, which leaves units of about a millisecond.
+/// The number of low bits dropped from a time in nanoseconds, which leaves units of about a millisecond.
 const UNIT_BITS: u32 = 20;
 
-/// When a member was last heard, if it was. Five bytes last for 36 years, and fit the padding of a `Progress`.
+/// When the leader last heard from a member, if ever. Five bytes cover 36 years, and fit in the padding of a
+/// `Progress`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct LastContact([u8; 5]);
 
 impl LastContact {
-    /// Never heard, and added by this leader. The default is never heard, and a member since before the election.
+    /// A member that this leader added, and has never heard from. The default value means that the leader has never
+    /// heard from a member that joined before the election.
     const ADDED: Self = Self([1, 0, 0, 0, 0]);
 
     pub(super) fn never(is_added: bool) -> Self {
@@ -31,17 +33,18 @@ impl LastContact {
 }
 
 impl Hash for LastContact {
-    /// Hashes nothing, so that the model checker does not tell states apart by it.
+    /// Hashes nothing, so that the model checker ignores the contact time when it compares states.
     fn hash<H: Hasher>(&self, _: &mut H) {}
 }
 
 impl Core {
-    /// When this leader last received a message from the member. A delegated member sends none while it is up to date.
+    /// When this leader last received a message from the member. A delegated member sends no messages while it is up to
+    /// date.
     pub fn last_contact(&self, replica: ReplicaId) -> Option<Time> {
         self.progress(replica)?.last_contact.time()
     }
 
-    /// Whether the member was added under this leader, which has not heard from it since.
+    /// Whether the member was added under this leader, which has not heard from the member since.
     pub fn awaits_added(&self, replica: ReplicaId) -> bool {
         self.progress(replica).is_some_and(|peer| peer.last_contact == LastContact::ADDED)
     }

@@ -5,16 +5,17 @@
 //! log and has been sent the commit index is *covered*: it gets no heartbeats, and counts for check-quorum unless its
 //! host is suspected. When every member is covered or absent, the leader *rests*: it stops its timers too.
 //!
-//! Delegation outlasts proposals and reads. It ends when either side has a reason for doubt ([`Core::wake`]), which
-//! restores ordinary Raft timing until the next heartbeat is answered.
+//! Delegation outlasts proposals and reads. Delegation ends when either side has a reason for doubt ([`Core::wake`]),
+//! which restores ordinary Raft timing until the next heartbeat is answered.
 //!
 //! # Liveness
 //!
 //! - A lost append or acknowledgement leaves the member uncovered, so the leader's heartbeats run and detect the loss.
-//! - A follower that waits too long for a commit index revokes, and the next heartbeat brings it.
+//! - A follower that waits too long for a commit index revokes its delegation, and the next heartbeat brings the index.
 //! - If the leader wrongly counts a follower as delegated, that follower times out. Its vote request corrects the
 //!   leader.
-//! - If a follower is delegated to a replica that no longer leads, the hosts' sums differ (see `quiesce`).
+//! - If a follower is delegated to a replica that no longer leads, the hashes that the hosts compare differ (see
+//!   `quiesce`).
 //!
 //! # Safety
 //!
@@ -32,7 +33,7 @@ use crate::{plant, sometimes};
 /// The heartbeat intervals that a delegated follower waits for the commit index of its entries.
 const COMMIT_WAIT_HEARTBEATS: u64 = 2;
 
-/// A replica's own part of the state. A leader keeps its members' part in their [`Progress`].
+/// A replica's own delegation state. A leader keeps the delegation state of each member in [`Progress`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Delegation {
     /// Follower: the election timer is stopped.
@@ -55,8 +56,8 @@ impl Core {
         self.delegation.resting
     }
 
-    /// Whether the core's timers may fire late, because no follower is known to depend on its heartbeats. One that has
-    /// not answered yet is probably overloaded, and more heartbeats would only add to that.
+    /// Whether the core's timers may fire late, because no follower is known to depend on its heartbeats. A follower
+    /// that has not answered yet is probably overloaded, and more heartbeats would only add load.
     pub fn timers_may_wait(&self) -> bool {
         let depends = |p: &Progress| p.has_answered && !p.delegated && !self.is_absent(p.id);
         self.delegation.delegated
@@ -85,7 +86,7 @@ impl Core {
         self.config.delegates && self.peers.iter().all(|p| p.delegated || p.id == self.id || self.is_absent(p.id))
     }
 
-    /// Whether the liveness of its host stands for this member's heartbeat responses.
+    /// Whether the leader relies on the liveness of the member's host instead of the member's heartbeat responses.
     pub(super) fn is_covered(&self, peer: &Progress) -> bool {
         peer.delegated
             && peer.matched == self.log.last().index
@@ -115,7 +116,7 @@ impl Core {
             && !(self.has_removals_to_confirm() || self.helps_out)
     }
 
-    /// Stops or restarts a leader's timers. Follows every input that can change [`Core::may_rest`].
+    /// Stops or restarts a leader's timers. Called after every input that can change [`Core::may_rest`].
     #[inline]
     pub(super) fn update_rest(&mut self) {
         let may_change = || self.delegation.resting || self.apply.handed == self.log.last().index;
@@ -152,9 +153,10 @@ impl Core {
         self.election_base.plus_nanos(COMMIT_WAIT_HEARTBEATS * self.config.heartbeat_interval_nanos)
     }
 
-    /// Follower: handles the offer in a heartbeat, or its absence.
+    /// Follower: handles a heartbeat, which may or may not offer delegation.
     pub(super) fn on_offer(&mut self, offered: bool) {
-        // A replica that lost data needs heartbeats to request a snapshot, and a removed one must query its removal.
+        // A replica that lost data needs heartbeats to request a snapshot, and a removed replica must ask whether it
+        // was removed.
         let accepts =
             offered && self.config.delegates && self.guard == Guard::None && self.membership.contains(self.id);
         self.set_delegated(accepts);
@@ -177,7 +179,7 @@ impl Core {
         self.respond_to_heartbeat(leader, 0);
     }
 
-    /// Leader: records whether a member is delegated. One that no longer is gets a heartbeat at once.
+    /// Leader: records whether a member is delegated. A member that stops being delegated gets a heartbeat at once.
     pub(super) fn set_member_delegated(&mut self, at: usize, delegated: bool) {
         if std::mem::replace(&mut self.peers[at].delegated, delegated) == delegated {
             return;

@@ -4,9 +4,10 @@
 //! durable in order. The core keeps stepping meanwhile, so the entries of an in-flight batch may be overwritten in
 //! memory before they reach the disk.
 //!
-//! Invariant: `durable` covers only entries that are both on disk and still in the log. When batch n completes, that is
-//! min(last index of n, lowest tail cut of any later batch - 1). Terms are never compared, so it does not matter how
-//! often an index was overwritten. This module must not depend on messages, roles or the meaning of votes.
+//! Invariant: `durable` covers only entries that are both on disk and still in the log. When batch n completes,
+//! `durable` becomes min(last index of n, lowest tail cut of any later batch - 1). Terms are never compared, so it does
+//! not matter how often an index was overwritten. This module must not depend on messages, roles or the meaning of
+//! votes.
 
 use crate::ids::{Index, ReplicaId, Term, Time};
 use crate::plant;
@@ -43,7 +44,7 @@ struct Batch {
     changes_ballot: bool,
 }
 
-/// A term, and who got this replica's vote in it.
+/// A term, and the candidate that this replica voted for in that term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Ballot {
     pub(super) term: Term,
@@ -67,14 +68,14 @@ pub(super) struct Durability {
     /// The last index that the disk holds once all sealed batches are durable.
     sealed_last: Index,
     sealed_ballot: Ballot,
-    /// The lowest cut since the last batch was sealed.
+    /// The lowest index at which the log's tail was cut since the last batch was sealed.
     cut: Option<Index>,
     /// The log was reset to a snapshot since the last batch was sealed.
     reset: bool,
 }
 
 impl Durability {
-    /// Everything restored is durable.
+    /// Creates the tracker for restored state, all of which is durable.
     pub(super) fn restored(last: Index, ballot: Ballot) -> Self {
         Self {
             sequence: 0,
@@ -110,7 +111,7 @@ impl Durability {
         self.sealed_ballot
     }
 
-    /// Whether the disk holds `ballot`, which is the replica's current one.
+    /// Whether the disk holds `ballot`, which is the replica's current ballot.
     pub(super) fn is_durable(&self, ballot: Ballot) -> bool {
         ballot == self.sealed_ballot && !self.batches.iter().any(|batch| batch.changes_ballot)
     }
@@ -129,14 +130,14 @@ impl Durability {
     /// The entries from `from` on were removed from the log.
     pub(super) fn cut_tail(&mut self, from: Index) {
         self.durable = self.durable.min(from.prev());
-        // Unsealed entries never reached the disk, so they need no cut there.
+        // Unsealed entries never reached the disk, so they need no cut on disk.
         if from <= self.sealed_last {
             self.sealed_last = from.prev();
             self.cut = Some(self.cut.map_or(from, |cut| cut.min(from)));
         }
     }
 
-    /// The log was replaced by a snapshot through `last`. Nothing counts as durable until that is.
+    /// The log was replaced by a snapshot through `last`. Nothing counts as durable until the reset is durable.
     pub(super) fn reset(&mut self, last: Index) {
         self.durable = Index::ZERO;
         self.sealed_last = last;
@@ -144,7 +145,8 @@ impl Durability {
         self.reset = true;
     }
 
-    /// Whether there is anything to write: entries, a cut, a reset, or a new term or vote. A commit index is not.
+    /// Whether there is anything to write: entries, a cut, a reset, or a new term or vote. A new commit index alone
+    /// does not count.
     #[inline]
     pub(super) fn is_dirty(&self, last: Index, ballot: Ballot) -> bool {
         self.reset || self.cut.is_some() || last != self.sealed_last || ballot != self.sealed_ballot
@@ -167,7 +169,7 @@ impl Durability {
         (unsealed, PersistToken { sequence: self.sequence, last })
     }
 
-    /// The oldest batch is durable. Returns the term and vote that it made durable.
+    /// Records that the oldest batch is durable. Returns the term and vote of that batch.
     #[inline]
     pub(super) fn complete(&mut self, token: &PersistToken) -> Ballot {
         let batch = self.batches.first().expect("got a persist token, but no batch is in flight");
@@ -206,7 +208,8 @@ impl Durability {
         self.batches.first().map(|b| PersistToken { sequence: b.sequence, last: b.last })
     }
 
-    /// Hashes everything except batch numbers, which only enforce order, and seal times: no model has a disk timeout.
+    /// Hashes everything except batch numbers and seal times. Batch numbers only enforce order, and no model has a disk
+    /// timeout.
     pub(super) fn hash_without_numbers<H: std::hash::Hasher>(&self, state: &mut H) {
         use std::hash::Hash as _;
         let Self { sequence: _, batches, durable, sealed_last, sealed_ballot, cut, reset } = self;

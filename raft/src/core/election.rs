@@ -16,7 +16,8 @@ use crate::message::{Body, TransferOutcome};
 use crate::plant;
 use crate::sometimes;
 
-/// The election timeouts by which a replica that should not lead delays its campaign: any other voter times out first.
+/// The delay of a campaign, in election timeouts, for a replica that should not lead. Every other voter times out
+/// first.
 const RELUCTANT_DELAY_TIMEOUTS: u64 = 2;
 
 /// The vote responses received by a candidate. Empty in other roles.
@@ -43,8 +44,9 @@ impl Core {
         self.advance_behind(now, 0);
     }
 
-    /// Like [`Core::advance`], for a caller that has yet to step the messages of the last `backlog_nanos`. Timeouts
-    /// that one of those could prevent are postponed by that much, and [`Core::deadline`] stays in the past meanwhile.
+    /// Like [`Core::advance`], for a caller that has yet to step the messages of the last `backlog_nanos`. A timeout
+    /// that such a message could prevent is postponed by `backlog_nanos`, and [`Core::deadline`] stays in the past
+    /// meanwhile.
     pub fn advance_behind(&mut self, now: Time, backlog_nanos: u64) {
         self.set_time(now);
         self.review_lease_wait();
@@ -61,9 +63,9 @@ impl Core {
         } else if heard_until >= self.election_deadline() && !self.campaign_due {
             self.transfer_is_decided(None);
             if self.may_time_out() {
-                // The leader has timed out. A replica that cannot campaign, or only queries its removal, stays a
-                // follower and restarts its timer. Unless it forgets the leader, it would treat it as live forever and
-                // refuse to vote.
+                // The leader has timed out. A replica that cannot campaign, or only asks whether it was removed, stays
+                // a follower and restarts its timer. The replica must forget the leader, or it would treat the leader
+                // as live forever and refuse to vote.
                 self.forget_leader();
                 self.campaign_due = true;
                 if !self.config.paced_elections {
@@ -73,8 +75,8 @@ impl Core {
         }
     }
 
-    /// Whether the election timeout has passed, and the replica waits for [`Core::permit_campaign`]. It has no deadline
-    /// meanwhile.
+    /// Whether the election timeout has passed, and the replica waits for [`Core::permit_campaign`]. The replica has no
+    /// deadline meanwhile.
     pub fn wants_campaign(&self) -> bool {
         self.campaign_due
     }
@@ -85,8 +87,8 @@ impl Core {
         if std::mem::take(&mut self.campaign_due) {
             self.election_base = self.now;
             self.back_off_election();
-            // The replica's vote, or its vote requests, may still wait for the disk. A further term would then depose
-            // the winner of the current term.
+            // The replica's vote, or its vote requests, may still wait for the disk. Starting another term now would
+            // depose the winner of the current term.
             if self.vote.is_zero() || self.durability.is_durable(Ballot { term: self.term, vote: self.vote }) {
                 self.hup(false);
             }
@@ -147,8 +149,8 @@ impl Core {
     /// Shortens the first election timeout of a newly started replica, so that a leaderless group elects sooner. Has an
     /// effect only with pre-vote (thesis section 9.6) and check-quorum, which protect a live leader.
     ///
-    /// Voters take turns to avoid split votes, and `spread` selects the first. To spread leaders over hosts, pass the
-    /// same value to all replicas of a group and different values to different groups.
+    /// Voters take turns to avoid split votes, and `spread` selects the first voter. To spread leaders over hosts, pass
+    /// the same value to all replicas of a group and different values to different groups.
     pub fn start_early(&mut self, spread: u64) {
         let Some(at) = self.membership.voters.iter().position(|v| *v == self.id) else {
             return;
@@ -170,19 +172,21 @@ impl Core {
         }
     }
 
-    /// Replaces the election timeout drawn at random, until the next is drawn. For tests that play a known schedule.
+    /// Replaces the random election timeout until the next timeout is drawn. Used by tests that follow a fixed
+    /// schedule.
     pub fn set_election_timeout(&mut self, nanos: u64) {
         self.election_timeout_nanos = nanos;
     }
 
     fn election_deadline(&self) -> Time {
-        // A leader that is no voter only helps out. It would be elected again and again before a late voter times out.
+        // Do not delay under a non-voting leader, which leads only temporarily. That leader would be re-elected
+        // repeatedly before a delayed voter timed out.
         let is_helped = || self.leader.is_some_and(|leader| !self.membership.is_voter(leader));
         let delay = if self.is_reluctant() && !self.is_needed && !is_helped() { RELUCTANT_DELAY_TIMEOUTS } else { 0 };
         self.election_base.plus_nanos(self.election_timeout_nanos + delay * self.config.election_timeout_nanos)
     }
 
-    /// Whether this replica should lead only if no other can.
+    /// Whether this replica should lead only if no other replica can.
     fn is_reluctant(&self) -> bool {
         self.willingness != Willingness::Willing || self.spilling
     }
@@ -200,7 +204,8 @@ impl Core {
         if heard_until >= self.election_base.plus_nanos(self.config.election_timeout_nanos) {
             self.election_base = self.now;
             let yields = self.yields();
-            // A removed leader that reaches no quorum is no longer needed, or will be asked again.
+            // A removed leader that reaches no quorum can step down. If the group still needs it, a voter will ask it
+            // again.
             let reached = !(self.config.check_quorum || self.helps_out) || self.quorum_is_active();
             let reached = reached || plant::is("leader-reads-alone");
             sometimes!(!reached, "leader-misses-its-quorum");
@@ -217,7 +222,7 @@ impl Core {
             self.maybe_transfer_automatically();
             self.promote_caught_up_learner();
             self.confirm_removals();
-            // The end of the round decides whether it is still needed.
+            // The end of the round decides whether a temporary leader (`helps_out`) is still needed.
             self.dirty |= self.helps_out;
             if !self.quiesces_instead() {
                 self.review_witness_hold();
@@ -234,10 +239,10 @@ impl Core {
         timeout > 0 && since.is_some_and(|since| self.now.nanos_since(since) >= timeout)
     }
 
-    /// Whether this leader should step down because its disk is stalled. Followers can still commit, but it applies
-    /// nothing, so membership changes and local requests never complete, and it rejects all proposals once its memory
-    /// is full. The caller normally transfers leadership first, but cannot while a change is pending here. It stays if
-    /// the active members could not elect a leader without its vote.
+    /// Whether this leader should step down because its disk is stalled. Followers can still commit, but the leader
+    /// applies nothing, so membership changes and local requests never complete. The leader also rejects all proposals
+    /// once its memory is full. The caller normally transfers leadership first, but cannot while a change is pending
+    /// here. The leader stays if the active members could not elect a leader without its vote.
     fn yields(&self) -> bool {
         if !self.disk_stalled() {
             return false;
@@ -266,21 +271,22 @@ impl Core {
         result == VoteResult::Won
     }
 
-    /// Campaigns if allowed. `transfer` means that the leader requested it, so the pre-vote is skipped.
+    /// Campaigns if allowed. `transfer` means that the leader requested the campaign, so the pre-vote is skipped.
     fn hup(&mut self, transfer: bool) {
         if self.role == Role::Leader {
             return;
         }
         if !self.may_campaign() {
             if self.role != Role::Follower && (!self.is_voter || self.cannot_lead()) {
-                // A candidate that is no longer a voter, or that helped out and got no response, steps down.
+                // A candidate steps down if it is no longer a voter, or if it campaigned through `help_out` and got no
+                // response.
                 self.become_follower(self.term, None);
             } else if self.role == Role::Follower && !transfer && self.may_query_removal() {
                 self.query_removal();
             }
             return;
         }
-        // A non-voter that helps out was asked to, so it skips the pre-vote.
+        // A non-voter campaigns only when the group needs its help, so it skips the pre-vote.
         if self.config.pre_vote && !transfer && self.is_voter {
             self.become_pre_candidate();
         } else {
@@ -289,8 +295,8 @@ impl Core {
     }
 
     /// A non-voter campaigns only to help out (see `help_out`). A replica with a committed membership change not yet in
-    /// effect could win with an outdated quorum: after {1,2,3} adds 4 and 5, replicas 1 and 2 elect under the old
-    /// configuration while {3,4,5} commit under the new one.
+    /// effect could win with an outdated quorum. For example, after {1,2,3} adds 4 and 5, replicas 1 and 2 could elect
+    /// a leader under the old configuration while {3,4,5} commit under the new configuration.
     pub(super) fn may_campaign(&self) -> bool {
         (self.is_voter || self.asked_to_help) && self.could_campaign()
     }
@@ -309,7 +315,7 @@ impl Core {
             && self.outbox.cold.install.is_none()
     }
 
-    /// Whether a membership change may be committed that is not in effect here.
+    /// Whether a membership change may already be committed without being in effect on this replica.
     fn waits_for_a_change(&self) -> bool {
         self.log.may_have_config(self.configured().next(), self.commit)
     }
@@ -343,7 +349,7 @@ impl Core {
         if transfer {
             self.waive_lease_wait();
         }
-        // The own vote is counted when it is durable, in `persisted`.
+        // `persisted` counts the candidate's own vote once that vote is durable.
         self.ask_for_votes(false, transfer);
     }
 
@@ -355,8 +361,8 @@ impl Core {
             if pre {
                 self.send_early(to, self.term.next(), body);
             } else {
-                // Held until the new term and the vote for itself are durable: a candidate that forgot its term could
-                // campaign in it twice, and with another log.
+                // The request is held until the new term and the candidate's own vote are durable. A candidate that
+                // forgot its term could campaign twice in that term, with different logs.
                 self.send_held(to, body);
             }
         }
@@ -401,14 +407,14 @@ impl Core {
         let last = self.log.last().index;
         self.rebuild_peers(last.next(), false);
         self.admit_removed_candidate();
-        // A new leader may not know which of its entries are membership changes, so it treats the whole tail as pending
-        // and proposes no change until all of it is in effect.
+        // A new leader may not know which of its entries are membership changes. So it treats the log's whole tail as
+        // pending, and proposes no change until that tail is in effect.
         self.pending_change = last;
-        // An entry of its own term, because only through one can it commit those of earlier terms (paper section
-        // 5.4.2).
+        // A leader can commit entries of earlier terms only through an entry of its own term (paper section 5.4.2).
         self.append_empty();
         if self.config.delegates {
-            // Offers delegation at once. These heartbeats detect no loss: the first appends follow them.
+            // Offers delegation at once. These heartbeats cannot detect lost appends, because they precede the first
+            // appends.
             (0..self.peers.len()).for_each(|at| self.send_heartbeat(at));
         }
     }
@@ -515,15 +521,16 @@ impl Core {
 
     /// Whether to ignore a candidate, including its higher term.
     fn ignores_candidate(&self, from: ReplicaId, transfer: bool, last: LogPos) -> bool {
-        // A leader with no pending change has every committed configuration in effect. A non-voter cannot win there and
-        // could only disrupt it. But an entry of a later term shows that another leader may have changed the voters.
+        // A leader with no pending change has every committed configuration in effect. A non-voter cannot win in that
+        // configuration, and could only disrupt the group. But an entry of a later term shows that another leader may
+        // have changed the voters.
         let is_current_leader = self.role == Role::Leader && last.term <= self.term;
         if is_current_leader && self.pending_change <= self.apply.handed && !self.membership.is_voter(from) {
             return true;
         }
-        // While the leader is live, ignore candidates that it did not ask to campaign, and always ignore removed
-        // replicas. Without a leader a removed replica must be heard: it may have the only up-to-date log, and the
-        // others may need it to be elected and commit its own removal.
+        // While the leader is live, ignore candidates that the leader did not ask to campaign, and always ignore
+        // removed replicas. Without a leader a removed replica must be heard: it may have the only up-to-date log, and
+        // may have to be elected in order to commit its own removal.
         self.hears_leader() && ((self.config.check_quorum && !transfer) || self.membership.removed.contains(&from))
     }
 
@@ -534,20 +541,22 @@ impl Core {
                 || self.now.nanos_since(self.election_base) < self.config.election_timeout_nanos)
     }
 
-    /// A message of an earlier term.
+    /// Handles a message from an earlier term.
     pub(super) fn on_lower_term(&mut self, from: ReplicaId, body: &Body) {
         match body {
-            // A stale leader would retry forever if this replica never campaigns in its higher term, because of
-            // pre-vote, check-quorum or being ineligible. So send it the term.
+            // This replica may never campaign in its higher term, because of pre-vote, check-quorum or being
+            // ineligible. A stale leader would then retry forever, so send the term to that leader.
             Body::Append { .. } | Body::Heartbeat { .. } | Body::Quiesce { .. } if self.tells_its_term(from) => {
                 sometimes!("stale-leader-is-told-the-term");
                 self.send_held(from, Body::AppendAccepted { matched: crate::Index::ZERO });
             }
-            // Else a pre-candidate of an earlier term, with a newer log, would never learn the term to campaign in.
+            // Without a reply, a pre-candidate with an earlier term and a newer log would never learn which term to
+            // campaign in.
             Body::RequestVote { pre: true, .. } => {
                 self.send_held(from, Body::VoteResponse { pre: true, granted: false });
             }
-            // This replica's own vote requests do not reach a candidate that joined after the membership that it knows.
+            // The candidate may have joined in a membership that this replica does not know yet. This replica's own
+            // vote requests would not reach that candidate, so reply with the term.
             Body::RequestVote { pre: false, .. } if self.leader.is_none() && !self.membership.is_voter(from) => {
                 self.send_held(from, Body::VoteResponse { pre: false, granted: false });
             }
@@ -556,14 +565,14 @@ impl Core {
         }
     }
 
-    /// Whether this replica must send its term to a stale leader, because no election would spread it. Its vote
-    /// requests do not reach a leader that joined after the membership that it knows.
+    /// Whether this replica must send its term to a stale leader, because no election would spread the term. This
+    /// replica's vote requests do not reach a leader that is missing from its membership.
     fn tells_its_term(&self, leader: ReplicaId) -> bool {
         self.config.check_quorum || self.config.pre_vote || !self.may_campaign() || !self.membership.is_voter(leader)
     }
 
     pub(super) fn on_request_vote(&mut self, from: ReplicaId, term: Term, pre: bool, last: LogPos) {
-        // A log that lost acknowledged entries must not help to elect somebody who does not have them.
+        // A replica that lost acknowledged entries must not help to elect a candidate that lacks those entries.
         if matches!(self.guard, Guard::LostLog { .. }) {
             self.dropped += 1;
             return;
@@ -571,8 +580,9 @@ impl Core {
         // A vote, once given, is repeated but never changed. With a leader in this term the election is over. A
         // pre-vote for a later term promises nothing.
         let may = self.vote == from || (self.vote.is_zero() && self.leader.is_none()) || (pre && term > self.term);
-        // A log that ends in a later term, or in the same and not before, has everything that may be committed
-        // (paper section 5.4.1). A non-voting member answers too: the candidate may know that it was promoted.
+        // The candidate's log must end in a later term than the local log, or in the same term and at least as far.
+        // Such a log has every entry that may be committed (paper section 5.4.1). A non-voting member answers too: the
+        // candidate may know that the member was promoted.
         let may = may || plant::is("two-votes-in-a-term");
         let granted = may && (last >= self.log.last() || plant::is("vote-for-an-older-log"));
         sometimes!(may && !granted, "vote-refused-for-an-older-log");
@@ -589,9 +599,10 @@ impl Core {
         let answer = Body::VoteResponse { pre, granted };
         self.send_held(from, answer);
         if granted && pre {
-            // The answer names the term that was asked about.
+            // The response carries the term of the request.
             self.outbox.held.last_mut().expect("just pushed").term = term;
-            // A non-voting member would not campaign otherwise, although it may have the only state.
+            // Ask the candidate for a snapshot. A non-voting candidate may have the only copy of the state, and would
+            // not campaign without this request.
             if self.guard != Guard::None && !self.is_witness && !self.term.is_zero() {
                 self.ask_for_snapshot(from);
             }
@@ -601,8 +612,8 @@ impl Core {
         }
     }
 
-    /// Gives way to a pre-candidate that was granted this replica's vote. Two that grant each other's would split the
-    /// real vote, and waiting for a permit aligns their timing.
+    /// Gives way to a pre-candidate that was granted this replica's vote. Two pre-candidates that voted for each other
+    /// would split the real vote. That is likely, because waiting for a permit aligns their timing.
     fn yield_to(&mut self, from: ReplicaId, last: LogPos) {
         let is_preferred = last > self.log.last() || from < self.id;
         if self.role == Role::PreCandidate && is_preferred && self.is_voter && self.membership.is_voter(from) {
@@ -612,9 +623,10 @@ impl Core {
     }
 
     /// Handles a vote request that reaches a removed or demoted replica from a voter unaware of that change. The voter
-    /// may need this vote under the old configuration but cannot get it, because its log is older, so the group would
-    /// be stuck. This replica therefore campaigns unless it hears a leader within an election timeout, and leads until
-    /// the remaining voters know what is committed. Only their votes count. A replica without state does likewise.
+    /// may need this vote under the old configuration but cannot get it, because the voter's log is older. The group
+    /// would then be stuck. This replica therefore campaigns unless it hears a leader within an election timeout, and
+    /// leads until the remaining voters know what is committed. Only those voters' votes count. A replica without state
+    /// does likewise.
     fn help_out(&mut self, candidate: ReplicaId, last: LogPos) {
         let is_former_voter = !self.is_voter && !self.cannot_lead() && self.membership.is_voter(candidate);
         if self.can_supply(last) {
@@ -648,17 +660,18 @@ impl Core {
 
     pub(super) fn on_timeout_now(&mut self, from: ReplicaId) {
         if self.willingness == Willingness::Unwilling || self.machine_is_unavailable() {
-            // Declining keeps leadership from circling between such hosts. The reply spares the leader its timeout.
+            // Declining keeps leadership from circling between hosts that are unfit to lead. The reply saves the leader
+            // from waiting for its timeout.
             let body = Body::HeartbeatResponse { read_round: 0, overloaded: true, delegated: self.is_delegated() };
             self.send_early(from, self.term, body);
-            // The reply above also pauses replication, so a second reply resumes it.
+            // The reply above also pauses replication, so a second reply resumes replication.
             return self.respond_to_heartbeat(from, 0);
         }
-        // Only its leader, or one of a later term, can ask it to.
+        // Only this replica's leader, or a leader of a later term, can tell the replica to campaign.
         if self.role == Role::Follower && self.leader.is_none_or(|l| l == from) {
             sometimes!("transfer-target-campaigns");
             if self.waits_for_a_change() {
-                // Defer the campaign for at most as long as the leader waits.
+                // Defer the campaign for at most one election timeout, which is how long the leader waits.
                 self.transfer.deferred_until = self.now.plus_nanos(self.config.election_timeout_nanos);
             } else {
                 self.hup(true);

@@ -28,7 +28,7 @@ impl Core {
                 self.campaign_due = false;
             }
             Some(first) => return Err(Violation::TwoLeaders { first, second: from, term }),
-            // Candidates of this term lost; a follower that did not know, or forgot, knows now.
+            // This term has a leader, so a candidate has lost. A follower that knew no leader now learns who leads.
             None => self.become_follower(term, Some(from)),
         }
         Ok(())
@@ -41,7 +41,8 @@ impl Core {
         commit: Index,
         runs: &[Run],
     ) -> Result<(), Violation> {
-        // A witness accepts only stripped runs. Other replicas reject them, because they could not apply them.
+        // A witness accepts only stripped runs. Other replicas reject stripped runs, because they could not apply such
+        // runs.
         let of_its_kind = runs.iter().all(|r| r.is_stripped() == self.is_witness);
         if !of_its_kind || !is_well_formed(prev, runs, self.term) {
             self.dropped += 1;
@@ -52,7 +53,7 @@ impl Core {
         }
         self.hear_leader(from)?;
         if self.guard != Guard::None {
-            // As long as entries flow no heartbeat may come.
+            // The leader may send no heartbeat while entries flow, so an append must trigger the snapshot request too.
             self.ask_for_snapshot(from);
         }
         if self.has_lost_log() {
@@ -65,9 +66,9 @@ impl Core {
             self.accept(from, self.commit);
             return Ok(());
         }
-        // A joining replica has no membership and cannot derive it from the log, which lacks the initial members: it
-        // would take later additions for the whole group. It requests a snapshot by rejecting even the start of the
-        // log.
+        // A joining replica has no membership and cannot derive it from the log, which lacks the initial members. The
+        // replica would mistake the members added later for the whole group. So it requests a snapshot by rejecting
+        // even the start of the log.
         let knows_members = !self.membership.voters.is_empty();
         if !knows_members || self.log.term_at(prev.index) != Some(prev.term) {
             sometimes!(!knows_members, "append-before-the-first-snapshot");
@@ -80,14 +81,15 @@ impl Core {
         }
         if self.overloaded && runs.last().is_some_and(|r| self.first_new(r).is_some()) {
             sometimes!("append-without-room");
-            // No capacity. The matched prefix still counts, and the commit index can advance over it.
+            // The host has no capacity for entries. The matched prefix still counts, and the commit index can advance
+            // over it.
             self.verified = self.verified.max(prev.index);
             self.learn_commit(commit);
             self.send_held(from, Body::AppendPaused { matched: prev.index });
             return Ok(());
         }
         self.take_entries(from, runs)?;
-        // By log matching the log through here is the leader's.
+        // By log matching, the local log equals the leader's log through this index.
         let matched = runs.last().map_or(prev.index, Run::last);
         self.verified = self.verified.max(matched);
         self.learn_commit(commit);
@@ -96,12 +98,13 @@ impl Core {
     }
 
     /// Fails if an append contradicts the committed entries. Such a leader could never advance this replica, whose
-    /// reads would meanwhile show another history. By log matching, the last committed index in the append decides.
+    /// reads would meanwhile show another history. By log matching, it is enough to compare the last entry of the
+    /// append that is committed locally.
     #[cold]
     fn check_committed(&self, from: ReplicaId, prev: LogPos, runs: &[Run]) -> Result<(), Violation> {
         let run = runs.iter().rfind(|run| run.first() <= self.commit);
         let LogPos { term, index } = run.map_or(prev, |run| LogPos::new(run.term(), run.last().min(self.commit)));
-        // Terms never fall, so a compacted entry has at most the term of the log's start.
+        // Terms never decrease, so a compacted entry has at most the term of the log's start.
         let agrees = self.log.term_at(index).map_or(term <= self.log.start().term, |own| own == term);
         if agrees || index > self.commit { Ok(()) } else { Err(Violation::LeaderLacksCommitted { from, index }) }
     }
@@ -117,7 +120,8 @@ impl Core {
                 if new_from <= self.commit {
                     return Err(Violation::CommittedOverwritten { from, index: new_from, commit: self.commit });
                 }
-                // A leader only appends, so what it once sent in this term it cannot send differently.
+                // A leader only appends to its log, so it cannot replace an entry that it has already sent in this
+                // term.
                 if new_from <= self.verified {
                     return Err(Violation::LeaderRewroteLog { from, index: new_from, term: self.term });
                 }
@@ -131,8 +135,8 @@ impl Core {
         Ok(())
     }
 
-    /// The first index of the run whose entry is not in the log: missing, or of another term. Entries of equal index
-    /// and term are equal, so whole stretches of one term are compared at a time, and no entry is looked at.
+    /// The first index at which the run has an entry that the log lacks, or holds with another term. Entries with equal
+    /// index and term are equal, so the comparison covers a whole term at a time and reads no entry.
     fn first_new(&self, run: &Run) -> Option<Index> {
         match self.log.term_end(run.first()) {
             Some((term, end)) if term == run.term() => (end < run.last()).then(|| end.next()),
@@ -140,7 +144,8 @@ impl Core {
         }
     }
 
-    /// Queues an acknowledgement, held until the log is durable. Consecutive ones to the same leader are merged.
+    /// Queues an acknowledgement, held until the log is durable. Consecutive acknowledgements to the same leader are
+    /// merged.
     #[inline(always)]
     fn accept(&mut self, to: ReplicaId, matched: Index) {
         let term = self.term;
@@ -183,8 +188,8 @@ impl Core {
                 return Ok(());
             }
         }
-        // A heartbeat names no more than this replica acknowledged in this term. If the log is shorter, it lost
-        // entries.
+        // A heartbeat's commit index never exceeds what this replica acknowledged in this term. So a shorter log has
+        // lost entries.
         let last = self.log.last().index;
         if commit > last {
             return Err(Violation::CommitPastLog { from, commit, last });
@@ -204,7 +209,8 @@ impl Core {
         matches!(self.guard, Guard::LostLog { .. })
     }
 
-    /// Requests a snapshot that covers all acknowledged entries, or from which the local log continues.
+    /// Requests a snapshot that either covers all acknowledged entries, or is recent enough for the local log to
+    /// continue it.
     #[inline(never)]
     pub(super) fn ask_for_snapshot(&mut self, leader: ReplicaId) {
         if self.outbox.held.iter().any(|m| m.to == leader && matches!(m.body, Body::SnapshotNeeded { .. })) {
@@ -243,7 +249,8 @@ impl Core {
                 self.accept(from, pos.index);
                 return Ok(());
             }
-            // Were it ahead of what is durable, a crash could leave the state machine ahead of the log. It asks again.
+            // Drop a snapshot that is ahead of the durable log: a crash could leave the state machine ahead of the log.
+            // The replica will request a snapshot again.
             Guard::NeedsSnapshot { .. } if here == Some(pos.term) && pos.index > self.durability.durable() => {
                 self.dropped += 1;
                 return Ok(());
@@ -266,15 +273,16 @@ impl Core {
         }
         if here == Some(pos.term) {
             sometimes!("snapshot-of-what-the-log-has");
-            // The log has all that the snapshot stands for, and maybe more that this replica has acknowledged.
+            // The log has every entry that the snapshot covers, and maybe later entries that this replica has
+            // acknowledged.
             self.verified = self.verified.max(pos.index);
             self.commit_to(pos.index);
             self.accept(from, self.commit);
             return Ok(());
         }
-        // Ignore a snapshot that does not include this replica. Accept one that demotes it: the change is committed,
-        // and its vote stays in the hard state. Rejecting that would loop forever, because the change's entry is
-        // compacted.
+        // Ignore a snapshot that does not include this replica. Accept a snapshot that demotes this replica: the change
+        // is committed, and the replica's vote stays in the hard state. Rejecting such a snapshot would loop forever,
+        // because the change's entry is compacted.
         if !meta.membership.contains(self.id) {
             self.accept(from, self.commit);
             return Ok(());
@@ -284,7 +292,7 @@ impl Core {
         Ok(())
     }
 
-    /// Whether the snapshot's membership makes a witness of a replica with a state machine, or the other way round.
+    /// Whether the snapshot's membership lists this full replica as a witness, or this witness as a full replica.
     fn is_of_other_kind(&self, meta: &SnapshotMeta) -> bool {
         let kind = meta.membership.kind(self.id);
         kind.is_some_and(|kind| (kind == ReplicaKind::Witness) != self.is_witness)
@@ -327,7 +335,8 @@ impl Core {
     }
 }
 
-/// Whether the runs are contiguous from right after `prev`, with terms that never fall and are at most the leader's.
+/// Whether the runs are contiguous and start right after `prev`. Their terms must not decrease or exceed the leader's
+/// term.
 fn is_well_formed(prev: LogPos, runs: &[Run], term: Term) -> bool {
     let mut last = prev;
     for run in runs {

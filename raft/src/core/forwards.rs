@@ -1,11 +1,11 @@
 //! Detects forwarded proposals that were lost in transit while the leader stayed the same.
 //!
 //! A forwarded run is sent once, and the only responses are its entries or a rejection. A replica whose proposals stay
-//! pending therefore asks the leader to *close* them ([`Body::CloseForwards`]): to fence off all up to a sequence
-//! number. The leader replies with its last index ([`Body::ForwardsClosed`]). Any that are still pending once the
-//! replica has handed out that index were lost and can never commit.
+//! pending therefore asks the leader to *close* them ([`Body::CloseForwards`]): to stop accepting all of them up to a
+//! sequence number. The leader replies with its last index ([`Body::ForwardsClosed`]). A proposal that is still pending
+//! once the replica has handed out that index was lost, and can never commit.
 //!
-//! Proof. Let C be a run sent in term T, which the leader of T closed when its log ended at n.
+//! Proof. Let C be a run sent in term T. Suppose that the leader of T closed C when its log ended at n.
 //! - Only the leader of T can append C, because every receiver compares the run's term with its own
 //!   ([`Core::on_forward`]). T has one leader, in one incarnation: its vote in T was durable before it led, so after a
 //!   restart it can lead only in a later term.
@@ -30,7 +30,7 @@ use crate::message::{Body, Forwards};
 use crate::plant;
 use crate::sometimes;
 
-/// The most proposer incarnations that a leader keeps fences for, well above any group's size. Further ones get no
+/// The most proposer incarnations that a leader keeps fences for, well above any group's size. Further proposers get no
 /// reply in this term.
 const FENCES_MAX: usize = 256;
 

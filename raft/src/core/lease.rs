@@ -1,14 +1,18 @@
-//! Lease reads: a leader that a quorum has confirmed serves reads alone for a while, because its successors wait.
+//! Lease reads: a leader that a quorum has confirmed serves reads alone for a while, because later leaders wait for the
+//! lease to end.
 //!
 //! A control entry sets the duration, and snapshots carry it. A lease begins when the confirmed request was *made*, and
-//! ends an eighth early, which allows for clocks whose rates differ by that much. Votes do not depend on leases.
+//! ends early by an eighth of its duration. That margin allows clock rates to differ by an eighth. Votes do not depend
+//! on leases.
 //!
 //! Invariants:
-//! - From its election, a leader commits nothing, and so serves no read, for the longest of the setting that was handed
-//!   out and those in its later entries. While it does not know them all, it assumes [`LEASE_NANOS_MAX`].
-//! - A leader uses a setting only once it is handed out, and none while a later one may be in its log.
-//! - A leader that has sent `TimeoutNow` has no lease for the rest of its term. The target skips the wait in the next
-//!   term, if that leader has committed an entry and so has finished its own wait.
+//! - After its election, a leader waits before it commits anything, and so before it serves a read. The wait is the
+//!   longest lease duration among the setting that was handed out and the settings in later entries. While the leader
+//!   does not know all these settings, it assumes [`LEASE_NANOS_MAX`].
+//! - A leader uses a setting only once the setting is handed out. It uses no lease while a later setting may be in its
+//!   log.
+//! - A leader that has sent `TimeoutNow` has no lease for the rest of its term. The transfer's target skips the wait in
+//!   the next term, if the old leader has committed an entry and so has finished its own wait.
 
 use super::{Core, Role};
 use crate::lazy_box::Emptied;
@@ -19,17 +23,17 @@ pub const LEASE_NANOS_MAX: u64 = 2_000_000_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Lease {
-    /// The setting as of the last entry that was handed out; zero for no leases.
+    /// The lease duration as of the last entry that was handed out; zero for no leases.
     nanos: u64,
     /// The lease setting is in a snapshot that has not been read yet.
     is_unknown: bool,
-    /// Candidate: the term in which it need not wait.
+    /// Candidate: the term in which this replica need not wait for earlier leases.
     waived: Term,
-    /// Leader: when it was elected and until when it waits, if it still does.
+    /// Leader: the start and the end of its wait for earlier leaders' leases, while that wait lasts.
     wait: Option<(Time, Time)>,
-    /// Leader: the last setting that it has appended.
+    /// Leader: the index of the last lease setting that it has appended.
     appended: Index,
-    /// Leader: a quorum was in its term after this time.
+    /// Leader: a quorum is known to have been in the leader's term after this time.
     confirmed_at: Option<Time>,
     is_given_up: bool,
 }
@@ -60,7 +64,7 @@ impl Run {
 }
 
 impl Core {
-    /// Whether reads may be served by a lease, or the group's setting differs from the configured one.
+    /// Whether reads may be served by a lease, or the group's setting differs from the configured setting.
     pub fn uses_leases(&self) -> bool {
         self.lease.nanos > 0 || self.config.lease_nanos > 0
     }
@@ -92,7 +96,7 @@ impl Core {
         self.lease.nanos != self.config.lease_nanos && self.knows_lease_setting()
     }
 
-    /// Appends the configured setting, unless this leader takes no entries at present.
+    /// Appends the configured lease setting, unless this leader currently refuses entries.
     pub fn propose_lease(&mut self, now: Time) {
         if self.wants_other_lease() && self.refuses_change().is_none() {
             self.note_request(now);
@@ -103,7 +107,7 @@ impl Core {
         }
     }
 
-    /// Reports the setting of the newest snapshot. A later entry takes precedence.
+    /// Reports the lease setting of the newest snapshot. A later entry takes precedence.
     pub fn restore_lease(&mut self, nanos: u64) {
         if self.lease.is_unknown {
             self.set_lease(nanos);
@@ -111,7 +115,7 @@ impl Core {
         }
     }
 
-    /// Whether it leads, and its log has no setting after the one in effect.
+    /// Whether this replica leads, and its log has no lease setting later than the setting in effect.
     fn knows_lease_setting(&self) -> bool {
         let handed = self.apply.handed;
         let is_current = self.log.term_at(handed) == Some(self.term) && self.lease.appended <= handed;
@@ -138,7 +142,7 @@ impl Core {
         }
     }
 
-    /// Called before `TimeoutNow` is sent. It may arrive at any later time.
+    /// Called before `TimeoutNow` is sent. That message may arrive at any later time.
     pub(super) fn give_up_lease(&mut self) {
         if self.config.leases && !plant::is("lease-kept-after-a-transfer") {
             self.lease.is_given_up = true;
@@ -165,13 +169,13 @@ impl Core {
         }
     }
 
-    /// When the wait for earlier leaders' leases ends, if there is one.
+    /// When the wait for earlier leaders' leases ends, if this leader is waiting.
     #[inline]
     pub(super) fn lease_wait_end(&self) -> Option<Time> {
         self.lease.get()?.wait.map(|(_, end)| end)
     }
 
-    /// Shortens the wait if more settings are known, and commits if it is over.
+    /// Shortens the lease wait if more lease settings are known now, and commits if the wait is over.
     #[inline]
     pub(super) fn review_lease_wait(&mut self) {
         if let Some((elected, _)) = self.lease.wait {
@@ -194,7 +198,7 @@ impl Core {
         later.map_or(LEASE_NANOS_MAX, |later| later.max(self.lease.nanos))
     }
 
-    /// As [`Core::hash_timeless`] says. Between two inputs, either a whole lease passes or a negligible part of one.
+    /// See [`Core::hash_timeless`]. Between two inputs, either a whole lease duration or a negligible time must pass.
     #[cfg(feature = "model")]
     pub(super) fn hash_lease<H: std::hash::Hasher>(&self, lease: &Lease, state: &mut H) {
         use std::hash::Hash;

@@ -64,8 +64,8 @@ use std::sync::Arc;
 use transfer::TransferState;
 use witness_hold::WitnessHold;
 
-/// The highest term or index accepted in a message, so that incrementing cannot overflow. Reaching it would take a
-/// billion elections a second for a century.
+/// The highest term or index accepted in a message, so that incrementing cannot overflow. Reaching this limit would
+/// take a billion elections a second for a century.
 const NUMBER_MAX: u64 = 1 << 62;
 
 /// The recovered state from which a core starts.
@@ -84,16 +84,17 @@ pub struct Restored {
     /// A suffix of the log to cache. Older entries are fetched on demand.
     pub runs: Vec<Run>,
     /// The snapshot's index, which may be after `start`. Committed entries after it are handed out again, because the
-    /// core needs their membership changes. An on-disk state machine skips those that it has already applied.
+    /// core needs their membership changes. An on-disk state machine skips the entries that it has already applied.
     pub applied: Index,
-    /// The applied index reported by an on-disk state machine; zero for other kinds. It is known to be committed. If it
-    /// is past the end of the log, the replica does not campaign until it has caught up.
+    /// The applied index reported by an on-disk state machine; zero for other kinds. This index is known to be
+    /// committed. If the index is past the end of the log, the replica does not campaign until it has caught up.
     pub machine: Index,
     /// Restrictions on this replica after data loss.
     pub guard: Guard,
 }
 
-/// Restrictions on a replica after data loss. The replica requests a snapshot from the leader, which lifts them.
+/// Restrictions on a replica after data loss. The replica requests a snapshot from the leader, and the snapshot lifts
+/// the restrictions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Guard {
     /// Nothing is lost.
@@ -101,9 +102,9 @@ pub enum Guard {
     None,
     /// The state machine cannot be recovered locally: no snapshot is readable, or a committed entry that it needs is
     /// corrupt. The hard state and the log's indexes and terms are intact. The replica votes and acknowledges, but does
-    /// not serve reads or hand out entries. It leads only to supply a log that no other candidate has.
+    /// not serve reads or hand out entries. The replica leads only to supply a log that no other candidate has.
     NeedsSnapshot {
-        /// The corrupt entry, or zero. The snapshot must cover it.
+        /// The corrupt entry, or zero. The snapshot must cover this index.
         through: Index,
     },
     /// The log lost entries whose acknowledgements may have been counted, so the replica neither votes nor
@@ -133,7 +134,8 @@ pub enum Willingness {
     /// The replica may lead.
     #[default]
     Willing,
-    /// The replica campaigns late. Being the preferred leader does not get it a leader transfer.
+    /// The replica campaigns late. Leadership is not transferred to the replica merely because it is the preferred
+    /// leader.
     Reluctant,
     /// The replica campaigns late, and declines leader transfers.
     Unwilling,
@@ -142,7 +144,7 @@ pub enum Willingness {
 /// The typical number of voters.
 const MEMBERS_USUAL: usize = 3;
 
-/// Message vectors are freed after each output, so each new one reserves only its likely size.
+/// Message vectors are freed after each output, so each new vector reserves only its likely size.
 #[inline]
 fn reserve_first(messages: &mut Vec<Message>, capacity: usize) {
     if messages.capacity() == 0 {
@@ -155,7 +157,8 @@ fn reserve_first(messages: &mut Vec<Message>, capacity: usize) {
 struct Outbox {
     early: Vec<Message>,
     held: Vec<Message>,
-    /// The newest held message, if it is an acknowledgement. This spares most rounds of a follower an allocation.
+    /// The newest held message, if it is an acknowledgement. Storing it here saves an allocation in most rounds of a
+    /// follower.
     ack: Option<Ack>,
     cold: LazyBox<ColdOutput>,
 }
@@ -166,7 +169,7 @@ impl Outbox {
     }
 }
 
-/// A [`Body::AppendAccepted`] that later ones can be merged into.
+/// A [`Body::AppendAccepted`] that later acknowledgements can be merged into.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Ack {
     to: ReplicaId,
@@ -217,13 +220,14 @@ impl Emptied for ColdOutput {
 struct ApplyCursor {
     /// The last index that was handed out.
     handed: Index,
-    /// The applied index that this replica started with, or a later one that the state machine has reported.
+    /// The applied index that this replica started with, or a later index that the state machine has reported.
     applied: Index,
-    /// The index that the state machine has reached since the start. No snapshot takes it back.
+    /// The highest index that the state machine has reached since this replica started. The replica refuses to recover
+    /// from a snapshot below this index.
     reached: Index,
     /// The last index that a replica without state has scanned for membership changes, or zero.
     scanned: Index,
-    /// The first index of the last cold read.
+    /// The first index of the last read of evicted entries from disk.
     cold_from: Index,
     cold: LazyBox<ColdRead>,
 }
@@ -231,7 +235,7 @@ struct ApplyCursor {
 /// The protocol state of one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Core {
-    /// Shared between cores with equal settings, so its replica ID and seed are zeroed.
+    /// The settings. Cores with equal settings share this value, so its replica ID and seed are zeroed.
     config: Arc<CoreConfig>,
     id: ReplicaId,
     rng: Rng,
@@ -246,9 +250,10 @@ pub struct Core {
     commit: Index,
     apply: ApplyCursor,
     membership: Arc<Membership>,
-    /// Whether this replica is a voter of `membership`, in either half.
+    /// Whether this replica is a voter of `membership`, in either the incoming or the outgoing set.
     is_voter: bool,
-    /// Fixed for the replica's lifetime, because its log either has payloads or not. No membership change affects it.
+    /// Fixed for the replica's lifetime, because its log either has payloads or not. No membership change affects this
+    /// flag.
     is_witness: bool,
     guard: Guard,
     /// The state machine's applied index at startup. The replica does not campaign with a shorter log.
@@ -259,7 +264,8 @@ pub struct Core {
     /// See [`Core::set_spilling`].
     spilling: bool,
     willingness: Willingness,
-    /// While not willing to lead, this replica has met a candidate with an older log, so the group may need it to.
+    /// This replica is unwilling to lead, but has seen a candidate with an older log. So the group may need it as
+    /// leader.
     is_needed: bool,
     /// The last index at which the log may hold a config entry that is not in effect.
     pending_change: Index,
@@ -268,17 +274,18 @@ pub struct Core {
     election_timeout_nanos: u64,
     heartbeat_base: Time,
     votes: LazyBox<Votes>,
-    /// Follower: the last index at which the log is known to be the leader's, in this term.
+    /// Follower: the last index at which the log is known to match the leader's log, in this term.
     verified: Index,
     /// Follower: the highest commit index received from the leader in this term.
     leader_commit: Index,
     /// Leader: the members, by id.
     peers: Vec<Progress>,
-    /// Leader: something may be due to members at the end of the round.
+    /// Leader: messages may be due to members at the end of the round.
     dirty: bool,
-    /// This replica was removed or has no state, but the others may need it to be elected once more.
+    /// This replica was removed or has no state, but the other members may need it to lead once more.
     asked_to_help: bool,
-    /// Leader: elected after it was removed or without state, until the others know what is committed.
+    /// Leader: this replica was elected although it was removed or has no state. It leads only until the other members
+    /// know what is committed.
     helps_out: bool,
     /// Leader: the target of the leader transfer in progress.
     transferee: Option<ReplicaId>,
@@ -286,7 +293,7 @@ pub struct Core {
     removal: LazyBox<Removal>,
     /// Leader: the progress of learners that await promotion.
     rounds: LazyBox<CatchUpRounds>,
-    /// Leader: bytes of entries sent in this round, and the member that comes first in it.
+    /// Leader: the bytes of entries sent in this round, and the member that is served first in the round.
     round_bytes: usize,
     first_peer: usize,
     reads: LazyBox<Reads>,
@@ -327,8 +334,9 @@ impl Core {
         if applied > last.index && !lost_log {
             return Err(Violation::Restored("the state machine is ahead of the log"));
         }
-        // The state machine may be ahead of the saved commit index. If it is also ahead of the log, it was not fed from
-        // this log, and a later leader may have overwritten the entries after the saved commit index.
+        // The state machine may be ahead of the saved commit index. If the state machine is also ahead of the log, it
+        // did not get its entries from this log. A later leader may then have overwritten the entries after the saved
+        // commit index.
         let given = if machine <= last.index { machine } else { Index::ZERO };
         let commit = hard_state.commit.max(start.index).max(applied).max(given).min(last.index);
         let applied = applied.max(start.index).min(last.index);
@@ -467,8 +475,8 @@ impl Core {
         Ok(())
     }
 
-    /// Whether the message is addressed to this replica by another one, has numbers in range, has a term exactly if its
-    /// kind needs one, and comes from a member if its kind requires that.
+    /// Whether the message is valid. It must be addressed to this replica by another replica, and its numbers must be
+    /// in range. Its kind determines whether it has a term, and whether the sender must be a member.
     fn is_valid(&self, message: &Message) -> bool {
         let Message { from, to, term, body } = message;
         let termless = matches!(
@@ -512,8 +520,8 @@ impl Core {
     #[inline]
     pub fn persisted(&mut self, token: PersistToken) -> Result<(), Violation> {
         let ballot = self.durability.complete(&token);
-        // A candidate counts its own vote only now. Had it counted it before, it could win, crash, forget that it voted
-        // and help to elect another leader of the same term.
+        // A candidate counts its own vote only once the vote is durable. Otherwise it could win, crash, forget the
+        // vote, and help to elect another leader in the same term.
         if self.role == Role::Candidate && ballot.term == self.term && ballot.vote == self.id {
             self.count_vote(self.id, true);
         }
@@ -526,7 +534,7 @@ impl Core {
         Ok(())
     }
 
-    /// The state machine has applied everything through `index`.
+    /// Reports that the state machine has applied everything through `index`.
     #[inline]
     pub fn applied(&mut self, index: Index) {
         assert!(index <= self.apply.handed, "applied {index}, handed out {}", self.apply.handed);
@@ -534,12 +542,12 @@ impl Core {
         self.apply.applied = self.apply.applied.max(index);
     }
 
-    /// The state machine has yet to recover to the applied index that this replica started with.
+    /// Reports that the state machine has yet to recover to the applied index that this replica started with.
     pub fn recover_first(&mut self) {
         self.apply.reached = Index::ZERO;
     }
 
-    /// Whether entries that the state machine stored before the start have yet to be handed out again.
+    /// Whether entries that the state machine stored before this replica started have yet to be handed out again.
     pub fn is_replaying(&self) -> bool {
         self.guard == Guard::None && self.apply.handed < self.catch_up_to && self.catch_up_to <= self.commit
     }
@@ -569,9 +577,10 @@ impl Core {
         self.peers.iter().for_each(Progress::prefetch);
     }
 
-    /// Evicts durable, applied runs: those that every member has, and others beyond `log_cache_bytes_max`, which are
-    /// fetched from disk later. Nothing is kept for absent members. A non-leader evicts them all: it does not need
-    /// them, and each may pin a receive buffer that also holds other groups' entries.
+    /// Evicts durable, applied runs that every member has. Also evicts durable, applied runs beyond
+    /// `log_cache_bytes_max`, which are fetched from disk if needed later. Nothing is kept for absent members. A
+    /// non-leader evicts all durable, applied runs: it does not need them, and each run may pin a receive buffer that
+    /// also holds other groups' entries.
     #[inline]
     pub fn trim(&mut self) {
         let evictable = self.needed_after();
@@ -595,16 +604,17 @@ impl Core {
     }
 
     /// Entries after this index must stay cached, because they are not durable or not applied. A replica that lost its
-    /// state applies nothing until it has a snapshot, and reads its log from disk then, as one that spills does.
+    /// state applies nothing until it has a snapshot. It then reads its log from disk, as a spilling replica does.
     #[inline]
     fn needed_after(&self) -> Index {
         let applied = if self.guard == Guard::None && !self.spills() { self.apply.applied } else { self.commit };
         applied.min(self.durability.durable())
     }
 
-    /// Sets whether committed entries wait for the state machine on disk instead of in memory. They are then evicted
-    /// once durable, and read back when those handed out so far are applied. Such a replica campaigns last and
-    /// declines transfers. If it is elected anyway, it keeps new entries in memory and hands over as soon as it can.
+    /// Sets whether committed entries wait for the state machine on disk instead of in memory. The entries are then
+    /// evicted once durable, and read back when the entries handed out so far are applied. A spilling replica campaigns
+    /// last and declines transfers. If it is elected anyway, it keeps new entries in memory and transfers leadership as
+    /// soon as it can.
     pub fn set_spilling(&mut self, spilling: bool) {
         if spilling && !self.spilling {
             self.apply.cold_from = self.apply.handed;
@@ -623,7 +633,7 @@ impl Core {
     }
 
     /// Sets whether the host has no capacity for entries. While set, proposals are rejected as busy and leaders stop
-    /// sending entries. They learn from the next heartbeat response that it has been cleared.
+    /// sending entries. Leaders learn from the next heartbeat response that the flag has been cleared.
     pub fn set_overloaded(&mut self, now: Time, overloaded: bool) {
         self.set_time(now);
         self.overloaded = overloaded;
@@ -661,7 +671,8 @@ impl Core {
         }
     }
 
-    /// Whether the replica has work to do once its in-flight writes are durable. If not, it need not be woken for them.
+    /// Whether the replica has work to do once its in-flight writes are durable. If not, the caller need not wake the
+    /// replica when those writes complete.
     #[inline]
     pub fn awaits_disk(&self) -> bool {
         let acts = || match self.role {
@@ -699,7 +710,7 @@ impl Core {
         self.outbox.held.push(Message { from: self.id, to, term: self.term, body });
     }
 
-    /// Queues the open acknowledgement, so that other held messages can follow it.
+    /// Queues the acknowledgement in `Outbox::ack`, so that other held messages can follow it.
     #[inline]
     fn queue_ack(&mut self) {
         if let Some(ack) = self.outbox.ack.take() {

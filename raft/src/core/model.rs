@@ -9,12 +9,13 @@ use crate::log::run::Run;
 use std::hash::{Hash, Hasher};
 
 impl Core {
-    /// Hashes all state that determines the core's behaviour, provided that between any two inputs either less than one
-    /// election timeout or more than two pass in total.
+    /// Hashes all state that determines the core's behaviour. The total time between any two inputs must be either less
+    /// than one election timeout or more than two.
     ///
     /// The clock, the timers and the randomised timeout then matter only for whether the leader was heard within an
-    /// election timeout, which is hashed instead. Batch numbers only enforce order, the drop counter is a statistic,
-    /// and the configuration is constant. Every field is named so that adding one forces a decision here.
+    /// election timeout. That fact is hashed instead. Batch numbers only enforce order, the drop counter is a
+    /// statistic, and the configuration is constant. Every field is named so that adding a field forces a decision
+    /// here.
     pub fn hash_timeless<H: Hasher>(&self, state: &mut H) {
         let Self {
             config,
@@ -103,17 +104,18 @@ impl Core {
         self.log.runs()
     }
 
-    /// Whether it would campaign if its election timeout passed now.
+    /// Whether this replica would campaign if its election timeout passed now.
     pub fn would_campaign(&self) -> bool {
         self.role != Role::Leader && self.may_time_out() && self.may_campaign()
     }
 
-    /// Whether it leads, and still waits for the leases of earlier leaders.
+    /// Whether this replica leads, and still waits for the leases of earlier leaders.
     pub fn waits_for_leases(&self) -> bool {
         self.lease_wait_end().is_some()
     }
 
-    /// Whether it leads although it was removed, until the others know what is committed.
+    /// Whether this replica leads although it was removed. It leads only until the other members know what is
+    /// committed.
     pub fn helps_out(&self) -> bool {
         self.helps_out
     }

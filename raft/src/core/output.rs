@@ -12,21 +12,23 @@ use smallvec::SmallVec;
 pub struct Output {
     /// Messages to send at once, because they depend on no pending write.
     pub early: Vec<Message>,
-    /// Messages to send once `token`'s batch is durable, and with it everything accepted before they were created.
+    /// Messages to send once `token`'s batch is durable. Everything that the core accepted before it created these
+    /// messages is then durable too.
     pub held: Vec<Message>,
     /// What to make durable now.
     pub persist: Option<Persist>,
-    /// Present exactly if `persist` is present or `held` is not empty. An empty batch completes after the earlier ones.
+    /// Present exactly if `persist` is present or `held` is not empty. An empty batch completes after the earlier
+    /// batches.
     pub token: Option<PersistToken>,
-    /// Entries to apply, contiguous, each handed out once, all committed and durable here.
+    /// Contiguous entries to apply. All are committed and locally durable, and each is handed out once.
     pub committed: Vec<Run>,
-    /// The log was reset: the state machine, if this is no witness, must recover from this snapshot before it applies
-    /// any of `committed`.
+    /// The snapshot that the log was reset to. Except on a witness, the state machine must recover from this snapshot
+    /// before it applies any of `committed`.
     pub install: Option<SnapshotMeta>,
     /// The state machine must recover from this snapshot before applying `committed`; the log is kept. Occurs only
-    /// under [`crate::Guard::NeedsSnapshot`]. The caller records it like a locally saved snapshot.
+    /// under [`crate::Guard::NeedsSnapshot`]. The caller records the snapshot like a locally saved snapshot.
     pub recover: Option<SnapshotMeta>,
-    /// Reads that may be served, or cannot be.
+    /// The results of read requests: an index to read at, or a failure.
     pub reads: Vec<ReadReady>,
     /// Forwarded proposals that the leader will never append.
     pub refused: Vec<RefusedForward>,
@@ -35,14 +37,14 @@ pub struct Output {
     /// Members that need a snapshot. Each is reported once, until [`crate::Core::snapshot_sending`] or
     /// `snapshot_finished`.
     pub snapshots_wanted: Vec<ReplicaId>,
-    /// Cold reads to make, for [`crate::Core::fetched`].
+    /// Reads of evicted entries that the caller must perform, and complete with [`crate::Core::fetched`].
     pub fetches: Vec<Fetch>,
     /// State changes to report.
     pub events: Vec<Event>,
 }
 
 impl Output {
-    /// Empties it and keeps its memory.
+    /// Empties the output and keeps its allocations.
     #[inline]
     pub fn clear(&mut self) {
         let Self { early, held, persist, token, committed, reads, refused, closed, snapshots_wanted, fetches, .. } =
@@ -69,7 +71,7 @@ impl Output {
         (self.persist, self.token) = (None, None);
     }
 
-    /// Whether it has more than messages, writes and committed entries.
+    /// Whether the output has anything besides messages, writes and committed entries.
     #[inline]
     pub fn has_notices(&self) -> bool {
         let Self {
@@ -91,22 +93,22 @@ impl Output {
         listed != 0 || install.is_some() || recover.is_some()
     }
 
-    /// Whether there is nothing in it.
+    /// Whether the output is empty.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 }
 
-/// What to make durable, in this order: `install`, `cut_tail`, `runs`; the hard state with them.
+/// What to make durable, in this order: `install`, `cut_tail`, `runs`. The hard state is written together with them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Persist {
     /// Term, vote and commit. Always given.
     pub hard_state: HardState,
     /// Removes the entries from this index on.
     pub cut_tail: Option<Index>,
-    /// Appended right after the last entry.
+    /// The runs to append right after the last entry.
     pub runs: SmallVec<Run, 1>,
-    /// First of all resets the log to this snapshot. Boxed, because it is rare and large.
+    /// The snapshot to reset the log to, before any other change. Boxed, because it is rare and large.
     pub install: Option<Box<SnapshotMeta>>,
 }
 
@@ -115,11 +117,11 @@ pub struct Persist {
 pub struct ReadReady {
     /// The number of the request.
     pub context: u64,
-    /// The index that must be applied before reading; `None` if it cannot be served: ask again under a new number.
+    /// The index that must be applied before reading. `None` if the read cannot be served: retry with a new context.
     pub index: Option<Index>,
 }
 
-/// The leader refused a run of this replica.
+/// A run that this replica forwarded and the leader refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RefusedForward {
     /// The sequence number of the run's first entry.
@@ -130,27 +132,28 @@ pub struct RefusedForward {
     pub reason: RefusedReason,
 }
 
-/// The leader of `term` no longer accepts these proposals. Those not in its log through `end` will never commit.
+/// The leader of `term` no longer accepts these proposals. Proposals that are not in its log through `end` will never
+/// commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClosedForwards {
     /// The leader's term.
     pub term: Term,
-    /// Which of this replica's forwarded proposals.
+    /// The forwarded proposals of this replica that were closed.
     pub forwards: Forwards,
-    /// The last index that may hold one of them.
+    /// The last index that may hold a closed proposal.
     pub end: Index,
 }
 
 /// A cold read: a request to read evicted entries from disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fetch {
-    /// Names the read in [`crate::Core::fetched`].
+    /// Identifies the read in [`crate::Core::fetched`].
     pub ticket: u64,
     /// The first index wanted.
     pub lo: Index,
     /// The last index wanted.
     pub hi: Index,
-    /// About how many bytes; at least one entry.
+    /// The approximate limit on the bytes to read. At least one entry must be read.
     pub bytes_max: usize,
 }
 
@@ -167,27 +170,28 @@ pub enum FetchError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {
-    /// Another leader is known, or none.
+    /// The known leader has changed, or the replica no longer knows a leader.
     LeaderChanged {
         /// The leader, if one is known.
         leader: Option<ReplicaId>,
         /// The term.
         term: Term,
     },
-    /// The replica has another role.
+    /// The replica's role has changed.
     RoleChanged {
         /// The role.
         role: Role,
         /// The term.
         term: Term,
     },
-    /// A membership took effect: the config entry's index, or the snapshot's change id.
+    /// A membership took effect. The value is the config entry's index, or the snapshot's change ID.
     MembershipChanged(Index),
-    /// A member responds, but repeated attempts to replicate to it have failed. Reported once until it advances.
+    /// A member responds, but repeated attempts to replicate to it have failed. Reported once until the member's log
+    /// advances.
     ReplicationStalled {
         /// The member.
         to: ReplicaId,
-        /// The last index that it acknowledged.
+        /// The last index that the member acknowledged.
         matched: Index,
     },
     /// A requested or automatic leader transfer ended; see [`crate::Core::transfer_leader`].
@@ -197,9 +201,10 @@ pub enum Event {
         /// The outcome.
         outcome: TransferOutcome,
     },
-    /// This replica was removed for good, and will never be needed again: its owner stops it, and may delete its data.
+    /// This replica was removed for good, and will never be needed again. The caller stops the replica, and may delete
+    /// its data.
     Removed {
-        /// The index of the change that removed it, or of a later change.
+        /// The index of the change that removed the replica, or of a later change.
         change: Index,
     },
 }
@@ -243,11 +248,11 @@ pub enum Proposed {
 pub struct Refused {
     /// The reason.
     pub reason: RefusedWhy,
-    /// The proposal, back; empty for a membership change.
+    /// The rejected chunk, returned to the caller. Empty for a membership change.
     pub chunk: Box<RunBuilder>,
 }
 
-/// Why a proposal was not taken.
+/// The reason why a proposal was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RefusedWhy {
@@ -257,7 +262,7 @@ pub enum RefusedWhy {
     /// This replica does not lead, and the proposal was not to be forwarded.
     #[error("this replica is not the leader")]
     NotLeader,
-    /// The term is not the one that the proposal was meant for.
+    /// The current term differs from the proposal's expected term.
     #[error("the current term {current} is not the proposal's expected term")]
     TermChanged {
         /// The current term.
@@ -266,7 +271,7 @@ pub enum RefusedWhy {
     /// A witness takes no proposals.
     #[error("this replica is a witness: propose on another replica")]
     Witness,
-    /// Too much is uncommitted.
+    /// Too many entries are uncommitted.
     #[error("too many proposals are waiting to be applied: retry later")]
     Busy,
     /// Leadership is being handed over.

@@ -1,8 +1,9 @@
 //! Lets the caller decide when a leader sends entries, so that many groups can share a link, and spaces out the
 //! attempts to replicate to a member that makes no progress. Used only if `CoreConfig::paced` is set.
 //!
-//! A member that is up to date gets small appends at once. One that lags, or has much in flight, is *paced* until it
-//! has been sent the whole log: after each output the caller asks for its [`Demand`], and serves it when it sees fit.
+//! A member that is up to date gets small appends at once. A member that lags, or has many bytes in flight, is *paced*
+//! until it has been sent the whole log. After each output the caller asks for the member's [`Demand`], and decides
+//! when to serve that demand.
 //!
 //! Invariant: pacing only delays entries. Heartbeats and commit indexes never wait for the caller, nor do the empty
 //! appends that detect losses.
@@ -18,9 +19,9 @@ use smallvec::SmallVec;
 
 /// The most bytes in flight to a member that is not paced.
 pub(super) const EXEMPT_BYTES_MAX: u64 = 16 << 10;
-/// The failed attempts that are retried without backoff. A lossy network causes a few in a row.
+/// The number of failed attempts that are retried without backoff. A lossy network causes a few failures in a row.
 const FAILURES_FREE: u8 = 4;
-/// The failed attempts after which a member is reported as stalled.
+/// The number of failed attempts after which a member is reported as stalled.
 const FAILURES_REPORTED: u8 = 8;
 /// The longest backoff, in election timeouts.
 const BACKOFF_TIMEOUTS_MAX: u64 = 2;
@@ -56,7 +57,7 @@ impl Core {
         is_in_log.then_some(if is_ready { Demand::Send } else { Demand::Read })
     }
 
-    /// Serves a [`Demand::Read`] with a read of about `bytes_max`, unless one is in progress.
+    /// Serves a [`Demand::Read`] with a read of about `bytes_max`, unless a read is in progress.
     pub fn read_paced(&mut self, to: ReplicaId, bytes_max: usize) -> Option<Fetch> {
         let at = self.peer(to).filter(|&at| self.peers[at].cold.ticket.is_none())?;
         let Slice::Cold { hi } = self.next_entries(at, bytes_max) else { return None };
@@ -71,8 +72,9 @@ impl Core {
         }
     }
 
-    /// Serves a [`Demand::Send`] with an append of at most `bytes_max`, or of one entry or cold read. Returns it and
-    /// the size of its entries. It is an early message that follows those of the last output.
+    /// Serves a [`Demand::Send`] with an append of at most `bytes_max`, or of one entry or cold read. Returns the
+    /// append and the size of its entries. The append is an early message, and must follow the early messages of the
+    /// last output.
     ///
     /// Panics if the member has no such demand.
     pub fn send_paced(&mut self, to: ReplicaId, bytes_max: usize) -> (Message, usize) {
@@ -96,7 +98,7 @@ impl Core {
         self.log.entries(peer.next, self.last_for(at), bytes_max.min(self.config.append_bytes_max))
     }
 
-    /// Counts an attempt that did not advance the member, and doubles the wait before the next.
+    /// Counts an attempt that did not advance the member, and doubles the wait before the next attempt.
     pub(super) fn attempt_failed(&mut self, at: usize) {
         if !self.config.paced {
             return;
@@ -120,21 +122,22 @@ impl Core {
         }
     }
 
-    /// A member on a suspected host gets no heartbeats that it could leave unanswered.
+    /// Marks a member as unresponsive. A member on a suspected host gets no heartbeats, so unanswered heartbeats cannot
+    /// mark it.
     pub(super) fn mark_unresponsive(&mut self, at: usize) {
         self.peers[at].unanswered = if self.config.paced { u16::MAX } else { 0 };
         drop(self.peers[at].cold.take());
     }
 
-    /// The appends in flight to a member that returns were probably lost, and it would reject those that follow. So it
-    /// counts as unresponsive until it has responded to an append.
+    /// When a member responds again, the appends in flight to it were probably lost, and it would reject later appends.
+    /// So the member counts as unresponsive until it has responded to an append.
     pub(super) fn count_heartbeat_response(&mut self, at: usize) {
         if self.peers[at].inflight() == 0 || !self.is_unresponsive(&self.peers[at]) {
             self.count_response(at);
         }
     }
 
-    /// Counts a response. A member that returns may have been repaired, so it is retried at once.
+    /// Counts a response. A member that responds again may have been repaired, so it is retried at once.
     #[inline]
     pub(super) fn count_response(&mut self, at: usize) {
         if self.is_unresponsive(&self.peers[at]) {

@@ -14,7 +14,7 @@ use crate::lazy_box::LazyBox;
 use crate::sometimes;
 use smallvec::SmallVec;
 
-/// The appends in flight that are tracked without an allocation.
+/// The number of in-flight appends that are tracked without an allocation.
 const SENT_INLINE: usize = 2;
 
 /// How entries are sent to a member.
@@ -34,11 +34,11 @@ pub enum ProgressState {
 /// Who decides when entries are sent to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Pacing {
-    /// The core, always.
+    /// The core always decides.
     Off,
-    /// The core, as long as the member is up to date and its appends are small.
+    /// The core decides, as long as the member is up to date and its appends are small.
     Exempt,
-    /// The caller, until the member has been sent the whole log.
+    /// The caller decides, until the member has been sent the whole log.
     On,
 }
 
@@ -100,24 +100,24 @@ pub struct Progress {
     pub(super) matched: Index,
     pub(super) next: Index,
     pub(super) state: ProgressState,
-    /// The highest commit index that was sent, as far as it can have had an effect.
+    /// The highest commit index sent to the member. Lowered if the member may not have been able to adopt that index.
     pub(super) sent_commit: Index,
     /// A probe is in flight or the window is full: wait for an append or heartbeat response.
     pub(super) paused: bool,
-    /// The member answered since this was last cleared.
+    /// The member answered since this flag was last cleared.
     pub(super) active: bool,
     /// When entries were last sent, and last newly acknowledged.
     pub(super) sent_at: Time,
     pub(super) acked_at: Time,
-    /// A periodic heartbeat is unanswered. Its response makes the leader retry appends that may be lost.
+    /// A periodic heartbeat is unanswered. The heartbeat's response makes the leader retry appends that may be lost.
     pub(super) heartbeat_pending: bool,
-    /// An append must go out even if there is no entry for it.
+    /// An append must be sent even if it has no entries.
     pub(super) owes_empty: bool,
     /// A snapshot for the member has been requested from the caller.
     pub(super) snapshot_wanted: bool,
-    /// The read of the entries that it needs. The result stays here until the caller lets it be sent.
+    /// The disk read of the entries that the member needs. The result stays here until the caller allows it to be sent.
     pub(super) cold: LazyBox<ColdRead>,
-    /// The newest read round that it confirmed.
+    /// The newest read round that the member confirmed.
     pub(super) read_round: u64,
     /// A voter of the (incoming) configuration.
     pub(super) incoming: bool,
@@ -127,13 +127,15 @@ pub struct Progress {
     pub(super) witness: bool,
     /// The member's host has no capacity, so the member gets no entries until it reports otherwise.
     pub(super) overloaded: bool,
-    /// The lowest useful snapshot index: requested by the member, or that of an entry the leader cannot read.
+    /// The lowest index that a snapshot for the member must cover. Either the member requested this index, or the
+    /// leader cannot read the entry at this index.
     pub(super) snapshot_floor: Index,
     /// The member lost its state but not its log, so replication continues while it awaits and receives a snapshot.
     pub(super) keeps_log: bool,
-    /// A snapshot is being sent to it.
+    /// A snapshot is being sent to the member.
     pub(super) is_sent_snapshot: bool,
-    /// The periodic heartbeats since its last response. Like the next two, counted only if replication is paced.
+    /// The number of periodic heartbeats since the member's last response. This field, `failures` and `backoff` are
+    /// counted only if replication is paced.
     pub(super) unanswered: u16,
     /// The failed attempts since `matched` last advanced.
     pub(super) failures: u8,
@@ -149,7 +151,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// A member of which nothing is known yet.
+    /// Creates the progress of a member about which nothing is known yet.
     pub(super) fn new(id: ReplicaId, next: Index, active: bool, paced: bool) -> Self {
         Self {
             id,
@@ -215,12 +217,12 @@ impl Progress {
         self.inflights.sent.len()
     }
 
-    /// Whether nothing is sent at present.
+    /// Whether sending to the member is paused.
     pub fn is_paused(&self) -> bool {
         self.is_blocked() || self.cold.ticket.is_some()
     }
 
-    /// Whether it is paused for another reason than a cold read.
+    /// Whether sending is paused for a reason other than a cold read.
     pub(super) fn is_blocked(&self) -> bool {
         self.paused
             || self.backoff > 0
@@ -229,7 +231,7 @@ impl Progress {
             || matches!(self.state, ProgressState::Snapshot { .. })
     }
 
-    /// When the last append was sent and when it was acknowledged, if none is in flight.
+    /// When the last append was sent and when it was acknowledged, if no append is in flight.
     pub fn last_round_trip(&self) -> Option<(Time, Time)> {
         let is_known = self.inflight() == 0 && !self.sent_at.is_zero() && self.sent_at <= self.acked_at;
         is_known.then_some((self.sent_at, self.acked_at))
@@ -239,7 +241,7 @@ impl Progress {
         self.inflights.bytes
     }
 
-    /// Whether its entries wait for the caller.
+    /// Whether the caller decides when the member's entries are sent.
     pub(super) fn is_paced(&self) -> bool {
         self.pacing == Pacing::On
     }
@@ -251,7 +253,7 @@ impl Progress {
         }
     }
 
-    /// Whether it has asked for a snapshot since it has no state, and does not have it yet.
+    /// Whether the member has lost its state and has requested a snapshot, which it does not have yet.
     pub(super) fn lacks_state(&self) -> bool {
         self.keeps_log
     }
@@ -294,7 +296,8 @@ impl Progress {
     }
 
     pub(super) fn become_probe(&mut self) {
-        // A snapshot that arrived is a better guess than the last match. If it did not, the probe is refused.
+        // If the snapshot arrived, its index is a better guess than the last match. If not, the member rejects the
+        // probe.
         let floor = match self.state {
             ProgressState::Snapshot { pending } => pending,
             _ => Index::ZERO,
@@ -330,8 +333,8 @@ impl Progress {
                     self.next = Index(self.next.0 + entries);
                     self.inflights.add(self.next.prev(), bytes);
                 }
-                // Beyond the bound only an empty append goes out, once per heartbeat's answer: if all that is in
-                // flight was lost, its rejection starts over.
+                // While the window is full, only one empty append is sent per heartbeat response. If all in-flight
+                // appends were lost, the member rejects the empty append, which restarts replication.
                 self.paused = self.inflights.full(bounds);
             }
             ProgressState::Probe => self.paused |= entries > 0 || self.pacing != Pacing::Off,
@@ -340,7 +343,7 @@ impl Progress {
         self.owes_empty = false;
     }
 
-    /// Takes back the appends after `prev`, which never left this host, and pauses until the next response.
+    /// Forgets the appends after `prev`, which never left this host, and pauses until the next response.
     pub(super) fn unsent(&mut self, prev: Index) {
         if self.state != ProgressState::Replicate || !(self.matched..self.next.prev()).contains(&prev) {
             return;
@@ -372,8 +375,8 @@ impl Progress {
     pub(super) fn settle(&mut self, start: Index) {
         match self.state {
             ProgressState::Probe => self.become_replicate(),
-            // Whatever snapshot it was that the member installed: the log reaches it now. Waiting for the pending index
-            // would strand a member that was helped by someone else.
+            // The leader's log now continues the member's log, whichever snapshot the member installed. Waiting for the
+            // pending index would strand a member that got its snapshot from another replica.
             ProgressState::Snapshot { .. } if self.matched >= start => {
                 sometimes!("follower-needs-its-snapshot-no-more");
                 self.is_sent_snapshot = false;
@@ -412,13 +415,13 @@ impl Progress {
     }
 
     /// Whether entries flow to the member and its acknowledgements flow back, both within the last `nanos` nanoseconds.
-    /// Entries alone prove nothing: they may be stuck behind others.
+    /// Entries alone prove nothing: they may be queued behind other entries.
     pub(super) fn flows(&self, now: Time, nanos: u64) -> bool {
         let recent = |at: Time| !at.is_zero() && now.nanos_since(at) < nanos;
         self.state == ProgressState::Replicate && !self.paused && recent(self.sent_at) && recent(self.acked_at)
     }
 
-    /// Whether telling `commit` alone can move the member's commit index.
+    /// Whether sending `commit` without entries can advance the member's commit index.
     pub(super) fn commit_due(&self, commit: Index) -> bool {
         commit > self.sent_commit && self.sent_commit < self.next.prev()
     }

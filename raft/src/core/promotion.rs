@@ -1,14 +1,15 @@
 //! Promotes learners to voters once they have caught up (thesis section 4.2.1).
 //!
 //! Pending promotions are stored in the membership, so they survive leader changes. A learner has caught up when it
-//! receives, within one election timeout, all entries that the leader had at the start of a *round*. The remainder
-//! takes no longer, so promoting it delays commits less than an election would.
+//! receives, within one election timeout, all entries that the leader had at the start of a *round*. The entries added
+//! since then take no longer, so the promotion delays commits less than an election would.
 //!
-//! The log is not enough: a learner acknowledges a snapshot before it has recovered from it, and may never be able to.
-//! So the leader also asks for its applied index, with [`Body::Check`], which every release answers.
+//! The log is not enough: a learner acknowledges a snapshot before it has recovered from the snapshot, and that
+//! recovery may never succeed. So the leader also asks for the learner's applied index, with [`Body::Check`], which
+//! every release answers.
 //!
-//! Invariants: a promotion is proposed like any other change, only when none is pending. It is never proposed twice: it
-//! is pending until it takes effect, which removes it from the membership.
+//! Invariants: a promotion is proposed like any other change, only when no change is pending. A promotion is never
+//! proposed twice: it stays pending until it takes effect, and is then removed from the membership.
 
 use super::progress::ProgressState;
 use super::{Core, Role};
@@ -19,7 +20,8 @@ use crate::membership::changer::{Change, ChangeKind, ConfigChange, Promotion};
 use crate::message::{Body, CheckAnswer};
 use crate::sometimes;
 
-/// The shortest pause before a learner is asked for its applied index again. It grows with the wait.
+/// The shortest pause before a learner is asked for its applied index again. The pause grows the longer the leader
+/// waits.
 const ASK_PAUSE_NANOS_MIN: u64 = 1_000_000;
 
 /// A catch-up round: the learner must reach `target`, the leader's last index at `since`.
@@ -32,12 +34,12 @@ pub(super) struct Round {
     check: Option<StateCheck>,
 }
 
-/// The query whether a learner has applied `index`.
+/// A query that asks whether a learner has applied `index`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct StateCheck {
     index: Index,
     since: Time,
-    /// When to ask again, if that is to be before the next heartbeat.
+    /// When to ask the learner again, if that time is before the next heartbeat.
     ask_at: Option<Time>,
 }
 
@@ -54,8 +56,9 @@ impl Emptied for CatchUpRounds {
 }
 
 impl Core {
-    /// Makes a leader's next heartbeat due now. It probes new members, promotes learners and confirms removals, so a
-    /// caller that waits for one of these need not wait for the interval. No election timer changes.
+    /// Makes a leader's next heartbeat due now. A heartbeat probes new members, promotes learners and confirms
+    /// removals. So a caller that waits for any of these actions need not wait for the heartbeat interval. No election
+    /// timer changes.
     pub fn expedite_heartbeat(&mut self, now: Time) {
         if self.role == Role::Leader {
             self.heartbeat_base =
@@ -81,7 +84,7 @@ impl Core {
         }
     }
 
-    /// Whether the member ended a round in time. Begins the next one.
+    /// Whether the learner finished its catch-up round in time. Also begins the next round.
     fn has_caught_up(&mut self, learner: ReplicaId) -> bool {
         let Some(at) = self.peer(learner) else {
             return false;
@@ -112,7 +115,7 @@ impl Core {
         self.config.checks_transfer_target.then_some(StateCheck { index: self.commit, since: self.now, ask_at: None })
     }
 
-    /// Forgets that a learner has had the state, because it needs a snapshot.
+    /// Forgets that a learner has confirmed its state, because the learner now needs a snapshot.
     pub(super) fn recheck_state(&mut self, learner: ReplicaId) {
         let check = self.new_state_check();
         if let Some(round) = self.round_of(learner) {
@@ -137,7 +140,7 @@ impl Core {
         }
     }
 
-    /// When a learner is next asked between two heartbeats.
+    /// The next time between two heartbeats at which the leader asks a learner for its applied index.
     pub(super) fn state_checks_deadline(&self) -> Time {
         self.rounds.0.iter().filter_map(|round| round.check?.ask_at).min().unwrap_or(Time(u64::MAX))
     }
@@ -161,9 +164,9 @@ impl Core {
     }
 
     fn promote(&mut self, learner: ReplicaId, replaces: Option<ReplicaId>) -> bool {
-        // An empty location keeps the one recorded when the change takes effect.
+        // The location is left empty, so the change keeps whichever location is recorded when it takes effect.
         let mut change = ConfigChange::add_voter(learner, Default::default());
-        // The voter to replace may have been removed or demoted since.
+        // The voter to replace may have been removed or demoted since the promotion was requested.
         if let Some(old) = replaces.filter(|old| self.membership.voters.contains(old)) {
             let (kind, promotion) = (ChangeKind::Remove, Promotion::Never);
             change.changes.push(Change { kind, replica: old, member: Default::default(), promotion });

@@ -1,7 +1,7 @@
 //! Appends, forwards or rejects proposals.
 //!
-//! Invariants: a leader proposes a membership change only when all earlier ones are in effect. A rejected proposal was
-//! not appended and never will be.
+//! Invariants: a leader proposes a membership change only when all earlier changes are in effect. A rejected proposal
+//! was not appended and never will be.
 
 use super::config::ChangeChecks;
 use super::output::{ProposeOptions, Proposed, Refused, RefusedWhy};
@@ -14,10 +14,10 @@ use crate::plant;
 use crate::sometimes;
 
 impl Core {
-    /// Proposes a chunk of commands: appended by a leader, sent to the leader by a follower.
+    /// Proposes a chunk of commands. A leader appends the chunk, and a follower forwards it to the leader.
     ///
     /// # Errors
-    /// With the chunk, when neither is possible; then it is certain that nothing of it was or will be appended.
+    /// Returns the chunk if it can be neither appended nor forwarded. None of its commands was or will be appended.
     pub fn propose(
         &mut self,
         now: Time,
@@ -79,10 +79,10 @@ impl Core {
         }
     }
 
-    /// Proposes a membership change, like a command of its own.
+    /// Proposes a membership change, as an entry of its own.
     ///
     /// # Errors
-    /// When it cannot be made now, or at all.
+    /// If the change is invalid, or cannot be made now.
     pub fn propose_change(
         &mut self,
         now: Time,
@@ -116,12 +116,12 @@ impl Core {
         if self.role != Role::Leader && !options.forward {
             return Some(RefusedWhy::NotLeader);
         }
-        // Forwarded it carries this replica's term, and is appended in that one or not at all.
+        // A forwarded proposal carries this replica's term, and is appended in that term or not at all.
         let other = options.expected_term.is_some_and(|term| term != self.term);
         other.then_some(RefusedWhy::TermChanged { current: self.term })
     }
 
-    /// Why this leader takes no entries at present.
+    /// The reason why this leader currently refuses entries, if any.
     fn refuses_entries(&mut self) -> Option<RefusedWhy> {
         let change = self.refuses_change();
         if change.is_some() || self.overloaded {
@@ -130,14 +130,14 @@ impl Core {
         None
     }
 
-    /// The reason why this leader currently rejects all membership changes, if any. A full host still accepts them,
-    /// because they may relieve it.
+    /// The reason why this leader currently rejects all membership changes, if any. A full host still accepts changes,
+    /// because a change may reduce its load.
     pub(super) fn refuses_change(&mut self) -> Option<RefusedWhy> {
         if self.transferee.is_some() {
             sometimes!("proposal-during-a-transfer");
             return Some(RefusedWhy::Transferring);
         }
-        // Removed or without state, it leads only until its followers have its log.
+        // A leader that was removed or has no state leads only until its followers have its log.
         if !self.membership.contains(self.id) || self.guard != Guard::None {
             return Some(RefusedWhy::NoLeader);
         }
@@ -154,7 +154,7 @@ impl Core {
     /// Validates a change as this replica would if it were the leader.
     ///
     /// # Errors
-    /// If another change is pending, or the membership does not allow this one.
+    /// If another change is pending, or the membership does not allow this change.
     pub fn check_change(&self, change: &ConfigChange) -> Result<(), ChangeError> {
         let checks = self.config.change_checks;
         if checks == ChangeChecks::Nothing {
@@ -172,7 +172,7 @@ impl Core {
         }
     }
 
-    /// Proposals of another replica.
+    /// Handles proposals that another replica has forwarded.
     pub(super) fn on_forward(&mut self, from: ReplicaId, run: &Run) {
         // A fenced run needs no rejection: its proposer requested the fence.
         if run.is_stripped() || self.is_fenced_forward(run) {
@@ -197,8 +197,8 @@ impl Core {
     }
 
     fn refuses_forward(&mut self, run: &Run) -> Option<RefusedReason> {
-        // Appended only by the leader of the very term in which it was sent: so, once an entry of a later term is
-        // committed, whoever sent it knows that it never will be.
+        // Only the leader of the term in which a run was sent may append the run. So once an entry of a later term is
+        // committed, the proposer knows that a missing run will never be appended.
         let same_term = run.term() == self.term || plant::is("forward-of-another-term-appended");
         if self.role != Role::Leader || !same_term {
             return Some(RefusedReason::NotLeader);
@@ -218,9 +218,10 @@ impl Core {
         change.and_then(|change| self.check_change(&change)).err().map(RefusedReason::ConfigChange)
     }
 
-    /// Leaves a joint configuration that is to be left automatically, once it is in effect and nothing else is pending.
+    /// Proposes to leave a joint configuration that has `auto_leave` set, once that configuration is in effect and no
+    /// other change is pending.
     ///
-    /// Proposing it sets `pending_change`, so it is not proposed twice.
+    /// The proposal sets `pending_change`, so it is not made twice.
     pub(super) fn maybe_leave_joint(&mut self) {
         let due = self.role == Role::Leader
             && self.membership.auto_leave

@@ -1,17 +1,17 @@
 //! Quiescing idle groups, and waking them. A group may also stop its heartbeats earlier, by `delegation`.
 //!
 //! A leader that has been idle for [`crate::CoreConfig::quiesce_after_nanos`], and whose followers all have its log and
-//! commit index, sends them [`crate::Body::Quiesce`]. A follower that agrees stops its election timer. When all have
-//! agreed, the leader stops its heartbeats. The group then costs nothing, and failure detection moves to the hosts: the
-//! caller reports a suspected leader host ([`Core::suspect_leader`]) or a stopped replica ([`Core::replica_gone`]), and
-//! calls [`Core::wake`] when two hosts disagree about which replicas are quiesced.
+//! commit index, sends those followers [`crate::Body::Quiesce`]. A follower that agrees stops its election timer. When
+//! all have agreed, the leader stops its heartbeats. The group then costs nothing, and failure detection moves to the
+//! hosts: the caller reports a suspected leader host ([`Core::suspect_leader`]) or a stopped replica
+//! ([`Core::replica_gone`]), and calls [`Core::wake`] when two hosts disagree about which replicas are quiesced.
 //!
 //! # Liveness
 //!
 //! An awake replica sends within bounded time and retries until it is heard: a leader sends heartbeats, and a voter
-//! without a leader requests votes. Every message other than a response wakes its receiver, unless both ends
-//! are covered by `delegation`. A group can therefore be
-//! stuck only if all replicas are quiesced, and those either agree or differ in a way that their hosts detect:
+//! without a leader requests votes. Every message other than a response wakes its receiver, unless both ends are
+//! covered by `delegation`. A group can therefore be stuck only if all replicas are quiesced, and quiesced replicas
+//! either agree or differ in a way that their hosts detect:
 //! - A follower quiesces only at the request of its term's leader. A leader quiesces only when all have agreed in the
 //!   same numbered round. Any activity ends the round.
 //! - If a request or response is lost, the leader gives up after [`Core::quiesce_timeout_nanos`] and sends heartbeats,
@@ -22,8 +22,9 @@
 //!   quiesced leader of their term. Hosts detect this by comparing a hash of (group, replica, term, leader) over their
 //!   quiesced replicas. Members on suspected hosts are skipped as *lagging*, and the leader wakes when their host is
 //!   reachable again.
-//! - A joining replica or non-voter requests no votes and relies on its leader, which keeps contacting it unless its
-//!   host is suspected or reported it stopped. Periodic host heartbeats clear both conditions.
+//! - A joining replica or non-voter requests no votes and relies on its leader, which keeps contacting the replica
+//!   unless the replica's host is suspected or has reported the replica as stopped. Periodic host heartbeats clear both
+//!   conditions.
 //!
 //! # Safety
 //!
@@ -52,7 +53,7 @@ pub(super) enum Phase {
     Asking { since: Time },
     /// Follower: has agreed, and quiesces once its response is released.
     Agreeing,
-    /// No timer, no message.
+    /// No timers run, and no messages are sent.
     Quiesced,
 }
 
@@ -68,7 +69,7 @@ struct Activity {
 /// Per-member quiesce state. Usually empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct PeerLists {
-    /// Leader: whom it asked in this round, and whether they have agreed.
+    /// Leader: the members that were asked to quiesce in this round, and whether each has agreed.
     asked: Vec<(ReplicaId, bool)>,
     /// Leader: members that were left out of this round.
     lagging: Vec<ReplicaId>,
@@ -99,7 +100,7 @@ pub(super) struct QuiesceState {
     lists: LazyBox<PeerLists>,
     /// The commit index of the newest sealed hard state.
     sealed_commit: Index,
-    /// The commit index is to be made durable, even if nothing else is.
+    /// The commit index must be made durable, even if nothing else needs to be written.
     pub(super) save_commit: bool,
 }
 
@@ -108,7 +109,7 @@ impl QuiesceState {
         Self { sealed_commit: saved_commit, ..Self::default() }
     }
 
-    /// A hard state with this commit index was sealed.
+    /// Records that a hard state with this commit index was sealed.
     pub(super) fn sealed(&mut self, commit: Index) {
         self.sealed_commit = commit;
         self.save_commit = false;
@@ -124,7 +125,7 @@ impl QuiesceState {
         }
     }
 
-    /// The leader's round is over, or of no use any more.
+    /// Ends the leader's quiesce round, because the round has finished or is obsolete.
     fn end_round(&mut self) {
         if let Some(lists) = self.lists.get_mut() {
             (lists.asked, lists.lagging) = (Vec::new(), Vec::new());
@@ -144,12 +145,13 @@ impl QuiesceState {
 
 /// The caller's interface.
 impl Core {
-    /// Whether it is quiesced: it has no deadline and sends nothing until a message or request wakes it.
+    /// Whether this replica is quiesced. A quiesced replica has no deadline, and sends nothing until a message or
+    /// request wakes it.
     pub fn is_quiesced(&self) -> bool {
         self.quiesce.phase == Phase::Quiesced
     }
 
-    /// Whether it has requested or agreed to quiesce, but has not quiesced yet.
+    /// Whether this replica has requested or agreed to quiesce, but has not quiesced yet.
     pub fn is_quiescing(&self) -> bool {
         matches!(self.quiesce.phase, Phase::Asking { .. } | Phase::Agreeing)
     }
@@ -185,7 +187,7 @@ impl Core {
     }
 
     /// Reports that the leader's host is suspected. The replica forgets the leader, so that it grants pre-votes at
-    /// once, and campaigns at a random time within one election timeout.
+    /// once. The replica campaigns at a random time within one election timeout.
     pub fn suspect_leader(&mut self, now: Time) {
         self.set_time(now);
         if self.role != Role::Follower {
@@ -202,8 +204,9 @@ impl Core {
         self.election_timeout_nanos = self.rng.jittered(base).saturating_sub(base);
     }
 
-    /// Sets whether a member's host is suspected. The group quiesces without such members, and a leader that skipped
-    /// one wakes when the suspicion is cleared. With delegation, a follower gives up a suspected leader.
+    /// Sets whether a member's host is suspected. The group quiesces without members on suspected hosts. A leader that
+    /// skipped such a member wakes when the suspicion is cleared. With delegation, a follower forgets a suspected
+    /// leader.
     pub fn set_suspected(&mut self, now: Time, replica: ReplicaId, suspected: bool) {
         self.set_time(now);
         let at = self.quiesce.lists.suspected.iter().position(|r| *r == replica);
@@ -219,7 +222,7 @@ impl Core {
             _ => return,
         }
         self.delegation.changed = true;
-        // An absent voter holds no witness back.
+        // The leader does not delay its witnesses for an absent voter, so entries may now be due to a witness.
         self.dirty |= self.has_witness_peer();
         if self.config.delegates {
             self.on_member_suspected(replica, suspected);
@@ -229,7 +232,8 @@ impl Core {
         }
     }
 
-    /// Reports that a member has stopped on a live host. The group quiesces without it until it sends a message.
+    /// Reports that a member has stopped on a live host. The group quiesces without that member until the member sends
+    /// a message.
     pub fn replica_gone(&mut self, now: Time, replica: ReplicaId) {
         self.set_time(now);
         if replica == self.id || !self.membership.contains(replica) {
@@ -262,7 +266,7 @@ impl Core {
         self.quiesce.lists.suspected.contains(&replica)
     }
 
-    /// Records a request that changes the log. It ends quiescence, but not delegation.
+    /// Records a request that changes the log. The request ends quiescence, but not delegation.
     pub(super) fn note_request(&mut self, now: Time) {
         self.set_time(now);
         self.unquiesce();
@@ -296,7 +300,7 @@ impl Core {
         self.resume_heartbeats();
     }
 
-    /// Sends heartbeats to the members that are not delegated, which wakes those that agreed to quiesce.
+    /// Sends heartbeats to the members that are not delegated, which wakes the members that agreed to quiesce.
     pub(super) fn resume_heartbeats(&mut self) {
         if self.delegation.resting {
             self.restart_leader_timers();
@@ -322,7 +326,7 @@ impl Core {
             // The handlers of these messages decide whether to wake the replica.
             Body::Quiesce { .. } | Body::Heartbeat { delegate: true, .. } => {}
             Body::ReadIndex { .. } | Body::ReadIndexResponse { .. } => self.wake_for_read(),
-            // The sender doubts the leader, which must prove itself by a heartbeat.
+            // The sender suspects that the leader has failed, so the leader must send a heartbeat.
             Body::RequestVote { .. } => {
                 self.revoke();
                 if let Some(at) = self.peer(from) {
@@ -371,13 +375,14 @@ impl Core {
         idle.max(self.heartbeat_base.plus_nanos(self.config.heartbeat_interval_nanos))
     }
 
-    /// How long a leader waits for all responses. Well below the minimum election timeout, because followers that have
-    /// not agreed get no heartbeats meanwhile, but long enough for a disk write.
+    /// How long a leader waits for all responses to its quiesce request. The time is well below the minimum election
+    /// timeout, because followers that have not agreed get no heartbeats meanwhile. The time is still long enough for a
+    /// disk write.
     fn quiesce_timeout_nanos(&self) -> u64 {
         (self.config.election_timeout_nanos / 2).max(self.config.heartbeat_interval_nanos)
     }
 
-    /// Called when a heartbeat is due. Returns whether a quiesce round replaces it.
+    /// Called when a heartbeat is due. Returns whether a quiesce round replaces that heartbeat.
     pub(super) fn quiesces_instead(&mut self) -> bool {
         if self.config.quiesce_after_nanos == 0 {
             return false;
@@ -389,14 +394,15 @@ impl Core {
         self.now.nanos_since(self.quiesce.idle_since) >= self.config.quiesce_after_nanos && self.ask_to_quiesce()
     }
 
-    /// Restarts the idle time for a read that needed no round, unless it could have left the group quiesced.
+    /// Restarts the idle time after a read that needed no heartbeat round. Does nothing if all members are delegated,
+    /// because reads then leave the group quiesced.
     pub(super) fn note_read(&mut self) {
         if !self.all_delegated() {
             self.quiesce.idle_since = self.now;
         }
     }
 
-    /// Restarts the idle time if the group was used since the last call, and returns whether it was.
+    /// Restarts the idle time if the group was used since the last call, and returns whether the group was used.
     pub(super) fn note_activity(&mut self) -> bool {
         let (last, commit) = (self.log.last().index, self.commit);
         let reads = if self.reads.newest_round() == 0 || self.all_delegated() { 0 } else { self.reads.newest_round() };
@@ -408,7 +414,7 @@ impl Core {
         was_used
     }
 
-    /// Abandons a round that has timed out. Returns whether one was in progress.
+    /// Abandons a quiesce round that has timed out. Returns whether a round was in progress.
     pub(super) fn advance_round(&mut self) -> bool {
         let Phase::Asking { since } = self.quiesce.phase else {
             return false;
@@ -425,12 +431,12 @@ impl Core {
         self.role == Role::Leader
 && (self.reads.is_idle() || self.all_delegated())
             && last.term == self.term
-            // Then all is committed, durable and handed out.
+            // If the last entry is applied, all entries are committed, durable and handed out.
             && self.apply.applied == last.index
             && !self.has_pending_admin_work()
     }
 
-    /// Whether a membership change or a transfer is in progress, or one is due and its target is present.
+    /// Whether a membership change or a transfer is in progress, or is due and has a target that is present.
     pub(super) fn has_pending_admin_work(&self) -> bool {
         if !self.is_voter || self.membership.is_joint() || self.helps_out || self.transfer_target().is_some() {
             return true;
@@ -442,7 +448,8 @@ impl Core {
         self.membership.promotions.keys().any(here) || other.as_ref().is_some_and(here)
     }
 
-    /// Begins a round, if every member either has all of the log or is absent, and those that are here are a majority.
+    /// Begins a quiesce round if every member either has the whole log or is absent, and the present members are a
+    /// majority.
     fn ask_to_quiesce(&mut self) -> bool {
         let (id, last, commit) = (self.id, self.log.last(), self.commit);
         let (mut asked, mut lagging) = (Vec::new(), Vec::new());
@@ -466,12 +473,12 @@ impl Core {
         self.save_commit();
         let round = self.quiesce.round;
         for (to, _) in &asked {
-            // Held: it leaves once the commit index is durable here.
+            // The request is held until the commit index is durable on this leader.
             self.send_held(*to, Body::Quiesce { round, last, commit });
         }
         self.quiesce.lists.asked = asked;
         self.quiesce.lists.lagging = lagging;
-        // Alone, or with all others absent, it waits for nobody.
+        // A leader that is alone, or whose other members are all absent, needs no response.
         self.maybe_quiesce();
         true
     }
@@ -491,7 +498,7 @@ impl Core {
     ) -> Result<(), Violation> {
         self.hear_leader(from)?;
         if round < self.quiesce.round {
-            // The leader has asked again since: it does not wait for this answer.
+            // The leader has begun a later round, so it no longer waits for a response to this request.
             self.dropped += 1;
             return Ok(());
         }
@@ -511,12 +518,12 @@ impl Core {
             self.quiesce.phase = Phase::Agreeing;
             self.save_commit();
         }
-        // Held until the log and the commit index are durable.
+        // The response is held until the log and the commit index are durable.
         self.send_held(from, Body::QuiesceResponse { round, agreed });
         Ok(())
     }
 
-    /// Leader: a follower's answer.
+    /// Leader: handles a follower's response to a quiesce request.
     pub(super) fn on_quiesce_response(&mut self, from: ReplicaId, round: u64, agreed: bool) {
         if self.role != Role::Leader || round != self.quiesce.round {
             self.dropped += 1;
@@ -562,8 +569,8 @@ impl Core {
         }
     }
 
-    /// Releases memory that only an awake replica needs. Runs on quiescing; call it again to evict entries that were
-    /// reported applied later.
+    /// Releases memory that only an awake replica needs. The core calls this method when it quiesces. Call it again to
+    /// evict entries that were reported applied after that.
     pub fn shrink(&mut self) {
         self.trim_to(0);
         self.log.shrink();

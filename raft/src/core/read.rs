@@ -1,13 +1,13 @@
 //! Linearizable reads with ReadIndex (thesis section 6.4).
 //!
 //! A leader can serve a read at its commit index once a quorum confirms its leadership after the read arrived. Reads
-//! are batched: one round of heartbeats confirms all that arrived before it started. Responses carry the round number,
-//! which restarts in each term; messages from other terms are dropped.
+//! are batched: one round of heartbeats confirms all reads that arrived before the round started. Responses carry the
+//! round number, which restarts in each term; messages from other terms are dropped.
 //!
-//! A follower's request needs no round if the two are a quorum: it shows that the follower was in no later term after
-//! its read arrived.
+//! A follower's request needs no round if the follower and the leader are a quorum. The request shows that the follower
+//! was still in the leader's term after its read arrived.
 //!
-//! Invariants: a read joins only a round that starts after it arrived; a round's index is the commit index at its
+//! Invariants: a read joins only a round that starts after the read arrived; a round's index is the commit index at its
 //! start; no round starts before the leader commits an entry of its own term, because until then it does not know which
 //! earlier entries are committed.
 
@@ -44,11 +44,11 @@ struct Round {
 /// The reads of one replica that are not answered yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Reads {
-    /// Leader: arrived since the last round started.
+    /// Leader: the reads that have arrived since the last round started.
     gathered: Vec<ReadRequest>,
     /// Leader: rounds that are not confirmed, oldest first.
     rounds: VecDeque<Round>,
-    /// Leader: the number of the newest round of this leadership.
+    /// Leader: the number of the newest round since this replica became leader.
     newest: u64,
     /// Follower: contexts sent to the leader.
     sent: Vec<u64>,
@@ -74,7 +74,7 @@ impl Reads {
         self.sent.shrink_to_fit();
     }
 
-    /// The number of the newest round of this leadership.
+    /// The number of the newest round since this replica became leader.
     pub(super) fn newest_round(&self) -> u64 {
         self.newest
     }
@@ -87,11 +87,11 @@ impl Reads {
 
 impl Core {
     /// Requests an index for a linearizable read. The result arrives in [`crate::Output::reads`]. Never reuse a
-    /// context: a stale response would be mistaken for the new one.
+    /// context: a stale response would be mistaken for the response to the new request.
     pub fn read_index(&mut self, now: Time, context: u64) {
         self.set_time(now);
         self.wake_for_read();
-        // A witness serves nobody, and neither does a replica that has no state to read.
+        // Neither a witness nor a replica that has lost its state can serve reads.
         if self.cannot_lead() {
             return self.outbox.cold.reads.push(ReadReady { context, index: None });
         }
@@ -105,16 +105,16 @@ impl Core {
         }
     }
 
-    /// The index at which reads can be served if the members for which `confirmed` holds have followed this leader, in
-    /// its current term, at some time after those reads arrived. `None` if that is no quorum, or if this replica is not
-    /// a leader that knows the commit index.
+    /// The index at which pending reads can be served. `confirmed` selects the members that have followed this leader
+    /// in its current term at some time after the reads arrived. Returns `None` if those members are not a quorum, or
+    /// if this replica is not a leader that knows the commit index.
     #[inline(always)]
     pub fn confirmed_read_index(&self, confirmed: impl Fn(ReplicaId) -> bool) -> Option<Index> {
         let is_confirmed = self.role == Role::Leader && self.is_quorum(|p| p.id == self.id || confirmed(p.id));
         (is_confirmed && self.knows_commit()).then_some(self.commit)
     }
 
-    /// The answer to a [`Body::ReadIndex`] that has just come from `follower`, if it needs no round.
+    /// The answer to a [`Body::ReadIndex`] that has just come from `follower`, if the request needs no heartbeat round.
     pub fn read_index_for(&self, follower: ReplicaId) -> Option<Index> {
         let may_read = self.membership.contains(follower) && !self.membership.is_witness(follower);
         self.confirmed_read_index(|id| id == follower).filter(|_| may_read)
@@ -126,17 +126,17 @@ impl Core {
         self.leader.filter(|_| self.role == Role::Follower && self.is_delegated() && !self.cannot_lead())
     }
 
-    /// Before its first commit in its own term a leader may not know of what its predecessors committed.
+    /// Until a leader commits an entry in its own term, it may not know what earlier leaders committed.
     #[inline]
     fn knows_commit(&self) -> bool {
         self.log.term_at(self.commit) == Some(self.term) || plant::is("read-before-own-commit")
     }
 
-    /// A read leaves a delegated group quiesced: its heartbeats change nothing, and the caller retries if they are
-    /// lost.
+    /// Wakes the replica for a read, unless the group is delegated. In a delegated group the read's heartbeats change
+    /// nothing, and the caller retries if they are lost.
     ///
-    /// A follower that can delegate leaves the decision to its leader, whose heartbeats wake it if need be. Otherwise
-    /// it would stay awake for good beside a leader that wrongly counts it as delegated.
+    /// A follower that can delegate leaves the decision to its leader, whose heartbeats wake the follower if necessary.
+    /// Otherwise the follower would stay awake forever while its leader wrongly counts it as delegated.
     pub(super) fn wake_for_read(&mut self) {
         let stays = if self.role == Role::Leader { self.all_delegated() } else { self.config.delegates };
         if !stays {
@@ -151,7 +151,7 @@ impl Core {
         let others = |read: &ReadRequest| read.by.is_some() || read.context != context;
         gathered.retain(others);
         rounds.iter_mut().for_each(|round| round.reads.retain(others));
-        // A round that confirms nothing is not waited for; those after it confirm the same majority.
+        // Drop the rounds that have no reads left. Later rounds get their own confirmation from a majority.
         rounds.retain(|round| !round.reads.is_empty());
     }
 
@@ -173,7 +173,7 @@ impl Core {
     }
 
     pub(super) fn on_read_index_response(&mut self, context: u64, index: Option<Index>) {
-        // An unknown context belongs to a read that was cancelled or failed by a leader change.
+        // An unknown context belongs to a read that was cancelled, or that failed because the leader changed.
         if let Some(at) = self.reads.sent.iter().position(|c| *c == context) {
             self.reads.sent.swap_remove(at);
             self.outbox.cold.reads.push(ReadReady { context, index });
@@ -195,7 +195,7 @@ impl Core {
         self.dirty = true;
     }
 
-    /// Starts one round for all reads gathered since the last.
+    /// Starts one round for all reads gathered since the last round.
     pub(super) fn start_read_round(&mut self) {
         if self.reads.gathered.is_empty() || self.reads.rounds.len() >= ROUNDS_MAX {
             return;
@@ -209,7 +209,7 @@ impl Core {
                 self.send_heartbeat(at);
             }
         }
-        // Alone, this replica is the majority.
+        // If this replica is the only voter, it is a majority by itself.
         self.confirm_reads();
     }
 
@@ -218,7 +218,7 @@ impl Core {
         self.reads.open_round()
     }
 
-    /// A member answered a heartbeat of `round`: it followed this leader after that round started.
+    /// Records that a member answered a heartbeat of `round`, and so followed this leader after that round started.
     pub(super) fn confirm_read_round(&mut self, at: usize, round: u64) {
         if round > self.peers[at].read_round && round <= self.reads.newest {
             self.peers[at].read_round = round;

@@ -24,8 +24,8 @@ use std::sync::Arc;
 /// The approximate size of one cold read for the state machine, in bytes.
 const FETCH_BYTES_MAX: usize = 1 << 20;
 
-/// Appends `from` to `to`, and frees its buffer. Otherwise thousands of cores would each keep one that is out of the
-/// CPU cache by its next use.
+/// Appends `from` to `to`, and frees the buffer of `from`. Otherwise thousands of cores would each keep a buffer that
+/// is out of the CPU cache by its next use.
 #[inline]
 fn move_all(from: &mut Vec<Message>, to: &mut Vec<Message>) {
     if !from.is_empty() {
@@ -73,8 +73,8 @@ impl Core {
         move_all(&mut self.outbox.early, &mut out.early);
         std::mem::swap(&mut self.outbox.early, &mut out.early);
         self.round_bytes = 0;
-        // The commit index goes out before changes take effect: also to members that those remove, or they would never
-        // learn of it.
+        // Send the commit index before membership changes take effect. Otherwise a member that a change removes would
+        // never learn that the change is committed.
         self.end_round();
         self.hand_out(&mut out.committed);
         self.scan();
@@ -130,15 +130,15 @@ impl Core {
             || (self.role == Role::Leader && self.membership.auto_leave && self.pending_change <= self.apply.handed)
     }
 
-    /// The last index that may be applied: committed, and on this disk too. Were it applied before, a crash could leave
-    /// the state machine ahead of the log.
+    /// The last index that may be applied: committed, and locally durable. If an entry were applied before it is
+    /// durable, a crash could leave the state machine ahead of the log.
     #[inline]
     fn may_hand_out(&self) -> Index {
         if plant::is("apply-before-durable") {
             return self.commit;
         }
         if self.guard != Guard::None {
-            // There is no state machine that could take it.
+            // The replica has no state machine that could apply the entries.
             return self.apply.handed;
         }
         self.commit.min(self.durability.durable())
@@ -176,8 +176,8 @@ impl Core {
         self.end_round();
     }
 
-    /// The committed runs from `lo` on, from a cold read, of which all are handed out, or from memory. `None` when they
-    /// must be read first.
+    /// The committed runs from `lo` on. They come from memory, or from a cold read, whose result is handed out whole.
+    /// Returns `None` if the runs must be read from disk first.
     #[inline(never)]
     pub(super) fn next_committed(&mut self, lo: Index, hi: Index, bytes_max: usize) -> Option<SmallVec<Run, 1>> {
         let fetched = self.apply.cold.get_mut().map(|cold| std::mem::take(&mut cold.fetched)).unwrap_or_default();
@@ -251,11 +251,13 @@ impl Core {
             self.transfer_on_removal();
             return self.become_follower(self.term, None);
         }
-        // A new member is probed with the last entry. It counts as active: it had no chance to answer yet.
+        // A new member is probed with the last entry. The member counts as active, because it has had no chance to
+        // answer yet.
         self.rebuild_peers(self.log.last().index, true);
         self.maybe_commit();
-        // The responses so far may form a quorum of the new configuration, and no further one may come. They remain
-        // valid: a member that responded after a read arrived elects no other leader without this one knowing.
+        // The responses so far may form a quorum of the new configuration, and no further response may come. The
+        // responses remain valid: a member that responded after a read arrived cannot have elected another leader
+        // without this leader knowing.
         self.confirm_reads();
         self.dirty = true;
         self.end_round();
@@ -284,8 +286,8 @@ impl Core {
         self.durability.is_dirty(self.log.last().index, self.ballot())
     }
 
-    /// Declares that the state it was restored from is still being written. The next output then has a batch, so held
-    /// messages wait for that write too.
+    /// Declares that the state from which this core was restored is still being written. The next output then has a
+    /// batch, so held messages wait for that write too.
     pub fn await_restored_state(&mut self) {
         self.quiesce.save_commit = true;
     }
@@ -295,7 +297,7 @@ impl Core {
         self.quiesce.save_commit = true;
     }
 
-    /// Seals what was accepted into a batch, with the messages that wait for it.
+    /// Seals the accepted changes into a batch, together with the messages that wait for that batch.
     fn seal(&mut self, install: Option<Box<SnapshotMeta>>, out: &mut Output) {
         #[cfg(feature = "plant")]
         self.let_planted_messages_out();

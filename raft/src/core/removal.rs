@@ -1,20 +1,20 @@
-//! Decides when a removed replica can be told that it is safe to delete its data.
+//! Decides when a removed replica can be told that it can safely delete its data.
 //!
 //! A removed replica R may be needed while a remaining member does not know that the removal is committed: under that
 //! member's configuration R's vote may be required, and R may have the longest log.
 //!
 //! A leader's `Empty` entry k therefore carries, as its sequence number, the change ID s in effect at that leader.
-//! Since s is committed there, every append containing k has a commit index of at least s, and every replica that
-//! persisted k persisted that commit index in the same frame. By induction this also holds when k comes from a later
-//! leader, which itself received k with such a commit index. A snapshot that covers k covers s.
+//! Since s is committed at that leader, every append containing k has a commit index of at least s, and every replica
+//! that persisted k persisted that commit index in the same frame. By induction this also holds when k comes from a
+//! later leader, which itself received k with such a commit index. A snapshot that covers k covers s.
 //!
-//! Once k is committed, a majority of a configuration that includes change s has it, and so does every later leader. In
+//! Once k is committed, a majority of a configuration that includes change s has k, and so does every later leader. In
 //! any live majority the replica with the longest log has k, puts s into effect before campaigning, and needs no vote
 //! from a replica removed at or before s. Those replicas can then delete their logs and votes: s is *confirmed*.
 //!
-//! Every replica learns this when it hands out k. A leader with no such entry for the latest change appends one, and
-//! notifies the replicas whose removal it saw. A replica that misses the notice sends a pre-vote, as it would if
-//! unaware of its removal, and any member that knows responds.
+//! Every replica learns that s is confirmed when it hands out k. A leader with no such entry for the latest change
+//! appends one, and notifies the replicas whose removal that leader saw. A replica that misses the notice sends a
+//! pre-vote, as it would if unaware of its removal, and any member that knows of the confirmation responds.
 //!
 //! Invariants: no replica is notified before such an entry is committed. Only a member that has the state confirms a
 //! change, since a removed replica may have the only copy. Deleting the data is the caller's job.
@@ -30,7 +30,7 @@ use crate::membership::changer::ConfigChange;
 use crate::message::Body;
 use crate::sometimes;
 
-/// The most removed replicas that are notified unprompted. Others must ask.
+/// The most removed replicas that are notified unprompted. Any further removed replicas must ask for their notice.
 const LEAVING_MAX: usize = 64;
 
 /// The last notice is sent after this many heartbeats.
@@ -41,17 +41,18 @@ const HEARTBEATS_MAX: u32 = 64;
 pub(super) struct Removal {
     /// Replicas removed at or before this change can be deleted.
     confirmed: Index,
-    /// The newest change that took effect here by its entry, not with a snapshot.
+    /// The newest change that took effect on this replica through its log entry, and not through a snapshot.
     seen: Index,
     /// Replicas whose removal this replica saw, and which are being notified.
     leaving: Vec<ReplicaId>,
     /// Heartbeats since the first notice.
     heartbeats: u32,
-    /// Leader: the change id in its newest own empty entry.
+    /// Leader: the change ID in the newest empty entry that this leader has appended.
     pub(super) proposed: Index,
     /// This replica has received its own removal notice.
     pub(super) notified: bool,
-    /// The last candidate whose log this replica, which has no state, could bring up to date. It may be a removed one.
+    /// The last candidate whose log this replica could bring up to date while it has no state. The candidate may be a
+    /// removed replica.
     pub(super) candidate: Option<ReplicaId>,
 }
 
@@ -97,20 +98,20 @@ impl Core {
         }
     }
 
-    /// Whether this replica will see the latest change confirmed: it took the change from the log, so the confirming
-    /// entry follows. A snapshot may have covered both.
+    /// Whether this replica will see the latest change confirmed. If the replica took the change from the log, the
+    /// confirming entry follows. A snapshot, however, may cover both the change and that entry.
     pub fn will_hear_who_may_go(&self) -> bool {
         self.config.see_off_removed && self.removal.seen >= self.membership.change_id
     }
 
-    /// Whether `replica` is removed, or this leader's log has the change that removes it. It is not sent the entries
-    /// after that change, so it could not learn the outcome of a proposal among them.
+    /// Whether `replica` is removed, or this leader's log has the change that removes it. Such a replica is not sent
+    /// the entries after that change, so it could not learn the outcome of a proposal there.
     pub fn is_leaving(&self, replica: ReplicaId) -> bool {
         self.membership.removed.contains(&replica)
             || self.pending_membership().is_some_and(|members| members.removed.contains(&replica))
     }
 
-    /// The membership after the changes in this leader's log that are not in effect yet, if there are any in memory.
+    /// The membership that results from this leader's pending changes. `None` if no pending change is in memory.
     fn pending_membership(&self) -> Option<Membership> {
         if self.role != Role::Leader || !self.has_pending_config() {
             return None;
@@ -132,7 +133,7 @@ impl Core {
         self.removal.confirmed >= self.membership.change_id
     }
 
-    /// Leader: sends removal notices after 0, 1, 2, 4, ... heartbeats, because they can be lost and are not
+    /// Leader: sends removal notices after 0, 1, 2, 4, ... heartbeats, because notices can be lost and are not
     /// acknowledged.
     fn notify_removed(&mut self) {
         if self.role != Role::Leader || self.removal.leaving.is_empty() || !self.removed_may_go() {
@@ -164,8 +165,8 @@ impl Core {
         goes
     }
 
-    /// Leader: appends the entry that confirms the latest change if there is none, and sends notices. Called once per
-    /// heartbeat.
+    /// Leader: appends an entry that confirms the latest change, unless such an entry exists, and sends removal
+    /// notices. Called once per heartbeat.
     pub(super) fn confirm_removals(&mut self) {
         let change = self.membership.change_id;
         let due = self.config.see_off_removed
@@ -187,8 +188,9 @@ impl Core {
         self.config.see_off_removed && (is_unconfirmed || !self.removal.leaving.is_empty())
     }
 
-    /// Whether the state machine has neither lost its state nor a snapshot to recover from. It must have applied the
-    /// last change too: a first command can be deferred like a snapshot, and then turn out to be obsolete.
+    /// Whether the state machine has its state: the state is not lost, and no snapshot awaits recovery. The state
+    /// machine must also have applied the last membership change. The reason is that a group's first command can be
+    /// deferred like a snapshot, and can then turn out to be obsolete.
     pub fn has_state(&self) -> bool {
         let needed = self.log.start().index.max(self.membership.change_id).max(Index(1));
         self.guard == Guard::None && self.apply.reached >= needed.max(self.apply.applied)
@@ -219,18 +221,20 @@ impl Core {
         }
     }
 
-    /// Whether this replica queries its removal when the leader times out. For others, campaigning serves as the query.
+    /// Whether this replica asks about its removal when the leader times out. A replica that can campaign needs no
+    /// separate query, because its vote requests serve that purpose.
     pub(super) fn may_query_removal(&self) -> bool {
         let known = self.membership.voters.iter().any(|v| *v != self.id);
         self.config.see_off_removed && known && !self.removal.notified && (!self.is_voter || self.cannot_lead())
     }
 
     /// Sends a pre-vote, which changes nothing at the voters but prompts a notice if the removal is confirmed. If a
-    /// quorum grants it to a removed replica, the group has no leader and may be unable to elect one: a witness may
-    /// hold entries that only this replica also has. Or no voter may have the state. It then leads again, to supply
-    /// them.
+    /// quorum grants the pre-vote to a removed replica, the group has no leader and may be unable to elect one. For
+    /// example, only a witness and this replica may hold some entries, or no voter may have the state. The removed
+    /// replica then leads again, to supply the entries or the state.
     pub(super) fn query_removal(&mut self) {
-        // The voters of a new child may be blank, and then cannot ask a non-voting member for its state.
+        // After a split, the child's voters may have no state yet, and then cannot ask a non-voting member for its
+        // state.
         let may_be_new_child = !self.commit.is_zero() && self.commit == self.log.start().index;
         if (self.membership.removed.contains(&self.id) || may_be_new_child) && self.could_campaign() {
             self.become_pre_candidate();

@@ -3,7 +3,7 @@
 //! Invariants: a leader only appends to its log; it commits by counting replicas only for entries of its own term; it
 //! counts a member's entries only if acknowledged in this term, and its own only if durable.
 //!
-//! Every append carries the commit index, and a leader proposes a membership change only when all earlier ones are
+//! Every append carries the commit index, and a leader proposes a membership change only when all earlier changes are
 //! committed. An append with change n + 1 therefore commits change n, so no log holds two changes that are not known to
 //! be committed.
 
@@ -23,8 +23,8 @@ use crate::sometimes;
 use smallvec::SmallVec;
 
 impl Core {
-    /// The leader's round ends: sends the appends and commit indexes that are due, and starts a round for the reads
-    /// that gathered. [`Core::take_output`] does this by itself; a driver that wants one broadcast per input calls it
+    /// Ends the leader's round: sends the appends and commit indexes that are due, and starts a read round for the
+    /// waiting reads. [`Core::take_output`] calls this method. A caller that wants one broadcast per input calls it
     /// too.
     #[inline]
     pub fn end_round(&mut self) {
@@ -43,13 +43,15 @@ impl Core {
             }
             at = if at + 1 == members { 0 } else { at + 1 };
         }
-        // A replica that helps out leads only until a quorum of the voters knows the commit index, and one can lead.
+        // A temporary leader (`helps_out`) steps down once a quorum of the voters knows the commit index, and a voter
+        // can lead.
         if self.helps_out && self.log.term_at(self.commit) == Some(self.term) && !self.has_more_to_supply() {
             self.become_follower(self.term, None);
         }
     }
 
-    /// The engine began to stream a snapshot at `pos` to the member: no appends until it is there.
+    /// Reports that the engine has begun to send the member a snapshot at `pos`. Appends pause until the snapshot
+    /// arrives.
     pub fn snapshot_sending(&mut self, to: ReplicaId, pos: LogPos) {
         let Some(at) = self.peer(to) else { return };
         self.recheck_state(to);
@@ -62,8 +64,8 @@ impl Core {
         }
     }
 
-    /// Reports the end of a snapshot transfer. Appends resume on the member's acknowledgement if it succeeded, or on
-    /// the next heartbeat response if not.
+    /// Reports the end of a snapshot transfer. Appends resume on the member's acknowledgement if the transfer
+    /// succeeded, or on the next heartbeat response if not.
     pub fn snapshot_finished(&mut self, to: ReplicaId, ok: bool) {
         let Some(at) = self.peer(to) else {
             return;
@@ -93,7 +95,7 @@ impl Core {
         }
     }
 
-    /// Reports that messages to the member were lost, so that it is probed again.
+    /// Reports that messages to the member were lost, so that the member is probed again.
     pub fn report_unreachable(&mut self, replica: ReplicaId) {
         if let Some(at) = self.peer(replica)
             && self.peers[at].state == ProgressState::Replicate
@@ -166,14 +168,14 @@ impl Core {
         self.dirty = true;
     }
 
-    /// The durable part of the own log counts like a member's acknowledgement.
+    /// Counts the durable part of the leader's own log like a member's acknowledgement.
     pub(super) fn count_own_log(&mut self) {
         let last = self.log.last().index;
         let durable = self.durability.durable().min(last);
         if let Some(at) = self.peer(self.id)
             && self.peers[at].acknowledged(durable)
         {
-            // Witnesses get what is durable.
+            // Witnesses are sent only durable entries, so more entries may be due to them now.
             self.dirty |= !self.membership.witnesses.is_empty();
             self.maybe_commit();
         }
@@ -196,7 +198,8 @@ impl Core {
     /// Advances the commit index to the quorum's matched index.
     #[inline]
     pub(super) fn maybe_commit(&mut self) {
-        // Of the calls for one entry, only one finds a new quorum. Counting costs less than sorting.
+        // This method runs several times per entry, but only one call finds a new quorum. So count first, which costs
+        // less than sorting.
         let is_open = self.commit < self.log.last().index;
         if is_open && (self.is_quorum(|p| p.matched > self.commit) || plant::is("two-of-five")) {
             self.commit_matched();
@@ -213,8 +216,8 @@ impl Core {
         }
         assert!(index <= self.log.last().index, "majority at {index}, log ends at {:?}", self.log.last());
         // An entry of an earlier term may be on a majority and still be overwritten by a leader that never saw it
-        // (paper figure 8). One of the own term cannot: whoever is elected later has it. Earlier ones are committed
-        // with it.
+        // (paper figure 8). An entry of the leader's own term cannot be overwritten, because every later leader has
+        // that entry. Committing it also commits all earlier entries.
         if self.log.term_at(index) == Some(self.term) || plant::is("commit-old-term-by-counting") {
             self.commit_to(index);
             self.dirty = true;
@@ -223,7 +226,7 @@ impl Core {
         }
     }
 
-    /// Sends a member all that it may be sent now.
+    /// Sends a member everything that is due and allowed now.
     fn send_due(&mut self, at: usize) {
         let (last, commit, bounds) = (self.last_for(at), self.commit, self.bounds());
         // A single append may exceed the byte limits. A member that gets nothing because other members used up the
@@ -277,8 +280,9 @@ impl Core {
     }
 
     /// The last index that can be sent to the member. A witness gets only entries that are durable on the leader.
-    /// Otherwise a leader crash could leave it with entries whose payloads exist nowhere, and it would refuse its vote
-    /// to every candidate. For the same reason it is held back for the other voters: see `witness_hold`.
+    /// Otherwise a leader crash could leave the witness with entries whose payloads exist nowhere, and the witness
+    /// would refuse its vote to every candidate. For the same reason a witness also waits for the other voters: see
+    /// `witness_hold`.
     #[inline]
     pub(super) fn last_for(&self, at: usize) -> Index {
         let last = self.log.last().index;
@@ -290,8 +294,8 @@ impl Core {
         self.witnesses_held_at().unwrap_or(last).min(last).min(self.durability.durable())
     }
 
-    /// Does what [`Core::append_to`] would if the member lacks exactly one small run, which ends at `last`, without
-    /// moving that run. Returns whether it did.
+    /// A fast path for [`Core::append_to`], if the member lacks exactly one small run that ends at `last`. Sends that
+    /// run without moving it. Returns whether the fast path applied.
     #[inline]
     fn append_whole_run(&mut self, at: usize, last: Index) -> bool {
         let peer = &self.peers[at];
@@ -375,7 +379,7 @@ impl Core {
         let peer = &mut self.peers[at];
         peer.sent(entries, bytes, bounds);
         peer.sent_commit = commit;
-        // Timing a repeated probe could pair it with the response to an earlier one.
+        // Timing a repeated probe could pair it with the response to an earlier probe.
         if entries > 0 || (peer.is_paced() && peer.state == ProgressState::Probe && peer.failures <= 1) {
             peer.sent_at = self.now;
         }
@@ -400,7 +404,8 @@ impl Core {
     }
 
     /// Sends a witness the log position and membership that replace compacted entries or the initial membership. The
-    /// message is small and needs no stream. If it is lost, the next probe is rejected and it is sent again.
+    /// message is small and needs no stream. If the message is lost, the witness rejects the next probe, and the leader
+    /// sends the message again.
     fn send_witness_snapshot(&mut self, at: usize) {
         let index = self.configured();
         let term = self.log.term_at(index).expect("the last index handed out is in the log or is its start");
@@ -414,8 +419,8 @@ impl Core {
         self.send_early(to, self.term, Body::WitnessSnapshot(Box::new(meta)));
     }
 
-    /// Handles a member's request for a snapshot, unless one is in progress or none could be recent enough. The member
-    /// retries.
+    /// Handles a member's request for a snapshot. Ignores the request if a snapshot is in progress, or if no snapshot
+    /// could be recent enough. The member then retries.
     pub(super) fn on_snapshot_needed(&mut self, from: ReplicaId, at_least: Index) {
         let Some(at) = self.peer(from) else { return self.on_asked_for_state() };
         self.recheck_state(from);
@@ -433,8 +438,9 @@ impl Core {
         peer.keeps_log = peer.snapshot_wanted;
     }
 
-    /// Sends the periodic heartbeats. It skips covered members, and those with recent appends and acknowledgements,
-    /// which serve the same purpose: if either stops, heartbeats resume one interval later.
+    /// Sends the periodic heartbeats, except to covered members (see `delegation`). Also skips members with recent
+    /// appends and acknowledgements, which serve the same purpose. If either kind of message stops, heartbeats resume
+    /// one interval later.
     pub(super) fn broadcast_heartbeats(&mut self) {
         let interval = self.config.heartbeat_interval_nanos;
         for at in 0..self.peers.len() {
@@ -455,7 +461,7 @@ impl Core {
         if peer.id == self.id {
             return;
         }
-        // Not more than it has acknowledged: its log may differ after that.
+        // Cap the commit index at what the member has acknowledged, because its log may differ after that index.
         let commit = self.commit.min(peer.matched);
         let body = Body::Heartbeat { commit, read_round: self.open_read_round(), delegate: self.config.delegates };
         self.send_early(peer.id, self.term, body);
@@ -482,7 +488,7 @@ impl Core {
         }
         peer.overloaded = overloaded;
         peer.has_answered = true;
-        // Once per periodic heartbeat, not per read round.
+        // Check for lost appends once per periodic heartbeat, not once per read round.
         if std::mem::take(&mut peer.heartbeat_pending) {
             self.check_for_loss(at);
         }
@@ -490,8 +496,8 @@ impl Core {
         self.set_member_delegated(at, delegated);
     }
 
-    /// Follows unacknowledged appends with another, which may be empty. The member rejects it if they were lost. If the
-    /// caller delivers appends in order, those that are merely slow cause no rejection.
+    /// Sends another append, which may be empty, after unacknowledged appends. The member rejects the new append if the
+    /// earlier appends were lost. If the caller delivers appends in order, slow appends cause no rejection.
     fn check_for_loss(&mut self, at: usize) {
         let peer = &mut self.peers[at];
         let probes = peer.state == ProgressState::Probe;
@@ -503,7 +509,7 @@ impl Core {
         }
         let peer = &mut self.peers[at];
         if probes || peer.matched < self.log.last().index {
-            // A member that only waits for its turn has nothing to lose.
+            // A paced member with no appends in flight cannot have lost any.
             peer.owes_empty |= probes || !peer.is_paced() || peer.inflight() > 0;
             self.dirty = true;
         }
@@ -516,7 +522,8 @@ impl Core {
         };
         let (start, last) = (self.log.start().index, self.log.last().index);
         if matched > last {
-            // The member has committed entries that this leader lacks. A probe at the end of the log shows it that.
+            // The member has committed entries that this leader lacks. A probe at the end of the log reveals the
+            // mismatch to the member.
             if self.peers[at].state == ProgressState::Probe {
                 self.peers[at].next = last.next();
             }
@@ -526,8 +533,8 @@ impl Core {
         self.count_response(at);
         let peer = &mut self.peers[at];
         peer.active = true;
-        // An unchanged match answers a probe only if the probe started right after it. Otherwise it responds to an
-        // append from an earlier term of this leader.
+        // A response that leaves `matched` unchanged answers a probe only if the probe started right after `matched`.
+        // Otherwise the response belongs to an append from an earlier term of this leader.
         let answers = peer.next == matched.next();
         let probe_answered = peer.matched == matched && peer.state == ProgressState::Probe && answers;
         if !peer.acknowledged(matched) && !probe_answered {
@@ -573,14 +580,15 @@ impl Core {
             self.dropped += 1;
             return;
         };
-        // The follower's log has `hint.term` at `hint.index` and nothing of that term after it up to `rejected`. Where
-        // this log's term is higher the two cannot agree, so each side skips whole terms, not single entries.
+        // The follower's log has `hint.term` at `hint.index`, and no later entry of that term up to `rejected`. The
+        // logs cannot agree where the leader's log has a higher term, so each side skips whole terms, not single
+        // entries.
         let guess =
             if hint.term > Term::ZERO { self.log.find_conflict(hint.index, hint.term).index } else { hint.index };
         let guess = guess.min(self.log.last().index);
         let peer = &mut self.peers[at];
         peer.active = true;
-        // All logs match at index 0, so only a joining replica without a membership rejects it.
+        // All logs match at index 0, so only a joining replica without a membership rejects an append there.
         if rejected.is_zero() && peer.state == ProgressState::Probe && peer.matched.is_zero() {
             return self.want_snapshot(at);
         }

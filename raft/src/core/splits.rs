@@ -31,12 +31,12 @@ impl Core {
             && self.log.tail_from(self.apply.handed.next()).is_some_and(|runs| runs.iter().any(is_split))
     }
 
-    /// Appends or forwards the entry that ends a split, if possible. The caller repeats it until one is committed. A
-    /// full leader accepts its own, because it compacts no log during a split.
+    /// Appends or forwards the entry that ends a split, if possible. The caller repeats the call until such an entry is
+    /// committed. A leader appends its own entry even when it is full, because it compacts no log during a split.
     pub fn propose_split_end(&mut self, now: Time, body: &[u8]) {
         self.note_request(now);
         let mut chunk = RunBuilder::new();
-        // No request has this origin and sequence number, so no fence or refusal applies to another one.
+        // No request has this origin and sequence number, so a fence or refusal of this entry cannot affect a request.
         chunk.push_control(ControlKind::Split, u64::MAX, body);
         let origin = Origin { replica: self.id, start: 0 };
         if self.role == Role::Leader {

@@ -1,12 +1,12 @@
 //! Lets a replica that has lost its state supply its log.
 //!
 //! The acknowledgements of a replica without state count, so it may be the only live replica with a committed entry. It
-//! then refuses its vote to every other replica, and no leader could be elected to send it a snapshot. So the replica
-//! *helps out*, as a removed replica does. It campaigns after it has refused a vote for an older log, takes no
+//! then refuses its vote to every other replica, and no leader could be elected to send the replica a snapshot. So the
+//! replica *helps out*, as a removed replica does. It campaigns after it has refused a vote for an older log, takes no
 //! proposals, and steps down once the other replicas have its log.
 //!
-//! The only replica with the state may be a non-voting member, or a removed one whose removal is not confirmed. It gets
-//! the log in the same way, and then helps out in turn until a voter has recovered from its snapshot.
+//! The only replica with the state may be a non-voting member, or a removed replica whose removal is not confirmed.
+//! That replica gets the log in the same way, and then helps out itself until a voter has recovered from its snapshot.
 //!
 //! Invariant: a replica without state hands out no entry. Before it campaigns, it scans the committed entries for
 //! membership changes.
@@ -24,15 +24,16 @@ impl Core {
         !self.is_witness && last >= self.log.start() && last.index >= through
     }
 
-    /// Whether it leads without state, and no member's log has advanced for an election timeout. Those that lag then
-    /// need a snapshot, which it cannot send.
+    /// Whether this replica leads without state, and no member's log has advanced for an election timeout. The lagging
+    /// members then need a snapshot, which this replica cannot send.
     pub(super) fn has_supplied_all_it_can(&self) -> bool {
         let timeout = self.config.election_timeout_nanos;
         self.guard != Guard::None && self.peers.iter().all(|peer| self.now.nanos_since(peer.acked_at) >= timeout)
     }
 
-    /// Whether a replica that helps out must lead on. With the state, it does until a voter that responds has that too.
-    /// Without, it does until the others have its log: any of them may be the one with the state.
+    /// Whether a temporary leader (`helps_out`) must keep leading. A leader with state leads until a responsive voter
+    /// has the state too. A leader without state leads until the other members have its log, because any of them may
+    /// have the state.
     pub(super) fn has_more_to_supply(&self) -> bool {
         let awaits_snapshot = |peer: &Progress| peer.lacks_state() || peer.snapshot_wanted || peer.is_sent_snapshot;
         let mut others = self.peers.iter().filter(|peer| !peer.witness && peer.id != self.id);
@@ -42,7 +43,7 @@ impl Core {
         }
     }
 
-    /// New leader without state: also sends its log to the removed replica that has asked for a vote.
+    /// Makes a new leader without state also send its log to the removed replica that has asked for a vote.
     pub(super) fn admit_removed_candidate(&mut self) {
         let Some(id) = self.removal.get_mut().and_then(|removal| removal.candidate.take()) else { return };
         if self.guard != Guard::None && self.membership.removed.contains(&id) {
@@ -50,7 +51,7 @@ impl Core {
         }
     }
 
-    /// Handles the request for a snapshot with which a replica without state has answered this one's pre-vote.
+    /// Handles a snapshot request that a replica without state has sent in response to this replica's pre-vote.
     pub(super) fn on_asked_for_state(&mut self) {
         if self.membership.contains(self.id) && !self.is_voter && !self.cannot_lead() {
             self.agree_to_help();
@@ -64,7 +65,7 @@ impl Core {
         self.apply.handed.max(self.apply.scanned)
     }
 
-    /// Whether committed entries wait to be scanned. A corrupt one ends the scan.
+    /// Whether committed entries wait to be scanned for membership changes. A corrupt entry ends the scan.
     pub(super) fn must_scan(&self) -> bool {
         self.asked_to_help
             && self.guard == (Guard::NeedsSnapshot { through: Index::ZERO })

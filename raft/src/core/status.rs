@@ -1,4 +1,4 @@
-//! Accessors for a core's state. None of them changes its behaviour.
+//! Accessors for a core's state. No accessor changes the core's behaviour.
 
 use super::config::CoreConfig;
 use super::progress::Progress;
@@ -21,12 +21,12 @@ impl Core {
         self.role
     }
 
-    /// The latest term that it has seen.
+    /// The latest term that this replica has seen.
     pub fn term(&self) -> Term {
         self.term
     }
 
-    /// Who got its vote in this term; zero if nobody did.
+    /// The candidate that this replica voted for in this term, or zero.
     pub fn vote(&self) -> ReplicaId {
         self.vote
     }
@@ -41,8 +41,8 @@ impl Core {
         self.commit
     }
 
-    /// The group's commit index, if this replica has learned it from the current leader and has the log through it. A
-    /// heartbeat does not tell: it carries no more than the follower has acknowledged.
+    /// The group's commit index, if this replica has learned it from the current leader and has the log through that
+    /// index. A heartbeat is not enough, because its commit index is capped at what the follower has acknowledged.
     pub fn group_commit(&self) -> Option<Index> {
         let is_told = self.role == Role::Leader
             || self.is_quiesced()
@@ -114,7 +114,7 @@ impl Core {
         &self.config
     }
 
-    /// Saves memory by replacing its membership and settings with the given ones, where they are equal.
+    /// Saves memory by sharing the given membership and settings, where they equal the core's own.
     pub fn share(&mut self, membership: &Arc<Membership>, config: &Arc<CoreConfig>) {
         if *self.membership == **membership {
             self.membership = Arc::clone(membership);
@@ -130,12 +130,12 @@ impl Core {
         self.peers.iter().find(|p| p.id == replica)
     }
 
-    /// Whether it votes in the membership in effect.
+    /// Whether this replica votes in the membership in effect.
     pub fn is_voter(&self) -> bool {
         self.is_voter
     }
 
-    /// Whether it is a witness, which has no state machine and applies only membership changes.
+    /// Whether this replica is a witness, which has no state machine and applies only membership changes.
     pub fn is_witness(&self) -> bool {
         self.is_witness
     }
@@ -156,7 +156,7 @@ impl Core {
         said.max(self.log.start().index)
     }
 
-    /// Whether the per-round byte limit held back entries. They are sent in the next round, or on the next
+    /// Whether the per-round byte limit held back entries. Those entries are sent in the next round, or on the next
     /// acknowledgement.
     pub fn has_more_to_send(&self) -> bool {
         self.role == Role::Leader && self.dirty
@@ -173,8 +173,8 @@ impl Core {
         self.log.cached_bytes_after(self.needed_after())
     }
 
-    /// All runs from `index` to the log's end; `None` when some are not in memory. For sealing an uncommitted tail
-    /// again.
+    /// All runs from `index` to the log's end; `None` when some are not in memory. Used to seal the log's uncommitted
+    /// tail again.
     pub fn tail_from(&self, index: Index) -> Option<SmallVec<Run, 1>> {
         self.log.tail_from(index)
     }

@@ -1,8 +1,8 @@
-//! Checks that the target of a leader transfer can serve at once, before the leader pauses proposals for it.
+//! Checks that the target of a leader transfer can serve at once, before the leader pauses proposals for the transfer.
 //!
-//! A complete log is not enough: a replica that is still applying it would lead without answering anyone. The leader
-//! therefore asks whether the target has applied what the leader had applied a few milliseconds earlier. The query is
-//! [`Body::Check`], which every release answers.
+//! A complete log is not enough: a replica that is still applying its log would lead without answering anyone. The
+//! leader therefore asks whether the target has applied what the leader had applied a few milliseconds earlier. The
+//! query is [`Body::Check`], which every release answers.
 //!
 //! Invariants: only a leader with no transferee has a check. A requested transfer that ends during its check still ends
 //! with one [`Event::TransferEnded`].
@@ -23,7 +23,7 @@ pub(super) struct TargetCheck {
     pub(super) is_automatic: bool,
     /// The index that the target must have applied.
     index: Index,
-    /// The number of negative answers, and the applied index in the last one.
+    /// The number of negative answers, and the applied index in the last such answer.
     refusals: usize,
     applied: Option<Index>,
     ask_at: Time,
@@ -31,7 +31,7 @@ pub(super) struct TargetCheck {
 }
 
 impl Core {
-    /// Handles a member's answer to [`Body::Check`]. `target` follows from the health of its host.
+    /// Handles a member's answer to [`Body::Check`]. `target` reflects the health of the member's host.
     pub fn target_answered(
         &mut self,
         now: Time,
@@ -76,7 +76,7 @@ impl Core {
         // A request replaces an automatic transfer.
         self.transfer_times_out();
         self.unquiesce();
-        // An automatic transfer has other targets to try.
+        // An automatic transfer waits only half an election timeout, because it can try other targets.
         let until = self.now.plus_nanos(self.config.election_timeout_nanos >> u32::from(is_automatic));
         let index = self.apply.applied;
         self.transfer.check =
@@ -84,7 +84,7 @@ impl Core {
         self.advance_target_check();
     }
 
-    /// When the check next needs attention.
+    /// The next deadline of the target check.
     pub(super) fn target_check_deadline(&self) -> Time {
         self.transfer.check.map_or(Time(u64::MAX), |check| check.ask_at.min(check.until))
     }

@@ -1,10 +1,11 @@
 //! Leader transfer (thesis section 3.10), on request or automatic.
 //!
 //! The leader checks the target (see `target_check`), rejects proposals, brings the target's log up to date and sends
-//! it `TimeoutNow`. After stepping down it waits to see the next leader before it reports the outcome.
+//! the target `TimeoutNow`. After stepping down, the old leader waits to see the next leader before it reports the
+//! outcome.
 //!
-//! Invariants: one transfer runs at a time; each requested transfer ends with one [`Event::TransferEnded`]; a
-//! preference affects no vote or timeout, and backs off after each attempt.
+//! Invariants: one transfer runs at a time; each requested transfer ends with one [`Event::TransferEnded`]; the choice
+//! of a preferred leader affects no vote or timeout; transfers to that leader back off after each attempt.
 
 use super::output::Event;
 use super::progress::{Progress, ProgressState};
@@ -16,8 +17,8 @@ use crate::message::{Body, TransferOutcome, TransferRefused};
 use crate::plant;
 use crate::sometimes;
 
-/// The most entries by which the target of an automatic transfer may lag. Small, because proposals wait while it
-/// catches up.
+/// The most entries by which the target of an automatic transfer may lag. Small, because proposals wait while the
+/// target catches up.
 const LAG_ENTRIES_MAX: u64 = 1024;
 /// The backoff between automatic transfers grows to 2^n election timeouts.
 const BACKOFF_DOUBLINGS_MAX: u32 = 6;
@@ -35,9 +36,9 @@ pub(super) struct TransferState {
     by_preference: bool,
     /// The target of a transfer during which this replica stepped down. The next leader determines the outcome.
     pub(super) awaited: Option<ReplicaId>,
-    /// No attempt to hand over by preference before this moment.
+    /// The earliest time for the next transfer to the preferred leader.
     not_before: Time,
-    /// The number of consecutive attempts to hand over by preference, each soon after the previous attempt.
+    /// The number of consecutive transfers attempted to the preferred leader, each soon after the previous attempt.
     attempts: u32,
     /// When the last attempt began.
     last_attempt: Time,
@@ -102,10 +103,11 @@ impl Core {
     }
 
     /// Starts an automatic transfer to `to`, unless that replica is known not to be ready or the group is in the middle
-    /// of a change. Returns whether it did. The transfer has ended when [`Core::transfer_target`] is `None`.
+    /// of a change. Returns whether the transfer started. The transfer has ended when [`Core::transfer_target`] is
+    /// `None`.
     pub fn hand_over(&mut self, now: Time, to: ReplicaId) -> bool {
         self.set_time(now);
-        // A quiesced group has no recent responses. The check of the target stands for them.
+        // A quiesced group has no recent responses. The check of the target replaces them.
         let starts = self.role == Role::Leader
             && to != self.id
             && self.transfer_target().is_none()
@@ -118,7 +120,8 @@ impl Core {
         starts
     }
 
-    /// The target of the transfer that this replica began, from its check until the next leader is known.
+    /// The target of the transfer that this replica began. Set from the start of the target check until the next leader
+    /// is known.
     pub fn transfer_target(&self) -> Option<ReplicaId> {
         self.transferee.or(self.transfer.check.map(|check| check.to)).or(self.transfer.awaited)
     }
@@ -140,7 +143,7 @@ impl Core {
     pub(super) fn begin_transfer(&mut self, to: ReplicaId, by_preference: bool) {
         self.transferee = Some(to);
         (self.transfer.timeout_now_sent, self.transfer.by_preference) = (false, by_preference);
-        // The time to do it in is one election timeout from here.
+        // The transfer must finish within one election timeout from now.
         self.election_base = self.now;
         self.dirty = true;
         self.maybe_send_timeout_now();
@@ -158,7 +161,7 @@ impl Core {
         }
     }
 
-    /// The time for a transfer is over, and this replica still leads.
+    /// Handles the timeout of a transfer while this replica still leads.
     pub(super) fn transfer_times_out(&mut self) {
         let Some(to) = self.transferee else {
             return;
@@ -171,8 +174,8 @@ impl Core {
         });
     }
 
-    /// Ends a transfer whose target has reported that it has no capacity. A requested one waits for capacity until the
-    /// target is told to campaign.
+    /// Ends a transfer whose target has reported that it has no capacity. A requested transfer ends only if the target
+    /// was already told to campaign. Before then, a requested transfer waits for capacity.
     pub(super) fn transfer_declined(&mut self, from: ReplicaId) {
         if self.transferee == Some(from) && (self.transfer.by_preference || self.transfer.timeout_now_sent) {
             self.transfer_times_out();
@@ -186,23 +189,25 @@ impl Core {
         }
     }
 
-    /// This replica stops leading, for a later term or not.
+    /// Updates the transfer when this replica stops leading. `for_later_term` says whether the replica has seen a later
+    /// term.
     pub(super) fn transfer_loses_its_leader(&mut self, for_later_term: bool) {
         if let Some(transfer) = self.transfer.get_mut().filter(|_| self.config.checks_transfer_target) {
-            // A request ends in the same way during its check as afterwards.
+            // A requested transfer ends in the same way during its target check as after the check.
             let requested = transfer.check.take().filter(|check| !check.is_automatic);
             self.transferee = self.transferee.or(requested.map(|check| check.to));
             // Lets a quiescing replica free this state.
             (transfer.timeout_now_sent, transfer.by_preference) = (false, false);
         }
         match self.transferee {
-            // Probably deposed by the target. The next leader will show.
+            // The target has probably deposed this replica. The outcome is known once the next leader is known.
             Some(to) if for_later_term => (self.transfer.awaited, self.transferee) = (Some(to), None),
             _ => self.end_transfer(TransferOutcome::LostLeadership),
         }
     }
 
-    /// After stepping down: another replica leads, or none was heard of for an election timeout.
+    /// Reports the outcome after this replica has stepped down. Either another replica leads, or no leader was heard
+    /// for an election timeout.
     pub(super) fn transfer_is_decided(&mut self, leader: Option<ReplicaId>) {
         if let Some(to) = self.transfer.get_mut().and_then(|transfer| transfer.awaited.take()) {
             let outcome = match leader {
@@ -214,9 +219,11 @@ impl Core {
         }
     }
 
-    /// A new leader gives itself, and a preferred replica that joins or restarts, time to settle.
+    /// Delays the transfer to the preferred leader, so that a new leader, or a preferred replica that joins or
+    /// restarts, has time to settle.
     pub(super) fn delay_preferred_transfer(&mut self) {
-        // Without a preference there is nothing to put off, and one that is set later begins its own time.
+        // Without a preferred leader there is no transfer to delay. Setting a preferred leader later starts a new
+        // delay.
         if self.config.preferred.is_some() {
             let settle = self.now.plus_nanos(self.config.election_timeout_nanos);
             self.transfer.not_before = self.transfer.not_before.max(settle);
@@ -248,15 +255,16 @@ impl Core {
         self.transfer.not_before = self.transfer.not_before.min(next);
     }
 
-    /// Picks a target while this replica is unfit to lead, round-robin because others may be unfit too.
+    /// Picks a transfer target while this replica is unfit to lead. Targets rotate, because other replicas may be unfit
+    /// too.
     fn successor(&self) -> Option<ReplicaId> {
         let last = self.transfer.last_successor;
         let able = self.peers.iter().map(|p| p.id).filter(|id| *id != self.id && self.can_take_over(*id));
         able.min_by_key(|id| (*id <= last, *id))
     }
 
-    /// Starts a transfer to the preferred replica, or to any voter if the local state machine is unavailable, provided
-    /// that the target is ready and nothing would be disrupted. Called once per heartbeat.
+    /// Starts a transfer to the preferred replica, or to any voter if the local state machine is unavailable. The
+    /// target must be ready, and the transfer must disrupt nothing. Called once per heartbeat.
     pub(super) fn maybe_transfer_automatically(&mut self) {
         let unfit = self.machine_is_unavailable();
         let to = if unfit { self.successor() } else { self.config.preferred.filter(|to| *to != self.id) };
@@ -265,8 +273,8 @@ impl Core {
         if !idle || !self.can_take_over(to) {
             return;
         }
-        // Back off exponentially. Retrying faster does not help against a target that loses or a conflicting
-        // preference.
+        // Back off exponentially. Retrying faster does not help if the target loses its election, or if replicas prefer
+        // different leaders.
         let timeout = self.config.election_timeout_nanos;
         let transfer = &mut self.transfer;
         if self.now.nanos_since(transfer.last_attempt) > timeout.saturating_mul(4 << BACKOFF_DOUBLINGS_MAX) {
@@ -285,7 +293,8 @@ impl Core {
 
 #[cfg(feature = "model")]
 impl Core {
-    /// As [`Core::hash_timeless`] says. When a preference may be tried again is left out: no model has one.
+    /// See [`Core::hash_timeless`]. Omits the backoff of transfers to the preferred leader, because no model has a
+    /// preferred leader.
     pub(super) fn hash_transfer<H: std::hash::Hasher>(&self, transfer: &TransferState, state: &mut H) {
         use std::hash::Hash as _;
         let TransferState { timeout_now_sent, deferred_until, by_preference, awaited, .. } = transfer;

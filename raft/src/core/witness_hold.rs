@@ -2,24 +2,25 @@
 //!
 //! A witness gets no payloads, so under load it would outrun the voters and commit entries that only the leader stores.
 //! If the leader then failed, no voter could be elected. So witnesses are *held* at the position of the most advanced
-//! other voter. They are *released* when no such voter is present, or the hold has not advanced for an election
+//! other voter. Witnesses are *released* when no such voter is present, or the hold has not advanced for an election
 //! timeout. The hold resumes once a voter lags by less than half an election timeout.
 //!
-//! Invariant: the hold only delays appends. It changes no quorum, so safety does not depend on it.
+//! Invariant: the hold only delays appends. It changes no quorum, so safety does not depend on the hold.
 
 use super::Core;
 use super::progress::Progress;
 use crate::ids::{Index, ReplicaId};
 use crate::lazy_box::Emptied;
 
-/// A leader's state of the hold. Empty in a group without witnesses.
+/// The state with which a leader holds back its witnesses. Empty in a group without witnesses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct WitnessHold {
-    /// The witnesses are released until another voter has this index. It moves on every half election timeout.
+    /// The witnesses are not held back until another voter has this index. The index is raised every half election
+    /// timeout.
     resumes_at: Index,
     /// The last index that witnesses could get at the previous heartbeat.
     reached: Index,
-    /// The heartbeats since `reached` last advanced while entries waited, or since `resumes_at` was set.
+    /// The number of heartbeats since `reached` last advanced while entries waited, or since `resumes_at` was set.
     heartbeats: u64,
 }
 
@@ -61,7 +62,7 @@ impl Core {
         peer.id != self.id && !peer.witness && (peer.incoming || peer.outgoing)
     }
 
-    /// The last index that another full voter stores, if one is present.
+    /// The last index that another full voter stores, if such a voter is present.
     fn stored_by_present_voter(&self) -> Option<Index> {
         let holds = |p: &&Progress| self.is_other_full_voter(p) && !self.is_absent(p.id) && !self.is_unresponsive(p);
         self.peers.iter().filter(holds).map(|p| p.matched).max()
@@ -73,8 +74,8 @@ impl Core {
         (self.config.paced && stored >= self.witness_hold.resumes_at).then_some(stored.max(self.commit))
     }
 
-    /// Follows a witness's acknowledgement. A voter that returns must catch up before it holds anything, also if the
-    /// leader has rested meanwhile.
+    /// Called after a witness's acknowledgement. A voter that was absent must catch up before witnesses wait for it
+    /// again, even if the leader has stopped its heartbeats meanwhile.
     pub(super) fn witness_acknowledged(&mut self) {
         if self.config.paced && self.stored_by_present_voter().is_none() {
             self.release_witnesses(self.commit);

@@ -25,7 +25,7 @@ const NEAR_RUNS: usize = 4;
 /// Entries read from the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Slice {
-    /// Contiguous runs from the asked index on.
+    /// Contiguous runs from the requested index on.
     Runs(SmallVec<Run, 1>),
     /// The entries through `hi` are not in memory.
     Cold { hi: Index },
@@ -40,17 +40,18 @@ pub(crate) struct Log {
     last: LogPos,
     terms: SmallVec<LogPos, 2>,
     runs: VecDeque<Run>,
-    /// The first index of `runs`, or the one after `last`. Every visit asks for it, and most need no run.
+    /// The first index of `runs`, or `last + 1` if no run is cached. Stored separately because every round needs this
+    /// index, and most rounds need no run.
     cached_from: Index,
     bytes: usize,
-    /// No entry after this index that is only on disk is a config entry. Zero if none at all is.
+    /// An upper bound on the indexes of config entries that are only on disk. Zero if there is no such entry.
     cold_config_to: Index,
     /// Like `cold_config_to`, but for entries with lease settings.
     cold_lease_to: Index,
 }
 
 impl Log {
-    /// The log that recovery found.
+    /// Creates the log from recovered state.
     pub(crate) fn restored(start: LogPos, last: LogPos, terms: &[LogPos], runs: Vec<Run>) -> Result<Self, Violation> {
         let bad = |what| Err(Violation::Restored(what));
         if last.index < start.index || last.term < start.term {
@@ -72,7 +73,7 @@ impl Log {
             return bad("runs are not a suffix of the log");
         }
         for run in runs {
-            // A run may reach back over the log's start; what is below is not looked at.
+            // A run may begin before the log's start. Its entries before the start are ignored.
             let first = run.first().max(start.index.next());
             if log.term_end(first).is_none_or(|(term, end)| term != run.term() || end < run.last()) {
                 return bad("a run's term does not match the term boundaries");
@@ -115,11 +116,11 @@ impl Log {
         self.last
     }
 
-    /// Prefetches the oldest cached runs, and the place of the next one. Most logs cache few.
+    /// Prefetches the oldest cached runs, and the slot for the next run. Most logs cache few runs.
     #[inline(always)]
     pub(crate) fn prefetch(&self) {
-        // The second slice starts with the ring's memory even if it is empty, so a small ring needs no search for its
-        // front.
+        // The second slice points at the start of the ring buffer even if that slice is empty. So a small ring buffer
+        // can be prefetched without finding its front.
         let (front, back) = self.runs.as_slices();
         match self.runs.capacity() {
             0 => {}
@@ -145,12 +146,12 @@ impl Log {
         self.bytes
     }
 
-    /// Bytes of those runs in memory that end after `limit`.
+    /// Bytes of the cached runs that end after `limit`.
     pub(crate) fn cached_bytes_after(&self, limit: Index) -> usize {
         self.runs.iter().rev().take_while(|run| run.last() > limit).map(Run::encoded_len).sum()
     }
 
-    /// The first index that is in memory; one after the last when none is.
+    /// The first index that is in memory, or `last + 1` if no entry is in memory.
     #[inline]
     pub(crate) fn cached_from(&self) -> Index {
         self.cached_from
@@ -160,7 +161,7 @@ impl Log {
         self.cached_from = self.runs.front().map_or(self.last.index.next(), Run::first);
     }
 
-    /// The term of the entry at `index`; the start position counts as one. `None` outside of the log.
+    /// The term of the entry at `index`; the start position counts as an entry. `None` outside of the log.
     #[inline]
     pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
         // Fast paths for the most common lookups.
@@ -187,8 +188,9 @@ impl Log {
         Some((self.terms[after - 1].term, end))
     }
 
-    /// The largest position at or before `index` whose term is at most `term`: the best guess of where two logs agree,
-    /// when one has `term` at `index` (or ends there) and this one does not. Term zero when the position was compacted.
+    /// The largest position at or before `index` whose term is at most `term`. This position is the best guess of where
+    /// the local log agrees with another log that has `term` at `index`. The returned term is zero if the position was
+    /// compacted.
     pub(crate) fn find_conflict(&self, index: Index, term: Term) -> LogPos {
         let mut at = index.min(self.last.index);
         if at < self.start.index {
@@ -282,7 +284,7 @@ impl Log {
         }
     }
 
-    /// Where the log starts without the entries through `to`, and the first entry of every term that it has then.
+    /// The log's start and the first entry of each term, as they would be after compacting through `to`.
     pub(crate) fn without(&self, to: Index) -> (LogPos, SmallVec<LogPos, 2>) {
         if to <= self.start.index {
             return (self.start, self.terms.clone());
@@ -290,7 +292,7 @@ impl Log {
         assert!(to <= self.last.index, "compacting to {to} a log that ends at {:?}", self.last);
         let term = self.term_at(to).expect("the entry is in the log");
         let kept = self.terms.partition_point(|t| t.index <= to);
-        // The term that reaches over the new start begins right after it.
+        // If a term spans the new start, its first retained entry is right after that start.
         let reaching = self.term_end(to.next()).map(|(term, _)| LogPos::new(term, to.next()));
         let mut terms: SmallVec<LogPos, 2> = reaching.into_iter().collect();
         terms.extend(self.terms[kept..].iter().copied().filter(|t| t.index > to.next()));
@@ -320,7 +322,8 @@ impl Log {
             self.runs.pop_front();
         }
         if self.runs.is_empty() {
-            // Rewinds the ring. One that a backlog has enlarged would otherwise use a new cache line for every run.
+            // Reset the ring buffer to its start. After a backlog has enlarged the buffer, every run would otherwise
+            // use a new cache line.
             self.runs.clear();
         }
     }
@@ -331,7 +334,7 @@ impl Log {
         self.runs.iter()
     }
 
-    /// Which of the runs in memory is the first that does not end before `lo`. Nearly always it is one of the newest.
+    /// The position in `runs` of the first run that ends at or after `lo`. That run is nearly always among the newest.
     #[inline(never)]
     fn run_of(&self, lo: Index) -> usize {
         for at in (self.runs.len().saturating_sub(NEAR_RUNS)..self.runs.len()).rev() {
@@ -363,7 +366,8 @@ impl Log {
         (run.first() == lo && run.last() == hi && run.encoded_len() <= bytes_max).then_some(run)
     }
 
-    /// Contiguous runs from `lo` through `hi` at most, of `bytes_max` bytes but at least one entry.
+    /// Contiguous runs that start at `lo` and end at or before `hi`. They hold at most `bytes_max` bytes, but at least
+    /// one entry.
     #[inline(always)]
     pub(crate) fn entries(&self, lo: Index, hi: Index, bytes_max: usize) -> Slice {
         match self.whole_run(lo, hi, bytes_max) {
@@ -416,7 +420,7 @@ impl Log {
         is_known.then(|| settings.max().unwrap_or(0))
     }
 
-    /// Whether `lo..=hi` may contain a config entry. Exact for cached entries, and true for those that were never
+    /// Whether `lo..=hi` may contain a config entry. Exact for cached entries, and true for entries that were never
     /// cached.
     pub(crate) fn may_have_config(&self, lo: Index, hi: Index) -> bool {
         if lo > hi {
@@ -435,7 +439,7 @@ impl Log {
     }
 }
 
-/// Whether every config entry of the run can be read. Looks at entries only where there is one.
+/// Whether every config entry of the run can be decoded. Skips the scan if the run has no config entry.
 #[inline]
 pub(crate) fn configs_decode(run: &Run) -> bool {
     !run.has_config() || each_config_decodes(run)

@@ -13,7 +13,7 @@ pub const SESSION_BYTES: usize = 24;
 /// Descriptor flag: the entry has a record in the session side array.
 pub(crate) const FLAG_SESSION: u8 = 1;
 const OP_SHIFT: u32 = 1;
-/// The flags that this build knows. Others are refused: they may change what an entry means.
+/// The flags that this build knows. Unknown flags are refused, because they may change what an entry means.
 const FLAGS_KNOWN: u8 = 0b111;
 
 /// An entry's operation on its group's session table.
@@ -25,30 +25,33 @@ pub enum SessionCall {
         session: SessionId,
         /// The command's number within the session, counted from 1. A retry has the number of the first attempt.
         series: u64,
-        /// The client has the answers of all commands up to this one: they need not be kept.
+        /// The client has received the results of all commands through this number, so the group need not keep those
+        /// results.
         responded_to: u64,
     },
-    /// A new session. Its id is made of the index of this entry and of the group's history.
+    /// Registers a session. The session's ID is derived from this entry's index and from `history`.
     Register {
-        /// How many sessions the group keeps from here on. In the entry, so that every replica keeps the same ones.
+        /// The most sessions that the group keeps from this entry on. The limit is in the entry, so that every replica
+        /// keeps the same sessions.
         sessions_max: u32,
-        /// Tells this history of the group from others, whose logs have the same indexes: a random number from
-        /// [`SessionCall::random_history`], or else how often the group had been imported.
+        /// Distinguishes this history of the group from other histories that use the same log indexes. The value is a
+        /// random number from [`SessionCall::random_history`], or the number of times that the group was imported.
         history: u64,
     },
-    /// The session ends.
+    /// Closes the session.
     Close {
         /// The session.
         session: SessionId,
     },
 }
 
-/// The bit position of the import count in a session ID. Log indexes stay below it.
+/// The bit position of the import count in a session ID. Log indexes stay below this bit.
 const HISTORY_SHIFT: u32 = 48;
 
 impl SessionId {
     /// The ID of the session registered by the entry at `index`. An import reuses indexes, so `history` keeps an old
-    /// client from being mistaken for a new one. It is the number of imports or, above 65,535, a random number.
+    /// client from being mistaken for a new client. `history` is the number of imports or, above 65,535, a random
+    /// number.
     pub const fn registered(index: Index, history: u64) -> Self {
         match history > u16::MAX as u64 {
             true => Self(history.wrapping_add(index.0)),
@@ -58,7 +61,7 @@ impl SessionId {
 }
 
 impl SessionCall {
-    /// A registration's `history` with 61 random bits, whose session IDs are positive also as `i64`.
+    /// A registration's `history` with 61 random bits. The resulting session IDs stay positive when converted to `i64`.
     #[doc(hidden)]
     pub const fn random_history(random: u64) -> u64 {
         1 << 62 | random >> 3
@@ -87,7 +90,7 @@ impl SessionCall {
         out
     }
 
-    /// The call of an entry with these flags and this record; `None` when they are not one.
+    /// Decodes the call from an entry's flags and its record. Returns `None` if they are invalid.
     pub(crate) fn decode(flags: u8, record: &[u8]) -> Option<Self> {
         let word = |at: usize| {
             u64::from_le_bytes(record[at * 8..at * 8 + 8].try_into().expect("a record has three words of eight bytes"))
@@ -104,7 +107,7 @@ impl SessionCall {
     }
 }
 
-/// Whether the flags of a descriptor are ones that this build knows.
+/// Whether this build knows all of a descriptor's flags.
 pub(crate) const fn are_known(flags: u8) -> bool {
     flags & !FLAGS_KNOWN == 0 && (flags & FLAG_SESSION != 0 || flags == 0) && flags >> OP_SHIFT < 3
 }

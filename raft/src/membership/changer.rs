@@ -9,21 +9,22 @@ use super::{DecodeError, Member, Membership, member_of, member_record, pb};
 use crate::ids::{HostId, Index, ReplicaId, StoreId};
 use prost::Message as _;
 
-/// A membership change. With no steps and automatic transition it leaves a joint configuration.
+/// A membership change. With no steps and automatic transition the change leaves a joint configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfigChange {
     /// Whether to go through a joint configuration, and how it is left.
     pub transition: Transition,
     /// The steps, made together.
     pub changes: Vec<Change>,
-    /// If given, the change is refused unless the membership's `change_id` is this.
+    /// If given, the change is refused unless the membership's `change_id` has this value.
     pub after: Option<Index>,
 }
 
 /// How a change is made.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Transition {
-    /// Directly where that is safe, else through a joint configuration that is left as soon as it is applied.
+    /// Directly if a direct change is safe. Otherwise through a joint configuration that is left as soon as it is
+    /// applied.
     #[default]
     Auto,
     /// Through a joint configuration that is left as soon as it is applied.
@@ -41,7 +42,7 @@ pub struct Change {
     pub replica: ReplicaId,
     /// The replica's host and store. Ignored for a removal.
     pub member: Member,
-    /// Whether to promote it later. Used only with [`ChangeKind::AddLearner`].
+    /// Whether to promote the replica later. Used only with [`ChangeKind::AddLearner`].
     pub promotion: Promotion,
 }
 
@@ -51,14 +52,14 @@ pub enum Promotion {
     /// The member stays non-voting.
     #[default]
     Never,
-    /// The leader makes it a voter as soon as it has caught up.
+    /// The leader makes the member a voter as soon as it has caught up.
     WhenCaughtUp,
-    /// As soon as it has caught up the leader makes it a voter and removes this voter, in one change.
+    /// Once the member has caught up, the leader promotes it and removes the given voter, in one change.
     Replacing(ReplicaId),
 }
 
 impl Promotion {
-    /// As [`Membership::promotions`] has it.
+    /// This promotion in the form that [`Membership::promotions`] stores.
     pub(crate) fn recorded(self) -> Option<Option<ReplicaId>> {
         match self {
             Self::Never => None,
@@ -72,9 +73,9 @@ impl Promotion {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ChangeKind {
-    /// Adds a voter, or makes a non-voting member one.
+    /// Adds a voter, or promotes a non-voting member to voter.
     AddVoter = 1,
-    /// Adds a non-voting member, or makes a voter one.
+    /// Adds a non-voting member, or demotes a voter to a non-voting member.
     AddLearner = 2,
     /// Removes a member.
     Remove = 3,
@@ -115,7 +116,7 @@ pub enum ChangeError {
     /// No such member.
     #[error("replica {0} is not a member")]
     Unknown(ReplicaId),
-    /// The membership's change ID is not the expected one.
+    /// The membership's change ID is not the expected ID.
     #[error("membership change ID is {current}, expected {asked}: read the membership again and retry")]
     ChangeId {
         /// The expected change ID.
@@ -249,7 +250,8 @@ impl ConfigChange {
         self.transition == Transition::Auto && self.changes.is_empty()
     }
 
-    /// Whether the change enters a joint configuration; and if so, whether that is left automatically.
+    /// `None` unless the change enters a joint configuration. Otherwise, whether that configuration is left
+    /// automatically.
     fn enters_joint(&self) -> Option<bool> {
         let joint = self.transition != Transition::Auto || self.changes.len() > 1;
         joint.then_some(self.transition != Transition::JointExplicit)
@@ -308,7 +310,7 @@ impl ConfigChange {
     }
 }
 
-/// The membership after `change`, in whichever way the change says.
+/// The membership after `change`. The change's transition decides whether a joint configuration is used.
 ///
 /// # Errors
 /// When the configuration does not allow the change.
@@ -322,10 +324,10 @@ pub fn apply(membership: &Membership, change: &ConfigChange) -> Result<Membershi
     }
 }
 
-/// Makes changes directly: of voters, at most one.
+/// Applies changes without a joint configuration. At most one voter may change.
 ///
 /// # Errors
-/// When the configuration is joint, more voters change, or none is left.
+/// If the configuration is joint, more than one voter changes, or no voter is left.
 pub fn simple(membership: &Membership, changes: &[Change]) -> Result<Membership, ChangeError> {
     if membership.is_joint() {
         return Err(ChangeError::AlreadyJoint);
@@ -339,10 +341,10 @@ pub fn simple(membership: &Membership, changes: &[Change]) -> Result<Membership,
     Ok(next)
 }
 
-/// Makes changes by entering a joint configuration: the voters of before are its outgoing half.
+/// Applies changes by entering a joint configuration. The previous voters become its outgoing half.
 ///
 /// # Errors
-/// When the configuration is joint already, or nobody votes before or after.
+/// When the configuration is joint already, or there is no voter before or after the changes.
 pub fn enter_joint(membership: &Membership, changes: &[Change], auto_leave: bool) -> Result<Membership, ChangeError> {
     if membership.is_joint() {
         return Err(ChangeError::AlreadyJoint);
@@ -357,7 +359,7 @@ pub fn enter_joint(membership: &Membership, changes: &[Change], auto_leave: bool
     Ok(next)
 }
 
-/// Leaves a joint configuration: its incoming half alone decides from here on.
+/// Leaves a joint configuration, so that only its incoming voters remain.
 ///
 /// # Errors
 /// When the configuration is not joint.
@@ -377,7 +379,8 @@ pub fn leave_joint(membership: &Membership) -> Result<Membership, ChangeError> {
 fn make(before: &Membership, next: &mut Membership, changes: &[Change]) -> Result<(), ChangeError> {
     for change in changes.iter().filter(|c| !c.replica.is_zero()) {
         let id = change.replica;
-        // A witness lacks the payloads for any other role, and a full replica would lose its state machine.
+        // A witness lacks the payloads that any other role needs, and a full replica that became a witness would lose
+        // its state machine.
         match change.kind {
             ChangeKind::AddVoter | ChangeKind::AddLearner if next.is_witness(id) => {
                 return Err(ChangeError::Witness(id));
@@ -404,8 +407,8 @@ fn make(before: &Membership, next: &mut Membership, changes: &[Change]) -> Resul
             }
             ChangeKind::AddLearner => {
                 remove(next, id);
-                // A replica that still votes in the outgoing half becomes a non-voting member when that half goes: in
-                // between it would have two roles.
+                // A replica that still votes in the outgoing half becomes a non-voting member only when the joint
+                // configuration is left. Otherwise it would have two roles.
                 if next.outgoing.contains(&id) {
                     next.learners_next.insert(id);
                 } else {
@@ -452,7 +455,7 @@ fn remove(next: &mut Membership, id: ReplicaId) {
     next.promotions.remove(&id);
 }
 
-/// A member's host is known as long as it is a member: an outgoing voter still is one.
+/// Forgets the records of former members. An outgoing voter is still a member, so its host stays recorded.
 fn prune_former_members(next: &mut Membership) {
     let gone: Vec<ReplicaId> = next.hosts.keys().copied().filter(|id| !next.contains(*id)).collect();
     for id in gone {

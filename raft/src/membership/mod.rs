@@ -78,8 +78,8 @@ impl Membership {
         !self.outgoing.is_empty()
     }
 
-    /// Whether there is at least one voter, no replica has two roles, and no removed ID is a member. Check this for a
-    /// membership from a message or file: with no voters, every entry would commit.
+    /// Whether there is at least one voter, no replica has two roles, and no removed ID is a member. Call this method
+    /// on a membership from a message or file: with no voters, every entry would commit.
     pub fn is_consistent(&self) -> bool {
         let zero = ReplicaId::ZERO;
         let members = [&self.voters, &self.outgoing, &self.learners, &self.learners_next];
@@ -330,7 +330,7 @@ mod tests {
         assert!(m.is_voter(w) && m.kind(ReplicaId(9)).is_none());
         for other in [ConfigChange::add_voter(w, member(40)), ConfigChange::add_learner(w, member(40))] {
             assert_eq!(m.check(&other), Err(ChangeError::Witness(w)));
-            // Committed all the same, it changes nothing but the change id.
+            // The invalid change is committed anyway, but changes only the change ID.
             assert_eq!(m.after(&other, Index(6)), Membership { change_id: Index(6), ..m.clone() });
         }
         assert_eq!(m.check(&ConfigChange::add_witness(w, member(40))), Err(ChangeError::Exists(w)));

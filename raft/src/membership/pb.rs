@@ -44,7 +44,7 @@ pub(super) struct Membership {
 pub(super) struct Promotion {
     #[prost(uint64, tag = "1")]
     pub(super) learner: u64,
-    /// The voter that it replaces; absent for none.
+    /// The voter that the member replaces; absent for none.
     #[prost(uint64, optional, tag = "2")]
     pub(super) replaces: Option<u64>,
 }
@@ -72,7 +72,7 @@ pub(super) struct ConfigChange {
     pub(super) transition: u32,
     #[prost(message, repeated, tag = "2")]
     pub(super) changes: Vec<Change>,
-    /// The change id that the membership must have; absent for any.
+    /// The change id that the membership must have. Absent if the change applies to any membership.
     #[prost(uint64, optional, tag = "3")]
     pub(super) after: Option<u64>,
 }

@@ -1,7 +1,7 @@
 //! Quorum arithmetic for commit indexes and votes (paper section 5, thesis section 4.3).
 //!
 //! All functions are pure. A joint configuration needs a majority of both voter sets. An empty set agrees to
-//! everything, so a simple configuration can be passed as a joint one with an empty second half.
+//! everything, so a simple configuration can be passed as a joint configuration with an empty second half.
 
 use crate::ids::{Index, ReplicaId};
 use crate::membership::Membership;
@@ -13,9 +13,9 @@ use smallvec::SmallVec;
 pub enum VoteResult {
     /// Not decided yet.
     Pending,
-    /// A majority was against, or cannot be reached any more.
+    /// A majority voted against, or a majority in favour can no longer be reached.
     Lost,
-    /// A majority was for it.
+    /// A majority voted in favour.
     Won,
 }
 
@@ -24,7 +24,8 @@ pub enum VoteResult {
 /// `Index(u64::MAX)` for no voters at all.
 #[inline]
 pub fn majority_index(reached: impl IntoIterator<Item = Index>) -> Index {
-    // Configurations are small, so just sort. An optimised scan in another implementation committed with two of five.
+    // Configurations are small, so just sort. In another Raft implementation, an optimised scan committed entries that
+    // only two of five voters had.
     let (voters, mut reached) = (reached, SmallVec::<Index, 8>::new());
     // Cheaper than `collect`, which prepares for long iterators.
     voters.into_iter().for_each(|index| reached.push(index));
@@ -56,10 +57,10 @@ pub struct Stance {
     pub agrees: bool,
 }
 
-/// Whether those that agree are a quorum. This equals a won [`joint_vote`], and takes one pass.
+/// Whether the agreeing members are a quorum. The result equals a won [`joint_vote`], but needs only one pass.
 #[inline]
 pub fn is_quorum(members: impl IntoIterator<Item = Stance>) -> bool {
-    // Each count has the incoming half in its low 32 bits, and the outgoing half above them.
+    // Each count has the incoming half in its low 32 bits, and the outgoing half in its high bits.
     let (mut voters, mut agreeing) = (0u64, 0u64);
     for Stance { incoming, outgoing, agrees } in members {
         let votes = u64::from(incoming) | u64::from(outgoing) << 32;
@@ -121,7 +122,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// The obvious way: try every index that somebody has reached, and count.
+    /// A naive reference: tries every index that some voter has reached, and counts the voters at or above it.
     fn naive_index(reached: &[u64]) -> u64 {
         if reached.is_empty() {
             return u64::MAX;
@@ -130,7 +131,7 @@ mod tests {
         reached.iter().copied().filter(|index| agreed(*index)).max().unwrap_or(0)
     }
 
-    /// The obvious way: a vote is open as long as some way to fill in the missing answers wins and another loses.
+    /// A naive reference: a vote is pending as long as the missing answers could make it either win or lose.
     fn naive_vote(votes: &[Option<bool>]) -> VoteResult {
         let wins =
             |missing: bool| votes.is_empty() || votes.iter().filter(|v| v.unwrap_or(missing)).count() * 2 > votes.len();

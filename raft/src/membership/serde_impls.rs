@@ -28,7 +28,7 @@ impl Serialize for Membership {
     }
 }
 
-/// Accepts a consistent membership, or the empty one of a replica that is still joining.
+/// Accepts a consistent membership, or the empty membership of a replica that is still joining.
 impl<'de> Deserialize<'de> for Membership {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let membership = Fields::deserialize(deserializer)?;

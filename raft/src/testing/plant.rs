@@ -8,7 +8,7 @@ mod active {
     use std::sync::Mutex;
     static ACTIVE: Mutex<Option<String>> = Mutex::new(None);
 
-    /// Enables one bug for the whole process, or none.
+    /// Enables the named bug for the whole process. `None` disables all bugs.
     pub fn set(name: Option<&str>) {
         *ACTIVE.lock().expect("nothing panics under this lock") = name.map(str::to_owned);
     }

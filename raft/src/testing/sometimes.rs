@@ -1,8 +1,8 @@
 //! Coverage points: rare states that randomised testing must reach.
 //!
 //! `sometimes!("name")` marks such a state, and the simulator counts the hits. A campaign that misses a point has not
-//! tested it, however many seeds it ran. Names are checked at compile time. Without the `sometimes` feature the points
-//! are compiled out.
+//! tested that state, however many seeds the campaign ran. Names are checked at compile time. Without the `sometimes`
+//! feature the points are compiled out.
 
 /// Every point: its name, and what happens there.
 pub const ALL: &[(&str, &str)] = &[
@@ -142,7 +142,7 @@ pub const ALL: &[(&str, &str)] = &[
     ("all-replicas-compared", "all members of a group are compared at one index"),
 ];
 
-/// The number of a point. Evaluated when the code is compiled, where a name that is not in [`ALL`] is an error.
+/// The number of a point. Evaluated at compile time, so a name that is not in [`ALL`] is a compile error.
 pub const fn number(name: &str) -> usize {
     let mut at = 0;
     while at < ALL.len() {
@@ -176,14 +176,14 @@ pub fn met(number: usize) {
     let _ = number;
 }
 
-/// How often each point was met in this process, in the order of [`ALL`].
+/// How often each point was hit in this process, in the order of [`ALL`].
 #[cfg(feature = "sometimes")]
 pub fn counts() -> Vec<u64> {
     COUNTS.iter().map(|count| count.load(std::sync::atomic::Ordering::Relaxed)).collect()
 }
 
-/// Marks a point of [`ALL`](crate::sometimes::ALL), met always or under a condition. The condition is not looked at in
-/// builds that count nothing.
+/// Marks a point of [`ALL`](crate::sometimes::ALL), with an optional condition. The condition is not evaluated in
+/// builds that count no points.
 #[macro_export]
 macro_rules! sometimes {
     ($name:literal) => {

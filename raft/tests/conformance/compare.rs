@@ -16,8 +16,8 @@ pub struct Traffic {
     pub commit: Option<u64>,
     /// Append responses: the highest accepted index.
     pub accepted: Option<u64>,
-    /// Append responses: each rejection, as (index, hint, hint's term). Appends are not counted, so neither are
-    /// duplicate rejections.
+    /// Append responses: each rejection, as (index, hint, hint's term). The comparison does not count appends, so it
+    /// does not count duplicate rejections either.
     pub rejected: BTreeSet<(u64, u64, u64)>,
     pub heartbeats: bool,
     pub heartbeat_responses: bool,

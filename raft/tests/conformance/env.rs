@@ -1,7 +1,8 @@
 //! Runs a script on a group of nodes and compares the result with the expected output.
 //!
 //! Each node has its own core and clock, and only the tick commands advance the clock. Every input ends the round, so
-//! one input causes one broadcast. `process-ready` takes a node's output once; `stabilize` repeats until there is none.
+//! one input causes one broadcast. `process-ready` takes a node's output once; `stabilize` repeats until there is no
+//! output.
 
 use crate::compare::{Sent, Traffics};
 use crate::datadriven::{Case, flag, number};

@@ -21,7 +21,7 @@ pub struct Processed {
     pub vote: u64,
     pub entries: Vec<(u64, u64, String)>,
     pub has_snapshot: bool,
-    /// Whether messages to other nodes wait for it.
+    /// Whether messages to other nodes wait for this batch.
     pub has_responses: bool,
 }
 

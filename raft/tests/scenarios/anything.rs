@@ -27,7 +27,7 @@ impl Input<'_> {
         of[self.roll(of.len() as u64) as usize]
     }
 
-    /// Usually a number near `base`; sometimes a small, huge or arbitrary one.
+    /// Usually a number near `base`; sometimes a small, huge or arbitrary number.
     pub fn near(&mut self, base: u64) -> u64 {
         match self.byte() {
             b @ 0..=159 => base.saturating_add(u64::from(b % 10)).saturating_sub(5),
@@ -91,7 +91,7 @@ pub fn any_membership(b: &mut Input<'_>) -> Membership {
     }
 }
 
-/// An arbitrary message to `core`, with terms and indexes near its own.
+/// An arbitrary message to `core`, with terms and indexes near the core's values.
 pub fn any_message(b: &mut Input<'_>, core: &Core) -> Message {
     let (term, last, commit) = (core.term().0, core.last(), core.commit().0);
     let index = |b: &mut Input<'_>| {

@@ -1,5 +1,5 @@
-//! Regression tests for bugs that other Raft implementations have had. Each names its bug after "Known bug:"; two more
-//! are in `persistence` and `quiesce`.
+//! Regression tests for bugs that other Raft implementations have had. Each test names its bug after "Known bug:". Two
+//! more such tests are in `persistence` and `quiesce`.
 
 use crate::cluster::*;
 use crate::flow::evicted;
@@ -160,10 +160,11 @@ fn power_loss_brings_no_old_configuration_back() {
     }
 }
 
-/// Known bug: a delayed ack after remove and re-add in one term sets a false match.
+/// Known bug: a member is removed and added again in one term, and its delayed acknowledgement sets a wrong match
+/// index.
 #[test]
 fn a_removed_replica_is_never_counted_again() {
-    // This also holds if the core's checks are off and the application lets the change through.
+    // A removed replica is not counted even if the core's checks are off and the application lets the change through.
     for checks in [ChangeChecks::Full, ChangeChecks::Nothing] {
         let mut c = Cluster::elected_with(|config| config.change_checks = checks);
         c.write(1, &["a"]);
@@ -178,7 +179,7 @@ fn a_removed_replica_is_never_counted_again() {
     }
 }
 
-/// Known bug: removing the leader of two strands the other.
+/// Known bug: removing the leader of a two-voter group leaves the other voter unable to lead.
 #[test]
 fn remaining_voter_of_two_is_not_stranded_when_its_leader_leaves() {
     let mut c = Cluster::elected_among(&[1, 2], |config| config.step_down_on_removal = true);
@@ -196,7 +197,7 @@ fn remaining_voter_of_two_is_not_stranded_when_its_leader_leaves() {
     assert_eq!(c.node(2).payloads(), ["alone"]);
 }
 
-/// Known bug: an optimised quorum scan commits with 2 of 5.
+/// Known bug: an optimised quorum scan commits entries that only 2 of 5 voters have.
 #[test]
 fn two_acknowledgements_of_five_commit_nothing() {
     let mut c = Cluster::new(&[1, 2, 3, 4, 5]);
@@ -207,7 +208,7 @@ fn two_acknowledgements_of_five_commit_nothing() {
     assert_eq!(c.core(1).commit(), Index(1));
 }
 
-/// Known bug: seeing a higher vote counted as granting it.
+/// Known bug: a response with a higher term is counted as a granted vote.
 #[test]
 fn vote_of_another_term_is_not_counted() {
     let mut c = Cluster::new(&[1, 2, 3, 4, 5]);
@@ -231,14 +232,15 @@ fn vote_of_another_term_is_not_counted() {
     assert_eq!(c.core(1).role(), Role::Follower);
 }
 
-/// Known bug: a stale ack after the log was reverted.
+/// Known bug: a stale acknowledgement is counted after the log's tail was overwritten.
 #[test]
 fn an_acknowledgement_of_a_reverted_log_counts_for_nothing() {
     let mut c = Cluster::elected();
     c.isolate(1);
     c.propose(1, &["lost", "lost too"]).unwrap();
     c.settle();
-    // 3 acknowledged those entries, but its response is delayed. Then 2 becomes leader and overwrites them.
+    // Replica 3 acknowledged the entries, but its response is delayed. Then replica 2 becomes leader and overwrites
+    // them.
     let late = accepted(3, 1, 1, 3);
     c.elect(2);
     c.heal();
@@ -253,7 +255,7 @@ fn an_acknowledgement_of_a_reverted_log_counts_for_nothing() {
     assert_eq!(c.core(1).commit(), Index(2));
 }
 
-/// Known bug: the leader's own unflushed entry counted.
+/// Known bug: the leader counts its own entry before that entry is durable.
 #[test]
 fn leader_counts_only_its_durable_entries() {
     let mut c = Cluster::elected();
@@ -335,7 +337,7 @@ fn pre_vote_does_not_block_a_transfer() {
     }
 }
 
-/// Known bug: ReadIndex before the first commit of the term.
+/// Known bug: a leader serves ReadIndex before its first commit in its term.
 #[test]
 fn a_new_leader_serves_no_read_before_it_has_committed() {
     let mut c = Cluster::elected();
@@ -381,7 +383,7 @@ fn an_empty_append_after_term_zero_matches_nothing() {
     }
 }
 
-/// Known bug: a conflicting entry exactly at a snapshot's index loops the install.
+/// Known bug: a conflicting entry exactly at a snapshot's index makes the follower install the snapshot endlessly.
 #[test]
 fn a_snapshot_that_ends_at_a_conflict_is_installed_once() {
     let mut c = Cluster::following(1, 1, &["a", "b", "c"]);
@@ -418,7 +420,7 @@ fn a_conflicting_tail_is_replaced_though_messages_were_lost() {
     c.add_with_log(3, &members, 3, 1, &[common, run(2, 2, &["x", "y", "z", "zz"])]);
     c.cut.extend([(1, 3), (3, 1)]);
     c.elect(1);
-    // Alternately drop the messages to 3 and its responses.
+    // Alternately drop the messages to replica 3 and that replica's responses.
     for lost in [(1, 3), (3, 1), (1, 3), (3, 1)] {
         c.heal();
         c.cut.insert(lost);
@@ -508,11 +510,11 @@ fn lagging_voter_and_up_to_date_witness_elect_no_leader() {
 /// Known bug: the single-server change bug of 2015.
 ///
 /// Two leaders that each change the same configuration by one voter can end up with disjoint majorities. This happens
-/// if a change takes effect before it commits, or if a leader proposes one while an earlier one may be pending.
+/// if a change takes effect before it commits, or if a leader proposes a change while an earlier change may be pending.
 #[test]
 fn new_leader_refuses_a_change_while_its_tail_may_hold_one() {
     let mut c = Cluster::elected_among(&[1, 2, 3, 4], |_| {});
-    // 1 proposes to add 5, and the entry reaches only 2.
+    // Replica 1 proposes to add replica 5, and the entry reaches only replica 2.
     c.change(1, add(5)).unwrap();
     c.end_round(1);
     c.net.retain(|m| m.to == id(2));
@@ -520,7 +522,7 @@ fn new_leader_refuses_a_change_while_its_tail_may_hold_one() {
     c.net.clear();
     c.give(known);
     c.net.clear();
-    // 2 becomes leader and is asked to remove 1.
+    // Replica 2 becomes leader and is asked to remove replica 1.
     win(&mut c, 2, &[3, 4]);
     let refused = c.change(2, ConfigChange::remove(id(1))).expect_err("the uncommitted tail may hold a change");
     assert_eq!(refused.reason, RefusedWhy::ConfigChange(ChangeError::InFlight));

@@ -180,7 +180,7 @@ impl Cluster {
         Self::with(members, |_| {})
     }
 
-    /// Three voters, of which 1 leads.
+    /// Three voters, with replica 1 as the leader.
     pub fn elected() -> Self {
         Self::elected_with(|_| {})
     }
@@ -197,7 +197,7 @@ impl Cluster {
         cluster
     }
 
-    /// Three voters, of which 2 has accepted these commands of term 1 from a leader of `term`.
+    /// Three voters. Replica 2 has accepted the commands in `list`, which have term 1, from a leader of `term`.
     pub fn following(term: u64, commit: u64, list: &[&str]) -> Self {
         let mut cluster = Self::new(&[1, 2, 3]);
         cluster.give(append(1, 2, term, LogPos::ZERO, commit, &[run(1, 1, list)]));
@@ -362,7 +362,7 @@ impl Cluster {
         self.end_round(to);
     }
 
-    /// Delivers messages until none is in flight. Messages on a cut link are dropped.
+    /// Delivers messages until no message is in flight. Messages on a cut link are dropped.
     pub fn settle(&mut self) {
         for n in self.nodes.keys().copied().collect::<Vec<_>>() {
             self.end_round(n);
@@ -441,7 +441,7 @@ impl Cluster {
         self.end_round(n);
     }
 
-    /// Like [`Self::run_timers`], after this much time in which nothing else happens.
+    /// Like [`Self::run_timers`], after advancing the clock by `nanos` without any other event.
     pub fn run_timers_after(&mut self, n: u64, nanos: u64) {
         self.now = self.now.plus_nanos(nanos);
         self.run_timers(n);
@@ -530,7 +530,7 @@ impl Cluster {
         }
         node.core.compact(index);
         if node.core.start().index != index || node.core.durable() < index {
-            // The log was reset to a snapshot, and that is not durable yet.
+            // The log was reset to a snapshot, and the reset is not durable yet.
             return;
         }
         node.disk.start = node.core.start();

@@ -64,7 +64,7 @@ fn transfer_attempts_reset_only_after_the_longest_backoff() {
         while c.core(1).transferee().is_none() {
             c.pass(HEARTBEAT);
         }
-        // Leadership is not transferred to an overloaded host. The last heartbeat response reports that it has
+        // Leadership is not transferred to an overloaded host. The last heartbeat response reports that the host has
         // recovered.
         let now = c.now;
         c.core(3).set_overloaded(now, true);

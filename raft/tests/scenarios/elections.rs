@@ -103,7 +103,8 @@ fn a_vote_in_an_earlier_term_is_not_answered() {
     assert!(c.net.is_empty());
 }
 
-/// Without pre-vote, the voter's own campaigns would otherwise keep it ahead of the only electable candidate forever.
+/// Without pre-vote, the voter's own campaigns keep raising its term. Unless the voter reports that term, the only
+/// electable candidate never catches up.
 #[test]
 fn a_candidate_of_an_earlier_term_that_the_voter_does_not_know_is_told_the_term() {
     let mut c = Cluster::new(&[1, 2, 3]);
@@ -333,7 +334,7 @@ fn transfer_reports_lost_leadership_if_a_third_replica_wins() {
     let mut c = Cluster::elected();
     c.start_transfer(1, 2);
     c.end_round(1);
-    // 3 is elected before the target learns of the transfer.
+    // Replica 3 is elected before the target learns of the transfer.
     c.net.clear();
     c.elect(3);
     let lost = Event::TransferEnded { to: id(2), outcome: TransferOutcome::LostLeadership };

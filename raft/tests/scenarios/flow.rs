@@ -177,7 +177,7 @@ fn slow_member_does_not_delay_the_others() {
     assert_eq!((c.node(1).payloads().len(), c.node(2).payloads().len()), (100, 100));
 }
 
-/// A leader with ten entries, all evicted from memory, and a member that has only the first.
+/// A leader with ten entries, all evicted from memory, and a member that has only the first entry.
 pub fn evicted() -> Cluster {
     let mut c = Cluster::elected_with(|config| config.log_cache_bytes_max = 0);
     c.isolate(3);
@@ -307,7 +307,7 @@ fn heartbeats_are_skipped_while_a_member_acknowledges_appends() {
     let mut c = Cluster::elected();
     let heartbeats =
         |c: &Cluster, to| c.count_in_flight(|m| matches!(m.body, Body::Heartbeat { .. }) && m.to == id(to));
-    // Write more often than the heartbeat interval. 2 acknowledges the writes, and 3 is cut off.
+    // Write more often than the heartbeat interval. Replica 2 acknowledges the writes, and replica 3 is cut off.
     for _ in 0..4 {
         c.isolate(3);
         c.write(1, &["a"]);
@@ -368,7 +368,7 @@ fn applied_entries_stay_in_memory_only_at_a_leader_whose_follower_lacks_them() {
     assert_eq!(held(&mut c), [false; 3]);
 }
 
-/// Otherwise the run would keep the whole receive buffer alive.
+/// Without the copy, the run would keep the whole receive buffer alive.
 #[test]
 fn forwarded_run_is_copied_out_of_its_receive_buffer() {
     let mut buffer = BytesMut::new();
@@ -427,7 +427,8 @@ fn a_follower_that_spills_acknowledges_entries_and_reads_them_back() {
     assert_eq!(c.node(2).payloads(), ["a", "b"]);
 }
 
-/// Replica 2 spills, and alone has the committed entries that `write` adds. The leader has failed.
+/// The leader has failed, and only replica 2 has the committed entries that `write` adds. Replica 2 is spilling, so
+/// those entries are only on its disk.
 fn spilled(write: impl FnOnce(&mut Cluster)) -> Cluster {
     let mut c = Cluster::elected();
     let handed = c.core(2).handed();
@@ -445,7 +446,7 @@ fn spilled(write: impl FnOnce(&mut Cluster)) -> Cluster {
 #[test]
 fn a_voter_that_spills_is_elected_for_its_log_and_hands_over() {
     let mut c = spilled(|c| c.write(1, &["a", "b"]));
-    // The read for its state machine never completes.
+    // The disk read for replica 2's state machine never completes.
     c.node(2).fetches.clear();
     c.campaign(2);
     assert_eq!(c.core(2).role(), Role::Leader);
@@ -479,7 +480,8 @@ fn a_voter_does_not_campaign_before_it_has_read_the_entries_that_it_started_with
     assert!(core.handed() < core.commit() && core.role() == Role::Follower);
 }
 
-/// A re-elected leader can get responses to appends from its earlier term. They carry the new term and index zero.
+/// A re-elected leader can get responses to appends from its earlier term. Those responses carry the new term and index
+/// zero.
 #[test]
 fn response_to_an_earlier_terms_append_does_not_end_a_probe() {
     let mut c = Cluster::elected();

@@ -185,7 +185,7 @@ fn non_members_cannot_close_forwards_and_fences_are_bounded() {
     assert_eq!(c.node(3).payloads(), ["c0"], "an unanswered request raised a fence");
 }
 
-/// Tracks replica 3's pending and lost proposals. Both map the sequence number to the term of the proposal.
+/// Tracks replica 3's pending and lost proposals. Both maps lead from the sequence number to the term of the proposal.
 #[derive(Default)]
 struct Origin3 {
     next: u64,

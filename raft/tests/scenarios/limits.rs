@@ -9,7 +9,8 @@ fn request_vote(from: u64, to: u64, term: u64, pre: bool) -> Message {
     message(from, to, term, Body::RequestVote { pre, transfer: true, last: LogPos::ZERO })
 }
 
-/// Otherwise repeated requests from a candidate with a short log would keep electable replicas from campaigning.
+/// If a refusal restarted the timer, repeated requests from a candidate with a short log would keep electable replicas
+/// from campaigning.
 #[test]
 fn a_voter_that_refuses_a_short_log_keeps_its_own_election_timeout() {
     let mut c = Cluster::elected();
@@ -141,7 +142,7 @@ fn group_stays_awake_until_its_preferred_replica_leads() {
     c.lost = |m| m.body == Body::TimeoutNow;
     c.elect(1);
     c.write(1, &["a"]);
-    // The group is idle long enough between two attempts to quiesce.
+    // Between two attempts, the group is idle long enough to quiesce.
     for _ in 0..60 {
         c.pass(ELECTION / 2);
         assert_eq!(quiesced(&mut c), [], "quiesced before the preferred replica became leader");
@@ -201,7 +202,8 @@ fn idle_core_reports_no_output() {
     assert!(c.core(1).has_output());
 }
 
-/// The slower follower responds after the faster one's response has committed everything and that was broadcast.
+/// The faster follower's response commits everything, and the leader broadcasts the commit index. Only then does the
+/// slower follower respond.
 #[test]
 fn acknowledgement_without_effect_produces_no_output() {
     let mut c = Cluster::elected();
@@ -213,7 +215,7 @@ fn acknowledgement_without_effect_produces_no_output() {
     }
 }
 
-/// A follower cannot commit past the entries that it has, so the message would be useless.
+/// A follower cannot commit past the entries that it has, so a higher commit index would be useless.
 #[test]
 fn commit_index_is_not_sent_past_a_members_entries() {
     let mut c = Cluster::elected_among(&[1, 2, 3, 4, 5], |config| config.round_bytes_max = 1);
@@ -250,7 +252,7 @@ fn only_equal_values_are_shared() {
     assert!(Arc::ptr_eq(core.shared_membership(), &of_2) && Arc::ptr_eq(core.shared_config(), &config_of_2));
 }
 
-/// A heartbeat response shows that the member is alive, not that it got the appends, so they remain in flight.
+/// A heartbeat response shows that the member is alive, not that it got the appends, so the appends remain in flight.
 #[test]
 fn a_full_window_stays_full_while_only_heartbeats_are_answered() {
     let mut c = Cluster::elected_with(|config| config.inflight_appends_max = 2);
@@ -318,8 +320,8 @@ fn voters_take_turns_for_any_spread_value() {
     }
 }
 
-/// Turns are half an election timeout apart, with jitter of up to half that distance. All replicas after the fourth
-/// share its turn.
+/// Turns are half an election timeout apart, with jitter of up to half that interval. The fourth replica and all later
+/// replicas share one turn.
 #[test]
 fn early_campaigns_are_staggered_and_jittered() {
     let apart = ELECTION / 2;

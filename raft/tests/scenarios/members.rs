@@ -116,8 +116,8 @@ fn no_campaign_with_an_unapplied_committed_change() {
     assert_eq!(c.core(2).role(), Role::Candidate);
 }
 
-/// {1,2,3} grows by 4 and 5, then 1 and 2 lose power. They must not elect a leader under the old configuration, so the
-/// second change is persisted with the commit index that it carried.
+/// The group {1,2,3} adds replicas 4 and 5, and then replicas 1 and 2 lose power. Replicas 1 and 2 must not elect a
+/// leader under the old configuration, so the second change is persisted with the commit index that it carried.
 #[test]
 fn persisted_commit_index_prevents_an_election_by_an_old_majority() {
     let mut c = Cluster::new(&[1, 2, 3]);
@@ -160,7 +160,7 @@ fn making_the_leader_of_two_non_voting_does_not_strand_the_other() {
     c.change(1, ConfigChange::add_learner(id(1), Member::default())).unwrap();
     c.end_round(1);
     let append = c.net.pop_front().unwrap();
-    // 2 receives the change, but neither later entries nor its commit index.
+    // Replica 2 receives the change, but neither later entries nor its commit index.
     c.submit(1, &["later"]);
     c.net.clear();
     c.give(append);
@@ -180,7 +180,7 @@ fn removing_the_leader_of_two_does_not_strand_the_other() {
     let mut c = Cluster::elected_among(&[1, 2], |config| config.step_down_on_removal = true);
     c.change(1, ConfigChange::remove(id(1))).unwrap();
     c.end_round(1);
-    // 2 receives the change, but never learns that it is committed.
+    // Replica 2 receives the change, but never learns that it is committed.
     while let Some(m) = c.net.pop_front() {
         if m.to == id(1) || matches!(m.body, Body::Append { .. }) {
             c.give(m);
@@ -322,7 +322,8 @@ fn a_new_leader_leaves_the_joint_configuration_that_its_predecessor_entered() {
     c.join(4, |_| {});
     c.change(1, swap(3, 4, Transition::JointImplicit)).unwrap();
     c.end_round(1);
-    // The change reaches 2 and 3, but the leader is cut off before it can propose to leave.
+    // The change reaches replicas 2 and 3, but the leader is cut off before it can propose to leave the joint
+    // configuration.
     let appends: Vec<Message> = c.net.drain(..).collect();
     appends.into_iter().for_each(|m| c.give(m));
     c.isolate(1);

@@ -9,7 +9,7 @@ fn a_leader_counts_its_own_log_when_it_is_durable() {
     c.node(1).slow_disk = true;
     c.isolate(3);
     c.write(1, &["a"]);
-    // 2 has the entry, but that is not a majority until the leader's own write completes.
+    // Replica 2 has the entry, but the entry is not on a majority until the leader's own write completes.
     assert_eq!((c.core(1).commit(), c.core(1).progress(id(2)).unwrap().matched()), (Index(1), Index(2)));
     c.complete_all(1);
     assert_eq!(c.core(1).commit(), Index(2));

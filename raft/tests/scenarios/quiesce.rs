@@ -35,8 +35,7 @@ pub fn quiesce_request(c: &Cluster, to: u64) -> Message {
     request.expect("a quiesce request").clone()
 }
 
-/// Advances time until leader 1 sends quiesce requests, and leaves them in flight.
-/// Three voters whose leader's quiesce requests are in flight.
+/// Three voters whose leader has sent quiesce requests, which are still in flight.
 pub fn about_to_quiesce() -> Cluster {
     let mut c = idle_group(&[1, 2, 3]);
     run_until_quiesce_requested(&mut c);
@@ -137,7 +136,7 @@ fn a_read_wakes_the_group_and_is_answered() {
     }
 }
 
-/// Known bug: one of two sides wakes from quiesce and the other does not.
+/// Known bug: one replica wakes from quiescence, but its peer stays quiesced.
 #[test]
 fn one_of_two_sides_wakes_from_quiesce_and_the_other_does_not() {
     // The leader wakes, and its first heartbeats are lost.
@@ -341,12 +340,12 @@ fn members_on_suspected_hosts_are_left_out_and_listed() {
     c.pass(5 * IDLE);
     assert!(c.core(1).is_quiesced() && c.core(2).is_quiesced());
     assert_eq!(c.core(1).lagging(), [id(3)]);
-    // When 3 is reachable again, the leader wakes and catches it up.
+    // When replica 3 is reachable again, the leader wakes and brings replica 3 up to date.
     c.heal();
     let now = c.now;
     c.core(1).set_suspected(now, id(3), false);
     assert!(!c.core(1).is_quiesced());
-    // The entries that 3 lacks have been evicted.
+    // The entries that replica 3 lacks have been evicted.
     c.pass(3 * HEARTBEAT);
     c.serve_fetches(1);
     c.pass(10 * IDLE);
@@ -500,7 +499,7 @@ fn followers_of_a_suspected_leader_elect_another_at_once() {
     c.core(2).suspect_leader(now);
     c.core(3).suspect_leader(now);
     assert!(c.core(2).deadline() < now.plus_nanos(ELECTION), "the follower must not wait for a full election timeout");
-    // The first to time out wins, because the other has no leader whose lease would block its vote.
+    // The first follower to time out wins, because the other follower knows no live leader that would block its vote.
     let (first, other) = if c.core(2).deadline() < c.core(3).deadline() { (2, 3) } else { (3, 2) };
     c.now = c.core(first).deadline();
     c.advance(first);
@@ -532,7 +531,7 @@ fn no_replica_quiesces_before_its_commit_index_is_durable() {
 #[test]
 fn campaigning_follower_withdraws_its_agreement_to_quiesce() {
     let mut c = about_to_quiesce();
-    // 2 agrees to quiesce, but its disk stalls until its election timeout has elapsed.
+    // Replica 2 agrees to quiesce, but its disk stalls until its election timeout has elapsed.
     c.node(2).slow_disk = true;
     let request = quiesce_request(&c, 2);
     c.give(request);
@@ -552,7 +551,7 @@ fn no_replica_quiesces_with_a_log_that_differs_from_the_leaders() {
     c.isolate(3);
     c.write(1, &["b"]);
     c.heal();
-    // Drop every message to 3 except quiesce requests.
+    // Drop every message to replica 3 except quiesce requests.
     for _ in 0..50 {
         c.run_timers_after(1, HEARTBEAT);
         c.net.retain(|m| m.to != id(3) || matches!(m.body, Body::Quiesce { .. }));

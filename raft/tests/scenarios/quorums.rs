@@ -1,4 +1,4 @@
-//! The ways of counting a quorum agree.
+//! Tests that the different quorum functions agree.
 
 use longboat_raft::quorum::{self, Stance, VoteResult};
 

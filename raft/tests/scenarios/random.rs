@@ -200,7 +200,7 @@ pub fn run_seed(seed: u64, steps: u64, changes: bool) {
         step(&mut c, &mut dice, &mut next_id, changes);
         invariants.check(&mut c);
     }
-    // After the faults end, the group must make progress. Removed replicas and those that never joined are ignored.
+    // After the faults end, the group must make progress. Removed replicas and replicas that never joined are ignored.
     for n in c.nodes.keys().copied().collect::<Vec<_>>() {
         c.node(n).slow_disk = false;
         c.complete_all(n);
@@ -232,7 +232,7 @@ pub fn run_seed(seed: u64, steps: u64, changes: bool) {
     invariants.check(&mut c);
 }
 
-/// Runs 150 seeds, or those that the environment selects, and prints the command that replays a failure.
+/// Runs 150 seeds, or the seeds that the environment selects, and prints the command that replays a failure.
 pub fn each_seed(module: &str, run: impl Fn(u64) + std::panic::RefUnwindSafe) {
     let number = |name| -> Option<u64> { std::env::var(name).ok().map(|s| s.parse().unwrap()) };
     let count = number("LONGBOAT_SEEDS").unwrap_or(150);

@@ -152,8 +152,8 @@ fn replica_without_a_snapshot_recovers_from_the_leaders() {
     c.elect(2);
 }
 
-/// The replica restarted with a snapshot at index 4 whose state is lost, recovered from one at index 2, and applied
-/// entry 3.
+/// The replica restarts with a snapshot at index 4 whose state is lost. It then recovers from a snapshot at index 2,
+/// and applies entry 3.
 #[test]
 fn no_snapshot_takes_a_restarted_replica_below_what_it_has_applied_since() {
     let mut c = Cluster::elected();
@@ -173,7 +173,7 @@ fn no_snapshot_takes_a_restarted_replica_below_what_it_has_applied_since() {
     assert_eq!((core.guard(), core.dropped()), (guard, 1));
 }
 
-/// Otherwise a crash could leave its state machine ahead of its log.
+/// If the replica accepted the snapshot, a crash could leave its state machine ahead of its log.
 #[test]
 fn recovering_replica_drops_a_snapshot_ahead_of_its_durable_log() {
     let mut c = Cluster::elected();

@@ -42,8 +42,9 @@ fn a_reluctant_voter_succeeds_the_removed_leader() {
     }
 }
 
-/// Only 1 and 4 learn that the removal of 4 is committed, and then 1 fails. 2 and 3 are a majority of the new
-/// configuration, but under the old one they need 4's vote, so 4 must not have been deleted.
+/// Only replicas 1 and 4 learn that the removal of replica 4 is committed, and then replica 1 fails. Replicas 2 and 3
+/// are a majority of the new configuration. Under the old configuration they need replica 4's vote, so replica 4 must
+/// not have been deleted.
 #[test]
 fn removed_replica_is_notified_only_once_a_majority_knows() {
     let mut c = Cluster::elected_among(&[1, 2, 3, 4], with_removal_notices);
@@ -51,11 +52,11 @@ fn removed_replica_is_notified_only_once_a_majority_knows() {
     c.end_round(1);
     let appends: Vec<Message> = c.net.drain(..).collect();
     appends.into_iter().for_each(|m| c.give(m));
-    // The followers acknowledge the change, but only 4 receives the leader's commit index.
+    // The followers acknowledge the change, but only replica 4 receives the leader's commit index.
     c.cut.extend([(1, 2), (1, 3), (2, 4), (3, 4), (4, 2), (4, 3)]);
     c.settle();
     assert_eq!((c.core(1).membership().voters.len(), c.core(2).membership().voters.len()), (3, 4));
-    // 4 gets no more heartbeats, and asks whether it was removed.
+    // Replica 4 gets no more heartbeats, and asks whether it was removed.
     c.pass(5 * ELECTION);
     // The engine deletes a replica once it gets its removal notice.
     let gone = if got_removal_notice(&mut c, 4) { vec![1, 4] } else { vec![1] };
@@ -64,7 +65,7 @@ fn removed_replica_is_notified_only_once_a_majority_knows() {
     assert!(c.leaders().iter().all(|n| *n != 2 && *n != 3));
     c.pass(20 * ELECTION);
     assert!(c.leaders().iter().any(|n| *n == 2 || *n == 3), "two of the three remaining voters cannot elect a leader");
-    // Once all replicas are reachable, 4 gets its notice.
+    // Once all replicas are reachable, replica 4 gets its removal notice.
     c.heal();
     c.pass(20 * ELECTION);
     assert!(got_removal_notice(&mut c, 4), "4 never got its removal notice");

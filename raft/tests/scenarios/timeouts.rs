@@ -14,7 +14,7 @@ fn with_a_witness() -> Cluster {
 }
 
 /// The leader is cut off long enough to step down. Meanwhile the witness, which cannot campaign, keeps asking whether
-/// it was removed, and each request restarts its election timer.
+/// it was removed, and each request restarts the witness's election timer.
 #[test]
 fn replica_that_cannot_campaign_does_not_wait_for_an_unreachable_leader() {
     let mut c = with_a_witness();
@@ -204,7 +204,7 @@ fn at(host: u64, store: u128) -> Member {
 fn promotion_keeps_the_members_record() {
     let learner = id(4);
     let with = voters(&[1, 2, 3]).after(&ConfigChange::add_learner(learner, at(4, 44)), Index(1));
-    // The request may omit the store, or the host too, as an automatic promotion does.
+    // The request may omit the store, or both the store and the host. An automatic promotion omits both.
     for requested in [at(4, 0), Member::default()] {
         let after = with.after(&ConfigChange::add_voter(learner, requested), Index(2));
         assert_eq!(
@@ -278,7 +278,7 @@ fn last_remaining_voter_leads_after_its_leader_leaves() {
     for message in std::mem::take(&mut c.net).into_iter().filter(|m| m.to == id(2)) {
         c.core(2).step(now, message).unwrap();
     }
-    // 1 stays unreachable from now on.
+    // Replica 1 stays unreachable from now on.
     c.isolate(1);
     c.settle();
     assert_eq!(c.leaders(), [2]);

@@ -12,7 +12,7 @@ use std::{fmt, io};
 
 /// The start of a saved state. The last byte is the version of this format.
 const MAGIC: [u8; 4] = *b"LBS\x01";
-/// The default size limit. A state is held in memory, so few come near it.
+/// The default size limit. A state is held in memory, so few states come near this limit.
 const BYTES_MAX_DEFAULT: u64 = 16 << 30;
 
 /// Saves and recovers a state machine's serde state, without buffering it. Requires the `postcard` feature.
@@ -21,7 +21,8 @@ const BYTES_MAX_DEFAULT: u64 = 16 << 30;
 /// the version whenever the type changes, and read older snapshots with [`open`](Self::open).
 ///
 /// The state streams through a buffer of 8 KiB. A recovery also buffers the longest string or byte array, and keeps a
-/// copy of the strings and arrays that a `Deserialize` implementation borrows until it returns.
+/// copy of the strings and arrays that a `Deserialize` implementation borrows. The copies last until the recovery
+/// returns.
 ///
 /// Saving does not read the state back. A type that postcard does not support may save and then fail to recover, so
 /// test the state machine in a simulation.
@@ -43,7 +44,7 @@ impl StateFormat {
         Self { bytes_max, ..self }
     }
 
-    /// Writes `state`. It must be the last thing written to `out`.
+    /// Writes `state`. The state must be the last thing written to `out`.
     ///
     /// # Errors
     /// Fails if `out` fails, or the state exceeds the limit or cannot be serialized.

@@ -1,14 +1,14 @@
 //! Connects postcard to `Read` and `Write`, with a size limit.
 //!
-//! Postcard's own adapters discard I/O errors and need a scratch buffer of a fixed size. These keep the error, and
-//! allocate only for bytes that the input really has.
+//! Postcard's own adapters discard I/O errors and need a scratch buffer of a fixed size. The adapters here keep the
+//! error, and allocate only for bytes that the input really has.
 
 use super::state::StateError;
 use postcard::{de_flavors, ser_flavors};
 use std::cell::OnceCell;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 
-/// Counts bytes against the limit, and keeps the first error, for which postcard's error type has no room.
+/// Counts bytes against the limit, and keeps the first error, which postcard's error type cannot carry.
 struct Meter {
     bytes: u64,
     bytes_max: u64,
@@ -85,7 +85,8 @@ impl<'a> Source<'a> {
         Reading { source: self, last: lent }
     }
 
-    /// Returns the number of bytes decoded, or the first error other than an early end, which postcard reports.
+    /// Returns the number of bytes decoded, or the first error. An early end of the input is not returned, because
+    /// postcard reports it.
     pub(super) fn finish(&mut self) -> Result<u64, StateError> {
         match self.meter.error.take() {
             Some(StateError::Io(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(self.meter.bytes),
@@ -104,7 +105,7 @@ impl<'a> Source<'a> {
     }
 }
 
-/// A list of the byte strings lent to types that ask for borrowed data. They must live until decoding ends.
+/// A list of the byte strings lent to types that ask for borrowed data. The strings must live until decoding ends.
 #[derive(Default)]
 pub(super) struct Lent {
     bytes: Box<[u8]>,

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 /// The first bytes of a section with cursors. A session table alone starts with version 1.
 const VERSION: [u8; 4] = 2u32.to_le_bytes();
 
-/// The section for an encoded session table, which may be empty, and the cursors.
+/// Builds a session section from an encoded session table, which may be empty, and the cursors.
 pub(crate) fn join_tables(sessions: Vec<u8>, cursors: Option<&Cursors>) -> Vec<u8> {
     let Some(cursors) = cursors.filter(|cursors| !cursors.0.lock().is_empty()) else { return sessions };
     // Payloads are shared, so that readers do not wait for the encoding.
@@ -30,7 +30,7 @@ pub(crate) fn join_tables(sessions: Vec<u8>, cursors: Option<&Cursors>) -> Vec<u
     out
 }
 
-/// The encoded session table and the cursors of a section, after its lineage.
+/// Splits the part of a session section that follows the lineage into the encoded session table and the cursors.
 pub(crate) fn split_tables(section: &[u8]) -> Result<(&[u8], Option<Cursors>), MachineError> {
     let Some(rest) = section.strip_prefix(&VERSION) else { return Ok((section, None)) };
     let parts =
@@ -49,11 +49,11 @@ pub fn check_tables(section: &[u8]) -> Result<usize, MachineError> {
     if sessions.is_empty() { Ok(0) } else { Ok(SessionTable::decode(sessions)?.len()) }
 }
 
-/// The section of the snapshot at `index` after its import as `epoch`.
+/// The session section that the snapshot at `index` has after it is imported into `epoch`.
 pub(crate) fn imported_tables(section: Vec<u8>, epoch: GroupEpoch, index: Index) -> Result<Vec<u8>, MachineError> {
     let (sessions, Some(cursors)) = split_tables(&section)? else { return Ok(section) };
     let before = cursors.0.lock().epoch();
-    // Stream positions would repeat.
+    // Without a later epoch, stream positions would repeat.
     if epoch <= before {
         return Err(invalid(&format!(
             "cannot continue in epoch {epoch}; import the export in an epoch after {before}"

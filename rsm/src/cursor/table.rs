@@ -1,6 +1,7 @@
 //! The cursor table of one group: a deterministic function of the group's log.
 //!
-//! Invariants: positions in the backlog increase. It starts right after the oldest cursor that has not expired.
+//! Invariants: positions in the backlog increase. The backlog starts right after the oldest cursor that has not
+//! expired.
 
 use super::{CURSORS_MAX, ChangeKind, CursorInfo, PAGE_CHANGES_MAX, Page, Refusal, StreamPosition, Update, Updated};
 use crate::split::SplitEntry;
@@ -8,11 +9,11 @@ use bytes::Bytes;
 use longboat_raft::{GroupEpoch, GroupId, Index};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// The bytes that a change counts in addition to its payload: about the memory that its record takes.
+/// The bytes charged for a change in addition to its payload: about the memory that the change's record takes.
 const RECORD_BYTES: u64 = 96;
-/// The size at which a page ends, in bytes. Its first change may be larger.
+/// The size at which a page ends, in bytes. A page's first change may be larger.
 const PAGE_BYTES_MAX: u64 = 1 << 20;
-/// The most acknowledged splits that a cursor remembers. One more expires it.
+/// The most acknowledged splits that a cursor remembers. A further split expires the cursor.
 pub(super) const CHILDREN_MAX: usize = 16_384;
 /// The epoch in which the child of a split starts.
 const CHILD_EPOCH: GroupEpoch = GroupEpoch(1);
@@ -32,7 +33,7 @@ pub(super) struct Record {
     pub(super) kind: ChangeKind<Bytes>,
     /// A split that the state machine refused, which is never delivered.
     pub(super) is_refused: bool,
-    /// The size of all changes that this process recorded before it.
+    /// The size of all changes that this process recorded before this record.
     offset: u64,
 }
 
@@ -57,9 +58,9 @@ pub(super) struct Table {
     end: u64,
     /// The last split that this replica's state machine has accepted. Not replicated.
     accepted_split: Index,
-    /// A split whose second entry has not been applied. Until then its child may have no quorum, and an on-disk replica
-    /// that replays it only assumes that it was accepted, so reads stop before it. Not replicated: the second entry may
-    /// never follow a snapshot.
+    /// A split whose second entry has not been applied. Reads stop before such a split, for two reasons. The child may
+    /// have no quorum yet, and an on-disk replica that replays the split only assumes that it was accepted. This field
+    /// is not replicated, because the second entry may never follow a snapshot.
     open_split: Option<StreamPosition>,
 }
 
@@ -137,7 +138,8 @@ impl Table {
         self.accepted_split = index;
     }
 
-    /// Applies an entry of a split, at `index`. `is_stored` says that the state machine's storage has passed it.
+    /// Applies an entry of a split, at `index`. `is_stored` says that the state machine's storage has passed that
+    /// entry.
     pub(super) fn split(&mut self, index: Index, entry: SplitEntry, is_stored: bool) {
         match entry {
             SplitEntry::Begin(begin) => {
@@ -158,13 +160,14 @@ impl Table {
         }
     }
 
-    /// Applies a membership change. It follows only a settled split, whose second entry no replica proposes after it.
+    /// Closes the open split when a membership change is applied. A membership change follows only a settled split, and
+    /// no replica proposes the split's second entry after that change.
     pub(super) fn close_split(&mut self) {
         self.open_split = None;
     }
 
-    /// Continues in `epoch`, after an import of the snapshot at `index`. Generations and the fence are reset, as in
-    /// every release: the replicas that import must agree.
+    /// Continues in `epoch`, after an import of the snapshot at `index`. Generations and the fence are reset. Every
+    /// release must reset them, because all importing replicas must agree.
     pub(super) fn begin_epoch(&mut self, epoch: GroupEpoch, index: Index) {
         (self.epoch, self.fence) = (epoch, StreamPosition::default());
         self.cursors.values_mut().for_each(|cursor| cursor.generation = StreamPosition::default());

@@ -10,7 +10,7 @@ use crate::{Completion, Pending};
 use longboat_raft::{HostId, Member, Membership, Origin, ReplicaId, RunBuilder, SessionCall, SessionId, Term};
 
 const EPOCH: GroupEpoch = GroupEpoch(1);
-/// The bytes that a `u64` command counts.
+/// The bytes that a `u64` command adds to a cursor's lag.
 const COMMAND_BYTES: u64 = 104;
 /// A section with one cursor and one change of each kind. Never regenerate it.
 const FIXTURE: &[u8] = include_bytes!("../../corpus/cursors/version-2");
@@ -329,7 +329,7 @@ fn remains_vouch_only_for_the_live_cursors_of_a_final_state() {
     replica.end_split(index, true);
     replica.commands([0]);
     replica.update("done", Update::Ack(at(6))).expect("acknowledged");
-    // Without the lineage, as after a restart below feature level 2.
+    // Build the remains without the lineage, as after a restart below feature level 2.
     let cursors = replica.machine.cursors();
     let remains = |is_final| Remains::new(&Lineage::default(), cursors.as_ref(), replica.last, is_final);
     let consumed = |is_final| ["expired", "done", "behind"].map(|name| remains(is_final).is_consumed(name));

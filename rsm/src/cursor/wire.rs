@@ -1,6 +1,7 @@
 //! The Protocol Buffers encoding of cursor entries, and of the requests and responses between hosts.
 //!
-//! Decoders drop unknown fields, so a new meaning needs a new operation or outcome code, which they refuse.
+//! Decoders drop unknown fields, so a new meaning needs a new operation or outcome code. Decoders refuse codes that
+//! they do not know.
 
 use super::{ChangeKind, CursorInfo, LAG_BYTES_LIMIT, Page, Refusal, StreamPosition, Update, is_valid_name};
 use crate::lineage::Remains;
@@ -25,7 +26,7 @@ pub enum Request {
 /// The parameters of [`Request::Read`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Read {
-    /// The position after which to read; by default the cursor's.
+    /// The position after which to read; by default the cursor's position.
     pub after: Option<StreamPosition>,
     /// The most changes to return.
     pub changes_max: u32,
@@ -36,7 +37,7 @@ pub struct Read {
 /// The response to a [`Request`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Response {
-    /// The listed cursors, or the updated one.
+    /// The listed cursors, or the updated cursor.
     Cursors(Vec<CursorInfo>),
     /// The listed cursors and the table's fence.
     Prepared(Vec<CursorInfo>, StreamPosition),
@@ -288,7 +289,8 @@ impl pb::Change {
     }
 }
 
-/// The messages. `docs/internals/snapshot-format.md` and `docs/internals/log-format.md` describe the stored ones.
+/// The Protocol Buffers messages. `docs/internals/snapshot-format.md` and `docs/internals/log-format.md` describe the
+/// messages that are stored.
 pub(super) mod pb {
     use crate::lineage::Remains;
     use bytes::Bytes;

@@ -8,12 +8,12 @@ use prost::Message;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The most children that are remembered. With the cursors, they take less than 64 KiB.
+/// The most children that are remembered. The children and the cursors together take less than 64 KiB.
 const CHILDREN_MAX: usize = 4096;
-/// The most nonces. They take 4 KiB.
+/// The most nonces that are remembered. That many nonces take 4 KiB.
 const NONCES_MAX: usize = 1024;
 
-/// The children of a deleted group, and the cursors that had consumed it.
+/// The children of a deleted group, and the cursors that had acknowledged all of the group's changes.
 /// `docs/internals/splits.md` has the format.
 #[derive(Clone, PartialEq, Message)]
 pub struct Remains {
@@ -25,14 +25,14 @@ pub struct Remains {
     /// The last index in the replica's log.
     #[prost(uint64, tag = "3")]
     last_index: u64,
-    /// The nonces of its splits, or none if they are too many.
+    /// The nonces of the group's splits. Empty if there are too many.
     #[prost(fixed32, repeated, tag = "4")]
     nonces: Vec<u32>,
 }
 
 impl Remains {
-    /// The remains of a replica whose log ends at `last`. `is_final` says that it has applied all of it, and takes no
-    /// more.
+    /// The remains of a replica whose log ends at `last`. `is_final` says that the replica has applied its whole log,
+    /// and accepts no more entries.
     pub fn new(lineage: &Lineage, cursors: Option<&Cursors>, last: Index, is_final: bool) -> Self {
         // The cursors also know of splits that preceded feature level 2.
         let mut children: BTreeSet<GroupId> = cursors.map(Cursors::children).unwrap_or_default();
@@ -57,12 +57,12 @@ impl Remains {
         <Self as Message>::decode(bytes).ok().filter(|remains| *remains != Self::default())
     }
 
-    /// The groups that are known to have split off the deleted one.
+    /// The groups that are known to have split off the deleted group.
     pub fn children(&self) -> impl Iterator<Item = GroupId> {
         self.children.iter().copied().map(GroupId)
     }
 
-    /// The nonces of those splits, if they are remembered.
+    /// The nonces of the deleted group's splits, if they are remembered.
     pub fn nonces(&self) -> impl Iterator<Item = u32> {
         self.nonces.iter().copied()
     }
@@ -72,7 +72,8 @@ impl Remains {
         self.consumed.iter().any(|name| name == cursor)
     }
 
-    /// Adds what another host remembers. Only the longer log knows where the changes end.
+    /// Adds what another host remembers. Only the record from the replica with the longer log shows where the changes
+    /// end.
     pub fn merge_from(&mut self, other: Self) {
         self.children.extend(other.children);
         self.children.sort_unstable();
@@ -103,7 +104,7 @@ pub struct MemberStores {
 }
 
 impl MemberStores {
-    /// The stores of these members of the group with this history.
+    /// Records the stores of the given members, for the group that has this history.
     pub fn new(history: History, stores: impl IntoIterator<Item = (ReplicaId, StoreId)>) -> Self {
         let hash = |store: StoreId| stable_hash([store.0 as u64, (store.0 >> 64) as u64]);
         let stores = stores.into_iter().map(|(replica, store)| (replica.0, hash(store))).collect();
@@ -120,7 +121,8 @@ impl MemberStores {
         Self::decode(remains).unwrap_or_default()
     }
 
-    /// Whether `remains` are those of another group with the same history. A member never changes its store.
+    /// Whether `remains` belong to a different group with the same history. A member never changes its store, so a
+    /// different store means a different group.
     pub fn contradict(&self, remains: &[u8]) -> bool {
         let other = Self::in_remains(remains);
         let differs = |(replica, store): (&u64, &u64)| other.stores.get(replica).is_some_and(|it| it != store);

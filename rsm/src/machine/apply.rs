@@ -1,7 +1,7 @@
 //! The apply path shared by all kinds of state machine: decoding, session deduplication and results.
 //!
-//! Invariants: each command reaches the state machine once and in order; a session's command reaches it only if the
-//! session table allows; entries without a session incur no session overhead.
+//! Invariants: each command reaches the state machine once and in order; a session's command reaches the state machine
+//! only if the session table allows; entries without a session incur no session overhead.
 
 use super::MachineError;
 use crate::codec::{Codec, CodecError, OutputCodec, Payload};
@@ -20,24 +20,25 @@ use longboat_raft::{EntryKind, EntryRef, Index, PayloadCodec, Run, SessionCall, 
 use std::any::Any;
 use std::cell::Cell;
 
-/// The most entries that are looked at in advance, so that those with sessions can share a batch.
+/// The most entries that are previewed, so that entries with sessions can share a batch.
 const PREVIEWED_MAX: usize = 1_024;
 
 /// An iterator over a batch of committed commands and their log indexes, in log order.
 ///
-/// Passed to `apply_batch`. It yields at least one command and must be consumed completely. It ends early when the
-/// group has used its time slice; the remaining commands come in later batches. To build one in a test, use
-/// `longboat::testing::CommandBatch`.
+/// The iterator is passed to `apply_batch`. It yields at least one command and must be consumed completely. The
+/// iterator ends early when the group has used its time slice; the remaining commands come in later batches. To build
+/// an iterator in a test, use `longboat::testing::CommandBatch`.
 #[derive(Debug)]
 pub struct Commands<'a, C> {
     run: &'a Run,
     /// The remaining entries; `None` in a single-entry batch.
     entries: Option<Entries<'a>>,
-    /// Decoded ahead, so that a batch is known to have a command.
+    /// The next command, decoded in advance so that a batch is known to have a command.
     ahead: Option<(Index, C)>,
-    /// The entry of a session at which the batch ended.
+    /// The session entry at which the batch ended, if any.
     session: Option<EntryRef<'a>>,
-    /// The entries of sessions through this index are known to apply, so they do not end the batch.
+    /// The session table is known to admit the session entries through this index, so those entries do not end the
+    /// batch.
     admitted_through: Index,
     error: Option<MachineError>,
     slice: TimeSlice<'a>,
@@ -64,7 +65,7 @@ impl<'a, C: Codec> Commands<'a, C> {
         }
     }
 
-    /// Whether the group has a cursor at these indexes, expired or not. Every replica gets the same answer.
+    /// Whether the group has a cursor at the indexes of this batch, expired or not. Every replica gets the same answer.
     #[doc(hidden)]
     pub fn has_cursors(&self) -> bool {
         self.has_cursors
@@ -88,7 +89,8 @@ impl<'a, C: Codec> Commands<'a, C> {
         self.entries.as_ref().map_or(0, |entries| entries.size_hint().0)
     }
 
-    /// Called as the first command begins. Counting the setup of a batch would cut every batch to one command.
+    /// Starts the time slice as the first command begins. If the batch's setup time counted, every batch would end
+    /// after one command.
     fn start_slice(&mut self) {
         if self.entries_left() > 0 {
             self.slice.start();
@@ -170,7 +172,8 @@ fn discard_batch<O>(outputs: &mut Vec<O>, first: usize, error: MachineError) -> 
     }
 }
 
-/// The error of a deferral after some command was applied. The engine would repeat the whole slice.
+/// The error for a state machine that defers after it has applied some command. A deferral would make the engine repeat
+/// the whole slice.
 pub(super) fn late_deferral(reason: &str) -> MachineError {
     MachineError::user(format!("only a group's first command can be deferred: {reason}"))
 }
@@ -179,7 +182,8 @@ pub(super) fn late_deferral(reason: &str) -> MachineError {
 pub(super) trait Applies {
     type Command: Codec;
     type Output: Send + 'static;
-    /// Whether its state outlives the process, and so may be ahead of the session table and the cursors.
+    /// Whether the state machine's state outlives the process, and so may be ahead of the session table and the
+    /// cursors.
     const HAS_STORAGE: bool = false;
     /// See [`DiskMachine::MERGES`](super::DiskMachine::MERGES).
     const MERGES: bool = false;
@@ -192,18 +196,18 @@ pub(super) trait Applies {
 
     fn is_refused(output: &Self::Output) -> bool;
 
-    /// Called only if it has storage.
+    /// Called only if the state machine has storage.
     fn was_refused(&self, _index: Index) -> Result<bool, MachineError> {
         Ok(false)
     }
 
-    /// Called only if it has storage.
+    /// Called only if the state machine has storage.
     fn stored_output(&self, _index: Index) -> Result<Option<Self::Output>, MachineError> {
         Ok(None)
     }
 }
 
-/// What the session table makes of an entry.
+/// The session table's decision on an entry.
 enum Admission<O> {
     /// Apply the command, which has this sequence number in this session.
     Apply(SessionId, u64),
@@ -231,12 +235,12 @@ struct Results<O> {
 
 thread_local! {
     /// The result buffers of this thread's previous run, reused so that the steady state does not allocate. A thread
-    /// applies one run at a time; per-replica buffers would hold cache-cold memory for thousands of replicas.
+    /// applies one run at a time. Per-replica buffers would hold cache-cold memory for thousands of replicas.
     static BUFFERS: Cell<Option<Box<dyn Any>>> = const { Cell::new(None) };
 }
 
 impl<O: Send + 'static> Results<O> {
-    /// Returns empty buffers, reusing this thread's if they have the same type.
+    /// Returns empty buffers, reusing this thread's buffers if they have the same type.
     #[inline(always)]
     fn empty() -> Box<Self> {
         let buffers = BUFFERS.take().and_then(|buffers| buffers.downcast().ok());
@@ -288,7 +292,7 @@ impl<O: Send + 'static> Results<O> {
 /// Applies runs, and owns the session table, the cursors and the lineage.
 #[derive(Debug)]
 pub(super) struct Applier<O> {
-    /// Between [`Applier::apply`] and [`Applier::complete`].
+    /// The results held between [`Applier::apply`] and [`Applier::complete`].
     results: Option<Box<Results<O>>>,
     codec: Option<OutputCodec<O>>,
     table: Option<Box<SessionTable>>,
@@ -316,7 +320,8 @@ impl<O: Send + 'static> Applier<O> {
         M: Applies<Output = O>,
     {
         self.table.as_deref().into_iter().for_each(prefetch);
-        // With many groups most runs are one command, which needs neither the slice nor the tables.
+        // With many groups most runs are one command, which needs neither the time slice nor the session and cursor
+        // tables.
         let is_alone = run.count() == 1 && after.max(stored) < run.first() && self.cursors.is_none();
         if is_alone
             && let Some(entry) = run.entries().next()
@@ -349,7 +354,7 @@ impl<O: Send + 'static> Applier<O> {
         }
         let applied = self.apply_to(machine, &mut commands, &mut results).and_then(|()| {
             let last = Index(run.last().0 - commands.entries_left() as u64);
-            // Including the skipped entries: cursors follow the log, not the state machine's storage.
+            // Skipped entries are recorded too, because cursors follow the log, not the state machine's storage.
             if self.cursors.is_some() || run.is_control() {
                 results.updated = Cursors::applied(&mut self.cursors, run, (after, last), &results.omitted, stored)?;
                 self.note_split(run, stored);
@@ -375,8 +380,8 @@ impl<O: Send + 'static> Applier<O> {
         self.results.as_ref().map_or(Index::ZERO, |results| results.last_command)
     }
 
-    /// Updates the session table with the entries in `(after, last]`, which the state machine already stores, and lists
-    /// those that change streams omit.
+    /// Updates the session table with the entries in `(after, last]`, which the state machine already stores. Also
+    /// lists the entries that change streams omit.
     #[inline(never)]
     fn replay<M: Applies<Output = O>>(
         &mut self,
@@ -407,7 +412,7 @@ impl<O: Send + 'static> Applier<O> {
     }
 
     /// Updates the lineage if `run` is an entry of a split. Storage that has reached the split is assumed to have
-    /// accepted it, until the second entry says otherwise.
+    /// accepted the split, until the split's second entry says otherwise.
     #[inline(never)]
     fn note_split(&mut self, run: &Run, stored: Index) {
         match SplitEntry::of(run) {
@@ -449,9 +454,9 @@ impl<O: Send + 'static> Applier<O> {
     }
 
     /// Applies `first` and the entries that follow it as one batch, since each batch costs an on-disk state machine a
-    /// write. Returns false, and does nothing, unless the table is certain to let `first` through.
+    /// write. Returns false, and does nothing, unless the session table is certain to admit `first`.
     ///
-    /// The table changes only afterwards, and then as it would have for each entry alone.
+    /// The table is updated only after the batch, with the same result as if each entry had been applied alone.
     #[inline(never)]
     fn session_batch<'a, M: Applies<Output = O>>(
         &mut self,
@@ -479,7 +484,7 @@ impl<O: Send + 'static> Applier<O> {
         Ok(true)
     }
 
-    /// Applies one batch, which ends at a session's entry that is not admitted, or with the slice.
+    /// Applies one batch. The batch ends at a session entry that is not yet admitted, or when the time slice ends.
     #[inline(always)]
     fn batch<M>(
         &self,
@@ -515,7 +520,8 @@ impl<O: Send + 'static> Applier<O> {
         commands.error.take().map_or(Ok(()), Err)
     }
 
-    /// Lists the refused commands among those from `first` on, which have these outputs.
+    /// Lists the refused commands at or after the index `first`. `outputs` has the outputs of the commands from that
+    /// index on.
     #[inline(never)]
     fn omit_refused<M: Applies<Output = O>>(
         machine: &M,
@@ -526,7 +532,8 @@ impl<O: Send + 'static> Applier<O> {
     ) -> Result<(), MachineError> {
         let commands = run.entries().filter(|entry| entry.index >= first && entry.kind == EntryKind::Command);
         for (EntryRef { index, .. }, _) in commands.zip(outputs).filter(|(_, output)| M::is_refused(output)) {
-            // After a restart this replica would deliver the command.
+            // If the storage has not recorded the refusal, this replica would deliver the command to change streams
+            // after a restart.
             if M::HAS_STORAGE && !machine.was_refused(index)? {
                 let text = format!("command {index} is refused, but was_refused denies it; store each refusal");
                 return Err(MachineError::user(text));
@@ -572,8 +579,8 @@ impl<O: Send + 'static> Applier<O> {
         Ok(skipped)
     }
 
-    /// Records an on-disk state machine's command. Its result displaces older ones, which are less likely to be asked
-    /// for.
+    /// Records an on-disk state machine's command. The command's result displaces older results, which a retry is less
+    /// likely to need.
     fn keep_applied<M>(&mut self, session: SessionId, series: u64, result: Option<EncodedResult>, is_refused: bool)
     where
         M: Applies<Output = O>,
@@ -589,7 +596,8 @@ impl<O: Send + 'static> Applier<O> {
     /// Passes the session entry at `index` through the table.
     fn admit(&mut self, index: Index, call: SessionCall) -> Result<Admission<O>, MachineError> {
         let Some(codec) = self.codec else {
-            // The proposer runs a version of this state machine that applies the entry, so skipping it would diverge.
+            // The proposer runs a version of this state machine that supports sessions and applies the entry. Skipping
+            // the entry here would make the replicas diverge.
             let text = format!("entry {index} uses a session; implement session_results on every replica");
             return Err(MachineError::Sessions(text));
         };
@@ -661,7 +669,7 @@ impl<O: Send + 'static> Applier<O> {
         Ok(())
     }
 
-    /// Combines the state machine's hash with the session table's.
+    /// Combines the state machine's hash with the session table's hash.
     pub(super) fn state_hash(&self, machine: Option<u64>) -> Option<u64> {
         let hash = machine?;
         Some(self.table.as_ref().map_or(hash, |table| hash.rotate_left(17) ^ table.hash()))

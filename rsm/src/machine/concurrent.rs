@@ -73,7 +73,7 @@ pub trait ConcurrentMachine: Send + 'static {
     /// Writes the view's whole state to a snapshot. Runs concurrently with applies.
     ///
     /// # Errors
-    /// Propagate errors from `out`: they are also how a save is cancelled.
+    /// Propagate errors from `out`: the engine also cancels a save through such an error.
     fn save(view: &Self::View, out: &mut dyn io::Write) -> Result<(), MachineError>;
 
     /// See [`StateMachine::save_with_stop_signal`](super::StateMachine::save_with_stop_signal).
@@ -88,7 +88,7 @@ pub trait ConcurrentMachine: Send + 'static {
         Self::save(view, out)
     }
 
-    /// Lists external files to copy into the snapshot. They must not change while the view exists.
+    /// Lists external files to copy into the snapshot. The files must not change while the view exists.
     ///
     /// # Errors
     /// An error fails only this snapshot.
@@ -96,11 +96,11 @@ pub trait ConcurrentMachine: Send + 'static {
         Ok(())
     }
 
-    /// Replaces the whole state with one written by [`ConcurrentMachine::save`], possibly on another host. Lookups use
-    /// the previous view until both this and [`ConcurrentMachine::recover_files`] have succeeded.
+    /// Replaces the whole state with a state written by [`ConcurrentMachine::save`], possibly on another host. Lookups
+    /// use the previous view until both this method and [`ConcurrentMachine::recover_files`] have succeeded.
     ///
     /// # Errors
-    /// An error stops this replica, unless it is caused by a corrupt snapshot: then another snapshot is tried.
+    /// An error stops this replica, unless the error is caused by a corrupt snapshot: then another snapshot is tried.
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError>;
 
     /// See [`StateMachine::recover_with_stop_signal`](super::StateMachine::recover_with_stop_signal).

@@ -127,7 +127,8 @@ pub trait DiskMachine: Send + 'static {
     fn open(&mut self, stop: &StopSignal) -> Result<Index, MachineError>;
 
     /// Returns a reader for lookups. Called after [`DiskMachine::open`] and after each successful
-    /// [`DiskMachine::recover`]. Until then lookups use the previous reader, which must not expose partial state.
+    /// [`DiskMachine::recover`]. During a recovery, lookups use the previous reader, which must not expose partial
+    /// state.
     fn reader(&self) -> Self::Reader;
 
     /// Answers a query. Runs concurrently with applies and other lookups.
@@ -191,14 +192,14 @@ pub trait DiskMachine: Send + 'static {
     /// buffered in memory while it is sent to a follower, and must not exceed 32 MiB.
     ///
     /// # Errors
-    /// Propagate errors from `out`: they are also how a save is cancelled.
+    /// Propagate errors from `out`: the engine also cancels a save through such an error.
     fn save_part(view: &mut Self::View, out: &mut dyn io::Write) -> Result<SavePart, MachineError>;
 
     /// Writes a part like [`DiskMachine::save_part`], which the default implementation calls. The engine calls only
     /// this method.
     ///
-    /// Override it if a part can take long to produce. `stop` is set when the export is aborted, the view is obsolete
-    /// or the replica stops. Return early then, with any result: the partial snapshot is discarded.
+    /// Override this method if a part can take long to produce. `stop` is set when the export is aborted, the view is
+    /// obsolete or the replica stops. Return early then, with any result: the partial snapshot is discarded.
     ///
     /// # Errors
     /// As [`DiskMachine::save_part`].
@@ -219,10 +220,11 @@ pub trait DiskMachine: Send + 'static {
         Ok(())
     }
 
-    /// Durably replaces the whole state with one written by [`DiskMachine::save_part`], possibly on another host.
+    /// Durably replaces the whole state with a state written by [`DiskMachine::save_part`], possibly on another host.
     ///
-    /// If this is interrupted, [`DiskMachine::open`] must find the old state, the new state, or an empty state at index
-    /// zero. If the snapshot proves corrupt, this is called again with another one before any command is applied.
+    /// If this call is interrupted, [`DiskMachine::open`] must find the old state, the new state, or an empty state at
+    /// index zero. If the snapshot proves corrupt, this method is called again with another snapshot before any command
+    /// is applied.
     ///
     /// # Errors
     /// A group must not overwrite keys that another group in the same store holds. If the snapshot has such keys,
@@ -240,7 +242,7 @@ pub trait DiskMachine: Send + 'static {
     }
 
     /// Receives the files of [`DiskMachine::save_files`], verified and synced, after [`DiskMachine::recover`]. Ingest,
-    /// link or rename them: they are deleted when this returns.
+    /// link or rename them: they are deleted when this method returns.
     ///
     /// A state that has files is complete only after this call. So this call, not `recover`, must store the state's
     /// index and make the state durable.
@@ -434,7 +436,7 @@ struct TypedDisk<M: DiskMachine> {
     applier: Applier<M::Output>,
     reader: Arc<ReaderCell<M>>,
     state: StorageState,
-    /// Every entry that was applied after this one is a command without a session.
+    /// Every entry applied after this index is a command without a session.
     commands_after: Index,
     opened: bool,
     /// A recovery has started but not succeeded: the storage holds the old state, the new state, or none.
@@ -627,7 +629,7 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
     fn storage(&self) -> Option<StorageState> {
         let mut state = self.state;
         if let Some(durable) = self.machine.0.durable_applied() {
-            // Entries after the last command write nothing, so they are durable when it is.
+            // Entries after the last command write nothing, so they are durable when that command is durable.
             let through = if durable >= state.last_command { state.applied } else { durable };
             state.durable = state.durable.max(through);
         }

@@ -84,13 +84,13 @@ pub trait StateMachine: Send + 'static {
     /// Writes the whole state to a snapshot. `out` buffers, checksums and, if configured, compresses the data.
     ///
     /// # Errors
-    /// Propagate errors from `out`: they are also how a save is cancelled.
+    /// Propagate errors from `out`: the engine also cancels a save through such an error.
     fn save(&self, out: &mut dyn io::Write) -> Result<(), MachineError>;
 
     /// Saves like [`StateMachine::save`], which the default implementation calls. The engine calls only this method.
     ///
-    /// Override it if a save can run for long without writing to `out`. `stop` is set when the snapshot is aborted or
-    /// the replica stops. Return early then, with any result: the partial snapshot is discarded.
+    /// Override this method if a save can run for long without writing to `out`. `stop` is set when the snapshot is
+    /// aborted or the replica stops. Return early then, with any result: the partial snapshot is discarded.
     ///
     /// # Errors
     /// As [`StateMachine::save`].
@@ -107,20 +107,20 @@ pub trait StateMachine: Send + 'static {
         Ok(())
     }
 
-    /// Replaces the whole state with one written by [`StateMachine::save`], possibly on another host.
+    /// Replaces the whole state with a state written by [`StateMachine::save`], possibly on another host.
     ///
-    /// Also called on a running replica that has fallen behind, so it must discard the existing state. `input` yields
-    /// only bytes whose checksum has been verified.
+    /// Also called on a running replica that has fallen behind, so this method must discard the existing state. `input`
+    /// yields only bytes whose checksum has been verified.
     ///
     /// # Errors
-    /// An error stops this replica, unless it is caused by a corrupt snapshot: then another snapshot is tried.
+    /// An error stops this replica, unless the error is caused by a corrupt snapshot: then another snapshot is tried.
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError>;
 
     /// Recovers like [`StateMachine::recover`], which the default implementation calls. The engine calls only this
     /// method.
     ///
-    /// Override it if a recovery can run for long without reading from `input`. `stop` is set when the replica stops.
-    /// Return early then, with any result: the state machine is closed without further use.
+    /// Override this method if a recovery can run for long without reading from `input`. `stop` is set when the replica
+    /// stops. Return early then, with any result: the state machine is closed without further use.
     ///
     /// # Errors
     /// As [`StateMachine::recover`].
@@ -129,7 +129,7 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Receives the snapshot's external files, after [`StateMachine::recover`]. Rename the files that you want to keep;
-    /// the rest are deleted when this returns.
+    /// the rest are deleted when this method returns.
     ///
     /// # Errors
     /// An error stops this replica. The default implementation fails if the snapshot has any files.
@@ -137,8 +137,9 @@ pub trait StateMachine: Send + 'static {
         files.none_expected()
     }
 
-    /// Decides whether to accept a committed split. To support splits, implement this, [`StateMachine::save_split`] and
-    /// [`StateMachine::apply_split`]. Like `apply`, it must give the same answer on every replica.
+    /// Decides whether to accept a committed split. To support splits, implement this method,
+    /// [`StateMachine::save_split`] and [`StateMachine::apply_split`]. Like `apply`, this method must give the same
+    /// answer on every replica.
     ///
     /// # Errors
     /// A refusal changes nothing and is returned to the requester. The default refuses every split.
@@ -146,7 +147,8 @@ pub trait StateMachine: Send + 'static {
         Err(SplitRefusal::Unsupported)
     }
 
-    /// Writes the child's whole state, in the format that its [`StateMachine::recover`] reads. Applies wait meanwhile.
+    /// Writes the child's whole state, in the format that the child's [`StateMachine::recover`] reads. Applies wait
+    /// meanwhile.
     ///
     /// A replica whose host already has the child skips this call, and a replica that crashes may repeat it.
     ///
@@ -189,8 +191,8 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Returns whether the command with this output was refused, such as a failed compare-and-swap or a write to a key
-    /// that has moved. Change streams omit refused commands. Like `apply`, it must give the same answer on every
-    /// replica.
+    /// that has moved. Change streams omit refused commands. Like `apply`, this method must give the same answer on
+    /// every replica.
     fn is_refused(_output: &Self::Output) -> bool {
         false
     }

@@ -1,4 +1,4 @@
-//! The request with which an on-disk state machine reports later that its commands are durable.
+//! A sync request, which an on-disk state machine completes once its commands are durable.
 //!
 //! Invariant: a request has exactly one outcome, and a dropped request has failed.
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-/// Valid sequence numbers. The upper bound leaves room to count on without overflow.
+/// Valid sequence numbers. The upper bound leaves room to keep counting without overflow.
 const SERIES: RangeInclusive<u64> = 1..=u64::MAX / 2;
 
 /// The serialized fields. Binary formats depend on their order.
@@ -48,7 +48,7 @@ fn check(session: &ClientSession) -> Result<(), String> {
     if open > SESSION_WINDOW as u64 {
         return Err(format!("its window spans {open} commands; the limit is {SESSION_WINDOW}"));
     }
-    // A result that directly follows `responded_to` would have advanced it.
+    // A result that directly follows `responded_to` would have advanced `responded_to`.
     match arrived.iter().find(|series| !(responded_to + 2..next).contains(series)) {
         Some(series) => Err(format!("result {series} cannot have arrived out of order")),
         None => Ok(()),

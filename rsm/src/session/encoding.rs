@@ -7,11 +7,11 @@ use crate::machine::MachineError;
 use longboat_raft::{Index, SessionId};
 
 const TABLE_VERSION: u32 = 1;
-/// The version of a table that lacks results. The numbers in between mark other parts of a session section.
+/// The version of a table that lacks results. The version numbers from 2 to 4 mark other parts of a session section.
 const PARTIAL_VERSION: u32 = 5;
 /// The version of a table that lacks the result of a refused command.
 const REFUSALS_VERSION: u32 = 6;
-/// The lengths that stand for a missing result, and for that of a refused command.
+/// The special lengths that mark a missing result, and the missing result of a refused command.
 const MISSING: u32 = u32::MAX;
 const REFUSED: u32 = u32::MAX - 1;
 

@@ -38,7 +38,7 @@ impl SessionMap {
         Some(&mut self.sessions[at].1)
     }
 
-    /// Returns the session that had this ID.
+    /// Inserts a session. Returns the previous session with this ID, if any.
     pub(super) fn insert(&mut self, id: SessionId, session: Session) -> Option<Session> {
         let replaced = self.remove(id);
         self.positions.insert(id, self.len());
@@ -58,7 +58,7 @@ impl SessionMap {
         Some(session)
     }
 
-    /// From the least recently used one on. Only this order is the same on every replica.
+    /// The sessions, least recently used first. Only this order is the same on every replica.
     pub(super) fn by_last_use(&self) -> Vec<&(SessionId, Session)> {
         let mut sessions = Vec::from_iter(&self.sessions);
         sessions.sort_unstable_by_key(|(_, session)| session.used);

@@ -1,10 +1,10 @@
-//! Tells which of the next entries a table is certain to let through, without changing it.
+//! Predicts which of the next entries a session table is certain to admit, without changing the table.
 
 use super::{SESSION_WINDOW, SessionTable};
 use longboat_raft::{EntryRef, Index, SessionCall, SessionId};
 use smallvec::SmallVec;
 
-/// What the table and the entries so far say about a session.
+/// A session's state according to the table and the entries previewed so far.
 struct Seen {
     id: SessionId,
     responded_to: u64,
@@ -13,8 +13,8 @@ struct Seen {
 }
 
 impl SessionTable {
-    /// The last index up to which each of the `entries` with a session gets [`Verdict::Apply`](super::Verdict::Apply),
-    /// or zero. Holds only for a table that results cannot evict sessions from.
+    /// The last index up to which every session entry in `entries` gets [`Verdict::Apply`](super::Verdict::Apply), or
+    /// zero. The prediction is valid only if the size of results cannot evict sessions from the table.
     pub(crate) fn applies_through<'a>(&self, entries: impl Iterator<Item = EntryRef<'a>>) -> Index {
         let mut sessions = SmallVec::<Seen, 8>::new();
         let applies =
@@ -36,7 +36,7 @@ impl SessionTable {
         };
         let seen = &mut sessions[at];
         seen.responded_to = seen.responded_to.max(responded_to);
-        // The kept results all lie between the two numbers, so they leave room in the window.
+        // The kept results all lie between `responded_to` and `series`, so the window has room.
         let is_in_window = (1..=SESSION_WINDOW as u64).contains(&series.checked_sub(seen.responded_to)?);
         (is_in_window && series > std::mem::replace(&mut seen.highest, series)).then_some(())
     }

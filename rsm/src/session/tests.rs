@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use std::io;
 use std::sync::Arc;
 
-/// Lists what it applied; the result is the position.
+/// A state machine that appends each command to a list, and returns the command's position.
 #[derive(Debug, Default)]
 struct List(Vec<u64>);
 
@@ -239,7 +239,8 @@ fn a_refusal_without_its_result_is_stored_in_version_6() {
 #[test]
 fn machine_without_an_output_codec_has_no_sessions() {
     let mut machine = Typed::new(Echo::<false>);
-    // Another version of it has them, and applies what this one would pass over.
+    // Another version of this state machine may support sessions, and would apply the entries that this version would
+    // skip.
     for entry in [Entry::Register(3), command(1, 1, 5)] {
         let stopped = machine.apply_run(&run_of(1, &[entry]), None);
         assert!(matches!(stopped, Err(MachineError::Sessions(_))), "{stopped:?}");
@@ -267,10 +268,10 @@ fn corrupt_tables_are_refused() {
 
 type Results = Vec<(u64, u64)>;
 
-/// The table as somebody would write it who never heard of cost: a list in the order of use, all results ever.
+/// A naive model of the session table: a list of sessions in order of use, which keeps every result.
 #[derive(Clone, Default)]
 struct Model {
-    /// Id, acknowledged through, results by series.
+    /// Each session's ID, its last acknowledged sequence number, and its results by sequence number.
     sessions: Vec<(u64, u64, Results)>,
     list: Vec<u64>,
 }
@@ -323,13 +324,13 @@ impl Model {
 enum Step {
     /// Applies these entries in one run.
     Apply(Vec<Entry>),
-    /// The replica starts again from a snapshot of another that is at the same place.
+    /// The replica restarts from a snapshot of another replica that is at the same index.
     Restore,
 }
 
 fn entries() -> impl Strategy<Value = Entry> {
-    // Ids and numbers from small ranges, so that retries, evicted sessions and acknowledged numbers are common. The ids
-    // are places in the log, some of which hold registrations.
+    // Ids and numbers from small ranges, so that retries, evicted sessions and acknowledged numbers are common. The IDs
+    // are log indexes, some of which hold registrations.
     prop_oneof![
         1 => (1000u64..2000).prop_map(Entry::Plain),
         2 => (0u32..5).prop_map(Entry::Register),
@@ -362,7 +363,7 @@ fn replicas_of_equal_state_and_other_sessions_have_other_hashes() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
-    /// Two replicas, one of which applies entry by entry and is restored from snapshots of the other.
+    /// One replica applies the entries one at a time, and is restored from snapshots of a second replica.
     #[test]
     fn tables_and_results_are_those_of_the_model(steps in steps()) {
         let (mut whole, mut single) = (Typed::new(List::default()), Typed::new(List::default()));

@@ -4,7 +4,7 @@ use super::error::SnapshotError;
 use super::format::{BLOCK_BYTES_MAX, Compression};
 use std::io;
 
-/// Snapshots are written once and read rarely: the fastest level.
+/// The fastest level, because snapshots are written once and rarely read.
 const ZSTD_LEVEL: i32 = 1;
 
 /// Compresses blocks of one file.
@@ -23,7 +23,7 @@ impl Compressor {
         Ok(Self { zstd, compression, out: Vec::new() })
     }
 
-    /// The payload compressed; `None` when it is to be stored as it is.
+    /// Returns the compressed payload, or `None` if the payload should be stored uncompressed.
     pub(crate) fn pack(&mut self, raw: &[u8]) -> Option<&[u8]> {
         let bound = match self.compression {
             Compression::None => return None,

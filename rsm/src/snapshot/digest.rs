@@ -1,7 +1,7 @@
-//! The digest that tells exports apart, for the fingerprint of a group that begins from one.
+//! The digest that distinguishes exports. It is part of the fingerprint of a group that begins from an export.
 //!
 //! Replicas may write equal state in different orders, as a hash map does. So the digest covers how often each byte
-//! value occurs, not where. Invariant: it is the same in every build and for every compression.
+//! value occurs, not where. Invariant: the digest is the same in every build and for every compression.
 
 use super::error::SnapshotError;
 use super::export::open_export;

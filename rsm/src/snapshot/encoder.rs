@@ -33,7 +33,7 @@ pub(crate) struct Encoder {
     layout: Layout,
     compressor: Compressor,
     section: Section,
-    /// The open block, with space reserved for its header so that both are written in one call.
+    /// The open block, with space reserved for its header so that header and payload are written in one call.
     block: Vec<u8>,
     footer: Footer,
 }

@@ -11,7 +11,7 @@ pub enum SnapshotError {
     /// A file operation failed. Partial files are removed, and the snapshot can be retried.
     #[error("snapshot I/O failed: {0}")]
     Io(#[from] io::Error),
-    /// The disk has lost the file's data. This is handled like corruption.
+    /// The disk has lost the file's data. The loss is handled like corruption.
     #[error("cannot read the snapshot from disk: {0}")]
     Unreadable(#[source] io::Error),
     /// The file is corrupt, truncated or not a snapshot.
@@ -27,7 +27,8 @@ pub enum SnapshotError {
         /// The highest supported value.
         supported: u64,
     },
-    /// The export directory does not exist. It is never created implicitly, so a mistyped path cannot fill a disk.
+    /// The export directory does not exist. The directory is never created implicitly, so a mistyped path cannot fill a
+    /// disk.
     #[error("export directory {0} does not exist; create it first")]
     ExportDirectory(PathBuf),
     /// The file belongs to a different group or log index.
@@ -42,7 +43,7 @@ pub enum SnapshotError {
         /// The index in the file.
         found_index: Index,
     },
-    /// A received chunk starts after the first missing byte. It was ignored; resend from `expected`.
+    /// A received chunk starts after the first missing byte. The chunk was ignored; resend from `expected`.
     #[error("snapshot chunk starts at offset {found}, expected {expected}")]
     Gap {
         /// The offset of the first missing byte.
@@ -69,8 +70,8 @@ pub enum SnapshotError {
     /// machine.
     #[error("the snapshot holds no state (witness or on-disk state machine); export from a running full replica")]
     Stateless,
-    /// For a snapshot that the application did not ask for, the state machine has failed to write its state or has
-    /// written nothing.
+    /// The state machine failed to write its state, or wrote nothing, for a snapshot that the application did not
+    /// request.
     #[error("the state machine cannot save its state: {0}")]
     NoState(String),
     /// The disk is nearly full. The remaining space is reserved for the log, which the host needs to make progress.
@@ -82,7 +83,7 @@ pub enum SnapshotError {
 }
 
 impl SnapshotError {
-    /// Returns whether the fault lies with this snapshot alone, so that recovery from another one may succeed.
+    /// Returns whether the fault lies with this snapshot alone, so that recovery from another snapshot may succeed.
     pub fn is_unusable(&self) -> bool {
         match self {
             Self::Corrupt(_) | Self::Mismatch { .. } | Self::Behind(_) | Self::Unreadable(_) => true,

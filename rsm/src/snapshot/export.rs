@@ -1,7 +1,7 @@
 //! Exported snapshots: self-contained directories that can be copied, inspected, verified and imported.
 //!
-//! An export holds the snapshot file and a metadata file with its header, length and checksum. The two are checked
-//! against each other, so a change to either is detected.
+//! An export holds the snapshot file and a metadata file with the snapshot's header, length and checksum. The two files
+//! are checked against each other, so a change to either is detected.
 
 use super::error::SnapshotError;
 use super::format::{CRC_BYTES, SnapshotHeader, encode_header, u16_at, u32_at};
@@ -17,12 +17,13 @@ use std::path::{Path, PathBuf};
 pub(crate) const METADATA_NAME: &str = "snapshot.meta";
 const MAGIC: [u8; 8] = *b"LBEXPORT";
 const VERSION: u16 = 1;
-/// Magic, version, zero, length of the header, length of the snapshot file, its checksum, zero.
+/// The size of the metadata's fixed fields: magic, version, padding, header length, snapshot file length, snapshot file
+/// checksum, padding.
 const FIXED_BYTES: usize = 32;
 /// The most metadata bytes that are compared. Larger than any header.
 const METADATA_BYTES_MAX: u64 = 2 << 20;
 
-/// The directory of an exported snapshot, in the one that the user named.
+/// The name of an export's directory, which is created inside the directory that the user chose.
 pub(crate) fn dir_name(group: GroupId, index: Index) -> String {
     format!("snapshot-{group}-{index}")
 }
@@ -42,11 +43,11 @@ pub struct Inspection {
     pub file_bytes: u64,
     /// The decompressed size of the contents.
     pub state_bytes: u64,
-    /// Client sessions in it.
+    /// The number of client sessions in the snapshot.
     pub sessions: usize,
     /// The group's parent and children.
     pub lineage: Lineage,
-    /// The user's files in it.
+    /// The external files in the snapshot.
     pub files: Vec<FileEntry>,
 }
 

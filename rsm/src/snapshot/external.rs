@@ -6,7 +6,7 @@ use super::format::BLOCK_BYTES;
 use crate::files::NamedFile;
 use longboat_io::{DiskFile, NamedDisk, SharedDisk};
 
-/// An external file that is being copied, at the length that it had when it was opened.
+/// An external file that is being copied. The copy uses the length that the file had when it was opened.
 pub(super) struct FileCopy {
     file: Box<dyn DiskFile>,
     bytes: u64,

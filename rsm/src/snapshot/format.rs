@@ -1,7 +1,8 @@
 //! The layout of a snapshot file. See `docs/internals/snapshot-format.md`.
 //!
-//! Every later checksum includes the header's, and a block's includes its number, so a block is valid only in its own
-//! file and position. The footer covers the header and all block headers, and through their checksums every byte.
+//! Every checksum after the header includes the header's checksum, and a block's checksum includes the block's number.
+//! So a block is valid only in its own file and position. The footer covers the header and all block headers, and
+//! through their checksums every byte.
 
 use super::error::SnapshotError;
 use crc32c::{crc32c, crc32c_append};
@@ -79,7 +80,7 @@ impl Section {
         }
     }
 
-    /// Whether a block of this section may come after one of `before`.
+    /// Whether a block of this section may come after a block of the section `before`.
     pub(crate) fn may_follow(self, before: Option<Self>) -> bool {
         match (before, self) {
             (None, next) => next <= Self::FileHead,
@@ -100,14 +101,14 @@ pub struct SnapshotHeader {
     pub meta: SnapshotMeta,
     /// Bytes of the session table, which comes before the state machine's own bytes.
     pub session_bytes: u64,
-    /// The kind of state machine that wrote it.
+    /// The kind of state machine that wrote the snapshot.
     pub kind: MachineKind,
     /// How blocks are compressed.
     pub compression: Compression,
     /// Whether the file holds state.
     pub content: Content,
-    /// The last command that an on-disk state machine had applied. Its storage must contain this command to resume from
-    /// a metadata-only snapshot. Zero for in-memory state machines.
+    /// The last command that an on-disk state machine had applied. The state machine's storage must contain this
+    /// command to resume from a metadata-only snapshot. Zero for in-memory state machines.
     pub last_command: Index,
 }
 
@@ -133,9 +134,9 @@ pub(crate) struct Layout {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Footer {
     pub(crate) blocks: u64,
-    /// Bytes of all payloads, decompressed.
+    /// The total size of all payloads after decompression, in bytes.
     pub(crate) raw_bytes: u64,
-    /// Bytes of all payloads in the file.
+    /// The total size of all payloads as stored in the file, in bytes.
     pub(crate) stored_bytes: u64,
     /// Checksum of the header and of the headers of all blocks.
     pub(crate) whole_crc: u32,
@@ -193,8 +194,9 @@ pub(crate) fn header_bytes(prefix: &[u8; PREFIX_BYTES]) -> Result<usize, Snapsho
     Ok(bytes)
 }
 
-/// Rejects files from a newer format. They are not corrupt and must be kept for a build that can read them. Call this
-/// only after verifying the checksum, so that a flipped bit falls back to an older snapshot or the leader's.
+/// Rejects files from a newer format. Such files are not corrupt and must be kept for a build that can read them. Call
+/// this only after verifying the checksum, so that a flipped bit counts as corruption. The replica then falls back to
+/// an older snapshot or the leader's snapshot.
 fn check_version(header: &[u8]) -> Result<(), SnapshotError> {
     let (version, flags) = (u16_at(header, 8), u16_at(header, 10));
     if version != VERSION {
@@ -275,9 +277,9 @@ fn decode_options(bytes: &[u8]) -> Result<(MachineKind, Compression, Content), S
 /// The header of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BlockHeader {
-    /// Bytes of the payload in the file.
+    /// The size of the payload as stored in the file, in bytes.
     pub(crate) stored: u32,
-    /// Bytes of the payload.
+    /// The size of the payload after decompression, in bytes.
     pub(crate) raw: u32,
     pub(crate) section: Section,
     pub(crate) crc: u32,
@@ -301,7 +303,7 @@ impl BlockHeader {
         out
     }
 
-    /// Reads a header, and checks it as far as that can be done without the payload.
+    /// Decodes a block header, and makes the checks that do not need the payload.
     pub(crate) fn decode(
         layout: &Layout,
         number: u64,

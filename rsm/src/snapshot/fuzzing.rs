@@ -1,6 +1,6 @@
 //! Fuzz targets for snapshot files and exports. The tests replay their corpus.
 //!
-//! The input can ask for its checksums to be repaired, so that the code behind the checksums is reached.
+//! The input can ask for its checksums to be repaired, so that the code after the checksum verification is reached.
 
 use super::export::{METADATA_NAME, inspect_export, verify_export};
 use super::format::{
@@ -140,7 +140,7 @@ mod tests {
         }
     }
 
-    /// A snapshot with something of every section, its checksums missing.
+    /// A snapshot that has data in every section, but no checksums.
     fn without_sums(compression: Compression) -> Vec<u8> {
         let header = SnapshotHeader { compression, session_bytes: 3, ..SnapshotHeader::default() };
         let (mut bytes, layout) = encode_header(&header, 64).expect("a small header");

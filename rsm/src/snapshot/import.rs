@@ -28,7 +28,7 @@ const COPY_BYTES: usize = 256 << 10;
 pub enum Keep {
     /// Everything: the group continues.
     All,
-    /// Only the client sessions: a new group has neither the splits nor the change stream of the exported one.
+    /// Only the client sessions: a new group has neither the splits nor the change stream of the exported group.
     Sessions,
 }
 
@@ -40,8 +40,8 @@ pub struct StagedImport {
     dir: ReplicaDir,
 }
 
-/// The directory of the replica that an import is for. Dropping it removes the directory if that is empty: the replica
-/// may never exist, and nothing else would remove it before the next start.
+/// The directory of the replica that an import is for. Dropping this guard removes the directory if it is empty. The
+/// replica may never be created, and nothing else would remove the directory before the next start.
 #[derive(Debug)]
 struct ReplicaDir {
     store: SnapshotStore,
@@ -65,11 +65,11 @@ impl StagedImport {
     /// store record of that epoch.
     pub fn distrust_storage(&self) -> Result<(), SnapshotError> {
         let header = self.publication.header();
-        // The replica may start with another kind of state machine than the one that wrote the export.
+        // The replica may start with a different kind of state machine than the kind that wrote the export.
         self.dir.store.distrust_storage(header.group, self.dir.replica, header.epoch)
     }
 
-    /// Durably renames the snapshot to its final name. It takes effect once the log store records it.
+    /// Durably renames the snapshot to its final name. The snapshot takes effect once the log store records it.
     pub fn publish(mut self) -> Result<SavedSnapshot, SnapshotError> {
         self.publication.complete()?;
         self.dir.is_used = true;
@@ -96,7 +96,7 @@ impl SnapshotStore {
         self.import_keeping(Keep::All, dir, replica, change)
     }
 
-    /// Like [`SnapshotStore::import`], with a part of the session section.
+    /// Like [`SnapshotStore::import`], but keeps only the selected part of the session section.
     ///
     /// # Errors
     /// As [`SnapshotStore::import`].
@@ -143,10 +143,11 @@ impl SnapshotStore {
         Ok(StagedImport { publication, dir })
     }
 
-    /// Exports a snapshot of this store to a directory of its own in `to`, and returns that.
+    /// Exports a snapshot of this store to a new subdirectory of `to`, and returns that subdirectory.
     ///
     /// # Errors
-    /// When the snapshot is damaged or holds no state, `to` does not exist or has one of this group and index already.
+    /// Fails if the snapshot is corrupt or holds no state. Also fails if `to` does not exist, or already has an export
+    /// of this group and index.
     pub fn export(
         &self,
         (group, replica): (GroupId, ReplicaId),

@@ -15,7 +15,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Bytes that a state machine may write in one part: bounds the memory of a transfer.
+/// The most bytes that a state machine may write in one part. The limit bounds the memory of a transfer.
 const PART_BYTES_MAX: usize = 32 << 20;
 
 /// A snapshot being streamed. It buffers one chunk and the rest of the current part.
@@ -30,12 +30,12 @@ pub struct LiveSnapshot {
     offset: u64,
     /// The disk of the view's external files.
     disk: SharedDisk,
-    /// Once the state is written, the files that have not been begun, and the one being copied.
+    /// The external files that remain to be copied once the state is written. `None` until then.
     files: Option<std::vec::IntoIter<NamedFile>>,
     copy: Option<FileCopy>,
     whole: bool,
     sent: bool,
-    /// The stream fails unless it has this proof when the state ends.
+    /// If set, the stream fails unless this proof shows, by the end of the state, that the state machine writes state.
     proof: Option<StateProof>,
     stop: Arc<AtomicBool>,
     progress: Arc<Progress>,
@@ -110,7 +110,7 @@ impl LiveSnapshot {
         &self.progress
     }
 
-    /// Identifies the transfer. Its length is unknown until it ends.
+    /// Identifies the transfer. The length of the transfer is unknown until the transfer ends.
     pub fn key(&self) -> TransferKey {
         TransferKey { group: self.header.group, pos: self.header.meta.pos, total_bytes: 0 }
     }
@@ -123,7 +123,7 @@ impl LiveSnapshot {
     /// Returns the next chunk of at most `bytes_max` bytes, or `None` after the last.
     ///
     /// # Errors
-    /// Returns the state machine's error or [`SnapshotError::Stopped`]. Either ends the transfer.
+    /// Returns the state machine's error or [`SnapshotError::Stopped`]. Either error ends the transfer.
     pub fn next_chunk(&mut self, bytes_max: usize) -> Result<Option<Chunk>, SnapshotError> {
         assert!(bytes_max > 0, "a chunk has at least one byte");
         if self.sent {

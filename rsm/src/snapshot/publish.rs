@@ -1,9 +1,9 @@
 //! Publishes a temporary directory as a snapshot, in steps: sync the file, rename, sync the directories.
 //!
-//! The footer is written by the call that syncs the file, so a file without one was never published.
+//! The footer is written by the call that syncs the file, so a file without a footer was never published.
 //!
 //! Invariant: an export that has its final name is never removed, since a retry or a resumed backup may have adopted
-//! it.
+//! that export.
 
 use super::error::SnapshotError;
 use super::export;
@@ -26,7 +26,7 @@ pub(crate) struct Destination {
     pub(crate) group: GroupId,
     pub(crate) replica: ReplicaId,
     pub(crate) index: Index,
-    /// The user's directory for an export; the store's own otherwise.
+    /// The user's directory, for an export. `None` for a snapshot in the store.
     pub(crate) export: Option<PathBuf>,
 }
 
@@ -44,7 +44,7 @@ impl Destination {
 }
 
 /// A temporary directory, removed on drop unless it was renamed. In the store, a failed removal is retried when the
-/// next is created.
+/// next temporary directory is created.
 #[derive(Debug)]
 pub(crate) struct TempDir {
     disk: SharedDisk,
@@ -90,7 +90,8 @@ enum Stage {
     Failed,
 }
 
-/// A snapshot being published. Dropping it before it is done removes its files, except those of a renamed export.
+/// A snapshot being published. Dropping an unfinished publication removes its files, unless they belong to an export
+/// that already has its final name.
 #[derive(Debug)]
 pub struct Publication {
     dest: Destination,
@@ -125,7 +126,7 @@ impl Publication {
         &self.header
     }
 
-    /// Whether a stop can still undo it.
+    /// Whether stopping the job can still undo the publication.
     pub(super) fn is_revocable(&self) -> bool {
         self.dest.export.is_none() || self.stage <= Stage::Rename
     }
@@ -157,7 +158,8 @@ impl Publication {
     /// Runs the next step. Returns `Blocked` during a sync, and `Done` once the final name is durable.
     ///
     /// # Errors
-    /// Any failure is final. It leaves the snapshot unpublished, or an export whose name may not be durable.
+    /// Any failure is final. A failure leaves either an unpublished snapshot, or an export whose name may not be
+    /// durable.
     pub fn step(&mut self) -> Result<JobState, SnapshotError> {
         match self.next() {
             Ok(state) => Ok(state),
@@ -217,7 +219,7 @@ impl Publication {
                 if export::is_same(&store.disk, &self.temp.path, &target) {
                     return Ok(());
                 }
-                // The user's directory: nothing in it is removed or replaced.
+                // The target is in the user's directory, where nothing may be removed or replaced.
                 let text = format!("{} is there already with different contents; move or remove it", target.display());
                 return Err(std::io::Error::new(std::io::ErrorKind::AlreadyExists, text).into());
             }
@@ -237,7 +239,7 @@ impl Publication {
         Ok(())
     }
 
-    /// Makes the name durable, and those of the directories above it.
+    /// Makes the snapshot's name durable, and also the names of its ancestor directories.
     fn sync_dirs(&self) -> Result<(), SnapshotError> {
         let Destination { store, group, replica, export, .. } = &self.dest;
         store.disk.sync_dir(&self.dest.parent())?;

@@ -30,7 +30,7 @@ pub struct SnapshotReader {
     /// Where the next block's header is.
     offset: u64,
     found: Footer,
-    /// The current block's payload, and how much of it was handed out.
+    /// The current block's payload, and how many of its bytes were returned.
     block: Vec<u8>,
     taken: usize,
     /// The current block's section; `None` before the first block.
@@ -130,7 +130,7 @@ impl SnapshotReader {
 
     /// Reads the session table. Call this first; later calls return an empty table.
     pub fn sessions(&mut self) -> Result<Vec<u8>, SnapshotError> {
-        // The length has been bounded. Memory is allocated only as data arrives.
+        // The length has already been checked against its limit. Memory is allocated only as data arrives.
         let mut table = Vec::new();
         if self.section.is_none() {
             while self.fill(Section::Sessions)? {
@@ -152,7 +152,7 @@ impl SnapshotReader {
         Ok(lineage_of(&self.sessions()?)?.0)
     }
 
-    /// Like [`SnapshotReader::lineage`], and also returns the keys, if the state machine reports them.
+    /// Like [`SnapshotReader::lineage`], and also returns the range descriptor, if the state machine reports one.
     ///
     /// # Errors
     /// If the section is corrupt or cannot be read.
@@ -188,7 +188,7 @@ impl SnapshotReader {
         Ok(Some(&self.block[from..]))
     }
 
-    /// Verifies the rest of the file, including the footer. Also fails if an earlier read did.
+    /// Verifies the rest of the file, including the footer. Also fails if an earlier read failed.
     pub fn drain(&mut self) -> Result<(), SnapshotError> {
         self.taken = self.block.len();
         while self.next_block()? {
@@ -300,7 +300,7 @@ impl io::Read for SnapshotReader {
     }
 }
 
-/// Holds the external files to the limits under which they are saved, and to their stated lengths.
+/// Checks that the external files stay within the limits that apply when saving, and have their stated lengths.
 #[derive(Debug, Default)]
 struct FileCheck {
     ids: BTreeSet<u64>,

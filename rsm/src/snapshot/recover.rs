@@ -1,7 +1,7 @@
 //! The snapshot pool's recovery job, which restores the newest intact snapshot.
 //!
-//! Invariants: a corrupt snapshot is set aside and not used again; state partly read from it is replaced by an older
-//! snapshot's, or the job fails.
+//! Invariants: a corrupt snapshot is set aside and not used again; state that was partly read from a corrupt snapshot
+//! is replaced from an older snapshot, or the job fails.
 
 use super::error::SnapshotError;
 use super::format::Content;
@@ -20,16 +20,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The parameters of a [`RecoverJob`].
 pub struct RecoverTask {
-    /// The state machine whose state is replaced. After a failure its state is undefined: it must not be used.
+    /// The state machine whose state is replaced. After a failure its state is undefined, and the state machine must
+    /// not be used.
     pub machine: SharedMachine,
     /// The group.
     pub group: GroupId,
-    /// The replica whose snapshot it is.
+    /// The replica that owns the snapshot.
     pub replica: ReplicaId,
     /// The snapshot's index.
     pub index: Index,
-    /// Older snapshots from which the log can still bring the state machine up to date, newest first: tried in turn
-    /// when a newer one is damaged.
+    /// Older snapshots, newest first, from which the log can still bring the state machine up to date. The job tries
+    /// them in turn if a newer snapshot is corrupt.
     pub older: Vec<Index>,
     /// The store that holds the snapshots.
     pub store: SnapshotStore,
@@ -39,7 +40,7 @@ pub struct RecoverTask {
     pub on_done: Report<SnapshotMeta>,
 }
 
-/// Replaces a state machine's state by a snapshot's.
+/// Replaces a state machine's state with the state in a snapshot.
 pub struct RecoverJob {
     outcome: Outcome<SnapshotMeta>,
     machine: SharedMachine,
@@ -130,7 +131,7 @@ impl RecoverJob {
                 group = %self.group, replica = %self.replica, %index, %error,
                 "cannot recover from snapshot"
             );
-            // `Behind` means that the storage is lacking, not that the snapshot is corrupt.
+            // `Behind` means that the storage lacks commands, not that the snapshot is corrupt.
             if !matches!(error, SnapshotError::Behind(_)) {
                 self.store.set_aside(self.group, self.replica, index)?;
             }
@@ -143,12 +144,13 @@ impl RecoverJob {
         self.check_stop()?;
         let mut reader = self.store.open(self.group, self.replica, index)?;
         reader.stop_with(Arc::clone(&self.stop));
-        // The lock's holder is in a state machine call, so waiting for it counts as a stall.
+        // The lock's holder is in a state machine call, so waiting for the lock counts as a stall.
         let waits = self.progress.inside();
         let mut machine = self.machine.lock();
         drop(waits);
         let (last_command, epoch) = (reader.header().last_command, reader.header().epoch);
-        // Storage that covers the snapshot is kept: unless it is stale, its later commands are committed too.
+        // Keep storage that covers the snapshot. Unless the storage is stale, its commands after the snapshot are
+        // committed too.
         let stale =
             machine.kind() == MachineKind::OnDisk && self.store.distrusts_storage(self.group, self.replica, epoch)?;
         let covered = machine.storage().is_some_and(|s| s.applied >= last_command && !last_command.is_zero());
@@ -216,7 +218,8 @@ impl RecoverJob {
         let mut dir = FilesDir { store: &self.store, path: path.to_owned(), made: false };
         let files = dir.extract(reader, machine.kind() == MachineKind::OnDisk)?;
         reader.drain()?;
-        // A stub would go on from an empty state. The bytes beside attached files may only describe them.
+        // A stub `recover` that reads nothing would continue from an empty state. A snapshot with external files is
+        // exempt, because its other bytes may only describe those files.
         if has_ignored_state && !dir.made {
             return Err(SnapshotError::Machine("`recover` has read nothing of what `save` wrote".to_owned()));
         } else if has_read || dir.made {

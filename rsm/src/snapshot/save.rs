@@ -40,7 +40,7 @@ pub struct SavedSnapshot {
 enum Source {
     /// The state machine itself, which must not advance until the job ends.
     Locked(SharedMachine),
-    /// The child's part of a parent that must not advance until the job ends.
+    /// The part of a parent's state that goes to a split's child. The parent must not advance until the job ends.
     Child(SharedMachine, Split),
     /// A point-in-time view.
     View(Box<dyn SaveView>),
@@ -52,9 +52,9 @@ enum Source {
 
 /// A state machine captured at one log position, ready to be saved.
 pub struct Prepared {
-    /// The save fails unless it has this proof when it ends.
+    /// If set, the save fails unless this proof shows, by the end of the save, that the state machine writes state.
     proof: Option<StateProof>,
-    /// A view that must give the proof instead, if the snapshot itself has no state.
+    /// If the snapshot itself has no state, the view that is written and discarded to obtain the proof.
     probe: Option<(Box<dyn SaveView>, StateProof)>,
     source: Source,
     sessions: Vec<u8>,
@@ -65,7 +65,7 @@ impl Prepared {
     /// Prepares a save. `machine` is the content of `shared`, which the caller has locked.
     ///
     /// # Errors
-    /// Fails if the state machine does, or if its kind does not support `content`.
+    /// Fails if the state machine fails, or if its kind does not support `content`.
     pub fn new(shared: &SharedMachine, machine: &mut dyn DynMachine, content: Content) -> Result<Self, MachineError> {
         let storage = machine.storage();
         let source = match content {
@@ -93,8 +93,8 @@ impl Prepared {
         Self { proof: None, probe: None, source: Source::Nothing, sessions: machine.sessions(), last_command: index }
     }
 
-    /// Prepares the first snapshot of a split's child, whose state machine is of this `kind`. `machine` is that of
-    /// `parent`, locked as for [`Prepared::new`]. The child inherits its cursors, but no client session.
+    /// Prepares the first snapshot of a split's child, whose state machine is of this `kind`. `machine` is the content
+    /// of `parent`, locked as for [`Prepared::new`]. The child inherits the parent's cursors, but no client session.
     pub fn of_child(
         shared: &SharedMachine,
         machine: &dyn DynMachine,
@@ -118,8 +118,8 @@ impl Prepared {
         }
     }
 
-    /// Makes the save or stream fail unless it ends with `proof`. For a snapshot without state, a view is written and
-    /// discarded. `machine` is locked as for [`Prepared::new`].
+    /// Makes the save or stream fail unless `proof` shows, by the end, that the state machine writes state. For a
+    /// snapshot without state, a view is written and discarded. `machine` is locked as for [`Prepared::new`].
     ///
     /// # Errors
     /// Fails if the state machine cannot prepare that view.
@@ -156,8 +156,9 @@ impl Prepared {
 
     /// Sets the header's session table size and last command.
     ///
-    /// The last command is capped at the snapshot's index. Later commands in the storage may not be durable, and
-    /// requiring them would make the snapshot unusable after a power loss that lost nothing it covers.
+    /// The last command is capped at the snapshot's index. Later commands in the storage may not be durable. If the
+    /// snapshot required them, a power loss could make the snapshot unusable although no command that it covers was
+    /// lost.
     pub fn fill_in(&self, header: &mut SnapshotHeader) {
         header.session_bytes = self.sessions.len() as u64;
         header.last_command = self.last_command.min(header.meta.pos.index);
@@ -203,11 +204,11 @@ pub struct SaveTask {
     pub prepared: Prepared,
     /// The header, which the job completes with [`Prepared::fill_in`].
     pub header: SnapshotHeader,
-    /// The replica whose snapshot it is.
+    /// The replica that owns the snapshot.
     pub replica: ReplicaId,
     /// The destination store.
     pub store: SnapshotStore,
-    /// The user's directory, when it is exported.
+    /// The user's directory, if the snapshot is an export.
     pub export_to: Option<PathBuf>,
     /// Once set, the job ends at the next block with [`SnapshotError::Stopped`].
     pub stop: Arc<AtomicBool>,
@@ -224,7 +225,8 @@ enum Stage {
     Publish(Box<Publication>),
 }
 
-/// Whether a sync that may outlast its job is awaited, and where its future outcome goes.
+/// The options of a sync that may outlast its job: whether the sync is awaited, and the channel that receives its
+/// pending result.
 type LaterSync = (bool, Sender<Pending<()>>);
 
 /// Saves a state machine: write, sync, rename, sync of the directories.
@@ -271,8 +273,8 @@ impl SaveJob {
         }
     }
 
-    /// Writes no file if it would hold only the position: no state, no tables, and a last command at the snapshot's
-    /// index.
+    /// Skips the file if it would hold only the log position. That is the case if there is no state, there are no
+    /// tables, and the last command is at the snapshot's index.
     #[must_use]
     pub fn omitting_empty_file(mut self) -> Self {
         let SnapshotHeader { content, session_bytes, last_command, meta, .. } = &self.header;
@@ -282,28 +284,29 @@ impl SaveJob {
         self
     }
 
-    /// Writes no file, because the snapshot has one already.
+    /// Writes no file, because the snapshot already has a file.
     #[must_use]
     pub fn only_syncing(self) -> Self {
         Self { stage: Stage::Sync, ..self }
     }
 
-    /// Lets the state machine's sync outlast the job. Its future outcome is then sent to `unsynced` before the job
-    /// reports success, and the snapshot must not be used before that outcome.
+    /// Lets the state machine's sync outlast the job. The sync's pending result is then sent to `unsynced` before the
+    /// job reports success. The snapshot must not be used before that result resolves.
     #[must_use]
     pub fn syncing_later(self, is_awaited: bool, unsynced: Sender<Pending<()>>) -> Self {
         Self { later_sync: Some((is_awaited, unsynced)), ..self }
     }
 
-    /// Holds an export on this host within `limits`, and ends once the state machine has written it. The export is then
-    /// sent to `written`, for a [`PublishJob`](super::PublishJob), before the job reports success.
+    /// Buffers an export on this host within `limits`. The job ends once the state machine has written the export. The
+    /// export is then sent to `written`, for a [`PublishJob`](super::PublishJob), before the job reports success.
     #[must_use]
     pub fn spooling(mut self, limits: SpoolLimits, written: Sender<SnapshotWriter>) -> Self {
         self.spool = Some((limits, written));
         self
     }
 
-    /// Drops `guard` once the state is written, before the file is synced, or else with the job.
+    /// Drops `guard` once the state is written, before the file is synced. If the state is never written, the guard is
+    /// dropped with the job.
     #[must_use]
     pub fn holding_until_written(mut self, guard: impl Send + 'static) -> Self {
         self.held_until_written = Some(Box::new(guard));
@@ -323,7 +326,7 @@ impl SaveJob {
         Ok(writer)
     }
 
-    /// Lets the state machine write its next part. Returns whether that was the last.
+    /// Lets the state machine write its next part. Returns whether that part was the last.
     fn write(&mut self, writer: &mut SnapshotWriter) -> Result<SavePart, SnapshotError> {
         let (mut part, mut files) = (SavePart::Done, SnapshotFiles::default());
         let index = self.header.meta.pos.index;
@@ -356,7 +359,7 @@ impl SaveJob {
         Ok(part)
     }
 
-    /// Fails unless the view has state. Unlike a failed sync, that does not stop the replica.
+    /// Fails unless the view has state. Unlike a failed sync, this failure does not stop the replica.
     fn probe(&self, view: Box<dyn SaveView>, proof: &StateProof) -> Result<(), SnapshotError> {
         let stop = StopSignal::new(Arc::clone(&self.stop));
         let mut has_state = false;

@@ -1,5 +1,5 @@
-//! Holds an export on this host until its state machine has written it, so that the state machine does not wait for the
-//! export's volume.
+//! Buffers an export on this host until the state machine has written all of it. The state machine then need not wait
+//! for the destination's file system.
 //!
 //! The first bytes stay in memory, and the rest in a temporary file of the store, which is never synced.
 
@@ -8,10 +8,10 @@ use super::format::BLOCK_BYTES;
 use super::publish::{Destination, TempDir};
 use longboat_io::DiskFile;
 
-/// An export of this size needs no file.
+/// An export up to this size stays in memory.
 const MEMORY_BYTES_MAX: usize = 1 << 20;
 
-/// How much of an export may be held. The rest is written straight to its directory.
+/// How much of an export may be buffered. The rest is written straight to the export's directory.
 #[derive(Clone, Copy, Debug)]
 pub struct SpoolLimits {
     /// The most bytes.

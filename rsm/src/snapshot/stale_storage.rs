@@ -1,11 +1,12 @@
 //! Markers for on-disk state machine storage that belongs to an abandoned history.
 //!
-//! Recovery normally skips a snapshot that the storage already covers. That is wrong after an import, or when a replica
-//! joins over another's storage, because the storage may hold commands from a different history.
+//! Recovery normally skips a snapshot that the storage already covers. Skipping is wrong after an import, or when a
+//! replica joins with storage that another replica left behind, because the storage may hold commands from a different
+//! history.
 //!
 //! Invariant: a marker exists from before the replica can see such storage until a full snapshot has durably replaced
-//! it. The marker is an empty file in the replica's directory, named after the first epoch to which it applies. An
-//! interrupted import leaves a marker for a future epoch, which has no effect yet.
+//! that storage. The marker is an empty file in the replica's directory, named after the first epoch to which it
+//! applies. An interrupted import leaves a marker for a future epoch, which has no effect yet.
 
 use super::error::SnapshotError;
 use super::store::{SnapshotStore, integer};

@@ -1,4 +1,5 @@
-//! Shows that a state machine writes its state, before a snapshot that it did not ask for stands for that state.
+//! Verifies that a state machine really saves its state, before the engine relies on a snapshot that the application
+//! did not request.
 //!
 //! A program that takes no snapshots may have a stub for `save`, which fails or writes nothing.
 
@@ -9,8 +10,8 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Whether a state machine has been seen to write state. Its `save` is then no stub, so an empty snapshot stands for an
-/// empty state.
+/// Whether a state machine has been seen to write state. If so, its `save` is not a stub, and an empty snapshot means
+/// an empty state.
 #[derive(Clone, Debug, Default)]
 pub struct StateProof(Arc<AtomicBool>);
 
@@ -20,7 +21,7 @@ impl StateProof {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Notes what a save has written so far. Fails if it has ended, and the proof is still lacking.
+    /// Records whether a save has written state so far. Fails if the save has ended and no state has ever been seen.
     pub(super) fn note(&self, has_state: bool, part: SavePart) -> Result<(), SnapshotError> {
         self.0.fetch_or(has_state, Ordering::Relaxed);
         if part == SavePart::Done && !self.is_given() {

@@ -32,7 +32,7 @@ pub struct SnapshotStore {
     pub(crate) root: PathBuf,
     /// This process's bookkeeping of directory names.
     pub(crate) names: Arc<Names>,
-    /// How fast saves and exports may write.
+    /// The limit on the write rate of saves and exports.
     pub(crate) throttle: Option<Throttle>,
     /// Set while the disk is too full for snapshots.
     pub(crate) no_room: Arc<AtomicBool>,
@@ -41,23 +41,24 @@ pub struct SnapshotStore {
 /// This process's bookkeeping of directory names.
 #[derive(Debug, Default)]
 pub(crate) struct Names {
-    /// Numbers temporary directories, so that a job that is still stopping can't touch its successor's.
+    /// Numbers temporary directories, so that a job that is still stopping can't touch the directory of a later job.
     attempts: AtomicU64,
     /// Maps final names that may not be durable yet to the temporary directories renamed to them. A failed publication
-    /// removes its name, unless a later incarnation of the replica has adopted it.
+    /// removes its name, unless a later incarnation of the replica has adopted that name.
     pub(crate) given: Mutex<BTreeMap<PathBuf, PathBuf>>,
-    /// Replicas whose directories were synced all the way up.
+    /// The replicas whose directories have had all their ancestors synced.
     anchored: Mutex<BTreeSet<(GroupId, ReplicaId)>>,
-    /// The store's own name was synced.
+    /// Whether the name of the store's root directory has been synced.
     rooted: AtomicBool,
     /// Temporary directories that could not be removed. Their names are not reused.
     left: Mutex<Vec<PathBuf>>,
-    /// Temporary directories of earlier processes, by the directory that this one exports to.
+    /// The temporary directories that earlier processes left behind, keyed by each directory that this process exports
+    /// to.
     left_exports: Mutex<BTreeMap<PathBuf, Vec<String>>>,
 }
 
 impl Names {
-    /// Queues a directory for another removal attempt. Any beyond the limit are removed at the next start.
+    /// Queues a directory for another removal attempt. Directories beyond the limit are removed at the next start.
     pub(crate) fn leave(&self, path: PathBuf) {
         let mut left = self.left.lock();
         if left.len() < LEFT_MAX {
@@ -94,7 +95,7 @@ impl SnapshotStore {
 
     /// The free space on the snapshot file system, if known.
     pub fn free_bytes(&self) -> Option<u64> {
-        // Without a snapshot there is no directory yet.
+        // The store's directory does not exist before the first snapshot.
         match self.disk.free_bytes(&self.root) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => self.disk.free_bytes(self.root.parent()?).ok(),
             free => free.ok(),
@@ -162,9 +163,10 @@ impl SnapshotStore {
             return Err(SnapshotError::ExportDirectory(dir));
         }
         self.remove_left_exports(&dir, group, replica);
-        // The directory may be one that several hosts export to.
+        // Several hosts may export to the same directory.
         let name = format!("{}-{replica}-{}{TEMP_END}", super::export::dir_name(group, index), self.next_attempt());
-        // With names of its own, no other snapshot waits for a lock that it holds, or removes what it leaves behind.
+        // The export gets its own `Names`. So no other snapshot waits for a lock that the export holds, or removes the
+        // export's leftovers.
         let store = Self { disk: NamedDisk::wrap(&self.disk), names: Arc::default(), ..self.clone() };
         let (temp, file) = TempDir::make(&store, dir.join(name))?;
         Ok((Destination { store, ..dest }, temp, file))
@@ -176,7 +178,7 @@ impl SnapshotStore {
         if !self.names.left_exports.lock().contains_key(dir) {
             let there =
                 self.names(dir).unwrap_or_default().into_iter().filter(|name| name.ends_with(TEMP_END)).collect();
-            // Keep the first listing. A later one could include this process's own exports.
+            // Keep the first listing. A later listing could include this process's own exports.
             self.names.left_exports.lock().entry(dir.to_owned()).or_insert(there);
         }
         let is_its = |name: &mut String| is_export_of(name, group, replica);
@@ -199,7 +201,7 @@ impl SnapshotStore {
         left.into_iter().filter(|path| self.disk.remove_dir_all(path).is_err()).for_each(|path| self.names.leave(path));
     }
 
-    /// A directory for extracted external files. The caller removes it, or else the next start does.
+    /// A directory for extracted external files. The caller removes it, or else the host removes it at its next start.
     pub(crate) fn files_dir(&self, group: GroupId, replica: ReplicaId, index: Index) -> PathBuf {
         let name = format!("{NAME_START}{index}-{}.files{TEMP_END}", self.next_attempt());
         self.replica_dir(group, replica).join(name)
@@ -219,7 +221,7 @@ impl SnapshotStore {
     /// Opens a snapshot for reading and checks its header and footer.
     ///
     /// # Errors
-    /// When it is not there, is damaged, or is of another group or index than its name says.
+    /// If the snapshot is missing or corrupt, or its group or index differs from its name.
     pub fn open(&self, group: GroupId, replica: ReplicaId, index: Index) -> Result<SnapshotReader, SnapshotError> {
         let reader = SnapshotReader::new(self.open_file(group, replica, index)?)?;
         let header = reader.header();
@@ -237,8 +239,8 @@ impl SnapshotStore {
         Ok(reader.header().clone())
     }
 
-    /// Syncs the ancestors of a replica's directory, once per process. Existing directories need it too, because their
-    /// creator may have crashed before syncing them.
+    /// Syncs the ancestors of a replica's directory, once per process. Existing directories need the sync too, because
+    /// their creator may have crashed before syncing them.
     pub(super) fn sync_ancestors(&self, group: GroupId, replica: ReplicaId) -> Result<(), SnapshotError> {
         if self.names.anchored.lock().contains(&(group, replica)) {
             return Ok(());
@@ -300,7 +302,7 @@ impl SnapshotStore {
         Ok(found)
     }
 
-    /// Removes one snapshot; no error when it is not there.
+    /// Removes one snapshot. Succeeds if the snapshot does not exist.
     ///
     /// # Errors
     /// When the files can't be removed.
@@ -308,7 +310,7 @@ impl SnapshotStore {
         Ok(self.disk.remove_dir_all(&self.snapshot_dir(group, replica, index))?)
     }
 
-    /// Renames a corrupt snapshot to `.broken` for diagnosis, replacing the replica's previous one.
+    /// Renames a corrupt snapshot to `.broken` for diagnosis, replacing the replica's previous `.broken` snapshot.
     pub fn set_aside(&self, group: GroupId, replica: ReplicaId, index: Index) -> Result<(), SnapshotError> {
         let dir = self.replica_dir(group, replica);
         for name in self.names(&dir)?.iter().filter(|name| name.starts_with(NAME_START) && name.ends_with(BROKEN_END)) {
@@ -322,8 +324,8 @@ impl SnapshotStore {
         Ok(())
     }
 
-    /// Removes a replica's unfinished snapshots and those not in `keep`, and returns their number. Call this when the
-    /// replica starts, while none of its snapshots is being written.
+    /// Removes a replica's unfinished snapshots and the snapshots that are not in `keep`. Returns the number removed.
+    /// Call this when the replica starts, while none of its snapshots is being written.
     pub fn remove_orphans(&self, group: GroupId, replica: ReplicaId, keep: &[Index]) -> Result<usize, SnapshotError> {
         let dir = self.replica_dir(group, replica);
         let mut removed = 0;
@@ -360,8 +362,8 @@ impl SnapshotStore {
         Ok(())
     }
 
-    /// Removes a replica's directory if it is empty. That of the group stays, since another replica may be about to use
-    /// it.
+    /// Removes a replica's directory if it is empty. The group's directory stays, since another replica may be about to
+    /// use it.
     pub(super) fn remove_empty_replica(&self, group: GroupId, replica: ReplicaId) -> Result<(), SnapshotError> {
         let dir = self.replica_dir(group, replica);
         if self.names(&dir)?.is_empty() {
@@ -383,7 +385,7 @@ impl SnapshotStore {
         self.replica_dir(group, replica).join(format!("{NAME_START}{index}"))
     }
 
-    /// The names in a directory; none when it is not there.
+    /// The names in a directory. Empty if the directory does not exist.
     pub(super) fn names(&self, dir: &Path) -> Result<Vec<String>, SnapshotError> {
         let listed = match self.disk.list(dir) {
             Ok(listed) => listed,
@@ -418,7 +420,7 @@ fn is_temporary(name: &str) -> bool {
     name.starts_with(NAME_START) && name.ends_with(TEMP_END)
 }
 
-/// A number as this module writes it: no sign, no leading zeros.
+/// Parses a number in the form that this module writes: no sign and no leading zeros.
 pub(super) fn integer(name: &str) -> Option<u64> {
     name.parse().ok().filter(|number: &u64| number.to_string() == name)
 }

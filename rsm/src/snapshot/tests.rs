@@ -26,7 +26,7 @@ mod power;
 const GROUP: GroupId = GroupId(7);
 const REPLICA: ReplicaId = ReplicaId(2);
 
-/// A state machine that is a heap of bytes, with a wish how to fail.
+/// A state machine whose state is a byte string, and which can be told how to fail.
 struct Heap {
     bytes: Vec<u8>,
     trouble: Trouble,
@@ -38,7 +38,7 @@ enum Trouble {
     None,
     Error,
     Panic,
-    /// Sets the stop flag half-way, and takes no notice of failed writes.
+    /// Sets the stop flag half-way, and ignores failed writes.
     Stop,
 }
 
@@ -185,7 +185,7 @@ fn save(store: &SnapshotStore, index: u64, bytes: Vec<u8>) -> SavedSnapshot {
     save_with(store, index, bytes, Trouble::None).unwrap()
 }
 
-/// Recovers into a machine that held something else; returns the state.
+/// Recovers into a state machine that holds different state, and returns the recovered state.
 fn recover(store: &SnapshotStore, index: u64, trouble: Trouble) -> Result<(SnapshotMeta, Vec<u8>), SnapshotError> {
     let (stop, mut bytes) = (Arc::default(), Vec::new());
     let machine = machine(vec![1, 2, 3], trouble, &stop);
@@ -266,7 +266,7 @@ fn a_flipped_bit_in_any_byte_is_refused_by_reader_and_receiver() {
     for at in 0..good.len() {
         let mut bad = good.clone();
         bad[at] ^= 1 << (at % 8);
-        // The attempt before has set the damaged snapshot aside.
+        // The previous attempt has set the damaged snapshot aside.
         std::fs::create_dir_all(file_path(&dir, 5).parent().unwrap()).unwrap();
         std::fs::write(file_path(&dir, 5), &bad).unwrap();
         assert!(store.verify(GROUP, REPLICA, Index(5)).is_err(), "byte {at} was read as good");
@@ -560,6 +560,7 @@ fn the_syncs_of_small_snapshots_count_against_the_write_limit() {
     for index in 1..=3 {
         save(&store, index, state(10));
     }
-    // Who comes next waits for what was paid for; a slow machine only takes longer.
+    // Each save waits until the rate limiter has paid for the earlier saves. A slow machine can only make the test take
+    // longer.
     assert!(begun.elapsed() > std::time::Duration::from_millis(400), "{:?}", begun.elapsed());
 }

@@ -57,7 +57,7 @@ impl OutgoingSnapshot {
     /// Opens the replica's snapshot at `pos.index`.
     ///
     /// # Errors
-    /// When it is not there, is damaged, or is not what its name says.
+    /// If the snapshot is missing or corrupt, or does not match its name.
     pub fn open(
         store: &SnapshotStore,
         group: GroupId,
@@ -151,7 +151,7 @@ impl IncomingSnapshot {
     /// Begins to receive.
     ///
     /// # Errors
-    /// When files can't be made, or the file is said to be too small to be a snapshot.
+    /// When files can't be made, or the announced size is too small for a snapshot.
     pub fn begin(store: &SnapshotStore, replica: ReplicaId, key: TransferKey) -> Result<Self, SnapshotError> {
         if (1..=FOOTER_BYTES as u64).contains(&key.total_bytes) {
             return Err(SnapshotError::corrupt(format!("announced file is too short ({} bytes)", key.total_bytes)));
@@ -184,7 +184,7 @@ impl IncomingSnapshot {
     /// Appends a chunk, ignoring bytes that were already received.
     ///
     /// # Errors
-    /// [`SnapshotError::Gap`] changes nothing. Any other error (corruption, a file other than the announced one, a
+    /// [`SnapshotError::Gap`] changes nothing. Any other error (corruption, a file other than the announced file, a
     /// failed write) ends the transfer and removes its files.
     pub fn append(&mut self, offset: u64, data: &[u8]) -> Result<Appended, SnapshotError> {
         let received = self.received();
@@ -232,10 +232,10 @@ impl IncomingSnapshot {
         Ok(())
     }
 
-    /// Makes a complete file durable and gives it its name, a step at a time: see [`Publication::step`].
+    /// Makes a complete file durable and gives the file its final name, a step at a time: see [`Publication::step`].
     ///
     /// # Errors
-    /// The first failure is final; what was received is removed.
+    /// The first failure is final; the received files are removed.
     pub fn finish(&mut self) -> Result<JobState, SnapshotError> {
         if !self.is_complete() {
             return Err(SnapshotError::corrupt(format!(

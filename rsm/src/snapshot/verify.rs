@@ -48,7 +48,7 @@ impl Verifier {
         }
     }
 
-    /// The file's header, once its bytes have passed.
+    /// The file's header, once all of the header's bytes have been fed.
     pub fn header(&self) -> Option<&SnapshotHeader> {
         self.header.as_ref().map(|h| &h.header)
     }
@@ -58,12 +58,12 @@ impl Verifier {
         self.bytes
     }
 
-    /// Whether the whole file has passed, footer included.
+    /// Whether the whole file has been fed, footer included.
     pub fn is_whole(&self) -> bool {
         matches!(self.part, Part::End) && !self.failed
     }
 
-    /// Where the footer starts, once its first bytes have passed.
+    /// Where the footer starts, once its first bytes have been fed.
     pub(crate) fn footer_offset(&self) -> Option<u64> {
         match self.part {
             Part::Footer => Some(self.bytes - self.piece.len() as u64),
@@ -72,7 +72,7 @@ impl Verifier {
         }
     }
 
-    /// The footer of a whole file.
+    /// The footer, once the whole file has been fed.
     pub(crate) fn footer(&self) -> Option<[u8; FOOTER_BYTES]> {
         if self.is_whole() { self.piece[..].try_into().ok() } else { None }
     }

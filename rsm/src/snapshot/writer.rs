@@ -17,8 +17,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// snapshot is.
 const SYNCS_BYTES: usize = 256 << 10;
 
-/// This much of a snapshot is written even when the disk is nearly full. A small snapshot frees more log than it uses,
-/// and is the only way out when the log has filled the disk.
+/// This much of a snapshot is written even when the disk is nearly full. A small snapshot frees more space in the log
+/// than the snapshot uses, and is the only way out when the log has filled the disk.
 const SPACE_EXEMPT_BYTES: u64 = 1 << 20;
 
 /// A snapshot being written. Dropping it removes its files.
@@ -120,7 +120,8 @@ impl SnapshotWriter {
         Ok(Self { sink, header, encoder, failed: false, failure: None })
     }
 
-    /// Writes the table of sessions, which comes before anything else. Its length is that in the header.
+    /// Writes the table of sessions, which comes before anything else. The table must have the length that the header
+    /// states.
     pub(crate) fn write_sessions(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         assert_eq!(bytes.len() as u64, self.header.session_bytes, "session table length differs from the header");
         self.encoder.enter(Section::Sessions, &mut self.sink)?;
@@ -139,12 +140,12 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// Begins a user's file of this length. State can't follow.
+    /// Begins an external file of this length. No state may be written afterwards.
     pub(crate) fn begin_file(&mut self, id: u64, bytes: u64, metadata: &[u8]) -> Result<(), SnapshotError> {
         self.encoder.begin_file((id, bytes, metadata), &mut self.sink)
     }
 
-    /// The next bytes of the file that was begun.
+    /// Writes the next bytes of the current external file.
     pub(crate) fn write_file_part(&mut self, part: &[u8]) -> Result<(), SnapshotError> {
         self.encoder.write(part, &mut self.sink)
     }

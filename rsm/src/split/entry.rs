@@ -8,9 +8,10 @@ use longboat_raft::{ChangeError, ControlKind, GroupId, Index, Membership, Run};
 
 const BEGIN: u8 = 1;
 const END: u8 = 2;
-/// The nonce follows, and then the fields of `BEGIN`.
+/// The tag of an entry that has a nonce, followed by the fields of `BEGIN`.
 const BEGIN_WITH_NONCE: u8 = 3;
-/// A generation follows, and then a whole entry of either other kind. It needs feature level 5.
+/// The tag of an entry that has a generation, followed by a whole `BEGIN` or `BEGIN_WITH_NONCE` entry. Requires feature
+/// level 5.
 const BEGIN_WITH_GENERATION: u8 = 4;
 
 /// The body of a split's control entry.
@@ -22,7 +23,7 @@ pub enum SplitEntry {
     End {
         /// The index of the split.
         index: Index,
-        /// Whether the state machine accepted it.
+        /// Whether the state machine accepted the split.
         accepted: bool,
     },
 }
@@ -38,14 +39,16 @@ pub struct SplitBegin {
     pub argument: Bytes,
     /// The child's members: those of the parent, each with its store ID.
     pub members: Membership,
-    /// Tells the split from one with the same child and index in another history of the parent. Zero if it has none.
+    /// Distinguishes the split from a split with the same child and index in another history of the parent. Zero if the
+    /// split has no nonce.
     pub nonce: u32,
     /// The leader refuses the entry once the parent's range descriptor has a higher generation.
     pub generation_max: Option<u64>,
 }
 
 impl SplitBegin {
-    /// The refusal for an exceeded `generation_max`. A leader's refusals travel as those of membership changes.
+    /// The refusal for an exceeded `generation_max`. A leader reports the refusal of a split as the error of a
+    /// membership change.
     pub const OUTDATED: ChangeError = ChangeError::NotJoint;
 
     /// The split as the state machine sees it, if its entry has this index.
@@ -84,7 +87,7 @@ impl SplitBegin {
 }
 
 impl SplitEntry {
-    /// The split entry in `run`, if it has a valid one.
+    /// The split entry in `run`, if the run has a valid split entry.
     pub fn of(run: &Run) -> Option<Self> {
         match run.control()? {
             (ControlKind::Split, body) => Self::decode(body),

@@ -25,14 +25,14 @@ use tempfile::TempDir;
 
 const FIRST: Entry = Entry::Session { session: 1, series: 1, command: 50 };
 
-/// A run of one command that is written like this.
+/// A run of one command with this codec and this encoded payload.
 fn coded(codec: PayloadCodec, payload: &[u8]) -> Run {
     let mut builder = RunBuilder::new();
     builder.push_coded(None, codec, 0, payload);
     builder.seal(Term(1), Index(1), Origin::default())
 }
 
-/// Bytes that no compression makes shorter.
+/// Incompressible bytes.
 fn noise(bytes: usize) -> Vec<u8> {
     let mut rng = Rng::new(1);
     (0..bytes).map(|_| rng.next() as u8).collect()
@@ -71,7 +71,7 @@ fn a_packed_payload_takes_no_more_memory_than_a_proposal() {
         let says = |bytes: u32| [&bytes.to_le_bytes(), &sound[4..]].concat();
         let error = unpacked(codec, &says(UNPACKED_BYTES_MAX as u32 + 1)).expect_err("more than any proposal has");
         assert!(error.contains("at most"), "{error}");
-        // Bytes that are nothing packed are an error, whatever they are.
+        // Any payload that is not valid compressed data is an error.
         for bad in [says(4999), says(5001), says(0), sound[..3].to_vec(), sound[..5].to_vec(), noise(300), vec![]] {
             assert!(unpacked(codec, &bad).is_err(), "{bad:?}");
         }
@@ -118,7 +118,7 @@ fn the_session_that_was_used_stays() {
     assert_eq!(apply(&mut **machine, 5, &[FIRST]), [Ok(1)], "session 2 was not used for longer");
 }
 
-/// Answers with as many bytes as it is asked for.
+/// A state machine whose output has as many bytes as the command requests.
 struct Wordy;
 
 impl StateMachine for Wordy {
@@ -163,8 +163,8 @@ fn a_session_keeps_no_more_results_than_a_group_may() {
     assert!(machine.sessions().is_empty(), "and its group has no table that is too large for a snapshot");
 }
 
-/// Session 1 was registered after the export, so that the imported group knows nothing of it, and another one is at its
-/// index.
+/// Session 1 was registered after the export, so the imported group does not know that session. A different session is
+/// registered at the same index.
 #[test]
 fn a_client_of_before_an_import_is_not_taken_for_a_new_one() {
     let machine = shared(List::default());
@@ -184,7 +184,7 @@ fn sessions_survive_a_snapshot() {
     assert_eq!(listed::<List>(&**after.lock()), Ok(vec![50]));
 }
 
-/// Looks at the machine in the moment in which a client is told of its result.
+/// Inspects the state machine at the moment when a client is notified of its result.
 struct LooksAtOnce {
     lookups: Arc<dyn Lookups>,
     seen: Mutex<Option<Vec<u64>>>,
@@ -224,7 +224,7 @@ fn with_three_commands() -> (Arc<Mutex<Stored>>, SharedMachine) {
 fn an_on_disk_machine_is_fed_no_entry_twice() {
     let (disk, machine) = with_three_commands();
     drop(machine);
-    // The log is applied again from its start, in runs that overlap what is there.
+    // The log is applied again from its start, in runs that overlap the stored commands.
     let machine = opened(&disk, false);
     let mut machine = machine.lock();
     machine.apply_run(&commands(1, &[50, 51]), None).unwrap();
@@ -237,14 +237,14 @@ fn storage_that_lost_entries_is_not_taken_for_a_snapshot() {
     let dir = TempDir::new().unwrap();
     let (disk, machine) = with_three_commands();
     save(&store(&dir), &machine, 3, Content::Metadata);
-    // Somebody put an older copy of the storage in its place.
+    // The storage is replaced with an older copy.
     disk.lock().seen = (vec![50], 1);
     let refused = recover(&store(&dir), &opened(&disk, false), 3);
     assert!(matches!(&refused, Err(SnapshotError::Behind(text)) if text.contains("full snapshot")), "{refused:?}");
 }
 
-/// The newest snapshot is damaged, the older one says what the storage had, and the storage was lost: nobody's code has
-/// failed, and the leader is to be asked.
+/// The newest snapshot is corrupt, the older snapshot holds only metadata, and the storage is lost. The state machine
+/// has not failed, so the replica must ask the leader for a snapshot.
 #[test]
 fn an_older_snapshot_without_state_is_of_no_use_to_storage_that_was_lost() {
     let dir = TempDir::new().unwrap();
@@ -310,7 +310,7 @@ fn view_is_dropped_before_the_save_is_reported() {
             store: store(&dir),
             export_to: None,
             stop: Arc::new(AtomicBool::new(stopped)),
-            // The storage's own handle, and this one.
+            // The two remaining references are the storage's own handle and this closure's handle.
             on_done: Box::new(move |_| is_free.store(Arc::strong_count(&viewed) == 2, Ordering::Relaxed)),
         });
         while longboat_io::Job::step(&mut job, 1 << 20) != JobState::Done {}
@@ -318,14 +318,14 @@ fn view_is_dropped_before_the_save_is_reported() {
     }
 }
 
-/// A small one lets go of more log than it takes.
+/// A small snapshot frees more space in the log than the snapshot takes.
 #[test]
 fn a_full_disk_takes_small_snapshots_and_no_large_ones() {
     let dir = TempDir::new().unwrap();
     let full = store(&dir).with_disk_full_flag(Arc::new(AtomicBool::new(true)));
     let save = |index, bytes: usize| {
         let mut writer = full.begin(header(index, Content::Full), REPLICA, Arc::default())?;
-        // What its machine writes it may take for written: the end tells.
+        // Ignore write errors, as a state machine may. `finish` must still report the failure.
         let _ = writer.write_all(&noise(bytes));
         writer.finish().map(drop)
     };
@@ -348,8 +348,8 @@ fn a_corrupt_block_is_not_recovered() {
     assert!(matches!(refused, Err(SnapshotError::Corrupt(_))), "{refused:?}");
 }
 
-/// Seed 2746 of the simulator: a flipped bit in the version of a snapshot stopped its replica, where any other would
-/// have made it ask its leader.
+/// Simulator seed 2746: a flipped bit in a snapshot's version field stopped the replica. A flipped bit anywhere else
+/// would have made the replica ask its leader for a snapshot.
 #[test]
 fn corrupt_header_is_distinguished_from_a_later_version() {
     let dir = TempDir::new().unwrap();
@@ -391,7 +391,8 @@ fn a_corrupt_snapshot_is_set_aside() {
     assert_eq!(store(&dir).list(GROUP, REPLICA).unwrap(), [Index(2)], "nothing finds the damaged one again");
 }
 
-/// A replica is stopped while its snapshot gets its name, and is started and saves again before that save has noticed.
+/// A replica is stopped while its snapshot is being renamed. The replica restarts and saves again before the first save
+/// job notices the stop.
 #[test]
 fn save_of_an_earlier_incarnation_keeps_a_later_ones_snapshot() {
     let dir = TempDir::new().unwrap();
@@ -449,7 +450,7 @@ const EMFILE: i32 = 24;
 const EINTR: i32 = 4;
 const ENOMEM: i32 = 12;
 
-/// Whichever of its reads fails.
+/// The fallback must work whichever read of the snapshot fails.
 #[test]
 fn a_snapshot_that_the_disk_can_not_read_gives_way_to_an_older_one() {
     for skip in 0.. {
@@ -464,7 +465,7 @@ fn a_snapshot_that_the_disk_can_not_read_gives_way_to_an_older_one() {
         assert_eq!((used, listed::<List>(&**machine.lock()).unwrap().len()), (Index(2), 2000), "read {skip}");
         assert_eq!(store.list(GROUP, REPLICA).unwrap(), [Index(2)], "the other is set aside");
     }
-    // With none that is older its replica asks its leader.
+    // Without an older snapshot, the replica must ask its leader.
     let (disk, store) = two_simulated();
     disk.inject_code(SimOp::Read, 0, EIO);
     let lost = recover_from(&store, &shared(List::default()), 3, &[]).expect_err("there is no other");
@@ -543,7 +544,7 @@ fn an_import_rolls_storage_back_once() {
     let on_disk = SnapshotHeader { kind: MachineKind::OnDisk, ..header(3, Content::Full) };
     let epoch = on_disk.epoch;
     save_to(&store(&dir), prepared(&machine, Content::Full), on_disk, export_to, &Arc::default()).unwrap();
-    // What follows is of a history that the import ends.
+    // The following commands belong to the history that the import abandons.
     machine.lock().apply_run(&commands(4, &[60, 61]), None).unwrap();
     for _ in 0..2 {
         let staged = store(&dir).import(&to.path().join("snapshot-7-3"), REPLICA, |_| ()).unwrap();
@@ -554,7 +555,7 @@ fn an_import_rolls_storage_back_once() {
     recover(&store(&dir), &machine, 3).unwrap();
     assert_eq!(listed::<OnDisk<DiskList>>(&**machine.lock()), Ok(vec![50, 51, 52]));
     assert!(!store(&dir).distrusts_storage(GROUP, REPLICA, epoch).unwrap(), "from now on the storage counts");
-    // What the new history adds stays after a restart.
+    // Commands of the new history survive a restart.
     machine.lock().apply_run(&commands(4, &[70]), None).unwrap();
     let machine = opened(&disk, false);
     recover(&store(&dir), &machine, 3).unwrap();

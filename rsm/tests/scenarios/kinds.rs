@@ -25,7 +25,7 @@ fn concurrent_machine_serves_lookups_and_saves_while_applying() {
     apply(&mut **machine.lock(), 1, &[Entry::Command(50), Entry::Command(51)]);
     let view = prepared(&machine, Content::Full);
     assert!(!view.holds_machine());
-    // The lock stands for an apply that is under way: neither the save nor the lookup needs it.
+    // Holding the lock simulates an apply in progress. Neither the save nor the lookup needs the lock.
     let mut applying = machine.lock();
     apply(&mut **applying, 3, &[Entry::Command(52)]);
     let mut reads = longboat_rsm::Reads::<Concurrent<Versions>>::new();
@@ -50,7 +50,7 @@ fn sessions_are_saved_with_the_view_and_not_as_they_are_later() {
     save_to(&store(&dir), view, header(1, Content::Full), None, &Arc::default()).unwrap();
     let other = shared(Concurrent(Versions::default()));
     recover(&store(&dir), &other, 1).unwrap();
-    // The log after the snapshot: the command is applied there, too, and its retry is not.
+    // Apply the log after the snapshot. The restored state machine also applies the command once, and skips its retry.
     assert_eq!(apply(&mut **other.lock(), 2, &[retried, retried]), [Ok(1), Ok(1)]);
     apply(&mut **machine.lock(), 3, &[retried]);
     assert_eq!(other.lock().sessions(), machine.lock().sessions());
@@ -129,7 +129,7 @@ fn an_on_disk_machine_streams_its_state_without_a_file_of_its_own() {
     assert_eq!(other.lock().seen, disk.lock().seen);
 }
 
-/// Takes a command too few of each batch, or returns a result too many.
+/// A faulty state machine that consumes too few commands of each batch, or returns too many results.
 struct Careless {
     takes_all: bool,
 }

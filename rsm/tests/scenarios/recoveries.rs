@@ -11,8 +11,8 @@ const BEFORE: [u64; 3] = [50, 51, 52];
 /// The index of a snapshot of several blocks.
 const LATER: u64 = 100_000;
 
-/// A machine that had [`BEFORE`], and was then given a later snapshot whose last block is damaged. A whole one is at
-/// index 3.
+/// A state machine that applied [`BEFORE`], and then tried to recover from a later snapshot whose last block is
+/// corrupt. The store has an intact snapshot at index 3.
 fn half_recovered(dir: &TempDir, new: fn() -> SharedMachine) -> SharedMachine {
     let (machine, ahead) = (new(), new());
     for each in [&machine, &ahead] {
@@ -65,7 +65,8 @@ fn lookups_keep_their_reader_when_a_recovery_fails() {
 fn storage_whose_recovery_failed_resumes_only_from_a_full_snapshot() {
     let dir = TempDir::new().unwrap();
     let machine = half_recovered(&dir, on_disk);
-    // Not even from one that asks for no command: the storage may have some, and would be given them again.
+    // The state machine does not resume even from a snapshot that requires no command. The storage may hold commands,
+    // which would be applied again.
     let empty = on_disk();
     empty.lock().apply_run(&run_of(1, &[Entry::Empty]), None).unwrap();
     save(&store(&dir), &empty, 1, Content::Metadata);

@@ -111,7 +111,7 @@ impl ConcurrentMachine for Versions {
     }
 }
 
-/// What a disk holds of a list: as processes see it, and as it would be after a power loss.
+/// The stored state of a list, both as processes see it and as it would be after a power loss.
 #[derive(Debug, Default)]
 pub struct Stored {
     pub seen: (Vec<u64>, u64),
@@ -126,7 +126,7 @@ pub struct Stored {
 #[derive(Debug, Default)]
 pub struct ListOnDisk<const HAS_SESSIONS: bool> {
     pub disk: Arc<Mutex<Stored>>,
-    /// Whether the disk tells what it holds durably.
+    /// Whether the state machine reports its durable index.
     pub tells_durable: bool,
 }
 
@@ -195,7 +195,7 @@ impl<const HAS_SESSIONS: bool> DiskMachine for ListOnDisk<HAS_SESSIONS> {
     }
 
     fn recover(&mut self, input: &mut dyn Read) -> Result<(), MachineError> {
-        // Should this fail, it is left with empty storage, and readers of before with what they had.
+        // If the recovery fails, the state machine is left with empty storage, and existing readers keep the old state.
         let before = std::mem::take(&mut self.disk);
         let mut all = read_list(input)?;
         let applied = all.remove(0);
@@ -207,7 +207,7 @@ impl<const HAS_SESSIONS: bool> DiskMachine for ListOnDisk<HAS_SESSIONS> {
     }
 }
 
-/// A plain command, nothing at all, or a call of a session.
+/// A plain command, an empty entry, or a session operation.
 #[derive(Clone, Copy, Debug)]
 pub enum Entry {
     Command(u64),
@@ -257,7 +257,7 @@ pub fn commands(first: u64, list: &[u64]) -> Run {
     run_of(first, &list.iter().copied().map(Entry::Command).collect::<Vec<_>>())
 }
 
-/// Applies entries as one run; what each came to.
+/// Applies entries as one run, and returns the result of each entry.
 pub fn apply(machine: &mut dyn DynMachine, first: u64, entries: &[Entry]) -> Vec<Result<u64, RequestError>> {
     let results = Completion::<u64>::new();
     machine.apply_run(&run_of(first, entries), Some((&*results, 0))).unwrap();

@@ -18,7 +18,8 @@ use std::cell::RefCell;
 
 /// Descriptors that a chunk stores inline.
 const INLINE_ENTRIES: usize = 1;
-/// The descriptor capacity reserved at the second entry. More are likely then, and sealing frees unused capacity.
+/// The descriptor capacity reserved at the second entry. More entries are then likely, and sealing frees unused
+/// capacity.
 const FIRST_ENTRIES: usize = 16;
 /// The initial capacity for a first entry's payload, in bytes.
 const FIRST_PAYLOAD_BYTES: usize = 256;
@@ -29,11 +30,11 @@ const KEPT_BYTES_MAX: usize = 4096;
 /// The payload size up to which head and payload share one allocation. Copying this much is cheaper than keeping a
 /// second allocation, with its unused capacity, for the run's lifetime.
 pub(super) const TOGETHER_BYTES_MAX: usize = 1024;
-/// Payload bytes that a single-entry chunk stores inline, and that its run does.
+/// The most payload bytes that a single-entry chunk stores inline. `TINY_BYTES` is the same limit for a run.
 const FEW_BYTES: usize = MEDIUM_BYTES - RUN_HEADER_BYTES - DESCRIPTOR_BYTES;
 const TINY_BYTES: usize = SMALL_BYTES - RUN_HEADER_BYTES - DESCRIPTOR_BYTES;
-/// Size classes of runs stored next to their reference count. With that and the allocator's header, each is a power of
-/// two.
+/// Size classes of runs stored next to their reference count. Each size plus the reference count and the allocator's
+/// header is a power of two.
 const MEDIUM_BYTES: usize = 228;
 const LARGE_BYTES: usize = 484;
 
@@ -59,7 +60,7 @@ thread_local! {
 enum Payloads {
     /// The payload of at most one entry, stored inline.
     Few { len: u8, bytes: [u8; FEW_BYTES] },
-    /// Any.
+    /// Any number of payloads, in a heap buffer.
     Many(BytesMut),
 }
 
@@ -85,7 +86,7 @@ impl Payloads {
         }
     }
 
-    /// Empties it, and returns its memory if it has any of its own.
+    /// Empties the payloads, and returns their heap buffer if they have one.
     #[inline]
     fn take(&mut self) -> Option<BytesMut> {
         if let Self::Few { len, .. } = self {
@@ -110,7 +111,7 @@ impl Payloads {
         }
     }
 
-    /// Memory that grows, with what is there.
+    /// Returns the heap buffer, after moving an inline payload into it.
     fn many(&mut self) -> &mut BytesMut {
         if let Self::Few { .. } = self {
             let mut many = BytesMut::with_capacity(MANY_PAYLOAD_BYTES);
@@ -122,7 +123,7 @@ impl Payloads {
     }
 }
 
-/// Cuts a payload area back to `from` when dropped: also when the code that writes to it panics.
+/// A guard that truncates a payload area to `from` when dropped, even if the code that writes to the area panics.
 struct Undo<'a> {
     payload: &'a mut BytesMut,
     from: usize,
@@ -149,7 +150,7 @@ impl RunBuilder {
         Self::default()
     }
 
-    /// The payloads of its entries.
+    /// The payloads of the chunk's entries.
     #[inline]
     pub(super) fn payload(&self) -> &[u8] {
         self.payloads.as_slice()
@@ -188,7 +189,7 @@ impl RunBuilder {
         header + self.descriptors.len() * DESCRIPTOR_BYTES + self.sessions.len() + self.payload_bytes()
     }
 
-    /// Reserves capacity for `entries` more entries like the last one, up to `encoded_bytes_max`. Growing by doubling
+    /// Reserves capacity for `entries` more entries like the last entry, up to `encoded_bytes_max`. Growing by doubling
     /// would copy the payloads again and take twice the memory.
     pub fn expect_more(&mut self, entries: usize, encoded_bytes_max: usize) {
         let Some(last) = self.descriptors.last() else { return };
@@ -200,7 +201,7 @@ impl RunBuilder {
         if matches!(&self.payloads, Payloads::Many(payload) if payload.capacity() - payload.len() >= len) {
             return;
         }
-        // The last one may reach beyond the bound.
+        // The last entry may exceed the byte limit.
         let entries = entries.min(left / (len + DESCRIPTOR_BYTES) + 1);
         self.payloads.many().reserve(entries * len);
         self.descriptors.reserve(entries);
@@ -276,7 +277,7 @@ impl RunBuilder {
         Ok(len)
     }
 
-    /// Adds the descriptor of an entry whose payload is there already, so long.
+    /// Adds the descriptor of an entry whose payload has already been written.
     #[inline]
     fn describe(&mut self, kind: EntryKind, (flags, codec): (u8, PayloadCodec), sequence: u64, len: usize) {
         // Assembled as one integer: copying after bytewise writes would stall store forwarding.
@@ -288,7 +289,7 @@ impl RunBuilder {
         self.descriptors.push(d);
     }
 
-    /// The payload of a first entry. Nothing of it is kept if `write` panics.
+    /// Writes the payload of the chunk's first entry. Keeps no bytes if `write` panics.
     fn write_first(&mut self, bytes_max: usize, write: impl FnOnce(&mut BytesMut)) -> Result<usize, usize> {
         FIRST.with(|first| {
             // The shared buffer is already in use only if a `write` callback fills another chunk.
@@ -356,7 +357,7 @@ impl RunBuilder {
         }
     }
 
-    /// Assigns the entries their log position and empties the chunk. Panics if it is already empty.
+    /// Assigns the entries their log position and empties the chunk. Panics if the chunk is already empty.
     ///
     /// Takes a reference, because moving a freshly written chunk would stall store forwarding.
     pub fn seal(&mut self, term: Term, first: Index, origin: Origin) -> Run {
@@ -401,8 +402,8 @@ impl RunBuilder {
     }
 }
 
-/// Head, session side array and payload of a run, filled in. Tells where the head ends, and whether an entry is a
-/// config one.
+/// Writes a run's head, session side array and payload into `bytes`. Returns the length of the head, and whether the
+/// run has a config entry.
 fn fill_together(bytes: &mut [u8], parts: [&[u8]; 3], first: LogPos, origin: Origin) -> (usize, bool) {
     let mut at = RUN_HEADER_BYTES;
     for part in parts {
@@ -437,14 +438,14 @@ fn one([front, sequence]: [u64; 2], payload: &[u8; FEW_BYTES], len: usize, first
     Run { memory: Memory::of_small(bytes, HEAD_BYTES + len, has_config) }
 }
 
-/// A small run: no allocation.
+/// Builds a small run, without allocating.
 fn small(parts: [&[u8]; 3], first: LogPos, origin: Origin) -> Run {
     let mut bytes = [0; SMALL_BYTES];
     let (len, has_config) = fill_together(&mut bytes, parts, first, origin);
     Run { memory: Memory::of_small(bytes, len, has_config) }
 }
 
-/// The bytes of a run of moderate length: one allocation.
+/// Builds a run of moderate length, with one allocation.
 fn together<const N: usize>(parts: [&[u8]; 3], first: LogPos, origin: Origin) -> (bool, Bytes) {
     let mut together = Together { len: 0, bytes: [0; N] };
     let (len, has_config) = fill_together(&mut together.bytes, parts, first, origin);
@@ -452,10 +453,10 @@ fn together<const N: usize>(parts: [&[u8]; 3], first: LogPos, origin: Origin) ->
     (has_config, Bytes::from_owner(together))
 }
 
-/// A run of this head, to which its session side array is added, and this payload.
+/// Builds a run from `head` and `payload`, after appending the session side array to `head`.
 pub(super) fn finish(mut head: BytesMut, sessions: &[u8], first: LogPos, origin: Origin, payload: Bytes) -> Run {
     if head.len() + sessions.len() + payload.len() <= SMALL_BYTES {
-        // The flags are in the header, and nothing else that is not filled in again.
+        // The header is copied only for its flags. All its other fields are filled in again.
         let mut bytes = [0; SMALL_BYTES];
         bytes[..RUN_HEADER_BYTES].copy_from_slice(&head[..RUN_HEADER_BYTES]);
         let (len, has_config) =
@@ -467,15 +468,15 @@ pub(super) fn finish(mut head: BytesMut, sessions: &[u8], first: LogPos, origin:
     Run { memory: Memory::shared(head.len(), has_config, head.freeze(), Some(payload)) }
 }
 
-/// Fills in the header of `head`, which has room for it, the run's flags in place, all its descriptors and its session
-/// side array, which is so long. Returns whether a config entry is among them.
+/// Fills in the header at the start of `head`. `head` must already hold the run's flags, all descriptors, and a session
+/// side array of `session_bytes`. Returns whether the run has a config entry.
 fn fill_in(head: &mut [u8], session_bytes: usize, first: LogPos, origin: Origin, payload: &[u8]) -> bool {
     let LogPos { term, index: first } = first;
     let (h, rest) = head.split_first_chunk_mut::<RUN_HEADER_BYTES>().expect("the head includes the header");
     let descriptors = &rest[..rest.len() - session_bytes];
     let count = (descriptors.len() / DESCRIPTOR_BYTES) as u32;
     let has_config = descriptors.as_chunks::<DESCRIPTOR_BYTES>().0.iter().any(|d| d[0] == EntryKind::Config as u8);
-    // Written in place as words, because it is next read as words.
+    // Write the header in place as whole words, because it is next read as words.
     let fields = [
         u64::from(RUN_VERSION) | u64::from(h[1]) << 8 | u64::from(count) << 32,
         term.0,

@@ -41,7 +41,7 @@ impl Run {
         self.memory.kinds().is_only(KIND_CONTROL)
     }
 
-    /// The subtype and body of a control entry. `None` for other runs, and for stripped ones.
+    /// The subtype and body of a control entry. `None` for other runs, and for stripped runs.
     #[inline]
     pub fn control(&self) -> Option<(ControlKind, &[u8])> {
         if !self.is_control() {

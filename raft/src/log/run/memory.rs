@@ -12,7 +12,7 @@ use bytes::Bytes;
 /// The most bytes stored inline: as many as fit in the space of a larger run's handles.
 pub(super) const SMALL_BYTES: usize = 93;
 
-/// The bytes of a run: the head, and behind it, or apart, the payload area.
+/// The bytes of a run. The payload area either follows the head or has a separate buffer.
 #[derive(Clone)]
 pub(super) enum Memory {
     /// Stored inline.
@@ -41,16 +41,17 @@ pub(super) struct Shared {
     first: Index,
     /// The head, followed by the payload area unless that is in `apart`.
     bytes: Bytes,
-    /// The payload area, if that is not empty and has memory of its own.
+    /// The payload area, if it is not empty and has a separate buffer.
     apart: Option<Bytes>,
-    /// The bytes of both.
+    /// The total length of the head and the payload area, in bytes.
     len: u32,
     unused: [u8; 2],
     kinds: Kinds,
     niche: bool,
 }
 
-/// What every stage asks about a run's entries, kept here because its head has often left the CPU cache.
+/// A summary of the kinds of a run's entries. Every stage needs the summary, and the run's head has often left the CPU
+/// cache.
 #[derive(Clone, Copy)]
 pub(super) struct Kinds(u8);
 
@@ -81,7 +82,7 @@ impl Kinds {
 const _: () = assert!(size_of::<Memory>() == 96 && size_of::<Small>() == 95);
 
 impl Memory {
-    /// A whole run, if it is a small one.
+    /// Copies an encoded run into inline storage. Returns `None` if the run is too large.
     #[inline]
     pub(super) fn small(run: &[u8], has_config: bool) -> Option<Self> {
         (run.len() <= SMALL_BYTES).then(|| {
@@ -91,7 +92,7 @@ impl Memory {
         })
     }
 
-    /// A small run of these bytes, of which the first `len` are the run's.
+    /// Creates an inline run from the first `len` bytes of `bytes`.
     #[inline]
     pub(super) fn of_small(bytes: [u8; SMALL_BYTES], len: usize, has_config: bool) -> Self {
         debug_assert!(len <= SMALL_BYTES, "{len} bytes");
@@ -167,7 +168,7 @@ impl Memory {
         }
     }
 
-    /// Memory that has the payload area and may be shared, and where it begins there.
+    /// The shareable buffer that holds the payload area, and the area's offset in that buffer.
     #[inline]
     pub(super) fn shared_payload(&self) -> Option<(&Bytes, usize)> {
         match self {
@@ -177,7 +178,8 @@ impl Memory {
         }
     }
 
-    /// Head and payload area, and what of it is apart.
+    /// The run's bytes in two slices. The second slice is the payload area if that area has a separate buffer, and is
+    /// otherwise empty.
     #[inline]
     pub(super) fn parts(&self) -> [&[u8]; 2] {
         match self {

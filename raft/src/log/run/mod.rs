@@ -63,7 +63,7 @@ const SUMMED_BYTES: usize = 48;
 const STRIPPED: u8 = 1;
 /// The most entries that one run may hold: 4 MiB of descriptors would otherwise dominate a batch.
 pub const RUN_ENTRIES_MAX: usize = 64 * 1024;
-/// The most payload bytes that one run may hold, in bytes: a batch is at most 4 MiB, one large entry may fill more.
+/// The most payload bytes that one run may hold. A batch is at most 4 MiB, but a single entry may be larger.
 pub const RUN_PAYLOAD_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The payload size in bytes from which [`Run::rebase`] shares the buffer instead of copying.
 const SHARED_BYTES_MIN: usize = 64 << 10;
@@ -99,7 +99,7 @@ impl EntryKind {
 
 /// The replica incarnation that proposed a run.
 ///
-/// Together with an entry's sequence number, it identifies a proposal uniquely.
+/// Together with an entry's sequence number, the origin identifies a proposal uniquely.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Origin {
     /// The replica where the proposal was made.
@@ -112,12 +112,12 @@ pub struct Origin {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RunError {
-    /// Fewer bytes than the header says.
+    /// The input is shorter than the header states.
     #[error("run is truncated: {needed} bytes needed, {available} available")]
     Truncated {
         /// Bytes that the run needs.
         needed: usize,
-        /// Bytes that are there.
+        /// Bytes that the input has.
         available: usize,
     },
     /// A version that this build does not know.
@@ -141,17 +141,17 @@ pub struct EntryRef<'a> {
     pub term: Term,
     /// The entry's index.
     pub index: Index,
-    /// What the entry means.
+    /// The entry's kind.
     pub kind: EntryKind,
     /// The entry's sequence number at the run's origin.
     pub sequence: u64,
-    /// How the payload is written.
+    /// The payload's encoding.
     pub codec: PayloadCodec,
     /// The entry's payload.
     pub payload: &'a [u8],
     /// Where `payload` starts in the run's payload area, in bytes.
     pub payload_offset: usize,
-    /// The session that the entry belongs to, and what it asks of it.
+    /// The entry's client session and its operation on that session, if any.
     pub session: Option<SessionCall>,
 }
 
@@ -185,25 +185,25 @@ impl Run {
         self.memory.count() as usize
     }
 
-    /// Whether one of the entries is a membership change. Known without looking at them again.
+    /// Whether one of the entries is a membership change. Does not scan the entries.
     #[inline]
     pub fn has_config(&self) -> bool {
         self.memory.kinds().has_config()
     }
 
-    /// Whether this is a check: it has no other entry.
+    /// Whether this run is a consistency check, which is always the only entry of its run.
     #[inline]
     pub fn is_check(&self) -> bool {
         self.memory.kinds().is_only(EntryKind::Check as u8)
     }
 
-    /// Whether this is one empty entry. A control entry is not.
+    /// Whether this run is a single empty entry. A control entry does not count as empty.
     #[inline]
     pub(crate) fn is_empty_entry(&self) -> bool {
         self.memory.kinds().is_only(EntryKind::Empty as u8)
     }
 
-    /// Whether one of the entries belongs to a session. Known without looking at them.
+    /// Whether one of the entries belongs to a session. Does not scan the entries.
     pub fn has_sessions(&self) -> bool {
         self.head().len() > self.sessions_at()
     }
@@ -213,12 +213,12 @@ impl Run {
         RUN_HEADER_BYTES + self.count() * DESCRIPTOR_BYTES
     }
 
-    /// How many of the entries before the one at `before` belong to a session.
+    /// The number of entries with a session among the first `before` entries.
     fn sessions_before(&self, before: usize) -> usize {
         if self.has_sessions() { (0..before).filter(|&i| self.descriptor(i)[1] & FLAG_SESSION != 0).count() } else { 0 }
     }
 
-    /// Whether this is a witness's form of the run, without payloads but those of membership changes.
+    /// Whether this run is stripped for a witness. A stripped run keeps only the payloads of membership changes.
     #[inline]
     pub fn is_stripped(&self) -> bool {
         self.head()[1] & STRIPPED != 0
@@ -238,7 +238,7 @@ impl Run {
         finish(head, &self.head()[self.sessions_at()..], self.memory.place(), self.origin(), payload.freeze())
     }
 
-    /// Who proposed these entries.
+    /// The replica that proposed these entries.
     pub fn origin(&self) -> Origin {
         let head = self.head();
         Origin { replica: ReplicaId(le64(head, 24)), start: le64(head, 32) }
@@ -262,9 +262,9 @@ impl Run {
         self.memory.shared_payload()
     }
 
-    /// A part of the payload area, sharing its memory if the run is not a small one.
+    /// A part of the payload area, sharing its memory unless the run is stored inline.
     ///
-    /// Panics if it reaches outside of that: a caller's mistake.
+    /// Panics if `range` extends beyond the payload area.
     pub fn shared_payload(&self, range: Range<usize>) -> Bytes {
         match self.payload_memory() {
             Some((memory, at)) => memory.slice(at + range.start..at + range.end),
@@ -272,8 +272,8 @@ impl Run {
         }
     }
 
-    /// The run as it is encoded, in one or two parts: the second is empty, or the payload area that has memory of its
-    /// own.
+    /// The encoded run in two parts. The second part is the payload area if that area has a separate buffer, and is
+    /// otherwise empty.
     #[inline]
     pub fn parts(&self) -> [&[u8]; 2] {
         self.memory.parts()
@@ -310,8 +310,8 @@ impl Run {
         }
     }
 
-    /// Takes one run off the front of `input`, sharing its memory unless it is a small one, after checking both
-    /// checksums.
+    /// Verifies both checksums of the run at the front of `input`, and takes that run. Shares the memory of `input`
+    /// unless the run is small.
     #[inline(always)]
     pub fn decode(input: &mut Bytes) -> Result<Self, RunError> {
         let (head_len, payload_len) = Self::measure(input)?;
@@ -328,8 +328,8 @@ impl Run {
         Ok(Self { memory: Memory::shared(head_len, has_config, bytes, None) })
     }
 
-    /// The lengths in bytes of head and payload area of the run at the front of `input`, bounds checked, nothing
-    /// allocated.
+    /// The lengths in bytes of the head and the payload area of the run at the front of `input`. Checks their bounds,
+    /// and allocates nothing.
     #[inline]
     pub fn measure(input: &[u8]) -> Result<(usize, usize), RunError> {
         if input.len() < RUN_HEADER_BYTES {
@@ -364,8 +364,8 @@ impl Run {
         Ok(needed)
     }
 
-    /// Recomputes the checksums of the run at the front of `bytes`, so that tests can reach the checks behind them.
-    /// Returns its length in bytes, or `None` if its lengths are invalid.
+    /// Recomputes the checksums of the run at the front of `bytes`, so that tests can reach the checks that follow the
+    /// checksums. Returns its length in bytes, or `None` if its lengths are invalid.
     #[doc(hidden)]
     pub fn make_sums(bytes: &mut [u8]) -> Option<usize> {
         let (head_len, payload_len) = Self::measure(bytes).ok()?;
@@ -398,7 +398,7 @@ impl Run {
 
     /// The part of this run whose indexes lie in `range`, sharing the payload's memory.
     ///
-    /// Panics if the range is empty or reaches outside of the run: a caller's mistake.
+    /// Panics if the range is empty or reaches outside of the run.
     #[inline(always)]
     pub fn slice(&self, range: RangeInclusive<Index>) -> Self {
         let (lo, hi) = range.into_inner();
@@ -423,7 +423,7 @@ impl Run {
     }
 
     /// Returns the same entries at another log position, for a leader that appends a forwarded run. Large payloads are
-    /// shared. Others are copied, so that they do not pin a whole receive buffer.
+    /// shared. Smaller payloads are copied, so that they do not pin a whole receive buffer.
     pub fn rebase(&self, term: Term, first: Index) -> Self {
         let place = |head: &mut [u8]| {
             head[8..16].copy_from_slice(&term.0.to_le_bytes());
@@ -457,14 +457,15 @@ pub fn encoded_len(runs: &[Run]) -> usize {
 }
 
 impl Clone for Run {
-    /// Inlined, it would split the run into the fields of both forms, which the caller then moves one by one.
+    /// If inlined, this method would split the run into the fields of both storage forms, and the caller would move
+    /// those fields one by one.
     #[inline(never)]
     fn clone(&self) -> Self {
         Self { memory: self.memory.clone() }
     }
 }
 
-/// The head has term, first index and the number of entries in it.
+/// Comparing the heads also compares the term, the first index and the number of entries.
 impl PartialEq for Run {
     fn eq(&self, other: &Self) -> bool {
         (self.head(), self.payload()) == (other.head(), other.payload())
@@ -473,7 +474,7 @@ impl PartialEq for Run {
 
 impl Eq for Run {}
 
-/// The head's checksum stands for all bytes of the head, and the payload's checksum is among them.
+/// Hashing the head's checksum is enough, because it covers the whole head, including the payload's checksum.
 impl std::hash::Hash for Run {
     fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
         let LogPos { term, index } = self.memory.place();
@@ -492,15 +493,15 @@ impl fmt::Debug for Run {
 /// The entries of a run, in order.
 #[derive(Clone, Debug)]
 pub struct Entries<'a> {
-    /// The position of the next one.
+    /// The position of the next entry.
     next: LogPos,
     is_stripped: bool,
-    /// From that of the next one on.
+    /// The descriptors of the remaining entries.
     descriptors: &'a [u8],
     /// What is left of the session side array.
     sessions: &'a [u8],
     payload: &'a [u8],
-    /// Where the next one's payload starts.
+    /// Where the next entry's payload starts.
     offset: usize,
 }
 
@@ -543,7 +544,7 @@ impl<'a> Iterator for Entries<'a> {
 
 impl ExactSizeIterator for Entries<'_> {}
 
-/// Checks everything of a run but the lengths in its header, and tells whether a config entry is among the entries.
+/// Validates a run, except for the lengths in its header. Returns whether the run has a config entry.
 fn check(head: &[u8], payload: &[u8]) -> Result<bool, RunError> {
     let sums = crc32c_through(payload, [&head[..SUMMED_BYTES], &head[RUN_HEADER_BYTES..]]);
     if sums != (le32(head, 48), le32(head, 52)) {
@@ -592,7 +593,8 @@ fn check(head: &[u8], payload: &[u8]) -> Result<bool, RunError> {
     Ok(has_config)
 }
 
-/// Continues from the payload's checksum instead of summing that field: what is left are whole words.
+/// Starts from the payload's checksum instead of summing that field, so that the remaining input consists of whole
+/// words.
 #[inline(never)]
 fn head_crc(head: &[u8]) -> u32 {
     let crc = crc32c(le32(head, SUMMED_BYTES), &head[..SUMMED_BYTES]);

@@ -1,4 +1,4 @@
-//! Runs: what goes in comes out, and what was damaged is refused.
+//! Tests that runs survive encoding and decoding, and that corrupt runs are refused.
 
 use super::builder::TOGETHER_BYTES_MAX;
 use super::*;
@@ -26,7 +26,7 @@ fn sealed_run_round_trips() {
     assert_eq!(back.origin(), Origin { replica: ReplicaId(2), start: 99 });
 }
 
-/// A small payload in memory of its own would cost more than its copy, and a large one is not copied.
+/// Copying a small payload costs less than a separate allocation. A large payload is not copied.
 #[test]
 fn head_and_payload_are_together_when_they_are_small() {
     for (bytes, together) in [(1, true), (50, true), (TOGETHER_BYTES_MAX, true), (TOGETHER_BYTES_MAX + 1, false)] {
@@ -38,7 +38,8 @@ fn head_and_payload_are_together_when_they_are_small() {
     }
 }
 
-/// A run of one small entry lies within its handle, which is no larger for that; nor is a chunk of one an allocation.
+/// A run of one small entry is stored inline, without enlarging `Run`. A chunk of one small entry needs no allocation
+/// either.
 #[test]
 fn small_runs_take_no_memory_of_their_own() {
     assert_eq!(size_of::<Run>(), 96);
@@ -58,7 +59,7 @@ fn small_runs_take_no_memory_of_their_own() {
     }
 }
 
-/// Whoever writes a payload may fill another chunk meanwhile, write more than is allowed, or panic.
+/// The callback that writes a payload may fill another chunk meanwhile, write more than is allowed, or panic.
 #[test]
 fn first_payload_is_kept_regardless_of_how_it_is_written() {
     for bytes in [5, 21, 22, 300, 10_000] {
@@ -97,7 +98,7 @@ fn a_chunk_of_one_entry_takes_no_allocation_for_it_and_one_of_two_has_room_for_m
     assert!(b.descriptors.capacity() >= 16);
 }
 
-/// What is expected is a hint: nothing of it is seen in the run.
+/// `expect_more` is only a hint, and does not affect the resulting run.
 #[test]
 fn a_chunk_that_expects_more_does_not_move_while_that_comes() {
     const MAX: usize = 4096;
@@ -139,7 +140,7 @@ fn runs_of_every_length_round_trip() {
         assert_eq!(encoded.len(), run.encoded_len());
         assert_eq!(run.parts().concat(), encoded);
         let back = Run::decode(&mut encoded.freeze()).expect("valid");
-        // What was read is in one piece, what was sealed or given another place may be in two.
+        // A decoded run is in one piece, while a sealed or rebased run may be in two pieces.
         assert_eq!(back, run, "{entries} entries of {bytes} bytes");
         assert_eq!(back.rebase(Term(4), Index(70)), run.rebase(Term(4), Index(70)));
         for entry in run.rebase(Term(4), Index(70)).entries() {

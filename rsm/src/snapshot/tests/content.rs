@@ -5,20 +5,20 @@ use crate::TimeSlice;
 use crate::files::{RecoveredFiles, SnapshotFiles};
 use crate::machine::{SavePart, SaveView, StorageState};
 
-/// A state machine of parts, as the engine sees it: state, sessions, files. It keeps what it recovered.
+/// A `DynMachine` with separate state, sessions and files, which keeps whatever it recovers.
 #[derive(Clone, Default)]
 pub(super) struct Parts {
     pub(super) state: Vec<u8>,
     pub(super) sessions: Vec<u8>,
     pub(super) files: Vec<(u64, Vec<u8>, Vec<u8>)>,
-    /// Where the files are that are saved.
+    /// The directory of the external files to save.
     pub(super) dir: PathBuf,
-    /// Of an on-disk state machine.
+    /// The storage's progress, if this fake acts as an on-disk state machine.
     pub(super) storage: Option<StorageState>,
     pub(super) syncs: usize,
 }
 
-/// The machine under a job. The test keeps a handle to its parts.
+/// The state machine that a job uses. The test keeps a handle to its `Parts`.
 struct Held(Arc<Mutex<Parts>>);
 
 impl DynMachine for Held {
@@ -196,12 +196,12 @@ fn a_flipped_byte_of_a_compressed_file_with_all_parts_is_refused() {
         bad[at] ^= 0x10;
         std::fs::write(file_path(&dir, 5), &bad).unwrap();
         assert!(store.verify(GROUP, REPLICA, Index(5)).is_err(), "byte {at} was read as good");
-        // Every byte of the header, then here and there.
+        // Test every byte of the header, and then a sample of the remaining bytes.
         at += if at < 400 { 1 } else { 49_999 };
     }
 }
 
-/// Section, length decompressed, bytes in the file.
+/// A block's section, its decompressed length, and its bytes in the file.
 type Block<'a> = (format::Section, u32, &'a [u8]);
 
 /// A file as a hostile peer would make it: all checksums are right.
@@ -298,7 +298,7 @@ fn a_corrupt_snapshot_is_set_aside_and_the_next_older_one_used() {
     assert_eq!((meta.pos.index, &found.lock().state), (Index(3), &vec![3; 1000]));
     assert_eq!(names(&replica_dir(&dir)), ["snapshot-3", "snapshot-5.broken"], "one is kept to be looked at");
     assert_eq!(store.list(GROUP, REPLICA).unwrap(), [Index(3)]);
-    // A state machine that fails is not the file's fault: nothing is set aside for it.
+    // A failure of the state machine does not mean that the file is corrupt, so no snapshot is set aside.
     assert!(recover(&store, 3, Trouble::Error).is_err());
     assert_eq!(store.list(GROUP, REPLICA).unwrap(), [Index(3)]);
     assert!(matches!(recover_parts(&store, &found, 9, &[]), Err(SnapshotError::Io(_))));

@@ -61,7 +61,8 @@ fn an_export_needs_a_directory_and_replaces_nothing() {
 #[test]
 fn an_export_with_any_one_byte_flipped_is_refused() {
     let (dir, to) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    // Small, so that 5,000 positions are most of its bytes; every part and a compressed block are in it.
+    // The export is small, so that 5,000 positions cover most of its bytes. It has every section and a compressed
+    // block.
     let parts = Parts {
         state: [state(2000), vec![7; 3000]].concat(),
         files: vec![(4, state(500), b"four".to_vec())],
@@ -132,7 +133,7 @@ fn one_failing_call_fails_the_export_and_leaves_nothing_partial() {
 fn recovery_reads_the_contents_of_an_export() {
     let (dir, to) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let path = exported(&dir, &to);
-    // What an import does with the file: it becomes a snapshot of the store.
+    // Place the file in the store as a snapshot, as an import does.
     std::fs::create_dir_all(file_path(&dir, 5).parent().unwrap()).unwrap();
     std::fs::copy(path.join("snapshot.bin"), file_path(&dir, 5)).unwrap();
     let found = Arc::new(Mutex::new(Parts::default()));

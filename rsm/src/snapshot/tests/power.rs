@@ -3,7 +3,7 @@
 use super::*;
 use longboat_io::sim::{SimDisk, SimDiskConfig};
 
-/// Seeds per step: what survives a power loss is drawn from them.
+/// The number of seeds per step. Each seed selects which data survives a power loss.
 const SEEDS: u64 = 8;
 
 fn store_on(disk: &SimDisk) -> SnapshotStore {
@@ -24,7 +24,7 @@ fn pass_time(disk: &SimDisk) {
     }
 }
 
-/// Saves on a simulated disk; whether it was reported durable.
+/// Saves a snapshot on a simulated disk. Returns whether the snapshot was reported durable.
 fn save_on(disk: &SimDisk, index: u64, bytes: &[u8]) -> bool {
     let stop = Arc::new(AtomicBool::new(false));
     let (sender, outcome) = crossbeam_channel::unbounded();
@@ -43,7 +43,7 @@ fn save_on(disk: &SimDisk, index: u64, bytes: &[u8]) -> bool {
     outcome.recv().unwrap()
 }
 
-/// Receives on a simulated disk; whether it was reported durable.
+/// Receives a snapshot on a simulated disk. Returns `Ok` if the snapshot was reported durable.
 fn receive_on(disk: &SimDisk, index: u64, file: &[u8]) -> Result<(), SnapshotError> {
     let mut incoming = IncomingSnapshot::begin(&store_on(disk), REPLICA, key(index, file))?;
     for (n, data) in file.chunks(64 << 10).enumerate() {
@@ -55,8 +55,9 @@ fn receive_on(disk: &SimDisk, index: u64, file: &[u8]) -> Result<(), SnapshotErr
     Ok(())
 }
 
-/// Cuts `make` off at every change that it makes to the disk, by a kill or a power loss, on a disk that has a snapshot
-/// at 3 already. Whatever is found afterwards is intact, and what was reported durable is found.
+/// Interrupts `make` at each of its disk changes, by a kill or a power loss. The disk already has a snapshot at
+/// index 3. Afterwards, every snapshot on the disk must be intact, and every snapshot that was reported durable must
+/// exist.
 fn check_every_step(make: impl Fn(&SimDisk) -> bool, bytes: &[u8]) {
     let (mut found_unreported, mut lost_unreported) = (0, 0);
     for changes in 0.. {
