@@ -4,23 +4,23 @@
 //! A checkpoint pass has five steps:
 //! 1. Choose the segments and read their footers (`plan`).
 //! 2. Merge the footers by group. Write rows or references for the live committed entries, in any number of batches.
-//! 3. Write, in one batch, the affected groups' rows, the archived segments' rows and the new checkpoint. It also
-//!    deletes the rows of forgotten groups.
+//! 3. Write, in one batch, the affected groups' rows, the archived segments' rows and the new checkpoint. This batch
+//!    also deletes the rows of forgotten groups.
 //! 4. Flush.
 //! 5. Free the files that were not archived.
 //!
 //! A crash before the flush leaves the old checkpoint and at most some unreferenced rows, which the next open sweeps.
 //! Entries that the index shows as compacted, truncated or overwritten are not written.
 //!
-//! A job ends if the key-value store runs out of space. Before step 3 its pass is undone. After it, the next job begins
-//! with step 4.
+//! A job ends if the key-value store runs out of space. If that happens before step 3, the pass is undone. If it
+//! happens after step 3, the next job begins with step 4.
 //!
 //! Checkpoints normally start when the journal is at half of its limit. When space is low or requested, every sealed
 //! segment is checkpointed *early*, and the freed files are deleted instead of kept for reuse.
 //!
-//! For an archived segment only the footer is read. Of the others, less than a quarter is read and rewritten.
-//! Checkpoints therefore take a small share of disk time under any load. Every step but the flush is bounded, and the
-//! index lock is held for a few hundred groups at a time.
+//! For an archived segment only the footer is read. Less than a quarter of each unarchived segment is read and
+//! rewritten. Checkpoints therefore take a small share of disk time under any load. Every step but the flush is
+//! bounded, and the index lock is held for a few hundred groups at a time.
 
 pub(crate) mod archive;
 pub(crate) mod compaction;
@@ -53,18 +53,19 @@ use std::sync::atomic::Ordering;
 
 /// Bytes at which a row is closed: large enough to be cheap to store, small enough to read for one follower.
 pub(crate) const ROW_BYTES: usize = 256 << 10;
-/// Groups that are looked at or changed under one hold of the index's lock.
+/// The number of groups that are read or changed each time the index's lock is taken.
 const GROUPS_AT_ONCE: usize = 256;
 /// The cost of a group row lookup in a step's budget: it takes as long as reading this many bytes.
 const GROUP_COST_BYTES: usize = 1 << 10;
 /// Polls for background work between garbage collections while no checkpoint is due. Groups compact one at a time, and
 /// each collection may end with a flush.
 const POLLS_UNTIL_GC: u32 = 16;
-/// Pinning groups are reported again after this many records or idle polls, in case their rewrite was lost or failed.
-/// A host with a full disk writes no records.
+/// Groups that pin a segment are reported again after this many records or idle polls, in case the rewrite of their log
+/// tails was lost or failed. Polls count too, because a host with a full disk writes no records.
 const RECORDS_UNTIL_RECHECK: u64 = 256;
 const POLLS_UNTIL_RECHECK: u32 = 50;
-/// Free descriptors that a step waits for, because the key-value store fails permanently if it cannot open a file.
+/// A checkpoint step waits until this many file descriptors are free, because the key-value store fails permanently if
+/// it cannot open a file.
 const DESCRIPTORS_MIN: usize = 8;
 
 /// Why a checkpoint or garbage collection ends early.
@@ -103,7 +104,7 @@ impl From<io::Error> for Failed {
 /// The next step of a checkpoint.
 #[derive(Debug)]
 enum Phase {
-    /// Check that there is space to write, and complete a pass that had none.
+    /// Check that there is disk space, and complete an earlier pass that ran out of space.
     Begin { gc: bool },
     /// Collect garbage.
     Gc(Gc),
@@ -123,14 +124,14 @@ pub(crate) struct CheckpointJob {
     shared: Arc<Shared>,
     phase: Phase,
     segments: Vec<Source>,
-    /// The groups with a frame in those segments, ascending.
+    /// The groups with a frame in the segments of this pass, in ascending order.
     groups: Vec<GroupId>,
     /// An item for each merged group.
     merged: Vec<Merged>,
-    /// The rows of those groups, which are written with the checkpoint.
+    /// The state rows of the merged groups. These rows are written in the same batch as the checkpoint.
     states: KvBatch,
     changes: Changes,
-    /// Deletes the rows that nothing refers to yet.
+    /// A batch that undoes the pass by deleting its new log rows, which nothing refers to yet.
     undo: KvBatch,
     entries: u64,
     urgency: Urgency,
@@ -145,18 +146,18 @@ pub(crate) struct WrittenPass {
     entries: u64,
 }
 
-/// A group when its log rows were written.
+/// A group's log bounds at the time when the pass wrote the group's log rows.
 #[derive(Clone, Copy, Debug)]
 struct Merged {
     /// The group's compaction point.
     start: Index,
-    /// The last entry of its rows; zero if it has none.
+    /// The index of the last entry in the group's rows, or zero if the group has no rows.
     rows_to: Index,
 }
 
 impl Drop for CheckpointJob {
     fn drop(&mut self) {
-        // A simulated process that has ended sees nothing of its disk any more.
+        // A simulated process cannot access its disk once the process has ended.
         sometimes!(
             !self.segments.is_empty() && self.shared.disk.exists(&self.shared.journal_dir).is_err(),
             "settling-interrupted-by-a-crash"
@@ -369,8 +370,8 @@ impl CheckpointJob {
         Ok(JobState::Again)
     }
 
-    /// Deletes a group's dead rows, and adds rows or references for the entries that it keeps in the segments of this
-    /// pass. All of those are committed. Returns the group's compaction point. `spans` is scratch space.
+    /// Deletes a group's dead rows, and adds rows or references for the group's live entries in the segments of this
+    /// pass. All of these entries are committed. Returns the group's compaction point. `spans` is scratch space.
     fn log_rows(&mut self, folded: &mut Folded, spans: &mut Vec<Span>) -> Result<Index, Failed> {
         let group = folded.state.group;
         spans.clear();
@@ -440,7 +441,7 @@ impl CheckpointJob {
         Ok(JobState::Done)
     }
 
-    /// Flushes the key-value store, and completes the pass that waits for that, if any.
+    /// Flushes the key-value store, and completes any pass that was waiting for the flush.
     fn flush(&self) -> Result<(), Failed> {
         let shared = &*self.shared;
         shared.kv.flush()?;

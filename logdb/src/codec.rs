@@ -29,7 +29,7 @@ impl From<TryGetError> for Malformed {
 
 type Decoded<T> = Result<T, Malformed>;
 
-/// The log rows that the key-value store has of a group. Both zero when there are none.
+/// The range of a group's log rows in the key-value store. Both bounds are zero if the group has no rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Rows {
     /// The key of the first row: the index of the first entry in it.
@@ -138,7 +138,7 @@ impl<'a> RowMetadata<'a> {
         Ok((Self { front, back: input }, state, rows))
     }
 
-    /// Like [`group_row`], for a state that no metadata record has changed since.
+    /// Like [`group_row`], for a state that no metadata record has changed since the row was read.
     pub(crate) fn row(&self, state: &GroupState, rows: Rows) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.front.len() + 128 + self.back.len());
         out.put_slice(self.front);
@@ -148,7 +148,7 @@ impl<'a> RowMetadata<'a> {
     }
 }
 
-/// The version and the flags.
+/// Reads a group row's version and flags.
 fn take_row_header(input: &mut &[u8]) -> Decoded<(u8, u8)> {
     let version = input.try_get_u8()?;
     if version != ROW_VERSION && version != ROW_VERSION_QUARANTINED {
@@ -203,8 +203,9 @@ fn put_bootstrap(out: &mut Vec<u8>, b: &Bootstrap) {
     put_ids(out, &ids);
 }
 
-/// Encodes a fingerprint as two removed IDs, which a build without fingerprints accepts and preserves. That build also
-/// hands them on to the group's next replica or epoch, so the second is a check that holds only for this one.
+/// Encodes a fingerprint as two removed replica IDs, which a build without fingerprints accepts and preserves. Such a
+/// build also passes the IDs on to the group's next replica or epoch. So the second ID is a hash that matches only this
+/// replica and epoch.
 fn fingerprint_ids(fingerprint: Fingerprint, replica: ReplicaId, epoch: GroupEpoch) -> [ReplicaId; 2] {
     let check = stable_hash([fingerprint.bits(), replica.0, epoch.0]) >> 16;
     [ReplicaId(0xFFF0 << 48 | fingerprint.bits()), ReplicaId(0xFFF1 << 48 | check)]
@@ -221,7 +222,8 @@ fn take_bootstrap(input: &mut &[u8]) -> Decoded<Bootstrap> {
 }
 
 fn skip_bootstrap(input: &mut &[u8]) -> Decoded<()> {
-    // Each list's item size, after so many bytes of other fields: six sets, hosts, promotions and removed IDs.
+    // Each pair gives the bytes of other fields before a list, and the list's item size. The lists are six sets, the
+    // hosts, the promotions and the removed IDs.
     for (fixed_bytes, item_bytes) in [(16, 8), (0, 8), (0, 8), (0, 8), (0, 8), (0, 8), (0, 32), (0, 16), (9, 8)] {
         *input = input.get(fixed_bytes..).ok_or(Malformed("record: truncated"))?;
         let count = take_count(input, item_bytes)?;
@@ -268,7 +270,7 @@ fn put_membership(out: &mut Vec<u8>, m: &Membership) {
     out.put_u32_le(m.promotions.len() as u32);
     for (learner, replaces) in &m.promotions {
         out.put_u64_le(learner.0);
-        // Zero is no replica.
+        // Zero means that no replica is replaced.
         out.put_u64_le(replaces.unwrap_or_default().0);
     }
     out.put_u8(u8::from(m.auto_leave));
@@ -309,7 +311,7 @@ fn take_membership(input: &mut &[u8]) -> Decoded<Membership> {
     })
 }
 
-/// A count of items of at least `item_bytes` each.
+/// Reads the count of a list whose items take at least `item_bytes` each.
 fn take_count(input: &mut &[u8], item_bytes: usize) -> Decoded<usize> {
     let count = input.try_get_u32_le()? as usize;
     if count > input.remaining() / item_bytes {

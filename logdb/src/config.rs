@@ -9,15 +9,15 @@ use std::path::PathBuf;
 pub const SEGMENT_BYTES_DEFAULT: u64 = 64 << 20;
 /// Default size limit of the journal.
 pub const JOURNAL_BYTES_MAX_DEFAULT: u64 = 1 << 30;
-/// The smallest segment, in bytes: header, a record and a footer, and a few groups to each.
+/// The smallest segment size, in bytes. It fits a header, a record and a footer for a few groups.
 pub const SEGMENT_BYTES_MIN: u64 = 8 * BLOCK;
 /// The largest segment, in bytes: offsets in a segment are 32 bits wide.
 pub const SEGMENT_BYTES_MAX: u64 = 2 << 30;
 /// Default segments per checkpoint. More segments give larger rows, but more work to repeat after a crash.
 const CHECKPOINT_SEGMENTS_DEFAULT: usize = 4;
 
-/// Default for `archive_span_bytes_min`. Twice the size of a reference: a row of even one small entry is larger than
-/// that, and its frame would have to be read.
+/// Default for `archive_span_bytes_min`. The value is twice the size of a reference. A row of even one small entry is
+/// larger, and writing that row would need a read of the entry's frame.
 const ARCHIVE_SPAN_BYTES_MIN_DEFAULT: u64 = 120;
 const RECORD_BYTES_MAX_DEFAULT: usize = 4 << 20;
 

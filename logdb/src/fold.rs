@@ -7,7 +7,7 @@ use crate::journal::effect::{Effect, TermSpan};
 use crate::{Bootstrap, GroupState, REPLICA_NOT_KNOWN, Record};
 use longboat_raft::{GroupId, HardState, Index, LogPos, Membership, ReplicaId};
 
-/// A group's state as of some sequence, with the log rows that the key-value store has of it.
+/// A group's state as of some journal record, with the range of the group's log rows in the key-value store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Folded {
     pub(crate) state: GroupState,
@@ -70,7 +70,7 @@ impl Folded {
             }
             Record::Removed { replica } => {
                 let group = state.group;
-                // Every replica of the group that was ever removed from this host stays known.
+                // Keep the ID of every replica of the group that was ever removed from this host.
                 let mut gone = std::mem::take(&mut state.bootstrap.gone);
                 gone.insert(*replica);
                 *state = GroupState { group, removed: true, hard_state: HardState::default(), ..GroupState::default() };
@@ -93,8 +93,8 @@ impl Folded {
     }
 }
 
-/// Whether a removal arrives after the group was bootstrapped again as another replica. Applying it would erase that
-/// replica's log and vote, so the writer, the index and the fold all ignore its frame.
+/// Whether a removal arrives after the group was bootstrapped again as another replica. Applying the removal would
+/// erase the new replica's log and vote. So the writer, the index and the fold all ignore the removal's frame.
 pub(crate) fn is_stale_removal(here: ReplicaId, removed: ReplicaId) -> bool {
     !here.is_zero() && here != removed
 }
@@ -132,7 +132,7 @@ fn compact(state: &mut GroupState, to: LogPos) -> Result<(), String> {
     }
     state.start = to;
     let first = to.index.next();
-    // The term of the first kept entry begins there now; the terms wholly before it are dropped.
+    // The term of the first retained entry now begins at that entry. Earlier terms are dropped.
     let keep = state.terms.iter().rposition(|t| t.index <= first).unwrap_or(0);
     state.terms.drain(..keep);
     match state.terms.first_mut() {

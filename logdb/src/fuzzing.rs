@@ -26,8 +26,8 @@ pub const BYTES_MAX: usize = 16 << 20;
 const DIR: &str = "/store";
 const BATCHES: u64 = 9;
 
-/// Each open needs a different seed, as real IDs are random. Otherwise the remains of a use hidden by corruption would
-/// look like part of the next use.
+/// Each open needs a different seed, as real IDs are random. Otherwise corruption could hide a segment use, whose
+/// leftover bytes would then look like part of the file's next use.
 fn config(seed: u64) -> SharedLogConfig {
     SharedLogConfig {
         segment_bytes: SEGMENT_BYTES_MIN,
@@ -92,7 +92,7 @@ fn store() -> &'static SimDisk {
     })
 }
 
-/// Makes the store whose bytes are changed.
+/// Builds the store that the fuzz inputs mutate.
 pub fn prepare() {
     store();
 }
@@ -158,7 +158,7 @@ fn make_frame_sums(bytes: &mut [u8], seed: u32) {
     if bytes.len() < 48 {
         return;
     }
-    // A cut and a compaction point, where the flags say so, and a metadata record come before the runs.
+    // The runs follow an optional truncation index, an optional compaction point and a metadata record.
     let (flags, count, record) = (le32(bytes, 4) as usize, le32(bytes, 40), le32(bytes, 44) as usize);
     let mut at = 48 + 8 * (flags & 1) + 8 * (flags & 2) + record.next_multiple_of(8);
     if at > bytes.len() {
@@ -175,13 +175,14 @@ fn make_frame_sums(bytes: &mut [u8], seed: u32) {
     put(bytes, 0, sum);
 }
 
-/// Changes bytes: a segment and a block of it, a place in that, a length, and as many bytes.
+/// Applies the mutations in `data`. Each mutation names a segment, a block, an offset and a length, followed by the new
+/// bytes.
 fn change(disk: &SimDisk, mut data: &[u8], sums: bool) {
     let files = segments(disk);
     while let [block, low, high, length, rest @ ..] = data {
         let (path, block) = (&files[usize::from(*block >> 4) % files.len()], usize::from(*block & 7));
         let (bytes, rest) = rest.split_at(rest.len().min(1 + usize::from(*length % 16)));
-        // Most of a block is padding: one place in two is near its front.
+        // Most of a block is padding, so half of the offsets are near the block's start.
         let place = usize::from(u16::from_le_bytes([*low, *high]));
         let place = if place.is_multiple_of(2) { place / 2 % 256 } else { place / 2 % BLOCK as usize };
         let from = block * BLOCK as usize + place;
@@ -269,7 +270,7 @@ mod tests {
         assert!(opened.groups.iter().all(|g| g.last.index > Index(10)), "{:?}", opened.groups);
     }
 
-    /// Gives the segment with this use another one, and opens the store.
+    /// Changes a segment's use number from `number` to `claimed`, and opens the store.
     fn open_with_use(number: u64, claimed: u64) -> String {
         let disk = store().fork();
         let is_it = |path: &&PathBuf| {

@@ -12,9 +12,10 @@ use std::io;
 use std::path::Path;
 
 const MAGIC: [u8; 8] = *b"LONGBOAT";
-/// The version at feature level 0. Finalizing a level adds it, so that builds below that level refuse the store.
+/// The store version at feature level 0. The finalized level is added to the version, so that builds below that level
+/// refuse the store.
 const VERSION: u32 = 3;
-/// The lowest level of an open store. Opening raises an older store to it.
+/// The lowest feature level of an open store. Opening raises a store of a lower level to this level.
 const LEVEL_MIN: u32 = 4;
 /// This build's feature level.
 const LEVEL: u32 = 5;
@@ -32,11 +33,11 @@ pub(crate) const LEFTOVERS: [&str; 7] =
     [LOCK, FILE_NEXT, "journal", "kv", crate::space::BALLAST, crate::pairing::MARKER, LOST_AND_FOUND];
 /// The file that the real disk locks for its directory.
 pub(crate) const LOCK: &str = "LOCK";
-/// Where file systems put what they repaired. A directory may be the root of one.
+/// The directory in which a file system puts repaired files. A store's directory may be the root of a file system.
 pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
-/// The feature level of the build that created a store. A store of any level that this build does not know counts as
-/// one of the lowest, so its cluster does not finalize by itself.
+/// The feature level of the build that created a store. If this build does not know that level, the store counts as
+/// created at the lowest level. Its cluster then does not finalize automatically.
 pub fn created_level(store: StoreId) -> u32 {
     (LEVEL_MIN..=LEVEL).find(|level| store.0 % (1 << TAG_BITS) == tag(*level)).unwrap_or(LEVEL_MIN)
 }
@@ -46,7 +47,8 @@ fn tag(level: u32) -> u128 {
     u128::from(0x4C_0000 + level) << 64 | u128::from(TAG_MAGIC)
 }
 
-/// The feature level that the store in `dir` has finalized, or that it gets when it next opens.
+/// The finalized feature level of the store in `dir`. For a store below the minimum level, returns the level to which
+/// the next open raises the store.
 ///
 /// # Errors
 /// Fails if the store's identity is unreadable or belongs to another host.
@@ -57,7 +59,7 @@ pub fn finalized_level(disk: &SharedDisk, dir: &Path, host: HostId) -> Result<u3
 /// Durably sets the finalized level of the store in `dir`, which must be open.
 ///
 /// # Errors
-/// After a failure or a crash, the store has either level.
+/// After a failure or a crash, the store has either the old level or the new level.
 pub fn finalize(disk: &SharedDisk, dir: &Path, host: HostId, store: StoreId, level: u32) -> io::Result<()> {
     assert!((LEVEL_MIN..=LEVEL).contains(&level), "feature level {level} has no store version");
     write_version(disk, dir, host, store, VERSION + level)
@@ -74,7 +76,7 @@ pub(crate) fn migrate(disk: &SharedDisk, dir: &Path, host: HostId) -> Result<(),
     Ok(())
 }
 
-/// The directory's store and its version; `None` when it has no identity yet.
+/// Reads the directory's store ID and store version. Returns `None` if the directory has no identity file yet.
 pub(crate) fn read(disk: &SharedDisk, dir: &Path, host: HostId) -> Result<Option<(StoreId, u32)>, OpenError> {
     let path = dir.join(FILE);
     if !disk.exists(&path)? {
@@ -104,7 +106,7 @@ pub(crate) fn read(disk: &SharedDisk, dir: &Path, host: HostId) -> Result<Option
     Ok(Some((store, version)))
 }
 
-/// Gives the directory its identity, durably.
+/// Durably writes the directory's identity file.
 pub(crate) fn write(disk: &SharedDisk, dir: &Path, host: HostId, store: StoreId) -> io::Result<()> {
     write_version(disk, dir, host, store, VERSION + LEVEL_MIN)
 }
@@ -129,7 +131,7 @@ fn write_version(disk: &SharedDisk, dir: &Path, host: HostId, store: StoreId, ve
     disk.sync_dir(dir)
 }
 
-/// Where ids come from: the machine's random numbers, or a seed when runs must repeat.
+/// The source of IDs: the system's random numbers, or a seed for reproducible runs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Ids {
     Random,
@@ -157,7 +159,7 @@ impl Ids {
         matches!(self, Self::Random)
     }
 
-    /// The id of a use of a segment. Use numbers never repeat on a directory, so seeded ids don't either.
+    /// Draws the ID of a segment use. Use numbers never repeat in a directory, so seeded IDs do not repeat either.
     pub(crate) fn segment_use(self, use_number: u64) -> io::Result<u64> {
         match self {
             Self::Random => Ok(u64::from_le_bytes(random()?)),
@@ -166,7 +168,7 @@ impl Ids {
     }
 }
 
-/// The finalizer of splitmix64 over both numbers: spreads neighbouring seeds over all bits.
+/// Mixes both numbers with the finalizer of splitmix64, so that neighbouring seeds give unrelated results.
 fn mix(seed: u64, n: u64) -> u64 {
     let once = Rng::new(seed ^ n.wrapping_mul(0x9e37_79b9_7f4a_7c15)).next();
     Rng::new(once).next()

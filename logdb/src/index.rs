@@ -1,10 +1,11 @@
 //! The in-memory index: which segments hold each group's entries.
 //!
-//! The index has one item per group for each sealed segment, whose footer lists the frames, and one item per frame for
-//! the active segment. The index tracks only durable records, so readers never see entries that are merely submitted.
+//! For a sealed segment, the index has one item per group, because the footer lists the frames. For the active segment,
+//! the index has one item per frame. The index tracks only durable records, so readers never see entries that are
+//! merely submitted.
 //!
-//! A removed group keeps its slot until the end of the segment, whose footer lists it. Then only its replica ID
-//! remains, until the host lets the store forget it.
+//! A removed group keeps its slot until the active segment is sealed, because the footer must list the group. Then only
+//! the replica ID remains, until the host lets the store forget the group.
 
 use crate::codec::Rows;
 use crate::fold::is_stale_removal;
@@ -42,9 +43,10 @@ pub(crate) struct Group {
     /// The largest commit index that a frame carried.
     pub(crate) commit: Index,
     pub(crate) last: Index,
-    /// The use number of the segment that `newest` and `open` are about.
+    /// The last segment in which the group had a frame, by use number. `newest` and `open` refer to that segment.
     touched: u64,
-    /// The entries from this one on are in that segment; zero if none is. They become a span when it is sealed.
+    /// The group's first entry in the segment `touched`, or zero if there is none. The entries from this index on
+    /// become a span when the segment is sealed.
     open: Index,
     newest: u32,
     /// Counts truncations and resets, so that readers can detect them.
@@ -55,16 +57,18 @@ pub(crate) struct Group {
     has_dead_rows: bool,
     /// The entries through this index have been removed.
     pub(crate) start: Index,
-    /// The entries after `start` through this one are in the key-value store.
+    /// The entries after `start`, up to and including this index, are in the key-value store.
     pub(crate) checkpointed: Index,
-    /// The replica that is here, or was when the group was removed; zero when no bootstrap said so.
+    /// The group's replica on this host, or its last replica if the group was removed. Zero if no bootstrap record has
+    /// named a replica.
     pub(crate) replica: ReplicaId,
-    /// Ascending, contiguous, from the first entry that is not checkpointed to the last in a sealed segment.
+    /// Contiguous spans in ascending order. They reach from the first entry after the checkpoint to the last entry in a
+    /// sealed segment.
     pub(crate) spans: SmallVec<Span, 1>,
 }
 
 impl Group {
-    /// The entries through this one need no segment.
+    /// The entries through the returned index need no journal segment.
     pub(crate) fn covered(&self) -> Index {
         self.start.max(self.checkpointed)
     }
@@ -79,7 +83,7 @@ impl Group {
         self.commit < self.last && self.spans.iter().take_while(|s| s.segment <= segment).any(|s| s.hi > self.commit)
     }
 
-    /// The entries that are kept and lie in this segment. Spans ascend by segment as they do by entries.
+    /// The span of the group's retained entries in this segment. Spans are sorted both by segment and by entry index.
     pub(crate) fn span(&self, segment: u64) -> Option<&Span> {
         let at = self.spans.partition_point(|s| s.segment < segment);
         self.spans.get(at).filter(|s| s.segment == segment)
@@ -91,10 +95,10 @@ impl Group {
 pub(crate) struct Change {
     commit: Index,
     cut_tail: Option<Index>,
-    /// The first entry, and how many.
+    /// The index of the first appended entry, and the number of entries.
     appended: Option<(Index, u32)>,
     compact_to: Option<Index>,
-    /// Boxed, because few changes have one and all are held until their record is durable.
+    /// Boxed, because few changes have a reset, and every change stays in memory until its record is durable.
     reset: Option<Box<Reset>>,
 }
 
@@ -133,7 +137,7 @@ impl Reset {
 }
 
 impl Change {
-    /// Whether it does no more than an [`Append`].
+    /// Whether the update does no more than an [`Append`].
     pub(crate) fn is_plain(u: &Update) -> bool {
         u.cut_tail.is_none() && u.compact_to.is_none() && u.record.is_none()
     }
@@ -172,7 +176,7 @@ pub(crate) fn entries(u: &Update) -> u32 {
     }
 }
 
-/// A frame of the active segment, chained to the group's frame before it.
+/// A frame of the active segment, with a link to the group's previous frame.
 #[derive(Clone, Copy, Debug)]
 struct ActiveFrame {
     at: FrameAt,
@@ -187,18 +191,19 @@ pub(crate) struct LogIndex {
     by_id: AHashMap<GroupId, u32>,
     /// The last replica of each removed group that has no slot.
     tombstones: AHashMap<GroupId, ReplicaId>,
-    /// The removed groups that the host has no more use for, each with the last segment that may have a frame of it.
+    /// The removed groups that the host lets the store forget. Each maps to the last segment that may have a frame of
+    /// the group.
     forgotten: AHashMap<GroupId, u64>,
     /// The highest [`Group::cuts`] of any released slot. New slots start here, so that a group's count never repeats.
     released_cuts: u32,
-    /// Oldest first; the last one is being written.
+    /// The journal's segments, oldest first. The last segment is being written.
     pub(crate) segments: VecDeque<Arc<Segment>>,
-    /// The number of its use.
+    /// The use number of the active segment.
     writing: u64,
     frames: Vec<ActiveFrame>,
     /// The groups with a frame in the active segment, and their slots.
     touched: Vec<(GroupId, u32)>,
-    /// The groups of whose rows in the key-value store some are not needed any more.
+    /// The groups that have obsolete rows in the key-value store.
     dead_rows: Vec<GroupId>,
 }
 
@@ -206,7 +211,7 @@ pub(crate) struct LogIndex {
 #[derive(Debug, Default)]
 pub(crate) struct FooterBody {
     pub(crate) groups: Vec<(u32, FooterGroup)>,
-    /// How many frames it lists.
+    /// The number of frames that the footer lists.
     pub(crate) frames: usize,
     /// Size of the summaries, which are in group order.
     pub(crate) summary_bytes: usize,
@@ -219,7 +224,7 @@ pub(crate) struct FooterBody {
 pub(crate) enum Location {
     /// In the key-value store, through this index.
     Kv(Index),
-    /// In these frames of a segment, valid through `hi`, each until the next one's first.
+    /// In these frames of a segment, through index `hi`. Each frame is valid up to the first entry of the next frame.
     Frames { segment: Arc<Segment>, frames: Vec<FrameAt>, hi: Index },
     /// In frames that this segment's footer lists.
     Footer { segment: Arc<Segment>, span: Span },
@@ -234,7 +239,7 @@ impl LogIndex {
         Some(&self.groups[self.slot(id)? as usize])
     }
 
-    /// The slot of a group, made if it is new. Slots are given out in order.
+    /// Returns the group's slot, and assigns a slot to a new group. Slots are assigned in order.
     pub(crate) fn slot_or_insert(&mut self, id: GroupId) -> u32 {
         let next = self.groups.len() as u32;
         let slot = *self.by_id.entry(id).or_insert(next);
@@ -246,7 +251,7 @@ impl LogIndex {
         slot
     }
 
-    /// Frees the room that the tables have for further groups and frames.
+    /// Frees the unused capacity of the group and frame tables.
     pub(crate) fn shrink(&mut self) {
         self.groups.shrink_to_fit();
         self.frames.shrink_to_fit();
@@ -263,7 +268,7 @@ impl LogIndex {
         self.groups.iter().filter(|g| g.removed).count()
     }
 
-    /// Releases the slots of removed groups and renumbers the others. Returns false if there were none.
+    /// Releases the slots of removed groups and renumbers the remaining slots. Returns false if no slot was released.
     pub(crate) fn release_slots(&mut self) -> bool {
         assert!(self.touched.is_empty(), "slots are renumbered only at the start of a segment");
         for g in self.groups.extract_if(.., |g| g.removed) {
@@ -288,8 +293,8 @@ impl LogIndex {
         }
     }
 
-    /// Drops the forgotten groups that have no frame in `segment` or a later one, so that no replay needs their rows.
-    /// Returns them, sorted.
+    /// Drops and returns, sorted, the forgotten groups that have no frame in `segment` or a later segment. No replay
+    /// needs the rows of these groups.
     pub(crate) fn take_forgotten(&mut self, segment: u64) -> Vec<GroupId> {
         let due = self.forgotten.iter().filter(|(id, last)| **last < segment && !self.by_id.contains_key(*id));
         let mut due = Vec::from_iter(due.map(|(id, _)| *id));
@@ -322,7 +327,7 @@ impl LogIndex {
         self.touched.clear();
     }
 
-    /// Bytes of the lists that a footer would have now, at most.
+    /// An upper bound on the size of the footer's lists if the active segment were sealed now.
     pub(crate) fn footer_bytes(&self) -> usize {
         (self.frames.len() + self.touched.len()) * FOOTER_ITEM_BYTES
     }
@@ -337,8 +342,8 @@ impl LogIndex {
         g
     }
 
-    /// Brings the groups of these frames into the CPU cache. Here the misses overlap; in [`LogIndex::append`] each
-    /// would wait for the branches of the one before.
+    /// Brings the groups of these frames into the CPU cache. The cache misses overlap in this loop. In
+    /// [`LogIndex::append`], each miss would wait for the branches that depend on the previous miss.
     pub(crate) fn prefetch(&self, frames: &[Append]) {
         std::hint::black_box(frames.iter().fold(0, |sum, frame| sum ^ self.groups[frame.slot as usize].touched));
     }
@@ -408,13 +413,13 @@ impl LogIndex {
         Ok(())
     }
 
-    /// The group's frames in the active segment that an entry at or after `lo` can be in, ascending.
+    /// Returns the group's frames in the active segment that may hold entries from `lo` on, in ascending order.
     fn active_frames(&self, group: &Group, lo: Index) -> Vec<FrameAt> {
         let mut next = if group.touched == self.writing { group.newest } else { NO_FRAME };
         let mut frames: Vec<FrameAt> = Vec::new();
         while next != NO_FRAME {
             let frame = self.frames[next as usize];
-            // A later frame that starts at or before this one has overwritten all of it.
+            // A frame is completely overwritten if a later frame starts at the same index or a lower one.
             if frames.last().is_none_or(|later| frame.at.first < later.first) {
                 frames.push(frame.at);
                 if frame.at.first <= lo {
@@ -439,7 +444,7 @@ impl LogIndex {
     ) -> FooterBody {
         let mut touched = self.touched.clone();
         touched.sort_unstable_by_key(|(id, _)| *id);
-        // Per slot, the items of the list that are placed.
+        // For each slot, the range of its items in the footer's frame list.
         let mut lists = vec![0..0u32; self.groups.len()];
         for frame in &self.frames {
             lists[frame.slot as usize].end += 1;
@@ -452,7 +457,7 @@ impl LogIndex {
         let (listed, placed) = items[..touched.len() + self.frames.len()].split_at_mut(touched.len());
         for frame in &self.frames {
             let list = &mut lists[frame.slot as usize];
-            // A frame supersedes those that start at or after its first entry.
+            // A frame supersedes the earlier frames that start at or after its first entry.
             while list.start < list.end && FrameAt::decode(&placed[list.end as usize - 1]).first >= frame.at.first {
                 list.end -= 1;
             }
@@ -488,7 +493,7 @@ impl LogIndex {
         for &(slot, FooterGroup { at, count, .. }) in &body.groups {
             let g = &mut self.groups[slot as usize];
             let lo = std::mem::take(&mut g.open);
-            // The entries may have been compacted to their end.
+            // A compaction may have removed all of these entries.
             if g.touched == segment && !lo.is_zero() && lo <= g.last {
                 if g.spans.len() == g.spans.capacity() {
                     // Doubling would leave room for 16 spans in every group of a journal with 9 segments.
@@ -526,7 +531,7 @@ impl LogIndex {
         self.segments.get(at).filter(|s| s.use_number == use_number).cloned()
     }
 
-    /// Entries of these groups in segments up to this one are in the key-value store now.
+    /// Records that the key-value store now holds these groups' entries from the segments up to `through`.
     pub(crate) fn checkpoint(&mut self, groups: &[GroupId], through: u64) {
         for id in groups {
             let Some(slot) = self.slot(*id) else { continue };
@@ -541,7 +546,7 @@ impl LogIndex {
         }
     }
 
-    /// Takes up to `max` groups out of the list of those with rows that are not needed any more.
+    /// Takes up to `max` groups from the list of groups with obsolete rows.
     pub(crate) fn take_dead_rows(&mut self, max: usize) -> Vec<GroupId> {
         let from = self.dead_rows.len().saturating_sub(max);
         let mut taken = self.dead_rows.split_off(from);
@@ -664,7 +669,7 @@ mod tests {
     use longboat_raft::{HostId, StoreId};
     use std::path::Path;
 
-    /// An index whose segment with this number is being written.
+    /// Makes the segment with this use number the index's active segment.
     fn begin(index: &mut LogIndex, use_number: u64) {
         let disk = SimDisk::new(1, SimDiskConfig::default()).process();
         disk.create_dir_all(Path::new("j")).expect("made");

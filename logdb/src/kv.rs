@@ -79,10 +79,11 @@ pub(crate) type Row = (Vec<u8>, Vec<u8>);
 pub(crate) type GroupKey = [u8; 9];
 pub(crate) type LogKey = [u8; 16];
 
-/// An atomic batch of changes. Keys and values share one buffer, because a checkpoint has some for every group.
+/// An atomic batch of changes. Keys and values share one buffer, because a checkpoint has keys and values for every
+/// group.
 #[derive(Debug, Default)]
 pub(crate) struct KvBatch {
-    /// Each change's table, key length and value length; no value deletes the key.
+    /// Each change's table, key length and value length; a change without a value deletes the key.
     changes: Vec<(Table, u32, Option<u32>)>,
     data: Vec<u8>,
 }
@@ -141,8 +142,8 @@ pub(crate) trait Kv: Send + Sync + std::fmt::Debug {
     fn flush(&self) -> KvResult<()>;
     /// About how many bytes of rows there are.
     fn bytes(&self) -> u64;
-    /// About how many bytes of files these keys of [`Table::Log`] take, including deleted rows. Zero if the store
-    /// needs no [`Kv::compact_log`].
+    /// The approximate file size of this key range of [`Table::Log`], including deleted rows. Zero if the store does
+    /// not need [`Kv::compact_log`].
     fn log_file_bytes(&self, _keys: &Range<LogKey>) -> u64 {
         0
     }
@@ -155,9 +156,10 @@ pub(crate) trait Kv: Send + Sync + std::fmt::Debug {
     }
 }
 
-/// The store id, so that another host's key-value store is noticed.
+/// The key of the store ID, which reveals a key-value store that belongs to another host.
 pub(crate) const KEY_IDENTITY: &[u8] = b"\0identity";
-/// Present once a store with custom storage has been opened: its rows are no leftovers of an interrupted creation.
+/// This key is present once a store with custom storage has been opened. It shows that the rows are not leftovers of an
+/// interrupted creation.
 pub(crate) const KEY_CREATED: &[u8] = b"\0created";
 /// The key of the [`Checkpoint`].
 pub(crate) const KEY_CHECKPOINT: &[u8] = b"\0settled";
@@ -166,8 +168,8 @@ pub(crate) const KEY_CHECKPOINT: &[u8] = b"\0settled";
 pub(crate) struct Checkpoint {
     /// The last record that is checkpointed.
     pub(crate) seq: u64,
-    /// The use ID of the segment with the next record. The sequence is ambiguous: a segment prepared before a crash and
-    /// never written has the same first sequence as its replacement.
+    /// The use ID of the segment with the next record. The sequence number alone is ambiguous. A segment that was
+    /// prepared before a crash and never written has the same first sequence number as its replacement.
     pub(crate) next_use_id: u64,
 }
 
@@ -206,7 +208,7 @@ pub(crate) fn group_key(group: GroupId) -> GroupKey {
     key
 }
 
-/// The group of a row of [`Table::State`]; `None` for other facts.
+/// Returns the group that a key of [`Table::State`] names, or `None` if the key is not that of a group row.
 pub(crate) fn group_of_key(mut key: &[u8]) -> Option<GroupId> {
     (key.len() == 9 && key.get_u8() == GROUP_PREFIX).then(|| GroupId(key.get_u64()))
 }
@@ -233,14 +235,14 @@ pub(crate) fn use_of_archived_key(mut key: &[u8]) -> Option<u64> {
     (key.len() == 9 && key.get_u8() == ARCHIVED_PREFIX).then(|| key.get_u64())
 }
 
-/// An archived segment, as a row of [`Table::State`] says.
+/// The row of [`Table::State`] that describes an archived segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ArchivedRow {
-    /// The use that the segment's file must still have.
+    /// The use ID that the header of the segment's file must still have.
     pub(crate) use_id: u64,
-    /// Where its footer is.
+    /// The offset of the segment's footer.
     pub(crate) footer_offset: u64,
-    /// The bytes of all references to it together.
+    /// The total bytes of all references to the segment.
     pub(crate) live_bytes: u64,
 }
 
@@ -267,14 +269,14 @@ impl ArchivedRow {
 /// A row of [`Table::Log`] that points to entries in an archived segment. The key holds the first index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Reference {
-    /// The segment's use.
+    /// The segment's use number.
     pub(crate) use_number: u64,
     /// The last entry.
     pub(crate) last: Index,
     /// The group's items in the list of frames of the segment's footer.
     pub(crate) at: u32,
     pub(crate) count: u32,
-    /// About how many bytes of the segment they are; never zero.
+    /// The approximate size of the entries in the segment, in bytes. Never zero.
     pub(crate) bytes: u64,
 }
 
@@ -292,7 +294,7 @@ impl Reference {
         row
     }
 
-    /// The reference that this row is; `None` when it holds runs.
+    /// Decodes a log row as a reference. Returns `None` if the row holds runs.
     pub(crate) fn decode(mut value: &[u8]) -> Option<Self> {
         if value.len() != REFERENCE_BYTES || value.get_u32_le() != LOG_ROW_REFERENCE {
             return None;
@@ -312,7 +314,7 @@ impl Reference {
     /// An estimate is safe. A segment's live bytes always equal the sum over its references, because both change in one
     /// batch. No reference has zero bytes, so the sum is zero only when none is left. The estimate only affects which
     /// segment is collected: an error costs an early copy, or keeps a file until its last entry is compacted. An exact
-    /// size would need a read of the footer forevery compaction that ends inside a segment.
+    /// size would need a read of the footer for every compaction that ends inside a segment.
     pub(crate) fn starting_at(self, from: Index, first: Index) -> Self {
         let (all, left) = (u128::from(self.last.0 - from.0 + 1), u128::from(self.last.0 - first.0 + 1));
         let bytes = (u128::from(self.bytes) * left / all) as u64;
@@ -359,7 +361,7 @@ impl LogRow {
     }
 }
 
-/// The runs of a row of [`Table::Log`], their checksums checked.
+/// Decodes the runs of a row of [`Table::Log`], and verifies their checksums.
 pub(crate) fn take_log_row(value: Vec<u8>) -> Result<Vec<Run>, ReadError> {
     let mut value = Bytes::from(value);
     if value.len() < LOG_ROW_HEADER_BYTES || value.get_u32_le() != LOG_ROW_RUNS {

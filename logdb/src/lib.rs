@@ -54,7 +54,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// The number of a submitted batch. The first is 1; durability is reached in this order.
+/// The number of a submitted batch. Numbers start at 1, and batches become durable in the order of their numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Seq(pub u64);
 
@@ -69,7 +69,7 @@ pub struct Update {
     pub cut_tail: Option<Index>,
     /// Contiguous runs to append right after the last entry.
     pub runs: SmallVec<Run, 1>,
-    /// Discards the entries through this one. Its position is kept as the start of the log.
+    /// Discards the entries through this position. The position is kept as the start of the log.
     pub compact_to: Option<LogPos>,
     /// A metadata record, if any.
     pub record: Option<Box<Record>>,
@@ -87,8 +87,8 @@ pub enum Record {
         /// The replica that was removed.
         replica: ReplicaId,
     },
-    /// Part of the group's durable state is unreadable. Only this tombstone remains. The store writes it during
-    /// recovery. The host writes it when it cannot rewrite a quarantined replica's log tail.
+    /// Part of the group's durable state is unreadable. Only this tombstone remains. The store writes this record
+    /// during recovery. The host writes the record when it cannot rewrite a quarantined replica's log tail.
     Quarantined {
         /// The affected replica, or [`REPLICA_NOT_KNOWN`] if the corrupt frame may have changed it.
         replica: ReplicaId,
@@ -98,7 +98,7 @@ pub enum Record {
 }
 
 /// The replica ID of a quarantined group whose real replica ID was lost. No removal matches it, so the group stays
-/// quarantined for as long as the data directory exists: any ID it restarted under might be the lost ID.
+/// quarantined for as long as the data directory exists. Any ID under which the group restarted might be the lost ID.
 pub const REPLICA_NOT_KNOWN: ReplicaId = ReplicaId(u64::MAX);
 
 /// A replica's initial configuration.
@@ -106,7 +106,7 @@ pub const REPLICA_NOT_KNOWN: ReplicaId = ReplicaId(u64::MAX);
 pub struct Bootstrap {
     /// This host's replica of the group.
     pub replica: ReplicaId,
-    /// The incarnation of the group's history.
+    /// The group's epoch.
     pub epoch: GroupEpoch,
     /// The fingerprint of the group's origin.
     pub fingerprint: Fingerprint,
@@ -128,14 +128,16 @@ impl Bootstrap {
 pub struct SnapshotRecord {
     /// The snapshot's log position and membership.
     pub meta: SnapshotMeta,
-    /// The size of its file, in bytes, or 0 if it has none.
+    /// The size of the snapshot's file in bytes, or 0 if the snapshot has no file.
     pub bytes: u64,
-    /// Whether it came from a leader and replaces the log: all entries are discarded and the log starts after it.
+    /// Whether the snapshot came from a leader and replaces the log. If so, all entries are discarded and the log
+    /// starts after the snapshot.
     pub resets_log: bool,
 }
 
 impl SnapshotRecord {
-    /// Whether `replica` took it as a witness. Other snapshots without a file name their replica as a full member.
+    /// Whether `replica` took the snapshot as a witness. Other snapshots without a file name their replica as a full
+    /// member.
     pub fn is_of_witness(&self, replica: ReplicaId) -> bool {
         self.bytes == 0 && !self.meta.membership.has_full_member(replica)
     }
@@ -160,7 +162,7 @@ pub struct GroupState {
     pub terms: Vec<LogPos>,
     /// The replica was removed: nothing else is known.
     pub removed: bool,
-    /// The journal record in which a durable frame of this group is corrupt. Only the replica ID is retained. The
+    /// The journal record that holds a corrupt durable frame of this group. Only the replica ID is retained. The
     /// replica may have lost votes and acknowledgements, so it must never run again.
     pub quarantined: Option<u64>,
 }
@@ -287,8 +289,8 @@ pub struct LogStats {
     /// Total size of the archived segment files, in bytes.
     pub archived_file_bytes: u64,
     /// Size of the segments in use, as a percentage of the journal's size limit. Checkpointing starts above 50. Near or
-    /// above 100 it is falling behind, and the host should reject proposals. 1,000 when no more segment files can be
-    /// created.
+    /// above 100, checkpointing is falling behind, and the host should reject proposals. The value is 1,000 when no
+    /// more segment files can be created.
     pub pressure_percent: u32,
 }
 
@@ -319,8 +321,8 @@ pub trait LogDb: Send + 'static {
     fn background_job(&mut self) -> Option<Box<dyn longboat_io::Job>>;
 
     /// Returns the groups whose uncommitted tail or unwritten commit index prevents recycling the oldest segment. The
-    /// host must resubmit their hard state and uncommitted entries, with `cut_tail` at the first of them, even if the
-    /// replica is stopped. Each check of the segment reports a group once.
+    /// host must resubmit their hard state and uncommitted entries, with `cut_tail` at the first uncommitted entry,
+    /// even if the replica is stopped. Each check of the segment reports a group once.
     fn pinned(&mut self) -> Vec<GroupId>;
 
     /// Called when nothing was submitted for a while. Writes a seal, so that recovery can tell a torn tail from
@@ -339,7 +341,8 @@ pub trait LogDb: Send + 'static {
     /// Returns the current statistics.
     fn stats(&self) -> LogStats;
 
-    /// Sets whether the disk is running out of space. While it is, background jobs free all the space that they can.
+    /// Sets whether the disk is running out of space. While space is low, background jobs free all the space that they
+    /// can.
     fn set_space_low(&mut self, _low: bool) {}
 
     /// Free bytes on the fullest disk that the store writes to, or `None` if unknown or not applicable.
@@ -363,8 +366,8 @@ pub struct KeptLog {
 
 /// Reads durable entries. May block on the disk.
 pub trait LogReader: Send + Sync + 'static {
-    /// Contiguous runs that start exactly at `lo` and end at or before `hi`, of about `bytes_max` bytes but at least
-    /// one entry. They end before an entry that can't be read, so an error is always about `lo`.
+    /// Reads contiguous runs that start exactly at `lo` and end at or before `hi`. The runs total about `bytes_max`
+    /// bytes, but have at least one entry. They end before any unreadable entry, so an error is always about `lo`.
     fn entries(&self, group: GroupId, lo: Index, hi: Index, bytes_max: usize) -> Result<Vec<Run>, ReadError>;
 
     /// Returns the durable range of a group's log, or `None` if it has no replica or the store does not track this.
@@ -373,8 +376,8 @@ pub trait LogReader: Send + Sync + 'static {
     }
 
     /// Lets a later checkpoint drop the group's tombstone, if the removal of `replica` is its last durable record. The
-    /// group must get no more updates, except from a bootstrap on. The request is not durable, and a bootstrap cancels
-    /// it.
+    /// group must get no more updates until it is bootstrapped again. The request is not durable, and a bootstrap
+    /// cancels it.
     fn forget(&self, _group: GroupId, _replica: ReplicaId) {}
 
     /// Returns a job that gives the space of all durably compacted entries back to the file system, or `None` if the
@@ -404,7 +407,7 @@ pub struct Opened<L> {
     pub log: L,
     /// The directory's random id.
     pub store: StoreId,
-    /// [`Progress::place`] as of now.
+    /// The value of [`Progress::place`] when the store was opened.
     pub place: u64,
     /// Every group, sorted by id; removed ones too.
     pub groups: Vec<GroupState>,

@@ -4,7 +4,8 @@ use longboat_io::Disk;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-/// Returns a file that is `needed` both before and after it is found to be missing, or to have fewer than `bytes_min`.
+/// Returns a needed file that is missing or shorter than `bytes_min`. The file must be in `needed` both before and
+/// after the check.
 ///
 /// The store deletes a file only once it is not needed, and reuses no name, so its own deletions are never reported.
 pub(crate) fn find(disk: &dyn Disk, bytes_min: u64, needed: impl Fn() -> BTreeSet<PathBuf>) -> Option<PathBuf> {

@@ -1,4 +1,4 @@
-//! Keeps a store with the file system and back end that hold its data.
+//! Ties a store to the file system and the back end that hold its data.
 //!
 //! With custom storage, the directory and the key-value store can be swapped or lost separately. Either one alone would
 //! look like a new store or an interrupted creation, and the host would forget its votes. So each records that the
@@ -17,7 +17,8 @@ pub(crate) fn mismatch(config: &SharedLogConfig, reason: &'static str) -> OpenEr
     OpenError::StorageMismatch { dir: config.data_dir.clone(), reason }
 }
 
-/// Checks an existing store's kind of back end, before the configured one is opened and creates its files.
+/// Checks which kind of back end an existing store has. Call this before the configured back end opens and creates its
+/// files.
 pub(crate) fn check_backend(disk: &SharedDisk, config: &SharedLogConfig) -> Result<(), OpenError> {
     match (disk.exists(&config.data_dir.join(MARKER))?, config.backend.is_some()) {
         (true, false) => Err(mismatch(config, "it was created with a custom log back end, but none is set")),
@@ -26,7 +27,7 @@ pub(crate) fn check_backend(disk: &SharedDisk, config: &SharedLogConfig) -> Resu
     }
 }
 
-/// Checks that a custom file system without a store does not hide one.
+/// Checks that an empty custom file system does not hide a store on the real disk.
 pub(crate) fn check_not_hidden(config: &SharedLogConfig) -> Result<(), OpenError> {
     if config.custom_file_system && RealDisk.exists(&config.data_dir.join(identity::FILE))? {
         return Err(mismatch(config, "the store is on the operating system's file system, not on the custom one"));
@@ -49,7 +50,8 @@ pub(crate) fn begin(disk: &SharedDisk, config: &SharedLogConfig, kv: &dyn Kv) ->
     Ok(())
 }
 
-/// Records in `kv` that the store is complete. Called before each use, since a crash may precede the first call.
+/// Records in `kv` that the store is complete. Called at every open, because a crash may have prevented the call at
+/// creation.
 pub(crate) fn complete(config: &SharedLogConfig, kv: &dyn Kv) -> Result<(), OpenError> {
     if config.has_custom_storage() && kv.get(Table::State, KEY_CREATED)?.is_none() {
         let mut batch = KvBatch::default();

@@ -15,7 +15,7 @@ use longboat_raft::{GroupId, Index, ReplicaId, Run};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Items of a footer's list that are read at once.
+/// The number of items that are read at once from a footer's frame list.
 const LIST_ITEMS: u32 = 256;
 
 /// The [`LogReader`] of a [`crate::SharedLog`].
@@ -80,7 +80,8 @@ impl LogReader for SharedReader {
 }
 
 impl SharedReader {
-    /// Rows of the key-value store from the next entry on. `Unavailable` when the row is not there.
+    /// Reads rows of the key-value store, starting at the next entry. Returns `Unavailable` if that entry's row is
+    /// missing.
     fn checkpointed(&self, out: &mut Gather, to: Index) -> Result<(), ReadError> {
         let kv = &self.shared.kv;
         let mut missed = None;
@@ -96,7 +97,7 @@ impl SharedReader {
                     return Err(ReadError::Unavailable);
                 }
                 let Some(segment) = self.shared.archive.segment(use_number) else {
-                    // References are deleted before their segment, so a retry will not find this one.
+                    // References are deleted before their segment, so a retry will not find this reference again.
                     if missed.replace(use_number) == Some(use_number) {
                         return Err(ReadError::Unavailable);
                     }
@@ -148,7 +149,7 @@ impl Gather {
         self.next > self.hi || (self.bytes_left == 0 && !self.runs.is_empty())
     }
 
-    /// Takes what this run has of the next entries, through `to`.
+    /// Adds the run's entries from `next` through `to`.
     fn take(&mut self, run: &Run, to: Index) {
         let to = to.min(run.last()).min(self.hi);
         if self.is_full() || run.first() > self.next || to < self.next {
@@ -161,7 +162,7 @@ impl Gather {
         self.runs.push(part);
     }
 
-    /// The last entry within the bytes left, but at least the next one if nothing was read yet.
+    /// Returns the last entry that fits in the remaining bytes. If nothing was read yet, the next entry always fits.
     fn last_that_fits(&mut self, run: &Run, to: Index) -> Index {
         if run.encoded_len() <= self.bytes_left {
             return to;
@@ -180,7 +181,8 @@ impl Gather {
     }
 }
 
-/// Reads frames, ascending, each valid until the first entry of the one after it (`after` for the last).
+/// Reads frames in ascending order. Each frame is valid up to the first entry of the next frame, and the last frame up
+/// to `after`.
 fn read_frames(
     segment: &Segment,
     frames: &[FrameAt],
@@ -208,7 +210,7 @@ fn read_frames(
     Ok(())
 }
 
-/// The runs of one frame, all their checksums checked.
+/// Reads the runs of one frame, and verifies all their checksums.
 pub(crate) fn read_frame(segment: &Segment, group: GroupId, at: FrameAt) -> Result<Vec<Run>, ReadError> {
     let path = segment.file.path.display();
     let fault = |e: FrameFault| match e {
@@ -233,7 +235,7 @@ fn footer_list(segment: &Segment, from: u32, to: u32) -> Result<Vec<FrameAt>, Re
     Ok(bytes.as_chunks().0.iter().map(FrameAt::decode).collect())
 }
 
-/// Reads the next entries as far as this span has them.
+/// Reads the next entries from this span, up to the span's end.
 pub(crate) fn read_footer(segment: &Segment, span: &Span, out: &mut Gather) -> Result<(), ReadError> {
     segment.check_list()?;
     // The last frame that starts at or before the next entry: the list is ascending.

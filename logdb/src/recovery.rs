@@ -2,19 +2,19 @@
 //!
 //! # Torn tail or corruption
 //!
-//! - A record is written only after the previous one is durable, so any later record, footer or segment proves that it
-//!   was durable. If such a record is invalid, it is corrupt. With an intact header and directory, only the groups with
-//!   corrupt frames are quarantined ([`corruption`]). Otherwise the store fails to open.
+//! - A record is written only after the previous record is durable. So any later record, footer or segment proves that
+//!   a record was durable. If such a record is invalid, it is corrupt. With an intact header and directory, only the
+//!   groups with corrupt frames are quarantined ([`corruption`]). Otherwise the store fails to open.
 //! - An invalid record with no later write was in flight at the crash, and is dropped.
 //! - The last valid record is rewritten and synced before anything else, because after a kill or a failed sync it may
 //!   exist only in the page cache.
 //!
 //! # Unreadable blocks
 //!
-//! An unreadable block is treated as zeros under the same rules, and is harmless if it is not needed. It never counts
-//! as part of a torn write, which leaves readable bytes, old or new. Also, a bit flip leaves later records and the seal
-//! as proof, whereas a disk can lose several small records and the seal together. Without a later write, the outcome
-//! depends on where the block is:
+//! An unreadable block is treated as zeros under the same rules, and is harmless if it is not needed. Such a block
+//! never counts as part of a torn write, because a torn write leaves readable bytes. Also, a bit flip leaves later
+//! records and the seal as proof, whereas a disk can lose several small records and the seal together. Without a later
+//! write, the outcome depends on where the block is:
 //!
 //! - In a record's frames: the record counts as durable. If it was in fact torn, some groups are quarantined
 //!   needlessly, and the others recover as if the write had completed.
@@ -77,7 +77,7 @@ pub(crate) struct Found {
     next_number: u64,
 }
 
-/// A journal, replayed.
+/// The result of replaying a journal.
 #[derive(Debug)]
 pub(crate) struct Replayed {
     pub(crate) index: LogIndex,
@@ -85,7 +85,7 @@ pub(crate) struct Replayed {
     pub(crate) files: Files,
     /// The header of the active segment.
     pub(crate) header: SegmentHeader,
-    /// Where the next record goes in it.
+    /// The offset of the next record in the active segment.
     pub(crate) position: u64,
     pub(crate) last_seq: u64,
     /// The largest use number that any file has.
@@ -96,7 +96,7 @@ pub(crate) struct Replayed {
     pub(crate) summaries: Summaries,
     /// Whether the block at `position` holds the header of a torn record or footer.
     pub(crate) torn: bool,
-    /// Files that the journal has no use for.
+    /// The files that the journal does not need.
     pub(crate) surplus: Vec<PathBuf>,
     /// New quarantine records, which must be durable before the store is used.
     pub(crate) marks: Vec<Update>,
@@ -237,7 +237,7 @@ pub(crate) fn replay(
         let Candidate { header, file } = candidate;
         file.will_read();
         bytes += file.capacity;
-        // There were more uses by then than files.
+        // True if the journal had used more segments than it has files, so that a file was recycled.
         sometimes!(header.use_number >= found.next_number, "recycled-segment-replayed");
         let Some(next_use_id) = replay.segment(header, Arc::new(file))? else {
             replay.check_footer_space()?;
@@ -247,7 +247,7 @@ pub(crate) fn replay(
         candidate = next.and_then(|n| unused.remove(&n)).ok_or_else(|| {
             OpenError::Corrupt(format!("the segment after record {} is missing or corrupt", replay.last_seq))
         })?;
-        // Segments are found again by the numbers of their uses, which ascend.
+        // Segments are looked up by use number, so the numbers must ascend.
         if candidate.header.use_number <= header.use_number {
             let why = format!("use {} of a segment comes after use {}", candidate.header.use_number, header.use_number);
             return Err(OpenError::Corrupt(why));
@@ -289,8 +289,8 @@ pub(crate) fn replay(
     })
 }
 
-/// Keeps one full-length unused file. The others were left by crashes or a full disk, and reserving their space now
-/// could fail too.
+/// Keeps one full-length unused file. The other unused files were left by crashes or a full disk, and reserving their
+/// space now could fail too.
 fn keep_one(mut blank: Vec<SegmentFile>, segment_bytes: u64) -> (Option<SegmentFile>, Vec<PathBuf>) {
     let whole = blank.iter().position(|f| f.capacity >= segment_bytes);
     let kept = whole.map(|at| blank.remove(at));
@@ -415,7 +415,7 @@ impl Replay {
     }
 
     /// Reads the footer at the current position, if any, and seals the segment. A footer with an invalid body counts as
-    /// absent: header and body are one write, and only later writes show whether it was torn.
+    /// absent. Its header and body are one write, and only later writes show whether that write was torn.
     fn footer(&mut self, window: &mut Window<'_>, segment: &Segment) -> Result<Option<FooterHeader>, OpenError> {
         let Some(front) = window.bytes(self.position, FOOTER_HEADER_BYTES as u64)? else { return Ok(None) };
         let Some(footer) = FooterHeader::decode(front, segment.seed) else { return Ok(None) };
@@ -506,7 +506,8 @@ impl Replay {
     }
 }
 
-/// Whether any block from `at` on starts a record or footer of this use, proving that everything before it was durable.
+/// Whether any block from `at` on starts a record or footer of this segment use. Such a block proves that everything
+/// before it was durable.
 fn has_later_write(window: &mut Window<'_>, mut at: u64, seed: u32) -> Result<bool, OpenError> {
     while let Some(front) = window.bytes(at, RECORD_HEADER_BYTES as u64)? {
         if RecordHeader::decode(front, seed).is_some() || FooterHeader::decode(front, seed).is_some() {
@@ -583,7 +584,7 @@ pub(crate) fn states(groups: Vec<Folded>) -> Vec<GroupState> {
     groups.into_iter().map(|f| f.state).collect()
 }
 
-/// A group's row of the key-value store as the start of a fold.
+/// Turns a group's row into the initial state of a fold.
 pub(crate) fn folded(state: GroupState, rows: Rows) -> Folded {
     Folded { state, rows, reset: false }
 }

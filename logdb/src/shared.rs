@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 /// rejects proposals.
 const STARVED_PERCENT: u32 = 1000;
 
-/// The store behind all its handles.
+/// The state that all handles of a store share.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) index: RwLock<LogIndex>,
@@ -40,16 +40,17 @@ pub(crate) struct Shared {
     pub(crate) pool: FilePool,
     pub(crate) space: Space,
     pub(crate) row_garbage: RowGarbage,
-    /// The application has asked for the space of the segments before this use number.
+    /// The application has asked to free the segments whose use numbers are below this value.
     pub(crate) reclaim_before: AtomicU64,
     /// Backoff after a job found no space to write.
     pub(crate) polls_until_retry: Countdown,
     /// The key-value store has run out of space, and has not flushed since.
     pub(crate) awaits_space: AtomicBool,
-    /// Outlasts its job only while the store awaits space.
+    /// The pass that waits for a flush. The pass outlives its job only while the store waits for disk space.
     pub(crate) written_pass: Mutex<Option<WrittenPass>>,
     pub(crate) checkpointed_entries: AtomicU64,
-    /// Size of the rows at the last checkpoint. Cached, because statistics are read often and this sums over all files.
+    /// Size of the rows at the last checkpoint. Cached, because statistics are read often and computing the size visits
+    /// all files.
     pub(crate) row_bytes: AtomicU64,
     /// The first failure of a background job.
     pub(crate) failure: Mutex<Option<LogError>>,
@@ -67,12 +68,12 @@ pub(crate) struct Shared {
 /// The groups that keep the oldest segment from being checkpointed.
 #[derive(Debug, Default)]
 pub(crate) struct Pins {
-    /// Not yet reported to the host.
+    /// The pinning groups that have not been reported to the host yet.
     pub(crate) unreported: Vec<GroupId>,
     /// All pinning groups at the last check, and the segment they pin.
     pub(crate) groups: Vec<GroupId>,
     pub(crate) segment: u64,
-    /// The last record at the first poll after that check, and the polls since with no write in flight.
+    /// The last record at the first poll after the pins were checked, and the number of idle polls since then.
     pub(crate) checked_at: Option<u64>,
     pub(crate) idle_polls: u32,
 }
@@ -110,8 +111,8 @@ impl Shared {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// Size of the segments in use, excluding archived ones. An oversized active segment counts as a normal one: it is
-    /// checkpointed only when full, and proposers held back by its size would never fill it.
+    /// Size of the segments in use, excluding archived ones. An oversized active segment counts as a segment of normal
+    /// size. It is checkpointed only when full, and it would never fill if its size held back proposals.
     pub(crate) fn live_bytes(&self) -> u64 {
         let index = self.index.read();
         let bytes = |s: &Arc<Segment>| match s.sealed.get() {
@@ -121,7 +122,7 @@ impl Shared {
         index.segments.iter().map(bytes).sum()
     }
 
-    /// The files of the segments in use and in the archive, and the free ones, which take later records.
+    /// The paths of the segments in use, of the archived segments, and of the free files that later records will use.
     pub(crate) fn segment_paths(&self) -> BTreeSet<PathBuf> {
         let mut paths: BTreeSet<_> = self.index.read().segments.iter().map(|s| s.file.path.clone()).collect();
         paths.extend(self.archive.paths());

@@ -21,7 +21,7 @@ const POLLS_UNTIL_RESTORE: u32 = 100;
 const FLUSH_BYTES: u64 = 128 << 10;
 const FLUSH_BYTES_PER_GROUP: u64 = 256;
 
-/// How much work freeing space is worth.
+/// How urgently the store must free disk space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Urgency {
     /// Garbage is left to accumulate up to the journal's limit, since most entries are compacted before they are
@@ -39,7 +39,7 @@ pub(crate) struct Space {
     disk: SharedDisk,
     dir: PathBuf,
     ballast_bytes: u64,
-    /// Whether this process has allocated the ballast. One found on open may be incomplete.
+    /// Whether this process has allocated the ballast. A ballast file found on open may be incomplete.
     has_ballast: AtomicBool,
     polls_until_restore: Countdown,
 }
@@ -55,7 +55,7 @@ impl Space {
         }
     }
 
-    /// Free space that cannot be measured restricts nothing.
+    /// If the free space cannot be measured, it counts as unlimited.
     fn free_bytes(&self) -> u64 {
         self.disk.free_bytes(&self.dir).unwrap_or(u64::MAX)
     }

@@ -43,7 +43,7 @@ pub struct SharedLog {
 }
 
 impl SharedLog {
-    /// Opens a host's store, or creates one in an empty directory. Raises an older store to feature level 4.
+    /// Opens a host's store, or creates one in an empty directory. Raises a store below feature level 4 to that level.
     ///
     /// # Errors
     /// The directory is locked, foreign, corrupt or inaccessible. Its contents are then unchanged.
@@ -75,7 +75,7 @@ impl SharedLog {
         }
         pairing::complete(&config, &*kv)?;
         let opened = recover_store(Arc::clone(&disk), &config, ids, store, kv, locks)?;
-        // Last, so that the release which wrote a refused store can still examine it.
+        // Migrate last, so that if opening fails, the release that wrote the store can still examine it.
         identity::migrate(&disk, dir, config.host_id)?;
         Ok(opened)
     }
@@ -141,7 +141,7 @@ impl LogDb for SharedLog {
 
     fn close(&mut self) -> Result<(), LogError> {
         if let Err(e) = self.check() {
-            // Jobs that still run must end all the same.
+            // Background jobs that are still running must end too.
             self.shared.closed.store(true, Ordering::Release);
             return Err(e);
         }
@@ -217,7 +217,7 @@ fn open_kv(disk: &SharedDisk, config: &SharedLogConfig) -> Result<Box<dyn Kv>, O
     Ok(match config.key_value {
         #[cfg(feature = "rocksdb")]
         KeyValue::RocksDb => {
-            // Another environment has its own directories.
+            // A custom RocksDB environment has its own directories.
             if config.rocks_env.is_none() {
                 longboat_io::private::create_dir_all(&dir)?;
             }
@@ -289,12 +289,12 @@ fn create(
     Ok((store, kv))
 }
 
-/// Syncs a directory and its ancestors, any of which this or an interrupted attempt may have created. Skips ancestors
-/// that are unreadable or do not support syncing, which hold no new entry to sync.
+/// Syncs a directory and its ancestors, because this attempt or an interrupted attempt may have created any of them.
+/// Skips the ancestors that are unreadable or do not support syncing, since they hold no new entry.
 fn sync_path(disk: &SharedDisk, dir: &Path) -> io::Result<()> {
     disk.sync_dir(dir)?;
     for above in dir.ancestors().skip(1) {
-        // A relative path starts here, which a simulated disk has no name for.
+        // The last ancestor of a relative path is the current directory, which does not exist on a simulated disk.
         let here = Path::new(".");
         let above = if above.as_os_str().is_empty() && disk.exists(here)? { here } else { above };
         match disk.sync_dir(above) {
@@ -337,13 +337,13 @@ fn recover_store(
 ) -> Result<Opened<SharedLog>, OpenError> {
     let journal = config.journal_dir();
     let owner = Owner { store, host: config.host_id };
-    // Entries of the directory that are seen may not be durable yet.
+    // Visible directory entries may not be durable yet.
     disk.sync_dir(&journal)?;
     let mut found = recovery::find(&disk, &journal, owner)?;
     let archive = recovery::take_archived(&mut found, archive::load(&*kv)?)?;
     let (rows, checkpoint) = load_rows(&*kv)?;
-    // RocksDB may have flushed part of a checkpoint on its own. The in-memory store flushes only complete ones, so the
-    // simulator never takes this branch.
+    // RocksDB may have flushed part of a checkpoint on its own. The in-memory store flushes only complete checkpoints,
+    // so the simulator never takes this branch.
     if kv.get(Table::State, KEY_CHECKPOINTING)?.is_some() {
         checkpoint::sweep(&*kv, &rows)?;
     }
@@ -390,7 +390,7 @@ fn recover_store(
     let place = ResumePoint { active, incarnation, last_seq, summaries };
     let mut writer = Writer::new(Arc::clone(&shared), ids, place, use_number_max);
     if !marks.is_empty() {
-        // This must come first: checkpointing the corrupt segment would erase the evidence.
+        // Write the quarantine records first, because checkpointing the corrupt segment would erase the evidence.
         writer.write_first(marks)?;
     }
     let place = writer.last_seq;

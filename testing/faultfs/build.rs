@@ -1,4 +1,5 @@
-//! Compiles `power.cc` against the headers of the RocksDB that is linked, with the defines that its classes depend on.
+//! Compiles `power.cc` against the headers of the linked RocksDB, with the preprocessor defines that RocksDB's classes
+//! depend on.
 
 use std::env;
 use std::path::PathBuf;

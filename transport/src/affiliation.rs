@@ -1,6 +1,6 @@
-//! Keeps the hosts of different clusters apart, before anything of them is recorded or read.
+//! Keeps the hosts of different clusters apart, before any of their data is recorded or read.
 //!
-//! Invariant: a store without an established cluster, and a build that states none, is never refused here.
+//! Invariant: this module never refuses a store without an established cluster, or a build that states no cluster.
 
 use longboat_raft::HostId;
 use std::sync::OnceLock;
@@ -12,11 +12,11 @@ const OTHER_TIMELINE: &str = "belongs to a restored copy of the other's cluster"
 /// The cluster and the timeline to which a store belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Affiliation {
-    /// The ID of its established cluster.
+    /// The ID of the store's established cluster.
     pub cluster: u128,
-    /// Identifies the last offline restore into it, or is zero.
+    /// Identifies the last offline restore into the store. Zero if there was none.
     pub plan: u64,
-    /// `None` while it waits for the other hosts of that restore.
+    /// The store's timeline, or `None` while the store waits for the other hosts of its restore.
     pub timeline: Option<u64>,
 }
 
@@ -25,7 +25,7 @@ pub trait Admission: Send + Sync + 'static {
     /// The affiliation of the host's store, once the store has one. The store's cluster never changes afterwards.
     fn affiliation(&self) -> Option<Affiliation>;
 
-    /// Whether the store has met this host, or its restore has named it.
+    /// Whether the store has met this host, or the store's restore has named this host.
     fn is_member(&self, host: HostId) -> bool;
 }
 
@@ -39,7 +39,7 @@ pub(crate) enum Foreign {
 }
 
 impl Foreign {
-    /// Whether a refusal, which may come from another host, is one of these.
+    /// Whether the text of a refusal describes a `Foreign` error. The text may come from another host.
     pub(crate) fn is_described_by(refusal: &str) -> bool {
         [OTHER_CLUSTER, OTHER_TIMELINE].iter().any(|words| refusal.contains(words))
     }
@@ -66,8 +66,9 @@ impl Screen {
         }
     }
 
-    /// Also refuses a stranger on another timeline. A member or a listed host is admitted, so that it can be told of a
-    /// restore that it has missed. A host that waits admits its whole cluster, which may still serve.
+    /// Refuses a peer of another cluster, and an unknown host on another timeline. A member or a listed host is
+    /// admitted, so that it can be told of a restore that it has missed. A host that waits for a timeline admits its
+    /// whole cluster, which may still be serving.
     pub(crate) fn check(
         &self,
         local: HostId,

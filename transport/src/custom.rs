@@ -1,6 +1,7 @@
 //! Runs a host over a transport of the application's own. See `NodeHostBuilder::transport`.
 //!
-//! The application moves opaque frames. All that safety depends on is in their [`envelope`] and is checked here.
+//! The application moves opaque frames. Everything that safety depends on is in each frame's [`envelope`], and this
+//! module checks it.
 //!
 //! Invariants: a process is reported to the sink before its first frame; frames of a superseded process are dropped,
 //! since its store would fence its successor's replicas; the application is never called with the inbox locked.
@@ -28,17 +29,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-/// The most replaced stores remembered per host. Frames are not delayed across more losses of a directory than this.
+/// The most replaced stores remembered per host. No frame is assumed to stay in flight while its sender loses its
+/// directory more often than this.
 const FORMER_STORES_MAX: usize = 8;
 /// An envelope without a body on this lane asks the receiver to introduce itself.
 const PROBE_LANE: Lane = Lane::Bulk;
-/// How long a refused frame explains its sender's silence. A running host sends one about every second.
+/// How long a refused frame is reported as the reason why its sender is unreachable. A running host sends a frame about
+/// every second.
 const REFUSAL_LIFETIME: Duration = Duration::from_secs(5);
 
 /// Carries frames between hosts, in place of the built-in TCP transport.
 ///
-/// An implementation may lose frames. It must deliver those of one sender and [`TrafficClass`] in order and at most
-/// once. It is responsible for addresses, authentication and encryption.
+/// An implementation may lose frames. It must deliver the frames of one sender and [`TrafficClass`] in order and at
+/// most once. It is responsible for addresses, authentication and encryption.
 pub trait CustomTransport: Send + Sync + 'static {
     /// Starts passing received frames to `inbox`. Called once, while the host opens.
     ///
@@ -97,7 +100,7 @@ pub struct Identity {
     pub incarnation: u64,
 }
 
-/// Makes a [`Transport`] of a [`CustomTransport`].
+/// Adapts a [`CustomTransport`] to the [`Transport`] trait.
 pub struct Adapter {
     custom: Arc<dyn CustomTransport>,
     local: Identity,
@@ -108,16 +111,16 @@ pub struct Adapter {
     /// The known hosts that have sent a frame.
     peers: Mutex<BTreeMap<HostId, Peer>>,
     screen: Screen,
-    /// The known hosts whose last frame was that of another cluster.
+    /// The known hosts whose last frame came from another cluster.
     foreign: Mutex<BTreeMap<HostId, (Foreign, StoreId, Instant)>>,
-    /// The known hosts whose last frame was that of a build below the finalized level.
+    /// The known hosts whose last frame came from a build below the finalized level.
     outdated: Mutex<BTreeSet<HostId>>,
 }
 
 struct Peer {
     current: Identity,
     is_connected: bool,
-    /// The feature level of its build.
+    /// The feature level of the peer's build.
     level: u32,
     /// The last incarnation of each replaced store.
     former: Vec<Identity>,

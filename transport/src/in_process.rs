@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How many bytes of one sender and lane a poll hands over before the others have their turn.
+/// The most bytes that a poll delivers from one sender and lane before it moves on to the other queues.
 const BYTES_PER_POLL: usize = 1 << 20;
 
 /// The hosts of one process. Cheap to clone.
@@ -240,7 +240,7 @@ impl Transport for InProcessTransport {
     }
 }
 
-/// The concatenation of the parts, uncopied when there is one.
+/// Concatenates the parts. A single part is not copied.
 fn whole(parts: &[Bytes], len: usize) -> Bytes {
     if let [part] = parts {
         return part.clone();

@@ -30,7 +30,7 @@ pub use registry::{Registry, StaticRegistry};
 pub use tcp::{BindError, Finalizer, LinkFault, TcpConfig, TcpTransport, UpgradeError};
 pub use wire::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
 
-/// The room for a [notice](FrameSink::notice_for) in a handshake.
+/// The size limit of a [notice](FrameSink::notice_for) in a handshake.
 pub const NOTICE_BYTES_MAX: usize = 448;
 
 /// A traffic class. Each has its own connection, so bulk data never delays control messages.
@@ -56,20 +56,21 @@ pub enum Sent {
     Queued,
     /// Dropped and counted: the lane's queue is full.
     Full,
-    /// Dropped and counted: there is no connection. One is being made, with backoff.
+    /// Dropped and counted: there is no connection. A connection is being made, with backoff.
     Unreachable,
 }
 
 /// Moves frames between hosts.
 ///
-/// `send` may be called by any thread and never blocks; it writes the socket itself and leaves to the polling thread
-/// only what the socket did not take. `poll` and `wait` are for one polling thread.
+/// `send` may be called by any thread and never blocks. It writes to the socket itself, and leaves only the unwritten
+/// bytes to the polling thread. `poll` and `wait` are for one polling thread.
 pub trait Transport: Send + Sync + 'static {
-    /// Sends one frame: the concatenation of `parts`. The frame's checksum covers the first part; the others must carry
-    /// checksums of their own, as runs and chunk data do, so that no payload byte is summed twice.
+    /// Sends one frame: the concatenation of `parts`. The frame's checksum covers the first part; the other parts must
+    /// carry checksums of their own, as runs and chunk data do, so that no payload byte is summed twice.
     fn send(&self, to: HostId, lane: Lane, parts: &[Bytes]) -> Sent;
 
-    /// Sends the small frames `before` and then `parts`, with one system call if it can. The result is that of `parts`.
+    /// Sends the small frames `before` and then `parts`, with one system call if it can. Returns the outcome for
+    /// `parts`.
     fn send_after(&self, to: HostId, lane: Lane, before: &[Bytes], parts: &[Bytes]) -> Sent {
         for frame in before {
             self.send(to, lane, std::slice::from_ref(frame));
@@ -98,8 +99,8 @@ pub trait Transport: Send + Sync + 'static {
         None
     }
 
-    /// Has the transport refuse the hosts of other clusters. Call this once, before the first poll. The default is for
-    /// a transport that cannot reach another cluster.
+    /// Makes the transport refuse the hosts of other clusters. Call this once, before the first poll. The default is
+    /// for a transport that cannot reach another cluster.
     fn set_admission(&self, _admission: Box<dyn Admission>) {}
 
     /// Connects to a host in advance, so that the first frame is not dropped. Optional.
@@ -119,7 +120,7 @@ pub trait Transport: Send + Sync + 'static {
     /// Replaces connections that have hung. The polling thread calls this four times per election timeout. Optional.
     fn check_connections(&self) {}
 
-    /// The memory in the buffers of all connections, if the replies of calls share their limit with it.
+    /// The memory in the buffers of all connections, if these buffers share a memory limit with the replies to calls.
     fn buffered_bytes_in_all(&self) -> usize {
         0
     }
@@ -131,7 +132,7 @@ pub trait Transport: Send + Sync + 'static {
     /// hosts do not count. Waits for the disk. A transport that cannot reach another build has nothing to do.
     ///
     /// # Errors
-    /// Names the first host that is in the way, or the failed write.
+    /// Names the first host that prevents finalization, or the failed write.
     fn finalize_level(
         &self,
         _level: u32,
@@ -169,13 +170,14 @@ pub trait FrameSink {
         let _ = (host, store, incarnation);
     }
 
-    /// Whether the host is known to have this host's history. If not, a host that serves takes no gossip from it.
+    /// Whether the peer is known to share the local host's history. If not, a serving host takes no gossip from the
+    /// peer.
     fn shares_history(&self, _host: HostId) -> bool {
         true
     }
 
-    /// What to tell a host whose handshake is refused because of who it is, and which therefore gets no frames. At most
-    /// [`NOTICE_BYTES_MAX`] bytes, or none.
+    /// Returns a notice for a host whose handshake is refused because of its identity. Such a host gets no frames. The
+    /// notice has at most [`NOTICE_BYTES_MAX`] bytes, and may be empty.
     fn notice_for(&mut self, _host: HostId, _store: StoreId) -> Vec<u8> {
         Vec::new()
     }

@@ -64,7 +64,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use system::System;
 
-/// The send queue limit of a control connection. Acknowledgements delayed by more than this are useless.
+/// The send queue limit of a control connection. Acknowledgements that wait behind more bytes than this are useless.
 pub const CONTROL_QUEUE_BYTES_MAX: usize = 4 << 20;
 /// The send queue limit of a bulk connection: a few rounds for a briefly slow peer. An empty queue accepts any frame.
 pub const BULK_QUEUE_BYTES_MAX: usize = 32 << 20;
@@ -76,7 +76,7 @@ pub const RECONNECT_MS_MIN: u64 = 100;
 const RECONNECT_MS_MAX: u64 = 3_000;
 /// The timeout for connecting and completing the handshake, in milliseconds.
 pub const HANDSHAKE_MS_MAX: u64 = 5_000;
-/// How long closing waits for a poll that is under way, which closes by itself when it ends.
+/// How long `close` waits for a poll in progress. After this time, the poll closes the transport itself when it ends.
 const CLOSE_WAIT: Duration = Duration::from_millis(200);
 
 /// The configuration of a [`TcpTransport`].
@@ -88,7 +88,7 @@ pub struct TcpConfig {
     pub deployment_id: u64,
     /// This host.
     pub host_id: HostId,
-    /// The store that this host has.
+    /// The ID of this host's store.
     pub store_id: StoreId,
     /// Increases with every start of this host. Peers close the connections of older incarnations.
     pub incarnation: u64,
@@ -109,7 +109,7 @@ pub struct TcpConfig {
 }
 
 impl TcpConfig {
-    /// The defaults for this host, listening here.
+    /// The default configuration for a host that listens on `listen_address`.
     pub fn new(host_id: HostId, listen_address: SocketAddr) -> Self {
         Self {
             listen_address,
@@ -190,7 +190,7 @@ struct Shared {
     moved: Mutex<Vec<HostId>>,
     /// The attempts to connect that failed in this poll, with the reasons.
     failed_attempts: Mutex<Vec<(HostId, String)>>,
-    /// The notices that came with those attempts, each with its sender's store.
+    /// The notices that came with the failed attempts, each with its sender's store.
     notices: Mutex<Vec<(HostId, StoreId, hello::Notice)>>,
     /// A sender or the registry wants the polling thread to look after connections.
     attention: AtomicBool,
@@ -201,7 +201,7 @@ struct Shared {
 #[derive(Default)]
 struct Peers {
     by_host: AHashMap<HostId, Arc<Peer>>,
-    /// Append-only, because event tokens contain indexes into it.
+    /// All peers. The list is append-only, because event tokens contain indexes into it.
     all: Vec<Arc<Peer>>,
 }
 
@@ -211,7 +211,7 @@ impl Shared {
     }
 
     fn take_attention(&self) -> bool {
-        // The load first: the swap would write to a shared cache line with every poll.
+        // Load first, because the swap alone would write to a shared cache line on every poll.
         self.attention.load(SeqCst) && self.attention.swap(false, SeqCst)
     }
 
@@ -234,7 +234,7 @@ impl Shared {
         self.peers.read().all.clone()
     }
 
-    /// The peer and the number of the link that an event's slot is about.
+    /// Returns the peer and the link number that belong to an event's slot.
     fn peer_of_slot(&self, slot: usize) -> Option<(Arc<Peer>, usize)> {
         let peer = self.peers.read().all.get(slot / Peer::LINKS).cloned()?;
         Some((peer, slot % Peer::LINKS))
@@ -249,7 +249,7 @@ impl Shared {
         }
     }
 
-    /// Makes a peer of a host that the registry knows. Their number is bounded by the registry's.
+    /// Creates the peer for a host that the registry knows. The registry's size bounds the number of peers.
     fn make_peer(&self, host: HostId) -> Option<Arc<Peer>> {
         if host == self.config.host_id || !self.registry.knows(host) {
             return None;
@@ -376,7 +376,7 @@ impl Transport for TcpTransport {
         let peers = shared.peers.read();
         if let Some(peer) = peers.by_host.get(&to) {
             let mut outbound = peer.links[lane as usize].lock();
-            // Checked under the lane's lock, which `close` takes after setting the flag.
+            // The closed flag is checked under the lane's lock, which `close` takes after setting the flag.
             if !shared.closed.load(SeqCst) {
                 return outbound.send_after(shared, before, parts, len);
             }
@@ -471,7 +471,8 @@ impl Transport for TcpTransport {
     fn close(&self) {
         self.shared.closed.store(true, SeqCst);
         self.shared.sockets.wake();
-        // Not forever: a sink may call this in the middle of a poll, which then closes by itself.
+        // The wait is bounded, because a sink may call `close` during a poll. That poll then closes the transport
+        // itself.
         if let Some(mut poller) = self.poller.try_lock_for(CLOSE_WAIT) {
             poller.close_all(&self.shared);
         }

@@ -34,7 +34,8 @@ use longboat_raft::{DecodeError, RunError};
 /// The version of the layouts in this module, in every body's second byte.
 pub const WIRE_VERSION: u8 = 1;
 
-/// The additions to [`WIRE_VERSION`] that this build understands. A peer is sent only those of its own level.
+/// The additions to [`WIRE_VERSION`] that this build understands. A peer is sent only the additions up to the peer's
+/// level.
 pub const FEATURE_LEVEL: u32 = 5;
 
 /// The level of release 0.1.4. Every host has finalized at least this level, and so refuses the builds below it.
@@ -44,17 +45,19 @@ pub const FEATURE_LEVEL_MIN: u32 = 4;
 /// of one connection interleave with those of others at the receiver.
 pub const FRAME_BYTES_MAX: usize = 8 << 20;
 
-/// The most bytes that one message may take: a run of one entry of the largest size, its head and the runs before it.
+/// The size limit of one message. It covers a run with one entry of the largest size, the message's head, and the
+/// preceding runs.
 pub const MESSAGE_BYTES_MAX: usize = 20 << 20;
 
-/// No frame's body is longer: a builder that is almost full takes one more message of the largest size.
+/// The size limit of a frame's body. A builder that is almost full may take one more message of the largest size.
 pub const FRAME_BYTES_LIMIT: usize = FRAME_BYTES_MAX + MESSAGE_BYTES_MAX;
 
-/// Runs with at least this many bytes travel as parts of their own, uncopied. Below it a copy is cheaper than two more
-/// entries in the socket's vector.
+/// Runs with at least this many bytes are sent as separate parts, without a copy. For a smaller run, a copy is cheaper
+/// than two more entries in the socket's vector.
 pub const RUN_INLINE_BYTES_MAX: usize = 4 << 10;
 
-/// The maximum number of runs in an append. Leaders enforce it, because tiny runs reach it before the byte limit.
+/// The maximum number of runs in an append. Leaders enforce this limit, because tiny runs reach it before the byte
+/// limit.
 pub const APPEND_RUNS_MAX: usize = 4 << 10;
 
 /// The most bytes of a snapshot's metadata: a membership with tens of thousands of removed ids.
@@ -67,7 +70,7 @@ pub const CHUNK_DATA_BYTES_MAX: usize = 1 << 20;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WireError {
-    /// Fewer bytes than a length says.
+    /// The body has fewer bytes than a length field requires.
     #[error("frame is truncated: {needed} bytes needed, {available} available")]
     Truncated {
         /// Bytes that are needed.
@@ -172,7 +175,7 @@ mod flag {
     pub(super) const SOME: u8 = 1;
 }
 
-/// In a run's length: the run is in the tail.
+/// The bit in a run's length field that marks the run as part of the frame's tail.
 const RUN_IN_TAIL: u32 = 1 << 31;
 
 /// Bytes of the fixed part of an append: prev term, prev index, commit.

@@ -7,9 +7,10 @@
 //! Invariants:
 //! - An archived segment has its own row from the batch that advances the checkpoint past it until the batch that
 //!   deletes its last reference. After any crash, its file is in the journal, archived or free.
-//! - That row's `live_bytes` is the sum over its references, updated in the same batches.
+//! - The segment row's `live_bytes` is the sum over its references, updated in the same batches.
 //! - The file is reused only after the batch that deleted the row is flushed.
-//! - A segment is registered here before any reference to it is visible, and until none remains.
+//! - A segment is registered here before any reference to it is visible, and stays registered until no reference
+//!   remains.
 //! - Only the [`OPEN_FILES_MAX`] most recently used files stay open, plus one for each read in progress.
 
 use crate::journal::format::{FOOTER_HEADER_BYTES, FOOTER_ITEM_BYTES, FooterHeader, FooterIncarnation};
@@ -163,7 +164,7 @@ pub(crate) struct Changes {
 }
 
 impl Changes {
-    /// A reference to this segment is deleted, or made smaller, by so many bytes.
+    /// Records that the references to this segment shrink by `bytes`, because a reference is deleted or trimmed.
     pub(crate) fn release(&mut self, use_number: u64, bytes: u64) {
         *self.released.entry(use_number).or_default() += bytes;
     }
@@ -175,7 +176,7 @@ impl Changes {
         let mut left = Vec::new();
         for (use_number, bytes) in released {
             let segments = shared.archive.segments.read();
-            // A reference that an interrupted pass left is to a segment that was never archived.
+            // An interrupted pass may have left a reference to a segment that was never archived.
             let Some(archived) = segments.get(&use_number) else { continue };
             // This should never underflow. If it does, leaking the segment is safer than freeing it early.
             let live_bytes = archived.live_bytes.checked_sub(bytes).unwrap_or_else(|| {
@@ -200,14 +201,14 @@ impl Changes {
     }
 }
 
-/// The row of an archived segment.
+/// Adds the row of an archived segment to `batch`.
 pub(crate) fn put_row(segment: &Segment, live_bytes: u64, batch: &mut KvBatch) {
     let footer_offset = segment.sealed.get().expect("only sealed segments are archived").offset;
     let row = ArchivedRow { use_id: segment.use_id, footer_offset, live_bytes };
     batch.put(Table::State, archived_key(segment.use_number), row.encode());
 }
 
-/// Gives the files of segments that nothing refers to back to the journal.
+/// Returns the files of unreferenced archived segments to the journal.
 pub(crate) fn free_dead(shared: &Shared) -> KvResult<()> {
     if !shared.archive.has_dead() {
         return Ok(());

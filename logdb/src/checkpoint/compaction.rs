@@ -18,7 +18,7 @@ type KeyRange = Range<LogKey>;
 /// A key range is compacted only if that rewrites at most this many bytes for each byte freed. Otherwise compacting
 /// groups one by one would take quadratic time.
 const AMPLIFICATION_MAX: u64 = 16;
-/// The size at which a key range ends with its group: one table file.
+/// A key range ends at the next group boundary once it reaches this size, which is the size of one table file.
 const RANGE_BYTES: u64 = 64 << 20;
 /// The most that RocksDB writes before it deletes a compaction's inputs (`max_compaction_bytes`).
 const COMPACTION_BYTES_MAX: u64 = 25 * RANGE_BYTES;
@@ -43,8 +43,9 @@ impl RowGarbage {
         self.table_bytes.store(shared.kv.log_file_bytes(&all_keys()).max(shared.kv.bytes()), Ordering::Relaxed);
     }
 
-    /// Whether to copy `live_bytes` into rows in order to free a file of `file_bytes`. Unless that frees nearly all of
-    /// the file, the allowance must also cover a compaction of the table, which would otherwise fill the disk.
+    /// Whether to copy `live_bytes` into rows in order to free a file of `file_bytes`. Unless the copy frees nearly the
+    /// whole file, `allowance` must also cover a compaction of the log table. That compaction could otherwise fill the
+    /// disk.
     pub(crate) fn may_copy(&self, live_bytes: u64, file_bytes: u64, allowance: u64) -> bool {
         let compaction_bytes = self.table_bytes.load(Ordering::Relaxed).min(COMPACTION_BYTES_MAX);
         live_bytes + if live_bytes <= file_bytes / AMPLIFICATION_MAX { 0 } else { compaction_bytes } <= allowance
@@ -64,7 +65,7 @@ impl RowGarbage {
     pub(crate) fn plan(&self, shared: &Shared) -> Result<Vec<KeyRange>, Failed> {
         shared.kv.flush()?;
         let (mut ranges, live_bytes) = measure(shared)?;
-        // Freshly flushed files span all groups, so compacting any range may rewrite the rows of all.
+        // Freshly flushed files span all groups, so compacting any range may rewrite the rows of every group.
         let needed_bytes = live_bytes.min(COMPACTION_BYTES_MAX);
         let postpone = !ranges.is_empty() && !shared.fits(needed_bytes);
         if postpone {

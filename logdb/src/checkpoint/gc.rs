@@ -2,8 +2,8 @@
 //! archived segments into rows.
 //!
 //! Entries are discarded once a compaction, snapshot or removal is durable in the journal. Their rows can be deleted
-//! before that record is checkpointed, because every replay applies it before any read. Each batch leaves the key-value
-//! store consistent, so a crash between batches loses and leaks nothing.
+//! before that record is checkpointed, because every replay applies the record before any read. Each batch leaves the
+//! key-value store consistent, so a crash between batches loses and leaks nothing.
 
 use crate::checkpoint::archive::{Changes, free_dead, is_sparse};
 use crate::checkpoint::{Failed, ROW_BYTES, is_behind, load};
@@ -24,7 +24,7 @@ use std::sync::atomic::Ordering;
 /// Groups whose rows are looked at in one batch.
 const GROUPS_PER_BATCH: usize = 64;
 
-/// Allowance for rows being larger than the frame they came from, on top of twice its length.
+/// Rows can be larger than the frame that they came from. They may take twice the frame's length plus this many bytes.
 const FRAME_SLACK_BYTES: usize = 4096;
 
 /// The next step of a collection.
@@ -36,7 +36,7 @@ enum Stage {
     Choose,
     /// Copy the segment's live entries, resuming at this group and index.
     Move { segment: Arc<Segment>, footer: Bytes, group: u32, from: Index },
-    /// Give back the files that are free.
+    /// Return the free files to the journal.
     Free,
     /// Compact these key ranges of the log table.
     Compact(Vec<Range<LogKey>>),
@@ -55,7 +55,7 @@ impl Gc {
         Self { stage: Stage::Dead, changes: Changes::default(), urgency }
     }
 
-    /// Whether there may be something to do.
+    /// Whether garbage collection may have work to do.
     pub(crate) fn is_due(shared: &Shared, urgency: Urgency) -> bool {
         let eager = urgency != Urgency::Normal;
         if shared.archive.is_empty() && !eager {
@@ -120,7 +120,7 @@ impl Gc {
             }
             Stage::Free => {
                 free_dead(shared)?;
-                // Checkpoints have priority: only one segment is collected between two of them.
+                // Checkpoints have priority: only one segment is collected between two checkpoints.
                 self.stage = if !is_behind(shared) && candidate(shared, self.urgency).is_some() {
                     Stage::Choose
                 } else if self.urgency != Urgency::Normal && shared.row_garbage.is_due(shared) {
@@ -215,14 +215,14 @@ impl Gc {
     }
 }
 
-/// The list of a segment that is about to be read.
+/// Reads the footer of a segment whose entries are about to be copied.
 fn footer_of(shared: &Shared, segment: &Segment) -> Result<Bytes, String> {
     shared.archive.used(segment);
     segment.footer_body().map_err(|e| e.to_string())
 }
 
 enum Moved {
-    /// So many bytes; there may be more from the next entry on.
+    /// The step copied `bytes` bytes. More entries may remain from `next` on.
     Some { bytes: usize, next: Index },
     /// Nothing refers to this group's frames any more.
     All,
@@ -249,11 +249,11 @@ fn candidate(shared: &Shared, urgency: Urgency) -> Option<Arc<Segment>> {
     })
 }
 
-/// Finds the reference to this segment, at or after `from`, of the group at position `at` in the footer.
+/// Finds a group's reference to this segment, at or after `from`. The group is at position `at` in the footer.
 ///
-/// Entries ascend with segments. From the group's first frame on, the table therefore holds rows copied from this
-/// segment, then the reference if any, then later segments' data. If a reference exists, rows that start after the
-/// start of the last frame come from that frame, so the frame's size bounds the scan.
+/// Later segments hold later entries. So the table holds, in order, the rows copied from this segment, the reference if
+/// there is one, and the data of later segments. If a reference exists, only the last frame can have produced rows
+/// beyond that frame's first index. The frame's size therefore bounds the scan.
 fn reference(
     shared: &Shared,
     segment: &Segment,
@@ -311,7 +311,7 @@ pub(crate) fn drop_rows(
     shared.kv.scan(Table::Log, &log_key(group, rows.from), &mut |key, value| match take_log_key(key) {
         Some((g, first)) if g == group && first <= rows.to => {
             found.push((first, Reference::decode(value)));
-            // The row after tells where the one before ends.
+            // A row ends where the next row begins.
             first <= kept_after
         }
         _ => false,

@@ -1,7 +1,7 @@
 //! Chooses the segments of a checkpoint pass, and reports the groups whose uncommitted entries pin them.
 //!
 //! A pass costs a flush and a row for each of its groups, however many segments it has. A late pass therefore takes the
-//! whole backlog, and the pins of all its segments are reported together.
+//! whole backlog, and reports the pinning groups of all its segments together.
 //!
 //! Invariant: the chosen segments are the journal's oldest, and none of them holds an uncommitted entry.
 
@@ -15,12 +15,12 @@ use longboat_raft::GroupId;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// The most segments that a backlog adds to a pass. Merging looks at each of them for each group.
+/// The most segments that a backlog adds to a pass. The merge visits every segment once per group.
 const BACKLOG_SEGMENTS_MAX: usize = 1024;
-/// The memory for footers at which a pass takes no more segments, in bytes: those of 800,000 groups.
+/// A pass takes no more segments once its footers use this many bytes of memory. That is enough for 800,000 groups.
 const FOOTER_BYTES_MAX: usize = 64 << 20;
 
-/// A choice in progress.
+/// The state of a pass while it chooses its segments.
 #[derive(Debug)]
 pub(super) struct Plan {
     urgency: Urgency,
@@ -38,7 +38,7 @@ impl Plan {
             Urgency::Normal => u64::MAX,
             _ => shared.allowance().unwrap_or(0),
         };
-        // On a full disk, small passes free the space for the next.
+        // On a full disk, each small pass frees the space for the next pass.
         let backlog = if urgency == Urgency::LowSpace { 0 } else { backlog(shared).min(BACKLOG_SEGMENTS_MAX) };
         let wanted = sealed(shared).into_iter().take(shared.checkpoint_segments.saturating_add(backlog)).collect();
         Self { urgency, wanted, chosen: Vec::new(), footer_bytes: 0, allowance }
@@ -71,8 +71,8 @@ impl Plan {
         Ok(Some(std::mem::take(&mut self.chosen)))
     }
 
-    /// Reports the groups that pin the oldest segment, and normally those that pin the other wanted ones. With many
-    /// groups, their rewrites are durable before those footers have been read.
+    /// Reports the groups that pin the oldest segment. Normally, also reports the groups that pin the other wanted
+    /// segments. With many groups, the rewritten log tails are then durable before the pass has read the later footers.
     fn report(&self, shared: &Shared, oldest: &Segment, pinned: &[GroupId]) {
         let mut unreported = Vec::new();
         if is_behind(shared) && self.urgency != Urgency::LowSpace {
@@ -109,7 +109,8 @@ fn backlog(shared: &Shared) -> usize {
     late.count()
 }
 
-/// The groups with uncommitted entries in segments up to this one. It may miss some while slots are renumbered.
+/// The groups with uncommitted entries in the segments up to `through`. The result may miss groups while slots are
+/// renumbered.
 fn pinning(shared: &Shared, through: u64) -> Vec<GroupId> {
     let mut pinning = Vec::new();
     for chunk in 0.. {
@@ -120,8 +121,9 @@ fn pinning(shared: &Shared, through: u64) -> Vec<GroupId> {
     pinning
 }
 
-/// Whether to have the uncommitted tails rewritten for an early checkpoint. They must fit, and free at least twice
-/// their size: rewriting large tails seals new segments, which they would pin in turn, without end.
+/// Whether to request a rewrite of the uncommitted log tails for an early checkpoint. The tails must fit on the disk,
+/// and the rewrite must free at least twice their size. Otherwise large tails would fill and pin new segments without
+/// end.
 fn is_early_rewrite_useful(shared: &Shared) -> bool {
     let (mut file_bytes, mut tail_bytes) = (0, 0);
     for segment in sealed(shared) {

@@ -1,4 +1,4 @@
-//! A segment in a checkpoint pass: what is live in it, and a cursor over its footer's groups.
+//! A segment in a checkpoint pass: the segment's live data, and a cursor over the groups in its footer.
 //!
 //! The footer's list of frames is summed up once and dropped, so a pass holds memory per group and not per frame.
 
@@ -18,14 +18,15 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub(super) struct Source {
     pub(super) segment: Arc<Segment>,
-    /// Whether to archive it instead of copying its entries.
+    /// Whether to archive the segment instead of copying its entries.
     pub(super) keep: bool,
-    /// The bytes of all references to it.
+    /// The total bytes of all references to the segment.
     pub(super) referred: u64,
-    /// The groups with a frame in it, ascending, and the bytes that were live of each when the footer was read.
+    /// The groups with a frame in the segment, in ascending order. Each group comes with its live bytes at the time
+    /// when the footer was read.
     groups: Vec<(GroupId, u64)>,
     summaries: Vec<u8>,
-    /// How many summaries were taken, and their bytes.
+    /// The number of group summaries taken so far, and their total size in bytes.
     taken: usize,
     taken_bytes: usize,
 }
@@ -33,11 +34,11 @@ pub(super) struct Source {
 /// The live contents of a sealed segment.
 #[derive(Debug, Default)]
 pub(super) struct Usage {
-    /// The groups with uncommitted entries in it.
+    /// The groups with uncommitted entries in the segment.
     pub(super) pinned: Vec<GroupId>,
-    /// The bytes of frames with those entries.
+    /// The total size of the frames with uncommitted entries.
     pub(super) pinned_bytes: u64,
-    /// The bytes of frames with entries that are kept, and the groups that have any.
+    /// The total size of the frames with live entries, and the number of groups that have such frames.
     pub(super) live_bytes: u64,
     pub(super) spans: u64,
 }
@@ -55,7 +56,7 @@ impl Source {
             let found = some.iter().map(|(id, _)| index.group(*id));
             spans.extend(found.map(|g| Some((*g?.span(segment.use_number)?, g?.commit))));
             drop(index);
-            // A group's frames may be very many: they are added up without the lock.
+            // A group may have very many frames, so their sizes are added up without the index lock.
             for ((id, bytes), found) in some.iter_mut().zip(spans.drain(..)) {
                 let Some((span, commit)) = found else { continue };
                 *bytes = span_bytes(&segment, &footer, &span);
@@ -76,13 +77,13 @@ impl Source {
         self.groups.iter().map(|(group, _)| *group)
     }
 
-    /// The memory that it holds, in bytes.
+    /// The memory that this source uses, in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         size_of_val(&self.groups[..]) + self.summaries.len()
     }
 
-    /// Adds the group's summary to `effects`, if it has one here, and returns its size. Must be called for all of
-    /// [`Source::groups`], in order.
+    /// Adds the group's summary to `effects`, if this segment has one, and returns the summary's size. Must be called
+    /// for all of [`Source::groups`], in order.
     pub(super) fn take_summary(&mut self, group: GroupId, effects: &mut Vec<Effect>) -> Result<usize, Failed> {
         if self.groups.get(self.taken).is_none_or(|(next, _)| *next != group) {
             return Ok(0);
@@ -103,7 +104,8 @@ impl Source {
         Ok(bytes)
     }
 
-    /// Reads about `bytes` of a span from `next` on. Returns `None` at its end, or if the rest must stay in place.
+    /// Reads about `bytes` of a span from `next` on. Returns `None` at the span's end, or if the rest must stay in
+    /// place.
     pub(super) fn read(&self, group: GroupId, span: &Span, next: Index, bytes: usize) -> Option<Vec<Run>> {
         if self.keep || next > span.hi {
             return None;
@@ -118,8 +120,8 @@ impl Source {
         Some(part.runs)
     }
 
-    /// Returns a reference to the span of the group whose summary was taken last. Its size may be too large, which is
-    /// safe: see [`Reference::starting_at`].
+    /// Returns a reference to `span`, which belongs to the group whose summary was taken last. The reference may
+    /// overstate its size, which is safe: see [`Reference::starting_at`].
     pub(super) fn refer(&mut self, span: &Span) -> Reference {
         let bytes = self.groups[..self.taken].last().map_or(0, |(_, bytes)| *bytes).max(1);
         self.referred += bytes;

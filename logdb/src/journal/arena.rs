@@ -17,12 +17,12 @@ const HEAD_BYTES: usize = 8;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Chain(u32);
 
-/// Items of many chains.
+/// Storage for the items of many chains.
 #[derive(Debug, Default)]
 pub(crate) struct Arena {
-    /// Compressed, in order, with the raw length of each.
+    /// The compressed blocks in order, each with its uncompressed length.
     blocks: Vec<(usize, Box<[u8]>)>,
-    /// Raw bytes in them.
+    /// The total uncompressed size of `blocks`.
     blocks_bytes: usize,
     /// The current, uncompressed block.
     open: Vec<u8>,
@@ -32,7 +32,7 @@ impl Arena {
     /// Appends an item to a chain, and returns its length.
     pub(crate) fn push(&mut self, chain: &mut Chain, item: impl FnOnce(&mut Vec<u8>)) -> usize {
         let at = self.open.len();
-        // All of it fits into a segment's footer, and a segment is far smaller than this.
+        // The whole arena fits into a segment's footer, and a segment is far smaller than `u32::MAX` bytes.
         let place = u32::try_from(self.blocks_bytes + at).expect("a segment's summaries are smaller than the segment");
         self.open.extend_from_slice(&chain.0.to_le_bytes());
         self.open.extend_from_slice(&[0; 4]);
@@ -73,7 +73,7 @@ pub(crate) struct Unpacked {
 }
 
 impl Unpacked {
-    /// Appends the items of a chain, oldest first. Returns where the newest begins in `out`.
+    /// Appends the items of a chain, oldest first. Returns where the newest item begins in `out`.
     pub(crate) fn copy(&mut self, chain: Chain, out: &mut Vec<u8>) -> usize {
         let word = |at: usize| u32::from_le_bytes(self.raw[at..at + 4].try_into().expect("four bytes"));
         let mut next = chain.0;

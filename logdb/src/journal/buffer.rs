@@ -1,7 +1,7 @@
 //! A block-aligned write buffer, as direct I/O requires.
 //!
-//! Large buffers use huge pages. A disk transfers physically contiguous ranges, and a megabyte of small pages is 256 of
-//! them. With three concurrent writers, that alone halved disk throughput.
+//! Large buffers use huge pages. A disk transfers physically contiguous ranges, and a megabyte of small pages is 256
+//! such ranges. With three concurrent writers, that alone halved disk throughput.
 
 use crate::journal::format::BLOCK;
 use longboat_io::heap::{HUGE_PAGE_BYTES, prefer_huge_pages};
@@ -10,7 +10,7 @@ use longboat_io::heap::{HUGE_PAGE_BYTES, prefer_huge_pages};
 /// span few pages, and a mostly idle host should not hold megabytes for them.
 const LARGE_BYTES: usize = 128 << 10;
 
-/// Bytes of one write, used again for the next.
+/// The buffer for one journal write, which is reused for the next write.
 #[derive(Debug, Default)]
 pub(crate) struct WriteBuffer {
     /// Grows to the largest write so far. Not cleared between writes.
@@ -22,7 +22,8 @@ pub(crate) struct WriteBuffer {
 }
 
 impl WriteBuffer {
-    /// The `len` bytes of the next write, with whatever was in them before: the caller fills in all of them.
+    /// Returns a buffer of `len` bytes for the next write. The buffer holds stale data, so the caller must fill all of
+    /// it.
     pub(crate) fn start(&mut self, len: usize) -> &mut [u8] {
         if self.bytes.capacity() < self.skipped + len || self.bytes.capacity() == 0 {
             self.reallocate(len);
@@ -52,8 +53,8 @@ impl WriteBuffer {
         self.bytes = Vec::with_capacity(len.next_multiple_of(HUGE_PAGE_BYTES) + HUGE_PAGE_BYTES);
         prefer_huge_pages(self.bytes.spare_capacity_mut());
         let start = self.bytes.as_ptr();
-        // Most systems begin such an allocation with a huge page, but for the allocator's few bytes in front of it.
-        // Where the first one starts later, what lies before it is in small pages.
+        // On most systems, such an allocation starts a few bytes into a huge page, after the allocator's header. If the
+        // first huge page starts later, the bytes before it are in small pages and are skipped.
         let near = start.align_offset(BLOCK as usize);
         let in_first = (start as usize % HUGE_PAGE_BYTES) < BLOCK as usize;
         self.skipped = if in_first { near } else { start.align_offset(HUGE_PAGE_BYTES) };

@@ -18,7 +18,7 @@ use bytes::Buf;
 use longboat_raft::{HardState, Index, LogPos, ReplicaId, Run, Term};
 use smallvec::SmallVec;
 
-/// Bytes of the fixed part, at most what a frame's is.
+/// The size of an encoded effect's fixed part. It is no larger than the fixed part of a frame.
 const FIXED_BYTES: usize = 40;
 /// Bytes of a span.
 pub(crate) const SPAN_BYTES: usize = 24;
@@ -68,12 +68,12 @@ impl Effect {
         }
     }
 
-    /// The part of its length in a footer that grows when another is joined to it.
+    /// The part of the effect's encoded length that grows when another effect is joined to it.
     fn joinable_len(&self) -> usize {
         self.spans.len() * SPAN_BYTES + if self.compact_to.is_some() { 16 } else { 0 }
     }
 
-    /// Bytes that it takes in a footer.
+    /// The effect's size in a footer, in bytes.
     pub(crate) fn encoded_len(&self) -> usize {
         let mut len = FIXED_BYTES + self.joinable_len();
         len += if self.cut_tail.is_some() { 8 } else { 0 };
@@ -156,7 +156,7 @@ fn span_of(run: &Run) -> TermSpan {
     TermSpan { term: run.term(), first: run.first(), last: run.last() }
 }
 
-/// Adds entries to those before them.
+/// Appends `span` to the earlier spans.
 fn append(spans: &mut SmallVec<TermSpan, 1>, span: TermSpan) {
     match spans.last_mut() {
         Some(last) if last.term == span.term => last.last = span.last,
@@ -196,7 +196,8 @@ struct Summary {
     last: Open,
 }
 
-/// The effect to which a group's next one may be joined. Every group has one, so the usual kinds are stored compactly.
+/// A group's last effect, to which its next effect may be joined. Every group has such an effect, so the usual kinds
+/// are stored compactly.
 #[derive(Clone, Debug)]
 enum Open {
     /// The last effect has a record, and is finished.
@@ -256,7 +257,8 @@ impl Summary {
             arena.push(&mut self.closed, |out| last.encode(false, out));
         }
         if next.record.is_some() {
-            // Nothing can be joined to it, and a decoded membership takes most of a kilobyte.
+            // Nothing can be joined to an effect with a record, and a decoded membership takes most of a kilobyte. So
+            // encode the effect now.
             return arena.push(&mut self.closed, |out| next.encode(false, out));
         }
         let bytes = next.encoded_len();
@@ -289,7 +291,7 @@ impl Summary {
     }
 }
 
-/// The summaries of the active segment, by index slot. A group without frames there takes four bytes.
+/// The summaries of the active segment, by index slot. A group without frames in that segment takes four bytes.
 #[derive(Debug, Default)]
 pub(crate) struct Summaries {
     /// For each slot, its position in `all` plus one; zero for none.
@@ -314,7 +316,7 @@ impl Summaries {
         self.all.shrink_to_fit();
     }
 
-    /// Bytes that all of them take in a footer.
+    /// The total size of all summaries in a footer, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -360,7 +362,7 @@ impl Summaries {
         *self.place(slot) = self.all.len() as u32;
     }
 
-    /// Passes on the summaries of these groups, in order.
+    /// Passes the encoded summaries of these slots to `put`, in order.
     pub(crate) fn encode(&self, slots: impl Iterator<Item = u32>, mut put: impl FnMut(&[u8])) {
         let (mut closed, mut bytes) = (self.closed.open(), Vec::new());
         for slot in slots {
@@ -427,7 +429,7 @@ mod tests {
     #[test]
     fn joined_effects_come_to_the_same_as_one_by_one() {
         let life = life();
-        // Whatever a segment begins and ends with.
+        // Try every part of the history as the contents of a segment.
         for from in 0..life.len() {
             for to in from + 1..=life.len() {
                 let mut folded = Folded::new(GroupId(1));

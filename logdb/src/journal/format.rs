@@ -61,11 +61,11 @@ pub(crate) enum HeaderFault {
 pub(crate) struct SegmentHeader {
     pub(crate) store: StoreId,
     pub(crate) host: HostId,
-    /// Counts the uses of all segments: a later use has a larger number.
+    /// The sequence number of this use of a segment file. A later use of any file has a larger number.
     pub(crate) use_number: u64,
     /// Drawn at random for this use.
     pub(crate) use_id: u64,
-    /// The sequence of the first record that this use may hold.
+    /// The sequence number of the first record that the segment may hold.
     pub(crate) first_seq: u64,
 }
 
@@ -127,7 +127,7 @@ pub(crate) struct RecordHeader {
     pub(crate) length: u64,
     pub(crate) frames: u32,
     pub(crate) directory_crc: u32,
-    /// The incarnation that wrote it.
+    /// The incarnation that wrote the record.
     pub(crate) incarnation: u64,
 }
 
@@ -145,7 +145,7 @@ impl RecordHeader {
         out
     }
 
-    /// The header at the front of `bytes`, if one of this use is there.
+    /// Decodes the header at the front of `bytes`. Returns `None` unless it is a record header of this segment use.
     pub(crate) fn decode(bytes: &[u8], seed: u32) -> Option<Self> {
         let mut b = checked(bytes, RECORD_MAGIC, seed, RECORD_HEADER_BYTES)?;
         let (seq, length) = (b.get_u64_le(), b.get_u64_le());
@@ -191,7 +191,7 @@ pub(crate) struct FooterHeader {
     pub(crate) groups: u32,
     pub(crate) frames: u32,
     pub(crate) body_crc: u32,
-    /// The incarnation that wrote it.
+    /// The incarnation that wrote the footer.
     pub(crate) incarnation: u64,
     /// How many incarnations have records in the segment.
     pub(crate) incarnations: u32,
@@ -217,7 +217,7 @@ impl FooterHeader {
         out
     }
 
-    /// The header at the front of `bytes`, if one of this use is there.
+    /// Decodes the header at the front of `bytes`. Returns `None` unless it is a footer header of this segment use.
     pub(crate) fn decode(bytes: &[u8], seed: u32) -> Option<Self> {
         let mut b = checked(bytes, FOOTER_MAGIC, seed, FOOTER_HEADER_BYTES)?;
         Some(Self {
@@ -273,9 +273,9 @@ impl FooterGroup {
 /// Where a frame with entries lies in its segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FrameAt {
-    /// The index of its first entry.
+    /// The index of the frame's first entry.
     pub(crate) first: Index,
-    /// In bytes from the segment's start.
+    /// The frame's offset from the segment's start, in bytes.
     pub(crate) offset: u32,
     pub(crate) length: u32,
 }
@@ -295,7 +295,7 @@ impl FrameAt {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FooterIncarnation {
     pub(crate) incarnation: u64,
-    /// In bytes from the segment's start.
+    /// The offset from the segment's start, in bytes.
     pub(crate) offset: u32,
 }
 
@@ -310,7 +310,7 @@ impl FooterIncarnation {
     }
 }
 
-/// Bytes 8.. of a header, if magic and checksum are those of this use.
+/// Returns a header's bytes from offset 8 on, if its magic and checksum are valid for this segment use.
 fn checked(bytes: &[u8], magic: [u8; 4], seed: u32, len: usize) -> Option<&[u8]> {
     if bytes.len() < len || bytes[..4] != magic {
         return None;

@@ -56,12 +56,12 @@ pub(crate) struct RunAt {
     pub(crate) term: Term,
     pub(crate) first: Index,
     pub(crate) last: Index,
-    /// In bytes from the frame's start.
+    /// The run's offset from the frame's start, in bytes.
     pub(crate) offset: u32,
     pub(crate) length: u32,
 }
 
-/// Bytes that the runs of an update's frame take.
+/// The total size of the runs in an update's frame, in bytes.
 #[inline]
 pub(crate) fn runs_len(update: &Update) -> usize {
     longboat_raft::run::encoded_len(&update.runs)
@@ -76,7 +76,7 @@ pub(crate) fn front_len(update: &Update) -> usize {
     len + update.record.as_deref().map_or(0, record_len)
 }
 
-/// Records are rare, so encoding one twice costs less than keeping its bytes would.
+/// Metadata records are rare, so encoding a record twice costs less than keeping its bytes.
 #[cold]
 #[inline(never)]
 fn record_len(record: &Record) -> usize {

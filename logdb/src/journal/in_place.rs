@@ -1,8 +1,8 @@
 //! Makes the journal's overwrites need no new space on a copy-on-write file system, or warns that they do.
 //!
-//! Segments are allocated in advance, so that a full disk cannot fail a write. That holds only if they are overwritten
-//! in place. btrfs grants this to a directory's future files, but not to a file with contents, so the segments that an
-//! earlier release or `cp` has created are copied once.
+//! Segments are allocated in advance, so that a full disk cannot fail a write. That holds only if the segments are
+//! overwritten in place. btrfs can enable in-place writes for a directory's future files, but not for a file with
+//! contents. So the segments that an earlier release or `cp` has created are copied once.
 //!
 //! Invariant: a segment is replaced only by a complete and durable copy, and is not written until its name is durable.
 
@@ -49,7 +49,7 @@ fn convert(disk: &SharedDisk, dir: &Path) -> io::Result<()> {
 fn replace(disk: &SharedDisk, dir: &Path, path: &Path, copy: &Path) -> io::Result<()> {
     let from = disk.open_read(path)?;
     let len = from.len()?;
-    // The rest is left to the files that a host writes when it opens.
+    // Leave half of the free space for the files that a host writes when it opens.
     if disk.free_bytes(dir)? / 2 < len {
         let why = format!("copying its segments once needs {} free bytes", 2 * len);
         return Err(io::Error::new(io::ErrorKind::StorageFull, why));
@@ -62,6 +62,6 @@ fn replace(disk: &SharedDisk, dir: &Path, path: &Path, copy: &Path) -> io::Resul
     }
     to.sync_data()?;
     disk.rename(copy, path)?;
-    // The old blocks are free only once this is durable.
+    // The old file's blocks become free only once the rename is durable.
     disk.sync_dir(dir)
 }

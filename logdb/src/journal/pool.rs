@@ -13,13 +13,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
-/// Free files to keep ready, even above the journal's limit. Creating one takes longer than writing several megabytes,
-/// so the writer should never have to. On a full disk they are the reserve for votes, compactions and other essential
-/// writes. While space is low, only one is kept.
+/// Free files to keep ready, even above the journal's limit. Creating a file takes longer than writing several
+/// megabytes, so the writer should never have to create one. On a full disk these files are the reserve for votes,
+/// compactions and other essential writes. While space is low, only one file is kept.
 const FREE_FILES_READY: usize = 2;
 
-/// Average record size above which files are not zero-filled. Filling doubles the bytes written, and from about this
-/// size on it takes as long as committing a write to reserved blocks.
+/// Files are not zero-filled while the average record is larger than this. Filling doubles the bytes written. From
+/// about this record size on, the extra bytes take as long as committing a write to reserved blocks.
 const UNFILLED_RECORD_BYTES: u64 = 64 << 10;
 
 /// Polls for background work to skip after a file could not be created or deleted: about a second on a host that is
@@ -29,10 +29,10 @@ const POLLS_UNTIL_PREPARE: u32 = 100;
 /// Descriptors set aside for new files: enough for a journal with the default settings to reach its limit.
 const RESERVED_DESCRIPTORS: usize = 24;
 
-/// The fewest bytes that a job zero-fills, unless segments are small, and the most.
+/// The minimum and maximum number of bytes that one job zero-fills. The minimum is lower if segments are small.
 const FILL_BYTES_MIN: u64 = 256 << 10;
 const FILL_BYTES_MAX: u64 = 1 << 20;
-/// Polls without a record after which the writer is idle.
+/// The writer counts as idle after this many polls without a record.
 const IDLE_POLLS: u32 = 5;
 
 /// The journal's free files and its disk usage.
@@ -46,22 +46,23 @@ pub(crate) struct FilePool {
     files: Mutex<Files>,
     /// Backoff after a failed attempt to create a file.
     polls_until_prepare: Countdown,
-    /// Whether the last attempt failed. May be stale, since there are no attempts while no file is needed.
+    /// Whether the last attempt to create a file failed. The flag may be stale, since no attempt is made while no file
+    /// is needed.
     starved: AtomicBool,
     /// Whether the disk is running out of space.
     space_low: AtomicBool,
     /// Moving average of the record size.
     record_bytes: AtomicU64,
-    /// Bytes of records that zero-filling has not kept pace with yet.
+    /// The bytes of records written that zero-filling has not yet matched.
     written_bytes: AtomicU64,
-    /// Restarted by each record.
+    /// Counts down until the writer is idle. Each record restarts the countdown.
     polls_until_idle: Countdown,
 }
 
 /// The files of the journal.
 #[derive(Debug, Default)]
 pub(crate) struct Files {
-    /// Not in use, oldest first.
+    /// The files that are not in use, oldest first.
     pub(crate) free: Vec<Arc<SegmentFile>>,
     /// Files taken off the free list for zero-filling.
     pub(crate) filling: usize,
@@ -128,7 +129,7 @@ impl FilePool {
         self.starved.load(Ordering::Relaxed) && self.wants_file()
     }
 
-    /// Takes a free file or creates one, even above the size limit, because stopping would be worse.
+    /// Takes a free file or creates one, even above the size limit, because stopping the writer would be worse.
     pub(crate) fn take_file(&self, capacity: u64) -> io::Result<Arc<SegmentFile>> {
         let mut files = self.files.lock();
         if let Some(at) = most_filled(&mut files, |file| file.capacity >= capacity) {
@@ -175,8 +176,8 @@ impl FilePool {
         self.wants_one(&self.files.lock())
     }
 
-    /// Whether the pool needs another free file. It keeps one even above the limit, or the writer would have to create
-    /// a file.
+    /// Whether the pool needs another free file. The pool keeps one free file even above the size limit, or the writer
+    /// would have to create a file.
     fn wants_one(&self, files: &Files) -> bool {
         let is_within = files.bytes + self.segment_bytes <= self.journal_bytes_max;
         let wanted = if is_within { self.ready_count() } else { 1 };
@@ -205,14 +206,14 @@ impl FilePool {
     pub(crate) fn note_record(&self, bytes: u64) {
         const WINDOW: u64 = 16;
         let before = self.record_bytes.load(Ordering::Relaxed);
-        // The writer is the only one that changes it.
+        // Only the writer changes the average, so a plain store is enough.
         self.record_bytes.store((before * (WINDOW - 1) + bytes) / WINDOW, Ordering::Relaxed);
         self.written_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.polls_until_idle.set(IDLE_POLLS);
     }
 
-    /// Counts one poll, and returns the bytes to zero-fill in it: a quarter more than the writer has written, once that
-    /// is worth a job, or the maximum if the writer is idle.
+    /// Counts one poll, and returns the number of bytes to zero-fill now. That is a quarter more than the writer has
+    /// written, once the amount is worth a job. If the writer is idle, it is the maximum.
     pub(crate) fn take_fill_bytes(&self) -> u64 {
         if self.polls_until_idle.tick() {
             return FILL_BYTES_MAX;
@@ -244,15 +245,15 @@ impl FilePool {
         Some(Arc::into_inner(file).expect("nobody else holds it, and the list is locked"))
     }
 
-    /// Puts a file that was taken out back into the list.
+    /// Returns a file to the free list.
     pub(crate) fn release(&self, file: SegmentFile) {
         let mut files = self.files.lock();
         files.filling -= 1;
         files.free.push(Arc::new(file));
     }
 
-    /// Frees the files of checkpointed segments, and deletes those above the size limit or, while space is low, all
-    /// that need not be ready.
+    /// Frees the files of checkpointed segments, and deletes the free files above the size limit. While space is low,
+    /// deletes all free files except the reserve.
     pub(crate) fn recycle(&self, freed: Vec<Arc<SegmentFile>>) {
         for file in &freed {
             file.set_filled();
@@ -265,7 +266,7 @@ impl FilePool {
         }
     }
 
-    /// Deletes the free files that need not be ready.
+    /// Deletes all free files except the reserve.
     pub(crate) fn trim(&self) {
         // A file system may reuse the blocks only once the deletion is durable.
         if self.shrink_to(0)
@@ -275,7 +276,7 @@ impl FilePool {
         }
     }
 
-    /// Whether space is low and [`FilePool::trim`] would free some.
+    /// Whether space is low and [`FilePool::trim`] would delete a file.
     pub(crate) fn wants_trim(&self) -> bool {
         self.is_space_low() && self.free_count() > self.ready_count()
     }
@@ -297,7 +298,7 @@ impl FilePool {
         deleted
     }
 
-    /// Files of these lengths are no longer the journal's: their segments are archived.
+    /// Subtracts the files of newly archived segments from the journal's size.
     pub(crate) fn note_archived(&self, capacities: impl Iterator<Item = u64>) {
         self.files.lock().bytes -= capacities.sum::<u64>();
     }
@@ -325,7 +326,8 @@ fn unfilled(files: &mut Files) -> Option<usize> {
     most_filled(files, |file| !file.is_filled())
 }
 
-/// The position of the first free file that lacks the fewest zeros, among those that suit and that no reader holds.
+/// The position of the free file that needs the least zero-filling. Only files that pass `suits` and that no reader
+/// holds are considered.
 fn most_filled(files: &mut Files, suits: impl Fn(&SegmentFile) -> bool) -> Option<usize> {
     let free = files.free.iter_mut().enumerate().filter_map(|(at, file)| Some((at, &*Arc::get_mut(file)?)));
     free.filter(|(_, file)| suits(file)).min_by_key(|(_, file)| file.unfilled_bytes()).map(|(at, _)| at)

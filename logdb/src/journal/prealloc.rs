@@ -6,7 +6,7 @@
 //!
 //! A sync of the journal waits for all the zeros that the device has accepted before it. Filling a file at full speed
 //! therefore stalls the writer for tens of milliseconds, many times. Instead, each job fills a little more than the
-//! writer has written since the previous one.
+//! writer has written since the previous job.
 //!
 //! Files are not filled while records are large: the few commits per file cost little, and zeros would be half of all
 //! bytes written.
@@ -15,7 +15,7 @@
 //! are never filled. With timely snapshots, all files are recycled.
 //!
 //! Invariant: a file being filled is off the free list, so the writer cannot take it. At least one other file is free
-//! at that point, and another is created if the writer takes that one.
+//! at that point, and another is created if the writer takes the free file.
 
 use crate::journal::format::padded;
 use crate::journal::segment::SegmentFile;
@@ -24,7 +24,7 @@ use longboat_io::{Job, JobState};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Makes a file if one is wanted, and fills a part of one.
+/// Creates a segment file if the pool needs one, and zero-fills part of a free file.
 pub(crate) struct PreallocJob {
     shared: Arc<Shared>,
     file: Option<SegmentFile>,
@@ -40,7 +40,7 @@ pub(crate) fn job(shared: &Arc<Shared>) -> Option<PreallocJob> {
     let pool = &shared.pool;
     let ballast = !shared.awaits_space.load(Ordering::Relaxed) && shared.space.wants_ballast();
     let due = (pool.may_prepare() && (pool.wants_file() || pool.wants_trim())) || ballast;
-    // Only the writer's thread sets it.
+    // Only the writer's thread sets `prealloc_running`.
     if shared.prealloc_running.load(Ordering::Acquire) {
         return None;
     }
@@ -55,7 +55,7 @@ impl Job for PreallocJob {
         if self.shared.is_closed() {
             return JobState::Done;
         }
-        // The writer must always find a file, so that comes first.
+        // The writer must always find a free file, so creating a file comes before zero-filling.
         self.shared.pool.prepare_file();
         if self.shared.pool.wants_trim() {
             self.shared.pool.trim();

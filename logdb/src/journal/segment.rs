@@ -19,11 +19,11 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-/// A journal file, shared by readers. It is reused only when none of them holds it.
+/// A journal file, shared by readers. The file is reused only when no reader holds it.
 #[derive(Debug)]
 pub(crate) struct SegmentFile {
     pub(crate) path: PathBuf,
-    /// The file's length in bytes: those with one huge entry are longer than the others.
+    /// The file's length in bytes. A file for one huge entry is longer than a normal segment.
     pub(crate) capacity: u64,
     /// Blocks before this offset need no zero-filling.
     filled_to: AtomicU64,
@@ -37,15 +37,15 @@ pub(crate) struct SegmentFile {
 #[derive(Debug)]
 struct Handle {
     open: Option<Arc<dyn DiskFile>>,
-    /// Whether to cache the handle. If not, each read opens its own, since nothing would close one cached after
-    /// eviction.
+    /// Whether to cache the handle. If not, each read opens its own handle, because nothing would close a handle that
+    /// is cached after the file's eviction.
     keep: bool,
 }
 
-/// The end of the name of a segment's file.
+/// The extension of segment files.
 const EXTENSION: &str = "seg";
-/// Unreadable blocks that recovery tolerates per segment: 1 MiB, more than a local defect. Each may take seconds to
-/// time out, and a disk with more has failed entirely.
+/// Unreadable blocks that recovery tolerates per segment: 1 MiB, more than a local defect. Each such block may take
+/// seconds to time out, and a disk with more bad blocks has failed entirely.
 const LOST_BLOCKS_MAX: usize = 256;
 
 /// The offsets of a file's unreadable blocks.
@@ -81,13 +81,13 @@ impl SegmentFile {
         capacity: u64,
     ) -> io::Result<Self> {
         let path = dir.join(Self::name(number));
-        // Each call is retried alone: a descriptor that stayed free during a sync or an unlink would be taken by
-        // others.
+        // Each call is retried separately. Other threads would take a descriptor that stayed free during a sync or an
+        // unlink.
         let mut file = descriptors.open(&**disk, || disk.create(&path))?;
         let sync_dir = || descriptors.open(&**disk, || disk.sync_dir(dir));
         let reserved = file.allocate(capacity).and_then(|()| file.sync_data()).and_then(|()| sync_dir());
         if let Err(e) = reserved {
-            // On a full disk every attempt would leave one more.
+            // Remove the file, or every attempt on a full disk would leave another file behind.
             if let Err(error) = disk.remove_file(&path) {
                 tracing::warn!(%error, path = %path.display(), "failed to remove a journal segment after its allocation failed");
             }
@@ -132,8 +132,8 @@ impl SegmentFile {
         shared.map_or_else(|| self.disk.open(&self.path), Ok)
     }
 
-    /// Writes about `budget` bytes of zeros where nothing was written yet; the last ones are synced. For files without
-    /// a use only.
+    /// Writes about `budget` bytes of zeros to the unwritten part of the file, and syncs once the file is filled. The
+    /// file must not hold a segment.
     pub(crate) fn fill(&mut self, budget: u64) -> io::Result<()> {
         let position = *self.filled_to.get_mut();
         let until = position.saturating_add(budget.max(BLOCK)).min(self.capacity) / BLOCK * BLOCK;
@@ -178,7 +178,7 @@ impl SegmentFile {
         format!("{number:08}.{EXTENSION}")
     }
 
-    /// The number in the name of a segment's file; `None` for any name that a segment is never given.
+    /// Parses the number in a segment file's name. Returns `None` if the name is not a segment's.
     pub(crate) fn number(name: &Path) -> Option<u64> {
         let number = name.file_stem()?.to_str()?.parse().ok()?;
         (Path::new(&Self::name(number)) == name).then_some(number)
@@ -273,7 +273,7 @@ impl Segment {
         }
     }
 
-    /// The records from `offset` on were written under this incarnation.
+    /// Notes that this incarnation wrote the records from `offset` on.
     pub(crate) fn begin_incarnation(&self, offset: u64, incarnation: u64) {
         let mut incarnations = self.incarnations.lock();
         if incarnations.last().is_none_or(|last| last.incarnation != incarnation) {
@@ -297,7 +297,7 @@ impl Segment {
         })
     }
 
-    /// The body of a sealed segment's footer, its checksum checked.
+    /// Reads the body of a sealed segment's footer, and verifies its checksum.
     pub(crate) fn footer_body(&self) -> Result<Bytes, ReadError> {
         let sealed = self.sealed.get().expect("only asked of sealed segments");
         let length = sealed.footer.length as usize - FOOTER_HEADER_BYTES;

@@ -30,7 +30,8 @@ use std::sync::Arc;
 /// Limits on the batches kept for reuse: their number, and the capacity of each (about 256 KiB).
 const SPARES_MAX: usize = 4;
 const SPARE_UPDATES_MAX: usize = 1500;
-/// Removed groups that justify ending a segment early. Until it ends, each holds several hundred bytes of memory.
+/// The active segment ends early once this many removed groups hold slots. Until the segment ends, each of these groups
+/// holds several hundred bytes of memory.
 const REMOVED_SLOTS_MAX: usize = 512;
 
 /// The write that is in flight.
@@ -44,14 +45,14 @@ enum Io {
     Record,
 }
 
-/// A submitted batch, or what is left of it.
+/// A submitted batch, or its unwritten remainder.
 #[derive(Debug)]
 struct Batch {
     seq: Seq,
     updates: Vec<Update>,
 }
 
-/// A active segment.
+/// The segment that is being written.
 #[derive(Debug)]
 pub(crate) struct Active {
     pub(crate) file: Box<dyn DiskFile>,
@@ -82,11 +83,11 @@ struct Gathered {
     changes: Vec<(u32, Change)>,
     /// Bytes of all frames.
     bytes: usize,
-    /// Bytes that the frames add to the segment's footer at most.
+    /// An upper bound on the bytes that the frames add to the segment's footer.
     footer_bytes: usize,
-    /// The last batch that is durable with this record.
+    /// The last batch that becomes durable with this record.
     through: Seq,
-    /// Whether this is a seal: an empty record that proves the earlier ones durable.
+    /// Whether the record is a seal: an empty record that proves that the earlier records are durable.
     seal: bool,
 }
 
@@ -114,7 +115,8 @@ impl SlotTable {
         Self { slots: index.groups.iter().map(Slot::of).collect() }
     }
 
-    /// Follows [`LogIndex::release_slots`], keeping the tails of `pending` frames, which the index has not seen yet.
+    /// Renumbers the slots after [`LogIndex::release_slots`]. Keeps the log tails of the `pending` frames, which the
+    /// index has not seen yet.
     fn renumber(&mut self, index: &mut LogIndex, pending: &mut [Append]) {
         for frame in &*pending {
             index.slot_or_insert(self.slots[frame.slot as usize].group);
@@ -160,7 +162,7 @@ pub(crate) struct WriterStats {
     pub(crate) syncs: u64,
     pub(crate) bytes: u64,
     pub(crate) entries: u64,
-    /// Uses that began in files which were not filled.
+    /// The number of segments that were started in files which had not been zero-filled.
     pub(crate) unfilled: u64,
 }
 
@@ -169,10 +171,10 @@ pub(crate) struct WriterStats {
 pub(crate) struct Writer {
     shared: Arc<Shared>,
     ids: Ids,
-    /// Drawn when the store was opened, and written into every record and footer.
+    /// The incarnation ID, which is drawn when the store opens and written into every record and footer.
     incarnation: u64,
     active: Active,
-    /// The segment that follows, from the moment that its header is written until the footer is durable.
+    /// The next segment. It is set from the write of its header until the active segment's footer is durable.
     next: Option<Active>,
     /// The footer that is being written.
     footer: Option<(FooterBody, Sealed)>,
@@ -263,7 +265,7 @@ impl Writer {
         self.io.is_some() || self.next.is_some() || self.seal_wanted || self.durable < self.submitted
     }
 
-    /// Completes the pending write, then starts the next and completes it if possible. Starts at most one record.
+    /// Completes the pending write, then starts the next write and completes it if possible. Starts at most one record.
     pub(crate) fn drive(&mut self) -> io::Result<()> {
         let mut started = false;
         loop {
@@ -301,7 +303,8 @@ impl Writer {
         self.drain()
     }
 
-    /// Waits for all that was submitted. For opening and closing, when nothing else is left to do.
+    /// Waits until all submitted batches are durable. Used while the store opens or closes, when the thread has no
+    /// other work.
     pub(crate) fn drain(&mut self) -> io::Result<()> {
         while self.in_flight() || !self.queue.is_empty() || !self.gathered.frames.is_empty() {
             self.drive()?;
@@ -347,7 +350,8 @@ impl Writer {
         Ok(true)
     }
 
-    /// Takes the batches of the next record off the queue. Empty batches are durable with what comes before them.
+    /// Takes the batches of the next record off the queue. An empty batch becomes durable together with the batch
+    /// before it.
     fn gather(&mut self) -> bool {
         while let Some(batch) = self.queue.front_mut() {
             let g = &mut self.gathered;
@@ -374,7 +378,8 @@ impl Writer {
                     commit: update.hard_state.commit,
                 });
                 g.bytes += length;
-                // A group item, a frame item and an effect, which is at most the frame's header plus one span per run.
+                // The footer grows by a group item, a frame item and an effect. The effect is no larger than the
+                // frame's header plus one span per run.
                 g.footer_bytes += 2 * FOOTER_ITEM_BYTES + front + update.runs.len() * SPAN_BYTES;
                 taken += 1;
             }
@@ -471,7 +476,7 @@ impl Writer {
         }
     }
 
-    /// Draws a new use and writes its header block.
+    /// Starts a new use of a segment file, and writes its header block.
     fn start_segment(&mut self, capacity: u64) -> io::Result<()> {
         let file = self.shared.pool.take_file(capacity)?;
         self.written.unfilled += u64::from(!file.is_filled());
@@ -557,7 +562,7 @@ fn each_update(batches: &[Vec<Update>], mut frames: &mut [Append], mut visit: im
     }
 }
 
-/// Opens a segment file for writing under a use.
+/// Opens a segment file for writing, as the segment that `header` describes.
 pub(crate) fn open_active(shared: &Shared, file: Arc<SegmentFile>, header: SegmentHeader) -> io::Result<Active> {
     let writing = shared.pool.with_descriptors(|| file.write_handle())?;
     Ok(Active { file: writing, segment: Arc::new(Segment::new(file, &header)), header, position: BLOCK })

@@ -11,7 +11,8 @@ pub(super) type DB = DBWithThreadMode<SingleThreaded>;
 
 /// Returns the default options changed by `settings`, one `name=value` per line, for options that have no setter.
 ///
-/// Before `rocksdb` 0.25 only a file can set them. It exists briefly under `dir`, and one left by a crash is replaced.
+/// Before `rocksdb` 0.25 only an options file can set these options. That file exists briefly under `dir`, and replaces
+/// any file that a crash has left.
 pub(super) fn options_with(settings: &str, dir: &Path) -> Result<Options, Box<dyn Error>> {
     let scratch = dir.join("options.loading");
     let version = "[Version]\nrocksdb_version=9.0.0\noptions_file_version=1.1";
@@ -23,9 +24,9 @@ pub(super) fn options_with(settings: &str, dir: &Path) -> Result<Options, Box<dy
     Ok(loaded?.0)
 }
 
-/// About how many bytes of a column family's files the keys from `start` to before `end` take.
+/// The approximate file size of the keys `start..end` in a column family.
 pub(super) fn file_bytes(db: &DB, family: &ColumnFamily, start: &[u8], end: &[u8]) -> u64 {
-    // From `rocksdb` 0.24 on, its `Range` and its method shadow those of `estimate`.
+    // From `rocksdb` 0.24 on, that crate's `Range` and size method shadow the substitutes in `estimate`.
     #[allow(unused_imports)]
     use estimate::{ApproximateSizes, Range};
     {
@@ -54,8 +55,8 @@ mod estimate {
     }
 
     impl ApproximateSizes for DB {
-        /// Counts the files within a range. If one reaches beyond it, the range's rows are read too and the larger sum
-        /// counts, so deleted rows in such a file are missed.
+        /// Sums the sizes of the files within a range. If a file straddles the range's boundary, also sums the range's
+        /// live rows and returns the larger sum. Deleted rows in such a file are missed.
         fn get_approximate_sizes_cf(&self, log: &ColumnFamily, ranges: &[Range<'_>]) -> Vec<u64> {
             let mut files = self.live_files().unwrap_or_default();
             files.retain(|file| file.column_family_name == TABLES[Table::Log as usize]);

@@ -54,7 +54,7 @@ impl fmt::Debug for CustomBackend {
 #[derive(Debug)]
 pub(crate) struct CustomKv {
     backend: CustomBackend,
-    /// The first write error. A later batch could otherwise survive without its predecessor.
+    /// The first write error, which is kept because a later batch could otherwise survive without its predecessor.
     failed: OnceLock<KvError>,
 }
 

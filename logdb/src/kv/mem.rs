@@ -29,7 +29,7 @@ const SLACK_BYTES: u64 = 64 << 10;
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Rows in maps, on a disk as of the last flush.
+/// Rows in in-memory maps. The disk holds the rows as of the last flush.
 #[derive(Debug)]
 pub(crate) struct MemKv {
     disk: SharedDisk,
@@ -41,7 +41,7 @@ pub(crate) struct MemKv {
 struct Rows {
     tables: [Map; 2],
     bytes: u64,
-    /// A record of what has changed since the last flush, without its header's content.
+    /// A record of the changes since the last flush. Its header is not filled in yet.
     changes: Vec<u8>,
     /// The file, and where its next record begins; none before the first flush.
     file: Option<(Box<dyn DiskFile>, u64)>,
@@ -51,8 +51,8 @@ struct Rows {
 impl MemKv {
     pub(crate) fn open(disk: SharedDisk, dir: &Path) -> Result<Self, OpenError> {
         disk.create_dir_all(dir)?;
-        // The file's rename may not be durable yet, and the segments that it frees are overwritten before the next
-        // flush.
+        // The file's rename may not be durable yet. Sync it now, because the segments that its checkpoint frees are
+        // overwritten before the next flush.
         disk.sync_dir(dir)?;
         let path = dir.join(FILE);
         let mut rows = Rows::default();
@@ -135,7 +135,8 @@ fn take_record<'a>(b: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 impl Rows {
-    /// Loads a file. Returns the number of records, including a torn last one, or `None` if the first is incomplete.
+    /// Loads a file. Returns the number of records, including a torn last one, or `None` if the first record is
+    /// incomplete.
     fn load(&mut self, bytes: &[u8]) -> Option<usize> {
         let mut b = bytes.strip_prefix(&MAGIC)?;
         let mut records = 0;

@@ -32,7 +32,7 @@ pub(crate) struct RebuildingKv {
     limits: RocksLimits,
     /// Held during writes and rebuilds. Locked before `db`.
     writer: Mutex<Writer>,
-    /// An error if the store could not be reopened.
+    /// The open database, or an error if it could not be reopened.
     db: RwLock<KvResult<RocksKv>>,
 }
 
@@ -40,9 +40,10 @@ pub(crate) struct RebuildingKv {
 struct Writer {
     /// The log keys written since the last checkpoint completed, without their values.
     pending: KvBatch,
-    /// The last rebuild that began to copy rows failed. One that could not begin is cheap to retry.
+    /// Whether the last rebuild failed after it began to copy rows. A rebuild that could not begin is cheap to retry.
     rebuild_failed: bool,
-    /// The batches that RocksDB has yet to accept. They are few, since a job ends when it cannot catch up.
+    /// The batches that RocksDB has yet to accept. The queue stays short, because a job ends when RocksDB does not
+    /// accept these batches.
     deferred: VecDeque<KvBatch>,
 }
 
@@ -68,7 +69,7 @@ impl RebuildingKv {
         op(self.db.read().as_ref().map_err(KvError::clone)?)
     }
 
-    /// Runs `op`, and again after a rebuild if it meets corruption.
+    /// Runs `op`. If `op` meets corruption, rebuilds the store and runs `op` again.
     fn repairing<T>(&self, writer: &mut Writer, mut op: impl FnMut(&RocksKv) -> KvResult<T>) -> KvResult<T> {
         match self.with_db(&mut op) {
             Err(e) if is_corrupt_file(&e.why) => self.rebuild(writer, &e.why).and_then(|()| self.with_db(op)),
@@ -79,7 +80,7 @@ impl RebuildingKv {
     fn read<T>(&self, mut op: impl FnMut(&RocksKv) -> KvResult<T>) -> KvResult<T> {
         self.with_db(&mut op).or_else(|e| {
             let mut writer = self.writer.lock();
-            // Reads are too frequent for each to retry a rebuild.
+            // Reads are too frequent for every read to retry a failed rebuild.
             if writer.rebuild_failed { Err(e) } else { self.repairing(&mut writer, op) }
         })
     }
@@ -203,7 +204,7 @@ impl Kv for RebuildingKv {
     }
 
     fn missing_file(&self) -> Option<PathBuf> {
-        // The lock keeps a rebuild from replacing the files. Another environment may keep them anywhere.
+        // The lock keeps a rebuild from replacing the files. A custom RocksDB environment may keep the files anywhere.
         let db = self.db.read();
         let db = db.as_ref().ok().filter(|_| self.env.is_none())?;
         missing::find(&RealDisk, 1, || db.needed_files())
@@ -216,7 +217,7 @@ pub(crate) fn open_read_only(dir: &Path) -> Result<Box<dyn Kv>, OpenError> {
         let why = format!("a rebuild of {} was interrupted; start the host to complete it", dir.display());
         return Err(OpenError::KeyValue(why));
     }
-    // The `rocksdb` crate would create it.
+    // The `rocksdb` crate would create a missing directory.
     if !dir.is_dir() {
         return Err(OpenError::Corrupt(format!("{} is missing", dir.display())));
     }

@@ -3,7 +3,7 @@
 //! Every error is final, except a full disk. RocksDB then discards the unfinished file and keeps its memtables. After a
 //! failed flush it refuses writes, and after a failed compaction it goes on without compactions. Its `SstFileManager`
 //! looks at the free space every five seconds, and resumes once a write buffer or the compaction fits. No call waits
-//! for that, since the caller may be the one who can make room.
+//! for that, since the caller may be the only thread that can free space.
 
 use super::bindings::{self, DB};
 use super::{Kv, KvBatch, KvError, KvErrorKind, KvResult, LogKey, Row, TABLES, Table, group_key};
@@ -27,11 +27,11 @@ const TABLE_FORMAT: i32 = 6;
 /// Bloom filter size of the log table. The filter lets a salvage look up a row without reading unrelated corrupt
 /// blocks.
 const FILTER_BITS_PER_KEY: f64 = 24.0;
-/// What a write batch usually needs per change besides its key and value, in bytes.
+/// The usual overhead of one change in a write batch, in bytes, besides the key and the value.
 const CHANGE_BYTES: usize = 8;
 /// How RocksDB's messages for `ENOSPC` begin. The `rocksdb` crate does not expose the subcode.
 const NO_SPACE: &str = "IO error: No space left on device";
-/// The level 0 files at which a flush waits for a compaction: one below `level0_slowdown_writes_trigger`.
+/// A flush waits for a compaction at this many level 0 files, which is one below `level0_slowdown_writes_trigger`.
 const LEVEL0_FILES_MAX: u64 = 19;
 /// The interval between attempts while RocksDB has stopped writes.
 const STALL_POLL: Duration = Duration::from_millis(5);
@@ -77,7 +77,7 @@ impl RocksKv {
         Self::open_with(dir, env, limits, true)
     }
 
-    /// Like [`RocksKv::open_corrupt`], but with default options, because loading the others writes a file.
+    /// Like [`RocksKv::open_corrupt`], but with default options, because loading the tuned options writes a file.
     pub(super) fn open_read_only(dir: &Path) -> Result<Self, OpenError> {
         let mut options = Options::default();
         options.set_paranoid_checks(false);
@@ -127,10 +127,10 @@ impl RocksKv {
     }
 
     fn options(dir: &Path) -> Result<Options, OpenError> {
-        // Disable automatic resume, which leaves only that after a full disk: the host stops on any other error, and a
-        // resumed store could have lost rows. Also disable the flush on close, since flushing is up to checkpoints.
-        // With fallocate, each flush and compaction would reserve tens of megabytes, which may be all that the disk has
-        // left.
+        // Disable automatic resume, so that RocksDB resumes only after a full disk. The host stops on any other error,
+        // and a resumed store could have lost rows. Also disable the flush on close, since flushing is up to
+        // checkpoints. With fallocate, each flush and compaction would reserve tens of megabytes, which may be all that
+        // the disk has left.
         let settings = "max_bgerror_resume_count=0\navoid_flush_during_shutdown=true\nallow_fallocate=false";
         let mut options = bindings::options_with(settings, dir).map_err(|e| OpenError::KeyValue(e.to_string()))?;
         options.create_if_missing(true);
@@ -157,14 +157,15 @@ impl RocksKv {
                 written => return self.latch(written),
             }
             if self.property(Table::Log, "rocksdb.is-write-stopped") == 0 {
-                // Writes are only delayed.
+                // RocksDB is only delaying writes, and has not stopped them.
                 return self.latch(self.db.write_opt(self.encode(batch), &self.no_wal));
             }
             std::thread::sleep(STALL_POLL);
         }
     }
 
-    /// The files without which it would not open again: `CURRENT`, the manifest that it names, and the tables.
+    /// The files that RocksDB needs in order to open again: `CURRENT`, the manifest that `CURRENT` names, and the
+    /// tables.
     pub(super) fn needed_files(&self) -> BTreeSet<PathBuf> {
         let (dir, tables) = (self.db.path(), self.db.live_files().unwrap_or_default());
         let current = dir.join("CURRENT");
@@ -176,7 +177,8 @@ impl RocksKv {
     /// Fails if writes are stalled by compactions that may be waiting for space.
     fn check_compactions(&self) -> KvResult<()> {
         let is_behind = |table| self.property(table, "rocksdb.num-files-at-level0") >= LEVEL0_FILES_MAX;
-        // The count never falls, so a backlog long after an error is refused too, instead of awaited.
+        // RocksDB's error count never falls. So a compaction backlog long after an error also fails the call, instead
+        // of making it wait.
         if (is_behind(Table::State) || is_behind(Table::Log)) && self.has_had_errors() {
             let why = format!("{NO_SPACE}: compactions are behind");
             return Err(KvError { why, kind: KvErrorKind::NoSpace });
@@ -184,7 +186,7 @@ impl RocksKv {
         Ok(())
     }
 
-    /// RocksDB counts them in its default column family.
+    /// Whether RocksDB has had background errors, which it counts in its default column family.
     fn has_had_errors(&self) -> bool {
         self.db.property_int_value("rocksdb.background-errors").is_ok_and(|errors| errors > Some(0))
     }
@@ -238,7 +240,7 @@ impl Kv for RocksKv {
     }
 
     fn group_rows(&self, groups: &[GroupId]) -> KvResult<Vec<Option<Vec<u8>>>> {
-        // A checkpoint asks for most groups, and a step costs a fraction of a lookup.
+        // A checkpoint reads most groups, and an iterator step costs a fraction of a lookup.
         let mut rows = self.db.raw_iterator_cf(self.family(Table::State));
         let row = |group: &GroupId| {
             let key = &group_key(*group)[..];
@@ -303,7 +305,7 @@ mod tests {
     use super::*;
     use std::{fs, io};
 
-    /// The options that RocksDB says it runs with.
+    /// The options in effect, as RocksDB reports them.
     fn options_in_effect(dir: &Path) -> String {
         let mut names: Vec<_> = fs::read_dir(dir)
             .expect("listed")
@@ -371,7 +373,7 @@ mod tests {
         fs::rename(&away, &dir).expect("moved back");
         assert_eq!(kv.flush(), Err(failed.clone()));
         assert_eq!(kv.write(batch(2)), Err(failed));
-        // And it is RocksDB itself that stays failed, not only this wrapper.
+        // RocksDB itself stays failed too, not only this wrapper.
         assert!(kv.db.flush_cfs_opt(&[kv.family(Table::State)], &FlushOptions::default()).is_err());
         assert!(kv.db.put_cf_opt(kv.family(Table::State), [1], [3], &kv.no_wal).is_err());
     }

@@ -1,7 +1,8 @@
 //! Copies the readable rows of a corrupt store into an empty one.
 //!
 //! An iterator merges all files, so a corrupt block also hides the neighbouring keys of intact files. A point lookup
-//! reads only files that may have its key. Rows are therefore looked up one by one: each names the start of the next.
+//! reads only files that may have its key. Rows are therefore looked up one by one: each row tells where the next row
+//! starts.
 //!
 //! Invariant: checksums stay on and no file is left out, so a deleted or overwritten row never reappears. A row that
 //! cannot be read is missing from the copy, and readers report its entries as corrupt.
@@ -18,15 +19,16 @@ use std::collections::BTreeMap;
 
 /// Present from a salvage until the archived segments' live bytes are recounted.
 const KEY_SALVAGED: &[u8] = b"\0salvaged";
-/// Failed lookups, in one group and in all, after which unreadable key ranges are skipped instead of probed. Each reads
-/// a corrupt block again. Only a file without a usable filter causes many.
+/// The limits on failed lookups, per group and in total. Beyond a limit, unreadable key ranges are skipped instead of
+/// probed. Each failed lookup reads a corrupt block again. Only a file without a usable filter causes many failures.
 const GROUP_FAILURES_MAX: u64 = 1 << 15;
 const FAILURES_MAX: u64 = 1 << 18;
 
-/// Copies `from` into `to` and flushes it. `pending` has the log keys that no group row may refer to yet.
+/// Copies `from` into `to` and flushes it. `pending` has the keys of the log rows that may not have a group row
+/// referring to them yet.
 ///
 /// # Errors
-/// The state table is corrupt, or an error is not corruption.
+/// Fails if the state table is corrupt, or on any error other than corruption.
 pub(super) fn copy(from: &dyn Kv, to: &dyn Kv, pending: &KvBatch) -> KvResult<()> {
     let (mut state, mut groups) = (KvBatch::default(), Vec::new());
     from.scan(Table::State, &[], &mut |key, value| {
@@ -83,7 +85,7 @@ impl Salvage<'_> {
         let read = readable(self.from.get(Table::Log, key))?;
         self.failures += u64::from(read.is_none());
         let Some(value) = read.flatten() else { return Ok(None) };
-        // Entry rows and references have it at the same offset.
+        // Entry rows and references store their last index at the same offset.
         let last = value.get(8..).and_then(<[u8]>::first_chunk).map(|last| Index(u64::from_le_bytes(*last)));
         let mut batch = KvBatch::default();
         batch.put(Table::Log, key, value);

@@ -1,9 +1,9 @@
 //! Confines journal corruption to the affected groups.
 //!
-//! A record's header and directory have their own checksums. If they are valid and a frame is not, in a record that
-//! counts as durable (see [`super`]), only the frame's group is known. The frame may have held acknowledged entries, a
-//! term or a vote, so the group is *quarantined*: the frame is applied as a quarantine record. All state except the
-//! replica ID is discarded, and later frames are ignored until a new bootstrap.
+//! A record's header and directory have their own checksums. Suppose that a durable record (see [`super`]) has a valid
+//! header and directory, but an invalid frame. Then only the frame's group is known. The frame may have held
+//! acknowledged entries, a term or a vote, so the group is *quarantined*: the frame is applied as a quarantine record.
+//! All state except the replica ID is discarded, and later frames are ignored until a new bootstrap.
 //!
 //! Invariants:
 //! - No state of the group is trusted, neither from before the corrupt frame (a stale term and vote, a short log) nor
@@ -15,9 +15,10 @@
 //! # Replica ID
 //!
 //! The corrupt frame may have been a bootstrap. A running replica is always removed by an earlier frame before it is
-//! replaced, so an existing replica is the one affected, or was just removed. The ID is unknown if the group had no
-//! replica, or an empty one, which a start from a snapshot may replace directly. It is also unknown after a second
-//! corrupt frame, since the two may have been a removal and a bootstrap.
+//! replaced, so the corrupt frame either affected the existing replica or removed it. The ID is unknown if the group
+//! had no replica. It is also unknown if the replica was empty, because a start from a snapshot may replace an empty
+//! replica directly. Finally, the ID is unknown after a second corrupt frame, since the two frames may have been a
+//! removal and a bootstrap.
 //!
 //! # Footers
 //!
@@ -43,7 +44,7 @@ pub(crate) struct Corruption {
     mismatched: BTreeMap<GroupId, u64>,
 }
 
-/// The replica that was here when a frame of its group was found corrupt.
+/// Returns the replica ID to quarantine when a frame of the group is corrupt.
 fn replica_to_quarantine(state: &GroupState) -> ReplicaId {
     let empty = state.snapshot.is_none() && state.last.index.is_zero() && state.bootstrap.membership.voters.is_empty();
     if state.is_tombstone() || empty { REPLICA_NOT_KNOWN } else { state.bootstrap.replica }
@@ -99,7 +100,7 @@ impl Corruption {
                 self.mismatched.insert(group, footer.last_seq);
             }
         }
-        // Readers use the stored footer, so its positions apply.
+        // Readers use the stored footer, so the index must use the positions in that footer.
         let slot = |part: &Part<'_>| Some((index.slot(part.at.group)?, part.at));
         let groups = found.groups.values().filter_map(slot).collect();
         let (frames, summary_bytes) = (footer.frames as usize, footer.summary_bytes as usize);
@@ -143,7 +144,7 @@ struct Part<'a> {
 }
 
 impl<'a> Part<'a> {
-    /// The contents that do not depend on other groups.
+    /// The parts of the group's footer data that do not depend on other groups.
     fn contents(&self) -> (&'a [u8], &'a [u8]) {
         (self.frames, self.summary)
     }

@@ -20,13 +20,13 @@ pub struct ReadOnlyLog {
     pub host: HostId,
     /// The directory's random ID.
     pub store: StoreId,
-    /// The feature level below which builds refuse the store.
+    /// Builds below this feature level refuse the store.
     pub finalized_level: u32,
     /// The last journal record that the key-value store reflects.
     pub checkpoint: u64,
     /// The last complete journal record.
     pub last_record: u64,
-    /// Whether an incomplete write follows that record.
+    /// Whether an incomplete write follows `last_record`.
     pub torn: bool,
     /// The journal segments in use.
     pub segments: u64,

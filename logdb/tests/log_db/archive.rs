@@ -16,7 +16,7 @@ fn small(group: u64, i: u64) -> Vec<u8> {
     [vec![group as u8; 500], i.to_le_bytes().to_vec()].concat()
 }
 
-/// The committed entry `i` of group 1, which is large, and of group 2, which is small.
+/// Updates that append and commit entry `i` in two groups: a large entry in group 1, and a small entry in group 2.
 fn both(i: u64) -> Vec<Update> {
     vec![append(1, hard(1, 0, i), i, &[&large(1, i)]), append(2, hard(1, 0, i), i, &[&small(2, i)])]
 }
@@ -29,7 +29,7 @@ fn fill(host: &mut dyn Host, log: &mut dyn LogDb, from: u64, to: u64) {
     }
 }
 
-/// Lets the entries of a group through `to` go.
+/// Compacts a group's log through index `to`.
 fn compact(host: &mut dyn Host, log: &mut dyn LogDb, group: u64, commit: u64, to: u64) {
     write(host, log, vec![Update { compact_to: Some(pos(1, to)), ..state(group, hard(1, 0, commit)) }]);
 }
@@ -94,7 +94,7 @@ fn an_archived_segment_is_free_as_soon_as_nothing_in_it_is_kept() {
     for group in [1, 2] {
         compact(&mut host, &mut *log, group, 60, 58);
     }
-    // Nothing more is written: what these compactions say is not settled for a long time.
+    // Nothing more is written, so no checkpoint covers these compactions for a long time.
     housekeep_times(&mut *log, POLLS);
     let after = log.stats();
     assert_eq!((after.archived_segments, after.archived_file_bytes), (0, 0), "{before:?} {after:?}");
@@ -125,7 +125,7 @@ fn nearly_empty_segments_become_rows() {
     compact(&mut host, &mut *log, 1, 60, 59);
     housekeep_times(&mut *log, POLLS);
     let stats = log.stats();
-    // Half of the journal's bound may be dead.
+    // Garbage may take up to half of the journal's size limit.
     assert!(stats.archived_file_bytes <= 3 * SEGMENT_BYTES, "{stats:?}");
     assert!(stats.archived_segments > 0, "the rest waits for its own end: {stats:?}");
     for _ in 0..2 {
@@ -137,8 +137,8 @@ fn nearly_empty_segments_become_rows() {
     assert_eq!(log.stats().archived_segments, 0);
 }
 
-/// A host with some archived segments of 4 MiB, in each of which one group keeps about 600 KiB and the other will not
-/// keep anything. Every group has this many entries.
+/// A host with archived segments of 4 MiB, and two groups with `entries` entries each. In each segment, group 2 has
+/// about 600 KiB that stay live, and group 1 has entries that the test compacts.
 fn remnants_of_several_rows(entries: u64) -> (SimHost, Box<dyn LogDb>) {
     let mut host = SimHost::new(1).keeping();
     (host.config.segment_bytes, host.config.journal_bytes_max) = (4 << 20, 16 << 20);
@@ -158,8 +158,8 @@ fn kept(i: u64) -> Vec<u8> {
     [vec![2; 15_000], i.to_le_bytes().to_vec()].concat()
 }
 
-/// What one group keeps of a segment takes several rows: all of it is moved and the file is free, also when jobs are
-/// dropped after so many small steps before, and the ones after have to find where to go on.
+/// One group's live entries in a segment need several rows. Checks that all the entries are copied and the file is
+/// freed. With `dropped_after`, jobs are dropped after that many small steps, and later jobs must resume the copy.
 fn several_rows_are_moved(dropped_after: Option<u32>) {
     const ENTRIES: u64 = 300;
     let (mut host, mut log) = remnants_of_several_rows(ENTRIES);
@@ -174,7 +174,7 @@ fn several_rows_are_moved(dropped_after: Option<u32>) {
     }
     housekeep_times(&mut *log, POLLS);
     let after = log.stats();
-    // Half of the journal's bound may be dead.
+    // Garbage may take up to half of the journal's size limit.
     assert!(after.archived_file_bytes <= 3 * (4 << 20), "{before:?} {after:?}");
     assert!(log.background_job().is_none(), "nothing more is due");
     let all: Vec<Seen> = (1..=ENTRIES).map(|i| (1, i, kept(i))).collect();
@@ -196,8 +196,7 @@ fn interrupted_move_resumes() {
     }
 }
 
-/// An archive of more segments than files may be open, of which old and new entries are read, before and after a
-/// restart.
+/// The archive has more segments than the limit on open files. Old and new entries are read before and after a restart.
 #[test]
 fn of_a_long_archive_few_files_stay_open() {
     let (mut host, mut log) = SimHost::new(1).keeping().start();
@@ -228,12 +227,13 @@ fn of_a_long_archive_few_files_stay_open() {
     assert_eq!(read(&*log.reader(), 1, 140, 140, 1).expect("kept"), [(1, 140, payload(140))]);
 }
 
-/// Entries of one group that can't be read keep their segment; everything else goes on, and nothing is tried for ever.
+/// A group's unreadable entries keep their segment in the archive. All other work continues, and nothing is retried
+/// forever.
 #[test]
 fn remnants_that_can_not_be_read_stay_and_are_not_tried_for_ever() {
     const ENTRIES: u64 = 300;
     let (mut host, mut log) = remnants_of_several_rows(ENTRIES);
-    // The first segment's, in the middle of what is kept.
+    // Choose an entry of the first segment, among the live entries.
     let wanted = kept(20)[14_990..].to_vec();
     let holds = |bytes: &[u8]| bytes.windows(wanted.len()).position(|w| w == wanted);
     let files = segment_files(&host.disk).into_iter();
@@ -299,7 +299,7 @@ fn corrupt_frame_of_an_archived_segment_affects_only_its_group() {
         drop(log);
         log = host.open().expect("one group's damage is not the host's").0;
     }
-    // What can't be moved keeps its file; everything else goes on.
+    // The entry that cannot be copied keeps its file in the archive. All other work continues.
     compact(&mut host, &mut *log, 1, 60, 59);
     housekeep_times(&mut *log, POLLS);
     log.poll().expect("nothing failed");
@@ -315,7 +315,7 @@ fn corrupt_list_of_an_archived_segment_is_never_used() {
     let (mut host, log) = archived();
     drop(log);
     let (first, _, footer) = first_segment(&host);
-    // Two groups, then the list: index, offset and length of every frame.
+    // The footer has two group items, and then the frame list with each frame's index, offset and length.
     for byte in footer + 64 + 32..footer + 64 + 32 + 64 {
         for bit in [1, 0x40] {
             host.disk.damage(&first, |bytes| bytes[byte] ^= bit).expect("there");
@@ -332,7 +332,7 @@ fn corrupt_list_never_yields_an_overwritten_entry() {
     let (mut host, mut log) = SimHost::new(1).keeping().start();
     let (old, new) = (vec![b'o'; 3000], vec![b'n'; 3000]);
     write(&mut host, &mut *log, vec![append(1, hard(1, 0, 6), 1, &[&old[..]; 10])]);
-    // Another leader has other entries from 7 on. Both frames lie in the first segment.
+    // A new leader overwrites the entries from index 7 on. Both frames lie in the first segment.
     let cut = Update { cut_tail: Some(Index(7)), ..append(1, hard(2, 0, 12), 7, &[&new[..]; 6]) };
     write(&mut host, &mut *log, vec![cut]);
     for i in 1..=60 {
@@ -460,7 +460,7 @@ fn of_large_frames_only_the_heads_are_needed_to_settle_them() {
         let base = if round % 5 == 0 { snapshot(1, hs, pos(round, next - 5), false) } else { state(1, hs) };
         write(&mut host, &mut *log, vec![Update { runs: runs.into_iter().collect(), cut_tail: cut, ..base }]);
         housekeep(&mut *log);
-        // The last one is taken back by the next.
+        // The next round truncates the last entry.
         next -= 1;
         cut = Some(Index(next));
     }
@@ -484,7 +484,8 @@ fn a_pass_that_is_dropped_half_way_leaves_no_reference_that_counts() {
         let mut job = log.background_job().expect("a pass is due");
         let done = (0..steps).any(|_| job.step(100) == longboat_io::JobState::Done);
         drop(job);
-        // The next pass has other first entries to refer to, and then most of what it refers to goes.
+        // The first compaction changes where the next pass's references begin. The second removes most of the
+        // referenced entries.
         for to in [2, 12] {
             compact(&mut host, &mut *log, 1, 20, to);
             compact(&mut host, &mut *log, 2, 20, to);

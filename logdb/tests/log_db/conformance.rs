@@ -186,7 +186,7 @@ fn a_tombstone_that_a_bootstrap_has_overtaken_takes_nothing_from_the_new_replica
         };
         let (mut log, groups) = reopen(host, log);
         look(&*log.reader(), &groups);
-        // The new replica goes on, over another crash.
+        // The new replica continues, and survives another crash.
         write(host, &mut *log, vec![append(1, hard(5, 12, 2), 2, &[b"newer"])]);
         let (_, groups) = reopen(host, log);
         assert_eq!((groups[0].last, groups[0].hard_state), (pos(5, 2), hard(5, 12, 2)));

@@ -41,7 +41,7 @@ fn states(host: &mut dyn Host) -> Result<Vec<GroupState>, OpenError> {
     host.open().map(|(_, _, groups)| groups)
 }
 
-/// Whether this is what is left of a group that was like `before`.
+/// Whether `state` is the quarantined form of the group state `before`.
 fn is_quarantined(state: &GroupState, before: &GroupState) -> bool {
     let (b, ids) = (&state.bootstrap, [before.bootstrap.replica, REPLICA_NOT_KNOWN]);
     let kept = (state.group, b.gone.is_subset(&before.bootstrap.gone), ids.contains(&b.replica));
@@ -71,8 +71,8 @@ fn killed(host: SimHost, log: Log) -> (SimHost, PathBuf) {
     (host, path)
 }
 
-/// Three groups in one record, and then in two with frames of several blocks each. Perhaps a seal says that the last
-/// one is durable.
+/// Writes three groups in one small record, and then in two records whose frames span several blocks. With `sealed`, a
+/// seal proves that the last record is durable.
 fn large_frames(sealed: bool) -> (SimHost, PathBuf) {
     let (mut host, mut log) = SimHost::new(5).start();
     write(&mut host, &mut *log, (1..=3).map(|g| bootstrap(g, 10 + g)).collect());
@@ -90,8 +90,9 @@ fn block(at: usize) -> Range<usize> {
     at * BLOCK..(at + 1) * BLOCK
 }
 
-/// Which groups have a frame in a block of a segment. Nothing where the host is to be refused: the block has the front
-/// of the segment or of a record, or may have had that of a next one.
+/// Returns the groups that have a frame in this block of a segment. Returns `None` if losing the block must make the
+/// store fail to open. That is the case for the segment's header, for a record's first block, and for the block after
+/// the last record.
 fn with_a_frame_in(records: &[RecordAt], block: &Range<usize>) -> Option<BTreeSet<GroupId>> {
     let end = records.last().expect("there are some").all.end.next_multiple_of(BLOCK);
     let mut fronts = records.iter().map(|r| r.all.start).chain([0, end]);
@@ -103,7 +104,7 @@ fn with_a_frame_in(records: &[RecordAt], block: &Range<usize>) -> Option<BTreeSe
     Some(hit.map(|(_, group)| GroupId(*group)).collect())
 }
 
-/// Makes sure that these groups are quarantined, and all others what they were.
+/// Asserts that the groups in `hit` are quarantined, and that all other groups are unchanged.
 fn only_these_are_quarantined(found: &[GroupState], before: &[GroupState], hit: &BTreeSet<GroupId>, what: &str) {
     assert_eq!(found.len(), before.len(), "{what}");
     for (state, before) in found.iter().zip(before) {
@@ -112,7 +113,7 @@ fn only_these_are_quarantined(found: &[GroupState], before: &[GroupState], hit: 
     }
 }
 
-/// The model after this damage.
+/// The model's state after the groups in `hit` were corrupted.
 fn damaged(groups: &ModelGroups, found: &[GroupState], hit: &BTreeSet<GroupId>) -> ModelGroups {
     let group = |state: &GroupState| {
         let before = &groups[&state.group];
@@ -127,7 +128,7 @@ fn damaged(groups: &ModelGroups, found: &[GroupState], hit: &BTreeSet<GroupId>) 
     found.iter().map(group).collect()
 }
 
-/// A store that went through random steps and then had bytes of one or two frames changed, and what it holds then.
+/// Runs random steps on a store, and then corrupts one or two frames. Returns the store and its expected contents.
 fn corrupted(seed: u64) -> (SimHost, ModelGroups) {
     let mut host = if seed.is_multiple_of(2) { SimHost::new(seed) } else { SimHost::tiny(seed) };
     let mut driver = Driver::run(&mut host, &seeded_steps(seed, 60 + seed as usize % 90));
@@ -158,8 +159,8 @@ fn corrupted(seed: u64) -> (SimHost, ModelGroups) {
     (host, groups)
 }
 
-/// Opens damaged stores, and goes on with them until the segments with the damage are used again. Returns how many
-/// groups were quarantined.
+/// Opens corrupt stores, and keeps writing until the corrupt segments are reused. Returns the number of quarantined
+/// groups.
 fn corrupt_and_continue(seeds: Range<u64>) -> usize {
     let mut quarantined = 0;
     for seed in seeds {
@@ -183,8 +184,8 @@ fn corrupt_and_continue(seeds: Range<u64>) -> usize {
     quarantined
 }
 
-/// Opens a damaged store with the machine stopped after every change that this and a few steps make. Whether the damage
-/// was anywhere that matters.
+/// Opens a corrupt store and runs a few steps, with a crash after each disk change in turn. Returns whether the
+/// corruption affected any group.
 fn corrupt_and_stop_everywhere(seed: u64) -> bool {
     let (host, groups) = corrupted(seed);
     if groups.values().all(|g| g.state.quarantined.is_none()) {
@@ -210,7 +211,7 @@ fn corrupt_and_stop_everywhere(seed: u64) -> bool {
     true
 }
 
-/// A store of one group whose frame in this record is damaged.
+/// A store of one group, whose frames in the `damaged` records are corrupt.
 fn one_group(batches: Vec<Vec<Update>>, damaged: &[usize]) -> SimHost {
     let (mut host, mut log) = SimHost::new(7).start();
     for batch in batches {
@@ -245,7 +246,7 @@ fn every_byte_of_a_journal_is_refused_or_quarantines_the_groups_that_it_belongs_
         flip(&disk, &path, byte);
         let record = records.iter().position(|r| r.all.contains(&byte));
         let hit = record.and_then(|r| records[r].frames.iter().find(|(range, _)| range.contains(&byte)));
-        // What closes the journal is vouched for by nothing, and says nothing of any group.
+        // No later write proves that the journal's final seal was durable, and the seal holds no group's data.
         let may_open = record.map_or(byte >= 64, |r| hit.is_some() || r + 1 == records.len());
         match states(&mut SimHost { disk, config: host.config.clone() }) {
             Err(e) => {
@@ -300,7 +301,7 @@ fn lost_block_costs_its_groups_or_the_host_if_they_are_unknown() {
                 continue;
             };
             quarantined += hit.len();
-            // What the first opening says is durable for the next.
+            // The quarantine that the first open reports is durable, so the second open reports it too.
             for _ in 0..2 {
                 let found = states(&mut there).unwrap_or_else(|e| panic!("{what}: {e}"));
                 only_these_are_quarantined(&found, &before, &hit, &what);
@@ -312,8 +313,8 @@ fn lost_block_costs_its_groups_or_the_host_if_they_are_unknown() {
     }
 }
 
-/// The last record of a journal, which nothing vouches for, lacks a block, and the machine stops after every change
-/// that an opening makes.
+/// The journal's last record has lost a block, and no later write proves that the record was durable. The machine
+/// crashes after each disk change of the recovery in turn.
 #[test]
 fn a_last_record_without_one_of_its_blocks_is_not_dropped_as_torn_wherever_the_machine_stops() {
     let (mut host, path) = large_frames(false);
@@ -343,7 +344,7 @@ fn a_last_record_without_one_of_its_blocks_is_not_dropped_as_torn_wherever_the_m
 fn unused_blocks_can_be_lost_and_are_overwritten() {
     let mut host = one_group(vec![vec![bootstrap(1, 4)], vec![append(1, hard(1, 0, 0), 1, &[b"old"])]], &[]);
     let [used, free] = ["/host/journal/00000001.seg", "/host/journal/00000002.seg"].map(Path::new);
-    // Behind the three records only the block stays in which the next one would begin.
+    // After the three records, only the block in which a fourth record would begin stays readable.
     host.disk.wear_out(used, 5 * 4096..SEGMENT_BYTES as usize).expect("there");
     host.disk.wear_out(free, 0..SEGMENT_BYTES as usize).expect("there");
     let (mut log, _, _) = host.open().expect("opens");
@@ -369,17 +370,17 @@ fn a_disk_that_can_read_little_of_a_segment_is_refused_for_that_and_not_as_corru
     assert!(matches!(&e, OpenError::Io(e) if e.raw_os_error() == Some(5)), "{e}");
 }
 
-/// Which replica was here is known only where no damaged frame can have said it.
+/// The quarantined replica's ID is known only if no corrupt frame can have changed that ID.
 #[test]
 fn the_replica_of_a_corrupt_frame_is_known_only_where_no_corrupt_frame_can_have_begun_it() {
     let entry = |i: u64| vec![append(1, hard(1, 0, 0), i, &[b"payload"])];
     let cases = [
         (vec![vec![bootstrap(1, 4)], entry(1), entry(2)], vec![1], ReplicaId(4)),
-        // The frame that began it.
+        // The corrupt frame is the replica's bootstrap.
         (vec![vec![bootstrap(1, 4)], entry(1), entry(2)], vec![0], REPLICA_NOT_KNOWN),
-        // The first may have removed it, and the second have begun another.
+        // The first corrupt frame may have removed the replica, and the second may have bootstrapped another replica.
         (vec![vec![bootstrap(1, 4)], entry(1), entry(2), entry(3)], vec![1, 2], REPLICA_NOT_KNOWN),
-        // What began the one after it.
+        // The corrupt frame is the bootstrap of the next replica.
         (vec![vec![bootstrap(1, 4)], entry(1), vec![removal(1, 4)], vec![bootstrap(1, 5)]], vec![3], REPLICA_NOT_KNOWN),
     ];
     for (batches, damaged, expected) in cases {
@@ -442,8 +443,8 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// RocksDB has checksums of its own. The host is refused, or the entries in a damaged block are, and nothing is ever
-/// read as anything else than what was written.
+/// RocksDB has its own checksums. Either the store fails to open, or reads of the entries in a corrupt block fail. No
+/// read ever returns wrong data.
 #[test]
 fn corrupt_rocksdb_data_is_never_used() {
     const ENTRIES: u64 = 60;

@@ -8,7 +8,7 @@ use crate::support::*;
 use longboat_io::sim::SimOp;
 use std::io;
 
-/// What the tests of this page go through, with the seeds to go through it with.
+/// The workloads of this file's tests, each with its seed.
 fn courses(from: u64) -> impl Iterator<Item = (u64, Course)> {
     let random = (from..from + 3).map(|seed| (seed, Course::AsRows(80)));
     let archiving = (from..from + 2).map(|seed| (seed, Course::InPlace(120)));

@@ -10,13 +10,13 @@ use longboat_logdb::{GroupState, LogDb, LogError, OpenError, ReadError, Update};
 pub(crate) struct Driver<'a> {
     pub(crate) host: &'a mut dyn Host,
     pub(crate) log: Option<Box<dyn LogDb>>,
-    /// What the store holds after each number of batches.
+    /// The expected contents of the store after each number of batches.
     pub(crate) history: Vec<ModelGroups>,
     /// This many batches are durable for certain.
     pub(crate) durable: usize,
-    /// The batches before this opening.
+    /// The number of batches that were submitted before the store was last opened.
     base: usize,
-    /// The most segments that were archived at any time, and whether one was let go.
+    /// The most segments that were archived at any time, and whether an archived segment was freed.
     pub(crate) archived_max: u64,
     pub(crate) archived_freed: bool,
 }
@@ -39,7 +39,7 @@ impl From<LogError> for Stopped {
 /// The errors of stopped disks: of the simulated disk, and of RocksDB's disk after a power loss.
 const STOPPED: [&str; 2] = ["the simulated machine has stopped", "the power is gone"];
 
-/// What was read. A machine that has stopped reads nothing; any other failure is the store's.
+/// Returns the entries read. A read may fail because the machine has stopped; any other failure is a bug in the store.
 fn unless_stopped(read: Result<Vec<Seen>, ReadError>) -> Result<Vec<Seen>, Stopped> {
     read.map_err(|e| match e {
         ReadError::Failed(why) if STOPPED.iter().any(|stopped| why.contains(stopped)) => {
@@ -70,7 +70,7 @@ impl<'a> Driver<'a> {
         driver
     }
 
-    /// A store that holds this already.
+    /// A driver for a store that already holds `groups`.
     pub(crate) fn resumed(host: &'a mut dyn Host, groups: ModelGroups) -> Self {
         Self { history: vec![groups], ..Self::new(host) }
     }
@@ -79,7 +79,7 @@ impl<'a> Driver<'a> {
         self.history.last().expect("starts with the empty store")
     }
 
-    /// Opens the store, which must hold what was submitted up to some batch that is not before the last durable one.
+    /// Opens the store, which must hold a prefix of the submitted batches. The prefix must include every durable batch.
     pub(crate) fn open(&mut self) -> Result<(), Stopped> {
         self.log = None;
         let (log, _, states) = self.host.open().map_err(Stopped::Open)?;
@@ -157,7 +157,7 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    /// Runs a job, and submits again what keeps it from settling.
+    /// Runs a background job, and resubmits the log tails that block a checkpoint.
     pub(crate) fn housekeep(&mut self, steps: u32) -> Result<(), Stopped> {
         if let Some(mut job) = self.log().background_job() {
             for _ in 0..steps {
@@ -180,7 +180,7 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    /// Reads a range of some group, where nothing is under way.
+    /// Waits until no write is in flight, and then reads a range of some group's entries.
     fn read(&mut self, a: u32, b: u32) -> Result<(), Stopped> {
         self.drain()?;
         let reader = self.log().reader();

@@ -29,7 +29,7 @@ fn segments(driver: &Driver<'_>) -> u64 {
     driver.log.as_ref().expect("open").stats().segments
 }
 
-/// Fills the disk as `fill` says and goes on working. Then it makes room, with or without a restart.
+/// Fills the disk with `fill` and continues the workload. Then frees the space, with or without a restart.
 fn run(seed: u64, restarts: bool, fill: impl FnOnce(&PowerFs)) {
     let (dir, fs) = (tempfile::tempdir().expect("a temporary directory"), PowerFs::new());
     let mut host = host(seed, &dir, &fs);
@@ -61,7 +61,8 @@ fn run(seed: u64, restarts: bool, fill: impl FnOnce(&PowerFs)) {
 
 #[test]
 fn a_disk_that_fills_in_a_flush_or_a_compaction_only_delays_checkpoints() {
-    // The runs wait for RocksDB at the same time. Their moments cover table files and the manifest.
+    // The runs are concurrent, because each waits for RocksDB. The points at which the disk fills cover table files and
+    // the manifest.
     std::thread::scope(|scope| {
         for seed in 0..4 {
             scope.spawn(move || run(seed, seed >= 2, PowerFs::fill_in_compaction));

@@ -41,7 +41,7 @@ impl ModelGroup {
                 self.entries.clear();
                 self.state = GroupState { group, bootstrap: b.clone(), ..GroupState::default() };
             }
-            // Of a replica that another one has followed: the frame means nothing.
+            // The removal names a replica that has since been replaced, so the frame is ignored.
             Some(Record::Removed { replica })
                 if ![ReplicaId::ZERO, *replica].contains(&self.state.bootstrap.replica) =>
             {

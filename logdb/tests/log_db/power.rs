@@ -12,23 +12,23 @@ use longboat_io::sim::SimDisk;
 use longboat_logdb::{KeyValue, RocksEnv, SharedLogConfig};
 use std::sync::Arc;
 
-/// Steps of a run, and those after its power loss.
+/// The number of steps in a run, and the number of steps after its power loss.
 const STEPS: usize = 90;
 const STEPS_AFTER: usize = 12;
-/// Moments that are tried where the environment says nothing, and the variable that says it.
+/// The default number of power loss points to try, and the environment variable that overrides it.
 const POINTS: u64 = 40;
 const POINTS_VARIABLE: &str = "LONGBOAT_POWER_POINTS";
 
-/// A store whose two halves lose power together.
+/// A store whose journal and RocksDB lose power together.
 fn power_host(seed: u64) -> (SimHost, Arc<PowerFs>, tempfile::TempDir) {
-    // The losses are made up, so the directory may well be in memory: its syncs cost nothing there.
+    // The power losses are simulated, so the directory can be in memory, where syncs are free.
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("a temporary directory");
     let power = Arc::new(PowerFs::new());
     let base = SharedLogConfig { seed: Some(seed), ..small(dir.path(), KeyValue::RocksDb) };
     let config = SharedLogConfig {
         segment_bytes: SEGMENT_BYTES / 2,
         journal_bytes_max: 2 * SEGMENT_BYTES,
-        // Every other run has segments that stay where they are, with references to them in RocksDB.
+        // Every other run archives segments, and keeps references to them in RocksDB.
         archive_span_bytes_min: if seed.is_multiple_of(2) { 1 } else { u64::MAX },
         rocks_env: Some(RocksEnv(power.env())),
         ..base
@@ -36,7 +36,7 @@ fn power_host(seed: u64) -> (SimHost, Arc<PowerFs>, tempfile::TempDir) {
     (SimHost { config, ..SimHost::new(seed) }, power, dir)
 }
 
-/// When the power goes.
+/// The point at which the power fails.
 #[derive(Clone, Copy, Debug)]
 enum Moment {
     Journal(u64),
@@ -44,26 +44,26 @@ enum Moment {
     Never,
 }
 
-/// What a run came to.
+/// The outcome of a run.
 #[derive(Clone, Copy, Debug)]
 struct Outcome {
-    /// Changes of the journal's files, and of RocksDB's.
+    /// The number of changes to the journal's files, and to RocksDB's files.
     journal: u64,
     rocksdb: u64,
-    /// The power went before the steps were through.
+    /// The power failed before the last step.
     midway: bool,
 }
 
-/// Takes both halves' power away, and gives it back. The store must be closed.
+/// Cuts and restores the power of both the journal and RocksDB. The store must be closed.
 fn lose_power(disk: &SimDisk, power: &PowerFs, seed: u64) {
     power.cut();
     disk.power_loss();
-    // Each second time nothing of what was not synced is left.
+    // With an even seed, all unsynced data is lost.
     power.restore(if seed.is_multiple_of(2) { 0 } else { seed as u32 | 1 });
 }
 
-/// Goes through a run's steps until the power goes; then opens, loses power again at once, goes on, and opens once
-/// more. The driver holds each opening against what was durable.
+/// Runs steps until the power fails. Then opens the store, cuts the power again at once, runs more steps, and opens the
+/// store once more. The driver checks each open against the durable batches.
 fn run(seed: u64, moment: Moment) -> Outcome {
     let (mut host, power, _dir) = power_host(seed);
     let disk = host.disk.clone();
@@ -76,7 +76,7 @@ fn run(seed: u64, moment: Moment) -> Outcome {
     let through = driver
         .open()
         .and_then(|()| match seed % 4 {
-            // Segments stay, lose their entries and are used again.
+            // Segments are archived, emptied by compaction and reused.
             2 => keep_and_let_go(&mut driver),
             _ => seeded_steps(seed, STEPS).iter().try_for_each(|step| driver.step(step)),
         })
@@ -108,7 +108,8 @@ fn a_power_loss_of_journal_and_rocksdb_at_any_moment_loses_nothing_durable() {
     for seed in 1.. {
         let all = run(seed, Moment::Never);
         assert!(all.rocksdb > 100, "{all:?}: RocksDB had nothing to do");
-        // Five moments of each half, spread over the run, others with each seed.
+        // Try five power loss points in the journal and five in RocksDB. The points are spread over the run, and vary
+        // with the seed.
         for n in 0..5 {
             let at = |changes: u64| (changes * n + seed * 7 % 10 * changes / 10) / 5 % changes;
             for moment in [Moment::Journal(at(all.journal)), Moment::RocksDb(at(all.rocksdb))] {
@@ -116,7 +117,7 @@ fn a_power_loss_of_journal_and_rocksdb_at_any_moment_loses_nothing_durable() {
                 struck += 1;
                 if struck == points {
                     println!("{struck} power losses, {midway} of them midway, nothing durable was lost");
-                    // RocksDB's own threads decide how much it has done by when.
+                    // RocksDB's background threads make the number of its changes vary between runs.
                     assert!(midway * 10 >= struck * 8, "only {midway} of {struck} midway");
                     return;
                 }

@@ -1,4 +1,4 @@
-//! Stores against the model, over random steps with reopenings.
+//! Compares stores with the model over random steps, which include reopening the store.
 
 use crate::driver::Driver;
 use crate::support::*;

@@ -44,7 +44,7 @@ fn a_footer_that_is_torn_ends_the_journal_before_it() {
     assert!(torn > 100, "only {torn} crashes while a footer was written");
 }
 
-/// Opens a store that crashed while batch `i` was under way, goes on, and loses power in the middle of that.
+/// Opens a store that crashed while batch `i` was in flight, continues writing, and cuts the power during a write.
 fn goes_on(mut host: SimHost, i: u64, writes: u64) {
     let (mut log, _, groups) = host.open().unwrap_or_else(|e| panic!("batch {i}: {e}"));
     let last = groups.first().map_or(0, |g| g.last.index.0);
@@ -52,7 +52,7 @@ fn goes_on(mut host: SimHost, i: u64, writes: u64) {
     assert!(groups.iter().all(|g| g.last.index.0 == last), "batch {i}: a part of it is there");
     log.submit((1..=MANY_GROUPS).map(|g| append(g, hard(2, 0, last), last + 1, &[b"after"])).collect());
     log.poll().expect("nothing fails");
-    // Where a segment is full, what is under way now is the header of the next use, and then the footer.
+    // If the segment is full, the writes in flight are the next segment's header and then the footer.
     for _ in 0..writes {
         host.advance();
         log.poll().expect("nothing fails");
@@ -86,7 +86,7 @@ fn start_of_a_torn_footer_is_never_combined_with_a_later_list() {
     let mut records = bytes.chunks(4096).enumerate().filter(|(_, block)| block.starts_with(b"LBRC"));
     let at = (records.next_back().expect("there are two").0 + 5) * 4096;
     let (front, list) = (at..at + SECTOR, at + SECTOR..at + 2 * SECTOR);
-    // The next record has no room.
+    // The next record does not fit in the segment.
     let seal = |host: &mut SimHost, log: &mut dyn LogDb| {
         log.submit(vec![append(1, hard(1, 0, 0), 3, &[&[1; 40_000]])]);
         while disk.contents(path).expect("in use")[list.clone()] == [0; SECTOR] {
@@ -108,8 +108,8 @@ fn start_of_a_torn_footer_is_never_combined_with_a_later_list() {
     assert_eq!((groups.len(), read_all(&*log.reader(), &groups[0]).len()), (50, 2));
 }
 
-/// Seed 16512 of the simulator. Of a record only the front gets to the disk; of the next one in its place, which has
-/// the same run and another commit index, all but the front does.
+/// Found by seed 16512 of the simulator. Only the front of a record reaches the disk. The next record at that offset
+/// has the same run but another commit index, and all of it except the front reaches the disk.
 #[test]
 fn a_torn_record_never_comes_back_with_the_runs_of_a_later_one() {
     let (mut host, mut log) = SimHost::new(1).start();
@@ -133,7 +133,8 @@ fn a_torn_record_never_comes_back_with_the_runs_of_a_later_one() {
     assert_eq!(groups[0].last.index.0, 1, "what an earlier opening has dropped is back");
 }
 
-/// The files whose header block says that they have a use, by use number, and whether a record follows.
+/// Lists the files with a valid segment header, sorted by use number. The flag tells whether a record follows the
+/// header.
 fn uses(disk: &SimDisk) -> Vec<(u64, PathBuf, bool)> {
     let mut uses: Vec<_> = disk
         .files()
@@ -169,8 +170,8 @@ fn stop_while_writing(host: &mut SimHost, next: u64, payload: &[u8], wanted: imp
     panic!("it never looks like that");
 }
 
-/// A use was prepared and never written to; the journal went on in another, which starts at the same record, and is
-/// settled to there.
+/// A segment was prepared but never written. The journal continued in another segment with the same first record, and
+/// is checkpointed up to that record.
 #[test]
 fn a_use_that_was_prepared_before_a_crash_is_not_where_the_journal_starts() {
     let mut host = SimHost::tiny(1);
@@ -189,7 +190,7 @@ fn a_use_that_was_prepared_before_a_crash_is_not_where_the_journal_starts() {
         matches!(&uses(disk)[..], [(1, _, true), (2, _, false), (3, _, false)]) && footers(disk) == 1
     });
     let (mut log, _, _) = host.open().expect("opens");
-    // Longer than the file with that use.
+    // This entry is larger than the file of the prepared segment.
     write(&mut host, &mut *log, vec![append(1, hard(6, 6, 6), 6, &[&[1; 90_000]])]);
     while housekeep(&mut *log) {}
     assert!(log.stats().checkpointed_entries > 0);
@@ -236,7 +237,7 @@ fn blocks_that_an_earlier_opening_left_go_with_no_record_of_a_later_one() {
         &bytes[at * 4096..(at + 1) * 4096]
     }
     let old = written(&mut host, 2, 0xaa);
-    // Of the first record, the last block did not get to the disk.
+    // The first record's last block did not reach the disk.
     put(&disk, &[&old[..3 * 4096], block(&before[from..to], 3)]);
     let new = written(&mut host, 3, 0xbb);
     for mask in 0..1u32 << BLOCKS {
@@ -255,7 +256,7 @@ fn blocks_that_an_earlier_opening_left_go_with_no_record_of_a_later_one() {
     }
 }
 
-/// What is written after a recovery that may have found the record before or not.
+/// The batch that is written after a recovery, whether or not the recovery found the previous record.
 fn record_after(groups: usize) -> Vec<Update> {
     vec![append(100, hard(4, 0, 0), 1, &[&vec![1; groups * 1000]])]
 }
@@ -275,7 +276,8 @@ fn a_new_store_is_durable_with_all_directories_that_lead_to_it() {
     }
 }
 
-/// A host may be told twice that a replica goes, the second time when another one has taken its place.
+/// A replica's removal may reach a host twice. The second removal may arrive after another replica has replaced the
+/// first.
 #[test]
 fn a_removal_that_comes_late_leaves_the_next_replica_alone() {
     let (mut host, mut log) = SimHost::new(1).start();

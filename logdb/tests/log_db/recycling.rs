@@ -11,7 +11,7 @@ use longboat_raft::{GroupId, Index, ReplicaId};
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// A group votes and falls silent, and the journal goes round many times.
+/// A group votes and then writes nothing more, while the journal is recycled many times.
 #[test]
 fn votes_survive_any_number_of_recyclings() {
     let (mut host, mut log) = SimHost::new(1).start();
@@ -51,7 +51,7 @@ fn only_a_tombstone_is_forgotten_and_a_crash_at_any_time_leaves_it_or_nothing() 
     }
 }
 
-/// Entries of one segment are overwritten in it by another term's, and the journal goes round many times.
+/// A later term overwrites entries within one segment, and the journal is then recycled many times.
 #[test]
 fn entries_overwritten_before_a_checkpoint_stay_overwritten() {
     let (mut host, mut log) = SimHost::new(2).start();
@@ -82,7 +82,7 @@ fn committed_entries_survive_their_segments() {
         assert!(log.stats().checkpointed_entries >= 40, "{:?}", log.stats());
         let wanted: Vec<Seen> = (1..=40u64).map(|i| (1 + i / 10, i, i.to_le_bytes().to_vec())).collect();
         assert_eq!(read(&*log.reader(), 1, 1, 40, 100).expect("settled"), wanted);
-        // Later entries are in segments, and a read goes over both.
+        // The later entries are in segments, so a read spans both rows and segments.
         write(&mut *host, &mut *log, vec![append(1, hard(9, 0, 40), 41, &[b"late"])]);
         assert_eq!(read(&*log.reader(), 1, 39, 41, 1 << 20).expect("kept").len(), 3);
         let (mut log, groups) = reopen(&mut *host, log);
@@ -173,7 +173,7 @@ fn the_journal_grows_into_files_that_were_written_ahead() {
     }
     let stats = log.stats();
     assert!(stats.archived_segments > 5 && stats.unfilled_segments == 0, "{stats:?}");
-    // Nobody makes files while nobody looks: then they are taken as they are.
+    // Without polls for background work, no file is zero-filled, so the writer takes unfilled files.
     for i in 41..=60 {
         write(&mut host, &mut *log, vec![append(1, hard(1, 0, i), i, &[&payload])]);
     }
@@ -278,7 +278,7 @@ fn read_beside(mut host: RealHost, went_round: fn(&LogStats) -> bool) {
 #[test]
 fn a_file_that_could_not_be_made_is_no_pressure_any_more_once_none_is_wanted() {
     let mut host = SimHost::new(1);
-    // Two files are all that it may have.
+    // The journal's limit allows only two files.
     host.config.journal_bytes_max = 2 * SEGMENT_BYTES;
     let (mut log, _, _) = host.open().expect("opens");
     for i in 1..=2 {
@@ -300,7 +300,7 @@ fn a_segment_made_for_a_large_record_is_no_pressure_while_it_is_written() {
     let large = vec![1; 2 * host.config.journal_bytes_max as usize];
     let (mut log, _, _) = host.open().expect("opens");
     write(&mut host, &mut *log, vec![append(1, hard(1, 0, 0), 1, &[&large])]);
-    // Nobody writes any more, so that it is never full, and never settled.
+    // Nothing more is written, so the active segment never fills and is never checkpointed.
     housekeep_times(&mut *log, 200);
     assert!(log.stats().pressure_percent <= 50, "{:?}", log.stats());
 }

@@ -153,7 +153,7 @@ fn corrupt_last_record_is_detected_after_an_idle_period() {
     assert_eq!(groups[0].quarantined, Some(3), "the last record is not taken for one that was torn");
 }
 
-/// A store that went through several segments, crashed without anything under way.
+/// A store that filled several segments, and then crashed with no write in flight.
 fn several_segments() -> (SimHost, SimDisk) {
     let mut host = SimHost::new(9);
     host.config.journal_bytes_max = 64 * SEGMENT_BYTES;
@@ -202,19 +202,19 @@ fn a_corrupt_footer_is_refused() {
     host.open().expect("whole again");
 }
 
-/// Makes the header of a use one that is meant.
+/// Repairs the checksum of a segment header.
 fn seal_header(bytes: &mut [u8]) {
     let sum = crc32c(0, &bytes[16..64]);
     bytes[12..16].copy_from_slice(&sum.to_le_bytes());
 }
 
-/// Makes the footer's header at `at` one that is meant.
+/// Repairs the checksum of the footer header at `at`.
 fn seal_footer(bytes: &mut [u8], at: usize) {
     let sum = crc32c(crc32c(0, &bytes[48..56]), &bytes[at + 8..at + 64]);
     bytes[at + 4..at + 8].copy_from_slice(&sum.to_le_bytes());
 }
 
-/// Makes the frame with one run in the record at `record` one that is meant.
+/// Repairs the checksum of the single-run frame in the record at `record`.
 fn seal_frame(bytes: &mut [u8], record: usize) {
     let frame = record + 64 + 16;
     let seed = crc32c(crc32c(0, &bytes[48..56]), &bytes[record + 48..record + 56]);
@@ -231,7 +231,7 @@ fn add(bytes: &mut [u8], at: usize, count: u64) {
 /// Changes a segment.
 type Contradict<'a> = &'a dyn Fn(&mut [u8]);
 
-/// What the journal says twice is compared, though each time the checksums are right.
+/// Recovery compares the facts that the journal stores twice, even if both copies have valid checksums.
 #[test]
 fn a_journal_that_contradicts_itself_is_refused() {
     let (host, disk) = several_segments();
@@ -262,7 +262,7 @@ fn a_journal_that_contradicts_itself_is_refused() {
     }
 }
 
-/// A disk may write a block to a place that is another one's. Its checksum is right there, too.
+/// A disk may write a block at the wrong offset, where the block's checksum is still valid.
 #[test]
 fn a_record_in_the_place_of_another_is_refused() {
     let (mut host, mut log) = SimHost::new(5).start();
@@ -315,8 +315,8 @@ fn a_last_record_that_is_whole_and_not_understood_is_refused_and_not_dropped() {
     }
 }
 
-/// The key-value store is put back to everything that it ever was. The journal brings it up to date where it still has
-/// all that came after; nothing in between is taken for the store.
+/// The key-value store is reverted to each of its earlier states. If the journal still has all later records, recovery
+/// brings the store up to date. Otherwise the store is refused.
 #[test]
 fn rows_older_than_the_journal_are_brought_up_to_date_or_refused() {
     let (mut whole, mut refusals) = (0, 0);
@@ -366,7 +366,7 @@ fn a_journal_without_its_identity_is_refused_and_left_alone() {
     assert_eq!(disk.contents(&segment).expect("there"), before);
 }
 
-/// Entries were not settled because the last record had let them go, and then that record was lost.
+/// A checkpoint skipped entries that the last record had compacted, and then that record was lost.
 #[test]
 fn a_log_with_a_hole_is_refused() {
     const ENTRIES: u64 = 20;
@@ -392,7 +392,7 @@ fn a_log_with_a_hole_is_refused() {
     assert_corrupt(&mut host, "missing");
 }
 
-/// A key-value store with groups, of which neither the journal nor the identity is left.
+/// A key-value store has groups, but the journal and the identity file are both missing.
 #[test]
 fn groups_without_their_identity_are_refused_and_left_alone() {
     let (mut host, mut log) = SimHost::new(4).start();
@@ -403,7 +403,7 @@ fn groups_without_their_identity_are_refused_and_left_alone() {
     for path in segments(&host.disk).into_iter().chain([PathBuf::from("/host/store")]) {
         process.remove_file(&path).expect("there");
     }
-    // The second time they are still there.
+    // The second attempt shows that the first attempt left the groups in place.
     for _ in 0..2 {
         assert_corrupt(&mut host, "groups");
     }
@@ -432,7 +432,7 @@ fn a_segment_of_another_store_is_refused() {
     assert!(matches!(&e, OpenError::Format(why) if why.contains("another") || why.contains("belongs")), "{e}");
 }
 
-/// A configuration with its journal set apart, and what opening comes to.
+/// A configuration with a separate journal directory.
 fn apart(data_dir: &str, seed: u64) -> SharedLogConfig {
     let journal_dir = Some(PathBuf::from("/fast"));
     SharedLogConfig { journal_dir, seed: Some(seed), ..small(Path::new(data_dir), KeyValue::Memory) }

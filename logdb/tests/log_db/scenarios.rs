@@ -11,9 +11,9 @@ use std::path::Path;
 /// What happens to the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Crash {
-    /// The process goes, the page cache stays.
+    /// The process is killed, and the page cache survives.
     Kill,
-    /// What was not synced survives in part.
+    /// The power fails, and only part of the unsynced data survives.
     PowerLoss,
     /// The process is killed, and the power fails only after the next process has run for a while.
     KillAndPowerLossLater,
@@ -28,14 +28,14 @@ impl Crash {
     }
 }
 
-/// What a run goes through.
+/// The workload of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Course {
-    /// So many random steps; all that is kept is settled as rows.
+    /// This many random steps. Checkpoints copy all live entries into rows.
     AsRows(usize),
-    /// So many random steps; segments with much that is kept stay where they are.
+    /// This many random steps. Checkpoints archive the segments with many live entries.
     InPlace(usize),
-    /// Segments stay, lose one group's entries and then the other's, and are used again.
+    /// Segments are archived, lose one group's entries and then the other group's, and are reused.
     KeepAndLetGo,
 }
 
@@ -45,7 +45,7 @@ impl Course {
         if matches!(self, Self::AsRows(_)) { host } else { host.keeping() }
     }
 
-    /// Goes on until something fails. Whether it came to the end.
+    /// Runs the workload until an operation fails. Returns whether the workload finished.
     fn go(self, driver: &mut Driver<'_>, seed: u64) -> bool {
         let gone = driver.open().and_then(|()| match self {
             Self::AsRows(count) | Self::InPlace(count) => {
@@ -57,8 +57,8 @@ impl Course {
     }
 }
 
-/// Writes two groups until segments are archived, lets one group go, so that the other's entries are remnants, and then
-/// that one too, so that the files are used again.
+/// Writes two groups until segments are archived. Then compacts one group, which leaves the segments sparse. Finally
+/// compacts the other group, so that the files are reused.
 pub(crate) fn keep_and_let_go(driver: &mut Driver<'_>) -> Result<(), Stopped> {
     let (large, small) = (vec![1; 5000], vec![2; 600]);
     let write = |driver: &mut Driver<'_>, i: u64, compact: [u64; 2]| {
@@ -75,7 +75,7 @@ pub(crate) fn keep_and_let_go(driver: &mut Driver<'_>) -> Result<(), Stopped> {
             write(driver, i, lag.map(|lag| if lag > 0 { i - lag } else { 0 }))?;
         }
         next += count;
-        // Looks that nothing else is due at.
+        // Poll repeatedly while no checkpoint is due.
         for _ in 0..20 {
             driver.housekeep(u32::MAX)?;
         }
@@ -103,7 +103,7 @@ fn crash_and_go_on(driver: &mut Driver<'_>, disk: &SimDisk, crash: Crash, more: 
     driver.open().expect("opens after a power loss with nothing under way");
 }
 
-/// Stops the machine after every number of changes. Returns how many there were.
+/// Repeats the run with a crash after each disk change in turn. Returns the number of changes.
 pub(crate) fn stop_everywhere(seed: u64, course: Course, crash: Crash) -> u64 {
     let more = seeded_steps(seed + 1000, 12);
     let mut stops = 0;
@@ -129,7 +129,7 @@ pub(crate) fn stop_everywhere(seed: u64, course: Course, crash: Crash) -> u64 {
     stops
 }
 
-/// Fails every call of a kind in turn. Returns how many there were.
+/// Repeats the run with a failure of each call of kind `op` in turn. Returns the number of such calls.
 pub(crate) fn fail_everywhere(op: SimOp, seed: u64, course: Course, crash: Crash) -> u64 {
     let more = seeded_steps(seed + 1000, 12);
     let mut failed = 0;

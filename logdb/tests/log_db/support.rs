@@ -16,14 +16,14 @@ use std::sync::Arc;
 
 /// The host of all tests.
 pub(crate) const HOST: HostId = HostId(7);
-/// Small segments, so that sealing, settling and recycling are exercised.
+/// Small segments, so that sealing, checkpointing and recycling are exercised.
 pub(crate) const SEGMENT_BYTES: u64 = 64 << 10;
 
 pub(crate) const BLOCK: usize = 4096;
 
 /// An open store.
 pub(crate) type Log = Box<dyn LogDb>;
-/// A store, its id and its groups, or why it was not opened.
+/// A store with its ID and its groups, or the error from opening the store.
 pub(crate) type OpenResult = Result<(Box<dyn LogDb>, StoreId, Vec<GroupState>), OpenError>;
 
 /// A store that can be opened again and again.
@@ -31,7 +31,7 @@ pub(crate) trait Host {
     fn open(&mut self) -> OpenResult;
     /// Lets submitted writes of a simulated disk complete.
     fn advance(&mut self) {}
-    /// Whether the journal is one with segments.
+    /// Whether the store has a journal with segments.
     fn has_journal(&self) -> bool {
         true
     }
@@ -50,7 +50,7 @@ impl RealHost {
         Self { _dir: dir, config }
     }
 
-    /// Segments with much that is kept are archived when they are checkpointed.
+    /// Makes checkpoints archive the segments with many live entries.
     pub(crate) fn keeping(mut self) -> Self {
         self.config.archive_span_bytes_min = 1;
         self
@@ -75,14 +75,14 @@ impl SimHost {
         Self { disk: SimDisk::new(seed, SimDiskConfig::default()), config }
     }
 
-    /// With the smallest segments, so that few steps go round the journal.
+    /// A host with the smallest segments, so that the journal is recycled after a few steps.
     pub(crate) fn tiny(seed: u64) -> Self {
         let mut host = Self::new(seed);
         (host.config.segment_bytes, host.config.journal_bytes_max) = (SEGMENT_BYTES / 2, 2 * SEGMENT_BYTES);
         host
     }
 
-    /// Segments with much that is kept are archived when they are checkpointed.
+    /// Makes checkpoints archive the segments with many live entries.
     pub(crate) fn keeping(mut self) -> Self {
         self.config.archive_span_bytes_min = 1;
         self
@@ -168,14 +168,14 @@ pub(crate) fn rest(host: &mut dyn Host, log: &mut dyn LogDb) {
     drain(host, log).expect("nothing fails");
 }
 
-/// Submits and drives until durable.
+/// Submits a batch, and polls until it is durable.
 pub(crate) fn write(host: &mut dyn Host, log: &mut dyn LogDb, batch: Vec<Update>) -> Seq {
     let seq = log.submit(batch);
     drain(host, log).expect("nothing fails");
     seq
 }
 
-/// Drives until nothing is under way.
+/// Polls until no write is in flight.
 pub(crate) fn drain(host: &mut dyn Host, log: &mut dyn LogDb) -> Result<Seq, LogError> {
     loop {
         let progress = log.poll()?;
@@ -186,7 +186,7 @@ pub(crate) fn drain(host: &mut dyn Host, log: &mut dyn LogDb) -> Result<Seq, Log
     }
 }
 
-/// Runs housekeeping to its end. Returns whether there was any.
+/// Runs background jobs until they finish. Returns whether there was any job.
 pub(crate) fn housekeep(log: &mut dyn LogDb) -> bool {
     const STEPS_MAX: u32 = 200_000;
     let Some(mut job) = log.background_job() else { return false };
@@ -271,7 +271,7 @@ pub(crate) fn read(reader: &dyn LogReader, group: u64, lo: u64, hi: u64, bytes: 
     Ok(seen)
 }
 
-/// Reads all that a group has.
+/// Reads all entries of a group.
 pub(crate) fn read_all(reader: &dyn LogReader, state: &GroupState) -> Vec<Seen> {
     read(reader, state.group.0, state.start.index.0 + 1, state.last.index.0, 1 << 16).expect("all of it is kept")
 }

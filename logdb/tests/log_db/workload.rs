@@ -6,10 +6,10 @@ use longboat_logdb::{REPLICA_NOT_KNOWN, Record, Update};
 use longboat_raft::{GroupId, HardState, Index, LogPos, ReplicaId, Run, Term};
 use proptest::prelude::*;
 
-/// Groups that steps are about.
+/// The number of groups that the steps use.
 const GROUPS: u32 = 6;
 
-/// What to do, and with which numbers.
+/// One step of a workload: a kind of action and its numeric parameters.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Step {
     pub(crate) kind: u8,
@@ -18,14 +18,14 @@ pub(crate) struct Step {
     pub(crate) b: u32,
 }
 
-/// What a step comes to.
+/// The action that a step decodes to.
 #[derive(Debug)]
 pub(crate) enum Action {
-    /// Submit, and drive until durable.
+    /// Submit the batch, and poll until it is durable.
     Write(Vec<Update>),
-    /// Submit, and do not drive.
+    /// Submit the batch without polling.
     Queue(Vec<Update>),
-    /// Run a housekeeping job to its end, and re-seal what pins the journal.
+    /// Run a background job to its end, and rewrite the log tails that pin the journal.
     Housekeep,
     /// Let a job make a few steps only.
     HousekeepPartly(u32),
@@ -33,7 +33,7 @@ pub(crate) enum Action {
     Reopen {
         close: bool,
     },
-    /// Read somewhere.
+    /// Read a range of entries.
     Read(u32, u32),
 }
 
@@ -42,7 +42,7 @@ pub(crate) fn steps(count: std::ops::Range<usize>) -> impl Strategy<Value = Vec<
     prop::collection::vec(step.prop_map(|(kind, group, a, b)| Step { kind, group, a, b }), count)
 }
 
-/// Steps from a seed, for tests that go through many faults of one list.
+/// Generates steps from a seed, for tests that inject many faults into the same list of steps.
 pub(crate) fn seeded_steps(seed: u64, count: usize) -> Vec<Step> {
     let mut state = seed;
     let mut next = move || {
@@ -82,7 +82,7 @@ impl Step {
     }
 }
 
-/// What a group that pins the journal is submitted with again.
+/// The update that rewrites the log tail of a group that pins the journal.
 pub(crate) fn reseal(group: &ModelGroup) -> Update {
     let kept = group.state.hard_state.commit.max(group.state.start.index);
     let runs = group.entries.range(kept.0 + 1..).map(|(_, run)| run.clone()).collect();
@@ -94,7 +94,7 @@ fn update(groups: &ModelGroups, id: GroupId, a: u32, b: u32) -> Update {
         return Update { group: id, ..bootstrap(id.0, u64::from(a % 100) + 1) };
     };
     if g.state.quarantined.is_some() {
-        // Words that come too late, and at some time the removal of what was here.
+        // Send late hard state updates, and occasionally the removal of the group's last replica.
         let removed = Record::Removed { replica: g.state.bootstrap.replica };
         let record =
             (a.is_multiple_of(16) && g.state.bootstrap.replica != REPLICA_NOT_KNOWN).then(|| Box::new(removed));

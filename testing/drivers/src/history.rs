@@ -31,7 +31,7 @@ struct Zone {
     value: u64,
     /// When the write started, if there was one.
     written: Option<u64>,
-    /// Whether any operation on it is known to have taken place.
+    /// Whether any operation on the value is known to have taken place.
     seen: bool,
     first_end: u64,
     last_start: u64,
@@ -88,7 +88,8 @@ pub fn check(operations: &[Operation]) -> Result<(), String> {
         }
     }
     for zone in backward {
-        // The last span that begins before this one does. Spans don't overlap, so no earlier one reaches further.
+        // Find the last span that begins before this zone does. Spans do not overlap, so no earlier span reaches
+        // further.
         let before = forward.partition_point(|span| span.first_end < zone.last_start);
         let around = before.checked_sub(1).map(|n| forward[n]);
         if let Some(span) = around.filter(|span| zone.first_end < span.last_start) {

@@ -3,7 +3,7 @@
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-/// A line that is written over on a terminal; elsewhere a line every two seconds.
+/// A progress line. On a terminal the line is overwritten; otherwise a new line is printed every two seconds.
 #[derive(Debug)]
 pub struct Progress {
     terminal: bool,

@@ -20,7 +20,7 @@ const REPLY_WITHIN: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(1);
 /// The delay between the reads of a [`ReadStream`].
 const STREAM_PAUSE: Duration = Duration::from_micros(100);
-/// The connections of a [`ReadStream`]. The server works on 256 commands of each at a time.
+/// The connections of a [`ReadStream`]. The server works on 256 commands of each connection at a time.
 const STREAM_CONNECTIONS: usize = 16;
 /// Time until a host that refused a connection is tried again.
 const RECONNECT: Duration = Duration::from_millis(50);
@@ -39,7 +39,8 @@ pub struct Counters {
     pub refused: AtomicU64,
     /// Requests whose outcome is unknown.
     pub unknown: AtomicU64,
-    /// The longest time between two replies of any client, or from the last one to the end, in milliseconds.
+    /// The longest time between two replies of any client, or from a client's last reply to the end of the run, in
+    /// milliseconds.
     pub longest_pause_ms: AtomicU64,
 }
 
@@ -68,7 +69,7 @@ pub fn key(n: usize) -> String {
     format!("key{n}")
 }
 
-/// Returns the time of a history that began at `start`.
+/// Returns the current timestamp, in nanoseconds, for a history that began at `start`.
 pub fn nanos(start: Instant) -> u64 {
     // Time 0 is reserved for the initial write of `ABSENT`.
     start.elapsed().as_nanos() as u64 + 1
@@ -96,7 +97,8 @@ impl Load {
         Ok(Self { counters, ends, generation, clients })
     }
 
-    /// Makes every client choose a host again. Otherwise it stays with its host while that serves it.
+    /// Makes every client choose a host again. Otherwise a client stays with its host for as long as that host serves
+    /// it.
     pub fn reconnect(&self) {
         self.generation.fetch_add(1, Ordering::Relaxed);
     }
@@ -117,7 +119,7 @@ impl Load {
 /// Reads of one key at one host, each sent without waiting for the others' replies.
 #[derive(Debug)]
 pub struct ReadStream {
-    /// Dropping it ends the stream.
+    /// Dropping this sender ends the stream.
     runs: mpsc::Sender<()>,
     receivers: Vec<JoinHandle<Vec<Operation>>>,
 }
@@ -289,7 +291,7 @@ pub fn ask_everything(addresses: &[SocketAddr], pass: u64, epoch: Instant, withi
 pub fn write(address: SocketAddr, key: usize, number: u64, epoch: Instant, within: Duration) -> Result<Vec<Operation>> {
     let (mut asking, mut history) =
         (Asking { address, client: None, epoch, deadline: Instant::now() + within }, Vec::new());
-    // Above all values that others write.
+    // This value is above all values that the other clients write.
     let answered = asking.until_answered(key, true, 1 << 61 | number << 20, &mut history);
     answered.ok_or_else(|| format!("{address} did not write {} within {within:?}", self::key(key)))?;
     Ok(history.into_iter().map(|(_, operation)| operation).collect())
@@ -308,7 +310,7 @@ fn ask_each(addresses: &[SocketAddr], writes: &[bool], pass: u64, epoch: Instant
         let mut asking = Asking { address: *address, client: None, epoch, deadline };
         for key in 0..KEYS {
             for &write in writes {
-                // Above all values that the workers write.
+                // These values are above all values that the workers write.
                 let first = 1 << 60 | pass << 50 | (n as u64) << 40 | (key as u64) << 20;
                 asking
                     .until_answered(key, write, first, &mut history)

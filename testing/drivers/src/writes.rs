@@ -24,7 +24,7 @@ const READ_WITHIN: Duration = Duration::from_secs(20);
 pub struct Acknowledged {
     client: String,
     writes: Vec<u64>,
-    /// The longest time between two acknowledgements, the ends of the load included.
+    /// The longest time between two acknowledgements, counting the start and the end of the load as acknowledgements.
     longest_pause: Duration,
     /// Replies that were errors, and connections that broke.
     failures: u64,
@@ -41,7 +41,7 @@ fn key(client: &str, write: u64) -> String {
     format!("{client}:{write}")
 }
 
-/// Different for every write.
+/// Returns a value that is different for every write.
 fn value(client: &str, write: u64) -> String {
     let mixed = (write + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29) ^ client.len() as u64;
     format!("{client}={write}={mixed:016x}")

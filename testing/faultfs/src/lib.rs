@@ -32,7 +32,7 @@ pub struct PowerFs {
     handle: NonNull<Handle>,
 }
 
-// SAFETY: every call of the handle takes a lock or is atomic on the other side.
+// SAFETY: every call on the handle takes a lock or is atomic in the C++ code.
 unsafe impl Send for PowerFs {}
 // SAFETY: as above.
 unsafe impl Sync for PowerFs {}
@@ -41,7 +41,7 @@ impl PowerFs {
     /// The machine's file system, with the power on.
     #[must_use]
     pub fn new() -> Self {
-        // SAFETY: takes nothing; gives a pointer that is owned from here on.
+        // SAFETY: the function takes no arguments, and returns a pointer that this value then owns.
         let handle = NonNull::new(unsafe { longboat_power_new() }).expect("`new` of C++ gives no null");
         Self { handle }
     }
@@ -53,7 +53,8 @@ impl PowerFs {
         unsafe { Env::from_raw(longboat_power_env(self.handle.as_ptr())) }
     }
 
-    /// Calls that changed the disk: files made, renamed or removed, writes, syncs of files and directories.
+    /// The number of calls that changed the disk: creations, renames, removals, writes, and syncs of files and
+    /// directories.
     #[must_use]
     pub fn changes(&self) -> u64 {
         // SAFETY: the handle is valid.
@@ -166,7 +167,7 @@ mod tests {
         assert_eq!(db.get(b"unsynced").expect("read"), None);
     }
 
-    /// A write-ahead log that ends anywhere in what was written to it since its last sync.
+    /// The write-ahead log may end at any point after its last sync.
     #[test]
     fn with_a_seed_some_unsynced_data_survives() {
         let survivors = |seed: u32| {

@@ -15,7 +15,7 @@
 
 using namespace ROCKSDB_NAMESPACE;
 
-// Must match the definition in db/c.cc, which frees it.
+// Must match the definition in db/c.cc, because that file frees the struct.
 struct rocksdb_env_t {
   Env* rep;
   bool is_default;
@@ -139,7 +139,7 @@ class PowerFs : public FaultInjectionTestFS {
   std::map<std::string, std::string> unsynced_;
 };
 
-// What RocksDB's own file system makes of ENOSPC.
+// The status that RocksDB's own file system returns for ENOSPC.
 IOStatus NoSpace(const std::string& name) {
   IOStatus status = IOStatus::NoSpace("While appending to file: " + name, "No space left on device");
   status.SetRetryable(true);
@@ -219,14 +219,15 @@ void longboat_power_make_room(longboat_power* power) {
   power->fs->full_ = false;
 }
 
-// With a seed of 0 all that was not synced is lost, else a random part of each file's. Every file must be closed.
+// With a seed of 0, all unsynced data is lost. Otherwise each file loses a random part of its unsynced data. Every file
+// must be closed.
 bool longboat_power_restore(longboat_power* power, uint32_t seed) {
   PowerFs& fs = *power->fs;
   fs.stop_after_.store(UINT64_MAX);
   IOStatus dropped = fs.DropUnsyncedFileData();
   fs.SetFilesystemActive(true);
   fs.returning_ = true;
-  // Its first numbers are multiples of small seeds.
+  // Scramble the seed, because the generator's first numbers are multiples of a small seed.
   Random random(seed * 2654435761u);
   bool keeps_new_files = seed != 0 && random.OneIn(2);
   IOStatus removed = keeps_new_files ? IOStatus::OK() : fs.DeleteFilesCreatedAfterLastDirSync(IOOptions(), nullptr);

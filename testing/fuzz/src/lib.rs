@@ -38,7 +38,8 @@ pub fn bounded<T>(bytes_max: usize, work: impl FnOnce() -> T) -> T {
     result
 }
 
-/// A simulated data directory with one file. Unless `data` starts with `L`, it gets `magic` and its checksum in front.
+/// A simulated data directory with one file. Unless `data` starts with `L`, the file holds `magic`, a checksum and then
+/// `data`.
 pub fn with_file(name: &str, magic: &[u8; 8], data: &[u8]) -> PeerFile {
     let crc = longboat_raft::crc::crc32c(0, data).to_le_bytes();
     let bytes = if data.starts_with(b"L") { data.to_vec() } else { [magic.as_slice(), &crc, data].concat() };

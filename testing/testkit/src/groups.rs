@@ -9,7 +9,8 @@ pub fn nth_after(id: u64, n: u64) -> u64 {
     (id - 1 + n) % 3 + 1
 }
 
-/// [`Hosts`] of which the first three have a voter of each of the groups from 1. Group IDs are plain numbers here.
+/// [`Hosts`] with groups that are numbered from 1. Each group has a voter on each of the first three hosts. Group IDs
+/// are plain numbers here.
 pub struct Groups<M = List> {
     /// The hosts, for the methods that this type overrides.
     pub hosts: Hosts,
@@ -27,7 +28,7 @@ impl Groups {
         Self::of_kind(count, snapshot_entries, |_| {})
     }
 
-    /// Starts `count` groups of [`List`]s without snapshots, on hosts with other settings.
+    /// Starts `count` groups of [`List`]s without snapshots, on hosts whose settings `configure` changes.
     pub fn start_with(count: u64, configure: impl Fn(&mut Setup) + Send + Sync + 'static) -> Self {
         Self::of_kind(count, 0, configure)
     }

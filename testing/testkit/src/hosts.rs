@@ -25,7 +25,8 @@ pub fn connect<'a>(hosts: impl IntoIterator<Item = &'a NodeHost>) {
     }
 }
 
-/// Makes a host that never runs known to `host`. Its address is that of `host`, which refuses the handshake.
+/// Makes a host that never runs known to `host`. The absent host gets the address of `host`, so `host` refuses the
+/// handshake.
 pub fn add_absent_peer(host: &NodeHost, id: u64) {
     host.set_peer_address(HostId(id), host.local_address());
 }
@@ -44,9 +45,10 @@ pub struct Setup {
     pub storage: PathBuf,
     /// The probe of the host's test machines.
     pub probe: Probe,
-    /// Whether it and the running hosts become static peers of each other. Default: true.
+    /// Whether this host and the running hosts become static peers of each other. Default: true.
     pub is_introduced: bool,
-    /// Whether the host begins groups as release 0.1.4 did while it knows of no catalog. A strict host ignores this.
+    /// Whether the host may start new groups while it knows of no catalog, as release 0.1.4 did. A strict host ignores
+    /// this.
     ///
     /// Until any of the hosts has had a catalog, the default is true, and the host is not strict. So a test of a group
     /// needs no catalog, and a host that opens in a founded cluster has the settings of production.
@@ -55,7 +57,7 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Registers a factory of a test machine, with fast elections. An on-disk one has a file named after its group.
+    /// Registers a factory of a test machine, with fast elections. An on-disk machine has a file named after its group.
     pub fn factory<M: TestMachine>(&mut self, name: &str) {
         self.factory_with::<M>(name, |factory| factory);
     }
@@ -79,8 +81,8 @@ impl Setup {
         self.waives_catalog = false;
     }
 
-    /// Has the host begin groups as release 0.1.4 did while it knows of no catalog, even if other hosts have had a
-    /// catalog.
+    /// Lets the host start new groups while it knows of no catalog, as release 0.1.4 did. This applies even if other
+    /// hosts have had a catalog.
     pub fn older_release(&mut self) {
         self.options.cluster.strict = false;
         self.waives_catalog = true;
@@ -93,28 +95,29 @@ impl Setup {
         self.options.endpoint.insecure = true;
     }
 
-    /// Changes the builder last, for settings that have no field here.
+    /// Applies `change` to the host's builder after all other settings. Use this for settings that have no field here.
     pub fn builder(&mut self, change: impl FnOnce(NodeHostBuilder) -> NodeHostBuilder + 'static) {
         self.steps.push(Box::new(change));
     }
 }
 
-/// What outlives a running host.
+/// The parts of a host that survive when it stops.
 struct Store {
     dir: TempDir,
     storage: TempDir,
     probe: Probe,
 }
 
-/// Hosts on temporary directories. Index it with an ID for a running host.
+/// Hosts on temporary directories. Indexing with a host ID returns the running host.
 ///
-/// Unlike `longboat::testing::Cluster`, it starts no groups, can use TCP, and its hosts can differ, join and leave.
+/// Unlike `longboat::testing::Cluster`, this type starts no groups and can use TCP. Its hosts can differ, join and
+/// leave.
 pub struct Hosts {
     running: BTreeMap<u64, NodeHost>,
     stores: BTreeMap<u64, Store>,
     configure: Box<dyn Fn(&mut Setup) + Send + Sync>,
     network: Option<Arc<Network>>,
-    /// A host has had a catalog, even if it is closed or wiped by now.
+    /// Whether any host has had a catalog, even if that host has since been closed or wiped.
     is_founded: bool,
 }
 
@@ -164,7 +167,7 @@ impl Hosts {
         self.open_with(id, |_| {});
     }
 
-    /// Opens a host, with changes for this time.
+    /// Opens a host, with changes to its settings that apply to this start only.
     #[track_caller]
     pub fn open_with(&mut self, id: u64, change: impl FnOnce(&mut Setup)) {
         self.try_open_with(id, change).unwrap();
@@ -177,7 +180,8 @@ impl Hosts {
         self.open_without_seats_with(id, |_| {}, begin);
     }
 
-    /// Like [`open_without_seats`](Self::open_without_seats), with changes for this time.
+    /// Like [`open_without_seats`](Self::open_without_seats), with changes to the settings that apply to this start
+    /// only.
     #[track_caller]
     pub fn open_without_seats_with(&mut self, id: u64, change: impl FnOnce(&mut Setup), begin: impl FnOnce(&Self)) {
         self.network.iter().for_each(|network| network.partition(&[id]));
@@ -327,7 +331,8 @@ impl Hosts {
         ConnectOptions::new(self[id].endpoint_address()).timeout(TIMEOUT)
     }
 
-    /// Opens an external client through one host, and waits until it is connected to all that run and have an endpoint.
+    /// Opens an external client through one host, and waits until it is connected to all running hosts that have an
+    /// endpoint.
     #[track_caller]
     pub fn external(&self, id: u64) -> Connection {
         let connection = Connection::open(self.connect_options(id)).unwrap();
@@ -427,7 +432,7 @@ impl std::ops::Index<u64> for Hosts {
 }
 
 impl Drop for Hosts {
-    /// Aborts, because a clean shutdown would hand leaders to hosts that are also going away.
+    /// Aborts the hosts, because a clean shutdown would transfer leadership to hosts that are also stopping.
     fn drop(&mut self) {
         self.iter().for_each(|host| drop(host.abort()));
         self.running.keys().for_each(|id| await_closed_store(self.dir(*id)));

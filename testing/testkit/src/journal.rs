@@ -6,8 +6,8 @@ fn word(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap())
 }
 
-/// Changes a byte of some entry of the group in a journal, in the middle of its frames there. The journal's format is
-/// in `docs/internals/log-format.md`.
+/// Flips a bit in the middle one of the group's frames in a journal segment. The journal's format is in
+/// `docs/internals/log-format.md`.
 pub fn damage_journal(journal: &Path, group: u64) {
     for entry in std::fs::read_dir(journal).expect("listed") {
         let path = entry.expect("listed").path();

@@ -1,7 +1,7 @@
 //! Clusters, state machines and other fixtures for the tests of `longboat` and of the crates above it.
 //!
 //! Host IDs are plain numbers from 1, and every helper outside [`process`] panics if it fails. The crates below
-//! `longboat` do not use this one, so that their tests compile without waiting for it.
+//! `longboat` do not use this crate, so that their tests compile without waiting for `longboat`.
 #![allow(clippy::unwrap_used)]
 
 mod config;

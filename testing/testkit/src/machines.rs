@@ -33,7 +33,8 @@ pub trait State: Clone + Default + Send + Sync + 'static {
 
 /// A [`State`] as a state machine of any kind.
 pub trait TestMachine: Machine<Command = u64, Output = u64> {
-    /// An empty machine. An on-disk one keeps its state in `file`, or else loses it when it is dropped.
+    /// An empty machine. An on-disk machine keeps its state in `file`. Without a file, the state is lost when the
+    /// machine is dropped.
     fn new(probe: &Probe, file: Option<PathBuf>) -> Self;
 
     /// An empty machine without a file.
@@ -62,12 +63,12 @@ impl<S: State> InMemory<S> {
         Self { poison: Some(command), ..Self::default() }
     }
 
-    /// An empty machine whose hash differs from that of others with the same state.
+    /// An empty machine whose hash differs from the hash of other machines with the same state.
     pub fn with_wrong_hash() -> Self {
         Self { hash_error: 1, ..Self::default() }
     }
 
-    /// Removes and returns the part of a split that has been checked.
+    /// Removes and returns the child's part of the state. The split must already have been checked.
     fn split_off(&mut self, split: &Split) -> S {
         self.state.split(split.argument()).unwrap()
     }
@@ -221,8 +222,8 @@ impl<S: State> ConcurrentMachine for InMemory<S> {
 
 /// An on-disk state machine. Its file and its snapshots hold the applied index, then the words of the state.
 ///
-/// The file is replaced after every change, so that a restart finds it ahead of the newest snapshot. While the machine
-/// is open, a file with the extension `open` exists beside it.
+/// The file is replaced after every change, so that a restart finds the file ahead of the newest snapshot. While the
+/// machine is open, a file with the extension `open` exists beside it.
 #[derive(Debug)]
 pub struct InFile<M> {
     machine: M,
@@ -293,7 +294,7 @@ impl<S: State> DiskMachine for InFile<InMemory<S>> {
     }
 
     fn lookup(reader: &Self::Reader, query: S::Query) -> Result<S::Answer, MachineError> {
-        // A copy, because the lookup may block or panic.
+        // Clone the machine to release the lock, because the lookup may block or panic.
         let machine = reader.lock().unwrap().clone();
         StateMachine::lookup(&machine, query)
     }

@@ -20,7 +20,8 @@ struct Links {
 }
 
 impl Network {
-    /// Shows each frame to `takes`, after its sender and receiver. One that it takes is lost without an error.
+    /// Passes each frame's sender, receiver and bytes to `takes`. If `takes` returns true, the frame is dropped without
+    /// an error.
     pub fn intercept(&self, takes: impl Fn(u64, u64, &Bytes) -> bool + Send + Sync + 'static) {
         self.0.write().unwrap().interceptor = Some(Box::new(takes));
     }

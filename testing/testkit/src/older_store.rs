@@ -5,7 +5,7 @@ use longboat_io::{RealDisk, SharedDisk};
 use longboat_logdb::{LogDb, SharedLog, SharedLogConfig};
 use std::sync::Arc;
 
-/// Creates a store that counts as one of an older build.
+/// Creates a store that appears to have been created by a build of a lower feature level.
 pub fn older_store(config: &NodeHostConfig) {
     let (disk, host): (SharedDisk, _) = (Arc::new(RealDisk), config.host_id);
     // A seeded store ID has no tag of a feature level.

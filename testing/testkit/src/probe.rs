@@ -5,7 +5,7 @@ use longboat::{MachineError, StopSignal};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
-/// A call of a state machine, or the end of one that was held.
+/// A call of a state machine, or the end of a blocked call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "named after the methods")]
 pub enum Call {
@@ -90,7 +90,7 @@ impl Probe {
         wait_for("a blocked call", || self.lock().blocked > 0);
     }
 
-    /// The calls so far that all kinds of state machine get: all but `Open` and `Sync`.
+    /// The calls so far, without `Open` and `Sync`, which only some kinds of state machine get.
     pub fn calls(&self) -> Vec<Call> {
         self.lock().calls.iter().copied().filter(|call| !matches!(call, Call::Open | Call::Sync)).collect()
     }

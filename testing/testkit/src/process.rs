@@ -26,7 +26,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const PORTS: Range<u16> = 12_000..28_384;
 /// How many ports a process claims at a time.
 const BLOCK_PORTS: u16 = 64;
-/// A process gives up its oldest block beyond this many, so that a long series of runs does not use up the ports.
+/// The most blocks of ports that a process holds. Beyond this limit it gives up its oldest block, so that a long series
+/// of runs does not use up the ports.
 const BLOCKS_MAX: usize = 64;
 /// The signals of a crash, which may leave nothing in the log.
 const CRASHES: [Signal; 5] = [Signal::ABORT, Signal::BUS, Signal::FPE, Signal::ILL, Signal::SEGV];
@@ -133,7 +134,7 @@ impl<K: Copy + Ord> Servers<K> {
         Ok(())
     }
 
-    /// Kills those of `hosts` that run with SIGKILL, all before any is waited for.
+    /// Sends SIGKILL to all running hosts among `hosts`, and only then waits for them to exit.
     pub fn kill(&mut self, hosts: impl IntoIterator<Item = K>) {
         kill_servers(hosts.into_iter().filter_map(|host| self.0.remove(&host)).collect());
     }
@@ -207,7 +208,7 @@ impl Blocks {
     fn next_port(&mut self) -> Option<u16> {
         if self.unused.is_empty() {
             let starts = PORTS.step_by(BLOCK_PORTS.into());
-            // Start at a block that depends on the process, to avoid the hosts of one that has just exited.
+            // Start at a block that depends on the process, to avoid the hosts of a process that has just exited.
             let count = starts.len();
             let mut starts = starts.cycle().skip(std::process::id() as usize % count).take(count);
             let (start, claim) =

@@ -66,8 +66,8 @@ impl Hosts {
         });
     }
 
-    /// Like [`Hosts::roll_back`], while host `absent` runs on a wrong directory, so that its own keeps the old replica.
-    /// Leaves that host closed.
+    /// Like [`Hosts::roll_back`], but host `absent` runs on a wrong directory meanwhile. Its real directory therefore
+    /// keeps the old replica. Leaves that host closed.
     #[track_caller]
     pub fn roll_back_without(&mut self, absent: u64, group: GroupId, source: impl AsRef<Path>, onto: &[u64]) {
         let wrong = temp_dir();
@@ -78,8 +78,8 @@ impl Hosts {
     }
 }
 
-/// Restores the groups of a backup that are lost or deleted. Like an operator, it names the deleted groups that a
-/// restore without names has listed.
+/// Restores the groups of a backup that are lost or deleted. Like an operator, first runs a restore without naming any
+/// group, and then names the deleted groups that the first restore listed.
 pub fn restore_with_deleted(host: &NodeHost, dir: impl AsRef<Path>) -> Result<OnlineRestoreReport, OnlineRestoreError> {
     let (restore, all) = (|options| host.cluster().restore(&dir, options).wait(), OnlineRestoreOptions::default);
     match restore(all().dry_run(true)) {

@@ -17,7 +17,7 @@ use tempfile::TempDir;
 
 /// The bucket that exists.
 pub const BUCKET: &str = "backups";
-/// Every credential has this text, and no output may.
+/// Every credential contains this text, and no output may contain it.
 pub const CREDENTIAL_MARK: &str = "CONFIDENTIAL";
 /// [`with_s3`] prints the lines of its test that begin with this text.
 pub const RESULT_MARK: &str = "measured:";
@@ -30,7 +30,7 @@ pub struct S3 {
     _process: Process,
     _dir: TempDir,
     address: SocketAddr,
-    /// SeaweedFS makes these outside its directory.
+    /// The socket files that SeaweedFS creates outside its directory.
     sockets: Vec<PathBuf>,
     relay: Arc<Relay>,
 }
@@ -66,7 +66,7 @@ pub fn with_s3_and(variables: &[(&str, &str)], test: impl FnOnce(&S3)) {
 impl S3 {
     fn start(listener: TcpListener) -> Self {
         let (dir, ports) = (temp_dir(), free_addresses(2 * SERVICES.len()).unwrap());
-        // This module's own requests are unsigned. One with a wrong signature is still refused.
+        // This module's own requests are unsigned. A request with a wrong signature is still refused.
         let identities = format!(
             r#"{{"identities": [{{"name": "anonymous", "actions": ["Admin"]}}, {{"name": "longboat", "actions": ["Admin"],
             "credentials": [{{"accessKey": "{CREDENTIAL_MARK}ID", "secretKey": "{CREDENTIAL_MARK}SECRET"}}]}}]}}"#
@@ -88,7 +88,7 @@ impl S3 {
             command.args([format!("-{service}.port={http}"), format!("-{service}.port.grpc={grpc}")]);
             sockets.push(format!("/tmp/seaweedfs-{service}-grpc-{grpc}.sock").into());
         }
-        // No configuration of the user's may reach it.
+        // The user's configuration must not reach the server.
         command.env_clear().env("HOME", dir.path()).env("TMPDIR", dir.path()).current_dir(&dir);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(dir.path().join("log")).unwrap());
         let process = Process(command.spawn().expect("SeaweedFS is missing; run `scripts/setup.sh seaweedfs`"));

@@ -63,9 +63,9 @@ impl State for Vec<u64> {
 /// The state of [`Counters`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shard {
-    /// The first key that it owns.
+    /// The first key that the shard owns.
     pub from: u64,
-    /// The key after the last.
+    /// The key after the shard's last key.
     pub to: u64,
     /// The counts that are not zero.
     pub counts: BTreeMap<u64, u64>,

@@ -12,8 +12,9 @@ pub fn temp_dir() -> TempDir {
     TempDir::new().unwrap()
 }
 
-/// Waits until the store of a stopped host is closed, which a job that has hung does only once it is released. RocksDB
-/// aborts a process that exits meanwhile. Gives up after some seconds, because the job may hang for good.
+/// Waits until the store of a stopped host is closed. A hung job closes the store only after the job is released, and
+/// RocksDB aborts a process that exits during the close. Gives up after some seconds, because the job may hang for
+/// good.
 pub fn await_closed_store(data_dir: &Path) {
     let Ok(lock) = fs::File::open(data_dir.join("LOCK")) else { return };
     let began = Instant::now();
@@ -53,8 +54,8 @@ pub fn flip_a_bit(file: &Path) {
     fs::write(file, bytes).unwrap();
 }
 
-/// Listens on a free port, and calls `serve` on a new thread with each accepted connection and a new one to `target`.
-/// The tunnel stops listening at the first connection that `target` refuses.
+/// Listens on a free port, and calls `serve` on a new thread with each accepted connection and a new connection to
+/// `target`. The tunnel stops listening at the first connection that `target` refuses.
 pub fn tunnel(
     target: SocketAddr,
     serve: impl Fn(TcpStream, TcpStream) -> io::Result<()> + Clone + Send + 'static,

@@ -9,7 +9,7 @@ use longboat_raft::{HostId, StoreId};
 pub(super) const ENVELOPE_BYTES: usize = 56;
 pub(super) const ENVELOPE_BYTES_MAX: usize = ENVELOPE_BYTES + size_of::<u128>();
 const VERSION: u8 = 1;
-/// The version that ends with the sender's cluster.
+/// The version of an envelope that ends with the sender's cluster ID.
 const CLUSTER_VERSION: u8 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +62,7 @@ fn set_checksum(frame: &mut [u8]) {
     }
 }
 
-/// The fuzz target: opens a frame whose checksum, its first four bytes, is repaired.
+/// The fuzz target. Repairs the checksum in the input's first four bytes, and opens the input as a frame.
 #[cfg(any(test, feature = "fuzz"))]
 pub fn fuzz(data: &[u8]) {
     let mut frame = data.to_vec();

@@ -32,7 +32,7 @@ pub enum DeliverError {
     /// The frame is not one that a host has sent.
     #[error("the frame is corrupt, truncated, oversized or of an unknown version")]
     Corrupt,
-    /// The frame has another sender, receiver or deployment.
+    /// The frame names an unexpected sender, receiver or deployment.
     #[error("the frame is from host {from} of deployment {deployment_id} to host {to}; check the routing")]
     #[non_exhaustive]
     Misrouted {
@@ -99,7 +99,7 @@ impl TransportInbox {
         Ok(())
     }
 
-    /// Reports that the connection to `host` broke, so that it may return with another store.
+    /// Reports that the connection to `host` broke. The host may then return with another store.
     pub fn disconnected(&self, host: HostId) {
         self.0.state.lock().lost.insert(host);
         self.0.changed.notify_one();

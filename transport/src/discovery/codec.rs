@@ -20,7 +20,7 @@ const FILE_MAGIC: [u8; 8] = *b"LBHOSTS1";
 pub(crate) enum Message {
     /// Asks for the receiver's table if its digest differs.
     Digest(u64),
-    /// The sender's table. The receiver replies with its own if that still differs after merging.
+    /// The sender's table. The receiver replies with its own table if the two tables still differ after merging.
     Offer(Table),
     /// The sender's table, which ends the exchange.
     Reply(Table),

@@ -1,7 +1,8 @@
 //! The [`Registry`] of a host, which combines all sources of addresses.
 //!
-//! Invariants: a retired host has no address. Otherwise a static address wins over the application's registry, and that
-//! over gossip. The routes are unlocked while a watcher or the application's registry is called.
+//! Invariants: a retired host has no address. Otherwise a static address takes precedence over the application's
+//! registry, and that registry over gossip. The routes are unlocked while a watcher or the application's registry is
+//! called.
 
 use super::Address;
 use super::names::{Endpoint, Lookups, Resolver};
@@ -25,7 +26,7 @@ pub enum AddressSource {
     Static,
     /// The application's [`Registry`].
     Registry,
-    /// The host has advertised it.
+    /// The host has advertised the address by gossip.
     Gossip,
 }
 

@@ -65,7 +65,7 @@ pub(crate) struct Endpoint {
 
 #[derive(Default)]
 struct Cache {
-    /// The first one is dialled.
+    /// The resolved addresses. The first address is dialled.
     resolved: Vec<SocketAddr>,
     is_pending: bool,
     looked_up: Option<Instant>,
@@ -175,8 +175,8 @@ impl Endpoint {
 }
 
 impl Cache {
-    /// Adopts a result, and returns whether it differs. Known addresses keep their order, so that a server that
-    /// shuffles its answers moves no connection.
+    /// Adopts the result of a lookup, and returns whether it differs from the previous result. Known addresses keep
+    /// their order, so a DNS server that shuffles its answers moves no connection.
     fn update(&mut self, found: &[SocketAddr]) -> bool {
         let before = self.resolved.clone();
         self.resolved.retain(|address| found.contains(address));

@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - Only retirement deletes a record, and retirement is permanent.
-//! - Versions compare only within one store. Another store replaces a record only if an operator has approved it, or
-//!   if it has answered at the registered address. Connecting to it fences the old store's replicas for good.
+//! - Versions compare only within one store. Another store replaces a record only if an operator has approved it, or if
+//!   it has answered at the registered address. Connecting to the new store fences the old store's replicas for good.
 //! - A host does not move while another process answers at its registered address, so a copy of its directory cannot
 //!   displace it.
 
@@ -11,7 +11,7 @@ use super::{Address, Labels};
 use longboat_raft::{HostId, Rng, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The most records. Every host connects to all of them.
+/// The most records in a table. Every host connects to all hosts in the table.
 pub(crate) const HOSTS_MAX: usize = 1024;
 /// The most retired host IDs.
 pub(crate) const RETIRED_MAX: usize = 1 << 16;
@@ -37,7 +37,8 @@ pub struct Record {
     /// How often an operator has approved a store for this host ID.
     pub(crate) approvals: u64,
     pub(crate) incarnation: u64,
-    /// Counts changes within an incarnation, from 1. A record made from a handshake has 0, and lacks the labels.
+    /// Counts changes within an incarnation, from 1. A record made from a handshake has sequence 0, and lacks the
+    /// labels.
     pub(crate) sequence: u64,
 }
 
@@ -46,7 +47,7 @@ pub struct Record {
 pub(crate) struct Evidence {
     /// The store and incarnation that answer at the registered address now.
     pub(crate) connected: Option<(StoreId, u64)>,
-    /// The store that last answered there, even before gossip was turned on.
+    /// The store that last answered at the registered address, even before gossip was turned on.
     pub(crate) last_store: Option<StoreId>,
     /// The registered address does not come from gossip.
     pub(crate) is_pinned: bool,
@@ -113,7 +114,7 @@ impl Table {
         } else if has_moved {
             return Err(Rejection::NewStore);
         } else {
-            // Perhaps the host was wiped in place. Its address will tell.
+            // Perhaps the host was wiped in place. A connection to its address will show that.
             false
         };
         known.approvals = known.approvals.max(new.approvals);
@@ -124,21 +125,21 @@ impl Table {
         Ok(is_newer || is_approved)
     }
 
-    /// Merges another host's copy of the local host's record, of which only the approvals can be news.
+    /// Merges another host's copy of the local host's record. Only the copy's approval count can be new.
     pub(crate) fn merge_own(&mut self, copy: &Record) -> bool {
         let own = self.records.get_mut(&copy.host);
         let behind = own.filter(|own| own.store == copy.store && own.approvals < copy.approvals);
         behind.map(|own| own.approvals = copy.approvals).is_some()
     }
 
-    /// Replaces a record regardless of its version: that of the local host, or an approved one.
+    /// Replaces a record regardless of its version. Used for the local host's record and for approved records.
     pub(crate) fn put(&mut self, record: Record) -> Result<(), Rejection> {
         self.check_room(record.host)?;
         self.records.insert(record.host, record);
         Ok(())
     }
 
-    /// Retires a host. Returns false if it was retired before, or [`RETIRED_MAX`] others are.
+    /// Retires a host. Returns false if the host was already retired, or if [`RETIRED_MAX`] other hosts are retired.
     pub(crate) fn retire(&mut self, host: HostId) -> bool {
         let is_new = self.retired.len() < RETIRED_MAX && self.retired.insert(host);
         if is_new {

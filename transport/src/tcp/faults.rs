@@ -1,7 +1,7 @@
-//! Tells a peer that responds but cannot be connected from one that is down.
+//! Distinguishes a peer that is down from a peer that responds but has no working connection.
 //!
-//! Invariant: a fault rests on a recent handshake, so a peer that stops soon has none. Faults only explain, or refuse a
-//! recovery, because some come from handshakes that were not authenticated.
+//! Invariant: a fault requires a recent handshake, so a peer's fault expires soon after the peer stops. Faults are used
+//! only as diagnostics and to refuse a recovery, because some faults come from handshakes that were not authenticated.
 
 use super::TcpTransport;
 use super::hello::HelloError;
@@ -36,7 +36,7 @@ impl LinkFault {
         matches!(self, Self::Refused(why, _) if Foreign::is_described_by(why))
     }
 
-    /// What an operator can do about it.
+    /// What an operator can do about the fault.
     pub fn remedy(&self) -> &'static str {
         match self {
             _ if self.is_foreign() => {
@@ -76,14 +76,15 @@ impl fmt::Display for LinkFault {
 pub(super) enum Failure {
     /// The peer has responded.
     Fault(LinkFault),
-    /// Nothing has, or something else than the peer.
+    /// Nothing has responded, or the response did not come from the peer.
     Unanswered(String),
 }
 
 impl Failure {
     pub(super) fn of_tls(refusal: &Refusal) -> Self {
         match refusal {
-            // A proxy closes the connection if its backend is down. The others come from another host or service.
+            // A proxy closes the connection if its backend is down. The other two refusals come from another host or
+            // service.
             Refusal::Closed | Refusal::Name { .. } | Refusal::Protocol(_) => Self::Unanswered(refusal.to_string()),
             _ => Self::Fault(LinkFault::Tls(refusal.to_string())),
         }
@@ -104,10 +105,10 @@ impl Failure {
 /// What a peer's inbound connections have shown.
 #[derive(Debug, Default)]
 pub(super) struct Contact {
-    /// The peer's last handshake that led to no open connection, with the peer's store or the reason why TLS refused
-    /// it.
+    /// The peer's last handshake that did not lead to an open connection. Holds the peer's store, or the reason why TLS
+    /// refused the handshake.
     unverified: Option<(Instant, Result<StoreId, String>)>,
-    /// Since when it has accepted this host's connection without making one.
+    /// The time since which the peer has accepted this host's connection without dialling back.
     one_way_since: Option<Instant>,
 }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 pub(super) const FRAME_HEADER_BYTES: usize = 20;
 const MAGIC: [u8; 2] = *b"LB";
-/// A frame's type is this plus its sender's finalized level.
+/// A frame's type byte is this number plus the sender's finalized level.
 const TYPE_FRAME: u8 = 1;
 
 /// The reason why a frame is invalid.
@@ -40,7 +40,7 @@ pub(super) struct FrameHeader {
 }
 
 impl FrameHeader {
-    /// The header of the frame with this first part and this length in all.
+    /// Encodes the header of a frame that begins with `first` and has `len` bytes in total.
     pub(super) fn encode(version: u8, finalized: u32, first: &[u8], len: usize) -> [u8; FRAME_HEADER_BYTES] {
         let mut header = [0; FRAME_HEADER_BYTES];
         header[0..2].copy_from_slice(&MAGIC);

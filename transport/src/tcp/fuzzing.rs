@@ -19,7 +19,7 @@ use std::net::Shutdown;
 use std::sync::LazyLock;
 use std::time::Instant;
 
-/// Memory that a handshake may take, in bytes, besides what was received of it.
+/// The memory limit of a handshake in bytes, excluding the received bytes.
 pub const HANDSHAKE_MEMORY_MAX: usize = 64 << 10;
 /// The memory limit for a few frames: one of the maximum size, allocated after its header is verified, and small ones.
 pub const FRAMES_MEMORY_MAX: usize = FRAME_BYTES_LIMIT + (1 << 20);
@@ -116,7 +116,7 @@ fn messages(frame: &Bytes) -> Result<Vec<Incoming>, WireError> {
     wire::messages(frame.clone()).collect()
 }
 
-/// Workers look for their groups' messages in a frame that all of them have.
+/// Several workers share one frame, and each worker looks for the messages of its own groups.
 fn read_by_group(frame: &Bytes, all: &[Incoming]) {
     let mut groups: Vec<GroupId> = Vec::new();
     wire::for_each_group(frame, |group| groups.push(group)).expect("it was understood");

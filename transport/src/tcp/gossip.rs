@@ -32,7 +32,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-/// The most frames that wait for the gossip thread. A later round makes up for a dropped one.
+/// The most frames that wait for the gossip thread. A later round makes up for a dropped frame.
 const INBOX_FRAMES_MAX: usize = 64;
 /// How long a refused store stays listed after its last handshake. A running host redials every few seconds.
 const CONFLICT_LIFETIME: Duration = Duration::from_secs(60);
@@ -114,7 +114,8 @@ pub(super) struct Gossip {
     inbox: Mutex<Inbox>,
     /// The table differs from the file.
     is_dirty: AtomicBool,
-    /// A peer has refused this host as retired. It is not stored, because the peers say so at every handshake.
+    /// A peer has refused this host as retired. The flag is not stored, because the peers repeat the refusal at every
+    /// handshake.
     is_refused_as_retired: AtomicBool,
     awaited: Mutex<AwaitedSeeds>,
     /// Serializes writes, so that the newest table is written last.
@@ -127,14 +128,15 @@ pub(super) struct Gossip {
 
 struct State {
     table: Table,
-    /// The last claim that was refused for its store. Only known hosts have one.
+    /// Each host's last handshake record that was refused because of its store. Only known hosts have such a record.
     conflicts: BTreeMap<HostId, (Record, Instant)>,
 }
 
 /// Work for the gossip thread.
 #[derive(Default)]
 struct Inbox {
-    /// With whether the sender [shares this host's history](FrameSink::shares_history).
+    /// The received frames, each with its sender and whether that sender [shares this host's
+    /// history](FrameSink::shares_history).
     frames: Vec<(HostId, Bytes, bool)>,
     /// The hosts to compare digests with before the next round.
     urgent: BTreeSet<HostId>,
@@ -194,7 +196,8 @@ impl TcpTransport {
         self.gossip().is_ok_and(|gossip| gossip.is_refused_as_retired.load(SeqCst) || is_listed(gossip))
     }
 
-    /// The seeds other than this host, if it has any and has never heard of another host by gossip.
+    /// The seeds other than this host. Returns `None` if there are no such seeds, or if this host has ever heard of
+    /// another host by gossip.
     pub fn awaited_seeds(&self) -> Option<AwaitedSeeds> {
         let gossip = self.gossip().ok()?;
         let table = &gossip.state.lock().table;
@@ -290,7 +293,8 @@ impl Gossip {
         }
     }
 
-    /// An earlier refusal was that of another cluster, or will be repeated once the retirement has spread.
+    /// Clears the flag that a peer refused this host as retired. That refusal either came from another cluster, or will
+    /// be repeated once the retirement has spread.
     pub(super) fn learn_of_acceptance(&self) {
         self.is_refused_as_retired.store(false, SeqCst);
     }

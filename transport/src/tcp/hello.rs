@@ -18,7 +18,8 @@ use prost::Message as _;
 /// The lowest wire version that this build speaks.
 pub(super) const WIRE_VERSION_LOWEST: u8 = 1;
 
-/// The most bytes of a handshake message; ours have less than 800, and a notice is left out unless it fits.
+/// The size limit of a handshake message. This build's messages have fewer than 800 bytes, and omit a notice that does
+/// not fit.
 pub(super) const HELLO_BYTES_MAX: usize = 1024;
 pub(super) const HELLO_ENVELOPE_BYTES: usize = 16;
 /// The lane of a probe. No such lane exists, so every build replies with its identity and replaces no connection.
@@ -205,7 +206,8 @@ impl Hello {
         !self.advertised_address.is_empty()
     }
 
-    /// Whether this answer refuses the local host because it is retired. Release 0.1.4 says so only in these words.
+    /// Whether this answer refuses the local host because it is retired. Release 0.1.4 signals a retirement only
+    /// through the text of the refusal.
     pub(super) fn reports_retirement(&self, config: &TcpConfig) -> bool {
         self.refusal.starts_with(&format!("host {} is refused: it is retired", config.host_id))
     }
@@ -249,7 +251,7 @@ impl Hello {
         (StoreId(u128::from(self.store_id_high) << 64 | u128::from(self.store_id_low)), self.incarnation)
     }
 
-    /// The answer to `asked`, which may be anything that could be decoded.
+    /// The answer to `asked`, which may be any handshake that could be decoded, valid or not.
     pub(super) fn answer(config: &TcpConfig, asked: &Self, refusal: Option<&HelloError>) -> Self {
         let mut answer = Self::new(config, Lane::Control, HostId(asked.host_id));
         answer.lane = asked.lane;

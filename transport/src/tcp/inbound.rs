@@ -17,8 +17,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How much one connection may read per poll, in bytes, before the others have their turn; a read that is under way is
-/// finished.
+/// The bytes that one connection may read per poll before the next connection has its turn. The last read may exceed
+/// the limit.
 const READ_BYTES_PER_POLL: usize = 1 << 20;
 
 /// Why a connection is closed.
@@ -103,7 +103,7 @@ pub(super) struct Inbound {
 /// The outcome of a successful read.
 #[derive(Debug)]
 pub(super) enum Read {
-    /// Nothing more until the socket is readable again.
+    /// There is no more data until the socket is readable again.
     Later,
     /// A handshake arrived. Validate it before reading on.
     Greeted(Hello),
@@ -125,7 +125,7 @@ impl Inbound {
         }
     }
 
-    /// Where this connection comes in the order of reading: control never waits for bulk.
+    /// This connection's position in the read order, which puts control lanes before bulk lanes.
     pub(super) fn rank(&self) -> u8 {
         match self.phase {
             Phase::Open(greeting) => greeting.lane as u8,
@@ -150,7 +150,7 @@ impl Inbound {
                     Some(hello) => return Ok(Read::Greeted(hello)),
                     None => 0,
                 },
-                // Only the end of the stream is polled for.
+                // An unverified connection is polled only for the end of its stream.
                 Phase::Unverified { .. } => return Err(CloseReason::Unverified),
                 Phase::Open(greeting) => self.deliver(greeting, counters, upgrade, sink, frames)?,
             };
@@ -190,7 +190,7 @@ impl Inbound {
         (self.receipt, self.next_receipt) = (read, Some(now + interval));
         match self.socket.write(&[IoSlice::new(&read.to_le_bytes())]) {
             Ok(..RECEIPT_BYTES) => Err(CloseReason::Receipts),
-            // A broken connection is closed by reading, after its remaining frames.
+            // The read path closes a broken connection, after delivering its remaining frames.
             _ => Ok(false),
         }
     }
@@ -202,8 +202,8 @@ impl Inbound {
         if written == Ok(RECEIPT_BYTES) { Ok(()) } else { Err(CloseReason::Renewed) }
     }
 
-    /// Hands the whole frames of the buffer to the sink. Returns how many bytes the frame at its front needs, 0 while
-    /// unknown.
+    /// Passes the buffer's complete frames to the sink. Returns the size of the incomplete frame at the buffer's front,
+    /// or 0 while that size is unknown.
     fn deliver(
         &mut self,
         from: Greeting,
@@ -212,7 +212,7 @@ impl Inbound {
         sink: &mut dyn FrameSink,
         frames: &mut usize,
     ) -> Result<usize, CloseReason> {
-        // The connection may be older than the finalization.
+        // Check the peer's level again, because the connection may predate the finalization.
         upgrade.admit(from)?;
         let bytes = &mut self.buffer.bytes;
         while bytes.len() >= FRAME_HEADER_BYTES {
@@ -233,7 +233,7 @@ impl Inbound {
     }
 }
 
-/// The connections, in slots that are used again under another generation.
+/// The inbound connections, in slots. A slot gets a new generation each time it is reused.
 #[derive(Debug, Default)]
 pub(super) struct Inbounds {
     slots: Vec<Slot>,
@@ -251,7 +251,7 @@ impl Inbounds {
         self.slots.iter_mut().filter_map(|slot| slot.connection.as_mut()).for_each(|c| c.buffer.shrink());
     }
 
-    /// Takes a slot for a connection that is about to be put there.
+    /// Reserves a slot for a new connection.
     pub(super) fn reserve(&mut self) -> (usize, u32) {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.slots.push(Slot::default());
@@ -274,7 +274,7 @@ impl Inbounds {
         self.put(slot, connection);
     }
 
-    /// The connection of an event, unless that is an event of an earlier one.
+    /// Returns the connection that an event is for, or `None` if the event is for an earlier connection in this slot.
     pub(super) fn at(&mut self, slot: usize, generation: u32) -> Option<&mut Inbound> {
         let slot = self.slots.get_mut(slot).filter(|slot| slot.generation == generation)?;
         slot.connection.as_mut()
@@ -289,7 +289,7 @@ impl Inbounds {
         self.slots[slot].generation
     }
 
-    /// Gives a slot back, with the connection that was in it, if one was.
+    /// Frees a slot, and returns the slot's connection if it had one.
     pub(super) fn remove(&mut self, slot: usize) -> Option<Inbound> {
         let place = &mut self.slots[slot];
         place.generation = place.generation.wrapping_add(1) & token::GENERATION_MASK;

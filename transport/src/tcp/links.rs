@@ -1,6 +1,7 @@
 //! The connections between external clients and a host's endpoint, on either side, after their handshakes.
 //!
-//! Each carries frames of call records in both directions. One thread polls them all, and it is never the Raft poller.
+//! Each connection carries frames of call records in both directions. One thread polls all connections, and that thread
+//! is never the Raft poller.
 //!
 //! Invariant: a peer is reported as disconnected after its last frame, and before any frame of its next connection.
 
@@ -24,7 +25,7 @@ use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
 const EVENTS_MAX: usize = 256;
-/// The most that one connection is read in one poll, so that it cannot keep the others waiting.
+/// The most bytes that one poll reads from one connection, so that the other connections do not wait long.
 const READ_BYTES: usize = 256 << 10;
 const WAKE: Token = Token(usize::MAX);
 
@@ -39,15 +40,15 @@ pub struct Established {
     pub level: u32,
 }
 
-/// A set of connections, as a [`Transport`]. All lanes of a peer share its connection, so an empty frame is delivered
-/// whenever a part of a frame shows that the peer is alive.
+/// A set of connections, as a [`Transport`]. All lanes of a peer share one connection. So when only part of a frame has
+/// arrived, an empty frame is delivered to show that the peer is alive.
 #[derive(Debug)]
 pub struct Links {
     queue_bytes_max: usize,
     registry: mio::Registry,
     waker: mio::Waker,
     poller: Mutex<(mio::Poll, Events)>,
-    /// The feature level of each connected peer. Apart from the state, which is locked during system calls.
+    /// The feature level of each connected peer. The map is separate from `state`, which is locked during system calls.
     levels: RwLock<AHashMap<HostId, u32>>,
     state: Mutex<State>,
 }
@@ -81,7 +82,8 @@ impl Links {
         Ok(Self { queue_bytes_max, registry, waker, poller, levels: RwLock::default(), state: Mutex::default() })
     }
 
-    /// Adds the connection to `peer`, from any thread. It is dropped if the peer has one already, or the set is closed.
+    /// Adds the connection to `peer`, from any thread. The connection is dropped if the peer already has one, or the
+    /// set is closed.
     ///
     /// # Errors
     /// Fails if the socket cannot be polled.
@@ -200,7 +202,7 @@ impl Transport for Links {
             state.ready.is_empty() && state.events.is_empty()
         };
         let (poll, events) = &mut *self.poller.lock();
-        // Only a signal makes it fail.
+        // Only a signal makes the poll fail.
         let _ = poll.poll(events, Some(if is_idle { timeout } else { Duration::ZERO }));
         let State { links, ready, .. } = &mut *self.state.lock();
         for event in events.iter().filter(|event| event.token() != WAKE) {

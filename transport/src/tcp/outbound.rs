@@ -4,8 +4,8 @@
 //! polling thread flushes. Only the polling thread opens and closes connections; a sender whose write fails sets
 //! [`Link::Broken`] and wakes it.
 //!
-//! A *renewal* replaces a working connection without losing frames: new ones are held back until the peer has read the
-//! old connection to its end and the next one is up.
+//! A *renewal* replaces a working connection without losing frames. New frames are held back until the peer has read
+//! the old connection to its end and the new connection is up.
 //!
 //! Invariant: no write bypasses a non-empty queue, so frames stay in order.
 
@@ -31,11 +31,11 @@ use std::time::{Duration, Instant};
 
 /// The most buffers that one system call takes (`UIO_MAXIOV` of Linux).
 const VECTORS_MAX: usize = 1024;
-/// A shorter-lived connection counts as a failed attempt, which prevents a reconnect loop.
+/// A connection that lasts less than this counts as a failed attempt, which prevents a reconnect loop.
 const LIVED: Duration = Duration::from_secs(1);
 
-/// How long a renewal holds frames back for the peer's last receipt, before it gives them up. A receipt may be two
-/// of its intervals late.
+/// How long a renewal holds frames back while it waits for the peer's last receipt. After this time the frames are
+/// dropped. A receipt may be late by two receipt intervals.
 const DRAIN: Duration = Duration::from_millis(500);
 
 /// The outbound connections to one host.
@@ -52,7 +52,7 @@ impl Peer {
     const PROBE: usize = Lane::ALL.len();
     pub(super) const LINKS: usize = Self::PROBE + 1;
 
-    /// `index` is its place in the table of peers.
+    /// `index` is the peer's position in the table of peers.
     pub(super) fn new(shared: &Shared, host: HostId, index: usize) -> Self {
         let links = std::array::from_fn(|link| Mutex::new(Outbound::new(shared, host, index * Self::LINKS + link)));
         Self { host, links, contact: Mutex::default() }
@@ -98,7 +98,7 @@ impl Peer {
         shared.call_poller();
     }
 
-    /// Probes the peer if a lane has stalled, and redials if it has hung. Returns whether a connection was lost.
+    /// Probes the peer if a lane has stalled, and redials if the lane has hung. Returns whether a connection was lost.
     pub(super) fn check(&self, shared: &Shared, now: Instant) -> bool {
         let mut lost = false;
         match self.lanes().iter().map(|lane| lane.lock().check()).max() {
@@ -123,9 +123,9 @@ impl Peer {
 
 #[derive(Debug)]
 enum Link {
-    /// Not wanted so far.
+    /// No connection has been requested yet.
     Idle,
-    /// To be made at this time.
+    /// The next connection attempt is due at `until`.
     Waiting { until: Instant },
     /// The connect is under way.
     Connecting { socket: Box<dyn Connection>, deadline: Instant },
@@ -142,7 +142,7 @@ enum Link {
 /// The frames that wait for the end of a renewal, within the limit of the send queue.
 #[derive(Debug)]
 struct Backlog {
-    /// The process that they are for.
+    /// The peer process that the frames are for.
     process: Process,
     frames: Vec<Vec<Bytes>>,
     bytes: usize,
@@ -168,9 +168,9 @@ pub(super) enum Change {
 pub(super) struct Outbound {
     host: HostId,
     lane: Lane,
-    /// Names this lane in events, together with `generation`.
+    /// Identifies this lane in socket events, together with `generation`.
     slot: usize,
-    /// Grows with every socket, so that an event of an earlier one is known as such.
+    /// Increases with every new socket, so that events of earlier sockets can be recognized.
     generation: u32,
     link: Link,
     address: Option<SocketAddr>,
@@ -228,7 +228,8 @@ impl Outbound {
 
     /// Like [`Outbound::send`], with the small frames `before` in the same write.
     pub(super) fn send_after(&mut self, shared: &Shared, mut before: &[Bytes], parts: &[Bytes], len: usize) -> Sent {
-        // Otherwise each frame may need to be queued or dropped.
+        // Write directly only if the link is up and its queue is empty. Otherwise each frame may need to be queued or
+        // dropped.
         let is_direct = self.queue.is_empty() && matches!(self.link, Link::Up { .. });
         if !is_direct {
             for frame in std::mem::take(&mut before) {
@@ -338,7 +339,7 @@ impl Outbound {
         }
     }
 
-    /// The bytes sent so far, and those that wait.
+    /// The number of bytes sent so far, and the number of queued bytes.
     pub(super) fn sent_and_queued_bytes(&self) -> (u64, usize) {
         (self.bytes_sent, self.queue_bytes + self.backlog.as_ref().map_or(0, |backlog| backlog.bytes))
     }
@@ -386,7 +387,7 @@ impl Outbound {
         token::outbound(self.slot, self.generation)
     }
 
-    /// A connection is wanted now, unless there is one or an attempt is due.
+    /// Requests a connection now, unless a connection exists or an attempt is already scheduled.
     pub(super) fn want(&mut self, now: Instant) {
         if matches!(self.link, Link::Idle) {
             self.link = Link::Waiting { until: now };
@@ -546,7 +547,7 @@ impl Outbound {
         }
     }
 
-    /// Writes what waits, as far as the socket takes it.
+    /// Writes as many queued bytes as the socket accepts.
     fn flush(&mut self, shared: &Shared, now: Instant) -> Change {
         while !self.queue.is_empty() {
             let Some(socket) = self.established() else { return Change::None };
@@ -578,8 +579,8 @@ impl Outbound {
         }
     }
 
-    /// Does what is due: notices a connection that a sender found broken, ends attempts that take too long, makes new
-    /// ones.
+    /// Does the work that is due. Closes a connection that a sender found broken, ends attempts that have timed out,
+    /// and starts new attempts.
     pub(super) fn maintain(&mut self, shared: &Shared, now: Instant) -> Change {
         let mut change = Change::None;
         match &self.link {
@@ -613,7 +614,7 @@ impl Outbound {
         }
     }
 
-    /// The host's address may have changed: a connection or attempt elsewhere is moved.
+    /// Handles a possible change of the host's address. A connection or an attempt to the old address is redialled.
     pub(super) fn readdress(&mut self, shared: &Shared, now: Instant) -> Change {
         if matches!(self.link, Link::Idle) {
             return Change::None;
@@ -633,8 +634,8 @@ impl Outbound {
         if was_up { Change::Lost } else { Change::Rescheduled }
     }
 
-    /// Records that `process` has answered another connection. One to any other process is dead even if it appears
-    /// open.
+    /// Records that `process` has answered on another connection. If this lane is connected to a different process, its
+    /// connection is dead even if it appears open.
     pub(super) fn answered(&mut self, process: Process, now: Instant) -> Change {
         self.stall.probe_answered();
         if self.connected_to().is_some_and(|known| known != process) { self.redial(now) } else { Change::None }

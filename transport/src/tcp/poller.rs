@@ -35,12 +35,12 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// State that only the polling thread touches.
 #[derive(Debug)]
 pub(super) struct Poller {
-    /// Found by `wait`, not yet handled.
+    /// The events that `wait` found and that are not handled yet.
     events: Vec<Event>,
     listener: Option<Box<dyn Listener>>,
     accept_again: Option<Instant>,
     inbound: Inbounds,
-    /// Connections to read: rank, slot, generation. Kept for its memory.
+    /// The connections to read, each as rank, slot and generation. The vector is a field so that its memory is reused.
     readable: Vec<(u8, usize, u32)>,
     /// The process that last answered at each host's registered address, and since when.
     verified: BTreeMap<HostId, (Process, Instant)>,
@@ -52,9 +52,9 @@ pub(super) struct Poller {
     next_renewal: Option<Instant>,
     /// Hosts to report as disconnected, at the end of the poll.
     lost: Vec<HostId>,
-    /// When something is due; `None`: never.
+    /// The next timer deadline, or `None` if there is no timer.
     due: Option<Instant>,
-    /// Something has changed that `due` does not know of.
+    /// Whether the state has changed since `due` was computed.
     stale: bool,
 }
 
@@ -110,7 +110,7 @@ impl Poller {
         self.drop_foreign(shared, now);
     }
 
-    /// Ends the connections that this host has made with another cluster while it had none.
+    /// Closes the connections to hosts of another cluster. Such connections date from before this host had a cluster.
     fn drop_foreign(&mut self, shared: &Shared, now: Instant) {
         let foreign = self.inbound.iter().filter_map(|(slot, connection)| {
             let Phase::Open(Greeting { host, cluster, .. }) = connection.phase else { return None };
@@ -124,14 +124,14 @@ impl Poller {
         }
     }
 
-    /// Handles what has happened. Returns the number of frames handed over.
+    /// Handles the pending events. Returns the number of delivered frames.
     pub(super) fn poll(&mut self, shared: &Shared, sink: &mut dyn FrameSink) -> usize {
         if self.events.is_empty() {
             shared.sockets.gather(&mut self.events);
         }
         let now = shared.sockets.now();
         if shared.attention() {
-            // Before reading, since the TLS settings may have changed.
+            // Review the connections before reading, since the TLS settings may have changed.
             self.review(shared, now);
         }
         let mut accept = false;
@@ -194,7 +194,7 @@ impl Poller {
         self.verified.get(&greeting.host).is_some_and(|(process, _)| *process == greeting.process())
     }
 
-    /// Whether a reply may be a delayed one from a predecessor of the verified process.
+    /// Whether a reply may be a delayed reply from a predecessor of the verified process.
     fn is_outdated(&self, greeting: &Greeting, dialled: Instant) -> bool {
         !self.is_verified(greeting) && self.verified.get(&greeting.host).is_some_and(|(_, since)| dialled < *since)
     }
@@ -205,7 +205,7 @@ impl Poller {
         }
     }
 
-    /// Trusts the process that answered at the registered address, in place of any other.
+    /// Trusts the process that answered at the registered address, in place of any earlier process of that host.
     fn verify(&mut self, shared: &Shared, sink: &mut dyn FrameSink, now: Instant, peer: &Peer, greeting: Greeting) {
         if !self.is_verified(&greeting) {
             self.verified.insert(peer.host, (greeting.process(), now));
@@ -261,7 +261,8 @@ impl Poller {
         generation: u32,
         frames: &mut usize,
     ) {
-        // Three times at most: the start of TLS, the handshake, and the frames that came with it.
+        // The loop runs at most three times: for the start of TLS, for the handshake, and for the frames that came with
+        // the handshake.
         while let Some(connection) = self.inbound.at(slot, generation) {
             let (counters, upgrade) = (&shared.counters, &shared.upgrade);
             let read = match shared.gossip.get().filter(|_| matches!(connection.phase, Phase::Open(p) if p.gossips)) {
@@ -307,8 +308,8 @@ impl Poller {
         hello: &Hello,
     ) -> Result<Greeting, CloseReason> {
         let socket = &*self.inbound.occupant(slot).socket;
-        // An answer that does not fit into a fresh socket, or meets a broken one, needs no handling: the other side
-        // runs into its deadline, and a broken connection shows when it is read.
+        // A failed or partial write of the answer needs no handling. The peer runs into its deadline, and the next read
+        // detects a broken connection.
         let answer = |answer: Hello| _ = socket.write(&[IoSlice::new(&answer.encode_enveloped())]);
         let authenticated = shared.tls.policy().check(socket, Direction::Inbound, hello.host());
         if let Err(why) = authenticated {
@@ -319,7 +320,7 @@ impl Poller {
         let offer = shared.gossip_over(socket);
         let gossip = offer.filter(|_| hello.offers_gossip());
         let known = |host| gossip.is_some() || shared.registry.knows(host);
-        // First, so that the query of a seed is refused too.
+        // Check the cluster first, so that a seed query from another cluster is refused too.
         let judged = shared
             .check_affiliation(hello)
             .and_then(|()| hello.check_request(&shared.config, known))
@@ -354,7 +355,7 @@ impl Poller {
         watched.inspect_err(|errno| self.close(shared, slot, &CloseReason::Broken(*errno))).is_ok()
     }
 
-    /// Leaves a connection unread until it is verified. Only the newest per host and lane is kept.
+    /// Leaves a connection unread until it is verified. Only the newest connection per host and lane is kept.
     fn hold(&mut self, shared: &Shared, now: Instant, slot: usize, greeting: Greeting) {
         // The host may have restarted at another address of its name.
         shared.registry.refresh(greeting.host);
@@ -450,7 +451,7 @@ impl Poller {
         })
     }
 
-    /// Does what is due and finds out when something is due next. Its cost grows with hosts, not with groups or frames.
+    /// Does the work that is due, and computes the next deadline. The cost grows with hosts, not with groups or frames.
     fn maintain(&mut self, shared: &Shared, now: Instant) {
         self.stale = false;
         let moved = std::mem::take(&mut *shared.moved.lock());
@@ -479,7 +480,7 @@ impl Poller {
                 let _ = listener.watch(token::LISTENER, EventFlags::IN);
             }
         }
-        // A connection that ended just now was counted by the review, which has to run again.
+        // The TLS review has counted a connection that ended just now, so the review must run again.
         self.due = earliest(earliest(due, self.accept_again), (self.stale && shared.tls.is_on()).then_some(now));
         self.stale = false;
     }
@@ -525,8 +526,9 @@ impl Poller {
     }
 }
 
-/// Rejects another store or an older incarnation than that of the process connected at the registered address. That
-/// process may have died unnoticed, so the address is probed, and a real successor is accepted when it retries.
+/// Compares a handshake with the process that is connected at the registered address, and rejects a different store or
+/// a lower incarnation. The connected process may have died unnoticed, so the address is probed, and a real successor
+/// is accepted when it retries.
 fn admit(shared: &Shared, greeting: Greeting, now: Instant) -> Result<Greeting, HelloError> {
     let Greeting { host, store, incarnation, .. } = greeting;
     let Some(peer) = shared.peer(host) else { return Ok(greeting) };

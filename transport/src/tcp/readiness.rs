@@ -1,7 +1,7 @@
 //! Level-triggered readiness on top of mio, which reports only changes.
 //!
-//! A reported flag is remembered, and repeated by every poll, until a call on the socket finds it exhausted. That takes
-//! no system call: a short read or write is enough.
+//! A reported flag is remembered, and repeated by every poll, until a call on the socket finds it exhausted. Detecting
+//! this takes no extra system call: a short read or write is enough.
 //!
 //! Invariant: only the polling thread sets flags, and a flag is cleared only if no event was recorded during the call
 //! that exhausted it. So a race causes a spurious event, never a lost one.
@@ -21,7 +21,7 @@ use std::time::Duration;
 
 /// The maximum number of events per system call. The rest are returned by the next call.
 const EVENTS_MAX: usize = 256;
-/// The token of everything that only ends a wait.
+/// The token of all event sources whose only purpose is to end a wait.
 pub(super) const WAKE: Token = Token(usize::MAX);
 /// The unit of the event counter in [`State::ready`].
 const ONE_EVENT: u32 = 1 << u8::BITS;
@@ -149,7 +149,8 @@ impl Watch {
     /// Reports `events`, errors and hang-ups under `name` from now on.
     pub(super) fn set(&self, name: u64, events: EventFlags) -> io::Result<()> {
         let (state, source) = (&self.state, &mut SourceFd(&self.descriptor));
-        // mio has no interest in the end of the stream alone, and no empty one. Unwanted flags are masked instead.
+        // mio cannot register interest in the end of the stream alone, or an empty interest. So unwanted flags are
+        // masked instead.
         let interest =
             if events.contains(EventFlags::OUT) { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
         let mut watched = self.registry.watched.lock();

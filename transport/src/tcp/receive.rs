@@ -17,9 +17,9 @@ const QUIET_READS: u32 = 64;
 /// The outcome of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Received {
-    /// This many bytes, and there may be more.
+    /// This many bytes were read, and more may be available.
     Some(usize),
-    /// This many bytes, maybe none; more when the socket is readable again.
+    /// This many bytes were read, possibly zero. No more are available until the socket is readable again.
     Drained(usize),
     /// The other side has closed.
     Closed,
@@ -35,7 +35,7 @@ pub(super) struct ReceiveBuffer {
 }
 
 impl ReceiveBuffer {
-    /// A buffer without memory; the first read gives it some.
+    /// Creates a buffer that allocates no memory until the first read.
     pub(super) fn new() -> Self {
         Self { bytes: BytesMut::new(), room_bytes: ROOM_BYTES_MIN, quiet: 0 }
     }
@@ -47,7 +47,7 @@ impl ReceiveBuffer {
         }
     }
 
-    /// Reads once. `needed` is how many bytes the frame at the front has in all, 0 while unknown.
+    /// Reads once. `needed` is the total size of the frame at the buffer's front, or 0 while that size is unknown.
     pub(super) fn receive(&mut self, socket: &dyn Connection, needed: usize) -> Received {
         let missing = needed.saturating_sub(self.bytes.len());
         let spare = self.bytes.capacity() - self.bytes.len();

@@ -1,7 +1,7 @@
 //! The transport's interface to the operating system: non-blocking connections and readiness events.
 //!
-//! [`System`](super::system::System) is the real implementation. The simulator's injects delays, power losses and
-//! mid-frame failures. Handshakes, framing, queueing and reconnection use the same code over both.
+//! [`System`](super::system::System) is the real implementation. The simulator's implementation injects delays, power
+//! losses and mid-frame failures. Handshakes, framing, queueing and reconnection use the same code over both.
 
 use super::tls::Session;
 use bytes::BytesMut;

@@ -1,11 +1,12 @@
 //! Detects connections that stay open but deliver nothing, as through a hung relay, which TCP cannot notice.
 //!
 //! The receiver sends back *receipts*: the number of bytes that it has read. They count bytes rather than frames, so a
-//! slow link shows progress within a large frame. When they stop, the sender probes the peer over a new connection. The
-//! old one is hung only if it is still stalled after the probe was answered. So a paused peer, a partition or a queue
-//! that delays all connections alike costs no frames.
+//! slow link shows progress within a large frame. When the receipts stop, the sender probes the peer over a new
+//! connection. The old connection counts as hung only if it is still stalled after the probe was answered. So a paused
+//! peer, a partition or a queue that delays all connections alike costs no frames.
 //!
-//! Time is counted in checks, four per election timeout: sending reads no clock, and a pause of this host is one check.
+//! Time is counted in checks, of which there are four per election timeout. So sending reads no clock, and a pause of
+//! this host counts as only one check.
 
 use std::time::Duration;
 
@@ -14,17 +15,20 @@ pub(super) const RECEIPT_BYTES: usize = 8;
 pub(super) const RENEWAL_REQUEST: u64 = 0;
 /// Checks without progress before a probe. The redial follows about two election timeouts after the hang.
 const STALLED_CHECKS: u32 = 7;
-/// How often that number doubles for a link that delivers in bursts, and so stalls again after each redial.
+/// The most times that `STALLED_CHECKS` is doubled for one link. A link that delivers in bursts would otherwise stall
+/// again after each redial.
 const DOUBLINGS_MAX: u32 = 3;
 
-/// A connection is clear only if a receipt leaves at most this part of what it confirms outstanding, plus a few frames.
+/// A connection is clear only if few bytes are outstanding after a receipt. The limit is the confirmed bytes divided by
+/// this number, plus a few frames.
 const OUTSTANDING_DIVISOR: u64 = 8;
 const OUTSTANDING_BYTES: u64 = 4 << 10;
-/// Until the next receipt, it stays clear for twice the bytes that the last receipt has confirmed, plus these.
+/// Until the next receipt, a connection stays clear while its outstanding bytes are at most this number plus twice the
+/// bytes that the last receipt confirmed.
 const BURST_BYTES: u64 = 32 << 10;
 
-/// The minimum interval between a connection's receipts, and the longest delay of one. It grows with the number of
-/// peers, or a host with many would send as many receipts as frames.
+/// The minimum interval between a connection's receipts, which is also the longest delay of a receipt. The interval
+/// grows with the number of peers. Otherwise a host with many peers would send as many receipts as frames.
 pub(super) fn receipt_interval(peers: usize) -> Duration {
     Duration::from_millis((10 * peers as u64).clamp(50, 200))
 }
@@ -43,10 +47,10 @@ pub(super) struct StallDetector {
     sent: u64,
     sent_at_check: u64,
     received: u64,
-    /// The bytes that the last receipt has confirmed, and whether it has left many outstanding.
+    /// The bytes that the last receipt has confirmed, and whether many bytes were still outstanding then.
     confirmed: u64,
     is_behind: bool,
-    /// Checks since the last receipt, and those of them that found data outstanding.
+    /// The number of checks since the last receipt, and how many of these checks found data outstanding.
     quiet: u32,
     stalled: u32,
     probe_answered: bool,

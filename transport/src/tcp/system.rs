@@ -24,7 +24,7 @@ const KEEPALIVE_PROBES: u32 = 3;
 /// Connections that may wait to be accepted.
 const BACKLOG: i32 = 1024;
 
-/// The sockets of this process that one transport has.
+/// The operating system sockets of one transport.
 #[derive(Debug)]
 pub(super) struct System {
     poll: Mutex<Poll>,
@@ -86,7 +86,7 @@ impl Sockets for System {
     }
 }
 
-/// A socket, of a connection or to listen.
+/// A connected socket or a listening socket.
 #[derive(Debug)]
 pub(super) struct SystemSocket {
     /// Declared first, so that it is dropped while the socket is open.
@@ -122,8 +122,8 @@ impl Connection for SystemSocket {
         if let Some(error) = self.socket.take_error()? {
             return Err(error);
         }
-        // A connect to a port without a listener may meet itself, when the kernel picks that very port for our side.
-        // Such a connection would also keep the listener that should be there from coming back.
+        // A socket that dials a port without a listener may connect to itself, if the kernel picks the same port as the
+        // source port. Such a connection would also keep the real listener from binding the port again.
         match (self.socket.local_addr(), self.socket.peer_addr()) {
             (Ok(local), Ok(peer)) if local.as_socket() == peer.as_socket() => {
                 Err(io::Error::new(io::ErrorKind::ConnectionRefused, "TCP self-connect: the peer is not listening"))

@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-/// The first byte of a TLS connection. That of a plaintext connection is `l`.
+/// The first byte of a TLS connection. A plaintext connection begins with `l`.
 pub const FIRST_BYTE: u8 = 0x16;
 
 /// How far a host has moved from plaintext to TLS. Hosts work together if their modes are equal or adjacent.
@@ -54,7 +54,8 @@ pub struct TlsStatus {
     pub mode: TlsMode,
     /// When this host's certificate, or a CA certificate that it depends on, expires.
     pub expires: SystemTime,
-    /// From when health warns of that: 14 days earlier, or a quarter of the certificate's lifetime if that is less.
+    /// When the health report starts to warn of the expiry. That is 14 days before the expiry, or a quarter of the
+    /// certificate's lifetime before it if that is less.
     #[serde(default = "SystemTime::now")]
     pub renewal_due: SystemTime,
     /// The number of established connections without TLS, inbound and outbound.
@@ -75,7 +76,8 @@ pub(super) enum Direction {
 pub(super) struct Standing {
     /// When the peer's certificate chain expires; `None` in plaintext.
     pub(super) expires: Option<SystemTime>,
-    /// Whether a new connection would use another certificate of this host, or the other protocol.
+    /// Whether a new connection would differ from this connection, either in this host's certificate or in whether it
+    /// uses TLS.
     pub(super) is_outdated: bool,
 }
 
@@ -137,8 +139,8 @@ impl Tls {
 }
 
 impl TcpTransport {
-    /// Replaces the TLS settings; `None` turns TLS off. The next poll closes the connections that they forbid. Those
-    /// that are merely outdated are replaced one at a time.
+    /// Replaces the TLS settings; `None` turns TLS off. The next poll closes the connections that the new settings
+    /// forbid. Connections that are merely outdated are replaced one at a time.
     pub fn set_tls(&self, credentials: Option<Credentials>) {
         let mut state = self.shared.tls.0.lock();
         (state.policy, state.reconnecting) = (Policy(credentials.map(Arc::new)), true);

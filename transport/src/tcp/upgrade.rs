@@ -1,8 +1,9 @@
 //! Finalizes a feature level, after which a host no longer works with builds below that level.
 //!
-//! Every frame states its sender's finalized level, so the news needs no reconnect and no frame can overtake it.
-//! Invariants: the level never falls. A host claims a level only once it is durable, and finalizes it before it reads
-//! a frame that claims it. The polling thread waits for that write only briefly, so a hung disk cannot block it.
+//! Every frame states its sender's finalized level, so a peer learns of a new level without a reconnect, and before it
+//! reads any later frame. Invariants: the level never falls. A host claims a level only once it is durable, and a
+//! receiver finalizes a frame's level before it reads that frame. The polling thread waits for that write only briefly,
+//! so a hung disk cannot block it.
 
 use super::TcpTransport;
 use super::hello::{Greeting, HelloError};
@@ -24,7 +25,7 @@ const POLLER_WAIT: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum UpgradeError {
-    /// A known host runs an older build.
+    /// A known host runs a build below the level to finalize.
     #[error("cannot finalize the upgrade: host {0} runs an older build; upgrade it first")]
     OlderBuild(HostId),
     /// A known host is not connected, so its build is unknown.
@@ -113,7 +114,7 @@ impl Upgrade {
         Ok(peer)
     }
 
-    /// Fails if `level`, that of the build of `host`, is below the finalized level.
+    /// Fails if the build of `host`, whose feature level is `level`, is below the finalized level.
     pub(crate) fn check_build(&self, host: HostId, level: u32) -> Result<(), OutdatedPeer> {
         if level < self.level() { Err(OutdatedPeer { host, level }) } else { Ok(()) }
     }
@@ -176,7 +177,7 @@ impl TcpTransport {
         let mut hosts: BTreeSet<_> = shared.registry.hosts().into_iter().chain(members.iter().copied()).collect();
         hosts.retain(|host| *host != shared.config.host_id && !lost.contains(host));
         shared.upgrade.finalize_with(level, by, &hosts, |host| self.peer_level(host))?;
-        // Any frame carries the news. This one reaches the hosts that share no group with this host.
+        // Any frame carries the new level. This extra frame reaches the hosts that share no group with this host.
         for host in hosts {
             self.send(host, Lane::Control, &[HostMessage::Origins(Vec::new()).encode()]);
         }

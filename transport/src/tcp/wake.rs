@@ -8,7 +8,7 @@ pub(super) struct Waker {
     bell: Bell,
     /// The polling thread waits, or is about to.
     parked: AtomicBool,
-    /// The wait under way, or the next one, is to end.
+    /// Whether the current wait, or else the next wait, must end.
     notified: AtomicBool,
 }
 
@@ -23,14 +23,14 @@ impl Waker {
         }
     }
 
-    /// Before the wait. Returns whether it may block: a wake from here on rings the bell.
+    /// Call before a wait. Returns whether the wait may block. From now on, a wake-up makes a system call.
     pub(super) fn park(&self) -> bool {
         let looked_too_early = plant::is("looked-before-it-sleeps") && !self.notified.load(SeqCst);
         self.parked.store(true, SeqCst);
         looked_too_early || !self.notified.load(SeqCst)
     }
 
-    /// After the wait. A wake that comes in between has ended the wait that is just over.
+    /// Call after a wait. A wake-up that arrives before this call counts for the wait that has just ended.
     pub(super) fn unpark(&self) {
         self.parked.store(false, SeqCst);
         self.notified.store(false, SeqCst);

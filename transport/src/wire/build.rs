@@ -10,22 +10,21 @@ pub type Parts = SmallVec<Bytes, 4>;
 
 /// The initial capacity of a frame's head.
 const HEAD_BYTES_START: usize = 4 << 10;
-/// The most that is reserved because of the frame before.
+/// The most capacity that a new head reserves based on the size of the previous frame.
 const HEAD_BYTES_START_MAX: usize = 64 << 10;
 
 /// Gathers the messages of one round that go to one host on one lane.
 ///
-/// Keeps its buffer from frame to frame: once the transport has let go of the last frame, the next one allocates
-/// nothing.
+/// The builder reuses its buffer. Once the transport has dropped the previous frame, the next frame allocates nothing.
 #[derive(Debug, Default)]
 pub struct FrameBuilder {
     head: BytesMut,
-    /// A place for the head, then the large runs.
+    /// A placeholder for the frame's head, followed by the large runs.
     parts: Parts,
     tail_bytes: usize,
     /// Where in `head` the last record starts, if that is a record of packed commits.
     open_commits: Option<usize>,
-    /// The length of the last frame's head. The next is likely to be as long, and growing it would copy it.
+    /// The length of the last frame's head. The next head is likely to be as long, and growing a head copies it.
     last_head_bytes: usize,
 }
 
@@ -131,7 +130,8 @@ impl FrameBuilder {
     #[inline(always)]
     fn push_record(&mut self, group: GroupId, history: History, message: &Message) {
         let (start, Message { from, to, term, body }) = (self.head.len(), message);
-        // The two messages of a write share one copy with their header.
+        // An append and its acknowledgement are the two messages of every write. Each is copied together with its
+        // header in one step.
         let (kind, flags, count) = match body {
             Body::Append { prev, commit, runs } => {
                 assert!(runs.len() <= APPEND_RUNS_MAX, "append of {} runs", runs.len());
@@ -153,7 +153,7 @@ impl FrameBuilder {
         self.head[start..start + 8].copy_from_slice(&word.to_le_bytes());
     }
 
-    /// Writes what is particular to a kind; returns kind, flags and count.
+    /// Writes the fields that are specific to the message's kind. Returns the kind, the flags and the count.
     #[inline(never)]
     fn push_body(&mut self, body: &Body) -> (u8, u8, u16) {
         let on = |set: bool, flag: u8| if set { flag } else { 0 };
@@ -213,7 +213,7 @@ impl FrameBuilder {
                 (kind::FORWARD, 0, 1)
             }
             Body::ForwardRefused { first_sequence, count, reason } => {
-                // A number of its own for the reason, then that of the membership error with its arguments.
+                // Encode a code for the reason, followed by the membership error's code and arguments.
                 let (reason, (error, a, b)) = match reason {
                     RefusedReason::NotLeader => (0, (0, 0, 0)),
                     RefusedReason::Busy => (1, (0, 0, 0)),

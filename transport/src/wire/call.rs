@@ -14,14 +14,14 @@ const CALL_HEADER_BYTES: usize = 46;
 const REQUEST: u8 = 1;
 const REPLY: u8 = 2;
 
-/// Identifies a call among all that a host ever makes to one peer.
+/// Identifies a call among all calls that a host ever makes to one peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CallId {
     /// The caller's store.
     pub store: StoreId,
     /// The caller's incarnation.
     pub incarnation: u64,
-    /// Increases with each such call of that incarnation.
+    /// Increases with each call of that incarnation to the same peer.
     pub number: u64,
 }
 
@@ -37,7 +37,7 @@ pub enum CallKind {
     },
     /// A reply.
     Reply {
-        /// 0 if the payload is the handler's reply; otherwise the reason why there is none.
+        /// 0 if the payload is the handler's reply; otherwise the reason why there is no reply.
         status: u8,
     },
 }

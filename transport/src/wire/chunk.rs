@@ -24,7 +24,7 @@ pub struct Chunk {
     pub history: History,
     /// The replica that sends.
     pub from: ReplicaId,
-    /// The replica that it is for.
+    /// The receiving replica.
     pub to: ReplicaId,
     /// The sender's term.
     pub term: Term,
@@ -36,7 +36,7 @@ pub struct Chunk {
     pub offset: u64,
     /// Bytes of the whole snapshot; 0 while the sender does not know it.
     pub total: u64,
-    /// The piece.
+    /// The chunk's data.
     pub data: Bytes,
     /// Whether the snapshot ends with this piece.
     pub last: bool,
@@ -69,9 +69,9 @@ pub struct ChunkStatus {
     pub to: ReplicaId,
     /// The answering replica's term; zero where it has none.
     pub term: Term,
-    /// The stream that this is about.
+    /// The ID of the stream that this status answers.
     pub stream_id: u64,
-    /// Bytes that were taken so far.
+    /// The number of bytes that the receiver has accepted so far.
     pub offset: u64,
     /// The state of the stream at the receiver.
     pub outcome: ChunkOutcome,

@@ -15,7 +15,7 @@ pub const HOST_ITEMS_MAX: usize = 4 << 10;
 /// The number of quiesced groups and the sum of their hashes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QuiescedSum {
-    /// How many.
+    /// The number of quiesced groups.
     pub count: u64,
     /// The wrapping sum of their hashes.
     pub sum: u64,
@@ -24,7 +24,7 @@ pub struct QuiescedSum {
 /// A host heartbeat.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HostHeartbeat {
-    /// Greater with every start of the sender.
+    /// The sender's incarnation, which increases with every start.
     pub incarnation: u64,
     /// The sender's heartbeat interval, in nanoseconds.
     pub interval_nanos: u64,
@@ -83,9 +83,9 @@ pub struct QuiescedGroup {
 /// A host's replica start counter. It increases with every replica start, also across restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Starts {
-    /// Greater with every start of the host.
+    /// The host's incarnation, which increases with every start.
     pub incarnation: u64,
-    /// Replicas started since then.
+    /// The number of replicas that this incarnation has started.
     pub count: u64,
 }
 
@@ -98,7 +98,8 @@ pub struct StoppedReplica {
     pub epoch: GroupEpoch,
     /// The replica.
     pub replica: ReplicaId,
-    /// The sender's start counter at the time. If it has advanced since, the replica may be running again.
+    /// The sender's start counter when the replica was found stopped. If the counter has advanced since, the replica
+    /// may be running again.
     pub as_of: Starts,
 }
 
@@ -128,8 +129,8 @@ pub struct ReadCheck {
     pub number: u64,
 }
 
-/// A host's health, and whether it takes leaders. Sent only by a host that balances, is not fit, or has just become
-/// fit.
+/// A host's health, and whether it accepts leadership. A host sends this status only if it balances leaders, is
+/// unhealthy, or has just become healthy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeadershipStatus {
     /// The sender's incarnation.
@@ -149,9 +150,9 @@ pub struct LeadershipStatus {
 /// The stalled step workers of a host. Workers whose numbers differ by a multiple of 64 are not told apart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StalledWorkers {
-    /// The number of step workers, from which the worker of a group follows.
+    /// The number of step workers, which determines the worker of each group.
     pub workers: u16,
-    /// A bit for each stalled one.
+    /// A bit for each stalled worker.
     pub mask: u64,
     /// The duration of the longest stall, in milliseconds.
     pub millis: u32,
@@ -178,7 +179,7 @@ pub enum HostMessage {
     Digest(Box<Digest>),
     /// The quiesced replicas in the differing buckets, at most [`HOST_ITEMS_MAX`].
     Quiesced(Side, Vec<QuiescedGroup>),
-    /// The groups in such a list whose state differs on the sender, at most [`HOST_ITEMS_MAX`].
+    /// The groups of a received `Quiesced` list whose state differs on the sender, at most [`HOST_ITEMS_MAX`].
     Differing(Vec<GroupId>),
     /// Replicas that have stopped although their host is running, at most [`HOST_ITEMS_MAX`].
     Gone(Vec<StoppedReplica>),
@@ -189,7 +190,7 @@ pub enum HostMessage {
     /// Asks which followers on the receiver are delegated to the sender. Sent only to a host that has accepted
     /// delegation.
     ReadCheck(ReadCheck),
-    /// The reply: the sum over those followers, as in [`HostHeartbeat::followed`].
+    /// The reply to a read check: the sum over the delegated followers, as in [`HostHeartbeat::followed`].
     ReadReply(ReadCheck, QuiescedSum),
     /// A rollback check: does the history of the receiver's store include this incarnation and position?
     RollbackCheck {
@@ -208,7 +209,7 @@ pub enum HostMessage {
         place: u64,
         /// The replying host's current incarnation.
         incarnation: u64,
-        /// Whether the store's history includes them.
+        /// Whether the store's history includes the incarnation and the position that were asked about.
         follows: bool,
     },
 }
@@ -347,7 +348,7 @@ impl HostMessage {
         } else {
             count
         };
-        // Before anything is allocated: the count is bounded, and the bytes are there.
+        // Before allocating, check that the count is within its limit and that the frame has enough bytes.
         if items > HOST_ITEMS_MAX {
             return Err(WireError::Malformed("too many list items"));
         }

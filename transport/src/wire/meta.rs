@@ -3,7 +3,7 @@
 use super::{Fields, META_BYTES_MAX, WireError};
 use longboat_raft::{Index, LogPos, Membership, SnapshotMeta, Term};
 
-/// The metadata's bytes. They are few and rare: allocations do not matter.
+/// Encodes snapshot metadata. The metadata is small and rarely sent, so allocations do not matter.
 pub(super) fn encode(meta: &SnapshotMeta) -> Vec<u8> {
     let mut out = Vec::with_capacity(128);
     out.extend_from_slice(&meta.pos.term.0.to_le_bytes());

@@ -29,7 +29,7 @@ pub struct Messages<F = fn(GroupId) -> bool> {
     records_end: usize,
     /// Where the next run of the tail starts.
     tail_at: usize,
-    /// Commits left of a packed record.
+    /// The number of commits that remain in the current packed record.
     commits_left: u32,
     state: State,
     wanted: F,
@@ -161,10 +161,11 @@ impl<F: FnMut(GroupId) -> bool> Iterator for Messages<F> {
 }
 
 impl<F: FnMut(GroupId) -> bool> Messages<F> {
-    /// Decodes the next messages into the empty `places`, from the first on. They are too large to move.
+    /// Decodes the next messages into `places`, in order. Every element of `places` must be empty. Messages are decoded
+    /// in place because they are too large to move.
     ///
     /// # Errors
-    /// If the frame is malformed after those messages. It then has no further ones.
+    /// Fails if the frame is malformed after the decoded messages. The frame then yields no further messages.
     pub fn read(&mut self, places: &mut [Option<Incoming>]) -> Result<(), WireError> {
         for place in places {
             assert!(place.is_none(), "the place holds an earlier message");
@@ -179,7 +180,7 @@ impl<F: FnMut(GroupId) -> bool> Messages<F> {
         Ok(())
     }
 
-    /// Fills the empty `place`, unless the frame is over.
+    /// Decodes the next message into the empty `place`, unless the frame has ended.
     fn advance(&mut self, place: &mut Option<Incoming>) -> Result<(), WireError> {
         if self.state == State::Unopened {
             self.records_end = open(&self.frame)?;

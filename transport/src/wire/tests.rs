@@ -27,7 +27,7 @@ fn any_pos() -> impl Strategy<Value = LogPos> {
 fn any_run() -> impl Strategy<Value = Run> {
     let payload = prop_oneof![8 => vec(any::<u8>(), 0..40), 1 => vec(any::<u8>(), 4000..9000)];
     let entry = (0u8..3, any::<u64>(), payload);
-    // A check is alone in its run.
+    // A check entry is always the only entry of its run.
     let entries =
         prop_oneof![5 => vec(entry, 1..6), 1 => any::<u64>().prop_map(|sequence| vec![(3, sequence, vec![])])];
     (entries, any::<u64>(), 0..u64::MAX / 2, any::<u64>(), any::<u64>()).prop_map(
@@ -177,7 +177,7 @@ fn any_chunk() -> impl Strategy<Value = Chunk> {
     )
 }
 
-/// Decodes in every way there is, to the end: that it returns is what is tested.
+/// Runs every decoder to the end of the frame. The test passes if all decoders return.
 fn decode_all(frame: &Bytes) {
     let records_max = frame.len();
     assert!(messages(frame.clone()).count() <= records_max + 1);

@@ -1,7 +1,7 @@
 //! The frames of hosts that a restore has put on a timeline: a seal around any other frame, and statements.
 //!
 //! A frame without a seal belongs to timeline zero. A seal is a part of its own, so that sealing copies nothing. The
-//! transport's checksum then covers only the seal, which therefore carries that of the next part.
+//! transport's checksum then covers only the seal, so the seal carries the checksum of the next part.
 
 use super::{BODY_SEALED, BODY_STATEMENT, Fields, Parts, WIRE_VERSION, WireError};
 use bytes::{BufMut, Bytes};

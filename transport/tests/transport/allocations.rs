@@ -56,6 +56,6 @@ fn building_sending_and_decoding_do_not_allocate_per_message() {
     }
     assert_eq!(decoded, rounds * round.len());
     assert_eq!(decoding, 0, "allocations while decoding 40 rounds");
-    // Now and then the kept buffer moves; that is per round and not per message.
+    // The reused buffer is occasionally reallocated, but per round and not per message.
     assert!(building + sending <= 40, "{building} allocations while building 40 rounds, {sending} while sending them");
 }

@@ -103,7 +103,7 @@ fn frames_that_are_sent_together_arrive_separately_and_in_order() {
     assert_eq!((one.transport.stats().frames_sent - before, two.closed_bad()), (48, 0));
 }
 
-/// What a socket did not take waits, and nothing is written past it.
+/// Bytes that the socket did not accept wait in the queue, and no later frame overtakes them.
 #[test]
 fn frames_of_a_full_lane_arrive_in_order() {
     let (_registry, mut one, mut two) = connected_pair(Lane::Bulk);
@@ -147,7 +147,7 @@ fn control_is_read_before_bulk_that_was_there_first() {
     deliver(&mut one, &mut two, Lane::Control, b"first");
     deliver(&mut one, &mut two, Lane::Bulk, b"first");
     two.seen.frames.clear();
-    // Small ones, so that a fresh socket holds several.
+    // The frames are small, so that a fresh socket holds several.
     let bulk = 1_000;
     for n in 0..bulk {
         assert_eq!(one.send(2, Lane::Bulk, &numbered(n, 4 << 10)), Sent::Queued);
@@ -155,7 +155,7 @@ fn control_is_read_before_bulk_that_was_there_first() {
     assert_eq!(one.send(2, Lane::Control, b"urgent"), Sent::Queued);
     let (mut handed_over, mut place) = (0, None);
     until("all frames", &mut [&mut one, &mut two], |hosts| {
-        // What this poll handed over.
+        // The frames that this poll delivered.
         let frames = &hosts[1].seen.frames[handed_over..];
         let control = frames.iter().position(|(_, lane, _)| *lane == Lane::Control);
         place = place.or(control.map(|at| (handed_over, at)));
@@ -198,7 +198,7 @@ fn a_wake_ends_the_wait_under_way_or_the_next_one() {
         let transport = one.transport.clone();
         std::thread::spawn(move || {
             for _ in 0..2 {
-                // Nothing else would end it before the test gives up.
+                // Only a wake-up can end this wait before the test times out.
                 transport.wait(Duration::from_secs(3_000));
                 tell.send(()).unwrap();
             }

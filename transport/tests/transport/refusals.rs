@@ -5,7 +5,7 @@ use longboat_raft::HostId;
 use longboat_transport::{Lane, Sent, StaticRegistry, TcpConfig, Transport};
 use std::sync::Arc;
 
-/// Says `bytes` to a host, and waits until that has closed the connection and counted it.
+/// Sends `bytes` to a host, and waits until the host has closed the connection and counted it as bad.
 fn is_thrown_out(host: &mut Host, what: &str, bytes: &[u8]) {
     let before = host.closed_bad();
     let mut stranger = Stranger::saying(host, bytes);
@@ -61,7 +61,8 @@ fn each_mismatch_of_a_handshake_is_refused_with_a_reason() {
 fn a_good_handshake_is_answered_and_its_frames_are_taken() {
     let (_registry, _one, mut two) = verified_pair();
     let mut stranger = Stranger::connect(two.transport.local_address());
-    // A later version that still speaks ours; the frame comes along with the handshake.
+    // The peer has a later wire version, but still supports this build's version. The frame arrives together with the
+    // handshake.
     let hello = RawHello { highest_version: 9, lane: 1, ..RawHello::good(1, 2) };
     stranger.say(&[hello.bytes(), raw_frame(b"hello"), raw_frame(b"again")].concat());
     until("two frames", &mut [&mut two], |hosts| hosts[0].seen.frames.len() == 2);
@@ -137,7 +138,7 @@ fn many_idle_connections_do_not_lock_a_host_out() {
     let (_registry, mut one, mut two) = pair();
     let strangers: Vec<_> = (0..100).map(|_| Stranger::connect(two.transport.local_address())).collect();
     deliver(&mut one, &mut two, Lane::Control, b"let me in");
-    // The bound on silent connections is 64, and the good one was one of 101.
+    // At most 64 connections may await a handshake, and 101 were opened, including the valid connection.
     assert!(two.closed_bad() >= 36, "{} of {} strangers were closed", two.closed_bad(), strangers.len());
 }
 

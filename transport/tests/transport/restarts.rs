@@ -38,7 +38,7 @@ fn a_lost_connection_is_made_again_without_a_frame_to_send() {
     deliver(&mut one, &mut two, Lane::Control, b"first run");
     let dropped = one.transport.stats().dropped_unreachable;
     let mut two = restarted(two, &registry, 2);
-    // Ours to the second incarnation, and its own to us.
+    // Wait for host 1's connection to the second incarnation, and for that incarnation's connection to host 1.
     until("two connections", &mut [&mut one, &mut two], |hosts| {
         hosts[0].seen.connected.iter().filter(|(_, _, incarnation)| *incarnation == 2).count() == 2
     });
@@ -60,7 +60,7 @@ fn a_new_incarnation_replaces_the_connections_of_the_former() {
     until("all three are closed", &mut [&mut two, &mut later], |_| former.iter_mut().all(Stranger::is_closed));
     assert_eq!((two.closed_bad(), two.seen.disconnected.as_slice()), (0, &[HostId(1)][..]));
     assert!(two.seen.here.contains(&HostId(1)), "that the former ones broke was told last");
-    // What the former incarnation left in the backlog must not throw out the present one.
+    // A connection that the previous incarnation left in the listen backlog must not displace the current incarnation.
     let mut ghost = Stranger::connect(address);
     ghost.say(&RawHello::good(1, 2).bytes());
     until("the ghost is refused", &mut [&mut two], |hosts| ghost.is_closed() && hosts[0].closed_bad() == 1);

@@ -14,13 +14,13 @@ pub(crate) const DEPLOYMENT: u64 = 0xb0a7;
 /// The number of polls before a test fails. Each waits up to 10 ms when there is nothing to do.
 const POLLS_MAX: usize = 3_000;
 
-/// What a host has been handed.
+/// The frames and events that a host has received.
 #[derive(Debug, Default)]
 pub(crate) struct Seen {
     pub(crate) frames: Vec<(HostId, Lane, Bytes)>,
     pub(crate) disconnected: Vec<HostId>,
     pub(crate) connected: Vec<(HostId, StoreId, u64)>,
-    /// Hosts of which the last news was that they are connected.
+    /// The hosts whose last reported event was a connection.
     pub(crate) here: BTreeSet<HostId>,
 }
 
@@ -77,7 +77,7 @@ pub(crate) fn config(id: u64) -> TcpConfig {
         deployment_id: DEPLOYMENT,
         store_id: StoreId(1000 + u128::from(id)),
         incarnation: 1,
-        // Short, so that tests do not wait for nothing; no test depends on how long it takes.
+        // The delays are short to keep the tests fast. No test depends on their length.
         reconnect_ms_min: 1,
         reconnect_ms_max: 20,
         ..TcpConfig::new(HostId(id), "127.0.0.1:0".parse().unwrap())
@@ -91,7 +91,7 @@ pub(crate) fn pair() -> (Arc<StaticRegistry>, Host, Host) {
     (registry, one, two)
 }
 
-/// Like [`pair`], but host 2 has verified host 1, so a raw client can speak for host 1 while that is not polled.
+/// Like [`pair`], but host 2 has verified host 1, so a raw client can speak for host 1 while host 1 is not polled.
 pub(crate) fn verified_pair() -> (Arc<StaticRegistry>, Host, Host) {
     let (registry, mut one, mut two) = pair();
     deliver(&mut one, &mut two, Lane::Control, b"verified");
@@ -107,7 +107,7 @@ pub(crate) fn connected_pair(lane: Lane) -> (Arc<StaticRegistry>, Host, Host) {
     (registry, one, two)
 }
 
-/// Polls the hosts in turn until `done`. Panics with `what` when that does not come.
+/// Polls the hosts in turn until `done`. Panics with `what` if `done` never becomes true.
 pub(crate) fn until(what: &str, hosts: &mut [&mut Host], mut done: impl FnMut(&mut [&mut Host]) -> bool) {
     for _ in 0..POLLS_MAX {
         let mut idle = true;
@@ -162,7 +162,7 @@ pub(crate) struct RawHello {
 }
 
 impl RawHello {
-    /// What host `from` says to host `to`.
+    /// A valid handshake from host `from` to host `to`.
     pub(crate) fn good(from: u64, to: u64) -> Self {
         Self {
             lowest_version: 1,
@@ -217,11 +217,11 @@ impl Stranger {
     }
 
     pub(crate) fn say(&mut self, bytes: &[u8]) {
-        // A connection that is closed meanwhile is what many tests are about.
+        // Ignore errors, because many tests expect the host to close the connection during the write.
         let _ = self.0.write_all(bytes);
     }
 
-    /// Whether the other side has closed; takes what it has said.
+    /// Whether the host has closed the connection. Consumes any bytes that the host has sent.
     pub(crate) fn is_closed(&mut self) -> bool {
         let mut bytes = [0; 512];
         loop {
@@ -237,7 +237,7 @@ impl Stranger {
     pub(crate) fn answer(&mut self) -> Option<RawHello> {
         let mut bytes = [0; 2048];
         let n = self.0.read(&mut bytes).ok()?;
-        // Frames may follow it.
+        // Frames may follow the handshake.
         let length = u32::from_le_bytes(bytes[8..12].try_into().unwrap()) as usize;
         RawHello::decode(bytes[..n].get(16..16 + length)?).ok()
     }

@@ -11,7 +11,7 @@ fn certificate() -> (String, String) {
     (made.cert.pem(), made.signing_key.serialize_pem())
 }
 
-/// A function that gives hosts one new certificate.
+/// Creates one certificate, and returns a function that installs it on a host.
 fn securing() -> impl Fn(&Host, TlsMode) {
     let (certificate, key) = certificate();
     move |host, mode| {

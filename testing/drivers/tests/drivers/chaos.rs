@@ -31,7 +31,7 @@ fn a_gray_fault_leaves_every_key_linearizable() {
     assert!(output.contains("longest pause") || output.contains("skipping"), "{output}");
 }
 
-/// `make compat` runs the same from the released build.
+/// `make compat` runs the same runbooks, starting from the released build.
 #[test]
 fn the_runbooks_lose_no_write() {
     let output = chaos(&["--runbooks", env!("CARGO_BIN_EXE_test_host")]);

@@ -11,7 +11,7 @@ const MEMBERS: &str = "--members 1,2,3";
 fn any_host_serves_any_key_and_all_of_it_is_there_after_a_restart() {
     for kind in ["", "--on-disk"] {
         let mut cluster = Cluster::new(3, &format!("{MEMBERS} {kind}"));
-        // Together they exceed the entries between two snapshots of each group.
+        // Together these writes exceed each group's snapshot interval.
         let [_, _, keys] = [1, 2, 3].map(|id| cluster.fill(id, &format!("from{id}-")));
         cluster.assert_has(1, &keys);
         wait_for("a snapshot", || !to_text(cluster.done(2, "INFO")).contains("snapshots_saved:0\r"));
@@ -24,7 +24,7 @@ fn any_host_serves_any_key_and_all_of_it_is_there_after_a_restart() {
 #[test]
 fn host_with_a_corrupt_group_serves_the_others() {
     let mut cluster = Cluster::new(3, MEMBERS);
-    // Too few for a snapshot in any group.
+    // These writes are too few to cause a snapshot in any group.
     let keys = cluster.fill(1, "");
     cluster.assert_has(3, &keys);
     cluster.terminate(3);

@@ -14,9 +14,9 @@ pub const GROUPS: u64 = 4;
 
 pub type Keys = BTreeMap<String, String>;
 
-/// Hosts with IDs from 1, which all know each other. The data directory of each has its ID as its name.
+/// Hosts with IDs from 1, which all know each other. Each host's data directory is named after the host's ID.
 pub struct Cluster {
-    /// First, so that the hosts are killed before their directory is deleted.
+    /// Declared first, so that the hosts are killed before their directory is deleted.
     servers: Servers,
     dir: TempDir,
     raft: BTreeMap<u64, SocketAddr>,
@@ -96,7 +96,7 @@ impl Cluster {
         retry(arguments, attempt).unwrap()
     }
 
-    /// Sends a command once. An error reply or a broken connection gives its text.
+    /// Sends a command once. An error reply or a broken connection is returned as an error text.
     pub fn ask(&self, id: u64, command: &str) -> Result<Reply, String> {
         let words: Vec<_> = command.split(' ').map(str::as_bytes).collect();
         match Client::connect(self.resp[&id], TIMEOUT).and_then(|mut client| client.ask(&words)) {
@@ -121,7 +121,7 @@ impl Cluster {
         retry(&format!("{text:?} from {command}"), attempt).unwrap();
     }
 
-    /// Gives 200 keys values that start with `prefix`.
+    /// Sets 200 keys to values that start with `prefix`.
     pub fn fill(&self, id: u64, prefix: &str) -> Keys {
         let keys: Keys = (0..200).map(|n| (format!("key{n}"), format!("{prefix}{n}"))).collect();
         keys.iter().for_each(|(key, value)| drop(self.done(id, &format!("SET {key} {value}"))));

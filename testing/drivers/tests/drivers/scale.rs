@@ -10,8 +10,8 @@ const DEMO: &str = env!("CARGO_BIN_EXE_demo_scale");
 
 #[test]
 fn a_failed_run_keeps_its_logs_and_leaves_no_host_running() {
-    // The demo runs the programs beside it. This `longboat` only makes certificates, so the demo fails with three
-    // hosts running.
+    // The demo runs the programs in its own directory. The substitute `longboat` there only makes certificates, so the
+    // demo fails with three hosts running.
     let programs = tempfile::tempdir_in(Path::new(DEMO).parent().unwrap()).unwrap();
     std::fs::hard_link(DEMO, programs.path().join("demo_scale")).unwrap();
     std::fs::hard_link(Path::new(DEMO).with_file_name("range_redis"), programs.path().join("range_redis")).unwrap();

@@ -7,7 +7,7 @@ mod request;
 
 use request::{REQUEST_BYTES_MAX, Request};
 
-/// Bytes of memory: serde buffers a value for every two bytes of input at worst.
+/// The memory limit in bytes: serde buffers a value for every two bytes of input at worst.
 const BYTES_MAX: usize = 8 << 20;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| longboat_fuzz::bounded(BYTES_MAX, || {

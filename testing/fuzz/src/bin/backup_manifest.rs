@@ -1,7 +1,7 @@
 //! Backup manifests: each is rejected with a printable message, or means the same after it is encoded and decoded
 //! again.
 //!
-//! An input that starts with `{` is a body, and gets each first line with the right checksum.
+//! An input that starts with `{` is a manifest body, and is tried with each kind of first line and a valid checksum.
 #![no_main]
 #![allow(dead_code, unreachable_pub)]
 
@@ -11,7 +11,7 @@ mod manifest;
 use longboat_cluster::envelope;
 use manifest::BackupManifest;
 
-/// Bytes of memory, for any input of a few kilobytes.
+/// The memory limit in bytes, for any input of a few kilobytes.
 const BYTES_MAX: usize = 1 << 20;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| longboat_fuzz::bounded(BYTES_MAX, || {

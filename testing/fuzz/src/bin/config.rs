@@ -5,7 +5,7 @@
 #[path = "../../../../nodehost/src/config/mod.rs"]
 mod config;
 
-/// Bytes of memory: a few for each byte of input, and the text of an error.
+/// The memory limit: a few bytes for each byte of input, plus the text of an error.
 const BYTES_MAX: usize = 1 << 20;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| longboat_fuzz::bounded(BYTES_MAX, || {

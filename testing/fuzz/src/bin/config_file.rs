@@ -5,7 +5,7 @@
 #[path = "../../../../nodehost/src/config/mod.rs"]
 mod config;
 
-/// Bytes of memory: a table for every two bytes of input at worst.
+/// The memory limit, which allows a table for every two bytes of input at worst.
 const BYTES_MAX: usize = 4 << 20;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| longboat_fuzz::bounded(BYTES_MAX, || {

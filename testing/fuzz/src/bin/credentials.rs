@@ -3,7 +3,7 @@
 
 use longboat_transport::tcp::fuzzing;
 
-/// Bytes of memory: a few copies of the input, and the parsed certificates.
+/// The memory limit, which allows a few copies of the input, and the parsed certificates.
 const BYTES_MAX: usize = 1 << 20;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| longboat_fuzz::bounded(BYTES_MAX, || fuzzing::credentials(data)));

@@ -6,7 +6,7 @@ use longboat_rsm::cursor::check_tables;
 use longboat_rsm::cursor::wire::{Request, Response};
 use longboat_rsm::lineage::Remains;
 
-/// An empty message of 2 bytes decodes to about 100, and inputs are a few kilobytes.
+/// The memory limit. An empty message of 2 bytes decodes to about 100 bytes, and inputs are a few kilobytes.
 const BYTES_MAX: usize = 16 << 20;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {

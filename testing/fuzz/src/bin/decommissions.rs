@@ -9,7 +9,7 @@ mod marks;
 
 use marks::Marks;
 
-/// Bytes of memory, for any input of a few kilobytes.
+/// The memory limit in bytes, for any input of a few kilobytes.
 const BYTES_MAX: usize = 1 << 20;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| longboat_fuzz::bounded(BYTES_MAX, || {

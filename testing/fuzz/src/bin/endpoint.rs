@@ -1,4 +1,5 @@
-//! What an endpoint reads: the hello, and then frames, which are the same however their bytes are divided.
+//! The input of an endpoint: a handshake and then frames. The decoded frames must not depend on how the bytes are
+//! fragmented.
 #![no_main]
 
 #[path = "../../../../nodehost/src/external/hello.rs"]

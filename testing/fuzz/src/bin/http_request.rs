@@ -7,7 +7,7 @@ mod http;
 
 use http::{REQUEST_BYTES_MAX, Request, Response};
 
-/// Bytes of memory: a padded request and a short response.
+/// The memory limit, which allows a padded request and a short response.
 const BYTES_MAX: usize = 64 << 10;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| longboat_fuzz::bounded(BYTES_MAX, || {

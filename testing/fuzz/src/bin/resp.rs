@@ -7,7 +7,7 @@ mod resp;
 
 use bytes::{Bytes, BytesMut};
 
-/// Bytes of memory per byte of input, and a base: places and arguments of a command cost a few words each.
+/// The memory limit. Each argument of a command, and its position, costs a few words.
 const BYTES_MAX: usize = 1 << 20;
 
 fn all(pieces: &[&[u8]]) -> (Vec<Vec<Bytes>>, bool) {

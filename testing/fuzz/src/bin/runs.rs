@@ -4,7 +4,7 @@
 #[path = "../../../../raft/tests/scenarios/decoding.rs"]
 mod decoding;
 
-/// Bytes of memory: what a run is decoded from is a few kilobytes, and its parts share its memory.
+/// The memory limit. A run is decoded from a few kilobytes, and its parts share the run's memory.
 const BYTES_MAX: usize = 1 << 20;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| longboat_fuzz::bounded(BYTES_MAX, || decoding::runs(data)));

@@ -3,7 +3,7 @@
 
 use longboat_rsm::split::SplitEntry;
 
-/// Bytes of memory: an input is a few kilobytes, and each of its bytes can name a member.
+/// The memory limit. An input is a few kilobytes, and each of its bytes can name a member.
 const BYTES_MAX: usize = 1 << 20;
 
 fn round_trip(data: &[u8]) {

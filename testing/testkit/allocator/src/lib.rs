@@ -1,6 +1,6 @@
 //! The counting global allocator of the allocation tests, the memory test and the fuzz targets.
 //!
-//! Using this crate installs the allocator for the whole binary, so it is apart from `testkit`.
+//! Using this crate installs the allocator for the whole binary, so the crate is separate from `testkit`.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;

@@ -1,4 +1,4 @@
-//! Passes HTTP requests to the S3 server, and makes that server seem faulty, distant or of another make.
+//! Passes HTTP requests to the S3 server, and makes that server seem faulty, distant or like another S3 implementation.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -9,9 +9,9 @@ use std::time::Duration;
 /// What the relay does with a request.
 #[derive(Clone, Copy, Debug)]
 pub enum Fault {
-    /// Passes it on.
+    /// Forwards the request.
     None,
-    /// Answers with this status and error code. Like S3, it repeats the request's headers.
+    /// Answers with this status and error code. Like S3, the reply repeats the request's headers.
     Refuse(u16, &'static str),
     /// Closes the connection.
     Cut,
@@ -21,14 +21,15 @@ pub enum Fault {
     LoseReply,
     /// Closes the connection before the last byte of the reply.
     CutReply,
-    /// Passes it on without the headers that begin with this text.
+    /// Forwards the request without the headers that begin with this text.
     Ignore(&'static str),
-    /// Changes the last byte of its body, and passes it on without the checksums that would reveal the change.
+    /// Changes the last byte of the request's body, and forwards the request without the checksums that would reveal
+    /// the change.
     Corrupt,
-    /// Refuses it if its body does not match its SHA-256 checksum, as Amazon S3 does. SeaweedFS 4.18 does not.
+    /// Refuses the request if its body does not match its SHA-256 checksum, as Amazon S3 does. SeaweedFS 4.18 does not.
     VerifyChecksum,
-    /// Passes it on once this many different requests have met this fault. So a client that waits for each reply before
-    /// its next request gets no reply.
+    /// Forwards the request once this many different requests have met this fault. So a client that waits for each
+    /// reply before its next request gets no reply.
     Gather(usize),
 }
 
@@ -139,13 +140,13 @@ impl Relay {
     }
 }
 
-/// Compares with the hash in the signature, which is the checksum in hexadecimal.
+/// Compares the body's hash with the hash in the signature, which is the checksum in hexadecimal.
 fn has_wrong_checksum(head: &str, body: &[u8]) -> bool {
     let hash = || hex::encode(ring::digest::digest(&ring::digest::SHA256, body));
     head.contains("x-amz-checksum-sha256: ") && !head.contains(&format!("x-amz-content-sha256: {}", hash()))
 }
 
-/// Also removes the signature, which covers the removed headers.
+/// Removes the headers that begin with `prefix`. Also removes the signature, which covers the removed headers.
 fn without(head: &str, prefix: &str) -> String {
     let is_kept = |line: &&str| !line.starts_with(prefix) && !line.starts_with("authorization:");
     head.split_inclusive('\n').filter(is_kept).collect()

@@ -1,4 +1,4 @@
-//! Tells the seeds that may lead to other hosts from those that name only this one.
+//! Distinguishes the seeds that may lead to other hosts from the seeds that name only this host.
 
 use super::GossipConfig;
 use crate::discovery::Address;
@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 
-/// The seeds of a host that has yet to meet another. It displays them, and why the last attempt failed.
+/// The seeds of a host that has not yet met another host. `Display` prints the seeds, and why the last attempt failed.
 #[derive(Clone, Debug)]
 pub struct AwaitedSeeds {
     /// The host is one of its own seeds, as the first host of a cluster is.
@@ -32,7 +32,8 @@ impl AwaitedSeeds {
         self.others.is_empty()
     }
 
-    /// Takes in the `addresses` of a seed other than the advertised address. This host has answered at the `own` ones.
+    /// Records the resolved `addresses` of a seed that differs from this host's advertised address. `own` has the
+    /// addresses at which this host itself has answered.
     pub(super) fn resolved(&mut self, seed: &Address, addresses: &[SocketAddr], own: &BTreeSet<SocketAddr>) {
         let Some(first) = addresses.iter().find(|address| own.contains(address)) else { return };
         self.may_be_first = true;

@@ -24,7 +24,7 @@ const QUERIES_MAX: usize = 32;
 /// How long an address that has answered is not queried again. The host is being dialled meanwhile, and further
 /// handshakes would only slow down a seed that is busy.
 const REQUERY_INTERVAL: Duration = Duration::from_secs(10);
-/// The minimum interval between two warnings about seeds, and between two about the file.
+/// The minimum interval between two warnings about seeds, and between two warnings about the `hosts` file.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 struct Rounds<'a> {
@@ -114,7 +114,7 @@ impl Rounds<'_> {
         }
         if peers.is_empty() || number.is_multiple_of(SEED_ROUNDS) {
             self.seeds.iter().for_each(Endpoint::refresh);
-            // Another host may have taken over the address of an unreachable one.
+            // Another host may have taken over the address of an unreachable host.
             let vacated = self.addresses(false);
             if let Some(address) = self.choose(&vacated) {
                 self.query(address);

@@ -10,14 +10,16 @@ use std::net::TcpStream;
 use std::os::fd::{AsRawFd, RawFd};
 use std::time::{Duration, Instant};
 
-/// The largest call, after a megabyte of others.
+/// The size limit of a frame, which fits the largest call after a megabyte of other calls.
 const FRAME_BYTES_MAX: usize = CALL_BYTES_MAX + (2 << 20);
 /// The frame with which a side shows that it is alive.
 const KEEPALIVE: &[u8] = &[0];
-/// How often it is sent while a large frame arrives, behind which the peer's pings wait, and how often while idle.
+/// The keepalive intervals while a large frame arrives, and while the link is idle. The peer's pings wait behind a
+/// large frame.
 const RECEIVING_INTERVAL: Duration = Duration::from_millis(100);
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
-/// A connection is closed once nothing has arrived for this long, or nothing of its output has left.
+/// A connection is closed once nothing has arrived for this long, or its queued output has made no progress for this
+/// long.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 
 /// Divides a stream of bytes into frames. Its memory grows only with the bytes that have arrived.
@@ -67,10 +69,10 @@ pub(super) struct Link {
     stream: TcpStream,
     tls: Option<EndpointSession>,
     input: FrameReader,
-    /// Encrypted already.
+    /// The unsent bytes, which are already encrypted.
     output: BytesMut,
     received_at: Instant,
-    /// When bytes last left, or the output was last empty.
+    /// When bytes were last written to the socket, or when the output was last empty.
     sent_at: Instant,
     /// No further event will come, so a short read does not mean that the socket is exhausted.
     has_ended: bool,
@@ -102,7 +104,8 @@ impl Link {
         self.input.0.len() + self.output.len()
     }
 
-    /// Fails if the peer has long sent or read nothing. Otherwise keeps it from concluding the same.
+    /// Fails if the peer has sent nothing or read nothing for too long. Otherwise sends a keepalive if the link is
+    /// idle, so that the peer does not time out.
     pub(super) fn check(&mut self, now: Instant) -> io::Result<()> {
         let (unheard, unsent) = (now.duration_since(self.received_at), now.duration_since(self.sent_at));
         if unheard > SILENCE_MAX || (unsent > SILENCE_MAX && !self.output.is_empty()) {
@@ -143,7 +146,8 @@ impl Link {
         Ok(())
     }
 
-    /// Reads once into `scratch`, and delivers the complete frames, or an empty one. Returns whether to read again.
+    /// Reads once into `scratch`, and delivers the complete frames, or an empty frame if none is complete. Returns
+    /// whether to read again.
     pub(super) fn receive(&mut self, scratch: &mut [u8], mut deliver: impl FnMut(Bytes)) -> io::Result<bool> {
         let bytes = match self.stream.read(scratch) {
             Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),

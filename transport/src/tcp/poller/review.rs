@@ -7,7 +7,8 @@ use crate::tcp::inbound::{CloseReason, Phase};
 use crate::tcp::tls::{Direction, Policy, Standing};
 use std::time::{Duration, Instant, SystemTime};
 
-/// The pause between replacing two outdated connections. Each delays its frames, and a quorum should not wait.
+/// The pause between replacing two outdated connections. Each replacement delays the connection's frames, so the
+/// connections to a quorum should not be replaced at once.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a peer has to replace its connection when asked.
 const RENEWAL_WAIT: Duration = Duration::from_secs(2);

@@ -1,7 +1,7 @@
 //! Accepts the certificate of any host of a trusted CA, for a seed or an endpoint whose ID is not known.
 //!
-//! Only the name check is deferred. [`super::Policy::check`] makes it once a seed has stated its ID, and
-//! [`super::RoleCredentials::connect`] after the handshake.
+//! Only the name check is deferred. [`super::Policy::check`] checks the name once a seed has stated its ID, and
+//! [`super::RoleCredentials::connect`] checks it after the handshake.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;

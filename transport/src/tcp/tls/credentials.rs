@@ -84,7 +84,8 @@ struct Loaded {
     validity: Validity,
 }
 
-/// The two deadlines of a certificate, or the earliest ones of a chain.
+/// The expiry time and the renewal time of a certificate. For a chain, each time is the earliest among its
+/// certificates.
 #[derive(Clone, Copy)]
 struct Validity {
     expires: SystemTime,
@@ -98,7 +99,8 @@ struct Trust {
 }
 
 impl Credentials {
-    /// Checks that the key belongs to the certificate, and that a peer with the same CAs would accept that for `host`.
+    /// Checks that the key belongs to the certificate, and that a peer with the same CAs would accept the certificate
+    /// for `host`.
     ///
     /// # Errors
     /// Names the first part that is unusable.
@@ -116,8 +118,8 @@ impl Credentials {
         self.loaded.validity.expires
     }
 
-    /// When one of those certificates should have been renewed: 14 days before it expires, or a quarter of its lifetime
-    /// if that is less.
+    /// When the certificate, or a CA certificate that it depends on, is due for renewal. That is 14 days before its
+    /// expiry, or a quarter of its lifetime before the expiry if that is less.
     pub fn renewal_due(&self) -> SystemTime {
         self.loaded.validity.renewal_due
     }
@@ -186,7 +188,7 @@ impl Trust {
         for intermediate in path.intermediate_certificates() {
             validity = validity.and(Validity::of(&intermediate.der())?);
         }
-        // webpki counts in whole seconds, and so allows one more.
+        // webpki counts in whole seconds, and so accepts a certificate for up to one second after its expiry.
         if now < validity.expires { Ok(validity) } else { Err(Refusal::Expired) }
     }
 }
@@ -207,7 +209,7 @@ fn any_host_client(trust: &Trust, client: &ClientConfig) -> ClientConfig {
 }
 
 impl Loaded {
-    /// `verify` checks the own chain as a peer would.
+    /// Parses the PEM files. `verify` checks the chain in these files as a peer would.
     fn new(
         pem: Pem<'_>,
         verify: impl FnOnce(&Trust, &[CertificateDer<'_>]) -> Result<Validity, Refusal>,
@@ -266,7 +268,7 @@ impl Validity {
     }
 }
 
-/// Blames the file that has to change for a host's own chain to be accepted.
+/// Explains why a host's own chain was refused, and names the file that has to change.
 fn explain(refusal: &Refusal, roots: &[CertificateDer<'_>], chain: &[CertificateDer<'_>]) -> CredentialsError {
     let unsupported = || {
         let root = unsupported_issuer(roots, chain).map(CredentialsError::Ca);

@@ -1,5 +1,5 @@
-//! Completes an elliptic curve key that lacks its optional public part, as Java writes them. ring requires that part,
-//! and checks it against the private one.
+//! Completes an elliptic curve key that lacks its optional public part, as keys from Java do. The ring crate requires
+//! the public part, and checks it against the private part.
 
 use rustls::pki_types::PrivateKeyDer;
 use x509_cert::Certificate;
@@ -7,7 +7,7 @@ use x509_cert::der::asn1::AnyRef;
 use x509_cert::der::{Decode, Encode, Tag, TagNumber, Tagged};
 use x509_cert::spki::ObjectIdentifier;
 
-/// P-256 and P-384, with the bytes of a private key.
+/// The curves P-256 and P-384, each with the size of its private key in bytes.
 const CURVES: [(ObjectIdentifier, usize); 2] =
     [(ObjectIdentifier::new_unwrap("1.2.840.10045.3.1.7"), 32), (ObjectIdentifier::new_unwrap("1.3.132.0.34"), 48)];
 /// The tags of the optional fields of a SEC 1 key (RFC 5915).

@@ -32,7 +32,7 @@ pub(super) fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, &'static
 }
 
 fn decode(pem: &[u8]) -> Result<String, &'static str> {
-    // A byte order mark selects UTF-16. Joined files have one each.
+    // A byte order mark selects UTF-16. Concatenated files have one mark per file.
     let text = encoding_rs::UTF_8.decode(pem).0.replace('\u{feff}', "");
     if text.contains('\0') { Err(BINARY) } else { Ok(text) }
 }

@@ -60,7 +60,7 @@ impl From<rustls::Error> for Refusal {
                 CertificateError::NotValidYetContext { .. } => Self::Early,
                 CertificateError::InvalidPurposeContext { .. } => Self::Usage,
                 CertificateError::NotValidForNameContext { expected, presented } => {
-                    // webpki lists them in their debug format.
+                    // webpki lists the presented names in their debug format.
                     let plain =
                         |name: &String| name.trim_start_matches("DnsName(\"").trim_end_matches("\")").to_owned();
                     Self::Name {

@@ -1,6 +1,6 @@
 //! A [`Connection`] that encrypts another one. Its readiness events stay those of the socket beneath.
 //!
-//! Two invariants make that work:
+//! Two invariants make this sharing of events work:
 //! - A read returns all that it has decrypted, because no event would announce plaintext that was kept here.
 //! - While the ciphertext of a write waits for the socket, the write's last byte is reported as unwritten. So the
 //!   caller keeps its write interest and its queue, and frames are dropped only before they are encrypted.
@@ -37,13 +37,13 @@ pub struct Session {
 #[derive(Debug)]
 struct State {
     tls: rustls::Connection,
-    /// Read from the socket, and not yet given to `tls`.
+    /// The bytes that were read from the socket, and not yet given to `tls`.
     ciphertext: BytesMut,
     /// The next write starts with a byte that has been encrypted already.
     withheld: bool,
     /// The caller's token and events.
     watched: (u64, EventFlags),
-    /// The socket is also watched for room, because handshake messages wait.
+    /// Whether the socket is also watched for writability, because handshake messages are waiting to be sent.
     awaits_room: bool,
     failure: Option<Refusal>,
     /// The last successful authentication, and when it expires.
@@ -71,8 +71,8 @@ impl Session {
         Ok(Self::new(socket, name, ours, Direction::Outbound, ours.seed_client(ip)?.into()))
     }
 
-    /// Starts a session over an accepted socket that is watched under `name`, and from which `received` has been read.
-    /// Read it next, without waiting for an event.
+    /// Starts a session over an accepted socket that is watched under `name`. `received` has the bytes that were
+    /// already read from the socket. The caller must read the session next, without waiting for an event.
     pub(in crate::tcp) fn accept(
         socket: Box<dyn Connection>,
         name: u64,
@@ -145,8 +145,8 @@ impl State {
         Ok(true)
     }
 
-    /// Sends the messages of TLS itself, for which no caller is waiting. If they do not fit, it watches for room; the
-    /// caller reads on that event, which leads here again.
+    /// Sends TLS's own protocol messages, for which no caller is waiting. If they do not fit, watches the socket for
+    /// writability. The caller reads on that event, and the read calls this method again.
     fn send_own(&mut self, socket: &dyn Connection) -> Result<(), Errno> {
         // A broken connection shows when it is read, after the data that has arrived.
         let awaits_room = !self.withheld && self.flush(socket) == Ok(false);
@@ -170,7 +170,7 @@ impl State {
         let mut rest = &self.ciphertext[..];
         while !rest.is_empty() {
             match self.tls.read_tls(&mut rest) {
-                // Nothing counts after the peer's `close_notify`.
+                // Data after the peer's `close_notify` is ignored.
                 Ok(0) => break,
                 Ok(_) => self.tls.process_new_packets()?,
                 Err(error) => return Err(rustls::Error::General(error.to_string())),
@@ -179,7 +179,7 @@ impl State {
             while let Ok(record @ [_, ..]) = reader.fill_buf() {
                 let len = record.len();
                 if into.capacity() - into.len() < len {
-                    // Once for the whole batch, since growing copies the buffer.
+                    // Reserve once for the whole batch, since growing the buffer copies it.
                     into.reserve(len + rest.len() + BATCH_BYTES_MIN);
                 }
                 into.extend_from_slice(record);
@@ -209,7 +209,7 @@ impl Connection for Session {
         let (mut rest, mut taken) = (&mut buffers[..], usize::from(state.withheld));
         IoSlice::advance_slices(&mut rest, taken);
         if state.tls.is_handshaking() {
-            // rustls keeps it until the peer is authenticated.
+            // rustls buffers the plaintext until the peer is authenticated.
             let taken = state.encrypt(&mut rest)?;
             return state.send_own(&*self.socket).map(|()| taken);
         }
@@ -235,7 +235,7 @@ impl Connection for Session {
             let read = self.socket.read(&mut state.ciphertext, wanted);
             if let Err(error) = state.decrypt(into) {
                 state.failure = Some(error.into());
-                // The alert tells the peer why, if it fits.
+                // Try to send the alert, which tells the peer why the connection failed.
                 let _ = state.flush(&*self.socket);
                 return Err(Errno::PROTO);
             }

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-/// The time that a replica gets before the next replica of its group is asked.
+/// How long to wait for a replica before asking the next replica of its group.
 pub(crate) const ATTEMPT: Duration = Duration::from_secs(1);
 /// The largest `payload_bytes_max` that a host can have had.
 const PAYLOAD_BYTES_MAX: usize = 15 << 20;
@@ -26,7 +26,7 @@ pub(crate) struct HostCopy {
     /// The data directory that was copied.
     pub(crate) original: PathBuf,
     pub(crate) config: NodeHostConfig,
-    /// Whether an on-disk state machine wrote any of its snapshots.
+    /// Whether an on-disk state machine wrote any of the host's snapshots.
     pub(crate) has_disk_snapshot: bool,
     epochs: BTreeMap<GroupId, GroupEpoch>,
     dir: TempDir,
@@ -61,7 +61,8 @@ impl HostCopy {
     }
 }
 
-/// Follows links, through which the copy would write to the original, and leaves out sockets.
+/// Copies a directory, without its sockets. Symbolic links are resolved, or the copied host would write to the original
+/// files.
 fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir(to)?;
     for entry in fs::read_dir(from)? {
@@ -102,7 +103,7 @@ impl<'a> Hosts<'a> {
         Ok(hosts)
     }
 
-    /// Has `read` make a linearizable read of each group that has keys and is not deleted, and then stops the hosts.
+    /// Calls `read` for a linearizable read of each group that has keys and is not deleted. Then stops the hosts.
     pub(crate) fn read_all<T>(
         self,
         has_keys: impl Fn(GroupId) -> bool,

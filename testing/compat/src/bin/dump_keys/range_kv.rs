@@ -12,7 +12,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The name of a file in the store and of a file in the data directory, which tie the two together.
+/// The name of two files that tie the store to the data directory. Each of these directories has one of the files.
 const PAIRING: &str = "range-pairing";
 
 /// The store's pairing file. The data directory's file has one of these tokens.

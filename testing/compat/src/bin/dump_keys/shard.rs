@@ -1,5 +1,5 @@
-//! As much of a data group of `sharded_kv` as replays its log. It runs in memory or on disk, and always stores to the
-//! RocksDB of a temporary copy, so nothing needs to survive a crash.
+//! The part of a `sharded_kv` data group that is needed to replay the group's log. The state machine runs in memory or
+//! on disk, and always stores to the RocksDB of a temporary copy, so nothing needs to survive a crash.
 //!
 //! | Format | Content. Numbers are little-endian, except in rows' keys |
 //! | --- | --- |
@@ -10,7 +10,7 @@
 //! | snapshot 2 | [`MARKER`], the applied index in 8 bytes, a pair of an empty key and the [`State`], the pairs, [`END`] |
 //! | pair | the lengths of key and value in 4 bytes each, the key and the value |
 //!
-//! Invariant: a snapshot is loaded into a new generation, so the rows that a lookup has answered with stay whole.
+//! Invariant: a snapshot is loaded into a new generation, so the rows that a lookup has returned stay intact.
 
 use longboat::{
     Commands, DiskMachine, GroupId, Index, MachineError, ReplicaId, SavePart, Split, SplitRefusal, StateMachine,
@@ -54,7 +54,7 @@ const ITEM_BYTES_MAX: u32 = 16 << 20;
 /// The size of one part of a snapshot.
 const PART_BYTES: u64 = 256 << 10;
 
-/// The next unused generation. A server counted from zero, once for each snapshot that it installed.
+/// The next unused generation. The original server counted from zero, and used one generation per installed snapshot.
 static GENERATION: AtomicU64 = AtomicU64::new(1 << 62);
 
 #[derive(Clone)]
@@ -78,11 +78,11 @@ struct State {
     keys: u64,
     /// The last key that an unfinished merge has copied to this group.
     imported: Option<Vec<u8>>,
-    /// Oldest first. Before its first change, a group accepts every key.
+    /// The changes of the group's slots, oldest first. Before its first change, a group accepts every key.
     history: Vec<Change>,
 }
 
-/// A change of a group's slots. No slots freeze the group.
+/// A change of a group's slots. A change to an empty set of slots freezes the group.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Change {
     index: u64,
@@ -432,7 +432,7 @@ mod tests {
     #[test]
     fn the_confirmation_of_a_restored_group_is_skipped_in_its_log_and_its_state() -> Result {
         assert!(matches!(decode(&[3, 2])?, Reshard::Confirm));
-        // Three keys, no import and no history. Releases before 0.1.3 end there.
+        // Three keys, no import and no history. Releases before 0.1.3 stored no further field.
         for bytes in [&[3, 0, 0][..], &[3, 0, 0, 1, 2]] {
             assert_eq!(decode::<State>(bytes)?.keys, 3);
         }

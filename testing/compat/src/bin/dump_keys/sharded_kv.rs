@@ -15,11 +15,11 @@ const SLOT_MAPS: RangeInclusive<u64> = 970_000..=1_000_000;
 
 /// What a group says about its slots.
 struct Claim {
-    /// The slots whose keys it has.
+    /// The slots whose keys the group holds.
     slots: Range<u16>,
-    /// Whether it has given them up, as the source of a merge.
+    /// Whether the group has given up its slots, as the source of a merge.
     is_frozen: bool,
-    /// The last split or merge in which it took part.
+    /// The last split or merge in which the group took part.
     operation: u64,
 }
 
@@ -106,7 +106,7 @@ fn owned_slots(claims: &BTreeMap<GroupId, Claim>) -> BTreeMap<GroupId, Range<u16
 mod tests {
     use super::*;
 
-    /// The owners, if group 2 was frozen by operation 5.
+    /// Returns the groups that own slots, given `others` and a group 2 that operation 5 has frozen.
     fn owners_beside(others: &[(u64, Range<u16>, u64)]) -> Result<Vec<u64>> {
         let mut claims = BTreeMap::from([(GroupId(2), Claim { slots: 100..SLOTS, is_frozen: true, operation: 5 })]);
         for (group, slots, operation) in others.iter().cloned() {

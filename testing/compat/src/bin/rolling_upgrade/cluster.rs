@@ -11,7 +11,7 @@ use testkit::process::{DEADLINE, Result, Servers, free_addresses, retry};
 /// Empty stores in `level-L/host-N`, as a release of feature level L creates them. A cluster of 0.1.4 on these stores
 /// stays at that level until it is finalized.
 const OLDER_STORES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/servers/unfinalized.tar.gz");
-/// Enough to put some in every group.
+/// Enough keys to put some in every group.
 const KEYS: usize = 40;
 
 /// A directory with programs.
@@ -156,7 +156,7 @@ impl Cluster {
         })
     }
 
-    /// Waits until a host's store has finalized exactly `level`, which adds to store version 3.
+    /// Waits until a host's store has finalized exactly `level`. The store version is 3 plus that level.
     pub(crate) fn expect_level(&self, host: usize, level: u32) -> Result {
         let store = self.data(host).join("store");
         retry(&format!("host {} to be at level {level}", host + 1), || match u32::from(std::fs::read(&store)?[8]) {

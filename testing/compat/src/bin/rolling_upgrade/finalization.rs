@@ -12,7 +12,7 @@ pub(crate) fn run(Builds { old, new }: &Builds) -> Result {
     let mut cluster = Cluster::of_test_hosts(RELEASED_LEVEL, &[])?;
     cluster.start_all(&[old, old, old])?;
     cluster.write_and_read(0, 1)?;
-    // The third host will not answer the host that finalizes, which could therefore create no catalog.
+    // The third host will not answer during finalization, so the finalizing host could not create the catalog then.
     cluster.administer(old, "cluster init")?;
     cluster.start_all(&[new, new])?;
     cluster.write_and_read(1, 2)?;

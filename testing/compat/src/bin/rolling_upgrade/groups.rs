@@ -12,7 +12,7 @@ use testkit::process::Result;
 
 const GROUPS: usize = 4;
 
-/// `level` is the finalized level of the old cluster, which is 0 or that of the release.
+/// `level` is the finalized level of the old cluster, either 0 or the level of the old release.
 pub(crate) fn run(builds: &Builds, level: u32, flags: &[&'static str]) -> Result {
     let Builds { old, new } = builds;
     let mut cluster = Cluster::of_test_hosts(level, flags)?;

@@ -37,7 +37,7 @@ pub(crate) fn run(builds: &Builds, level: u32) -> Result {
             }
             load.wait_for_writes(Some(host))?;
             cluster.start(host, build)?;
-            // From level 4 on, this batch is one entry.
+            // From level 4 on, the `MSET` batch is one log entry.
             for command in [&format!("SPLIT {}", step + 2), "SPLIT 9", "MERGE 9", "MSET a 1 b 2 c 3"] {
                 cluster.send(host, command)?;
             }

@@ -1,4 +1,5 @@
-//! Restores what a cluster of the release has left: its exports, and the timeline of its offline restore.
+//! Restores from the data that a cluster of the old release has left: its exports, and the timeline of its offline
+//! restore.
 
 use crate::cluster::{Builds, Cluster};
 use crate::{HOSTS, RELEASED_LEVEL};
@@ -22,7 +23,7 @@ pub(crate) fn from_exports(Builds { old, new }: &Builds) -> Result {
     std::fs::rename(exports, cluster.dir.path().join("exports"))?;
     cluster.start_all(&[new; HOSTS])?;
     cluster.administer(new, "cluster init --new --from exports")?;
-    // The replicas are only stored. The application starts them when it opens its hosts.
+    // The restore has only stored the replicas. The application starts them when it opens its hosts.
     cluster.start_all(&[new; HOSTS])?;
     (0..HOSTS).try_for_each(|host| cluster.read(host))?;
     cluster.write_and_read(1, 2)?;
@@ -31,7 +32,8 @@ pub(crate) fn from_exports(Builds { old, new }: &Builds) -> Result {
     Ok(())
 }
 
-/// The release restores its cluster in place, which starts a timeline. That cluster is upgraded, and then rolled back.
+/// The old release restores its cluster in place, which starts a timeline. That cluster is upgraded, and then rolled
+/// back.
 pub(crate) fn on_a_timeline(builds: &Builds) -> Result {
     let Builds { old, new } = builds;
     let mut cluster = Cluster::of_test_hosts(RELEASED_LEVEL, &[])?;

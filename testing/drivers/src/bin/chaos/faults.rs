@@ -17,9 +17,10 @@ const AT_ONCE: usize = 2;
 pub(crate) const FAULT_MS_MAX: u64 = 60_000;
 /// The host whose directory is on the small disk, if one could be mounted.
 pub(crate) const SMALL: usize = 2;
-/// Levels of free space at which proposals are rejected, appends are rejected too, and all writes fail.
+/// Three levels of free space. The first rejects proposals, the second also rejects appends, and the third fails all
+/// writes.
 const FREE_BYTES: [u64; 3] = [200 << 20, 100 << 20, 0];
-/// Replacements after the nth directory loss take their replica IDs from n times this number.
+/// After the nth loss of a directory, the IDs of the replacement replicas start at n times this number.
 const AFTER_A_LOSS: u64 = 1_000_000;
 
 /// The size of the deck that faults are drawn from. Frequent faults appear in it twice.
@@ -225,7 +226,7 @@ impl Faults {
     /// Ends all faults.
     pub(crate) fn heal(&mut self, hosts: &mut Hosts) -> io::Result<()> {
         self.active.clear();
-        // Restart hosts that ran out of a resource: they could still exit because of it.
+        // Restart the hosts that ran out of a resource, because the shortage could still make them exit.
         for host in 0..HOSTS {
             if hosts.may_end(host) {
                 hosts.kill(host);
@@ -287,9 +288,10 @@ impl Faults {
         let fault = self.draw();
         let rng = &mut self.rng;
         let lasts = match fault {
-            // Can outlast the transport's timeout for unacknowledged data.
+            // The fault can outlast the transport's timeout for unacknowledged data.
             Fault::Unplugged { .. } => rng.between(1_000, 12_000),
-            // Sometimes long enough for peers to drop connections whose data the paused host's kernel still accepts.
+            // Sometimes pause the host long enough that its peers drop their connections, although its kernel still
+            // accepts their data.
             Fault::Stopped { .. } if rng.below(6) == 0 && self.loss.is_none() => rng.between(20_000, FAULT_MS_MAX),
             _ => rng.between(200, 6_000),
         };

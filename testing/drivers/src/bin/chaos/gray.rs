@@ -1,9 +1,9 @@
-//! Gray faults: one host or link at a time is unwell for a whole period, so every group keeps a healthy connected
+//! Gray faults: one host or link at a time is degraded for a whole period, so every group keeps a healthy connected
 //! majority.
 //!
 //! Besides linearizability, each period checks that every group acknowledges writes within a bound, that no leader
-//! moves back and forth, and that leaders leave a slow or hung disk. The hosts balance their leaders, which must not
-//! undo that.
+//! moves back and forth, and that leaders leave a slow or hung disk. The hosts balance their leaders, and balancing
+//! must not undo those moves.
 
 mod tracer;
 mod watch;
@@ -22,10 +22,10 @@ use watch::Observations;
 
 /// The duration of a fault. Leaders must have left a slow or hung disk by its end.
 const PERIOD: Duration = Duration::from_secs(12);
-/// The longest that a group may acknowledge no write. It includes the timeouts of requests that were sent to a leader
-/// before it was replaced.
+/// The longest time that a group may go without acknowledging a write. This time includes the timeouts of requests that
+/// were sent to a leader before it was replaced.
 const PAUSE_MAX: Duration = Duration::from_secs(8);
-/// The time between two faults, from when all hosts serve again.
+/// The time between two faults, measured from when all hosts serve again.
 const CALM: Duration = Duration::from_secs(2);
 /// The duration of a sync on a slow disk.
 const SLOW_SYNC: Duration = Duration::from_millis(300);
@@ -118,7 +118,7 @@ impl Fault {
             if repeats_a_move(&leaders) {
                 violations.push(format!("{self}: the leader of group {group} moved back and forth: {leaders:?}"));
             }
-            // A replica has the ID of its host.
+            // Each replica has the ID of its host.
             if is_of_disk && leaders.last() == Some(&(self.host as u64 + 1)) {
                 violations.push(format!("{self}: that host still leads group {group} after {PERIOD:?}"));
             }
@@ -149,7 +149,8 @@ fn repeats_a_move(leaders: &[u64]) -> bool {
     moves.iter().enumerate().any(|(at, one)| moves[..at].contains(one))
 }
 
-/// Starts a cluster in `dir`, and begins periods of faults for `lasts`. Returns the availability checks that failed.
+/// Starts a cluster in `dir`, and starts new fault periods until `lasts` has elapsed. Returns the availability checks
+/// that failed.
 pub(crate) fn run(dir: &Path, lasts: Duration, clients: u64, seed: u64, tls: bool) -> Result<Vec<String>> {
     println!("seed {seed}, gray faults for {lasts:.0?}, {HOSTS} hosts in {}", dir.display());
     std::fs::create_dir_all(dir)?;

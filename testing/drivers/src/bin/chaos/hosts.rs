@@ -28,7 +28,7 @@ const ADMIN_WITHIN: Duration = Duration::from_secs(2);
 const EXHAUSTION_ERRORS: &[&str] = &["log store failed", "journal write failed", "log store housekeeping failed"];
 /// The error that peers log about a host that lost its directory, followed by that host's ID.
 const STORE_CHANGED_ERROR: &str = "peer's store ID changed; its old replicas are fenced and must be replaced host=";
-/// Part of the error that such a host logs about itself.
+/// Part of the error that a host logs about itself after losing its directory.
 const FENCED_ERROR: &str = "because it has been started on an empty or wrong data directory";
 
 /// The settings in which the kinds of run differ.
@@ -74,7 +74,7 @@ impl Host {
     }
 }
 
-/// The processes. Dropping it kills them.
+/// The hosts' processes. Dropping this value kills them.
 #[derive(Debug)]
 pub(crate) struct Hosts {
     binary: PathBuf,

@@ -1,7 +1,7 @@
 //! Streams reads at a follower while it installs a snapshot, again and again.
 //!
-//! A read can be stale only if it needs no entry after the snapshot, so no other client writes meanwhile. And it must
-//! reach the replica within microseconds of the snapshot, so reads do not wait for each other.
+//! A read can be stale only if it needs no entry after the snapshot, so no other client writes meanwhile. The read must
+//! also reach the replica within microseconds of the snapshot, so reads do not wait for each other.
 
 use crate::hosts::{self, FIRST_MEMBERS, HOSTS, Hosts, Settings};
 use crate::network::Endpoint;
@@ -74,14 +74,14 @@ impl Round<'_> {
 
         let link = (self.leader, self.follower);
         hosts.set_link_faults(|from, to| LinkFaults { held: (from, to) == link, ..LinkFaults::default() });
-        // The other follower is not cut off, so it gets a result even if the leader has changed.
+        // The other follower is not cut off, so a write through it gets a result even if the leader has changed.
         let other = (0..FIRST_MEMBERS).find(|host| ![self.leader, self.follower].contains(host));
         let other = hosts.addresses()[other.expect("there are three members")];
         history.extend(registers::write(other, key, self.number, epoch, DEADLINE)?);
-        // If this fails, the follower catches up from the log.
+        // If the snapshot fails, the follower catches up from the log.
         hosts.admin(self.leader, &format!("LONGBOAT SNAPSHOT {group}"));
         let goal = retry("the leader's progress", || progress(leader, group, "applied"))?;
-        // Otherwise the proxies would deliver the entries that they hold.
+        // Cut the connections, or the proxies would deliver the entries that they have held back.
         hosts.cut(self.follower);
         hosts.set_link_faults(|_, _| LinkFaults::default());
 

@@ -67,8 +67,8 @@ impl Operator {
         while !self.ends.load(Ordering::Relaxed) {
             thread::sleep(PAUSE);
             let (new, host) = (self.next, self.host + 1);
-            // Repeated because a crash can lose a replica that had just started. It is harmless if the replica is
-            // running.
+            // The join is repeated, because a crash can lose a replica that has just started. The repeat is harmless if
+            // the replica is running.
             if !hosts::join(self.addresses[self.host], group, new) {
                 begun = None;
                 continue;
@@ -88,7 +88,7 @@ impl Operator {
                     println!("group {group}: replica {new} on host {host} did not catch up; retrying with a new ID");
                     (self.next, begun) = (new + 1, None);
                 }
-                // The reply may be lost, so the next attempt finds out whether this has removed it.
+                // The reply may be lost, so the next attempt finds out whether this command removed the new replica.
                 _ if begun_at.elapsed() > CATCH_UP_TIMEOUT && self.is_learner(asked, group, new) => {
                     hosts::ask(asked, &format!("LONGBOAT REMOVE {group} {new}"));
                 }
@@ -98,7 +98,7 @@ impl Operator {
         None
     }
 
-    /// Returns the next of the other initial members.
+    /// Returns the address of the next initial member other than the wiped host.
     fn another(&mut self) -> SocketAddr {
         let next = (1..HOSTS).map(|n| (self.asked + n) % HOSTS).find(|n| *n != self.host && *n < FIRST_MEMBERS);
         self.asked = next.expect("there are two others");

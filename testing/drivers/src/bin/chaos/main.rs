@@ -93,7 +93,7 @@ fn chaos(options: &Options) -> Result<(), Box<dyn Error>> {
         |old: &std::path::Path| old.canonicalize().map_err(|error| format!("cannot find {}: {error}", old.display()));
     let old = options.runbooks.as_deref().map(find).transpose()?;
     let mut dir = run_directory("chaos", options.dir.as_deref())?;
-    // The crash of a host panics, and its log is needed then.
+    // A host's crash makes this program panic, and the host's log must then be kept.
     dir.disable_cleanup(true);
     let run = match old {
         Some(old) => {

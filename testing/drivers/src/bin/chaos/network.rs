@@ -58,7 +58,8 @@ pub(crate) struct Endpoint {
 struct Cable {
     /// The interface at the driver's end.
     name: String,
-    /// Keeps the namespace alive. It also ends when its stdin closes, at the latest when this process exits.
+    /// A process that keeps the namespace alive. The process ends when its stdin closes, at the latest when this
+    /// program exits.
     holder: Process,
 }
 

@@ -31,7 +31,7 @@ pub(crate) struct LinkFaults {
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// Towards the host behind the proxy, and back.
+    /// The faults on traffic towards the host behind the proxy, and on traffic from that host.
     link_faults: [Mutex<LinkFaults>; 2],
     /// Incremented to drop all connections.
     cuts: AtomicU64,
@@ -39,7 +39,7 @@ struct Shared {
     ended: AtomicBool,
 }
 
-/// A proxy in front of one host, for one other.
+/// A proxy for the connections from one host to another.
 #[derive(Debug)]
 pub(crate) struct Proxy {
     address: SocketAddr,
@@ -111,16 +111,16 @@ fn accept(listener: &TcpListener, target: SocketAddr, shared: &Arc<Shared>) {
     }
 }
 
-/// Two threads, one for each direction.
+/// Connects to `target`, and starts a forwarding thread for each direction.
 fn connect(near: TcpStream, target: SocketAddr, shared: &Arc<Shared>) -> io::Result<Vec<JoinHandle<()>>> {
-    // Read before connecting, so that a cut ends every connection that the target has accepted.
+    // Read the cut counter before connecting, so that a cut ends every connection that the target has accepted.
     let cuts = shared.cuts.load(Ordering::Relaxed);
     let far = TcpStream::connect_timeout(&target, Duration::from_secs(1))?;
     for stream in [&near, &far] {
         stream.set_nonblocking(false)?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(POLL_INTERVAL))?;
-        // Also how long a cut may take where the receiver does not read.
+        // This timeout also bounds how long a cut takes if the receiver is not reading.
         stream.set_write_timeout(Some(Duration::from_secs(1)))?;
     }
     let pipes = [(near.try_clone()?, far.try_clone()?), (far, near)];

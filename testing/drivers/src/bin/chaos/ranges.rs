@@ -27,7 +27,7 @@ const HOSTS: usize = 4;
 const FRONT_ENDS: usize = 4;
 const HOST_FLAGS: &str = "--create 1,2,3 --merge-delay-ms 1000 --timeout-ms 10000";
 const REGISTERS: u64 = 32;
-/// A range splits after this many fillers.
+/// A range splits once it has this many filler keys.
 const KEYS_PER_RANGE: usize = 100;
 /// The prefix of the queue's keys. They follow all registers, so no merge is requested among them.
 const QUEUE: &str = "q";
@@ -51,9 +51,9 @@ struct Load {
     histories: Mutex<BTreeMap<u64, Vec<Operation>>>,
     fillers: Fillers,
     moves: AtomicU64,
-    /// The merges on request.
+    /// The number of requested merges that have completed.
     merges: AtomicU64,
-    /// The ranges that were seen to begin in the queue, and how many of them have since merged by themselves.
+    /// The ranges that were seen to start at a queue key, and how many of these ranges have since merged automatically.
     queue_ranges: Mutex<BTreeSet<u64>>,
     automatic_merges: AtomicU64,
 }
@@ -115,7 +115,7 @@ impl Load {
         }
     }
 
-    /// Appends keys and deletes the oldest, which leaves calm, empty ranges behind.
+    /// Appends keys and deletes the oldest keys, which leaves idle, empty ranges behind.
     fn queue(&self, mut rng: Rng) -> Result {
         let key = |number: usize| format!("{QUEUE}{number:08}");
         for number in (0..).take_while(|_| !self.stop.load(Ordering::Relaxed)) {
@@ -159,7 +159,8 @@ impl Load {
     }
 }
 
-/// The processes, and a proxy for each direction between two hosts and before each endpoint.
+/// The processes and their proxies. There is a proxy for each direction between two hosts, and a proxy in front of each
+/// endpoint.
 struct Hosts<'a> {
     dir: &'a Path,
     addresses: &'a [SocketAddr],
@@ -250,7 +251,8 @@ impl<'a> Hosts<'a> {
     }
 }
 
-/// Runs for `lasts`, and in any case until a replica has moved, and ranges have merged on request and by themselves.
+/// Runs for at least `lasts`. The run continues until a replica has moved, and ranges have merged both on request and
+/// automatically.
 pub(crate) fn run(dir: &Path, lasts: Duration, clients: u64, seed: u64) -> Result {
     println!("seed {seed}, range_redis for {lasts:?}, {HOSTS} hosts in {}", dir.display());
     std::fs::create_dir_all(dir)?;
@@ -286,7 +288,7 @@ pub(crate) fn run(dir: &Path, lasts: Duration, clients: u64, seed: u64) -> Resul
     })?;
     let (confirmed, (least, most), mut ranges) =
         (load.fillers.check(&load.addresses)?, load.fillers.count().into_inner(), 0);
-    // A host's client prefers its own replica, so this reads all of them.
+    // A host's client prefers its own replica, so reading through every host reads all replicas.
     for (id, &address) in (1..).zip(&load.addresses) {
         (0..REGISTERS).try_for_each(|number| retry("a read", || load.read(address, number)))?;
         let keys;

@@ -51,7 +51,7 @@ pub(crate) fn run(old: &Path, dir: &Path, clients: u64, seed: u64) -> Result {
 
     let restored = restore(dir)?;
     println!("restored on new hosts");
-    // The backup is correct if each of its values could have been read while it was taken.
+    // The backup is correct if each of its values could have been read while the backup was taken.
     let addresses = restored.client_addresses();
     for (key, read) in registers::read_everything(&addresses, epoch, DEADLINE)? {
         keys[key].push(Operation { start: backup_start, end: backup_end, ..read });
@@ -85,7 +85,7 @@ fn finalize(cluster: &mut Cluster) -> Result {
     retry("finalization", || longboat(cluster.dir(), "upgrade finalize --data-dir data-1")).map(drop)
 }
 
-/// Copies a host's certificate and key from the directory `from` to its own.
+/// Copies a host's certificate and key from the directory `from` to the host's own directory.
 fn install_certificate(dir: &Path, from: &str, host: u64) -> Result {
     for file in [format!("host-{host}.pem"), format!("host-{host}.key")] {
         fs::copy(dir.join(from).join(&file), dir.join(format!("tls-{host}")).join(file))?;

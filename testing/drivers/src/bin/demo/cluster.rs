@@ -54,7 +54,7 @@ struct Host {
     now: Stats,
 }
 
-/// The processes. Dropping it kills them.
+/// The servers' processes. Dropping this value kills them.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     binary: PathBuf,
@@ -89,7 +89,7 @@ pub(crate) fn ports<const N: usize>(ids: [u64; N]) -> Result<Ports, Box<dyn Erro
 }
 
 impl Cluster {
-    /// Starts all hosts. `resp` are the clients' ports; free ones are taken when there are none.
+    /// Starts all hosts. `resp` has the ports for clients; if it is `None`, free ports are used.
     pub(crate) fn start(dir: &Path, plan: Plan, resp: Option<[u16; HOSTS]>) -> Result<Self, Box<dyn Error>> {
         Self::start_as(dir, plan, resp, ports([1, 2, 3])?, true)
     }
@@ -163,7 +163,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Kills hosts with SIGKILL, all before any is waited for.
+    /// Sends SIGKILL to all these hosts, and only then waits for them to exit.
     pub(crate) fn kill(&mut self, hosts: impl IntoIterator<Item = usize>) {
         self.servers.kill(hosts.into_iter().map(|n| self.hosts[n].id));
     }

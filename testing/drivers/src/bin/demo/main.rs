@@ -75,7 +75,7 @@ fn plan(options: &Options) -> Plan {
     }
 }
 
-/// How much longer a step waits for a slow machine.
+/// The extra time that a step of the demo waits on a slow machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The demo's steps, and the seconds before each.
@@ -162,7 +162,8 @@ fn show_snapshots(cluster: &Cluster, dir: &Path, progress: &mut Progress) -> Res
     Ok(())
 }
 
-/// Kills and restarts while the load runs. Returns how many snapshots caught the first host up.
+/// Kills and restarts hosts while the load runs. Returns the number of snapshots that the first host installed to catch
+/// up.
 fn run_script(cluster: &mut Cluster, load: &Load, progress: &mut Progress) -> Result<u64, Box<dyn Error>> {
     let start = Instant::now();
     let (mut caught_up, mut written_before_kill, mut last_step) = (0, 0, start);
@@ -175,7 +176,7 @@ fn run_script(cluster: &mut Cluster, load: &Load, progress: &mut Progress) -> Re
         let elapsed = start.elapsed();
         progress.show(&format!("{:4.1} s  {} writes acknowledged", elapsed.as_secs_f64(), load.acknowledged()));
         let is_ready = match step {
-            // The others have then dropped entries that host 1 lacks.
+            // The other hosts have then compacted entries that host 1 lacks.
             Step::RestartFirst => (1..HOSTS).all(|n| cluster.stats(n).entries_truncated > 2 * written_before_kill),
             Step::KillBusiestLeader => cluster.stats(0).snapshots_installed > 0,
             Step::KillFirst | Step::End => true,

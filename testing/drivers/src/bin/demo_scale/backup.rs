@@ -10,11 +10,11 @@ use std::thread;
 
 /// The directory of the backup.
 pub(crate) const DIR: &str = "nightly";
-/// Few, so that the splits outlast the backup.
+/// Few splits run at once, so that the splits outlast the backup.
 const CONCURRENT_SPLITS: usize = 2;
 
-/// Takes and verifies a backup while it sends `commands` that make groups split, the last one first. Returns a summary,
-/// and the number of commands that were not needed.
+/// Takes and verifies a backup while sending `commands`, which make groups split. The commands are sent in reverse
+/// order. Returns a summary, and the number of commands that were not needed.
 pub(crate) fn back_up_during_splits(cluster: &mut Cluster, commands: Vec<String>) -> Result<(String, usize)> {
     let (addresses, commands) = (cluster.addresses(), Mutex::new(commands));
     let groups =

@@ -15,16 +15,16 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use testkit::process::{Servers, check_log, free_addresses};
 
-/// Short, so that the run waits little for merges and for ranges without a quorum.
+/// A short timeout, so that the run waits little for merges and for ranges without a quorum.
 const RANGE_TIMEOUT_MS: u64 = 2_000;
 const MERGE_DELAY_MS: u64 = 3_000;
-/// Longer than any run.
+/// A merge delay that is longer than any run.
 const NO_MERGES_MS: u64 = 24 * 3_600_000;
 const FRONT_ENDS: usize = 2;
-/// A front end's key among the processes is this plus its port.
+/// A front end's key in the table of processes is this number plus its port.
 const FRONT_END_KEYS: u64 = 1_000_000;
 
-/// What the founders start from.
+/// The data from which the founding hosts start.
 #[derive(Clone, Copy)]
 pub(crate) enum Origin {
     Empty,
@@ -37,11 +37,12 @@ struct Host {
     endpoint: SocketAddr,
 }
 
-/// The processes. Dropping it kills them.
+/// The cluster's processes. Dropping this value kills them.
 pub(crate) struct Cluster {
     dir: PathBuf,
     origin: Origin,
-    /// The hosts that know each other's addresses. Others join through the first, at which `longboat` commands run.
+    /// The founding hosts, which know each other's addresses. Later hosts join through the first founder, and
+    /// `longboat` commands run there.
     founders: Vec<u64>,
     hosts: BTreeMap<u64, Host>,
     /// The addresses at which the front ends serve clients.
@@ -134,7 +135,7 @@ impl Cluster {
         let common = format!("--config host-{id}.toml --listen {} --timeout-ms {RANGE_TIMEOUT_MS}", self.address(id));
         let limits = match self.origin {
             Origin::Empty => format!("--split-bytes {} --merge-delay-ms {MERGE_DELAY_MS}", ranges::SPLIT_BYTES),
-            // The boundaries stay, so that the check of the recovery knows the keys of each group that it reports.
+            // Range boundaries must not change, so that the recovery check knows the keys of each reported group.
             Origin::Backup => format!("--merge-delay-ms {NO_MERGES_MS}"),
         };
         format!("{common} {limits} --create {}", crate::list(&self.founders))
@@ -157,7 +158,7 @@ impl Cluster {
         lines.join("\n")
     }
 
-    /// Kills hosts with SIGKILL, all before any is waited for. Fails if a host had already exited.
+    /// Sends SIGKILL to all these hosts, and only then waits for them to exit. Fails if a host had already exited.
     pub(crate) fn kill(&mut self, ids: &[u64]) -> Result {
         self.servers.check_running()?;
         self.servers.kill(ids.iter().copied());
@@ -181,7 +182,7 @@ impl Cluster {
     pub(crate) fn run(&self, command: &str) -> Result<String> {
         let first = self.founders[0];
         let command = format!("{command} --endpoint {} {}", self.hosts[&first].endpoint, self.tls_flags("admin"));
-        // The host does not know this process's directory.
+        // Use an absolute path, because the host does not know this process's working directory.
         let backup = std::path::absolute(self.dir.join(backup::DIR))?;
         let words =
             command.split(' ').map(|word| if word == backup::DIR { backup.as_os_str() } else { OsStr::new(word) });

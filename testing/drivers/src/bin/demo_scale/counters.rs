@@ -1,4 +1,4 @@
-//! A client that increments counters. Unlike a write, an increment shows if it is applied or streamed twice.
+//! A client that increments counters. Unlike a write, an increment reveals when it is applied or streamed twice.
 
 use crate::connection::{Connection, Failure, integer};
 use longboat_drivers::Result;

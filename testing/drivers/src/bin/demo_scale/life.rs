@@ -90,7 +90,7 @@ impl Life<'_> {
         Ok(())
     }
 
-    /// Enough for several ranges, even in the smallest run.
+    /// The table's keys, which fill several ranges even in the smallest run.
     fn table(&self) -> impl Iterator<Item = String> + use<> {
         (0..(self.groups() + 4) * rows::PER_RANGE).map(|n| format!("{TABLE}{n:05}"))
     }
@@ -134,7 +134,8 @@ impl Life<'_> {
         cluster.await_health()
     }
 
-    /// Deletes most of the table, whose ranges then merge by themselves. Those that the clients use merge on request.
+    /// Deletes most of the table, whose ranges then merge by themselves. The ranges that the clients use merge on
+    /// request.
     fn shrink(&mut self) -> Result {
         let addresses = self.cluster.addresses();
         let in_table = |ranges: &[Range]| ranges.iter().filter(|range| range.start.starts_with(TABLE)).count();

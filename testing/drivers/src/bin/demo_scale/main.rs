@@ -52,7 +52,7 @@ const RESTORED: [u64; 4] = [11, 12, 13, 14];
 const LOST: [u64; 2] = [12, 13];
 /// The hosts that join after the recovery.
 const SPARES: [u64; 2] = [15, 16];
-/// The requests of a stage for each of `--groups`.
+/// The number of requests per stage is this number times `--groups`.
 const REQUESTS_PER_GROUP: u64 = 100;
 
 fn main() -> ExitCode {

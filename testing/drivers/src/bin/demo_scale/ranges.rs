@@ -1,4 +1,4 @@
-//! Reads the ranges of `range_redis`, and checks their spans and their places.
+//! Reads the ranges of `range_redis`, and checks their spans and their placement.
 
 use crate::cluster::Cluster;
 use longboat_drivers::{Result, retry};
@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 const REPLICAS: usize = 3;
 /// The size at which a range splits.
 pub(crate) const SPLIT_BYTES: usize = 256 << 10;
-/// How much less than the fullest host another may hold, besides one range. The controller allows 10 %, by sizes that
-/// each replica estimates for itself.
+/// A host may hold this fraction less than the fullest host, plus one range. The controller allows 10 %, but uses sizes
+/// that each replica estimates for itself.
 const TOLERANCE: f64 = 0.2;
 
 /// A row of `longboat cluster ranges`. The keys of the run need no escapes.
@@ -29,8 +29,8 @@ struct Listing {
     ranges: Vec<Range>,
 }
 
-/// Returns the ranges in order, from a listing in which each key has one owner. One that was taken during a split or a
-/// merge is repeated, but a fault that `longboat cluster ranges` reports fails at once.
+/// Returns the ranges in order, from a listing in which each key has one owner. Lists the ranges again if a split or a
+/// merge was in progress. Fails at once if `longboat cluster ranges` reports a fault.
 pub(crate) fn list(cluster: &Cluster) -> Result<Vec<Range>> {
     retry("each key to have one owner", || match read(cluster) {
         Ok(ranges) => check_owners(&ranges).map(|()| Ok(ranges)),
@@ -75,8 +75,8 @@ pub(crate) fn check_owners(ranges: &[Range]) -> Result {
     next.map_or(Ok(()), |key| Err(format!("the keys from {key:?} have no owner").into()))
 }
 
-/// Fails unless every range has all its replicas on `hosts`, which hold about equally many bytes. Returns the replica
-/// count of each host.
+/// Fails unless every range has all its replicas on `hosts`, and these hosts hold about equally many bytes. Returns the
+/// replica count of each host.
 pub(crate) fn check_spread(ranges: &[Range], hosts: &[u64]) -> Result<BTreeMap<u64, usize>> {
     let mut bytes: BTreeMap<u64, u64> = hosts.iter().map(|&host| (host, 0)).collect();
     for range in ranges {

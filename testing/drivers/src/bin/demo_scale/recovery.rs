@@ -10,7 +10,7 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-/// Kills the `lost` hosts for good, recovers, and has the controller fill the `spare` ones.
+/// Kills the `lost` hosts for good, recovers, and has the controller move replicas to the `spare` hosts.
 pub(crate) fn lose_and_recover(
     cluster: &mut Cluster,
     (lost, spare): (&[u64], &[u64]),
@@ -18,7 +18,7 @@ pub(crate) fn lose_and_recover(
     say: &dyn Fn(&str),
 ) -> Result {
     let owners = ranges::list(cluster)?;
-    // The histories begin with a write of each key that every replica has, so that none can lose it.
+    // Each key's history begins with a write that reaches every replica, so that the recovery cannot lose that write.
     let epoch = Instant::now();
     let first = registers::ask_everything(&cluster.addresses()[..1], 1, epoch, DEADLINE)?;
     cluster.wait("all replicas to catch up", |cluster| {
@@ -74,8 +74,8 @@ pub(crate) fn lose_and_recover(
     crate::workload::check_writes("other writes lost", &written, &addresses)
 }
 
-/// Checks a key's history up to a recovery that began at `at` and may have lost its latest writes. Returns the history
-/// from then on, which starts with one of the earlier values.
+/// Checks a key's history up to a recovery that began at `at`. The recovery may have lost the key's latest writes.
+/// Returns the history from `at` on, which starts with one of the earlier values.
 pub(crate) fn after_loss(history: &[Operation], at: u64) -> std::result::Result<Vec<Operation>, String> {
     let (mut before, mut after): (Vec<_>, Vec<_>) = history.iter().copied().partition(|operation| operation.end < at);
     let earlier: BTreeSet<_> = before.iter().filter(|write| write.write).map(|write| write.value).collect();

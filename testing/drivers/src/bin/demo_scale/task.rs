@@ -5,7 +5,7 @@ use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-/// The thread. Dropping it ends the thread after its current step.
+/// The running thread. Dropping the task ends the thread after its current step.
 pub(crate) struct Task<S> {
     stop: Sender<()>,
     thread: JoinHandle<std::result::Result<S, String>>,

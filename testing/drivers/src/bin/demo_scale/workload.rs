@@ -25,7 +25,7 @@ pub(crate) struct Workload {
     epoch: Instant,
     pub(crate) clients: Clients,
     counters: Task<Counters>,
-    /// What the writers that were replaced wrote.
+    /// The acknowledged writes of the writers that have been replaced.
     written: Vec<Acknowledged>,
     backup: Backup,
 }
@@ -33,9 +33,9 @@ pub(crate) struct Workload {
 /// What a backup must hold.
 #[derive(Default)]
 struct Backup {
-    /// When it was taken, in the time of the histories.
+    /// The period in which the backup was taken, on the clock of the histories.
     period: Range<u64>,
-    /// The writes and increments that were acknowledged before it began.
+    /// The writes and increments that were acknowledged before the backup began.
     writes: Vec<Acknowledged>,
     increments: Vec<u64>,
 }
@@ -61,8 +61,8 @@ impl Clients {
         Ok(std::mem::replace(&mut self.writes, writes::Load::start(name, WRITERS, addresses)?).finish())
     }
 
-    /// Spreads the clients over the running hosts, and waits until each kind has completed `requests` more.
-    /// Without this a cluster that serves nothing would pass every check.
+    /// Spreads the clients over the running hosts, and waits until each kind of client has completed `requests` more
+    /// requests. Without this wait, a cluster that serves nothing would pass every check.
     pub(crate) fn await_progress(&self, cluster: &mut Cluster, requests: u64) -> Result {
         self.registers.reconnect();
         let before = self.completed();
@@ -137,7 +137,7 @@ impl Record {
 
     /// Like [`Record::check`], for a cluster that was restored from the backup.
     pub(crate) fn check_restored(&mut self, addresses: &[SocketAddr]) -> Result {
-        // The backup is correct if each of its values could have been read while it was taken.
+        // The backup is correct if each of its values could have been read while the backup was taken.
         let Range { start, end } = self.backup.period;
         for (key, read) in registers::read_everything(addresses, self.epoch, DEADLINE)? {
             self.histories[key].push(Operation { start, end, ..read });

@@ -1,5 +1,5 @@
-//! `INFO`, and the `LONGBOAT` commands. Those that name a group need a local replica, except `JOIN`, `FORGET` and
-//! `CURSOR`.
+//! `INFO`, and the `LONGBOAT` commands. The commands that name a group need a local replica, except `JOIN`, `FORGET`
+//! and `CURSOR`.
 
 use crate::connection::Reply;
 use crate::shard::{SLOTS, slot};
@@ -12,7 +12,7 @@ use std::time::Duration;
 const USAGE: &str = "LONGBOAT takes GROUP key, SPLIT slot, MEMBERS g, TRANSFER g id, ADD g id host \
                      [NONVOTING|WITNESS], JOIN g id [WITNESS], REMOVE g id, FORGET g, REPLACE g old new host, \
                      SNAPSHOT g, EXPORT g dir, STORE host, CURSOR CREATE g name, FINALIZE or TLS [RELOAD]";
-/// The child of a split has this ID plus its first slot.
+/// The group ID of a split's child is this number plus the child's first slot.
 const CHILDREN: u64 = 1_000_000;
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -62,7 +62,8 @@ pub(crate) fn run(store: &'static Store, words: &[&str]) -> Result<Reply> {
     Ok(Reply::ok())
 }
 
-/// Makes `slot` the first of a group, unless it is already. Returns that group.
+/// Splits a group so that `slot` is the first slot of a group, unless it already is. Returns the group that starts at
+/// `slot`.
 fn split(store: &'static Store, slot: u64) -> Result<GroupId> {
     if slot >= SLOTS {
         return Err(format!("the slot must be below {SLOTS}").into());
@@ -83,11 +84,11 @@ fn join(store: &Store, group: GroupId, replica: ReplicaId, is_witness: bool) -> 
     } else {
         store.start_replica(ReplicaStart::Join, config)
     };
-    // A member that was added first is invited, and starts by itself.
+    // If the member was added to the group before this call, it was invited and has started automatically.
     if store.host.replica(group).is_ok_and(|running| running.replica() == replica) { Ok(()) } else { Ok(started?) }
 }
 
-/// A line for each member.
+/// Returns a reply with one line for each member.
 fn members(replica: &Replica) -> Result<Reply> {
     // The read barrier makes the answer current on any host.
     replica.read_index(TIMEOUT)?.wait()?;

@@ -1,7 +1,8 @@
 //! Serves the part of the Redis protocol that the drivers use: commands are arrays of UTF-8 strings.
 //!
-//! The replies of a pipeline are in order, but its commands run concurrently, even those with the same key. An error
-//! that starts with `TRYAGAIN` had no effect, and an error that starts with `UNKNOWN` may have had it.
+//! The replies of a pipeline are in order, but its commands run concurrently, even those with the same key. After an
+//! error that starts with `TRYAGAIN`, the command had no effect. After an error that starts with `UNKNOWN`, the command
+//! may have taken effect.
 
 use crate::store::Store;
 use crate::{Error, Result, admin, keys};

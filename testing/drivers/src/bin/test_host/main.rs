@@ -69,7 +69,7 @@ struct Options {
     die_with_parent: bool,
 }
 
-/// Ends the process when the host fails, which only a restart repairs.
+/// A listener that ends the process when the host fails, because only a restart repairs a failed host.
 struct Stop(mpsc::Sender<Result>);
 
 impl SystemEventListener for Stop {

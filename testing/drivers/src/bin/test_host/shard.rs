@@ -46,7 +46,7 @@ pub(crate) enum Outcome {
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Shard {
     rows: BTreeMap<String, String>,
-    /// By their first slot. The group's own range ends at the first child.
+    /// The children by their first slot. The group's own range ends at the first child's slot.
     children: BTreeMap<u64, GroupId>,
 }
 

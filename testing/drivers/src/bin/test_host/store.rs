@@ -10,7 +10,7 @@ pub(crate) type Request = PendingRequest<Postcard<Outcome>>;
 
 pub(crate) enum Machines {
     InMemory(Client<Shard>),
-    /// With the directory of their files.
+    /// On-disk state machines, with the directory of their files.
     OnDisk(Client<OnDisk<DiskShard>>, PathBuf),
 }
 

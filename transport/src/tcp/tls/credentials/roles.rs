@@ -32,7 +32,8 @@ impl CertificateRole {
         format!("{holder}.{self}.deployment-{deployment_id}.longboat.internal")
     }
 
-    /// Returns the holder and the deployment in a DNS name of this role, or of the role that includes all others.
+    /// Returns the holder and the deployment in a DNS name of this role, or of the admin role, which includes all other
+    /// roles.
     fn parse(self, name: &str) -> Option<(&str, u64)> {
         let (subject, deployment_id) = split_name(name)?;
         let holder = [self, Self::Admin].into_iter().find_map(|role| subject.strip_suffix(&format!(".{role}")))?;
@@ -65,7 +66,8 @@ pub struct RoleCredentials {
 }
 
 impl RoleCredentials {
-    /// Checks that the key belongs to the certificate, and that a host with the same CAs would accept that for `role`.
+    /// Checks that the key belongs to the certificate, and that a host with the same CAs would accept the certificate
+    /// for `role`.
     ///
     /// # Errors
     /// Names the first part that is unusable.
@@ -165,7 +167,7 @@ impl EndpointSession {
         while connection.is_handshaking() {
             connection.complete_io(socket).map_err(|error| match error.kind() {
                 io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
-                    // A load balancer does this for a host that is down, so it is no refusal.
+                    // A load balancer closes the connection if its host is down, so a close is not a refusal.
                     io::Error::new(io::ErrorKind::ConnectionAborted, Refusal::Closed)
                 }
                 _ => explain(error),
@@ -211,7 +213,7 @@ impl EndpointSession {
         out: &mut BytesMut,
     ) -> io::Result<()> {
         self.0.set_buffer_limit(None);
-        // Without a limit, it takes everything.
+        // The session's buffer has no limit, so the write takes all bytes.
         let _all = self.0.writer().write_vectored(&Vec::from_iter(parts.map(IoSlice::new)))?;
         while self.0.wants_write() {
             self.0.write_tls(&mut out.writer())?;
@@ -264,7 +266,7 @@ mod tests {
             |at: usize| Pem { ca: ca.as_bytes(), certificate: files[at].0.as_bytes(), key: files[at].1.as_bytes() };
         let host = Credentials::new(HostId(1), 7, TlsMode::Require, pem(0)).expect("valid");
 
-        // Each connects without the checks that a caller makes of its own certificate.
+        // Each caller connects without the usual checks of its own certificate.
         let outcomes = [0, 1, 2, 3].map(|at| {
             let loaded = Loaded::new(pem(at), |trust, chain| trust.validity(chain, Direction::Inbound)).expect("valid");
             let client = Arc::new(any_host_client(&loaded.trust, &loaded.configure().0));

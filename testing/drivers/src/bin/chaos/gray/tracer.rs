@@ -12,7 +12,7 @@ use testkit::Process;
 const WORKERS: [&str; 5] = ["-core", "-poll", "-step", "-apply", "-log"];
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A running `strace`. Dropping it ends the delays, also those in progress.
+/// A running `strace`. Dropping the tracer ends all delays, including the delays in progress.
 #[derive(Debug)]
 pub(super) struct Tracer(Process);
 

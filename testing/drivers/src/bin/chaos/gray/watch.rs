@@ -18,11 +18,11 @@ const WRITE_WITHIN: Duration = Duration::from_secs(1);
 pub(super) struct Observation {
     /// The longest time without an acknowledged write.
     pub(super) longest_pause: Duration,
-    /// The leading replica of each term that was seen to have one.
+    /// The leading replica by term, for each term in which a leader was seen.
     pub(super) leaders: BTreeMap<u64, u64>,
 }
 
-/// By group ID.
+/// The observations by group ID.
 pub(super) type Observations = BTreeMap<u64, Observation>;
 
 /// Returns a key of each group, in the order of the groups.
@@ -72,7 +72,8 @@ fn parse_leader(line: &str) -> Option<(u64, u64, u64)> {
     Some((group.parse().ok()?, term.parse().ok()?, leader.parse().ok().filter(|leader| *leader != 0)?))
 }
 
-/// Writes to a key until `end`. It skips `skipped` hosts, and then stays with a host for as long as that serves it.
+/// Writes to a key until `end`. The client skips the first `skipped` hosts, and then stays with a host for as long as
+/// that host serves the writes.
 fn longest_pause(addresses: &[SocketAddr], skipped: usize, key: &str, end: Instant) -> Duration {
     let (mut acknowledged, mut longest) = (Instant::now(), Duration::ZERO);
     for address in addresses.iter().cycle().skip(skipped).take_while(|_| Instant::now() < end) {

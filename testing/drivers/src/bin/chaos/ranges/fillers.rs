@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 
 pub(super) const VALUE_BYTES: usize = 1 << 10;
-/// Larger, so that the queue leaves ranges behind after few requests.
+/// Queue values are larger than other fillers, so that the queue leaves ranges behind after few requests.
 pub(super) const QUEUE_VALUE_BYTES: usize = 4 << 10;
 
 /// What the replies say of a key.
@@ -16,7 +16,7 @@ pub(super) const QUEUE_VALUE_BYTES: usize = 4 << 10;
 enum Fate {
     Written,
     Deleted,
-    /// A request for it has failed, and may take effect at any time.
+    /// A request for the key has failed, but may still take effect at any time.
     Unknown,
 }
 

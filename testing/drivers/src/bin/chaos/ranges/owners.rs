@@ -19,7 +19,7 @@ struct Range {
     state: String,
 }
 
-/// A listing from the middle of a split or a merge is repeated, but a fault that the command reports fails at once.
+/// Lists the ranges again if a split or a merge was in progress. Fails at once if the command reports a fault.
 pub(super) fn check(dir: &Path, host: u64) -> Result {
     retry("each key to have one owner", || match list(dir, host) {
         Ok(listing) => covers_all_keys(&listing).map(Ok),

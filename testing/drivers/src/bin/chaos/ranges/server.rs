@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// A client gives a host up after this long.
+/// A client gives up on a host after this long.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) fn put(address: SocketAddr, key: &str, value: &str) -> Result {

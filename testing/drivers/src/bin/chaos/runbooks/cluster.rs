@@ -50,7 +50,7 @@ impl Cluster {
         })
     }
 
-    /// Has the hosts wait for `cluster init --new`. Call it before they start.
+    /// Makes the hosts wait for `cluster init --new`. Call this method before the hosts start.
     pub(super) fn await_founding(&mut self) {
         self.bootstraps = false;
     }
