@@ -13,8 +13,7 @@ use crate::world::World;
 use longboat_engine::{AdminRequest, GroupShared, Replacement};
 use longboat_raft::Rng;
 use longboat_raft::{
-    Change, ConfigChange, Core, GroupId, HostId, Member, Membership, Promotion, ReplicaId, Role, StoreId, Time,
-    Transition,
+    Change, ConfigChange, GroupId, HostId, Member, Membership, Promotion, ReplicaId, Role, StoreId, Time, Transition,
 };
 use longboat_rsm::RequestError;
 use std::collections::{BTreeMap, BTreeSet};
@@ -163,10 +162,6 @@ impl Operator {
 }
 
 /// Whether the replica is a leader with uncommitted entries.
-fn has_uncommitted_entries(core: &Core) -> bool {
-    core.role() == Role::Leader && core.commit() < core.last().index
-}
-
 impl World {
     /// The hosts on which a replica of the group is placed, running or not.
     pub(crate) fn hosts_of(&self, group: GroupId) -> Vec<HostId> {
@@ -285,9 +280,12 @@ impl World {
         for (group, _) in self.around.swarm.groups.clone() {
             let members = self.around.oracle.members(group);
             let asked = self.clients.asks(group) || self.is_lost(group);
-            // An addition may be in a leader's log, waiting for a quorum member to receive a snapshot.
-            let mut cores = self.hosts.iter().filter_map(|h| h.incarnation.as_ref()?.core(group));
-            let is_open = cores.any(|core| members.contains(core.replica()) && has_uncommitted_entries(core));
+            // An addition may be in a leader's log, waiting for a quorum member to receive a snapshot. Without a leader
+            // it may be in any member's log, and commit after the next election.
+            let cores = self.hosts.iter().filter_map(|h| h.incarnation.as_ref()?.core(group));
+            let leaders =
+                Vec::from_iter(cores.filter(|it| members.contains(it.replica()) && it.role() == Role::Leader));
+            let is_open = leaders.is_empty() || leaders.iter().any(|core| core.commit() < core.last().index);
             if clears_preferences {
                 self.clear_preferred_leader(group);
             }
