@@ -45,6 +45,7 @@ pub use events::{EventQueue, HostEvent, ReplicaEvent};
 pub use group::GroupShared;
 pub use group::admin::{AdminRequest, Changed, Replacement, Reply, Transferred};
 pub use group::log::{Compacted, EntryLimits, LogEntries, LogEntry, LogHold, LogInfo, LogPin, LogRequest};
+pub use group::pin::StatePin;
 pub use group::snapshot::{SnapshotOptions, SnapshotOutcome, SnapshotRequest};
 pub use group::verify::{ConsistencyReport, NotCompared};
 pub use host::recovery::ReplicaLog;

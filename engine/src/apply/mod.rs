@@ -5,8 +5,8 @@
 //! - A stalled call or a long lookup blocks its thread and its group. The worker's other groups continue on a spare
 //!   thread (see `mailbox::apply_queue` and `state::stalls`). A long lookup of a concurrent or on-disk state machine
 //!   blocks only its thread.
-//! - At most one save and one stream of a view run alongside the applies. A recovery waits for both, and aborts the
-//!   stream, whose state is obsolete.
+//! - At most one save and one stream of a view run alongside the applies, besides the exports of pins. A recovery
+//!   waits for all of them, and aborts the stream and those exports.
 //! - A state machine is closed after its last task.
 //! - A state machine error or panic, or a failed assertion about a replica's tasks, stops only that replica.
 //! - A full snapshot, saved or streamed, holds the state at exactly its index.
@@ -16,6 +16,7 @@
 mod control;
 
 use crate::events::ReplicaEvent;
+use crate::group::pin::StatePin;
 use crate::group::snapshot::{NotSaved, SaveTask};
 use crate::group::{GroupShared, reason};
 use crate::mailbox::apply_queue::{ApplyQueue, Next, ReplicaKey};
@@ -279,6 +280,14 @@ impl ApplyWorker {
                 }
                 alone
             }
+            ApplyItem::Capture(capture) => {
+                let (pin, meta) = *capture;
+                let is_paused = self.capture(shared, locked, &pin, meta, failed);
+                if is_paused {
+                    *guard = None;
+                }
+                is_paused
+            }
             ApplyItem::Stream(ticket) => {
                 self.stream(shared, locked, *ticket, failed);
                 false
@@ -351,6 +360,27 @@ impl ApplyWorker {
                 tracing::warn!(group = %shared.group, replica = %shared.replica, reason, "cannot prepare the state machine for streaming");
             }
         }
+    }
+
+    /// Gives a pin the current state. Returns whether the group must wait for the pin, because it has no views.
+    #[inline(never)]
+    fn capture(
+        &self,
+        shared: &Arc<GroupShared>,
+        machine: &mut dyn DynMachine,
+        pin: &StatePin,
+        meta: SnapshotMeta,
+        failed: Option<RequestError>,
+    ) -> bool {
+        let prepared = failed.map_or(Ok(()), |error| Err(error.to_string())).and_then(|()| {
+            let applied = shared.published.applied();
+            assert_eq!(applied, meta.pos.index, "a pin must be captured at the applied index");
+            let prepared = prepare(shared, machine, Content::Full, applied)?;
+            require_state(shared, machine, prepared)
+        });
+        let is_disk_short = self.host.budgets.disk().needs_reclaim();
+        let capture = prepared.map(|prepared| self.snapshots.capture(shared, meta, prepared));
+        capture.inspect_err(|reason| pin.revoke(reason)).is_ok_and(|capture| pin.captured(capture, is_disk_short))
     }
 
     /// Starts a save. Returns whether the group must wait for it, because its state machine cannot apply while it is

@@ -519,6 +519,20 @@ impl GroupShared {
         })
     }
 
+    /// Like [`GroupShared::enqueue_read_index`], but uses no lease, and is exempt from admission control.
+    ///
+    /// # Errors
+    /// As [`GroupShared::enqueue_reads`].
+    pub fn enqueue_quorum_read(&self, deadline: Time) -> Result<Pending<Index>, RequestError> {
+        if self.is_ending.load(Ordering::Relaxed) {
+            return Err(RequestError::Superseded);
+        }
+        self.enqueue_extra(|extras| {
+            extras.needs_quorum = true;
+            add_index_read(extras.index_reads.get_or_insert_with(|| index_chunk(None)), deadline)
+        })
+    }
+
     /// Waits until this replica has applied `index`, and resolves to its applied index.
     ///
     /// # Errors

@@ -16,6 +16,7 @@ pub mod log;
 pub mod machine;
 pub(crate) mod machine_close;
 mod membership_read;
+pub mod pin;
 mod published;
 pub mod queue;
 mod read_barrier;
@@ -113,7 +114,7 @@ pub struct GroupShared {
     pub host: Arc<HostShared>,
 }
 
-/// State allocated only while snapshots, consistency checks, cursors, splits or bounded reads need it.
+/// State allocated only while snapshots, pins, consistency checks, cursors, splits or bounded reads need it.
 #[derive(Default)]
 struct ColdShared {
     /// The fallback snapshots for the first recovery, newest first.
@@ -121,6 +122,7 @@ struct ColdShared {
     /// The stop flags of queued and running saves and recoveries. Those of finished ones no longer upgrade.
     saves: Vec<Weak<AtomicBool>>,
     recoveries: Vec<Weak<AtomicBool>>,
+    pins: Vec<Weak<pin::StatePin>>,
     /// The last checks, and the hash of the state at each if it has one.
     checks: Vec<(Index, Option<u64>)>,
     /// Why closing the state machine failed.
@@ -313,6 +315,7 @@ impl GroupShared {
         self.inbox.close(error);
         // A save requested after this is refused when it runs, since the replica is closed by then.
         self.stop_saves();
+        self.revoke_pins("the replica has stopped");
         let recoveries = self.cold.lock().as_mut().map(|s| std::mem::take(&mut s.recoveries)).unwrap_or_default();
         recoveries.iter().filter_map(Weak::upgrade).for_each(|stop| stop.store(true, Ordering::SeqCst));
     }
@@ -338,9 +341,11 @@ impl GroupShared {
         let mut cold = self.cold.lock();
         let Some(held) = cold.as_mut() else { return };
         held.checks = Vec::new();
+        held.pins.retain(|pin| pin.strong_count() > 0);
+        held.pins.shrink_to_fit();
         let stops = held.saves.iter().chain(&held.recoveries);
         let is_empty = held.fallbacks.is_empty() && held.tables.is_empty() && held.barriers.is_empty();
-        if is_empty && stops.map(Weak::strong_count).sum::<usize>() == 0 {
+        if is_empty && held.pins.is_empty() && stops.map(Weak::strong_count).sum::<usize>() == 0 {
             *cold = None;
         }
     }

@@ -110,6 +110,8 @@ impl ReadChunk {
 pub struct Extras {
     /// Read index requests.
     pub index_reads: Option<ReadChunk>,
+    /// Whether a quorum must confirm the reads, even if the replica has a lease.
+    pub needs_quorum: bool,
     /// Linearizable membership reads.
     pub membership_reads: Option<ReadChunk>,
     /// Requests that wait for an applied index.

@@ -155,6 +155,7 @@ impl<L: LogDb> Host<L> {
                 &notifiers.step,
             ),
             budgets: Budgets::new(&config),
+            holds: Default::default(),
             registry: ReplicaRegistry::default(),
             leases: std::sync::OnceLock::new(),
             waives_catalog: Default::default(),

@@ -88,6 +88,8 @@ struct State {
     preempted: VecDeque<ReplicaKey>,
     /// Replicas of which a view is being saved.
     saving: Vec<Arc<GroupShared>>,
+    /// The replica of each pinned view that is being exported.
+    exporting: Vec<Arc<GroupShared>>,
     /// Replicas with a view being streamed, and the streams' stop flags.
     streaming: Vec<(Arc<GroupShared>, Arc<AtomicBool>)>,
 }
@@ -140,7 +142,7 @@ impl State {
         if let Some((_, stop)) = streaming {
             stop.store(true, Ordering::Relaxed);
         }
-        streaming.is_some() || self.saving.iter().any(|saving| Arc::ptr_eq(saving, shared))
+        streaming.is_some() || self.saving.iter().chain(&self.exporting).any(|saving| Arc::ptr_eq(saving, shared))
     }
 
     /// Moves the group's waiting items to the front of the queue.
@@ -158,6 +160,10 @@ impl State {
         match job {
             MachineJob::SavedView => self.saving.retain(|saving| !Arc::ptr_eq(saving, shared)),
             MachineJob::Streamed => self.streaming.retain(|streaming| !Arc::ptr_eq(&streaming.0, shared)),
+            MachineJob::ExportedView => {
+                let at = self.exporting.iter().position(|exporting| Arc::ptr_eq(exporting, shared));
+                drop(at.map(|at| self.exporting.swap_remove(at)));
+            }
             MachineJob::Alone => {}
         }
         let Some(at) = self.busy_at(ReplicaKey::of(shared)) else { return };
@@ -447,6 +453,11 @@ impl ApplyQueue {
         self.0.lock().saving.push(Arc::clone(shared));
     }
 
+    /// Registers a pinned view that is about to be exported.
+    pub(crate) fn exports(&self, shared: &Arc<GroupShared>) {
+        self.0.lock().exporting.push(Arc::clone(shared));
+    }
+
     /// Whether a view of the state machine is being sent.
     pub(crate) fn is_streaming(&self, shared: &Arc<GroupShared>) -> bool {
         self.0.lock().streaming.iter().any(|streaming| Arc::ptr_eq(&streaming.0, shared))
@@ -466,7 +477,8 @@ impl ApplyQueue {
             .iter()
             .filter(|busy| !matches!(busy.holder, Holder::Views(_) | Holder::Preempted(_)))
             .map(|busy| busy.who);
-        let views = queue.saving.iter().chain(queue.streaming.iter().map(|s| &s.0)).map(ReplicaKey::of);
+        let saved = queue.saving.iter().chain(&queue.exporting);
+        let views = saved.chain(queue.streaming.iter().map(|s| &s.0)).map(ReplicaKey::of);
         calls.chain(held).chain(views).map(|who| (who.group, who.replica)).collect()
     }
 

@@ -9,6 +9,7 @@ pub mod workers;
 
 use crate::group::GroupShared;
 use crate::group::admin::{AdminRequest, Reply};
+use crate::group::pin::StatePin;
 use crate::group::snapshot::{SaveOutcome, SaveTask, SnapshotRequest};
 use crate::state::peers::leadership::DrainSurvey;
 use crate::state::registry::splits::{SplitOutcome, SplitTask};
@@ -62,6 +63,10 @@ pub enum Command {
     Status(Arc<GroupShared>, Reply<ReplicaStatus>),
     /// Summarize a page of replicas from this slot on, and name the first slot of the next page.
     Summarize(u32, Reply<(Vec<GroupSummary>, Option<u32>)>),
+    /// Pin the replica's state.
+    Pin(Arc<GroupShared>, Reply<Arc<StatePin>>),
+    /// Capture the state of a pin.
+    CapturePin(Arc<GroupShared>, Arc<StatePin>),
     /// A queued snapshot request has got its permit or its turn.
     SavePermitted(Arc<GroupShared>, Box<SnapshotRequest>),
     /// A save has ended.
@@ -252,6 +257,8 @@ pub enum ApplyItem {
     Reads(Index, Box<dyn AnyReads>),
     /// Save a snapshot at this point.
     Save(Box<SaveTask>),
+    /// Give a pin the state as it is at this point.
+    Capture(Box<(Arc<StatePin>, SnapshotMeta)>),
     /// Send a follower the state as it is at this point.
     Stream(Box<SendTicket>),
     /// Replace the state by this snapshot's.
@@ -297,12 +304,14 @@ impl ApplyItem {
 /// How a pool job used a state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MachineJob {
-    /// Exclusively: a recovery, or a save under its lock.
+    /// Exclusively: a recovery, a save under its lock, or a pin that has paused it.
     Alone,
     /// The job saved a view of the state machine.
     SavedView,
     /// The job sent a view of the state machine to a follower.
     Streamed,
+    /// The job exported the view of a pin.
+    ExportedView,
 }
 
 /// The destination of a committed run's results.

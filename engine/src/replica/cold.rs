@@ -48,6 +48,8 @@ pub(crate) struct ColdState {
     pub(super) splits: Vec<OpenSplit>,
     /// Forwarded proposals that wait for the end of a leader transfer.
     pub(super) held_forwards: HeldForwards,
+    /// The position of the state, while pins watch for its next change.
+    pub(super) pinned: Option<Box<SnapshotMeta>>,
 }
 
 impl Emptied for ColdState {
@@ -67,6 +69,7 @@ impl Emptied for ColdState {
         comparisons: Vec::new(),
         splits: Vec::new(),
         held_forwards: HeldForwards::new(),
+        pinned: None,
     };
 
     fn is_emptied(&self) -> bool {
@@ -74,6 +77,7 @@ impl Emptied for ColdState {
         let Self { fenced, mismatches, missed, comparisons, .. } = self;
         let none = removed.is_none() && next_save.is_none() && delivered.is_none() && recover_first.is_none();
         let none = none && self.held_forwards.is_empty() && self.splits.is_empty() && self.unsynced.is_empty();
+        let none = none && self.pinned.is_none();
         let no_list = gone.is_empty() && older.is_empty() && routes.is_empty() && fenced.is_empty();
         none && no_list && mismatches.is_empty() && missed.is_empty() && installing.is_none() && comparisons.is_empty()
     }

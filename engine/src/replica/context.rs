@@ -5,7 +5,9 @@
 //! twice, and a save follows the recovery and the applies that precede it.
 
 use crate::group::GroupShared;
+use crate::group::admin::Reply;
 use crate::group::log::LogRequest;
+use crate::group::pin::StatePin;
 use crate::group::queue::Inbox;
 use crate::group::snapshot::{SaveOutcome, SnapshotRequest};
 use crate::log::inbox::WriterInbox;
@@ -46,6 +48,8 @@ pub(crate) struct Spares {
 pub(crate) enum Deferred {
     /// A snapshot request.
     Request(SnapshotRequest),
+    /// A request for a pin.
+    Pin(Reply<Arc<StatePin>>),
     /// A save has ended.
     Saved(Arc<GroupShared>, Box<SaveOutcome>),
     /// The state machine is durable through this index.
@@ -123,6 +127,7 @@ impl Replica {
         match work {
             Deferred::Request(request) => return self.request_snapshot(cx, request),
             Deferred::Saved(_, outcome) => return self.save_ended(cx, *outcome),
+            Deferred::Pin(reply) => self.pin(reply),
             Deferred::Synced(index) => self.record_synced(cx, index),
             Deferred::Rewrite => self.rewrite_tail(cx),
             Deferred::Compact => self.resume_compaction(cx),

@@ -15,6 +15,7 @@ mod log;
 mod origin;
 mod pacing;
 pub(crate) mod pending;
+mod pins;
 pub(crate) mod proposals;
 mod reads;
 mod ready;

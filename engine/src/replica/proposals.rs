@@ -18,8 +18,8 @@ use std::sync::Arc;
 const DRAIN_BYTES_MAX: usize = 4 << 20;
 
 impl Replica {
-    /// Acts on the ready flags in `reasons`. `take_proposals` is false while the disk is behind. Returns whether
-    /// the replica needs ready handling, which reads that bypass the core do not.
+    /// Acts on the ready flags in `reasons`. `take_proposals` is false during a hold, and while the disk is
+    /// behind. Returns whether the replica needs ready handling, which reads that bypass the core do not.
     pub(crate) fn drain(&mut self, cx: &mut StepContext, now: Time, reasons: u32, take_proposals: bool) -> bool {
         if reasons & reason::MAY_SEND != 0 {
             self.sending.has_turn();
@@ -47,8 +47,8 @@ impl Replica {
         !only_reads || reasons != reason::QUEUE
     }
 
-    /// Passes the queued requests to the core. `take_proposals` is false while the host has too many unsynced bytes.
-    /// Returns the snapshot request, and whether there were only reads; `None` if the queue was empty.
+    /// Passes the queued requests to the core. Returns the snapshot request, and whether there were only reads; `None`
+    /// if the queue was empty.
     fn drain_queue(
         &mut self,
         cx: &mut StepContext,
@@ -67,7 +67,7 @@ impl Replica {
         if let Some(extras) = inbox.extras.take() {
             self.start_with_extras(cx, now, inbox.reads.take(), *extras);
         } else if let Some(reads) = inbox.reads.take() {
-            self.start_reads(cx, now, reads);
+            self.start_reads(cx, now, reads, true);
         }
         let snapshot = inbox.snapshot.take();
         self.queued_until = NEVER;
@@ -98,7 +98,7 @@ impl Replica {
             self.waiting.waits.add(extras.waits);
         }
         for reads in reads.into_iter().chain(extras.index_reads).chain(extras.membership_reads) {
-            self.start_reads(cx, now, reads);
+            self.start_reads(cx, now, reads, !extras.needs_quorum);
         }
     }
 

@@ -60,7 +60,7 @@ impl Replica {
 
     /// Has new reads confirmed. Delegated groups bypass the core: a follower asks its leader, and a leader its members'
     /// hosts.
-    pub(crate) fn start_reads(&mut self, cx: &mut StepContext, now: Time, chunk: ReadChunk) {
+    pub(crate) fn start_reads(&mut self, cx: &mut StepContext, now: Time, chunk: ReadChunk, may_use_lease: bool) {
         cx.spares.pending.fill(&mut self.waiting);
         chunk.reads.measurement().inspect(|measured| measured.start(now));
         if let Some(leader) = self.core.leader_for_reads() {
@@ -71,7 +71,7 @@ impl Replica {
         if let Some(index) = self.core.confirmed_read_index(|_| false) {
             return self.waiting.confirmed.push((index, chunk));
         }
-        if let Some(index) = self.lease_read_index(cx, now) {
+        if may_use_lease && let Some(index) = self.lease_read_index(cx, now) {
             return self.waiting.confirmed.push((index, chunk));
         }
         let is_delegated =

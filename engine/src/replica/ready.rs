@@ -173,6 +173,7 @@ impl Replica {
 
     /// Queues committed runs for apply, with their waiters.
     fn hand_runs(&mut self, cx: &mut StepContext, now: Time, committed: &mut Vec<Run>) {
+        self.watch_runs(cx, committed);
         for run in committed.drain(..) {
             self.park_outlived(run.term());
             let split = if run.is_control() || run.has_config() { self.split_committed(&run) } else { None };
@@ -259,6 +260,7 @@ impl Replica {
         }
         self.admin_skipped(through);
         self.splits_skipped();
+        self.lose_pins();
     }
 }
 

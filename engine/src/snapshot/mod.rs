@@ -5,6 +5,7 @@
 //! Invariant: files that a durable record refers to are deleted only after another record has replaced it.
 
 pub(crate) mod gc;
+mod pinned;
 pub mod receive;
 mod recover;
 pub(crate) mod save;

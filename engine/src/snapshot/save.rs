@@ -102,7 +102,7 @@ impl SnapshotIo {
     }
 }
 
-fn spool_limits(shared: &GroupShared) -> SpoolLimits {
+pub(super) fn spool_limits(shared: &GroupShared) -> SpoolLimits {
     let bytes_max = if shared.machine.kind() == MachineKind::OnDisk { ON_DISK_SPOOL_BYTES_MAX } else { u64::MAX };
     // The host must not run short of space for the sake of a spool.
     SpoolLimits { bytes_max, free_bytes_min: shared.host.config.disk_reserve_bytes.saturating_mul(2) }
@@ -151,7 +151,7 @@ pub(crate) fn content_of(shared: &GroupShared, task: &SaveTask) -> Content {
 }
 
 /// Maps a save's error to the request's. A stopping replica reports its own error, so any other stop is a user's abort.
-fn failure_of(error: SnapshotError) -> RequestError {
+pub(super) fn failure_of(error: SnapshotError) -> RequestError {
     match error {
         SnapshotError::Stopped => RequestError::SnapshotAborted,
         SnapshotError::ExportDirectory(dir) => RequestError::SnapshotRefused(SnapshotRefusal::ExportDirectory(dir)),

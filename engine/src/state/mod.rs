@@ -82,6 +82,8 @@ pub struct HostShared {
     pub(crate) machine_closes: MachineCloses,
     /// The memory and disk budgets.
     pub budgets: Budgets,
+    /// The backups for which new commands wait.
+    pub(crate) holds: flow::holds::Holds,
     /// Whether the host has failed or is closing.
     pub lifecycle: Lifecycle,
     /// The measurements behind this host's health.

@@ -9,6 +9,7 @@
 //! - A backlog that shrinks is not overload. The replica then has capacity to spare, which its past rate does not show.
 //! - An election, a save or a stall is not overload. A period without progress counts only while the replica waits for
 //!   the disk or an append window. A pause spoils at most two other periods: those in which it begins and ends.
+//! - A backup's hold is not overload. No replica is reviewed during a hold, and all periods begin anew after it.
 //! - A limit is at least one request, and is lifted once the backlog is short and no client was refused for a period.
 
 use crate::config::EngineConfig;
@@ -85,6 +86,19 @@ impl Admission {
                 capacity: None,
                 state: State::Late(0),
             });
+        }
+    }
+
+    /// Begins every period anew, without the time for which a hold has kept the commands waiting.
+    #[cold]
+    pub(super) fn restart(&mut self, now: Time, table: &mut ReplicaTable) {
+        for watch in &mut self.watched {
+            watch.since = now;
+            watch.unfinished = 0;
+            watch.finished = table.replica_at(watch.at).map_or(0, |replica| replica.shared.backlog.finished());
+            if watch.state != State::Limited {
+                watch.state = State::Late(0);
+            }
         }
     }
 

@@ -38,6 +38,10 @@ impl StepWorker {
             }
             Command::Status(shared, reply) => self.report_status(now, &shared, reply),
             Command::Summarize(first_slot, reply) => self.summarize(first_slot, reply),
+            Command::Pin(shared, reply) => {
+                self.with_replica(&shared, |replica, cx| cx.defer(replica.at(), Deferred::Pin(reply)))
+            }
+            Command::CapturePin(shared, pin) => self.with_replica(&shared, |replica, cx| replica.capture_pin(cx, pin)),
             Command::SavePermitted(shared, request) => {
                 self.with_replica(&shared, |replica, cx| cx.defer(replica.at(), Deferred::Request(*request)))
             }

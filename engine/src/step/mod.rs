@@ -12,6 +12,7 @@ mod corruption;
 mod elections;
 mod epochs;
 mod handover;
+mod held;
 mod lifecycle;
 mod liveness;
 mod liveness_index;
@@ -40,6 +41,7 @@ use crate::step::backpressure::Backpressure;
 use crate::step::convoy::Convoy;
 use crate::step::elections::Elections;
 use crate::step::handover::Handover;
+use crate::step::held::Held;
 use crate::step::liveness::Wakeups;
 use crate::step::messages::Inbound;
 use crate::step::settle::Applying;
@@ -89,6 +91,7 @@ pub struct StepWorker {
     cx: StepContext,
     admission: Admission,
     backpressure: Backpressure,
+    held: Held,
     handover: Handover,
     wakeups: Wakeups,
     teardown: Teardown,
@@ -140,6 +143,7 @@ impl StepWorker {
             admission: Admission::new(&io.host.config),
             cx: StepContext::new(index, writer, io),
             backpressure: Backpressure::default(),
+            held: Held::default(),
             handover: Handover::default(),
             wakeups: Wakeups::default(),
             teardown: Teardown::default(),
@@ -171,6 +175,9 @@ impl StepWorker {
         self.hand_over_leaders(now);
         self.complete_durable(now);
         let behind = self.take_frames(now);
+        if self.held.update(now, self.host.holds.until(), &mut self.ready) {
+            self.admission.restart(now, &mut self.table);
+        }
         let is_held = self.holds_requests(now);
         if !is_held {
             self.take_ready(now, if behind { DRAINS_PER_ROUND_BEHIND } else { DRAINS_PER_ROUND });
@@ -182,7 +189,9 @@ impl StepWorker {
         self.handle_active(now);
         self.start_campaigns(now);
         self.run_deferred();
-        self.admission.review_due(now, &mut self.table);
+        if self.held.until().is_none() {
+            self.admission.review_due(now, &mut self.table);
+        }
         self.backpressure.end_round(now, &self.host.budgets, &mut self.table);
         self.convoy.end_round(now, || self.host.clock.now());
         self.cx.pipeline.wake_when_durable(self.convoy.deadline().is_some());
@@ -198,7 +207,7 @@ impl StepWorker {
             self.wakeups.next(),
             self.cx.outbound.due(),
             self.handover.deadline(),
-            self.admission.deadline(),
+            self.held.until().or_else(|| self.admission.deadline()),
         ];
         let next = deadlines.into_iter().flatten().min();
         Work {
@@ -289,7 +298,11 @@ impl StepWorker {
             return self.stop(now, at.slot, &RequestError::Stopped, &error);
         }
         let last = replica.core.last().index;
-        let needs_ready = replica.drain(&mut self.cx, now, reasons, take_proposals);
+        let is_held = self.held.until().is_some() && self.host.holds_commands(replica.shared.group, now);
+        let needs_ready = replica.drain(&mut self.cx, now, reasons, take_proposals && !is_held);
+        if is_held && replica.shared.has_queued() {
+            self.held.add(at);
+        }
         if replica.core.last().index > last {
             self.convoy.add(at, replica.core.last().index);
         }

@@ -73,8 +73,9 @@ impl DiskSpace {
         Some(self.free_bytes.load(Ordering::Relaxed)).filter(|&free| free != u64::MAX)
     }
 
-    /// Whether the log store should free space. This starts early enough that garbage alone causes no refusals.
-    pub(crate) fn needs_reclaim(&self) -> bool {
+    /// Whether the log store and a backup's pins should free space. This starts early enough that garbage alone causes
+    /// no refusals.
+    pub fn needs_reclaim(&self) -> bool {
         self.needs_reclaim.load(Ordering::Relaxed)
     }
 

@@ -5,4 +5,5 @@ pub(crate) mod append_window;
 pub mod budgets;
 pub(crate) mod catch_up;
 pub mod disk_space;
+pub(crate) mod holds;
 pub mod memory;
