@@ -50,7 +50,11 @@ pub(crate) fn run(backup: &Backup) -> Outcome<bool> {
 
 /// Prints the host's answer to a backup, and returns whether the backup is good enough.
 pub(crate) fn report(dir: &Path, mut result: Value, allow_stale: bool, json: bool) -> Outcome<bool> {
-    let manifest: BackupManifest = serde_json::from_value(result["manifest"].take())?;
+    let mut manifest: BackupManifest = serde_json::from_value(result["manifest"].take())?;
+    if result["consistent"] == true && !manifest.consistent {
+        text::note("note: the backup is one moment, but manifests record that only once the upgrade is finalized");
+        manifest.consistent = true;
+    }
     let reused = result["groups_reused"].as_u64().unwrap_or(0);
     let silent: Vec<HostId> = serde_json::from_value(result["unreachable"].take())?;
     let may_lack_writes = manifest.groups.iter().any(|group| group.stale) || !manifest.unreachable.is_empty();
@@ -115,7 +119,9 @@ fn inspect(Target { dir, json }: &Target) -> Outcome<bool> {
     let manifest = longboat::inspect_backup(dir)?;
     Out::with(|out| {
         if *json {
-            return out.json(&serde_json::to_value(&manifest)?);
+            let mut fields = serde_json::to_value(&manifest)?;
+            fields["consistent"] = manifest.consistent.into();
+            return out.json(&fields);
         }
         out.line(summary(dir, &manifest))?;
         for BackupGroup { group, epoch, index, stale, bytes, .. } in &manifest.groups {
@@ -175,7 +181,15 @@ fn summary(dir: &Path, manifest: &BackupManifest) -> String {
     };
     let (size, incomplete) =
         (text::size(manifest.bytes() as f64), if manifest.has_all_selected() { "" } else { "; incomplete" });
-    format!("{title}: {groups} groups, {size}, {skipped} skipped{unselected}{incomplete}")
+    format!(
+        "{title}: {groups} groups, {size}, {skipped} skipped{unselected}{incomplete}; {}",
+        moment(manifest.consistent)
+    )
+}
+
+/// Says whether a backup is one moment across its groups.
+pub(crate) fn moment(is_consistent: bool) -> &'static str {
+    if is_consistent { "one moment" } else { "not known to be one moment" }
 }
 
 /// The JSON fields that all commands share.
@@ -189,6 +203,7 @@ fn fields(dir: &Path, manifest: &BackupManifest, ok: bool) -> Value {
         "cluster": cluster_id(manifest),
         "started": started(manifest),
         "complete": manifest.is_complete(),
+        "consistent": manifest.consistent,
         "groups": manifest.groups.len(),
         "bytes": manifest.bytes(),
         "skipped": Vec::from_iter(lacking(manifest)),

@@ -408,8 +408,8 @@ pub mod snapshots {
     };
     pub use longboat_cluster::backup::{
         BackupError, BackupGroup, BackupLocation, BackupManifest, BackupOptions, BackupPhase, BackupProgress,
-        BackupReport, BackupVerification, ClusterGroup, ClusterManifest, PendingBackup, SkipCause, SkippedGroup,
-        inspect_backup, verify_backup,
+        BackupReport, BackupVerification, ClusterGroup, ClusterManifest, MomentObstacle, PendingBackup, SkipCause,
+        SkippedGroup, inspect_backup, verify_backup,
     };
     pub use longboat_engine::{SnapshotOptions, SnapshotOutcome};
     pub use longboat_io::check_local_path;

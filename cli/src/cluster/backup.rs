@@ -6,6 +6,9 @@ use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+const OLDER_HOST: &str = "the backup cannot be one moment: this host runs release 0.1.4; upgrade it; or accept a \
+                          backup that is not one moment, with --allow-inconsistent";
+
 #[derive(Debug, clap::Args)]
 pub(super) struct Backup {
     /// A new or empty directory, or an interrupted or incomplete backup to resume. The host's process writes it.
@@ -21,7 +24,14 @@ pub(super) struct Backup {
     /// How long each group's export may take, at most 7d.
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = time_within(1, 604_800_000))]
     export_timeout: Duration,
+    /// How long writes may pause for one try at a moment across all groups, at most 1m.
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = time_within(1, 60_000))]
+    pause_max: Duration,
+    /// Pause no writes, and skip unavailable groups. The backup may lack data that moves between groups meanwhile.
+    #[arg(long)]
+    allow_inconsistent: bool,
     /// Export groups whose read barrier times out, such as those without a quorum. They may lack acknowledged writes.
+    /// Implies --allow-inconsistent.
     #[arg(long)]
     allow_stale: bool,
 }
@@ -41,7 +51,20 @@ impl Backup {
         if !self.groups.is_empty() {
             args["groups"] = self.groups.into();
         }
-        report(dir.as_ref(), host.request("backup", args)?, self.allow_stale, host.is_json())
+        let mut current = args.clone();
+        current["allow_inconsistent"] = self.allow_inconsistent.into();
+        current["pause_max_ms"] = millis(self.pause_max).into();
+        let result = match host.request("backup", current) {
+            // A host of release 0.1.4 refuses these fields too, and takes no backup of one moment.
+            Err(error) if error.to_string().contains("unknown field `allow_inconsistent`") => {
+                if !self.allow_inconsistent && !self.allow_stale {
+                    return Err(OLDER_HOST.into());
+                }
+                host.request("backup", args)?
+            }
+            result => result?,
+        };
+        report(dir.as_ref(), result, self.allow_stale, host.is_json())
     }
 }
 

@@ -89,6 +89,13 @@ pub(super) fn print(out: &mut Out, report: &OnlineRestoreReport) -> Outcome<()> 
     let earlier = report.groups.iter().filter(|group| group.outcome == RestoreOutcome::Resumed).count();
     let (new, existing) = (report.groups.len() - earlier, report.existing);
     out.line(format_args!("groups: {new} {verb}, {earlier} restored earlier, {existing} exist and are left alone"))?;
+    out.line(format_args!("the backup is {}", crate::backup::moment(report.consistent)))?;
+    if report.leaves_others {
+        out.line(
+            "warning: the restored groups leave the moment of the other groups; data that has moved between them since \
+             the backup may be missing, or in both",
+        )?;
+    }
     if earlier > 0 {
         out.line(
             "groups that were restored earlier keep their writes since then; to roll them back again, name them with \

@@ -47,7 +47,7 @@ pub(super) async fn pass(replica: &Arc<GroupShared>, timeout: Duration) -> Resul
     replica.read_barrier(replica.deadline_after(timeout)).await.map_err(|error| failed(replica.group, &error))
 }
 
-fn failed(group: GroupId, error: &RequestError) -> SkippedGroup {
+pub(super) fn failed(group: GroupId, error: &RequestError) -> SkippedGroup {
     let cause = match error {
         RequestError::Timeout { stage: Stage::NoLeader | Stage::Quorum, .. } => SkipCause::NoQuorum,
         RequestError::NoLeader | RequestError::Dropped => SkipCause::NoQuorum,

@@ -214,6 +214,15 @@ impl Contents {
         removed
     }
 
+    /// Replaces the known groups by those of a new moment, and forgets all exports but the `reused`.
+    pub(super) fn begin_moment(&mut self, known: BTreeSet<GroupId>, reused: &BTreeSet<GroupId>) {
+        self.known = known;
+        self.exports.retain(|group, _| reused.contains(group));
+        for export in self.exports.values_mut() {
+            export.children = export.lineage.children().to_vec();
+        }
+    }
+
     /// Accepts a survey's changes. Every export must be as of a barrier that began after that survey.
     pub(super) fn update(&mut self, added: &[GroupId], gone: &[GroupId]) {
         self.known.extend(added);

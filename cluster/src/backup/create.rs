@@ -1,5 +1,7 @@
 //! Takes or resumes a backup of the cluster, and accounts for each of its groups.
 //!
+//! By default the backup is one moment, which `consistent` takes. The rest of this comment is about other backups.
+//!
 //! A pass surveys the hosts, exports the known groups, and then the children that those exports name. If
 //! a later survey finds a group that nothing names, any export may still hold its keys, so all are taken again first.
 //!
@@ -8,6 +10,8 @@
 //! A backup of selected groups makes a single pass, and lists the other known groups as skipped.
 //!
 //! The backup is a future that uses only the host's clock and calls, so that the simulator can run it.
+
+mod consistent;
 
 use super::contents::{Contents, Export};
 use super::continuity::{SeenStores, Verdict, superseded};
@@ -21,7 +25,8 @@ use super::scope::{ClusterScope, check_cluster};
 use super::transfer::SMALL_BYTES;
 use super::wait::{TICK, Waiter, check_running, deadline};
 use super::{
-    BackupError, BackupLocation, BackupManifest, BackupPhase, BackupProgress, SkipCause, SkippedGroup, barrier,
+    BackupError, BackupGroup, BackupLocation, BackupManifest, BackupPhase, BackupProgress, SkipCause, SkippedGroup,
+    barrier,
 };
 use crate::catalog::GroupRecord;
 use crate::identity::ClusterId;
@@ -38,6 +43,8 @@ use std::time::Duration;
 
 /// The most passes of one attempt. Groups that appear after the last are skipped.
 const PASSES_MAX: usize = 3;
+/// The highest [`BackupOptions::pause_max`].
+const PAUSE_LIMIT: Duration = Duration::from_secs(60);
 
 /// Options for [`Cluster::backup`](crate::Cluster::backup).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,8 +62,15 @@ pub struct BackupOptions {
     pub export_timeout: Duration,
     /// Whether a group whose read barrier times out is exported anyway, and marked as
     /// [stale](super::BackupGroup::stale). Use this to save what is left of a group without a quorum.
-    /// Default: `false`.
+    /// Implies [`allow_inconsistent`](Self::allow_inconsistent). Default: `false`.
     pub allow_stale: bool,
+    /// Whether each group is exported as of a time of its own, instead of all as of one moment. No write pauses then,
+    /// and a group that cannot be exported is [skipped](BackupManifest::skipped). **Data that moves between groups
+    /// during such a backup may be missing from it.** Default: `false`.
+    pub allow_inconsistent: bool,
+    /// How long writes may pause for one try at the moment, up to a minute. A backup makes five tries. A pause usually
+    /// takes a small part of this time. Default: 5 seconds.
+    pub pause_max: Duration,
 }
 
 impl Default for BackupOptions {
@@ -66,6 +80,8 @@ impl Default for BackupOptions {
             barrier_timeout: Duration::from_secs(30),
             export_timeout: Duration::from_secs(3600),
             allow_stale: false,
+            allow_inconsistent: false,
+            pause_max: Duration::from_secs(5),
         }
     }
 }
@@ -77,6 +93,9 @@ impl Default for BackupOptions {
 pub struct BackupReport {
     /// The manifest that was written.
     pub manifest: BackupManifest,
+    /// Whether the backup is one moment. Until an upgrade from release 0.1.4 is finalized, the manifest stays readable
+    /// by that release, and so does not [say so](BackupManifest::consistent).
+    pub consistent: bool,
     /// The number of exports that were kept from earlier attempts, because their groups have not changed since.
     pub groups_reused: usize,
     /// The hosts that did not list their groups. These hosts make the backup incomplete only if they
@@ -110,6 +129,10 @@ impl BackupSource {
         check_running(self.node.host())?;
         if options.groups.as_ref().is_some_and(BTreeSet::is_empty) {
             return Err(ClusterError::Invalid("the list of groups to back up is empty".to_owned()).into());
+        }
+        if options.pause_max > PAUSE_LIMIT {
+            let text = format!("the pause of {:?} exceeds the limit of {PAUSE_LIMIT:?}", options.pause_max);
+            return Err(ClusterError::Invalid(text).into());
         }
         let mut waiter = Waiter::new(self.node.host(), Reporter::new(progress));
         let cluster = waiter.one(ClusterScope::open(&self.node, self.new_id, options.barrier_timeout)).await??;
@@ -151,11 +174,16 @@ impl BackupSource {
             failures,
             factories,
         };
-        let survey = attempt.run().await?;
-        let added = attempt.added(&survey);
+        let consistent = !options.allow_inconsistent && !options.allow_stale;
+        let survey = if consistent { attempt.run_consistent().await? } else { attempt.run().await? };
+        let mut added = attempt.added(&survey);
+        // A moment has accounted for all groups.
+        added.retain(|_| !consistent);
+        attempt.manifest.consistent = consistent && self.node.host().require_level(consistent::MOMENT_LEVEL).is_ok();
         attempt.read_catalog().await?;
         let groups_reused = earlier.into_iter().filter(|old| attempt.contents.entry(old.group) == Some(*old)).count();
-        Ok(BackupReport { manifest: attempt.finish(&survey, added)?, groups_reused, unreachable: survey.silent() })
+        let manifest = attempt.finish(&survey, added)?;
+        Ok(BackupReport { manifest, consistent, groups_reused, unreachable: survey.silent() })
     }
 
     fn target(&self, path: &Path) -> io::Result<BackupDir> {
@@ -178,6 +206,7 @@ impl BackupSource {
             store: host.incarnations.store(),
             started_unix_s: (self.unix_s)(),
             finished_unix_s: None,
+            consistent: false,
             groups: Vec::new(),
             skipped: Vec::new(),
             unreachable: Vec::new(),
@@ -339,15 +368,7 @@ impl Attempt<'_, '_> {
     /// Confirms or replaces each export of an earlier attempt, unless it is stale. Fails if an export may lack a write,
     /// or may not be of the group that runs now. That export is kept, since it may be the only copy of its group.
     async fn check_earlier_exports(&mut self, survey: &Inventory) -> Result<(), BackupError> {
-        self.stores.observe(self.source.node.host(), survey);
-        let mut doubtful = Vec::new();
-        for export in self.contents.exports() {
-            match self.stores.judge(export, survey) {
-                Verdict::Keep => {}
-                Verdict::Renew => doubtful.push(export.entry),
-                Verdict::Refuse(reason) => return Err(self.dir.cannot_resume(reason)),
-            }
-        }
+        let doubtful = self.judge_earlier_exports(survey)?;
         let earlier = Vec::from_iter(self.contents.entries().filter(|entry| !entry.stale).map(|entry| entry.group));
         if earlier.is_empty() {
             return Ok(());
@@ -357,10 +378,32 @@ impl Attempt<'_, '_> {
         let kept = doubtful.into_iter().find(|old| self.contents.entry(old.group) == Some(*old));
         let Some(group) = outdated.or(kept.map(|old| old.group)) else { return Ok(()) };
         if self.source.is_gone(&self.cluster, survey, group) {
-            return Err(self.dir.cannot_resume(format!("group {group} has been deleted since its export")));
+            return Err(self.deleted_since(group));
         }
-        let cause = self.failures.get(&group).map(|failure| format!(" ({})", failure.reason)).unwrap_or_default();
-        Err(self.dir.cannot_resume(format!("the export of group {group} can be neither confirmed nor renewed{cause}")))
+        Err(self.unconfirmed(group, self.failures.get(&group)))
+    }
+
+    /// Returns the exports that must not be kept. Fails if an export may not be of the group that runs now.
+    fn judge_earlier_exports(&mut self, survey: &Inventory) -> Result<Vec<BackupGroup>, BackupError> {
+        self.stores.observe(self.source.node.host(), survey);
+        let mut doubtful = Vec::new();
+        for export in self.contents.exports() {
+            match self.stores.judge(export, survey) {
+                Verdict::Keep => {}
+                Verdict::Renew => doubtful.push(export.entry),
+                Verdict::Refuse(reason) => return Err(self.dir.cannot_resume(reason)),
+            }
+        }
+        Ok(doubtful)
+    }
+
+    fn deleted_since(&self, group: GroupId) -> BackupError {
+        self.dir.cannot_resume(format!("group {group} has been deleted since its export"))
+    }
+
+    fn unconfirmed(&self, group: GroupId, failure: Option<&SkippedGroup>) -> BackupError {
+        let cause = failure.map(|failure| format!(" ({})", failure.reason)).unwrap_or_default();
+        self.dir.cannot_resume(format!("the export of group {group} can be neither confirmed nor renewed{cause}"))
     }
 
     /// Reads the catalog again, and checks that the backup has not lost its lock to an operation.
@@ -377,11 +420,15 @@ impl Attempt<'_, '_> {
         self.selected.is_none_or(|groups| groups.contains(&group))
     }
 
+    /// The groups that the survey has found, or that the catalog lists.
+    fn existing(&self, survey: &Inventory) -> BTreeSet<GroupId> {
+        let listed = self.cluster.live().filter(|group| !self.source.is_gone(&self.cluster, survey, *group));
+        survey.groups().chain(listed).collect()
+    }
+
     /// The groups that exist and are not known, sorted.
     fn added(&self, survey: &Inventory) -> Vec<GroupId> {
-        let listed = self.cluster.live().filter(|group| !self.source.is_gone(&self.cluster, survey, *group));
-        let existing = BTreeSet::from_iter(survey.groups().chain(listed));
-        existing.into_iter().filter(|group| !self.contents.is_known(*group)).collect()
+        self.existing(survey).into_iter().filter(|group| !self.contents.is_known(*group)).collect()
     }
 
     /// Changes the known groups if the `outdated` exports, whose barriers precede the survey, can be renewed first.
@@ -456,7 +503,8 @@ impl Attempt<'_, '_> {
         self.factories.extend(groups.iter().filter_map(|group| Some((*group, survey.factory(*group)?))));
         let barriers = groups.iter().map(|&group| {
             let holders = survey.holders(group, host.config.host, false);
-            let sources = Sources { holders, excluded: survey.excluded(group), life: cluster.life(group) };
+            let sources =
+                Sources { holders, excluded: survey.excluded(group), life: cluster.life(group), pinned: None };
             let epoch = survey.epoch(group).max(cluster.record(group).map(|record| record.epoch)).unwrap_or_default();
             let (barrier_timeout, timeout) = (options.barrier_timeout, options.export_timeout);
             let spec = ExportSpec { group, epoch, barrier: None, barrier_timeout, timeout };
@@ -503,11 +551,28 @@ impl Attempt<'_, '_> {
     fn explain(&self, group: GroupId) -> SkippedGroup {
         if !self.is_selected(group) {
             SkippedGroup::new(group, SkipCause::Elsewhere, SkippedGroup::UNSELECTED)
-        } else if self.cluster.record(group).is_some_and(|record| record.is_displaced() && record.parent.is_some()) {
-            SkippedGroup::new(group, SkipCause::Missing, SkippedGroup::DISPLACED)
         } else {
-            self.failures.get(&group).cloned().unwrap_or_else(|| nowhere(group))
+            self.displaced(group).or_else(|| self.failures.get(&group).cloned()).unwrap_or_else(|| nowhere(group))
         }
+    }
+
+    fn displaced(&self, group: GroupId) -> Option<SkippedGroup> {
+        let record = self.cluster.record(group).filter(|record| record.is_displaced() && record.parent.is_some());
+        record.map(|_| SkippedGroup::new(group, SkipCause::Missing, SkippedGroup::DISPLACED))
+    }
+
+    /// The group's factory, if its groups merge.
+    fn merging_factory(&self, group: GroupId) -> Option<String> {
+        let named = self.factories.get(&group).cloned().or_else(|| self.cluster.record(group)?.factory.clone());
+        named.filter(|name| self.source.node.host().factories.merges(name))
+    }
+
+    /// Leaves out the ranges whose keys other exports hold.
+    fn leave_out_merged(&mut self) {
+        self.contents.remove_retired();
+        let factories = self.contents.known().filter_map(|group| Some((group, self.merging_factory(group)?)));
+        let factories = BTreeMap::from_iter(factories);
+        self.contents.remove_covered(|group| factories.get(&group).cloned());
     }
 
     fn cluster_manifest(&self, survey: &Inventory) -> ClusterManifest {
@@ -539,10 +604,8 @@ impl Attempt<'_, '_> {
         let reason = "it appeared during the backup, and the earlier exports could not be renewed; repeat the backup, \
                       in a new directory if one of those groups is gone";
         let added = added.into_iter().map(|group| SkippedGroup::new(group, SkipCause::Added, reason));
-        let (cluster, named, factories) = (&self.cluster, &self.factories, &self.source.node.host().factories);
-        let factory = |group| named.get(&group).cloned().or_else(|| cluster.record(group)?.factory.clone());
-        self.contents.remove_retired();
-        self.contents.remove_covered(|group| factory(group).filter(|name| factories.merges(name)));
+        self.leave_out_merged();
+        let cluster = &self.cluster;
         let mut skipped: Vec<_> = self.contents.lacking().map(|g| self.explain(g)).chain(added).collect();
         // The backup must be restorable as a whole.
         let recorded_parent = |group| cluster.record(group)?.parent;

@@ -6,12 +6,13 @@ use crate::identity::ClusterId;
 use longboat_raft::{GroupId, HostId};
 use longboat_rsm::snapshot::SnapshotError;
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// The most groups or hosts that a message names.
 const LISTED_MAX: usize = 100;
 
-/// An error of a whole backup, verification or restore. A group that cannot be backed up is
-/// [skipped](super::BackupManifest::skipped) instead.
+/// An error of a whole backup, verification or restore. A backup that need not be one moment
+/// [skips](super::BackupManifest::skipped) a group that it cannot export.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
@@ -38,6 +39,13 @@ pub enum BackupError {
         /// A description of the difference.
         reason: String,
     },
+    /// The backup cannot be one moment across its groups. Repeat the call once the cause is gone, or set
+    /// [`allow_inconsistent`](super::BackupOptions::allow_inconsistent).
+    #[error(
+        "the backup cannot be one moment: {0}; or accept a backup that is not one moment, with --allow-inconsistent \
+         (`BackupOptions::allow_inconsistent`)"
+    )]
+    NotOneMoment(#[from] MomentObstacle),
     /// The manifest is corrupt, too large or of an unsupported version.
     #[error("invalid manifest {}: {reason}", path.display())]
     Manifest {
@@ -100,6 +108,48 @@ pub enum BackupError {
     /// The progress callback cancelled the operation. Repeat the call to resume.
     #[error("the operation was cancelled; run it again to resume")]
     Cancelled,
+}
+
+/// Why a backup cannot be one moment.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum MomentObstacle {
+    /// These hosts run a release that cannot pause writes. No write has waited.
+    #[error("these hosts run release 0.1.4: {}; upgrade them", list(.0.iter()))]
+    OlderBuild(Vec<HostId>),
+    /// These hosts do not answer, and could have a group that no other host knows. No write has waited.
+    #[error("these hosts do not answer, and may have unknown groups: {}; start or retire them", list(.0.iter()))]
+    Unreachable(Vec<HostId>),
+    /// No replica of these groups has passed a read barrier, as when a group has no quorum.
+    #[error(
+        "these groups are unavailable: {}{}; follow `longboat cluster health`",
+        list(.0.iter().map(|skipped| skipped.group)), first(.0)
+    )]
+    Unavailable(Vec<SkippedGroup>),
+    /// These groups were still changing at the end of the last pause.
+    #[error(
+        "these groups were still changing after writes had paused for {pause_max:?}: {}; check that this host reaches \
+         all others, or raise --pause-max",
+        list(groups.iter())
+    )]
+    Changing {
+        /// The groups.
+        groups: Vec<GroupId>,
+        /// The limit of the pause.
+        pause_max: Duration,
+    },
+    /// These groups were created or deleted during the last pause.
+    #[error("these groups were being created or deleted: {}; repeat the backup", list(.0.iter()))]
+    Unlisted(Vec<GroupId>),
+    /// The catalog did not list its groups during the last pause, for this reason.
+    #[error("the catalog did not list its groups ({0}); repeat the backup")]
+    Catalog(String),
+    /// No replica could export these groups, although the backup has taken a new moment.
+    #[error(
+        "these groups could not be exported: {}{}; fix that and repeat the backup",
+        list(.0.iter().map(|skipped| skipped.group)), first(.0)
+    )]
+    NotExported(Vec<SkippedGroup>),
 }
 
 fn first(skipped: &[SkippedGroup]) -> String {

@@ -3,6 +3,7 @@
 use super::barrier;
 use super::contents::Export;
 use super::directory::{BackupDir, ExportName};
+use super::moment::Moment;
 use super::remote::{Remote, Sources, Stored};
 use super::turns::Turns;
 use super::wait::{RETRY_DELAY, Waiter};
@@ -48,14 +49,21 @@ pub(super) struct Exporter<'a> {
     dir: &'a BackupDir,
     cancelled: Arc<AtomicBool>,
     turns: Turns,
+    moment: Option<&'a Moment>,
 }
 
 impl<'a> Exporter<'a> {
     pub(super) fn new(host: &'a HostShared, dir: &'a BackupDir) -> Self {
-        Self { host, dir, cancelled: Arc::default(), turns: Turns::new(at_once(host)) }
+        Self { host, dir, cancelled: Arc::default(), turns: Turns::new(at_once(host)), moment: None }
     }
 
-    /// Returns one result per task, in any order.
+    /// Releases the pins of `moment` as their groups are exported. No export begins after a failure, since the backup
+    /// then needs another moment.
+    pub(super) fn of(self, moment: &'a Moment) -> Self {
+        Self { moment: Some(moment), ..self }
+    }
+
+    /// Returns one result per task that has begun, in any order.
     pub(super) async fn run(
         &self,
         tasks: Vec<Task<'_>>,
@@ -81,16 +89,21 @@ impl<'a> Exporter<'a> {
                     let result = outcome.and_then(|stored| self.check(&task, stored));
                     self.dir.check_available()?;
                     waiter.reporter.group_done(result.as_ref().map_or(0, |export| export.entry.bytes))?;
+                    match (self.moment, &result) {
+                        (Some(moment), Ok(_)) => moment.note_exported(task.spec.group),
+                        (Some(_), Err(_)) => waiting = Vec::new().into_iter(),
+                        (None, _) => {}
+                    }
                     results.push(result);
                 }
             }
         }
         .await;
         self.cancelled.store(true, Ordering::Relaxed);
-        // A host aborts an export to its spool when the fetch ends.
+        // A host aborts an export to its spool when the fetch ends, and the export of a pin watches the flag.
         let is_direct =
             |task: &&Task<'_>| !self.dir.is_bucket() && task.sources.holders.first() == Some(&self.host.config.host);
-        for task in running.values().filter(is_direct) {
+        for task in running.values().filter(|_| self.moment.is_none()).filter(is_direct) {
             _ = self.host.group(task.spec.group).map(|replica| replica.abort_snapshots());
         }
         for _ in 0..ABORT_TICKS + in_flight.len() {

@@ -16,13 +16,13 @@ use std::thread;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 impl Cluster {
-    /// Backs up every group of the cluster, and its catalog, to `dir` on this host. Writes, splits and moves continue.
+    /// Backs up every group of the cluster, and its catalog, to `dir` on this host.
     ///
-    /// Each group passes a read barrier on one of its replicas. That replica's export is then fetched and verified. So
-    /// a complete backup holds every write that was acknowledged before the backup began, in exactly one export. A
-    /// group that cannot be backed up does not fail the call: check
-    /// [`is_complete`](super::BackupManifest::is_complete). To back up only some groups, set [`BackupOptions::groups`].
-    /// The groups need no factory.
+    /// The backup is one moment across all groups, and that moment follows the call. Writes pause briefly while the
+    /// replicas pin their state. Writes, splits and moves then continue while the pins are exported and verified. The
+    /// call fails with [`BackupError::NotOneMoment`] if a group is unavailable, unless
+    /// [`BackupOptions::allow_inconsistent`] is set. Check [`is_complete`](super::BackupManifest::is_complete) in
+    /// either case. To back up only some groups, set [`BackupOptions::groups`]. The groups need no factory.
     ///
     /// `dir` must be new or empty, and its parent must exist. If it holds an interrupted or incomplete backup of this
     /// cluster, that backup is resumed, whichever host began it.
@@ -72,7 +72,7 @@ impl PendingBackup {
     ///
     /// # Errors
     /// Fails if the directory cannot be used, the catalog is missing or unavailable, an operation holds its lock, the
-    /// host stops, or the backup is cancelled. Repeat the call to resume.
+    /// backup cannot be one moment, the host stops, or the backup is cancelled. Repeat the call to resume.
     pub fn wait(self) -> Result<BackupReport, BackupError> {
         block_on(self)
     }

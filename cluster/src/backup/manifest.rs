@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 const MAGIC: &str = "longboat-backup";
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 /// The end of the year 9999, the last time that RFC 3339 can express.
 const UNIX_S_MAX: u64 = 253_402_300_799;
 
@@ -31,6 +31,10 @@ pub struct BackupManifest {
     pub started_unix_s: u64,
     /// When the last attempt finished, or `None` if none has. An unfinished backup cannot be restored.
     pub finished_unix_s: Option<u64>,
+    /// Whether the exports are one moment: the backup holds what a power failure of all hosts could have left at one
+    /// time. A manifest says so only from [feature level](crate::backup::BackupReport::consistent) 5 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub consistent: bool,
     /// The groups in the backup, sorted by ID.
     pub groups: Vec<BackupGroup>,
     /// The other groups of the cluster, sorted by ID.
@@ -266,6 +270,7 @@ impl BackupManifest {
         let is_new = |cause| matches!(cause, SkipCause::Elsewhere | SkipCause::Missing | SkipCause::Added);
         let needs_2 = self.lineage || !self.unreachable.is_empty() || self.skipped.iter().any(|g| is_new(g.cause));
         match &self.cluster {
+            _ if self.consistent => 4,
             Some(cluster) if !cluster.versions.is_empty() => 3,
             None if !needs_2 => 1,
             _ => 2,
@@ -298,6 +303,9 @@ impl BackupManifest {
     fn validate(&self) -> Result<(), String> {
         if self.started_unix_s.max(self.finished_unix_s.unwrap_or(0)) > UNIX_S_MAX {
             return Err("a time is after the year 9999".to_owned());
+        }
+        if self.consistent && (self.finished_unix_s.is_none() || self.groups.iter().any(|group| group.stale)) {
+            return Err("it is one moment, but is unfinished or has a stale export".to_owned());
         }
         if !self.groups.is_sorted_by_key(|g| g.group) || !self.skipped.is_sorted_by_key(|g| g.group) {
             return Err("the groups are not sorted".to_owned());

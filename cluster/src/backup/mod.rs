@@ -4,6 +4,7 @@
 //! Invariants:
 //! - A finished manifest lists every group that a host or an export names, as exported or as skipped. It lists only
 //!   exports that are durable and were verified, and it is replaced atomically.
+//! - A manifest says `consistent` only if a [moment](moment) was proven for the state of every export.
 //! - A backup never holds a split's child beside its parent from before the split.
 //! - The number of open files does not depend on the number of groups.
 
@@ -21,6 +22,7 @@ mod inventory;
 mod lease;
 mod location;
 mod manifest;
+mod moment;
 mod overlap;
 mod plain;
 mod progress;
@@ -35,10 +37,11 @@ mod wait;
 
 pub use create::{BackupOptions, BackupReport, BackupSource};
 pub use directory::{BackupDir, ExportName};
-pub use error::BackupError;
+pub use error::{BackupError, MomentObstacle};
 pub use handle::PendingBackup;
 pub use location::BackupLocation;
 pub use manifest::{BackupGroup, BackupManifest, ClusterGroup, ClusterManifest, SkipCause, SkippedGroup};
+pub use moment::PinStats;
 pub use progress::{BackupPhase, BackupProgress};
 pub(crate) use scope::check_cluster;
 pub(crate) use service::FILES;

@@ -44,6 +44,7 @@ pub(super) fn manifest(disk: &SharedDisk, exports: &BTreeMap<GroupId, PathBuf>) 
         store: StoreId::ZERO,
         started_unix_s: 0,
         finished_unix_s: Some(0),
+        consistent: false,
         groups,
         skipped: Vec::new(),
         unreachable: Vec::new(),

@@ -6,7 +6,8 @@ use super::contents::Export;
 use super::directory::{BackupDir, ExportName};
 use super::exports::{ExportSpec, export_here};
 use super::lease::{CALL_TIMEOUT, FetchError, Lease, WINDOW};
-use super::service::{Barrier, CHUNK_BYTES, FILES, Passed, Start, Token};
+use super::moment::{Exported, PinnedSpan, Pins};
+use super::service::{Barrier, CHUNK_BYTES, FILES, Passed, Start, StartPinned, Token};
 use super::transfer::{SMALL_BYTES, Transfer};
 use super::turns::Turn;
 use super::wait::TICK;
@@ -49,11 +50,19 @@ pub(super) struct Sources {
     pub(super) excluded: Vec<HostId>,
     /// The incarnation that the catalog records.
     pub(super) life: Option<GroupIdentity>,
+    /// Set if the holders are to export their pins. No other host is asked then.
+    pub(super) pinned: Option<PinnedSpan>,
 }
 
 impl Remote {
     pub(super) fn new(node: Arc<Node>, seed: u64) -> Self {
         Self { node, last_token: Cell::new(seed), large_download: Arc::default() }
+    }
+
+    /// A number that names a spool or a moment.
+    pub(super) fn new_token(&self) -> Token {
+        self.last_token.update(|token| stable_hash([token]));
+        self.last_token.get()
     }
 
     /// `first`, and then the other known hosts.
@@ -126,17 +135,20 @@ impl Remote {
     ) -> Result<Stored, SkippedGroup> {
         let mut failure = None;
         let is_wanted = |_: &HostId| !cancelled.load(Ordering::Relaxed) && dir.check_available().is_ok();
-        for host in self.hosts(&sources.holders).into_iter().take_while(is_wanted) {
+        let hosts = if sources.pinned.is_some() { sources.holders.clone() } else { self.hosts(&sources.holders) };
+        for host in hosts.into_iter().take_while(is_wanted) {
             let is_excluded = spec.barrier.is_some() && sources.excluded.contains(&host);
             if is_excluded || !self.may_have(host, sources, CALL_TIMEOUT).await {
                 continue;
             }
             // A replica exports only to its host's disk, so a bucket gets this host's exports from the spool too.
-            let outcome = match host == self.node.rpc().id() && !dir.is_bucket() {
-                true => export_here(self.node.host(), spec, &dir.exports(spec.barrier.is_none()), cancelled)
-                    .await
-                    .map(Stored::Unverified),
-                false => self.fetch(host, spec, dir, cancelled, turn).await,
+            let direct = match host == self.node.rpc().id() && !dir.is_bucket() {
+                true => self.export_directly(spec, sources.pinned, dir, cancelled).await.transpose(),
+                false => None,
+            };
+            let outcome = match direct {
+                Some(outcome) => outcome.map(Stored::Unverified),
+                None => self.fetch(host, (spec, sources.pinned), dir, cancelled, turn).await,
             };
             match outcome {
                 Ok(stored) => return Ok(stored),
@@ -147,10 +159,26 @@ impl Remote {
         Err(failure.unwrap_or_else(|| nowhere(spec.group)))
     }
 
+    /// Has the local replica write its export into `dir`. Returns `None` if the export is in the spool already.
+    async fn export_directly(
+        &self,
+        spec: ExportSpec,
+        pinned: Option<PinnedSpan>,
+        dir: &BackupDir,
+        cancelled: &AtomicBool,
+    ) -> Result<Option<Index>, SkippedGroup> {
+        let dir = dir.exports(spec.barrier.is_none());
+        let Some(span) = pinned else { return export_here(self.node.host(), spec, &dir, cancelled).await.map(Some) };
+        match Pins::export(&self.node, spec, span, &dir, cancelled).await? {
+            Exported::AsRequested(index) => Ok(Some(index)),
+            Exported::Earlier(..) => Ok(None),
+        }
+    }
+
     async fn fetch(
         &self,
         host: HostId,
-        spec: ExportSpec,
+        (spec, pinned): (ExportSpec, Option<PinnedSpan>),
         dir: &BackupDir,
         cancelled: &Arc<AtomicBool>,
         turn: &mut Option<Turn<'_>>,
@@ -158,10 +186,13 @@ impl Remote {
         let failed = |error: &dyn Error| {
             SkippedGroup::new(spec.group, SkipCause::ExportFailed, format_args!("cannot fetch the export: {error}"))
         };
-        self.last_token.set(stable_hash([self.last_token.get()]));
-        let token = self.last_token.get();
+        let token = self.new_token();
         let lease = Lease { node: Arc::clone(&self.node), host, token, cancelled: Arc::clone(cancelled) };
-        self.node.rpc().call(host, &Start(token, spec), CALL_TIMEOUT).await.map_err(|error| failed(&error))??;
+        let started = match pinned {
+            Some(span) => self.node.rpc().call(host, &StartPinned(token, spec, span), CALL_TIMEOUT).await,
+            None => self.node.rpc().call(host, &Start(token, spec), CALL_TIMEOUT).await,
+        };
+        started.map_err(|error| failed(&error))??;
         if dir.is_bucket() {
             return self.upload(lease, spec, dir, turn).await.map_err(|error| failed(&*error));
         }
@@ -216,7 +247,7 @@ fn is_running(skipped: &SkippedGroup) -> bool {
     matches!(skipped.cause, SkipCause::NoQuorum | SkipCause::Lagging)
 }
 
-fn at(host: HostId, skipped: &SkippedGroup) -> SkippedGroup {
+pub(super) fn at(host: HostId, skipped: &SkippedGroup) -> SkippedGroup {
     SkippedGroup::new(skipped.group, skipped.cause, format_args!("host {host}: {}", skipped.reason))
 }
 

@@ -11,7 +11,7 @@ use crate::identity::ClusterId;
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::state::registry::factories::FIRST_VERSION;
-use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, Relation};
+use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, Relation};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,6 +82,36 @@ impl ClusterScope {
     pub(super) fn is_deleted(&self, life: GroupIdentity) -> bool {
         let record = self.record(life.group).filter(|record| record.state == GroupState::Deleted);
         record.is_some_and(|record| life.ends_with(record.identity(life.group)))
+    }
+
+    /// Whether this incarnation may be the group with its ID: it is no twin, and its deletion has not begun.
+    pub(super) fn may_exist(&self, life: GroupIdentity) -> bool {
+        match self.record(life.group) {
+            Some(record) if record.is_deleted() => !life.ends_with(record.identity(life.group)),
+            Some(_) => !self.is_twin(life),
+            None => life.group != self.catalog.id(),
+        }
+    }
+
+    /// Reads the catalog's groups again. Returns those that may have existed just before, whether or not the hosts that
+    /// have `answered` had them: all that have begun or ended since the last reading, and those whose creation may have
+    /// succeeded on other hosts. A split's child is left out, since its parent's export names it.
+    pub(super) async fn unlisted_groups(
+        &self,
+        answered: &BTreeSet<HostId>,
+        timeout: Duration,
+    ) -> Result<Vec<GroupId>, ClusterError> {
+        let is_unlisted = |(group, record): &(GroupId, GroupRecord)| match record.state {
+            _ if record.has_begun() => !self.is_live(*group),
+            GroupState::Deleting | GroupState::Deleted => !self.record(*group).is_some_and(GroupRecord::is_deleted),
+            GroupState::Creating if record.hosts.is_empty() => !self.node.hosts().is_subset(answered),
+            GroupState::Creating => {
+                2 * record.hosts.iter().filter(|it| answered.contains(it)).count() <= record.hosts.len()
+            }
+            _ => false,
+        };
+        let groups = self.catalog.contents(timeout).await?.groups.into_iter();
+        Ok(groups.filter(is_unlisted).map(|(group, _)| group).collect())
     }
 
     /// The voters that an exported group is to regain, or has regained since, if they are more than the export has.

@@ -4,6 +4,7 @@
 //! to one task, which deletes it when the caller releases it or stops reading.
 
 use super::exports::{ExportSpec, export_here};
+use super::moment::{self, Exported, PinnedSpan, Pins};
 use super::{SkipCause, SkippedGroup, barrier};
 use crate::Node;
 use crate::rpc::Method;
@@ -15,7 +16,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -64,6 +65,15 @@ impl Method for Start {
     type Reply = Result<(), SkippedGroup>;
 }
 
+/// Begins the export of a pin.
+#[derive(Serialize, Deserialize)]
+pub(super) struct StartPinned(pub(super) Token, pub(super) ExportSpec, pub(super) PinnedSpan);
+
+impl Method for StartPinned {
+    const ID: u8 = 185;
+    type Reply = Result<(), SkippedGroup>;
+}
+
 /// Reads a chunk of one of the [`FILES`]. The reply is `None` while the export runs.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Read {
@@ -101,7 +111,9 @@ struct Spool {
     slot: usize,
     expires: Mutex<Time>,
     released: AtomicBool,
-    outcome: Mutex<Option<Result<Index, String>>>,
+    pinned: Option<PinnedSpan>,
+    /// The export's index, and the directory that it is in.
+    outcome: Mutex<Option<Result<(Index, PathBuf), String>>>,
 }
 
 struct Service {
@@ -117,6 +129,7 @@ pub fn serve(node: &Arc<Node>, disk: SharedDisk, dir: PathBuf) {
     {
         tracing::warn!(dir = %dir.display(), %error, "cannot remove the exports of an interrupted backup");
     }
+    moment::serve(node, Arc::clone(&disk), dir.clone());
     let service = Arc::new(Service { disk, dir, spools: Mutex::default() });
     node.serve(|node: Arc<Node>, Barrier { group, epoch }, call| async move {
         let replica = barrier::full_replica(node.host(), group, epoch)?;
@@ -125,7 +138,11 @@ pub fn serve(node: &Arc<Node>, disk: SharedDisk, dir: PathBuf) {
         Ok(Passed { epoch: replica.epoch(), index, factory: node.host().factories.machine_of(group, replica.replica) })
     });
     let this = Arc::clone(&service);
-    node.serve(move |node, Start(token, spec), _| std::future::ready(this.start(&node, token, spec)));
+    node.serve(move |node, Start(token, spec), _| std::future::ready(this.start(&node, token, spec, None)));
+    let this = Arc::clone(&service);
+    node.serve(move |node, StartPinned(token, spec, span), _| {
+        std::future::ready(this.start(&node, token, spec, Some(span)))
+    });
     let this = Arc::clone(&service);
     node.serve(move |node, read: Read, _| Arc::clone(&this).read(node, read));
     node.serve(move |node, Release(token), _| {
@@ -135,9 +152,20 @@ pub fn serve(node: &Arc<Node>, disk: SharedDisk, dir: PathBuf) {
 }
 
 impl Spool {
+    async fn export(&self, node: &Node, spec: ExportSpec, dir: &Path) -> Result<(Index, PathBuf), SkippedGroup> {
+        let Some(span) = self.pinned else {
+            return Ok((export_here(node.host(), spec, dir, &self.released).await?, dir.to_owned()));
+        };
+        match Pins::export(node, spec, span, dir, &self.released).await? {
+            Exported::AsRequested(index) => Ok((index, dir.to_owned())),
+            Exported::Earlier(index, dir) => Ok((index, dir)),
+        }
+    }
+
     fn release(&self, node: &Node) {
         self.released.store(true, Ordering::Relaxed);
-        let is_running = self.outcome.lock().is_none();
+        // The export of a pin watches the flag.
+        let is_running = self.outcome.lock().is_none() && self.pinned.is_none();
         if let Some(replica) = node.host().group(self.group).filter(|_| is_running) {
             replica.abort_snapshots();
         }
@@ -149,15 +177,23 @@ impl Service {
         self.spools.lock().get(&token).cloned()
     }
 
-    fn start(self: &Arc<Self>, node: &Arc<Node>, token: Token, spec: ExportSpec) -> Result<(), SkippedGroup> {
-        barrier::full_replica(node.host(), spec.group, spec.epoch)?;
+    fn start(
+        self: &Arc<Self>,
+        node: &Arc<Node>,
+        token: Token,
+        spec: ExportSpec,
+        pinned: Option<PinnedSpan>,
+    ) -> Result<(), SkippedGroup> {
+        if pinned.is_none() {
+            barrier::full_replica(node.host(), spec.group, spec.epoch)?;
+        }
         let mut spools = self.spools.lock();
         let free = (0..SPOOLS_MAX).find(|slot| spools.values().all(|spool| spool.slot != *slot));
         let Some(slot) = free.filter(|_| !spools.contains_key(&token)) else {
             return Err(SkippedGroup::new(spec.group, SkipCause::ExportFailed, "too many backups are running"));
         };
         let (expires, released, outcome) = (Mutex::new(node.rpc().after(LEASE)), false.into(), Mutex::default());
-        let spool = Arc::new(Spool { group: spec.group, slot, expires, released, outcome });
+        let spool = Arc::new(Spool { group: spec.group, slot, expires, released, pinned, outcome });
         spools.insert(token, Arc::clone(&spool));
         drop(spools);
         node.spawn(Arc::clone(self).run(Arc::clone(node), token, spool, spec));
@@ -168,7 +204,7 @@ impl Service {
         let dir = self.dir.join(spool.slot.to_string());
         let (disk, path) = (Arc::clone(&self.disk), dir.clone());
         let outcome = match on_pool(&node, move || disk.remove_dir_all(&path).and(disk.create_dir_all(&path))).await {
-            Ok(()) => export_here(node.host(), spec, &dir, &spool.released).await.map_err(|skipped| skipped.reason),
+            Ok(()) => spool.export(&node, spec, &dir).await.map_err(|skipped| skipped.reason),
             Err(error) => Err(error),
         };
         *spool.outcome.lock() = Some(outcome);
@@ -186,7 +222,7 @@ impl Service {
         let name = FILES.get(read.file).ok_or("the export has no such file")?;
         *spool.expires.lock() = node.rpc().after(LEASE);
         let until = node.rpc().after(READ_WAIT);
-        let index = loop {
+        let (index, dir) = loop {
             let outcome = spool.outcome.lock().clone();
             match outcome {
                 Some(outcome) => break outcome?,
@@ -194,7 +230,7 @@ impl Service {
                 None => node.sleep(POLL).await.map_err(|error| error.to_string())?,
             }
         };
-        let path = export_path(&self.dir.join(spool.slot.to_string()), spool.group, index).join(name);
+        let path = export_path(&dir, spool.group, index).join(name);
         let read_chunk = move || {
             let file = self.disk.open_read(&path)?;
             let file_bytes = file.len()?;
@@ -206,7 +242,7 @@ impl Service {
     }
 }
 
-async fn on_pool<T: Send + 'static>(
+pub(super) async fn on_pool<T: Send + 'static>(
     node: &Node,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, String> {

@@ -202,7 +202,9 @@ impl Controller {
         self.decommissions = self.interrupted.review(&summary, &hosts, self.history.is_running).await;
         self.departures = Departures::known_to(self.node.rpc());
         self.departures.add_recorded(&summary.hosts);
-        let (policy, time, mut incarnations) = (summary.policy, self.now(), BTreeMap::new());
+        // A move would revoke the pin of a running backup.
+        let balance = summary.policy.balance && self.node.pin_stats().moments == 0;
+        let (policy, time, mut incarnations) = (Policy { balance, ..summary.policy }, self.now(), BTreeMap::new());
         let delay = delay_of(&policy);
         self.history.tick(time, delay);
         self.status.troubles.clear();

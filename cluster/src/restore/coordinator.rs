@@ -156,7 +156,12 @@ impl Coordinator {
             Some(groups) => Wanted::Named(groups),
             None => Wanted::Lost { merged: merged_groups(&catalog, manifest).await? },
         };
+        let mut live = census.groups();
+        live.retain(|group| !census.holders(*group).is_empty());
         let mut work = self.check(wanted, census).await?;
+        let restored = work.plans.iter().map(|plan| plan.export.group);
+        let changed = BTreeSet::from_iter(restored.chain(work.replaced.groups.iter().copied()));
+        let leaves_others = options.founding.is_none() && live.iter().any(|group| !changed.contains(group));
         if options.is_rollback {
             for (host, needs) in work.needs() {
                 ask(node, host, needs, self.deadline()).await?;
@@ -182,6 +187,8 @@ impl Coordinator {
                 .map(|group| ReplacedGroup { group, kept: kept.remove(&group) })
                 .collect(),
             other_timeline,
+            consistent: manifest.consistent,
+            leaves_others,
         })
     }
 

@@ -41,6 +41,13 @@ pub struct OnlineRestoreReport {
     /// copy of this cluster.
     #[serde(default)]
     pub other_timeline: bool,
+    /// Whether the backup's manifest says that it is [one moment](crate::backup::BackupManifest::consistent).
+    #[serde(default)]
+    pub consistent: bool,
+    /// Whether groups that this restore leaves alone exist beside the restored groups. The restored groups then leave
+    /// the moment of those groups, so data that has moved between the two sets may be missing, or in both.
+    #[serde(default)]
+    pub leaves_others: bool,
 }
 
 /// A group that a rollback replaces. The group loses its writes since the backup.

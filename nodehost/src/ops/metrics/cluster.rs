@@ -17,6 +17,11 @@ pub(super) fn add(node: &Arc<Node>, out: &mut Exposition) {
     if let Some(findings) = node.recent_findings() {
         health(&findings, out);
     }
+    let pins = node.pin_stats();
+    out.gauge("backup_pins", "Local replicas whose earlier state a running backup keeps, in a view or a file.")
+        .value(pins.replicas);
+    out.gauge("backup_kept_bytes", "Free disk space lost since the moment of a running backup, as to its pins.")
+        .value(pins.kept_bytes);
     if let Some(at) = node.monitor().last_backup_s() {
         out.gauge("last_backup_timestamp_seconds", "When this process last finished a complete cluster backup.")
             .value(at);

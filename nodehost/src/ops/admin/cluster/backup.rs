@@ -18,6 +18,9 @@ pub(super) struct Backup {
     timeout_ms: u32,
     export_timeout_ms: u32,
     allow_stale: bool,
+    #[serde(default)]
+    allow_inconsistent: bool,
+    pause_max_ms: Option<u32>,
     groups: Option<BTreeSet<GroupId>>,
 }
 
@@ -30,6 +33,8 @@ pub(super) fn backup(host: &NodeHost, args: Backup, reply: &mut Reply) -> Result
     options.barrier_timeout = Duration::from_millis(args.timeout_ms.into());
     options.export_timeout = Duration::from_millis(args.export_timeout_ms.into());
     options.allow_stale = args.allow_stale;
+    options.allow_inconsistent = args.allow_inconsistent;
+    options.pause_max = args.pause_max_ms.map_or(options.pause_max, |ms| Duration::from_millis(ms.into()));
     options.groups = args.groups;
     let latest = Arc::new(Mutex::new(None));
     let shown = Arc::clone(&latest);
@@ -40,7 +45,12 @@ pub(super) fn backup(host: &NodeHost, args: Backup, reply: &mut Reply) -> Result
     let progress =
         || shown.lock().filter(|at| at.groups_total > 0 || at.stalled_ms > 0).map(|at| describe(at, location));
     let report = reply.wait_with(backup, progress)?;
-    Ok(json!({ "manifest": report.manifest, "groups_reused": report.groups_reused, "unreachable": report.unreachable }))
+    Ok(json!({
+        "manifest": report.manifest,
+        "consistent": report.consistent,
+        "groups_reused": report.groups_reused,
+        "unreachable": report.unreachable,
+    }))
 }
 
 fn describe(at: BackupProgress, location: BackupLocation) -> Progress {
@@ -74,6 +84,7 @@ impl From<BackupError> for Failure {
             BackupError::AlreadyFinished(_) => "already_finished",
             BackupError::CannotResume { .. } => "cannot_resume",
             BackupError::ClusterMismatch { .. } => "other_cluster",
+            BackupError::NotOneMoment(_) => "not_one_moment",
             BackupError::HostStopped => "closed",
             _ => "backup",
         };
