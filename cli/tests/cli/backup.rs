@@ -74,6 +74,8 @@ fn a_cluster_is_backed_up_with_its_catalog() {
     assert_eq!((&created["complete"], &created["groups"], &created["cluster"]), (&json!(true), &json!(1), &json!(id)));
     assert_eq!(back_up()["error"]["kind"], "already_finished");
     expect(&run_in(&dir, "backup verify copy"), true, &format!("of cluster {id}"));
+    assert_eq!(created["consistent"], true);
+    expect(&run_in(&dir, "backup inspect copy"), true, "; one moment");
 }
 
 #[test]
@@ -83,7 +85,14 @@ fn a_cluster_backup_that_lacks_a_group_fails_verification_unless_that_is_allowed
     expect(&run_in(&dir, "cluster init --data-dir data"), true, "");
     source.stop_replica(GroupId(3)).unwrap();
     wait_for("the stop", || source.stopped_groups() == [GroupId(3)]);
-    expect(&run_in(&dir, "cluster backup --data-dir data --to copy --timeout 200ms"), false, "group 3 is not in");
+    let back_up = |flags| run_in(&dir, &format!("cluster backup --data-dir data --to copy --timeout 200ms {flags}"));
+    // The short timeout also limits the read of the catalog.
+    let refusal = || Some(json_of(&back_up("--json"))["error"].clone()).filter(|it| it["kind"] == "not_one_moment");
+    let refusal = until("the refusal", refusal).to_string();
+    assert_has(&refusal, "these groups are unavailable: 3");
+    assert_has(&refusal, "--allow-inconsistent");
+    expect(&back_up("--allow-inconsistent"), false, "group 3 is not in");
+    expect(&run_in(&dir, "backup inspect copy"), true, "; not known to be one moment");
     expect(&run_in(&dir, "backup verify copy"), false, "--allow-partial");
     assert_eq!(json_of(&run_in(&dir, "backup verify copy --json"))["ok"], false);
     expect(&run_in(&dir, "backup verify copy --allow-partial"), true, "group 3 is not in the backup");

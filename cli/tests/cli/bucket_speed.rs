@@ -126,7 +126,9 @@ fn an_export_is_read_back_only_if_the_store_would_take_a_damaged_upload() {
             true => Fault::Ignore("x-amz-"),
             false => Fault::None,
         });
-        let skipped = back_up(&hosts, URL).unwrap().manifest.skipped;
+        let Err(BackupError::NotOneMoment(MomentObstacle::NotExported(skipped))) = back_up(&hosts, URL) else {
+            panic!("the damaged upload has not failed the backup");
+        };
         assert_eq!(
             Vec::from_iter(skipped.iter().map(|it| (it.group, it.cause))),
             [(GroupId(1), SkipCause::ExportFailed)]
@@ -148,7 +150,7 @@ fn an_export_that_is_damaged_in_its_spool_is_never_uploaded() {
             }
             Fault::None
         });
-        assert_has(&back_up(&hosts, URL).unwrap().manifest.skipped[0].reason, "checksum mismatch");
+        assert_has(&back_up(&hosts, URL).unwrap_err().to_string(), "checksum mismatch");
         assert_eq!(s3.keys("p/groups"), [""; 0]);
     });
 }

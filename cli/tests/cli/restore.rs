@@ -32,6 +32,8 @@ fn restore_brings_back_a_deleted_group_and_names_each_refusal() {
     assert_eq!(json(&dir, &format!("{rollback} --dry-run"))["replaced"], json!([{ "group": 2, "kept": null }]));
     let rolled_back = text(&dir, &rollback);
     assert_has(&rolled_back, "rolled-back/2-before-epoch-2/snapshot-2-");
+    assert_has(&rolled_back, "the backup is one moment");
+    assert_has(&rolled_back, "the restored groups leave the moment of the other groups");
     assert_has(&rolled_back, "if the application has merged them");
     assert_eq!(hosts.read::<Sum>(3, GroupId(2)), 5);
 

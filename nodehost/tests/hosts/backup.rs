@@ -3,6 +3,7 @@
 mod crashes;
 mod frozen;
 mod manifest;
+mod moment;
 mod splits;
 
 use crate::descriptors::with_descriptors;
@@ -169,6 +170,7 @@ fn groups_that_cannot_be_backed_up_are_reported_and_added_by_a_later_attempt() {
     // Group 3 always waits for the whole timeout. If another group exceeds it too, the next attempt adds that one.
     let mut options = BackupOptions::default();
     options.barrier_timeout = Duration::from_millis(500);
+    options.allow_inconsistent = true;
     let with = |groups| {
         let manifest = attempt(host, &backup, options.clone(), proceed).unwrap().manifest;
         (manifest.groups.len() == groups && causes(&manifest).contains(&(3, SkipCause::NoQuorum))).then_some(manifest)

@@ -45,6 +45,14 @@ fn assert_lease_has_ended_after_a_write(hosts: &Hosts, old: u64, value: u64) {
 }
 
 #[test]
+fn the_read_index_of_a_backup_uses_no_lease() {
+    let hosts = start();
+    let host = hosts[cut_off_lease_holder(&hosts)].cluster().node().host().clone();
+    let replica = host.group(GROUP).unwrap();
+    assert!(replica.enqueue_quorum_read(replica.deadline_after(LEASE / 4)).unwrap().wait().is_err());
+}
+
+#[test]
 fn inline_reads_see_every_completed_write_at_any_replica_and_fail_after_a_restart() {
     let mut hosts = start();
     let groups = [1, 2, 3].map(|id| hosts.group::<List>(id, GROUP));

@@ -157,6 +157,7 @@ fn a_corrupt_or_partial_backup_and_unfit_hosts_found_nothing() {
     old.iter().for_each(|host| drop(host.stop_replica(group)));
     let mut options = BackupOptions::default();
     options.barrier_timeout = Duration::from_secs(1);
+    options.allow_inconsistent = true;
     let backup = old[1].cluster().backup(partial.path(), options, |_| ControlFlow::Continue(()));
     assert!(!backup.wait().unwrap().manifest.is_complete());
     old.close_all();

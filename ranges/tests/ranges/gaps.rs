@@ -29,6 +29,7 @@ fn create_makes_no_first_range_beside_restored_ones_that_do_not_run() {
     stop(&hosts, lost);
     let mut options = BackupOptions::default();
     options.barrier_timeout = BRIEF;
+    options.allow_inconsistent = true;
     let backup = until("a backup of the other range", || {
         let dir = tempfile::tempdir_in(&dir).unwrap();
         let manifest = hosts[1].cluster().backup(dir.path(), options.clone(), proceed).wait().ok()?.manifest;
@@ -319,6 +320,7 @@ fn a_partial_rollback_is_refused_after_a_merge_with_a_range_that_it_lacks() {
         stop(&hosts, lacked_group);
         let mut options = BackupOptions::default();
         options.barrier_timeout = BRIEF;
+        options.allow_inconsistent = true;
         let backup = until("a backup of the other range", || {
             let dir = temp_dir();
             let manifest = hosts[1].cluster().backup(dir.path(), options.clone(), proceed).wait().ok()?.manifest;

@@ -28,6 +28,7 @@ mod merge_remedies;
 mod merged_ids;
 mod merges;
 mod missed_rebuild;
+mod moment;
 mod monitoring;
 mod open;
 mod open_loop;

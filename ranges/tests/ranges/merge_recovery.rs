@@ -11,10 +11,27 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use testkit::{Hosts, TIMEOUT, restore_with_deleted, temp_dir, until, wait_for};
 
-pub(crate) fn back_up(hosts: &Hosts, dir: &Path, barrier_timeout: Duration) -> BackupManifest {
+fn attempt(hosts: &Hosts, dir: &Path, barrier_timeout: Duration, allow_inconsistent: bool) -> Option<BackupManifest> {
     let mut options = BackupOptions::default();
     options.barrier_timeout = barrier_timeout;
-    hosts[1].cluster().backup(dir, options, |_| ControlFlow::Continue(())).wait().unwrap().manifest
+    options.allow_inconsistent = allow_inconsistent;
+    match hosts[1].cluster().backup(dir, options, |_| ControlFlow::Continue(())).wait() {
+        Err(longboat::BackupError::NotOneMoment(_)) => None,
+        outcome => Some(outcome.unwrap().manifest),
+    }
+}
+
+pub(crate) fn back_up(hosts: &Hosts, dir: &Path, barrier_timeout: Duration) -> BackupManifest {
+    attempt(hosts, dir, barrier_timeout, false).expect("one moment")
+}
+
+/// A backup that need not be one moment, and so skips the groups that are unavailable.
+pub(crate) fn back_up_available(hosts: &Hosts, barrier_timeout: Duration) -> BackupManifest {
+    attempt(hosts, temp_dir().path(), barrier_timeout, true).unwrap()
+}
+
+pub(crate) fn has_complete_backup(hosts: &Hosts, barrier_timeout: Duration) -> bool {
+    attempt(hosts, temp_dir().path(), barrier_timeout, false).is_some_and(|manifest| manifest.is_complete())
 }
 
 /// Waits until host 1 has applied all that any host has of the group.
@@ -55,7 +72,8 @@ fn a_backup_without_the_lock_is_complete_only_once_the_merge_has_ended() {
     send(&merge, &first, &[Reserve]);
     for step in [Freeze, Commit, Retire] {
         send(&merge, &first, &[step]);
-        assert!(!back_up(&hosts, temp_dir().path(), Duration::from_millis(300)).is_complete(), "{step:?}");
+        assert!(!back_up_available(&hosts, Duration::from_millis(300)).is_complete(), "{step:?}");
+        assert!(!has_complete_backup(&hosts, Duration::from_millis(300)), "{step:?}");
     }
     send(&merge, &first, &[FinishCommit]);
     let manifest = back_up(&hosts, dir.path(), TIMEOUT);
@@ -84,7 +102,7 @@ fn merges_neither_starve_nor_spoil_backups() {
         });
         // On a busy machine, a merge or a deletion may outlast its lock.
         for _ in (0..5).take_while(|backups| *backups == 0 || !is_done.load(Ordering::Relaxed)) {
-            wait_for("a complete backup", || back_up(&hosts, temp_dir().path(), TIMEOUT).is_complete());
+            wait_for("a complete backup", || has_complete_backup(&hosts, TIMEOUT));
         }
     });
 }

@@ -1,6 +1,8 @@
 //! What backups, restores, reports and clients make of ranges that are lost, or that lag, after a merge.
 
-use crate::merge_recovery::{back_up, catch_up, lose_hosts_2_and_3, merge_and_forget, recover, with_sources_apart};
+use crate::merge_recovery::{
+    back_up_available, catch_up, has_complete_backup, lose_hosts_2_and_3, merge_and_forget, recover, with_sources_apart,
+};
 use crate::support::*;
 use longboat::view::FindingKind;
 use longboat::{BackupOptions, GroupId};
@@ -110,7 +112,8 @@ fn a_retired_range_without_a_quorum_stops_neither_a_write_nor_a_backup_nor_a_res
     hosts[4].stop_replica(source).unwrap();
     wait_for("the stop", || hosts[4].replica(source).is_err());
     stale.put("m", "new").wait().unwrap();
-    wait_for("a complete backup", || back_up(&hosts, temp_dir().path(), BRIEF).is_complete());
+    wait_for("a complete backup", || back_up_available(&hosts, BRIEF).is_complete());
+    wait_for("a backup of one moment", || has_complete_backup(&hosts, BRIEF));
 
     hosts.abort(4);
     let _ = run_recovery(&hosts[1], RecoverOptions::new([HostId(4)])).unwrap();
@@ -128,7 +131,7 @@ fn a_backup_is_complete_while_a_returning_host_has_merged_ranges() {
     hosts.abort(3);
     ["m", "t"].into_iter().for_each(|boundary| merge_and_forget(&hosts, 1, boundary));
     hosts.open(3);
-    let skipped = back_up(&hosts, temp_dir().path(), TIMEOUT / 8).skipped;
+    let skipped = back_up_available(&hosts, TIMEOUT / 8).skipped;
     assert!(skipped.iter().all(|it| it.group == range_of(&first, "").group), "{skipped:?}");
 }
 

@@ -63,6 +63,7 @@ fn a_key_space_that_was_lost_with_the_catalog_is_missing_until_it_is_given_up() 
     lose_the_catalog(&mut hosts);
     let (dir, cluster, mut hasty) = (temp_dir(), hosts[2].cluster(), BackupOptions::default());
     hasty.barrier_timeout = Duration::from_millis(300);
+    hasty.allow_inconsistent = true;
     let backup = || cluster.backup(dir.path(), hasty.clone(), |_| ControlFlow::Continue(())).wait();
     assert_eq!(until("a backup", || backup().ok()).manifest.skipped[0].group, first);
     assert_cannot_create(&hosts);

@@ -29,6 +29,12 @@ fn the_version_2_manifest_is_read() {
 }
 
 #[test]
+fn the_version_4_manifest_says_that_it_is_one_moment() {
+    let fixture = include_bytes!("../../../../testing/fuzz/corpus/backup_manifest/version-4");
+    assert_eq!([&fixture[..], FIXTURE_2].map(|bytes| decode(bytes).expect("valid").consistent), [true, false]);
+}
+
+#[test]
 fn a_changed_or_truncated_manifest_is_rejected() {
     for at in 0..FIXTURE.len() {
         let mut flipped = FIXTURE.to_vec();
@@ -41,7 +47,8 @@ fn a_changed_or_truncated_manifest_is_rejected() {
 fn an_invalid_manifest_with_a_valid_checksum_is_rejected() {
     let (_, body) = str::from_utf8(FIXTURE).expect("UTF-8").split_once('\n').expect("two lines");
     for (version, from, to, expected) in [
-        (4, "", "", "unsupported version 4"),
+        (5, "", "", "unsupported version 5"),
+        (4, "\"groups\"", "\"consistent\":true,\"groups\"", "has a stale export"),
         (1, "\"witness\"", "\"elsewhere\"", "the contents of version 2"),
         (1, "\"group\":3", "\"group\":2", "group 2 is listed twice"),
         (1, "\"group\":1", "\"group\":9", "not sorted"),

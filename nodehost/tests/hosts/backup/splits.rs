@@ -69,7 +69,11 @@ fn a_backup_that_is_resumed_after_a_split_exports_the_parent_again() {
     // The parent's export still has the child's keys, and cannot be renewed.
     (1..=3).for_each(|i| shards.host(i).stop_replica(PARENT).unwrap());
     wait_for("the stop", || (1..=3).all(|i| shards.host(i).stopped_groups() == [PARENT]));
-    let refused = attempt(shards.host(1), &backup, patient(), proceed);
+    let mut brief = BackupOptions::default();
+    brief.barrier_timeout = std::time::Duration::from_millis(500);
+    // The short timeout also limits the read of the catalog.
+    let outcome = || Some(attempt(shards.host(1), &backup, brief.clone(), proceed));
+    let refused = until("the catalog", || outcome().filter(|it| !matches!(it, Err(BackupError::Cluster(_)))));
     assert!(matches!(refused, Err(BackupError::CannotResume { .. })), "{refused:?}");
 
     assert!((1..=3).all(|i| shards.host(i).resume_managed().is_empty()));

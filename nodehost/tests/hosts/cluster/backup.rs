@@ -84,6 +84,17 @@ fn a_backup_of_five_hosts_restores_on_four_and_on_six_with_its_catalog() {
 
 #[test]
 fn every_key_is_in_one_export_although_groups_split_and_move_under_load() {
+    split_and_move_under_load(BackupOptions::default(), &[10]);
+}
+
+#[test]
+fn a_backup_that_is_not_one_moment_adds_the_children_that_split_off_before_the_export() {
+    let mut options = BackupOptions::default();
+    options.allow_inconsistent = true;
+    split_and_move_under_load(options, &[10, 11, 12]);
+}
+
+fn split_and_move_under_load(options: BackupOptions, shards: &[u64]) {
     let (hosts, dir) = (cluster(4, 1), temp_dir());
     hosts.create(GroupId(10), "counters", &[1, 2, 3]).unwrap();
     [10, 40, 70].into_iter().for_each(|key| assert_eq!(hosts.put::<Filed<Counters>>(1, GroupId(10), key), 1));
@@ -109,17 +120,17 @@ fn every_key_is_in_one_export_although_groups_split_and_move_under_load() {
                 drop(writer.propose(1, TIMEOUT).map(|write| write.wait()));
             }
         });
-        let report = backing.backup(dir.path(), BackupOptions::default(), interfere).wait();
+        let report = backing.backup(dir.path(), options, interfere).wait();
         is_done.store(true, Ordering::Relaxed);
         report.unwrap()
     });
     assert!(report.manifest.is_complete(), "{report:?}");
-    assert_eq!(report.manifest.groups.iter().map(|g| g.group.0).collect::<Vec<_>>(), [1, 10, 11, 12]);
+    assert_eq!(report.manifest.groups.iter().map(|g| g.group.0).collect::<Vec<_>>(), [&[1], shards].concat());
     drop(hosts);
     let hosts = restored(dir.path(), &[1, 2, 3]);
     for key in [10, 40, 70] {
-        let counts = [10, 11, 12].map(|group| hosts.put::<Filed<Counters>>(1, GroupId(group), key));
-        assert_eq!(counts.into_iter().filter(|count| *count > 0).collect::<Vec<_>>(), [2], "key {key}");
+        let counts = shards.iter().map(|group| hosts.put::<Filed<Counters>>(1, GroupId(*group), key));
+        assert_eq!(counts.filter(|count| *count > 0).collect::<Vec<_>>(), [2], "key {key}");
     }
 }
 
@@ -166,6 +177,7 @@ fn a_group_on_a_host_that_is_down_makes_the_backup_incomplete_until_it_is_resume
     hosts.abort(3);
     let mut hasty = BackupOptions::default();
     hasty.barrier_timeout = Duration::from_millis(200);
+    hasty.allow_inconsistent = true;
     // The catalog may be electing a leader.
     let manifest = until("an attempt", || hosts[1].cluster().backup(&dir, hasty.clone(), proceed).wait().ok()).manifest;
     assert_eq!(manifest.skipped.iter().map(|g| (g.group.0, g.cause)).collect::<Vec<_>>(), [(1, SkipCause::Missing)]);
@@ -280,6 +292,7 @@ fn hiding(hosts: &Hosts) -> Vec<HostId> {
     hosts[1].cluster().policy(TIMEOUT).wait().unwrap();
     let mut options = BackupOptions::default();
     options.barrier_timeout = Duration::from_secs(2);
+    options.allow_inconsistent = true;
     hosts[1]
         .cluster()
         .backup(temp_dir().path(), options, |_| ControlFlow::Continue(()))

@@ -400,6 +400,7 @@ fn a_cluster_backup_does_not_fall_back_on_replicas_that_have_begun_anew() {
     wait_for("its replay", || own_replica(&hosts[1]).fenced == [2, 4].map(ReplicaId));
     let (dir, mut options) = (testkit::temp_dir(), BackupOptions::default());
     options.barrier_timeout = Duration::from_secs(4);
+    options.allow_inconsistent = true;
     let backup = || hosts[1].cluster().backup(dir.path(), options.clone(), |_| ControlFlow::Continue(())).wait();
     let manifest = until("the backup", || backup().ok()).manifest;
     assert_eq!((manifest.groups.len(), manifest.skipped.len()), (0, 1));

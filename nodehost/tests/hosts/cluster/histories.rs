@@ -49,16 +49,22 @@ pub(super) fn start(count: u64, on: &[u64]) -> Hosts {
     prepare(Hosts::in_memory(count, setup), true, on)
 }
 
+/// An attempt that skips the groups that are unavailable.
 fn attempt(hosts: &Hosts, dir: &TempDir) -> Result<BackupManifest, BackupError> {
+    attempt_with(hosts, dir, true)
+}
+
+fn attempt_with(hosts: &Hosts, dir: &TempDir, allow_inconsistent: bool) -> Result<BackupManifest, BackupError> {
     let mut options = BackupOptions::default();
     options.barrier_timeout = Duration::from_secs(2);
+    options.allow_inconsistent = allow_inconsistent;
     Ok(hosts[1].cluster().backup(dir, options, proceed).wait()?.manifest)
 }
 
 pub(super) fn back_up(hosts: &Hosts) -> TempDir {
     until("a complete backup", || {
         let dir = temp_dir();
-        attempt(hosts, &dir).ok()?.is_complete().then_some(dir)
+        attempt_with(hosts, &dir, false).ok()?.is_complete().then_some(dir)
     })
 }
 

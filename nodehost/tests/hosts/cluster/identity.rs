@@ -169,6 +169,7 @@ fn a_deleted_and_restored_group_is_missed_when_its_host_is_lost() {
     hosts.abort(4);
     let mut hasty = BackupOptions::default();
     hasty.barrier_timeout = Duration::from_millis(200);
+    hasty.allow_inconsistent = true;
     let attempt = || hosts[1].cluster().backup(temp_dir().path(), hasty.clone(), proceed).wait().ok();
     assert_eq!(Vec::from_iter(until("a backup", attempt).manifest.skipped.iter().map(|g| g.group)), [G]);
     assert_eq!(outcomes(&recover(&hosts, 1, &[4])), [(G, Gone)]);

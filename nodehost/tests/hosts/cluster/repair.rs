@@ -472,6 +472,7 @@ fn a_group_that_only_the_catalog_lists_stops_a_decommission_and_a_complete_backu
     hosts.abort(4);
     let (dir, mut options) = (temp_dir(), BackupOptions::default());
     options.barrier_timeout = Duration::from_secs(2);
+    options.allow_inconsistent = true;
     let report = hosts[1].cluster().backup(&dir, options, |_| ControlFlow::Continue(())).wait().unwrap();
     let refused = decommission(&hosts, 4, &RebalanceOptions::default());
     assert!(matches!(&refused, Err(RebalanceError::MayLoseGroups { down, .. }) if *down == [HostId(4)]), "{refused:?}");

@@ -150,6 +150,7 @@ fn a_partial_backup_founds_a_cluster_on_request_and_its_missing_group_does_not_b
     old[1].close_replica(OTHER).unwrap().wait().unwrap();
     let mut brief = BackupOptions::default();
     brief.barrier_timeout = std::time::Duration::from_secs(2);
+    brief.allow_inconsistent = true;
     let report = old[1].cluster().backup(&dir, brief, |_| ControlFlow::Continue(())).wait().unwrap();
     assert_eq!(report.manifest.skipped.len(), 1);
 

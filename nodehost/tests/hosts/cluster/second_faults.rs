@@ -63,6 +63,7 @@ fn decommission(host: &NodeHost, id: u64) -> Result<RebalanceReport, RebalanceEr
 fn backup(host: &NodeHost) -> BackupManifest {
     let mut options = BackupOptions::default();
     options.barrier_timeout = Duration::from_secs(2);
+    options.allow_inconsistent = true;
     host.cluster().backup(temp_dir().path(), options, |_| ControlFlow::Continue(())).wait().unwrap().manifest
 }
 

@@ -153,6 +153,7 @@ fn a_quorum_that_a_member_has_fenced_gives_only_a_stale_export() {
     hosts.connected();
     wait_for("the fences", || own_replica(&hosts[1]).fenced.len() == 2);
     let (dir, mut options) = (temp_dir(), BackupOptions::default());
+    options.allow_inconsistent = true;
     let back_up = |options| {
         hosts[2].cluster().backup(dir.path(), options, |_| ControlFlow::Continue(())).wait().unwrap().manifest
     };

@@ -97,9 +97,13 @@ fn has_failed(host: &NodeHost, operation: &str) -> bool {
     host.metrics().lines().filter(is_count).any(|line| !line.ends_with(" 0"))
 }
 
-fn back_up(hosts: &Hosts) -> BackupManifest {
+fn attempt(hosts: &Hosts, options: BackupOptions) -> Result<BackupManifest, BackupError> {
     let dir = temp_dir();
-    hosts[1].cluster().backup(&dir, BackupOptions::default(), |_| ControlFlow::Continue(())).wait().unwrap().manifest
+    Ok(hosts[1].cluster().backup(&dir, options, |_| ControlFlow::Continue(())).wait()?.manifest)
+}
+
+fn back_up(hosts: &Hosts) -> BackupManifest {
+    attempt(hosts, BackupOptions::default()).unwrap()
 }
 
 #[test]
@@ -129,7 +133,10 @@ fn a_new_member_gets_no_stream_of_a_stub_on_disk() {
 
 #[track_caller]
 fn assert_backup_skips(hosts: &Hosts, group: GroupId) {
-    let skipped = back_up(hosts).skipped;
+    let mut options = BackupOptions::default();
+    assert_has(&attempt(hosts, options.clone()).unwrap_err().to_string(), "it has written nothing");
+    options.allow_inconsistent = true;
+    let skipped = attempt(hosts, options).unwrap().skipped;
     assert_eq!(Vec::from_iter(skipped.iter().map(|it| (it.group, it.cause))), [(group, SkipCause::ExportFailed)]);
     assert_has(&skipped[0].reason, "it has written nothing");
 }

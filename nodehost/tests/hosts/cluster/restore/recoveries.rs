@@ -76,6 +76,7 @@ fn a_gone_restored_group_does_not_serve_in_its_used_epoch() {
 fn attempt(hosts: &Hosts, dir: &TempDir) -> Result<BackupManifest, BackupError> {
     let mut options = BackupOptions::default();
     options.barrier_timeout = Duration::from_secs(2);
+    options.allow_inconsistent = true;
     Ok(hosts[1].cluster().backup(dir, options, proceed).wait()?.manifest)
 }
 
