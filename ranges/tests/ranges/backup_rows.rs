@@ -1,6 +1,6 @@
 //! The rows of a span are read from a backup.
 
-use crate::merge_recovery::back_up;
+use crate::merge_recovery::back_up_available;
 use crate::strict::founded;
 use crate::support::*;
 use longboat::*;
@@ -49,7 +49,7 @@ fn a_missing_or_corrupt_export_fails_only_the_spans_that_need_it() {
     flip_a_bit(&export.export_dir(whole.path()).join("snapshot.bin"));
     hosts.iter().for_each(|host| drop(host.stop_replica(middle)));
     wait_for("a backup of the other ranges", || {
-        back_up(&hosts, partial.path(), Duration::from_secs(1)).groups.len() == 2
+        back_up_available(&hosts, partial.path(), Duration::from_secs(1)).groups.len() == 2
     });
 
     for (dir, problem) in [(&whole, "corrupt"), (&partial, "lacks the range")] {

@@ -21,13 +21,13 @@ fn attempt(hosts: &Hosts, dir: &Path, barrier_timeout: Duration, allow_inconsist
     }
 }
 
-pub(crate) fn back_up(hosts: &Hosts, dir: &Path, barrier_timeout: Duration) -> BackupManifest {
+fn back_up(hosts: &Hosts, dir: &Path, barrier_timeout: Duration) -> BackupManifest {
     attempt(hosts, dir, barrier_timeout, false).expect("one moment")
 }
 
 /// A backup that need not be one moment, and so skips the groups that are unavailable.
-pub(crate) fn back_up_available(hosts: &Hosts, barrier_timeout: Duration) -> BackupManifest {
-    attempt(hosts, temp_dir().path(), barrier_timeout, true).unwrap()
+pub(crate) fn back_up_available(hosts: &Hosts, dir: &Path, barrier_timeout: Duration) -> BackupManifest {
+    attempt(hosts, dir, barrier_timeout, true).unwrap()
 }
 
 pub(crate) fn has_complete_backup(hosts: &Hosts, barrier_timeout: Duration) -> bool {
@@ -72,7 +72,7 @@ fn a_backup_without_the_lock_is_complete_only_once_the_merge_has_ended() {
     send(&merge, &first, &[Reserve]);
     for step in [Freeze, Commit, Retire] {
         send(&merge, &first, &[step]);
-        assert!(!back_up_available(&hosts, Duration::from_millis(300)).is_complete(), "{step:?}");
+        assert!(!back_up_available(&hosts, temp_dir().path(), Duration::from_millis(300)).is_complete(), "{step:?}");
         assert!(!has_complete_backup(&hosts, Duration::from_millis(300)), "{step:?}");
     }
     send(&merge, &first, &[FinishCommit]);

@@ -112,7 +112,7 @@ fn a_retired_range_without_a_quorum_stops_neither_a_write_nor_a_backup_nor_a_res
     hosts[4].stop_replica(source).unwrap();
     wait_for("the stop", || hosts[4].replica(source).is_err());
     stale.put("m", "new").wait().unwrap();
-    wait_for("a complete backup", || back_up_available(&hosts, BRIEF).is_complete());
+    wait_for("a complete backup", || back_up_available(&hosts, temp_dir().path(), BRIEF).is_complete());
     wait_for("a backup of one moment", || has_complete_backup(&hosts, BRIEF));
 
     hosts.abort(4);
@@ -131,7 +131,7 @@ fn a_backup_is_complete_while_a_returning_host_has_merged_ranges() {
     hosts.abort(3);
     ["m", "t"].into_iter().for_each(|boundary| merge_and_forget(&hosts, 1, boundary));
     hosts.open(3);
-    let skipped = back_up_available(&hosts, TIMEOUT / 8).skipped;
+    let skipped = back_up_available(&hosts, temp_dir().path(), TIMEOUT / 8).skipped;
     assert!(skipped.iter().all(|it| it.group == range_of(&first, "").group), "{skipped:?}");
 }
 

@@ -172,6 +172,7 @@ fn claim<'a>(hosts: &Hosts, at: u64, dir: &'a TempDir) -> &'a TempDir {
         body["id"] = format!("{:016x}", manifest.id ^ 1).into();
         body["cluster"]["id"] = format!("{own:032x}").into();
         body["cluster"]["operations"] = (1u64 << 62).into();
+        body["consistent"] = false.into();
         let body = format!("{body}\n");
         let sum = longboat_raft::crc::crc32c(0, body.as_bytes());
         std::fs::write(dir.path().join("manifest"), format!("longboat-backup 2 {sum:08x}\n{body}")).unwrap();

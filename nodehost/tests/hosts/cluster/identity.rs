@@ -302,6 +302,7 @@ fn a_stale_cluster_backup_leaves_out_a_child_whose_parent_predates_the_split() {
 fn replace_first_export(from: &Path, to: &Path) {
     let (export, mut manifest) = (inspect_backup(from).unwrap().groups[0], inspect_backup(to).unwrap());
     manifest.groups[0] = export;
+    manifest.consistent = false;
     std::fs::rename(export.export_dir(from), export.export_dir(to)).unwrap();
     let body = serde_json::to_string(&manifest).unwrap() + "\n";
     let sum = longboat_raft::crc::crc32c(0, body.as_bytes());

@@ -57,6 +57,7 @@ fn mix(from: &TempDir, to: &TempDir) {
     let described = from_body["cluster"]["groups"][1].clone();
     body["cluster"]["groups"].as_array_mut().unwrap().insert(1, described);
     body["cluster"]["deleted"] = serde_json::json!([]);
+    body["consistent"] = false.into();
     let body = body.to_string();
     let checksum = longboat_raft::crc::crc32c(0, body.as_bytes());
     std::fs::write(to.path().join("manifest"), format!("longboat-backup 2 {checksum:08x}\n{body}")).unwrap();
