@@ -28,7 +28,7 @@ const IN_WORLDS: &[&str] = &[
 ];
 
 /// The planted bugs that only the mixed workload detects, within a few of its seeds.
-const IN_MIXED_WORLDS: &[&str] = &["seat-not-checked"];
+const IN_MIXED_WORLDS: &[&str] = &["seat-not-checked", "second-read-index-skipped"];
 
 /// The seed from which random runs search for a planted bug.
 pub fn first_seed(name: &str) -> u64 {

@@ -15,6 +15,7 @@ pub mod health;
 pub mod leadership;
 pub mod links;
 pub mod mistakes;
+pub mod moments;
 pub mod origins;
 pub mod placement;
 pub mod quiesce;

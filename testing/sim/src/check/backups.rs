@@ -2,6 +2,7 @@
 //!
 //! - No key has two owners, and in a complete backup every key has an owner.
 //! - A key's owner has every write that was acknowledged before the backup began, unless its export is stale.
+//! - A backup that says so is one moment.
 
 use crate::check::splits::{Floor, Lengths, SplitOracle};
 use crate::machines::shard::{KEYS, Shard, is_shard};
@@ -51,6 +52,9 @@ impl<'a> BackupOracle<'a> {
                     );
                 }
             }
+        }
+        if manifest.consistent && self.applies() {
+            self.oracle.check_moment(&lengths)?;
         }
         // The run's ordinary group may be on other hosts.
         let is_complete = manifest.skipped.iter().all(|skipped| !is_shard(skipped.group))

@@ -9,6 +9,7 @@
 //!
 //! The [`Oracle`] checks the Raft invariants of these groups, and keeps the first violation.
 
+mod moments;
 mod recovery;
 mod restores;
 
@@ -30,6 +31,7 @@ use std::sync::Arc;
 pub(crate) struct SplitOracle {
     oracle: Arc<Oracle>,
     state: Mutex<State>,
+    serials: moments::Serials,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -93,7 +95,7 @@ impl SplitOracle {
     pub(crate) fn new(oracle: Arc<Oracle>) -> Self {
         oracle.splitting_group(ROOT, Index::ZERO);
         let keys = vec![Key { owner: ROOT, list: Vec::new(), floor: 0 }; usize::from(KEYS)];
-        Self { oracle, state: Mutex::new(State { keys, ..State::default() }) }
+        Self { oracle, state: Mutex::new(State { keys, ..State::default() }), serials: Default::default() }
     }
 
     /// Has the Raft invariants checked for a group that holds no keys.
@@ -147,6 +149,7 @@ impl SplitOracle {
                 None if !state.serials.insert(serial) => Err(format!("write {serial} is applied twice")),
                 None => {
                     known.list.push(write);
+                    self.serials.note_applied(serial);
                     Ok(())
                 }
             }

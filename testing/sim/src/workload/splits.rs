@@ -28,6 +28,7 @@ mod restore;
 mod rollback;
 
 pub use backup::Backup;
+pub(crate) use catalog::LEDGER;
 use catalog::Mishap;
 pub(crate) use client::Client;
 pub use context::{Context, RunningHost, all, both, next_poll, until};

@@ -2,14 +2,16 @@
 //! interrupted or incomplete, and checks the exports of each finished backup.
 
 use super::context::RunningHost;
-use super::{Context, MILLI};
+use super::{Client, Context, MILLI, both, next_poll};
 use crate::check::backups::BackupOracle;
 use crate::check::splits::Lengths;
+use crate::machines::shard::Append;
 use longboat::driven::BackupSource;
-use longboat::{BackupManifest, BackupOptions};
+use longboat::{BackupError, BackupManifest, BackupOptions, BackupProgress, BackupReport};
 use longboat_cluster::backup::BackupDir;
 use longboat_io::sim::SimDisk;
 use longboat_raft::{GroupId, HostId};
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::io::Read;
@@ -23,6 +25,10 @@ const ATTEMPTS_MAX: usize = 4;
 /// Attempts in 1,000 that are cancelled, and the most progress reports before that.
 const CANCEL_PERMILLE: u32 = 300;
 const CANCEL_REPORTS_MAX: u64 = 16;
+/// The most writes that follow each other without a pause during one attempt.
+const CHAINED_WRITES_MAX: usize = 100;
+
+type Progress<'a> = &'a mut dyn FnMut(BackupProgress) -> ControlFlow<()>;
 
 /// A finished backup, copied off its host.
 pub struct Backup {
@@ -60,7 +66,7 @@ impl Context {
         let oracle = BackupOracle::begin(&self.oracle);
         for _ in 0..ATTEMPTS_MAX {
             let backup = match self.host(id).filter(|_| !self.is_stopped()) {
-                Some(host) => self.attempt(host, dir).await,
+                Some(host) => self.beside_chained_writes(self.attempt(host, dir)).await,
                 None => None,
             };
             if !oracle.applies() {
@@ -78,21 +84,77 @@ impl Context {
         Ok(())
     }
 
+    /// Runs `task` while a client begins each write once its last write has ended. A backup that is not one moment
+    /// soon has a later write of that client without an earlier write.
+    async fn beside_chained_writes<T>(&self, task: impl Future<Output = T>) -> T {
+        let mut output = None;
+        let is_done = Cell::new(self.is_extension);
+        let run = async {
+            output = Some(task.await);
+            is_done.set(true);
+        };
+        let write = async {
+            let client = Client::new(self.clone());
+            for _ in (0..CHAINED_WRITES_MAX).take_while(|_| !is_done.get()) {
+                let command = Append { key: self.any_key(), serial: self.fresh_number() };
+                if client.send(self.oracle.owner(command.key), None, command).await.is_err() {
+                    next_poll().await;
+                }
+            }
+        };
+        both(run, write).await;
+        output.expect("the task has ended")
+    }
+
     /// Begins or resumes a backup at `host`, and sometimes cancels it. Returns it if it has finished.
     pub async fn attempt(&self, host: RunningHost, dir: &Path) -> Option<Backup> {
-        let id = host.shared.config.host;
-        let (disk, new_id) = (self.disk(id).0, self.rng().next());
-        let source = BackupSource { node: Arc::clone(&host.node), disk: disk.process(), new_id, unix_s: || 0 };
         let mut options = BackupOptions::default();
         (options.barrier_timeout, options.export_timeout) = (self.timeout(), 2 * self.timeout());
-        options.allow_stale = self.rng().chance(200);
+        options.allow_stale = self.rng().chance(150);
+        options.allow_inconsistent = self.rng().chance(100);
+        // A moment must be right even if the holds end too early.
+        options.pause_max = self.timeout() / if self.rng().chance(200) { 100 } else { 2 };
         let cancels = self.rng().chance(CANCEL_PERMILLE);
         let mut reports = 0..if cancels { self.rng().below(CANCEL_REPORTS_MAX) } else { u64::MAX };
         let mut progress = |_| reports.next().map_or(ControlFlow::Break(()), |_| ControlFlow::Continue(()));
-        let outcome = self.on(&host.shared, source.back_up(dir, &options, &mut progress)).await?;
+        let manifest = self.back_up(&host, dir, &options, &mut progress).await?.ok()?.manifest;
+        Some(Backup { manifest, files: Files::read(&self.disk(host.shared.config.host).0, dir).ok()? })
+    }
+
+    /// Takes a new backup beside chained writes, and checks it if it finishes. Returns `None` if the host stops.
+    pub(crate) async fn checked_backup(
+        &self,
+        id: HostId,
+        options: &BackupOptions,
+        progress: Progress<'_>,
+    ) -> Option<Result<BackupReport, BackupError>> {
+        let host = self.host(id)?;
+        let oracle = BackupOracle::begin(&self.oracle);
+        let dir = PathBuf::from(format!("/backup-{}", self.fresh_number()));
+        let outcome = self.beside_chained_writes(self.back_up(&host, &dir, options, progress)).await?;
+        if let Ok(report) = &outcome {
+            let backup = Backup { manifest: report.manifest.clone(), files: Files::read(&self.disk(id).0, &dir).ok()? };
+            if let Err(error) = self.check_exports(&backup, &oracle) {
+                self.oracle.violate(format!("the backup at host {id} in {}: {error}", dir.display()));
+            }
+        }
+        Some(outcome)
+    }
+
+    async fn back_up(
+        &self,
+        host: &RunningHost,
+        dir: &Path,
+        options: &BackupOptions,
+        progress: Progress<'_>,
+    ) -> Option<Result<BackupReport, BackupError>> {
+        let id = host.shared.config.host;
+        let new_id = self.rng().next();
+        let source =
+            BackupSource { node: Arc::clone(&host.node), disk: self.disk(id).0.process(), new_id, unix_s: || 0 };
+        let outcome = self.on(&host.shared, source.back_up(dir, options, progress)).await?;
         self.say(format!("host {id}: the backup in {} gave {outcome:?}", dir.display()));
-        let manifest = outcome.ok()?.manifest;
-        Some(Backup { manifest, files: Files::read(&disk, dir).ok()? })
+        Some(outcome)
     }
 
     pub(super) fn check_exports(&self, backup: &Backup, oracle: &BackupOracle) -> Result<Lengths, Box<dyn Error>> {

@@ -38,7 +38,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The factory of the groups that are created and deleted.
-pub(super) const LEDGER: &str = "ledger";
+pub(crate) const LEDGER: &str = "ledger";
 /// The IDs of the groups that are created and deleted. There are few IDs, so that requests collide.
 pub(super) const CONTESTED: [GroupId; 4] = [GroupId(501), GroupId(502), GroupId(503), GroupId(504)];
 /// The group that a mishap or an episode creates. It has the same factory.
@@ -198,7 +198,7 @@ impl Context {
     }
 
     /// Repeats the initialization until it succeeds.
-    async fn initialize(&self) {
+    pub(crate) async fn initialize(&self) {
         loop {
             self.pause(RETRY_NANOS / 4).await;
             let Some(host) = self.any_host() else { continue };

@@ -6,7 +6,7 @@ use crate::env::clock::SimClock;
 use crate::env::front_ends::{self, FrontEnds};
 use crate::env::host::{SimHost, Surroundings};
 use crate::env::network::Network;
-use crate::machines::shard::{KEYS, ROOT};
+use crate::machines::shard::KEYS;
 use crate::swarm::Swarm;
 use crate::workload::client::Outcomes;
 use crate::workload::mixed::{Feature, Features};
@@ -64,7 +64,6 @@ pub struct Shared {
     closing: RefCell<BTreeSet<HostId>>,
     /// Each host's disk and the seed of its store, whether it runs or not.
     disks: RefCell<Vec<(SimDisk, u64)>>,
-    last_number: Cell<u64>,
     is_stopped: Cell<bool>,
     is_paused: Cell<bool>,
     /// The requests that a pause waits for.
@@ -161,7 +160,6 @@ impl Context {
             outsiders: RefCell::default(),
             closing: RefCell::default(),
             disks: RefCell::default(),
-            last_number: Cell::new(ROOT.0),
             is_stopped: Cell::new(false),
             is_paused: Cell::new(false),
             requests: Cell::new(0),
@@ -272,8 +270,7 @@ impl Context {
 
     /// An unused serial number or group ID.
     pub fn fresh_number(&self) -> u64 {
-        self.last_number.set(self.last_number.get() + 1);
-        self.last_number.get()
+        self.oracle.fresh_number()
     }
 
     /// The global time.

@@ -79,7 +79,7 @@ impl Context {
     }
 
     /// Splits the owner of `key`, through the catalog if there is one.
-    pub(super) async fn split_at(&self, key: u8) -> Option<()> {
+    pub(crate) async fn split_at(&self, key: u8) -> Option<()> {
         if self.has(Feature::Catalog) {
             return self.split_by_catalog(&self.pick(&self.hosts())?, key).await;
         }
