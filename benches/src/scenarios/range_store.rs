@@ -1,6 +1,7 @@
 //! The loads of `longboat-ranges`: writes to many ranges, reads through new handles, the move and split of a large one,
-//! many snapshots, a restore, and merges.
+//! many snapshots, a backup, a restore, and merges.
 
+mod backup;
 mod merges;
 mod queue;
 mod restore;
@@ -83,6 +84,8 @@ pub enum Load {
     Split,
     /// The move of every range, each with a small snapshot.
     Snapshots,
+    /// A backup under puts to random keys, and the pause that it causes.
+    Backup,
     /// The backup of small ranges, and a new cluster from that backup.
     Restore,
     /// Merges on request, of ranges with 256 KiB, under puts to each of them.
@@ -141,6 +144,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<RangeStoreReport, BoxError> 
         Load::Move => bench.move_and_split(),
         Load::Split => bench.fill_and_split(),
         Load::Snapshots => bench.snapshots(),
+        Load::Backup => bench.back_up_under_load(dir.path()),
         Load::Restore => bench.back_up_and_restore(dir.path()),
         Load::Merge => bench.merge_under_writes(),
         Load::Shrink => bench.shrink(),

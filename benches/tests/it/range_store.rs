@@ -12,6 +12,7 @@ fn each_load_reports_its_figures() {
         ("move", "move_ms"),
         ("split", "split_pause_ms"),
         ("snapshots", "cpu_per_snapshot_ms"),
+        ("backup", "pause_ms"),
         ("restore", "restore_cpu_ms"),
         ("merge", "pause_max_us"),
         ("shrink", "merged_ms"),
