@@ -40,6 +40,9 @@ pub(crate) fn run(builds: &Builds, level: u32, flags: &[&'static str]) -> Result
             }
             // The first new host brings an unfinalized cluster to the release's level, and no further.
             cluster.expect_levels(RELEASED_LEVEL)?;
+            if level == RELEASED_LEVEL {
+                back_up(&cluster, builds, step)?;
+            }
             verify(&cluster, load, &format!("host {id} runs the {} build", build.name))?;
         }
 
@@ -51,8 +54,26 @@ pub(crate) fn run(builds: &Builds, level: u32, flags: &[&'static str]) -> Result
         cluster.send(1, "LONGBOAT SPLIT 10000")?;
         cluster.administer(new, "cluster health")?;
         cluster.administer(new, "cluster backup --to backup")?;
+        expect_manifest(&cluster, "backup", "longboat-backup 4 ")?;
         verify(&cluster, load, "the upgrade is finalized")
     })
+}
+
+/// A backup of one moment is refused until the last step has upgraded every host. The release can read all backups.
+fn back_up(cluster: &Cluster, builds: &Builds, step: usize) -> Result {
+    let dir = format!("backup-{step}");
+    let mut command = format!("cluster backup --to {dir}");
+    if step + 1 < builds.steps().len() {
+        cluster.expect_output(&builds.new, &command, "release 0.1.4")?;
+        command += " --allow-inconsistent";
+    }
+    cluster.administer(&builds.new, &command)?;
+    expect_manifest(cluster, &dir, "longboat-backup 2 ")
+}
+
+fn expect_manifest(cluster: &Cluster, dir: &str, start: &str) -> Result {
+    let manifest = std::fs::read_to_string(cluster.dir.path().join(dir).join("manifest"))?;
+    if manifest.starts_with(start) { Ok(()) } else { Err(format!("{dir} has the manifest {manifest}").into()) }
 }
 
 fn verify(cluster: &Cluster, load: &Load, event: &str) -> Result {

@@ -36,6 +36,9 @@ pub(crate) fn back_up_during_splits(cluster: &mut Cluster, commands: Vec<String>
         Ok((counts?, unsent))
     })?;
     let intact = cluster.run_offline(&format!("backup verify {DIR}"))?;
+    if !intact.contains("; one moment") {
+        return Err(format!("the backup is not one moment: {intact}").into());
+    }
     let intact = intact.lines().last().unwrap_or_default();
-    Ok((format!("{before} groups split to {after} meanwhile; {intact}"), unsent))
+    Ok((format!("{before} groups split to {after} meanwhile; one moment; {intact}"), unsent))
 }
