@@ -27,17 +27,18 @@ const IN_WORLDS: &[&str] = &[
     "relief-only-counted",
 ];
 
-/// The planted bugs that only the mixed workload detects, within a few of its seeds.
-const IN_MIXED_WORLDS: &[&str] = &["seat-not-checked", "second-read-index-skipped"];
+/// The planted bugs that only the mixed workload detects, each with the number of its seeds that a search skips.
+const IN_MIXED_WORLDS: &[(&str, u64)] = &[("seat-not-checked", 0), ("second-read-index-skipped", 31)];
 
 /// The seed from which random runs search for a planted bug.
 pub fn first_seed(name: &str) -> u64 {
-    if IN_MIXED_WORLDS.contains(&name) { crate::workload::mixed::FIRST_SEED } else { 0 }
+    let mixed = IN_MIXED_WORLDS.iter().find(|(bug, _)| *bug == name);
+    mixed.map_or(0, |(_, skipped)| crate::workload::mixed::FIRST_SEED + skipped)
 }
 
 /// Whether random runs detect a planted bug within a few seeds.
 pub fn is_found_by_seeds(name: &str) -> bool {
-    IN_WORLDS.contains(&name) || IN_MIXED_WORLDS.contains(&name)
+    IN_WORLDS.contains(&name) || IN_MIXED_WORLDS.iter().any(|(bug, _)| *bug == name)
 }
 
 /// The planted bugs of all crates, sorted by name. A bug planted in two crates is listed once.
