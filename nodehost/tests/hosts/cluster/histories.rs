@@ -49,16 +49,22 @@ pub(super) fn start(count: u64, on: &[u64]) -> Hosts {
     prepare(Hosts::in_memory(count, setup), true, on)
 }
 
+/// An attempt that skips the groups that are unavailable.
 fn attempt(hosts: &Hosts, dir: &TempDir) -> Result<BackupManifest, BackupError> {
+    attempt_with(hosts, dir, true)
+}
+
+fn attempt_with(hosts: &Hosts, dir: &TempDir, allow_inconsistent: bool) -> Result<BackupManifest, BackupError> {
     let mut options = BackupOptions::default();
     options.barrier_timeout = Duration::from_secs(2);
+    options.allow_inconsistent = allow_inconsistent;
     Ok(hosts[1].cluster().backup(dir, options, proceed).wait()?.manifest)
 }
 
 pub(super) fn back_up(hosts: &Hosts) -> TempDir {
     until("a complete backup", || {
         let dir = temp_dir();
-        attempt(hosts, &dir).ok()?.is_complete().then_some(dir)
+        attempt_with(hosts, &dir, false).ok()?.is_complete().then_some(dir)
     })
 }
 
@@ -166,6 +172,7 @@ fn claim<'a>(hosts: &Hosts, at: u64, dir: &'a TempDir) -> &'a TempDir {
         body["id"] = format!("{:016x}", manifest.id ^ 1).into();
         body["cluster"]["id"] = format!("{own:032x}").into();
         body["cluster"]["operations"] = (1u64 << 62).into();
+        body["consistent"] = false.into();
         let body = format!("{body}\n");
         let sum = longboat_raft::crc::crc32c(0, body.as_bytes());
         std::fs::write(dir.path().join("manifest"), format!("longboat-backup 2 {sum:08x}\n{body}")).unwrap();

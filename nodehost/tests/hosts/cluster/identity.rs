@@ -169,6 +169,7 @@ fn a_deleted_and_restored_group_is_missed_when_its_host_is_lost() {
     hosts.abort(4);
     let mut hasty = BackupOptions::default();
     hasty.barrier_timeout = Duration::from_millis(200);
+    hasty.allow_inconsistent = true;
     let attempt = || hosts[1].cluster().backup(temp_dir().path(), hasty.clone(), proceed).wait().ok();
     assert_eq!(Vec::from_iter(until("a backup", attempt).manifest.skipped.iter().map(|g| g.group)), [G]);
     assert_eq!(outcomes(&recover(&hosts, 1, &[4])), [(G, Gone)]);
@@ -301,6 +302,7 @@ fn a_stale_cluster_backup_leaves_out_a_child_whose_parent_predates_the_split() {
 fn replace_first_export(from: &Path, to: &Path) {
     let (export, mut manifest) = (inspect_backup(from).unwrap().groups[0], inspect_backup(to).unwrap());
     manifest.groups[0] = export;
+    manifest.consistent = false;
     std::fs::rename(export.export_dir(from), export.export_dir(to)).unwrap();
     let body = serde_json::to_string(&manifest).unwrap() + "\n";
     let sum = longboat_raft::crc::crc32c(0, body.as_bytes());
