@@ -2,9 +2,11 @@
 //!
 //! This layer is behind the feature `host`. It uses `client` for its own requests to ranges.
 
+mod changes;
 mod creation;
 mod driver;
 mod load;
+pub(crate) mod local;
 mod lookup;
 pub(crate) mod machine;
 pub(crate) mod merge;
@@ -14,3 +16,4 @@ mod reclaim;
 mod rest;
 mod split;
 pub(crate) mod store;
+mod stored;

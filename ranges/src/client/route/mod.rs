@@ -17,6 +17,7 @@ pub(crate) use cache::Route;
 use crate::client::call::Access;
 use crate::client::delegate::Task;
 use crate::client::home::{Home, Running};
+use crate::client::subscription::Followers;
 use crate::model::codec::Blob;
 use crate::model::descriptor::Descriptor;
 use crate::model::error::{Error, ErrorKind, Result};
@@ -68,6 +69,7 @@ pub(crate) struct Router {
 struct Shared {
     cache: RwLock<Cache>,
     queues: Queues,
+    followers: Followers,
     /// On the host's clock.
     lacks_space_until_nanos: AtomicU64,
     next_space_check_nanos: AtomicU64,
@@ -151,6 +153,10 @@ impl Router {
         Self { home, rpc, space: space.to_owned(), factory, shared }
     }
 
+    pub(super) fn followers(&self) -> &Followers {
+        &self.shared.followers
+    }
+
     /// See [`Home::run`].
     pub(crate) fn run<'a>(&'a self, task: Task, deadline: &'a mut Deadline<'_>) -> Running<'a> {
         self.home.run(self, task, deadline)
@@ -220,6 +226,11 @@ impl Router {
     /// The group that last had `target`, if that is known.
     pub(crate) fn cached_group(&self, target: &Target) -> Option<GroupId> {
         self.shared.cache.read().find(target).map(|route| route.group)
+    }
+
+    /// The last known route of `target`.
+    pub(crate) fn cached_route(&self, target: &Target) -> Option<Route> {
+        self.shared.cache.read().find(target).cloned()
     }
 
     /// The first key of the first known range that begins after `key`.
@@ -307,8 +318,7 @@ impl Router {
     /// The range that probably has `target`.
     pub(crate) async fn locate(&self, target: &Target, deadline: &mut Deadline<'_>) -> Result<Route> {
         check_length(target)?;
-        let cached = self.shared.cache.read().find(target).cloned();
-        match cached {
+        match self.cached_route(target) {
             Some(route) => Ok(route),
             None => self.search(target, &mut Vec::new(), deadline).await,
         }
@@ -320,7 +330,7 @@ pub(crate) fn lacks_space(host: &HostShared, other: HostId) -> bool {
     host.health_of(other).cause() == Some(HealthCause::LowDiskSpace)
 }
 
-fn check_length(target: &Target) -> Result<()> {
+pub(super) fn check_length(target: &Target) -> Result<()> {
     let bytes = target.key().unwrap_or_default().len();
     // The end of the longest key's span is one byte longer than that key.
     if bytes > KEY_BYTES_MAX + 1 {

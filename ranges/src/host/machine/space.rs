@@ -1,12 +1,14 @@
 //! What the replicas of one key space share on a host.
 
 use crate::client::route::lacks_space;
+use crate::host::changes::Recorders;
 use crate::host::load::Meters;
 use crate::host::store::Storage;
 use crate::model::descriptor::{Descriptor, State, Version};
 use crate::model::names::first_group;
 use crate::model::notes::Notes;
 use longboat::{GroupId, Index, SnapshotOptions};
+use longboat_cluster::monitor::EventCounts;
 use longboat_engine::state::storage_reads::StorageReads;
 use longboat_engine::{GroupShared, HostShared};
 use parking_lot::Mutex;
@@ -41,6 +43,8 @@ pub(crate) struct Space {
     pub(crate) storage: Arc<Storage>,
     pub(super) storage_reads: Arc<StorageReads>,
     pub(super) meters: Arc<Meters>,
+    pub(super) recorders: Arc<Recorders>,
+    pub(crate) events: Arc<EventCounts>,
     host: Weak<HostShared>,
     /// The stored replicas of which the `placement` file had no record when the host opened, as after its loss.
     unrecorded: BTreeSet<GroupId>,
@@ -72,6 +76,7 @@ impl Space {
         limits: Limits,
         storage: Arc<Storage>,
         meters: Arc<Meters>,
+        recorders: Arc<Recorders>,
         host: Weak<HostShared>,
     ) -> Self {
         let (open, held_until, resized, shrunk, written, unsettled) = Default::default();
@@ -91,6 +96,8 @@ impl Space {
             limits,
             storage,
             meters,
+            recorders,
+            events: Arc::default(),
             storage_reads: host.upgrade().map(|host| host.storage_reads()).unwrap_or_default(),
             host,
             open,
@@ -120,7 +127,17 @@ impl Space {
         Duration::from_nanos(self.host.upgrade().map_or(0, |host| host.clock.now().0))
     }
 
-    pub(super) fn replica(&self, group: GroupId) -> Option<Arc<GroupShared>> {
+    /// The date on the host's clock.
+    pub(super) fn unix_nanos(&self) -> u64 {
+        self.host.upgrade().map_or(0, |host| host.clock.unix_nanos())
+    }
+
+    /// The groups whose storage is open and has a range.
+    pub(crate) fn groups(&self) -> Vec<GroupId> {
+        self.open.lock().keys().copied().collect()
+    }
+
+    pub(crate) fn replica(&self, group: GroupId) -> Option<Arc<GroupShared>> {
         self.host.upgrade()?.group(group)
     }
 
